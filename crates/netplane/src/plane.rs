@@ -186,7 +186,7 @@ impl NetPlane {
     /// # Errors
     /// [`NetError::Stopped`], [`NetError::Recordings`].
     pub fn capture(&self, number: u64, snap_length: u32) -> Result<PacketStream, NetError> {
-        self.request(|reply| Command::Record { number, snap_length, reply })?.ok_or(NetError::Recordings)
+        self.request(|reply| Command::Capture { number, snap_length, reply })?.ok_or(NetError::Recordings)
     }
 
     /// All sockets of the job's programs.

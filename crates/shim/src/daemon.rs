@@ -85,7 +85,7 @@ fn request_ownership(control: &Path, request: &DaemonRequest) -> Ownership {
     match request_over(stream, request) {
         Ok(TransferReply::Won { epoch }) => Ownership::Won { epoch },
         Ok(TransferReply::Lost { owner, epoch }) => {
-            Ownership::Lost { owner: owner.unwrap_or_else(|| "nobody".to_owned()), epoch }
+            Ownership::Lost { owner: owner.unwrap_or_else(|| "no node".to_owned()), epoch }
         }
         Ok(TransferReply::NotMade { reason }) => {
             tracing::warn!(reason, "the cluster store did not apply the ownership change");

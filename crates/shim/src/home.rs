@@ -180,7 +180,7 @@ impl Home {
                 );
             }
             Ok(owner) => {
-                let owner = owner.map_or_else(|| "nobody".to_owned(), |owner| format!("node {}", owner.node));
+                let owner = owner.map_or_else(|| "no node".to_owned(), |owner| format!("node {}", owner.node));
                 self.plane.abandon(format!("{owner} owns the job, but did not report that to its home"));
             }
         }

@@ -75,8 +75,8 @@ mod tests {
 
     #[test]
     fn connections_to_an_expelled_node_are_closed() {
-        let authority = CertificateAuthority::create("test").unwrap();
-        let [b, c] = ["B", "C"].map(|node| authority.issue(node).unwrap().key());
+        let ca = CertificateAuthority::create("test").unwrap();
+        let [b, c] = ["B", "C"].map(|node| ca.issue(node).unwrap().key());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let connect = || {
             let own = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -95,7 +95,7 @@ impl Bridge {
         };
         let lost = self.sockets.get_mut(&key).and_then(|socket| socket.undelivered.take());
         let reply = match lost {
-            Some(lost) if lost.is_answer_to(call) => Reply::Done(lost.result),
+            Some(lost) if lost.is_result_of(call) => Reply::Done(lost.result),
             _ => self.dispatch(call, key, &end),
         };
         // Close our duplicate before replying: the program may close its fd immediately, and that must show as a

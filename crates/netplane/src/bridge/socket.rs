@@ -284,7 +284,7 @@ impl Undelivered {
         Undelivered { number: call.number, args: [call.args[0], call.args[1], call.args[2]], result }
     }
 
-    pub(super) fn is_answer_to(&self, call: &Notification) -> bool {
+    pub(super) fn is_result_of(&self, call: &Notification) -> bool {
         self.number == call.number && self.args[..] == call.args[..3]
     }
 }

@@ -135,7 +135,7 @@ impl SlotPool {
             self.batch[index].slot = slot;
             return;
         }
-        let slot = free_slots.stale.pop().expect("a slot is lent only when there is another one");
+        let slot = free_slots.stale.pop().expect("zero-copy is used only if a spare slot exists");
         drop(free_slots);
         self.batch[index].slot = slot;
         if let Err(error) = self.pages.discard(pages_of(slot)).or_else(|_| self.replace_pages()) {

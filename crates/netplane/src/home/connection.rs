@@ -61,8 +61,8 @@ impl HomeConnection {
                     match frame.map_err(invalid)? {
                         Frame::Piece { bytes } => image.extend_from_slice(bytes),
                         Frame::Packet { number, header, packet } => packets.push((number, (header, packet.to_vec()))),
-                        Frame::Answer { answer, .. } => {
-                            return match answer.refusal {
+                        Frame::Response { response, .. } => {
+                            return match response.refusal {
                                 None => codec::from_slice(&image).map(|image| (image, packets)).map_err(invalid),
                                 Some(refusal) => Err(io::Error::other(refusal)),
                             };

@@ -51,10 +51,10 @@ pub(super) enum Frame<'a> {
     Abort { id: SocketId },
     /// To home: the pending error was reported to the program.
     ErrorTaken { id: SocketId },
-    /// To home: a request. The response is a [`Frame::Answer`] with the same number.
+    /// To home: a request. The response is a [`Frame::Response`] with the same number.
     Call { number: u64, call: Call },
     /// From home: the response to a [`Frame::Call`].
-    Answer { number: u64, answer: Box<Answer> },
+    Response { number: u64, response: Box<Response> },
     /// From home: a chunk of the result of [`Call::Image`] or [`Call::Report`], sent before the response.
     Piece { bytes: &'a [u8] },
     /// To home: the process now runs on the sender's node under `epoch`, so close the previously active connection. The
@@ -118,7 +118,7 @@ pub(super) struct Report {
 
 /// The response to any [`Call`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Answer {
+pub(super) struct Response {
     pub(super) result: Result<(), SocketError>,
     /// The current state of the socket that the call used or created.
     pub(super) socket: Option<SocketImage>,
@@ -128,9 +128,9 @@ pub(super) struct Answer {
     pub(super) refusal: Option<String>,
 }
 
-impl Answer {
-    pub(super) fn of(result: Result<(), SocketError>) -> Answer {
-        Answer { result, socket: None, info: None, look: None, refusal: None }
+impl Response {
+    pub(super) fn of(result: Result<(), SocketError>) -> Response {
+        Response { result, socket: None, info: None, look: None, refusal: None }
     }
 }
 
@@ -179,7 +179,7 @@ const CLOSE: u8 = 6;
 const ABORT: u8 = 7;
 const ERROR_TAKEN: u8 = 8;
 const CALL: u8 = 9;
-const ANSWER: u8 = 10;
+const RESPONSE: u8 = 10;
 const PIECE: u8 = 11;
 const ACTIVATE: u8 = 12;
 const INHERIT: u8 = 13;
@@ -229,7 +229,7 @@ impl Header {
             ABORT => Frame::Abort { id },
             ERROR_TAKEN => Frame::ErrorTaken { id },
             CALL => Frame::Call { number, call: self.unpack(payload)? },
-            ANSWER => Frame::Answer { number, answer: self.unpack(payload)? },
+            RESPONSE => Frame::Response { number, response: self.unpack(payload)? },
             PIECE => Frame::Piece { bytes: payload },
             ACTIVATE => Frame::Activate { epoch: number, packet: value()? },
             INHERIT => Frame::Inherit { epoch: number },
@@ -267,7 +267,7 @@ impl Frame<'_> {
             Frame::Abort { id } => append(out, ABORT, id.as_u64(), &[]),
             Frame::ErrorTaken { id } => append(out, ERROR_TAKEN, id.as_u64(), &[]),
             Frame::Call { number, call } => append(out, CALL, *number, &pack(call)),
-            Frame::Answer { number, answer } => append(out, ANSWER, *number, &pack(answer)),
+            Frame::Response { number, response } => append(out, RESPONSE, *number, &pack(response)),
             Frame::Piece { bytes } => append(out, PIECE, 0, bytes),
             Frame::Activate { epoch, packet } => append(out, ACTIVATE, *epoch, &packet.to_be_bytes()),
             Frame::Inherit { epoch } => append(out, INHERIT, *epoch, &[]),

@@ -17,7 +17,7 @@ use sys::fd::epoll::{Epoll, Interest};
 use sys::net::tun;
 
 use super::connection::HomeConnection;
-use super::frame::{Answer, Call, DATA_MAX, Frame, Report, SocketImage, SocketSnapshot};
+use super::frame::{Call, DATA_MAX, Frame, Report, Response, SocketImage, SocketSnapshot};
 use super::relay::{PACKETS_MAX, Packet, Relay};
 use super::state::RelayStats;
 use crate::error::NetError;
@@ -234,7 +234,7 @@ impl RemoteStack {
     }
 
     /// Handles the buffered frames. Returns the response to the call numbered `awaited`, if it is among them.
-    fn handle_frames(&mut self, awaited: Option<u64>) -> Option<Answer> {
+    fn handle_frames(&mut self, awaited: Option<u64>) -> Option<Response> {
         let mut found = None;
         loop {
             match self.relay.incoming.next() {
@@ -264,15 +264,15 @@ impl RemoteStack {
                             socket.settled = true;
                             id
                         }),
-                        Frame::Answer { number, mut answer } => {
-                            if let Some(image) = answer.socket.clone() {
+                        Frame::Response { number, mut response } => {
+                            if let Some(image) = response.socket.clone() {
                                 match self.sockets.get_mut(&image.id) {
                                     Some(socket) => socket.update(image),
                                     None => drop(self.sockets.insert(image.id, Socket::new(image))),
                                 }
                             }
                             if awaited == Some(number) {
-                                found = Some(std::mem::replace(&mut *answer, Answer::of(Ok(()))));
+                                found = Some(std::mem::replace(&mut *response, Response::of(Ok(()))));
                             }
                             None
                         }
@@ -340,12 +340,12 @@ impl RemoteStack {
         }
     }
 
-    fn call(&mut self, call: Call) -> Result<Answer> {
+    fn call(&mut self, call: Call) -> Result<Response> {
         self.request(call).ok_or(SocketError::NetworkUnreachable)
     }
 
     /// Sends a call and waits for the response. Returns `None` if the home is unreachable.
-    fn request(&mut self, call: Call) -> Option<Answer> {
+    fn request(&mut self, call: Call) -> Option<Response> {
         if self.lost.is_some() {
             return None;
         }
@@ -357,8 +357,8 @@ impl RemoteStack {
         loop {
             self.relay.flush();
             while self.relay.fill() {
-                if let Some(answer) = self.handle_frames(Some(number)) {
-                    return Some(answer);
+                if let Some(response) = self.handle_frames(Some(number)) {
+                    return Some(response);
                 }
             }
             let left = deadline.saturating_duration_since(Time::now());
@@ -443,18 +443,18 @@ impl RemoteStack {
     }
 
     pub(crate) fn refresh(&mut self, id: SocketId) {
-        if let Some(Answer { look: Some(look), info: Some(info), .. }) = self.request(Call::Inform { id }) {
+        if let Some(Response { look: Some(look), info: Some(info), .. }) = self.request(Call::Inform { id }) {
             self.note_report(Report { id, look, info });
         }
     }
 
     pub(crate) fn refresh_all(&mut self) {
         self.pieces.clear();
-        let answered = self.active && self.request(Call::Report).is_some();
+        let responded = self.active && self.request(Call::Report).is_some();
         let pieces = std::mem::take(&mut self.pieces);
         match rmp_serde::from_slice::<Vec<Report>>(&pieces) {
             Ok(reports) => reports.into_iter().for_each(|report| self.note_report(report)),
-            Err(error) if answered => tracing::warn!(%error, "the home's report of its sockets can't be read"),
+            Err(error) if responded => tracing::warn!(%error, "the home's report of its sockets can't be read"),
             Err(_) => {}
         }
     }
@@ -468,9 +468,9 @@ impl RemoteStack {
     }
 
     pub(crate) fn tcp_open(&mut self) -> Result<SocketId> {
-        let answer = self.call(Call::Open)?;
-        answer.result?;
-        Ok(answer.socket.ok_or(SocketError::NoBuffers)?.id)
+        let response = self.call(Call::Open)?;
+        response.result?;
+        Ok(response.socket.ok_or(SocketError::NoBuffers)?.id)
     }
 
     pub(crate) fn tcp_bind(&mut self, id: SocketId, address: SocketAddr, reuse: Reuse) -> Result<()> {

@@ -16,7 +16,7 @@ use netstack::{Instant, SocketId, Stack, State};
 use sys::fd::epoll::{Epoll, Interest};
 use sys::net::tun;
 
-use super::frame::{Answer, Call, DATA_MAX, Frame, PAYLOAD_MAX, Report, SocketSnapshot};
+use super::frame::{Call, DATA_MAX, Frame, PAYLOAD_MAX, Report, Response, SocketSnapshot};
 use super::recent_packets::RecentPackets;
 use super::relay::{PACKETS_MAX, Packet, Relay};
 use super::socket_image;
@@ -195,11 +195,11 @@ impl HomeServer {
                 Frame::Resume if active => self.thaw(),
                 Frame::Call { number, call: Call::Image { epoch, packet } } => {
                     let target = (id, PeerNode { node: peer.node.clone(), epoch });
-                    let answer = self.freeze(target, packet, stack, now, relay);
-                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
+                    let response = self.freeze(target, packet, stack, now, relay);
+                    relay.outgoing.push(&Frame::Response { number, response: Box::new(response) });
                 }
                 Frame::Call { number, call: Call::Finish } if active => {
-                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(Answer::of(Ok(()))) });
+                    relay.outgoing.push(&Frame::Response { number, response: Box::new(Response::of(Ok(()))) });
                     self.finish(stack, now);
                 }
                 Frame::Call { number, call: Call::Report } if active => {
@@ -211,17 +211,17 @@ impl HomeServer {
                     let reports: Vec<Report> = self.sockets.keys().map(report).collect();
                     let reports = rmp_serde::to_vec_named(&reports).unwrap_or_default();
                     reports.chunks(PAYLOAD_MAX).for_each(|bytes| relay.outgoing.push(&Frame::Piece { bytes }));
-                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(Answer::of(Ok(()))) });
+                    relay.outgoing.push(&Frame::Response { number, response: Box::new(Response::of(Ok(()))) });
                 }
                 Frame::Call { number, call: Call::Accept { id } } if active => {
-                    let answer = self.accept(id, stack, now, relay);
-                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
+                    let response = self.accept(id, stack, now, relay);
+                    relay.outgoing.push(&Frame::Response { number, response: Box::new(response) });
                 }
                 // All other frames are ignored unless they come from the active connection.
                 _ if !active => {}
                 Frame::Call { number, call } => {
-                    let answer = self.handle_call(call, stack, now);
-                    relay.outgoing.push(&Frame::Answer { number, answer: Box::new(answer) });
+                    let response = self.handle_call(call, stack, now);
+                    relay.outgoing.push(&Frame::Response { number, response: Box::new(response) });
                 }
                 Frame::Data { id, bytes } => self.take_data(id, bytes, stack, now),
                 Frame::Packet { number: _, header, packet } if self.packets.len() < PACKETS_MAX => {
@@ -247,7 +247,7 @@ impl HomeServer {
                 Frame::Shutdown { .. } | Frame::Close { .. } | Frame::Abort { .. } | Frame::ErrorTaken { .. } => {}
                 Frame::Room { .. }
                 | Frame::SocketSnapshot { .. }
-                | Frame::Answer { .. }
+                | Frame::Response { .. }
                 | Frame::Piece { .. }
                 | Frame::Resume => {
                     relay.end("the process's node sent a frame that only a home sends");
@@ -297,11 +297,11 @@ impl HomeServer {
         stack: &Stack,
         now: Instant,
         relay: &mut Relay,
-    ) -> Answer {
+    ) -> Response {
         let epoch = target.1.epoch;
         if epoch <= self.epoch {
             let refusal = format!("epoch {epoch} is not after {}", self.epoch);
-            return Answer { refusal: Some(refusal), ..Answer::of(Ok(())) };
+            return Response { refusal: Some(refusal), ..Response::of(Ok(())) };
         }
         match codec::to_vec(&stack.freeze(now)) {
             Ok(image) => {
@@ -310,9 +310,9 @@ impl HomeServer {
                     relay.outgoing.push(&Frame::Packet { number, header: *header, packet });
                 }
                 image.chunks(PAYLOAD_MAX).for_each(|bytes| relay.outgoing.push(&Frame::Piece { bytes }));
-                Answer::of(Ok(()))
+                Response::of(Ok(()))
             }
-            Err(error) => Answer { refusal: Some(error.to_string()), ..Answer::of(Ok(())) },
+            Err(error) => Response { refusal: Some(error.to_string()), ..Response::of(Ok(())) },
         }
     }
 
@@ -378,10 +378,10 @@ impl HomeServer {
         self.shared.note(gone.map(|(_, target)| target), self.active.is_some(), self.relayed);
     }
 
-    fn handle_call(&mut self, call: Call, stack: &mut Stack, now: Instant) -> Answer {
-        let about = |id: SocketId, result, stack: &Stack| Answer {
+    fn handle_call(&mut self, call: Call, stack: &mut Stack, now: Instant) -> Response {
+        let about = |id: SocketId, result, stack: &Stack| Response {
             socket: Some(socket_image(stack, id)),
-            ..Answer::of(result)
+            ..Response::of(result)
         };
         match call {
             Call::Open => {
@@ -394,18 +394,20 @@ impl HomeServer {
             Call::Listen { id, backlog } => about(id, stack.tcp_listen(now, id, backlog), stack),
             Call::Connect { id, remote } => about(id, stack.tcp_connect(now, id, remote), stack),
             Call::Set { id, option } => about(id, stack.tcp_set(now, id, option), stack),
-            Call::Inform { id } => Answer {
+            Call::Inform { id } => Response {
                 look: Some(SocketSnapshot::of(&stack.status(id))),
                 info: Some(stack.tcp_info(now, id)),
-                ..Answer::of(Ok(()))
+                ..Response::of(Ok(()))
             },
-            Call::Accept { .. } | Call::Settle | Call::Report | Call::Finish | Call::Image { .. } => Answer::of(Ok(())),
+            Call::Accept { .. } | Call::Settle | Call::Report | Call::Finish | Call::Image { .. } => {
+                Response::of(Ok(()))
+            }
         }
     }
 
     /// Accepts a connection. The new length of the accept queue is sent in a snapshot before the response, not in it,
     /// so that all updates of that length arrive in order.
-    fn accept(&mut self, id: SocketId, stack: &mut Stack, now: Instant, relay: &mut Relay) -> Answer {
+    fn accept(&mut self, id: SocketId, stack: &mut Stack, now: Instant, relay: &mut Relay) -> Response {
         let accepted = stack.tcp_accept(now, id);
         if let Some(accepted) = accepted {
             self.sockets.insert(accepted, RelayedSocket::default());
@@ -414,7 +416,7 @@ impl HomeServer {
         if let Some(relayed_socket) = self.sockets.get_mut(&id) {
             relayed_socket.report_snapshot(id, SocketSnapshot::of(&stack.status(id)), relay);
         }
-        Answer { socket: accepted.map(|accepted| socket_image(stack, accepted)), ..Answer::of(Ok(())) }
+        Response { socket: accepted.map(|accepted| socket_image(stack, accepted)), ..Response::of(Ok(())) }
     }
 
     fn take_data(&mut self, id: SocketId, bytes: &[u8], stack: &mut Stack, now: Instant) {

@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 use netstack::{Config, Instant, Secrets, Shutdown, SocketError, SocketId, Stack, State};
 use proptest::prelude::*;
 
-use super::frame::{Answer, Call, Frame, HEADER_LEN, Header, PAYLOAD_MAX, SocketSnapshot};
+use super::frame::{Call, Frame, HEADER_LEN, Header, PAYLOAD_MAX, Response, SocketSnapshot};
 use super::relay::Relay;
 use super::{HomeConnection, HomeServer, PeerNode, RemoteStack, RemoteStackImage, SharedHomeState};
 
@@ -29,7 +29,7 @@ fn frames() -> Vec<Frame<'static>> {
             number: 9,
             call: Call::Bind { id, address: ([10, 77, 0, 5], 80).into(), reuse: Default::default() },
         },
-        Frame::Answer { number: 9, answer: Box::new(Answer::of(Err(SocketError::AddressInUse))) },
+        Frame::Response { number: 9, response: Box::new(Response::of(Err(SocketError::AddressInUse))) },
         Frame::Piece { bytes: b"image" },
         Frame::Activate { epoch: 2, packet: 8 },
         Frame::Inherit { epoch: 3 },
@@ -72,12 +72,12 @@ fn frames_of_the_first_release_decode() {
         frames
     };
     assert_eq!(kinds_in("16-B-A.asked"), ["Activate", "Call", "Call", "Taken", "Data", "Close", "Call", "Call"]);
-    let answered = kinds_in("16-B-A.answered");
-    for kind in ["SocketSnapshot", "Room", "Piece", "Answer", "Data"] {
-        assert!(answered.iter().any(|kinds_in| kinds_in == kind), "no {kind} in {answered:?}");
+    let responded = kinds_in("16-B-A.answered");
+    for kind in ["SocketSnapshot", "Room", "Piece", "Response", "Data"] {
+        assert!(responded.iter().any(|found| found == kind), "no {kind} in {responded:?}");
     }
     assert_eq!(kinds_in("18-C-A.asked"), ["Call", "Inherit"]);
-    assert_eq!(kinds_in("18-C-A.answered"), ["Piece", "Answer"]);
+    assert_eq!(kinds_in("18-C-A.answered"), ["Piece", "Response"]);
 }
 
 #[test]
@@ -215,8 +215,8 @@ fn an_inactive_relay_gets_responses() {
     server.note_ready(1);
     server.receive(&mut stack, NOW);
     assert!(relay.fill(), "there is a response");
-    let answer = relay.incoming.next().expect("a frame").expect("that is sound");
-    assert!(matches!(answer, Frame::Answer { number: 3, answer } if answer.refusal.is_some()));
+    let response = relay.incoming.next().expect("a frame").expect("that is sound");
+    assert!(matches!(response, Frame::Response { number: 3, response } if response.refusal.is_some()));
 }
 
 /// The packets that have arrived, each one byte long.

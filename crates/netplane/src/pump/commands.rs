@@ -47,7 +47,7 @@ pub(crate) enum Command {
     Abandon(String),
     Resume(Sender<()>),
     Retire(Sender<OwnedFd>),
-    Record {
+    Capture {
         number: u64,
         snap_length: u32,
         reply: Sender<Option<PacketStream>>,

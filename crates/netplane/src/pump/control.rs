@@ -78,7 +78,7 @@ impl Pump {
                     next.recv(&self.mailbox.commands);
                     next.ready();
                 }
-                Command::Record { number, snap_length, reply } => {
+                Command::Capture { number, snap_length, reply } => {
                     let _ = reply.send(self.captures.claim(number, snap_length));
                 }
                 Command::Describe(reply) => {

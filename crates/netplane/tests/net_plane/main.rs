@@ -361,10 +361,10 @@ fn connect_with_timeout(address: std::net::SocketAddr) -> std::io::Result<std::n
 
 fn echo(stream: &mut std::net::TcpStream) {
     use std::io::{Read, Write};
-    let mut answer = [0; 5];
+    let mut response = [0; 5];
     stream.write_all(b"hello").expect("send");
-    stream.read_exact(&mut answer).expect("a response");
-    assert_eq!(&answer, b"hello");
+    stream.read_exact(&mut response).expect("a response");
+    assert_eq!(&response, b"hello");
 }
 
 /// Packets that were queued in or dropped by the job's TUN device.

@@ -19,14 +19,14 @@ import socket
 import struct
 import sys
 
-PATIENCE = int(sys.argv[1])
+TIMEOUT = int(sys.argv[1])
 sockets = {}
 
 
 def wait(sock, event):
     poll = select.poll()
     poll.register(sock, event)
-    return poll.poll(PATIENCE * 1000)
+    return poll.poll(TIMEOUT * 1000)
 
 
 def run(verb, name, *arguments):
@@ -42,7 +42,7 @@ def run(verb, name, *arguments):
     elif verb == "listen":
         sock.listen(int(arguments[0]))
     elif verb == "accept":
-        sock.settimeout(PATIENCE)
+        sock.settimeout(TIMEOUT)
         sockets[arguments[0]], _ = sock.accept()
     elif verb == "connect":
         sock.setblocking(False)
@@ -63,7 +63,7 @@ def run(verb, name, *arguments):
         sock.send(b"p" * int(arguments[0]))
         sock.setblocking(True)
     elif verb == "recv":
-        sock.settimeout(PATIENCE)
+        sock.settimeout(TIMEOUT)
         data = sock.recv(65536)
         return data.decode() if data else "end"
     elif verb == "set":
@@ -83,11 +83,11 @@ def run(verb, name, *arguments):
 
 for line in sys.stdin:
     try:
-        answer = run(*line.split())
+        reply = run(*line.split())
     except TimeoutError:
-        answer = "nothing"
+        reply = "nothing"
     except KeyError as error:
-        answer = f"no socket {error}"
+        reply = f"no socket {error}"
     except OSError as error:
-        answer = errno.errorcode.get(error.errno, str(error))
-    print(answer, flush=True)
+        reply = errno.errorcode.get(error.errno, str(error))
+    print(reply, flush=True)

@@ -29,7 +29,7 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 LIBC.recvfrom.argtypes = [ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p]
 LIBC.sendto.argtypes = [ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_void_p, ctypes.c_uint]
 # A call that is still waiting when no other has returned for this long counts as blocked.
-PATIENCE_SECONDS = 0.6
+TIMEOUT_SECONDS = 0.6
 SETTLE_SECONDS = 0.15
 # Time until a connect with a 300 ms timeout fails: the kernel checks the timeout when it sends the third SYN.
 TIME_OUT_SECONDS = 3.5
@@ -568,7 +568,7 @@ def wait_for_all(cells):
     for _, thread in threads:
         thread.start()
     left, since = len(threads), time.monotonic()
-    while left and time.monotonic() < since + PATIENCE_SECONDS:
+    while left and time.monotonic() < since + TIMEOUT_SECONDS:
         time.sleep(0.02)
         now = sum(thread.is_alive() for _, thread in threads)
         if now < left:

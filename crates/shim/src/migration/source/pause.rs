@@ -6,10 +6,10 @@ use handoff::message::{Message, SectionKind};
 use handoff::source::Event;
 
 use super::{Done, Driver, blocked, failed, gone};
+use crate::daemon;
 use crate::job::Externals;
 use crate::migration::{error_chain, pack_image};
 use crate::stdio::StdioImage;
-use crate::daemon;
 use api::{Obstacle, SocketPlacement};
 use netplane::PendingFreeze;
 
