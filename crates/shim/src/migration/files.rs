@@ -49,7 +49,7 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
 pub fn offer(job: &Job, tree: &mut Source) -> checkpoint::Result<checkpoint::Offer> {
     let mut offer = tree.offer()?;
     if let Some(baseline) = job.shared.file.spec.cpu_baseline {
-        offer.limit_processor(|feature| baseline.has(feature), baseline.xstate_features());
+        offer.limit_cpu(|feature| baseline.has(feature), baseline.xstate_features());
     }
     Ok(offer)
 }
