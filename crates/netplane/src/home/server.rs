@@ -439,7 +439,7 @@ impl HomeServer {
             match sent {
                 Ok(0) => {
                     // The send buffer has shrunk since the credit was granted. Queue the data beyond the limit.
-                    let _ = stack.tcp_send_over(now, id, rest);
+                    let _ = stack.tcp_send_unbounded(now, id, rest);
                     break;
                 }
                 Ok(count) => rest = &rest[count..],
