@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::{
-    AttachEvent, AttachInput, Connection, DaemonRequest, DaemonStatus, Exit, ExitFile, JobFile, JobPaths, JobSpec,
-    MoveEvent, MoveOutcome, NodeAddress, Reply, ShimEvent, ShimRequest, ShimStatus, StoreHealth, TransferReply, frame,
-    unix_ms,
+    AttachEvent, AttachInput, Connection, DaemonRequest, DaemonStatus, Exit, ExitFile, JobFile, JobSpec, MoveEvent,
+    MoveOutcome, NodeAddress, Reply, ShimEvent, ShimRequest, ShimStatus, StoreHealth, TransferReply, frame, unix_ms,
 };
+use host::paths::JobPaths;
 use sys::namespaces::netns::NetNamespace;
 use sys::net::netlink::Netlink;
 

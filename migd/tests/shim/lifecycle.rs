@@ -45,7 +45,7 @@ fn output_input_and_status_pass_through() {
     assert_eq!(shim.exit_file(), Exit::Code(3));
     shim.wait_end();
     assert_eq!(cluster.store.exits(), [Exit::Code(3)]);
-    let mut log = migd::shim::output::Reader::new(&shim.paths.output(), 0);
+    let mut log = host::job_log::Reader::new(&shim.paths.output(), 0);
     let mut bytes = 0;
     while let Some(frame) = log.next_frame().unwrap() {
         bytes += frame.bytes.len() as u64;
@@ -110,7 +110,7 @@ fn a_signal_terminates_the_job() {
     let cluster = Cluster::new();
     let mut shim = cluster.a.shim(&["sleep", "1000"], 1, false);
     shim.wait_running();
-    shim.ask::<()>(&ShimRequest::Kill { signal: 15 }).unwrap();
+    shim.request::<()>(&ShimRequest::Kill { signal: 15 }).unwrap();
     let exited = shim.wait_event(|event| matches!(event, ShimEvent::Exited(_)));
     assert_eq!(exited, ShimEvent::Exited(Exit::Signal(15)));
     shim.wait_end();

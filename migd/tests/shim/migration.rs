@@ -261,7 +261,7 @@ fn an_unresponsive_store_only_delays_the_commit() {
     let winner = if owner == "A" { &source } else { &target };
     eprintln!("{owner} has it: {outcome:?}");
     assert_runs(winner);
-    winner.ask::<()>(&ShimRequest::Kill { signal: 9 }).unwrap();
+    winner.request::<()>(&ShimRequest::Kill { signal: 9 }).unwrap();
 }
 
 #[test]
