@@ -1,10 +1,10 @@
-//! Ids of jobs and clusters: random, so that nodes need not coordinate them.
+//! IDs of jobs and clusters: random, so that nodes need not coordinate them.
 
 use std::io;
 
 use cluster_addr::JobId;
 
-/// A random id for a new job.
+/// A random ID for a new job.
 ///
 /// # Errors
 /// As getrandom(2).
@@ -14,7 +14,7 @@ pub fn new_job() -> io::Result<JobId> {
     Ok(JobId::from_entropy(bytes))
 }
 
-/// A random id for a new volume.
+/// A random ID for a new volume.
 ///
 /// # Errors
 /// As getrandom(2).
@@ -24,7 +24,7 @@ pub fn new_volume() -> io::Result<String> {
     Ok(format!("{:032x}", u128::from_ne_bytes(bytes)))
 }
 
-/// Whether `id` is a valid job id. An id from another node must be checked, because it becomes part of a path.
+/// Whether `id` is a valid job ID. An ID from another node must be checked, because it becomes part of a path.
 pub fn is_job(id: &str) -> bool {
     id.parse::<JobId>().is_ok()
 }

@@ -1,5 +1,5 @@
-//! What a daemon changes on its machine: it starts shims and sets routes. A trait hides this, so that tests can run
-//! several daemons in one process without touching the machine.
+//! The daemon's operations on its host, such as starting shims and setting routes. They are behind a trait, so that
+//! tests can run several daemons in one process without changing the host.
 
 use std::ffi::OsStr;
 use std::io;
@@ -26,32 +26,32 @@ use crate::network::kernel_setup::{Needs, NodeNetwork};
 use crate::network::tunnel_check::{Passage, TunnelCheck};
 use crate::{doctor, systemd};
 
-/// How long the processes of a job may take to vanish after its shim's last word.
+/// How long a job's processes may take to disappear after its shim's final event.
 const GROUP_MAX: Duration = Duration::from_secs(60);
-/// Pause between attempts to remove a job's control group.
+/// Delay between attempts to remove a job's cgroup.
 const GROUP_STEP: Duration = Duration::from_millis(200);
 
-/// Completes when a shim has ended.
+/// Completes when a shim has exited.
 pub type ShimEnd = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A shim that runs, as the machine's list of processes shows it.
+/// A running shim, as found in /proc.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningShim {
-    /// The job's id.
+    /// The job's ID.
     pub job: String,
     /// The job's directory, which may be gone.
     pub directory: PathBuf,
-    /// The shim's process.
+    /// The shim's PID.
     pub process: u32,
 }
 
-/// The machine under a daemon.
+/// The host on which a daemon runs.
 pub trait Machine: Send + Sync + 'static {
-    /// Starts a shim for the job in this directory, which serves `listener`. A job that is started, and not received,
-    /// gets this environment.
+    /// Starts the shim of the job in this directory, with `listener` as its socket. A new job gets `environment`; a
+    /// received job has its own.
     ///
     /// # Errors
-    /// When the shim can't be executed.
+    /// If the shim can't be executed.
     fn start_shim(&self, job: &JobPaths, listener: UnixListener, environment: EnvironmentFile) -> io::Result<ShimEnd>;
 
     /// Refuses limits that the machine can't set.
@@ -60,70 +60,70 @@ pub trait Machine: Send + Sync + 'static {
     /// What is missing, with a remedy.
     fn refuse_limits(&self, limits: &Limits) -> Result<(), ApiError>;
 
-    /// Routes an address to another node, unless the job is here. If it `is_carried`, neighbours who ask for the address
-    /// are answered; returns whether they must be told, because nobody here has answered so far.
+    /// Routes an address to another node; a local job's own route takes precedence. If `is_carried`, also proxies ARP
+    /// or NDP for it. Returns whether proxying has just begun, so that the address must be announced.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If the kernel refuses.
     fn follow(&self, address: IpAddr, node: &NodeAddress, is_carried: bool) -> io::Result<bool>;
 
-    /// Drops packets to the address of a job that runs nowhere, until [`Machine::follow`] or [`Machine::unfollow`].
+    /// Drops packets to the address of a checkpointed job, until [`Machine::follow`] or [`Machine::unfollow`].
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If the kernel refuses.
     fn hush(&self, _address: IpAddr) -> io::Result<()> {
         Ok(())
     }
 
-    /// Tells the neighbours that these addresses are here.
+    /// Announces these addresses to the neighbours by gratuitous ARP or unsolicited NDP.
     fn announce(&self, addresses: &[IpAddr]);
 
-    /// Removes the route of [`Machine::follow`]. If the job `is_here`, its shim now answers for the address.
+    /// Removes the route of [`Machine::follow`]. If the job `is_here`, the proxy entry is left to its shim.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If the kernel refuses.
     fn unfollow(&self, address: IpAddr, is_here: bool) -> io::Result<()>;
 
-    /// The networks of the uplinks.
+    /// The subnets of the uplinks.
     fn uplink_networks(&self) -> Vec<IpNet>;
 
-    /// Whether packets to an address pass no router.
+    /// Whether an address is reachable without a router.
     ///
     /// # Errors
-    /// When there is no route.
+    /// If there is no route.
     fn is_on_link(&self, address: IpAddr) -> io::Result<bool>;
 
-    /// The addresses that have such a route, from this or an earlier daemon.
+    /// The addresses that this or a previous daemon has routed with [`Machine::follow`].
     fn followed(&self) -> Vec<IpAddr>;
 
-    /// Makes the machine's network ready for jobs, and repairs what others have changed.
+    /// Configures the kernel's network for jobs, and repairs changes that other programs have made.
     ///
     /// # Errors
-    /// When the kernel can't be asked.
+    /// If a netlink request fails.
     fn keep_network(&self, needs: &Needs) -> io::Result<()>;
 
     /// Undoes [`Machine::keep_network`], unless there are still jobs here.
     ///
     /// # Errors
-    /// When the kernel can't be asked.
+    /// If a netlink request fails.
     fn leave_network(&self) -> io::Result<()>;
 
-    /// Whether the tunnel leads to a node that is reached through it.
+    /// The state of the tunnel to a node.
     fn passage(&self, node: &NodeAddress) -> Passage;
 
-    /// Reports changes that may have undone what was set up.
+    /// Subscribes to netlink notifications of changes that may undo the configuration.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If the kernel refuses.
     fn watch_network(&self) -> io::Result<Monitor>;
 
-    /// Removes what a shim that died left in the kernel.
+    /// Removes the routes and proxy entries that a dead shim left behind.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If the kernel refuses.
     fn clean_up(&self, addresses: &[IpAddr], uplinks: &[String]) -> io::Result<()>;
 
-    /// What is wrong with the machine for a daemon with this state directory. Doesn't ask systemd.
+    /// Runs the machine checks of `migd doctor` for this state directory, except those that query systemd.
     fn faults(&self, state: &Path) -> Vec<Finding>;
 
     /// Whether the machine's firewall sees the packets between jobs and their clients.
@@ -135,11 +135,11 @@ pub trait Machine: Send + Sync + 'static {
     /// All shims of this node, even of jobs whose files are gone.
     fn shims(&self) -> Vec<RunningShim>;
 
-    /// Removes the control group of a job whose shim ends, once nothing of the job is left in it.
+    /// Removes the cgroup of a job whose shim has exited, once the cgroup is empty.
     fn remove_group(&self, job: &str) -> ShimEnd;
 }
 
-/// This machine.
+/// The real host.
 #[derive(Debug)]
 pub struct Linux {
     network: NodeNetwork,
@@ -147,17 +147,16 @@ pub struct Linux {
 }
 
 impl Linux {
-    /// This machine, with this network.
     pub fn new(network: NodeNetwork) -> Linux {
         Linux { network, tunnel: TunnelCheck::default() }
     }
 }
 
 impl Machine for Linux {
-    /// The shim gets its listening socket as standard input, makes a session of its own, and outlives the daemon.
+    /// The shim gets its listening socket as standard input, creates its own session, and outlives the daemon.
     fn start_shim(&self, job: &JobPaths, listener: UnixListener, environment: EnvironmentFile) -> io::Result<ShimEnd> {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(job.shim_log())?;
-        // The program of this process, even if its file was replaced: daemon and shim must speak the same protocol.
+        // Execute the running binary even if its file was replaced: daemon and shim must speak the same protocol.
         let mut shim = Command::new("/proc/self/exe")
             .arg0("migd")
             .arg("shim")
@@ -178,7 +177,7 @@ impl Machine for Linux {
         Ok(Box::pin(async move {
             // Reaps the shim, so that it doesn't remain as a zombie.
             match shim.wait().await {
-                Ok(status) => tracing::debug!(%status, "a shim ended"),
+                Ok(status) => tracing::debug!(%status, "a shim exited"),
                 Err(error) => tracing::warn!(%error, "can't wait for a shim"),
             }
         }))
@@ -288,7 +287,7 @@ impl Machine for Linux {
             while let Err(error) = service.remove_job(&job) {
                 if began.elapsed() > GROUP_MAX {
                     // The job may have come back meanwhile. Otherwise the daemon's next start removes the group.
-                    tracing::debug!(job, %error, "the job's control group stays");
+                    tracing::debug!(job, %error, "can't remove the job's cgroup");
                     return;
                 }
                 tokio::time::sleep(GROUP_STEP).await;
@@ -297,7 +296,8 @@ impl Machine for Linux {
     }
 }
 
-/// The job of a process with this /proc/PID/cmdline, and the job's directory; see [`Machine::start_shim`].
+/// The job ID and directory of a shim with this /proc/PID/cmdline; `None` for other programs. See
+/// [`Machine::start_shim`].
 pub fn shim_of(line: &[u8]) -> Option<(String, PathBuf)> {
     let words: Vec<_> = line.split(|byte| *byte == 0).collect();
     let [b"migd", b"shim", b"--dir", directory, ..] = words[..] else { return None };
@@ -338,16 +338,16 @@ fn followed6_in(table: &str) -> impl Iterator<Item = Ipv6Addr> {
     })
 }
 
-/// Identifies this start of the machine.
+/// The kernel's ID of the current boot.
 pub fn boot_id() -> Option<String> {
     let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(id.trim().to_owned())
 }
 
-/// Whether there is a network device of this name.
+/// Whether a network interface with this name exists.
 ///
 /// # Errors
-/// When rtnetlink fails.
+/// If rtnetlink fails.
 pub fn has_device(name: &str) -> io::Result<bool> {
     Ok(Netlink::open()?.links()?.iter().any(|link| link.name == name))
 }

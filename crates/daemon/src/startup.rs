@@ -38,17 +38,17 @@ use crate::store::job_cache::JobCache;
 use crate::store::{etcd_member, replicas};
 use crate::{doctor, state_dir, systemd};
 
-/// The file of the state directory that has the former state of the machine's network.
+/// File in the state directory that records the network settings to restore when the last job is gone.
 const NETWORK_FILE: &str = "network.json";
 
-/// Runs the daemon until SIGTERM or SIGINT. The jobs run on.
+/// Runs the daemon until SIGTERM or SIGINT. Jobs keep running afterwards.
 ///
 /// # Errors
-/// Why the daemon did not start.
+/// If the daemon can't start.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     let terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(args.log).with_ansi(terminal);
-    // To report that the log can't be written, as on a full disk, it would panic.
+    // Reporting a failed log write, for example on a full disk, would panic.
     let log = log.log_internal_errors(false);
     if logs_to_journal() {
         log.without_time().init()
@@ -57,12 +57,12 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let result = runtime.block_on(run(args));
-    // No task needs an orderly end.
+    // No task needs a graceful shutdown.
     runtime.shutdown_background();
     result.map(|()| ExitCode::SUCCESS)
 }
 
-/// Whether standard error is the journal, which has a time for each line (see JOURNAL_STREAM in systemd.exec(5)).
+/// Whether standard error is the journal, which timestamps each line itself (see JOURNAL_STREAM in systemd.exec(5)).
 fn logs_to_journal() -> bool {
     let error = rustix::fs::fstat(std::io::stderr());
     error.is_ok_and(|file| {
@@ -88,14 +88,14 @@ async fn run(args: Args) -> anyhow::Result<()> {
     };
     for uplink in &args.uplinks {
         if !machine::has_device(uplink)? {
-            bail!("this node has no network device {uplink} (--uplink); `ip link` lists those it has");
+            bail!("node {name} has no network interface {uplink} (--uplink); `ip link` lists the interfaces");
         }
     }
-    // A daemon that somebody starts by hand, as in a container, stays in the group where it is, unless that was made for it.
+    // A manually started daemon, for example in a container, stays in its cgroup unless that was created for it.
     if let Some(service) = Service::find().filter(|service| args.config.is_some() || service.expects_daemon())
         && let Err(error) = service.enter_daemon(args.memory_max)
     {
-        tracing::warn!(%error, "can't separate the control groups of the daemon and the jobs");
+        tracing::warn!(%error, "can't separate the cgroups of the daemon and the jobs");
     }
     let root = std::path::absolute(&args.state).context("the state directory")?;
     let paths = StatePaths::new(root);
@@ -104,7 +104,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         return Err(doctor::refusal(fault).into());
     }
     let state = paths.root().to_owned();
-    // systemd may be slow to answer while the machine boots.
+    // In the background, because systemd may respond slowly during boot.
     let _unawaited = tokio::task::spawn_blocking(move || {
         for fault in doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()) {
             tracing::warn!(remedy = fault.remedy, "{}", fault.sentence());
@@ -142,9 +142,9 @@ async fn run(args: Args) -> anyhow::Result<()> {
     };
     etcd_member::kill_leftover(&paths.replica());
     if result.is_ok() {
-        tracing::info!("the daemon stops; its jobs are still running");
+        tracing::info!("the daemon is stopping; its jobs keep running");
         systemd::stopping();
-        // Without the socket, clients see at once that no daemon runs.
+        // Once the socket is gone, clients fail at once instead of waiting.
         for path in [control, paths.control()] {
             let _ = fs::remove_file(path);
         }
@@ -152,10 +152,10 @@ async fn run(args: Args) -> anyhow::Result<()> {
     result
 }
 
-/// Removes what a daemon leaves on its machine for the next one: routes to the jobs of other nodes.
+/// Removes the routes to other nodes' jobs, which a stopped daemon leaves in place.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// If the kernel refuses to remove a route.
 pub fn remove_routes(remembered: &ClusterFile) -> std::io::Result<()> {
     let is_ours = |address: &IpAddr| remembered.prefixes.iter().any(|prefix| prefix.contains(address));
     machine::followed().into_iter().filter(is_ours).try_for_each(node_net::links::unfollow)
@@ -165,7 +165,7 @@ pub fn remove_routes(remembered: &ClusterFile) -> std::io::Result<()> {
 pub(crate) struct Settings {
     pub name: String,
     pub paths: StatePaths,
-    /// The control socket; the one in `paths` leads there.
+    /// The control socket. The socket path in `paths` is a symbolic link to it, if the two differ.
     pub control: PathBuf,
     pub listen: SocketAddr,
     pub hops: Vec<IpAddr>,
@@ -176,7 +176,7 @@ pub(crate) struct Settings {
     pub way: Way,
     pub etcd: Option<cluster_addr::etcd::Place>,
     pub enrolment: Enrolment,
-    /// On how many nodes the directory is to be.
+    /// The wanted number of store replicas.
     pub replicas: usize,
 }
 
@@ -204,17 +204,17 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
         None => None,
         Some(directory) => {
             state_dir::create(directory)?;
-            // A daemon that was started by hand may have its state there.
+            // A manually started daemon may have used the socket's directory as its state directory.
             let lock = state_dir::lock(&StatePaths::new(directory))?;
             legacy_state::take_over(directory, &paths)?;
             Some(lock)
         }
     };
     let control = listen_control(&control, &paths)?;
-    let peer_listener = TcpListener::bind(listen)
-        .await
-        .with_context(|| format!("can't listen at {listen}; is it an address of this node, and the port free?"))?;
-    // For port 0 the kernel has chosen one.
+    let peer_listener = TcpListener::bind(listen).await.with_context(|| {
+        format!("can't listen at {listen}; check that the address belongs to this machine and that the port is free")
+    })?;
+    // If the port was 0, the kernel has chosen one.
     let peer = peer_listener.local_addr()?;
     if ClusterFile::read(paths.root())?.is_none() {
         match (&enrolment, &way) {
@@ -251,7 +251,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
         store,
     });
     tracing::info!(node = node.name, %peer, state = %node.paths.root().display(), "started");
-    supervise::adopt(&node).await.context("can't read the jobs of the state directory")?;
+    supervise::adopt(&node).await.context("can't read the jobs in the state directory")?;
     tokio::spawn(control::serve(Arc::clone(&node), control));
     tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
     let is_first_or_old = matches!(way, Way::Create { .. }) || ClusterFile::read(node.paths.root())?.is_some();
@@ -273,7 +273,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
     Ok(())
 }
 
-/// Listens at `path`. Shims, whoever started them, ask the socket in the state directory, so that leads there too.
+/// Listens at `path`. Shims always connect to the socket in the state directory, so that becomes a link to `path`.
 fn listen_control(path: &Path, paths: &StatePaths) -> anyhow::Result<UnixListener> {
     let known = paths.control();
     // This daemon holds the lock, so the sockets are left over from one that was killed.
@@ -283,7 +283,7 @@ fn listen_control(path: &Path, paths: &StatePaths) -> anyhow::Result<UnixListene
     let listener = UnixListener::bind(path).with_context(|| format!("can't listen at {}", path.display()))?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
     if path != known {
-        std::os::unix::fs::symlink(path, &known).with_context(|| format!("can't make {}", known.display()))?;
+        std::os::unix::fs::symlink(path, &known).with_context(|| format!("can't create {}", known.display()))?;
     }
     Ok(listener)
 }

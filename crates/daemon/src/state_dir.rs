@@ -10,7 +10,7 @@ use api::StatePaths;
 /// Creates a directory and its parents, accessible only to their owner.
 pub fn create(path: &Path) -> anyhow::Result<()> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.with_context(|| format!("can't make the state directory {}", path.display()))
+    made.with_context(|| format!("can't create the state directory {}", path.display()))
 }
 
 /// Locks the state directory, which only one daemon may use.
@@ -29,7 +29,7 @@ pub fn lock(paths: &StatePaths) -> anyhow::Result<File> {
 /// Writes JSON atomically: readers see all of it or nothing.
 ///
 /// # Errors
-/// When the file can't be written.
+/// If the file can't be written.
 pub fn write_json<T: serde::Serialize>(path: &Path, value: &T) -> std::io::Result<()> {
     let temporary = path.with_extension("tmp");
     std::fs::write(&temporary, serde_json::to_vec_pretty(value)?)?;

@@ -6,10 +6,10 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Names the socket of the service manager. For the daemon alone: shims must not inherit it.
+/// The variable that names systemd's socket. Shims must not inherit it.
 pub const SOCKET: &str = "NOTIFY_SOCKET";
 
-/// The daemon answers, and belongs to its cluster.
+/// Reports that the daemon has joined its cluster and serves requests.
 pub fn ready() {
     notify("READY=1");
 }
@@ -19,7 +19,7 @@ pub fn stopping() {
     notify("STOPPING=1\nSTATUS=stopped; the jobs are still running");
 }
 
-/// What `systemctl status` shows.
+/// Sets the text that `systemctl status` shows.
 pub fn status(text: &str) {
     notify(&format!("STATUS={}", text.replace('\n', " ")));
 }

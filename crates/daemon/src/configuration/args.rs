@@ -97,7 +97,7 @@ pub struct Args {
 /// Default port for connections between daemons.
 pub const PEER_PORT: u16 = 7070;
 
-/// `IP:PORT`, or an IP address alone for the default port.
+/// Parses `IP:PORT`, or an IP address alone for the default port.
 fn parse_listen(text: &str) -> Result<SocketAddr, String> {
     let address = text.parse::<SocketAddr>().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, PEER_PORT)));
     let address = address.map_err(|_| format!("{text:?} is not IP:PORT"))?;
@@ -107,11 +107,11 @@ fn parse_listen(text: &str) -> Result<SocketAddr, String> {
     Ok(address)
 }
 
-/// An odd number of nodes, because an even one survives no more failures than the one below.
+/// Accepts only odd counts: an even number of replicas tolerates no more failures than one replica fewer.
 fn parse_replicas(text: &str) -> Result<u8, String> {
     match text.parse() {
         Ok(count @ (1 | 3 | 5)) => Ok(count),
-        _ => Err("the directory can be on 1, 3 or 5 nodes".into()),
+        _ => Err("the store can have 1, 3 or 5 replicas".into()),
     }
 }
 
@@ -130,7 +130,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     size.filter(|size| *size > 0).ok_or_else(|| format!("{text:?} is no size such as 512M or 2G"))
 }
 
-/// The name of a node that has no other.
+/// The machine's host name, which is the default node name.
 pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

@@ -7,19 +7,19 @@ use anyhow::{Context, bail};
 use clap::{CommandFactory, Parser};
 use toml::de::{DeTable, DeValue};
 
-/// The values of one option, as they would stand on a command line.
+/// The values of one option, in command-line form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
     /// The option without its dashes.
     pub key: String,
-    /// None for an empty list, and for a switch that is off. A switch that is on has the value `true`.
+    /// Empty for an empty list and for a flag that is off. A flag that is on has the value `true`.
     pub values: Vec<String>,
 }
 
-/// Options that make sense on a command line alone.
+/// Options that are valid only on the command line.
 const NOT_HERE: [&str; 3] = ["config", "help", "version"];
 
-/// Checks values by the rules of the command line.
+/// Validates values with the command line's parser.
 #[derive(Debug, Parser)]
 struct CommandLine {
     #[command(flatten)]
@@ -38,7 +38,7 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<Setting>> {
     parse(&text).map_err(|Wrong { line, what }| anyhow::anyhow!("{}:{line}: {what}", path.display()))
 }
 
-/// What is wrong in a file, and in which line.
+/// An error in the file, with its line number.
 #[derive(Debug, PartialEq, Eq)]
 struct Wrong {
     line: usize,
@@ -57,7 +57,7 @@ fn parse(text: &str) -> Result<Vec<Setting>, Wrong> {
     for (key, value) in table.get_ref() {
         let name = key.get_ref().as_ref();
         let Some(kind) = Kind::of(name) else {
-            let nearest = nearest(name).map_or_else(String::new, |known| format!("; is it {known:?}?"));
+            let nearest = nearest(name).map_or_else(String::new, |known| format!("; did you mean {known:?}?"));
             return Err(wrong(Some(key.span()), format!("there is no option {name:?}{nearest}")));
         };
         let values = kind.values(value.get_ref()).and_then(|values| {
@@ -87,7 +87,7 @@ fn names(option: &clap::Arg) -> impl Iterator<Item = &str> {
     option.get_long().into_iter().chain(option.get_all_aliases().unwrap_or_default())
 }
 
-/// What TOML value an option takes.
+/// The type of TOML value that an option takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Switch,
@@ -117,19 +117,19 @@ impl Kind {
         };
         match (self, value) {
             (Kind::Switch, DeValue::Boolean(on)) => Ok(on.then(|| "true".to_owned()).into_iter().collect()),
-            (Kind::Switch, _) => Err("write true or false".into()),
+            (Kind::Switch, _) => Err("expected true or false".into()),
             (Kind::List, DeValue::Array(values)) => values
                 .iter()
-                .map(|value| single(value.get_ref()).ok_or_else(|| "write a list of texts in quotes".into()))
+                .map(|value| single(value.get_ref()).ok_or_else(|| "expected a list of quoted strings".into()))
                 .collect(),
             (Kind::Single | Kind::List, value) => {
-                single(value).map(|value| vec![value]).ok_or_else(|| "write a text in quotes".into())
+                single(value).map(|value| vec![value]).ok_or_else(|| "expected a quoted string".into())
             }
         }
     }
 }
 
-/// Checks one value, with any valid values for what else is needed.
+/// Validates one value by parsing a command line with placeholders for the required options.
 fn check(key: &str, value: &str) -> Result<(), String> {
     let mut line = vec!["migd".to_owned()];
     match key {
@@ -142,8 +142,9 @@ fn check(key: &str, value: &str) -> Result<(), String> {
     }
     line.push(format!("--{key}={value}"));
     let Err(error) = CommandLine::try_parse_from(line) else { return Ok(()) };
-    // The cause alone: the rest speaks of a command line that nobody has typed.
-    Err(std::error::Error::source(&error).map_or_else(|| format!("{value:?} is no valid value"), ToString::to_string))
+    // Report only the cause: the rest of clap's message refers to the synthetic command line.
+    Err(std::error::Error::source(&error)
+        .map_or_else(|| format!("{value:?} is not a valid value"), ToString::to_string))
 }
 
 /// The option that was probably meant.
@@ -155,7 +156,7 @@ fn nearest(key: &str) -> Option<String> {
     (distance <= known.len().max(3) / 2).then(|| known.to_owned())
 }
 
-/// How many letters must be inserted, removed or replaced to make one word of the other (Levenshtein).
+/// The Levenshtein distance between two words.
 fn distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();
@@ -219,15 +220,15 @@ mod tests {
     #[test]
     fn errors_name_line_and_key() {
         let (line, what) = wrong("name = \"a\"\r\n\r\nuplnk = \"eth0\"\r\n");
-        assert_eq!((line, what.as_str()), (3, "there is no option \"uplnk\"; is it \"uplink\"?"));
-        assert_eq!(wrong("memory_max = 5").1, "there is no option \"memory_max\"; is it \"memory-max\"?");
+        assert_eq!((line, what.as_str()), (3, "there is no option \"uplnk\"; did you mean \"uplink\"?"));
+        assert_eq!(wrong("memory_max = 5").1, "there is no option \"memory_max\"; did you mean \"memory-max\"?");
         assert_eq!(wrong("zzzzzzzzzz = 5").1, "there is no option \"zzzzzzzzzz\"");
         assert!(wrong("config = \"x\"").1.starts_with("there is no option"));
         assert_eq!(wrong("\nlisten = \"here\""), (2, "listen: \"here\" is not IP:PORT".into()));
         assert_eq!(wrong("join = \"0.0.0.0\"").1, "join: use an address at which the other nodes reach this node");
         assert!(wrong("prefix = [\"10.0.0.0/8\", \"x\"]").1.starts_with("prefix: "));
-        assert_eq!(wrong("create = \"yes\"").1, "create: write true or false");
-        assert_eq!(wrong("log = true").1, "log: write a text in quotes");
+        assert_eq!(wrong("create = \"yes\"").1, "create: expected true or false");
+        assert_eq!(wrong("log = true").1, "log: expected a quoted string");
         assert_eq!(wrong("name = \"a\"\nlisten = 1.2.3.4").0, 2, "no TOML");
     }
 }

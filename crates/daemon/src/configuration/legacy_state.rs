@@ -1,8 +1,8 @@
-//! Takes over what a daemon left that was started by hand: its state directory is where the service has its control
+//! Takes over the state of a manually started daemon, whose state directory is the directory of the service's control
 //! socket.
 //!
-//! Jobs run on in their directories, which their shims have open: the service's state directory gets links to them. A
-//! restart of the machine ends the jobs, and with them their directories in /run.
+//! Running jobs keep their directories, because their shims have them open; the service's state directory gets symbolic
+//! links to them. A reboot ends those jobs and clears their directories in /run.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,11 +13,11 @@ use api::StatePaths;
 
 use crate::membership::cluster_file::{ClusterFile, FILE};
 
-/// Takes over the state directory `earlier`, if there is one. No daemon may be using either directory. Can be repeated
-/// after a failure in the middle.
+/// Takes over the state directory `earlier`, if it exists. No daemon may be using either directory. Can be repeated
+/// after an interruption.
 ///
 /// # Errors
-/// When both directories belong to clusters, and not to the same; when a file can't be copied.
+/// If the two directories belong to different clusters, or a file can't be copied.
 pub fn take_over(earlier: &Path, paths: &StatePaths) -> anyhow::Result<()> {
     let earlier = StatePaths::new(earlier);
     let Some(theirs) = ClusterFile::read(earlier.root())? else { return Ok(()) };
@@ -25,8 +25,8 @@ pub fn take_over(earlier: &Path, paths: &StatePaths) -> anyhow::Result<()> {
         && own.cluster != theirs.cluster
     {
         bail!(
-            "{} belongs to cluster {}, and {}, the state of a daemon that was started by hand, to cluster {}: start that \
-             daemon again and end its jobs, or remove the directory that is not needed",
+            "{} belongs to cluster {}, but {}, the state of a manually started daemon, belongs to cluster \
+             {}: start that daemon again and kill its jobs, or remove the directory that is not needed",
             paths.root().display(),
             own.cluster,
             earlier.root().display(),
@@ -35,7 +35,8 @@ pub fn take_over(earlier: &Path, paths: &StatePaths) -> anyhow::Result<()> {
     }
     let step = || format!("can't take over the state directory {}", earlier.root().display());
     link_jobs(&earlier, paths).with_context(step)?;
-    // `cluster.json` comes last, and its original goes first: as long as that exists, something may be missing here.
+    // Copy `cluster.json` last and remove its original first: while the original exists, the takeover may be
+    // incomplete.
     copy(&earlier.directory(), &paths.directory()).with_context(step)?;
     copy(&earlier.root().join(FILE), &paths.root().join(FILE)).with_context(step)?;
     fs::remove_file(earlier.root().join(FILE)).with_context(step)?;
@@ -63,7 +64,7 @@ fn link_jobs(earlier: &StatePaths, paths: &StatePaths) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies a file unless it is there already, or there is none.
+/// Copies a file, unless the source is missing or the destination exists.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     if !from.exists() || to.exists() {
         return Ok(());

@@ -1,8 +1,8 @@
-//! The daemon as a service: `migd daemon --config FILE`.
+//! The daemon's options, and the configuration file of `migd daemon --config FILE`.
 //!
-//! The file stands for options of the command line, and what neither says is found out: the cluster from the state
-//! directory, the node's address and uplink from its default route. The result is an ordinary command line of `migd
-//! daemon`, so the daemon itself knows nothing of all this, and without `--config` everything is as it stands there.
+//! The file supplies options that the command line doesn't set. The remaining ones are detected: the cluster from the
+//! state directory, and the node's address and uplink from its default route. The result is an ordinary command line,
+//! so the rest of the daemon is unaware of the file. Without `--config`, nothing is detected.
 
 pub(crate) mod args;
 mod file;
@@ -21,28 +21,27 @@ use file::Setting;
 #[allow(deprecated)]
 pub use crate::compat::choose;
 
-/// The configuration of the package's service.
+/// The configuration file of the packaged service.
 pub const FILE: &str = "/etc/migd/migd.toml";
-/// On how many nodes the directory is to be.
+/// The wanted number of store replicas.
 const REPLICAS: &str = "3";
-/// State directory of the service.
+/// The default state directory with `--config`.
 const STATE: &str = "/var/lib/migd";
 
-/// The options of a service's daemon.
+/// The options of a daemon that runs with `--config`.
 #[derive(Debug)]
 pub struct Configuration {
-    /// The file.
     file: PathBuf,
     settings: Vec<Setting>,
-    /// Options of the command line, which win.
+    /// The command-line options, which override the file.
     given: Vec<OsString>,
 }
 
-/// Replaces `--config FILE` of `migd daemon` by the options that it stands for. `daemon` is where that command stands
-/// among the arguments.
+/// Adds the options that `--config FILE` implies to the arguments of `migd daemon`. `daemon` is the index of that
+/// subcommand in `arguments`.
 ///
 /// # Errors
-/// What is wrong in the file, or what must be set there because it can't be found out.
+/// If the file is invalid, or lacks an option that can't be detected.
 pub fn expand(mut arguments: Vec<OsString>, daemon: usize) -> anyhow::Result<Vec<OsString>> {
     let options = arguments.split_off(daemon + 1);
     let is_help = |option: &OsString| option == "--help" || option == "-h";
@@ -57,7 +56,7 @@ pub fn expand(mut arguments: Vec<OsString>, daemon: usize) -> anyhow::Result<Vec
     Ok(arguments)
 }
 
-/// The value of an option on a command line; for a switch its name.
+/// The value of an option on a command line. For a flag, the result shows only that it is present.
 fn value(options: &[OsString], key: &str) -> Option<OsString> {
     let option = format!("--{key}");
     let assigned = format!("{option}=");
@@ -70,10 +69,10 @@ fn value(options: &[OsString], key: &str) -> Option<OsString> {
 }
 
 impl Configuration {
-    /// Reads the file, over which the options `given` on the command line win.
+    /// Reads the file. The command-line options in `given` override it.
     ///
     /// # Errors
-    /// What is wrong in the file.
+    /// If the file is unreadable or invalid.
     pub fn read(file: &Path, given: Vec<OsString>) -> anyhow::Result<Configuration> {
         Ok(Configuration { file: file.to_owned(), settings: file::read(file)?, given })
     }
@@ -105,11 +104,11 @@ impl Configuration {
         self.single("control").map_or_else(|| Path::new(api::DEFAULT_STATE).join("control.sock"), PathBuf::from)
     }
 
-    /// What this node remembers of its cluster, if it has been in one. Hand-started daemons have their state where the
-    /// service has its control socket.
+    /// This node's `cluster.json` and the directory that contains it, if the node has joined a cluster. Also looks in
+    /// the control socket's directory, where a manually started daemon keeps its state.
     ///
     /// # Errors
-    /// When the file is there and can't be read.
+    /// If the file is corrupt.
     pub fn cluster_file(&self) -> anyhow::Result<Option<(PathBuf, ClusterFile)>> {
         let control = self.control();
         for directory in [self.state().as_path()].into_iter().chain(control.parent()) {
@@ -120,16 +119,16 @@ impl Configuration {
         Ok(None)
     }
 
-    /// Whether the file itself says which cluster to make or join.
+    /// Whether the file sets `create` or `join`.
     pub fn selects_cluster(&self) -> bool {
         !way_in(&self.settings).is_empty()
     }
 
-    /// The node's address and port, and the devices on which its jobs' addresses are announced: as set, otherwise those
-    /// of the default route, or of the only network.
+    /// The node's listen address and uplinks. Unless configured, they are taken from the default route, or from the
+    /// only interface that has an address.
     ///
     /// # Errors
-    /// When there is neither.
+    /// If the address is neither configured nor detectable.
     pub fn listen_and_uplinks(&self) -> anyhow::Result<(String, Vec<String>)> {
         let uplinks =
             self.settings.iter().find(|setting| setting.key == "uplink").map(|setting| setting.values.clone());
@@ -144,8 +143,8 @@ impl Configuration {
         };
         let Some(listen) = listen else {
             bail!(
-                "can't find out at which address other nodes reach this one, because it has no default route and not just one network: set \
-                 `listen` and `uplink` in {}",
+                "can't detect this node's address, because it has neither a default route nor exactly one \
+                 interface with an address: set `listen` and `uplink` in {}",
                 self.file.display()
             );
         };
@@ -184,7 +183,7 @@ impl Configuration {
         Ok(found)
     }
 
-    /// The options that say which cluster to make or join.
+    /// The options that select the cluster to create or join.
     fn way(&self) -> anyhow::Result<Vec<String>> {
         if self.is_given("create") || self.is_given("join") {
             return Ok(Vec::new());
@@ -199,12 +198,12 @@ impl Configuration {
         }
         let Some((directory, remembered)) = self.cluster_file()? else {
             bail!(
-                "this node is in no cluster yet: make one with `migd cluster init`, or join one with `migd cluster join \
-                 HOST`"
+                "this node is in no cluster yet: create one with `migd cluster init`, or join one with `migd \
+                 cluster join HOST`"
             );
         };
         let is_own = device_of(remembered.directory.ip()).is_some();
-        // With --create, a node continues with the cluster of its state directory, and makes no other.
+        // With --create, a node continues with the cluster in its state directory instead of creating a new one.
         if api::StatePaths::new(directory).directory().exists() || (is_own && remembered.etcd.is_none()) {
             return Ok(vec!["--create".into()]);
         }
@@ -213,7 +212,7 @@ impl Configuration {
     }
 }
 
-/// The options among `settings` that say which cluster to make or join.
+/// The options in `settings` that select the cluster to create or join.
 fn way_in(settings: &[Setting]) -> Vec<String> {
     let values = |key| settings.iter().filter(move |setting| setting.key == key).flat_map(|setting| &setting.values);
     let mut way: Vec<_> = values("join").map(|join| format!("--join={join}")).collect();
@@ -227,7 +226,7 @@ fn way_in(settings: &[Setting]) -> Vec<String> {
     way
 }
 
-/// The address from which this machine sends to the rest of the world.
+/// The source address of the default route.
 fn default_address() -> Option<IpAddr> {
     // Addresses for documentation (RFC 5737 and 3849). Connecting a datagram socket sends nothing.
     [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")].into_iter().find_map(|(any, remote)| {
@@ -237,7 +236,7 @@ fn default_address() -> Option<IpAddr> {
     })
 }
 
-/// All addresses of this machine with their devices.
+/// All addresses of this machine, with their interfaces.
 fn addresses() -> impl Iterator<Item = (String, IpAddr)> {
     nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|found| {
         let address = found.address?;
@@ -251,12 +250,12 @@ fn device_of(ip: IpAddr) -> Option<String> {
     addresses().find(|(_, address)| *address == ip).map(|(device, _)| device)
 }
 
-/// A device's first address that other machines can reach, rather of IPv4.
+/// An interface's lowest address that other machines can reach. IPv4 is preferred.
 fn address_of(device: &str) -> Option<IpAddr> {
     addresses().filter(|(name, ip)| name == device && is_reachable(ip)).map(|(_, ip)| ip).min()
 }
 
-/// The address of a machine that has a single device with one.
+/// The address of the only interface that has a reachable one, if there is exactly one such interface.
 fn only_address() -> Option<IpAddr> {
     let mut devices: Vec<_> = addresses().filter(|(_, ip)| is_reachable(ip)).map(|(device, _)| device).collect();
     devices.sort();
@@ -270,17 +269,17 @@ fn is_reachable(ip: &IpAddr) -> bool {
     !ip.is_loopback() && !is_local
 }
 
-/// Writes down which cluster the daemon is to make or join at its next start.
+/// Writes the [`BOOTSTRAP_FILE`], which tells the daemon which cluster to create or join at its next start.
 ///
 /// # Errors
-/// When the file can't be written.
+/// If the file can't be written.
 pub fn write_bootstrap_file(state: &Path, lines: &[String]) -> anyhow::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(state)
-        .with_context(|| format!("can't make the state directory {}", state.display()))?;
+        .with_context(|| format!("can't create the state directory {}", state.display()))?;
     let choice = state.join(BOOTSTRAP_FILE);
     std::fs::write(&choice, lines.join("\n") + "\n").with_context(|| format!("can't write {}", choice.display()))
 }

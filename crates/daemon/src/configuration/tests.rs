@@ -53,7 +53,7 @@ fn the_cluster_is_found_in_the_state_directory() {
     };
     assert_eq!(way(&server).unwrap(), "--create");
     let lost = |state: &Path| std::fs::write(state.join("cluster.json"), memory("127.0.0.1:7070", "null")).unwrap();
-    assert_eq!(way(&lost).unwrap(), "--create", "which then says that the directory is lost");
+    assert_eq!(way(&lost).unwrap(), "--create", "which then reports the lost store");
     let etcd = |state: &Path| {
         std::fs::write(state.join("cluster.json"), memory("10.99.0.1:7070", r#""etcd:http://h:2379""#)).unwrap();
     };
@@ -61,7 +61,7 @@ fn the_cluster_is_found_in_the_state_directory() {
     assert_eq!(options[..2], ["--join=10.99.0.1:7070", "--store=etcd:http://h:2379"]);
     let chosen = |state: &Path| write_bootstrap_file(state, &["join = \"127.0.0.3\"".into()]).unwrap();
     assert_eq!(way(&chosen).unwrap(), "--join=127.0.0.3");
-    // The state of a daemon that was started by hand.
+    // The state of a manually started daemon.
     let earlier = |state: &Path| {
         let run = state.with_file_name("run");
         std::fs::create_dir(&run).unwrap();

@@ -1,7 +1,8 @@
-//! What is wrong with a node, as far as it takes a daemon to find out: its uplinks, the directory, the other nodes.
+//! The checks of `migd doctor` that need a running daemon: uplinks, firewall, cluster store, and compatibility with
+//! other nodes.
 //!
-//! To add a check of this node, write a function that returns findings and list it in [`CHECKS`]. Checks of the machine
-//! that need no daemon are in [`crate::doctor`].
+//! To add a check of this node, write a function that returns findings and list it in [`CHECKS`]. Checks that need no
+//! daemon are in [`crate::doctor`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,15 +27,15 @@ const CHECKS: &[fn(&Node) -> Vec<Finding>] = &[uplinks, firewall, reverse_paths,
 const ANSWER: Duration = Duration::from_secs(2);
 /// How long another node may take to examine itself.
 const EXAMINATION: Duration = Duration::from_secs(20);
-/// Length of a request whose packets are as long as any.
+/// Size of a request that is large enough to fill packets of any MTU, in bytes.
 const LONG: usize = 20_000;
-/// Larger differences between clocks than this confuse programs.
+/// Clock skew above this is reported.
 const CLOCKS_MS: u64 = 1000;
 
-/// What is wrong with a node.
+/// Runs the checks on the named node, or on this one.
 ///
 /// # Errors
-/// When there is no such node, or its release can't tell.
+/// If there is no such node, or its release has no checks.
 pub async fn report(node: &Arc<Node>, name: Option<String>) -> Result<DoctorReport, ApiError> {
     let name = name.unwrap_or_else(|| node.name.clone());
     if name == node.name {
@@ -52,7 +53,7 @@ pub async fn report(node: &Arc<Node>, name: Option<String>) -> Result<DoctorRepo
     Ok(DoctorReport { node: Some(name), findings })
 }
 
-/// What is wrong with this node; what prevents most comes first.
+/// Runs all checks on this node, and returns the findings with the most severe first.
 pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     let state = node.paths.root().to_owned();
     let machine = tokio::task::spawn_blocking(move || doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()));
@@ -67,7 +68,7 @@ pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     findings
 }
 
-/// The directory, while it depends on this node.
+/// Reports a store that is only on this node although enough nodes are up to replicate it.
 fn replicas(node: &Node) -> Vec<Finding> {
     let alive = node.members.all().iter().filter(|member| member.is_alive()).count();
     let is_here = matches!(node.store.backend(), Some(Place::Local(_)));
@@ -75,13 +76,13 @@ fn replicas(node: &Node) -> Vec<Finding> {
 }
 
 fn alone(node: &str, wanted: usize, alive: usize) -> Option<Finding> {
-    let what = format!("the cluster's directory is on node {node} alone");
+    let what = format!("the cluster store is only on node {node}");
     let why = "if this machine fails, no job can be started or moved, and the cluster is lost with its disk";
     let remedy = format!("on {wanted} nodes: apt install etcd-server");
     (wanted > 1 && alive >= wanted).then(|| Finding::new(what, why, remedy))
 }
 
-/// Devices on which jobs' addresses are announced.
+/// Reports uplinks that are down or missing.
 fn uplinks(node: &Node) -> Vec<Finding> {
     let Ok(links) = sys::netlink::Netlink::open().and_then(|mut netlink| netlink.links()) else { return Vec::new() };
     let mut findings = Vec::new();
@@ -90,8 +91,8 @@ fn uplinks(node: &Node) -> Vec<Finding> {
             Some(link) if link.up => continue,
             Some(_) => (format!("the uplink {uplink} is down"), format!("ip link set {uplink} up")),
             None => (
-                format!("there is no uplink {uplink} any more"),
-                "restart the daemon with the present device as --uplink; `ip link` lists them".to_owned(),
+                format!("the uplink {uplink} no longer exists"),
+                "restart the daemon with the current interface as --uplink; `ip link` lists them".to_owned(),
             ),
         };
         findings.push(Finding::new(what, "clients on that network can't reach the jobs of this node", remedy));
@@ -99,8 +100,8 @@ fn uplinks(node: &Node) -> Vec<Finding> {
     findings
 }
 
-/// Rules of this machine that drop packets of jobs: of those that run here, or else of one that would get the first
-/// address.
+/// Reports firewall rules that drop job traffic. Uses the addresses of a local job, or else the first address of each
+/// prefix.
 fn firewall(node: &Node) -> Vec<Finding> {
     let of_job = |job: &Arc<crate::jobs::registry::LocalJob>| {
         node.job_cache.get(job.id()).map(|record| record.addresses().collect())
@@ -115,7 +116,7 @@ fn firewall(node: &Node) -> Vec<Finding> {
     });
     let mut findings = Vec::new();
     for obstacle in addresses.into_iter().flat_map(|address| node.machine.obstacles(address)) {
-        // One rule may be for both versions of the Internet Protocol.
+        // One rule may match both IPv4 and IPv6.
         if !findings.iter().any(|known: &Finding| known.what == obstacle.finding.what) {
             findings.push(obstacle.finding);
         }
@@ -123,7 +124,7 @@ fn firewall(node: &Node) -> Vec<Finding> {
     findings
 }
 
-/// The stricter of the values for all devices and for one counts, so migd's 0 for the jobs' devices doesn't help.
+/// The kernel uses the larger of the `all` and per-interface values, so migd's 0 on the jobs' interfaces is not enough.
 fn reverse_paths(node: &Node) -> Vec<Finding> {
     let path = "/proc/sys/net/ipv4/conf/all/rp_filter";
     let value = std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
@@ -131,8 +132,8 @@ fn reverse_paths(node: &Node) -> Vec<Finding> {
         return Vec::new();
     }
     vec![Finding::new(
-        format!("the kernel checks the sources of packets on all devices (net.ipv4.conf.all.rp_filter is {value})"),
-        "packets that wait while a job moves are dropped, and clients wait for a retransmission instead of milliseconds",
+        format!("reverse path filtering is enabled on all interfaces (net.ipv4.conf.all.rp_filter is {value})"),
+        "packets queued during a migration are dropped, so clients stall until they retransmit",
         doctor::set("net.ipv4.conf.all.rp_filter", "0"),
     )]
 }
@@ -143,11 +144,11 @@ async fn directory(store: &Store) -> Vec<Finding> {
         Err(error) => Err(error),
     };
     let Err(ApiError { message, hint, .. }) = asked else { return Vec::new() };
-    let why = "running jobs go on, but none can be started or moved";
+    let why = "running jobs are not affected, but none can be started or moved";
     vec![Finding::new(message, why, hint.unwrap_or_default()).preventing(Prevented::Run)]
 }
 
-/// Looks at this node beside each other one.
+/// Checks connectivity and compatibility with each other node.
 async fn others(node: &Arc<Node>) -> Vec<Finding> {
     let own = Arc::new(traits(node, node.address(), String::new()).await);
     let mut asked = JoinSet::new();
@@ -187,33 +188,35 @@ fn silent(name: &str, peer: &str, error: &PeerError) -> Finding {
     let remedy = match error {
         PeerError::NotListening { .. } => format!("on node {name}: systemctl restart migd"),
         _ => format!(
-            "check that the machine is up, and that no firewall drops TCP to {peer}; if the node is gone for ever: migd node \
-             forget {name}"
+            "check that the machine is up, and that no firewall drops TCP to {peer}; if the node is \
+             permanently gone: migd node forget {name}"
         ),
     };
-    Finding::new(format!("node {name} does not answer: {error}"), "jobs can't move to that node or from it", remedy)
+    Finding::new(format!("node {name} does not respond: {error}"), "jobs can't move to or from that node", remedy)
 }
 
 fn one_way(name: &str, node: &Node, reason: &str) -> Finding {
     let (own, peer) = (&node.name, node.peer);
     Finding::new(
-        format!("node {name} can't connect to this one: {reason}"),
-        "jobs can't move from there to here",
-        format!("on node {own}, let TCP connections to {peer} in: nft list ruleset | grep -n drop; iptables -S INPUT"),
+        format!("node {name} can't connect to node {own}: {reason}"),
+        "jobs can't move in that direction",
+        format!("on node {own}, allow TCP connections to {peer}: nft list ruleset | grep -n drop; iptables -S INPUT"),
     )
 }
 
 fn swallowed(name: &str, ip: &str) -> Finding {
     Finding::new(
-        format!("long packets get lost between this node and node {name}"),
-        "jobs can't move between them, and clients' connections hang after a move; a device on the way has a smaller MTU",
+        format!("large packets are lost between this node and node {name}"),
+        "jobs can't move between them, and client connections hang after a migration; a device on the path \
+         has a smaller MTU",
         format!(
-            "find the longest that passes: ping -M do -s 1472 {ip}; then on all nodes: ip link set dev DEVICE mtu SIZE"
+            "find the largest size that passes: ping -M do -s 1472 {ip}; then on all nodes: ip link set dev \
+             DEVICE mtu SIZE"
         ),
     )
 }
 
-/// How a node differs from this one, which asked and had its answer at these times.
+/// Reports incompatibilities between this node and another. The two times bracket the request that returned `theirs`.
 fn differences(name: &str, own: &Traits, theirs: &Traits, (asked_ms, answered_ms): (u64, u64)) -> Vec<Finding> {
     let mut findings = Vec::new();
     let lacking = [
@@ -224,15 +227,16 @@ fn differences(name: &str, own: &Traits, theirs: &Traits, (asked_ms, answered_ms
         let Some(why) = why else { continue };
         findings.push(Finding::new(
             format!("jobs can't move {way}: {why}"),
-            "programs have found out at their start what the processor can do, and would crash",
-            "let jobs be content with less: cpu-baseline = \"x86-64-v3\" in /etc/migd/migd.toml of all nodes, then: systemctl restart migd; it counts for jobs that start afterwards. Or give virtual machines one processor model",
+            "programs detect CPU features when they start, and would crash without them",
+            "set cpu-baseline = \"x86-64-v3\" in /etc/migd/migd.toml on all nodes, then: systemctl restart \
+             migd; it applies to jobs started afterwards. Or give all virtual machines the same CPU model",
         ));
     }
     let apart = theirs.clock_ms.abs_diff(theirs.clock_ms.clamp(asked_ms, answered_ms.max(asked_ms)));
     if apart > CLOCKS_MS {
         findings.push(Finding::new(
             format!("the clocks of this node and node {name} are {:.1} s apart", apart as f64 / 1000.0),
-            "the time jumps for a program that moves, which may end its sessions, leases and timers",
+            "the time jumps for a migrated program, which may expire its sessions, leases and timers",
             "on both nodes: apt-get install chrony && chronyc makestep; timedatectl shows whether it works",
         ));
     }
@@ -241,14 +245,15 @@ fn differences(name: &str, own: &Traits, theirs: &Traits, (asked_ms, answered_ms
     {
         findings.push(Finding::new(
             format!("the uplinks have different MTUs: {own} bytes here, {their} on node {name}"),
-            "after a move to the smaller one, a job's connections send packets that are too long",
+            "after a migration to the node with the smaller MTU, a job's connections send packets that are \
+             too large",
             format!("ip link set dev DEVICE mtu {} on both nodes", own.min(their)),
         ));
     }
     if own.pid_max < theirs.pid_max {
         findings.push(Finding::new(
-            format!("this node has fewer process numbers than node {name}: {} and {}", own.pid_max, theirs.pid_max),
-            "a job with a higher number can't move here, because its processes keep their numbers",
+            format!("kernel.pid_max is lower on this node than on node {name}: {} and {}", own.pid_max, theirs.pid_max),
+            "a job with a higher PID can't move to this node, because processes keep their PIDs",
             format!(
                 "sysctl -w kernel.pid_max={0} && echo kernel.pid_max={0} >> /etc/sysctl.d/60-migd.conf",
                 theirs.pid_max
@@ -258,7 +263,7 @@ fn differences(name: &str, own: &Traits, theirs: &Traits, (asked_ms, answered_ms
     findings
 }
 
-/// What of this node has to fit to others; answers [`PeerRequest::Compare`].
+/// The properties of this node that must be compatible with other nodes; the response to [`PeerRequest::Compare`].
 pub async fn traits(node: &Node, from: NodeAddress, padding: String) -> Traits {
     let unreachable = match from.name == node.name {
         true => None,
@@ -288,7 +293,7 @@ mod tests {
     #[test]
     fn a_directory_on_one_node_is_found_once_there_could_be_more() {
         assert!(alone("a", 3, 2).is_none());
-        assert!(alone("a", 1, 5).is_none(), "as the operator wants it");
+        assert!(alone("a", 1, 5).is_none(), "one replica is configured");
         assert!(alone("a", 3, 3).is_some_and(|finding| finding.remedy.contains("on 3 nodes")));
     }
 
@@ -314,10 +319,10 @@ mod tests {
         let theirs = Traits { machine: newer, clock_ms: 95_000, mtu: Some(9000), pid_max: 4_194_304, ..own.clone() };
         let findings = differences("b", &own, &theirs, (4990, 5000));
         let expected = [
-            ("from node b to this node: its processor lacks avx512f", "one processor model"),
+            ("from node b to this node: ", "same CPU model"),
             ("90.0 s apart", "chrony"),
             ("1500 bytes here, 9000 on node b", "mtu 1500"),
-            ("fewer process numbers", "kernel.pid_max=4194304"),
+            ("kernel.pid_max is lower", "kernel.pid_max=4194304"),
         ];
         assert_eq!(findings.len(), expected.len(), "{findings:#?}");
         for (finding, (what, remedy)) in findings.iter().zip(expected) {

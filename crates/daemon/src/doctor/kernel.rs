@@ -1,4 +1,4 @@
-//! What the kernel and its devices offer.
+//! Checks of kernel features and devices.
 
 use std::fs::OpenOptions;
 use std::io::ErrorKind;
@@ -7,7 +7,7 @@ use api::{Finding, Prevented};
 
 use super::Machine;
 
-/// Kinds of namespaces that each job gets: the name in /proc/PID/ns, and the parameter that limits their number.
+/// The namespaces that each job gets: the name in /proc/PID/ns, and the sysctl that limits their number.
 const NAMESPACES: [(&str, &str); 5] = [
     ("mnt", "user/max_mnt_namespaces"),
     ("net", "user/max_net_namespaces"),
@@ -15,25 +15,25 @@ const NAMESPACES: [(&str, &str); 5] = [
     ("ipc", "user/max_ipc_namespaces"),
     ("pid", "user/max_pid_namespaces"),
 ];
-/// Fewer namespaces than this may be used up by jobs and other programs.
+/// A namespace limit below this may be exhausted by jobs and other programs.
 const FEW_NAMESPACES: u64 = 100;
 
-/// Memory is copied while a job runs, so the kernel must say which pages were written meanwhile.
+/// Pre-copy requires the kernel to track dirty pages.
 pub(super) fn write_tracking(machine: &Machine) -> Vec<Finding> {
     if machine.abilities.tracks_writes {
         return Vec::new();
     }
     vec![Finding::new(
-        format!("the kernel ({}) doesn't say which memory a process writes", machine.abilities.release),
-        "all memory of a job is copied while the job stands still, some 0.5 s a gigabyte",
+        format!("the kernel ({}) can't track dirty pages", machine.abilities.release),
+        "all of a job's memory is copied while the job is paused, which takes about 0.5 s per gigabyte",
         "boot Linux 6.7 or later with CONFIG_USERFAULTFD=y and CONFIG_PROC_PAGE_MONITOR=y, or an older one with CONFIG_MEM_SOFT_DIRTY=y",
     )]
 }
 
-/// A job's control calls on sockets are answered by migd.
+/// The shim handles a job's socket syscalls through seccomp user notifications.
 pub(super) fn notifications(machine: &Machine) -> Vec<Finding> {
     let Some(actions) = machine.sysctl("kernel/seccomp/actions_avail") else {
-        // Without the directory there is no /proc/sys to speak of.
+        // If this is missing too, /proc/sys is not mounted and nothing can be concluded.
         if machine.sysctl("kernel/ostype").is_none() {
             return Vec::new();
         }
@@ -48,18 +48,18 @@ pub(super) fn notifications(machine: &Machine) -> Vec<Finding> {
 fn no_notifications(machine: &Machine, what: &str) -> Finding {
     Finding::new(
         format!("the kernel ({}) has no {what}", machine.abilities.release),
-        "migd can't answer the system calls with which a job makes connections, so no job could run",
+        "migd can't intercept a job's socket syscalls, so no job can run",
         "boot a kernel with CONFIG_SECCOMP_FILTER=y, Linux 6.7 or later",
     )
     .preventing(Prevented::Daemon)
 }
 
-/// Only needed under attack.
+/// The eBPF filter that drops spoofed packets matters only during a flood.
 pub(super) fn flood_filter(machine: &Machine) -> Vec<Finding> {
     let Err(error) = &machine.abilities.bpf else { return Vec::new() };
     vec![Finding::new(
         format!("the kernel refuses eBPF programs ({error})"),
-        "a flood of forged packets slows a job's connections down, because the kernel can't drop these packets",
+        "a flood of spoofed packets slows down a job's connections, because the kernel can't drop them early",
         "boot a kernel with CONFIG_BPF_SYSCALL=y, and give the daemon CAP_BPF",
     )]
 }
@@ -73,7 +73,7 @@ pub(super) fn tun(machine: &Machine) -> Vec<Finding> {
         _ => "modprobe tun && echo tun > /etc/modules-load.d/tun.conf",
     };
     let what = format!("{} can't be opened ({error})", path.display());
-    let why = "no job could be started or received, because each gets a TUN device for its packets";
+    let why = "no job can be started or received, because each needs a TUN device for its packets";
     vec![Finding::new(what, why, remedy).preventing(Prevented::Daemon)]
 }
 
@@ -88,7 +88,7 @@ pub(super) fn namespaces(machine: &Machine) -> Vec<Finding> {
             findings.push(
                 Finding::new(
                     format!("the kernel ({}) has no {kind} namespaces", machine.abilities.release),
-                    "no job could run, because each has namespaces of its own",
+                    "no job can run, because each needs its own namespaces",
                     "boot a kernel with CONFIG_NAMESPACES=y and CONFIG_NET_NS=y, CONFIG_PID_NS=y, CONFIG_IPC_NS=y, CONFIG_UTS_NS=y",
                 )
                 .preventing(Prevented::Daemon),
@@ -97,7 +97,7 @@ pub(super) fn namespaces(machine: &Machine) -> Vec<Finding> {
             let name = limit.replace('/', ".");
             let finding = Finding::new(
                 format!("only {most} {kind} namespaces are allowed ({name})"),
-                "each job takes one; when there are no more, jobs can't be started or received",
+                "each job needs one; at the limit, jobs can't be started or received",
                 format!("sysctl -w {name}=10000 && echo {name}=10000 > /etc/sysctl.d/60-migd-{kind}.conf"),
             );
             findings.push(if most == 0 { finding.preventing(Prevented::Run) } else { finding });

@@ -1,4 +1,4 @@
-//! The machine that is examined.
+//! The machine that the checks examine.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,7 +8,7 @@ use sys::ebpf::SharedWords;
 use sys::pagemap;
 use sys::uffd::{self, WriteTracker};
 
-/// A machine, as files and the kernel's answers show it. Tests make one of their own files.
+/// A machine as its files and kernel features show it. Tests point it at their own files.
 #[derive(Debug, Clone)]
 pub struct Machine {
     /// `/proc`.
@@ -17,27 +17,27 @@ pub struct Machine {
     pub dev: PathBuf,
     /// The daemon's state directory, if known.
     pub state: Option<PathBuf>,
-    /// What the kernel can do.
+    /// The kernel's features.
     pub abilities: Abilities,
-    /// The daemon's unit of systemd.
+    /// The daemon's systemd unit.
     pub unit: Option<Unit>,
 }
 
-/// What the kernel can do, tried out on this process alone. An error is the kernel's.
+/// The kernel's features, probed within this process.
 #[derive(Debug, Clone)]
 pub struct Abilities {
-    /// Its release.
+    /// The kernel release, as `uname -r` prints it.
     pub release: String,
-    /// It says which pages a running process writes: by write protection (Linux 6.7), or by soft-dirty bits.
+    /// Whether the kernel tracks dirty pages, by userfaultfd write protection (Linux 6.7) or by soft-dirty bits.
     pub tracks_writes: bool,
-    /// eBPF maps.
+    /// Whether an eBPF map can be created, or the kernel's error.
     pub bpf: Result<(), String>,
 }
 
-/// A unit of systemd.
+/// A systemd unit.
 #[derive(Debug, Clone)]
 pub struct Unit {
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// Its properties, as `systemctl show` prints them.
     pub properties: String,
@@ -55,7 +55,7 @@ impl Machine {
         }
     }
 
-    /// Adds the unit of this process if it is a service, otherwise the one that is usual for the daemon. Asks systemd.
+    /// Queries systemd for the daemon's unit: this process's own if it is a service, otherwise `migd.service`.
     #[must_use]
     pub fn with_unit(mut self) -> Self {
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -63,17 +63,17 @@ impl Machine {
         self
     }
 
-    /// A file below /proc without the white space around it; `None` if it can't be read.
+    /// The trimmed content of a file under /proc; `None` if it can't be read.
     pub fn proc(&self, path: &str) -> Option<String> {
         std::fs::read_to_string(self.proc.join(path)).ok().map(|text| text.trim().to_owned())
     }
 
-    /// A kernel parameter, named with slashes.
+    /// The value of a sysctl, whose name is written with slashes.
     pub fn sysctl(&self, name: &str) -> Option<String> {
         self.proc(&format!("sys/{name}"))
     }
 
-    /// A kernel parameter that is a number.
+    /// The value of a numeric sysctl.
     pub fn number(&self, name: &str) -> Option<u64> {
         self.sysctl(name)?.parse().ok()
     }
@@ -85,7 +85,7 @@ impl Machine {
         Some(line.trim().to_owned())
     }
 
-    /// The names of the network devices.
+    /// The names of the network interfaces.
     pub fn devices(&self) -> Vec<String> {
         // Not from /sys, which shows the devices of the namespace where it was mounted.
         let table = self.proc("self/net/dev").unwrap_or_default();
@@ -94,7 +94,7 @@ impl Machine {
 }
 
 impl Abilities {
-    /// Tried out once: a kernel doesn't change.
+    /// Probes the kernel once and caches the result.
     fn of_this_kernel() -> &'static Self {
         static KNOWN: OnceLock<Abilities> = OnceLock::new();
         let words = |error: std::io::Error| error.to_string();
@@ -116,19 +116,19 @@ impl Unit {
         (unit.property("LoadState") == Some("loaded")).then_some(unit)
     }
 
-    /// One of its properties.
+    /// The value of a property of the unit.
     pub fn property(&self, name: &str) -> Option<&str> {
         self.properties.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
     }
 }
 
-/// The service that the control groups of a process name; /proc/PID/cgroup has lines of `NUMBER:CONTROLLERS:PATH`.
+/// The service named in a process's cgroup paths. /proc/PID/cgroup has lines of `NUMBER:CONTROLLERS:PATH`.
 fn service_in(groups: &str) -> Option<String> {
     let path = groups.lines().find_map(|line| match line.splitn(3, ':').collect::<Vec<_>>()[..] {
         [_, "" | "name=systemd", path] if path.contains(".service") => Some(path),
         _ => None,
     })?;
-    // Below a user's manager, the innermost service counts.
+    // Under a user's service manager, use the innermost service.
     path.split('/').rev().find(|part| part.ends_with(".service")).map(str::to_owned)
 }
 

@@ -1,11 +1,11 @@
-//! What on a machine keeps migd from working, or from working well, with a remedy for each.
+//! Finds problems that prevent or degrade migd on a machine, each with a remedy.
 //!
-//! The same checks speak in four places: `migd doctor`, the start of the daemon, and the refusals of `migd run` and
-//! `migd move`. The checks here need no daemon and no other node; those that do are in `daemon/examine.rs`.
+//! The same checks run in `migd doctor`, at the daemon's start, and before `migd run` and `migd move`. Those in
+//! [`CHECKS`] need no daemon and no other node; the others are in the `cluster` module.
 //!
 //! To add a check, write a function that takes a [`Machine`] and returns findings, and list it in [`CHECKS`]. A check
-//! reads files below the machine's roots, so that a test can plant a fault, and stays silent about what it can't find
-//! out. Nothing here changes the machine.
+//! reads files relative to the machine's roots, so that a test can inject a fault, and reports nothing if it can't
+//! determine the result. No check changes the machine.
 
 pub(crate) mod cluster;
 mod kernel;
@@ -44,14 +44,14 @@ pub const CHECKS: &[Check] = &[
     storage::memory,
 ];
 
-/// Runs all checks; what prevents most comes first.
+/// Runs all checks, and returns the findings with the most severe first.
 pub fn examine(machine: &Machine) -> Vec<Finding> {
     let mut findings: Vec<Finding> = CHECKS.iter().flat_map(|check| check(machine)).collect();
     sort(&mut findings);
     findings
 }
 
-/// Puts what prevents most first.
+/// Sorts findings with the most severe first.
 pub fn sort(findings: &mut [Finding]) {
     findings.sort_by_key(|finding| match finding.prevents {
         Some(Prevented::Daemon) => 0,
@@ -61,7 +61,7 @@ pub fn sort(findings: &mut [Finding]) {
     });
 }
 
-/// The error for something that a finding prevents: the finding's words and its remedy.
+/// The error for an operation that a finding prevents, with the finding's remedy as its hint.
 pub fn refusal(finding: &Finding) -> ApiError {
     ApiError::new(ErrorKind::Unavailable, finding.sentence()).hint(format!("remedy: {}", finding.remedy))
 }

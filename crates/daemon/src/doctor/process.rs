@@ -1,10 +1,10 @@
-//! What the daemon may do, and what systemd does to it and its jobs.
+//! Checks of the daemon's privileges, resource limits and systemd unit.
 
 use api::{Finding, Prevented};
 
 use super::Machine;
 
-/// Capabilities without which no job can run and move, with their numbers in linux/capability.h.
+/// The capabilities needed to run and migrate jobs, with their numbers in linux/capability.h.
 const CAPABILITIES: [(&str, u32); 6] = [
     ("CAP_SETGID", 6),
     ("CAP_SETUID", 7),
@@ -13,9 +13,9 @@ const CAPABILITIES: [(&str, u32); 6] = [
     ("CAP_SYS_PTRACE", 19),
     ("CAP_SYS_ADMIN", 21),
 ];
-/// CAP_SYS_RESOURCE, with which a limit can be raised.
+/// CAP_SYS_RESOURCE, which allows raising a hard limit.
 const RESOURCE: u32 = 24;
-/// Fewer open files than this are used up by an ordinary server.
+/// An ordinary server can exhaust a limit on open files below this.
 const FEW_FILES: u64 = 16_384;
 
 pub(super) fn capabilities(machine: &Machine) -> Vec<Finding> {
@@ -28,7 +28,7 @@ pub(super) fn capabilities(machine: &Machine) -> Vec<Finding> {
     let remedy = "run it as root (sudo); in a unit, remove User=, CapabilityBoundingSet= and PrivateUsers=; in a container, \
                   use --privileged";
     let what = format!("migd lacks {}", missing.join(", "));
-    let why = "it can't make the network, the namespaces and the processes of jobs";
+    let why = "it can't create the network devices, namespaces and processes of jobs";
     vec![Finding::new(what, why, remedy).preventing(Prevented::Daemon)]
 }
 
@@ -36,19 +36,21 @@ fn effective(machine: &Machine) -> Option<u64> {
     u64::from_str_radix(&machine.status("CapEff")?, 16).ok()
 }
 
-/// A tracer with a filter may not suspend the filters of others (ptrace(2), PTRACE_O_SUSPEND_SECCOMP), and each job has
-/// one.
+/// Each job has a seccomp filter, which a tracer can't suspend if it has one itself (ptrace(2),
+/// PTRACE_O_SUSPEND_SECCOMP).
 pub(super) fn system_call_filter(machine: &Machine) -> Vec<Finding> {
     if machine.status("Seccomp").is_none_or(|mode| mode == "0") {
         return Vec::new();
     }
-    let remedy = "in the daemon's unit, remove what makes a filter (SystemCallFilter=, RestrictAddressFamilies=, \
-                  RestrictNamespaces=, LockPersonality=, MemoryDenyWriteExecute=, ProtectKernelModules=, ProtectClock= and so on), then: \
-                  systemctl daemon-reload && systemctl restart migd; in a container: --security-opt seccomp=unconfined";
+    let remedy = "in the daemon's unit, remove the settings that install a filter (SystemCallFilter=, \
+     RestrictAddressFamilies=, RestrictNamespaces=, LockPersonality=, MemoryDenyWriteExecute=, \
+     ProtectKernelModules=, ProtectClock= and so on), then: systemctl daemon-reload && systemctl restart \
+     migd; in a container: --security-opt seccomp=unconfined";
     vec![
         Finding::new(
             "migd itself runs under a seccomp filter",
-            "the kernel then doesn't let it stop jobs as a move needs, and jobs that were started so have to be restarted",
+            "the kernel then doesn't let it trace jobs as a migration requires, and jobs started under the \
+             filter must be restarted",
             remedy,
         )
         .preventing(Prevented::Move),
@@ -71,11 +73,11 @@ pub(super) fn open_files(machine: &Machine) -> Vec<Finding> {
             "in the daemon's unit: LimitNOFILE=1048576; in a shell, before the daemon is started: ulimit -Hn 1048576"
         }
     };
-    let why = "each connection of a job takes one, so a busy server refuses clients";
+    let why = "each connection of a job needs a file descriptor, so a busy server refuses clients";
     vec![Finding::new(format!("migd can open only {most} files"), why, remedy)]
 }
 
-/// Jobs are in the daemon's service and must outlive it.
+/// Jobs run in the daemon's systemd service and must outlive the daemon.
 pub(super) fn service(machine: &Machine) -> Vec<Finding> {
     let Some(unit) = &machine.unit else { return Vec::new() };
     let name = &unit.name;
@@ -90,9 +92,9 @@ pub(super) fn service(machine: &Machine) -> Vec<Finding> {
         );
         findings.push(Finding::new(format!("{name} has {property}={value}"), why, remedy));
     };
-    let why = "when the daemon is stopped or restarted, systemd ends all jobs with it";
+    let why = "when the daemon is stopped or restarted, systemd kills all jobs";
     judge("KillMode", &["process", "none"], why, "KillMode=process");
-    let why = "when one job runs out of memory, systemd ends the daemon and all other jobs";
+    let why = "when one job runs out of memory, systemd kills the daemon and all other jobs";
     judge("OOMPolicy", &["continue"], why, "OOMPolicy=continue");
     findings
 }

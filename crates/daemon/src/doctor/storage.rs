@@ -1,4 +1,4 @@
-//! Room for jobs: the state directory and memory.
+//! Checks of the state directory and of free memory.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -9,22 +9,23 @@ use nix::sys::statvfs::statvfs;
 
 use super::Machine;
 
-/// A job's output takes up to two files of 16 MB, and the directory's file grows.
+/// A job's log takes up to two files of 16 MB, and the embedded store grows.
 const LITTLE_SPACE: u64 = 256 << 20;
-/// Less memory than this is soon used up by any server.
+/// Available memory below this is reported.
 const LITTLE_MEMORY: u64 = 128 << 20;
-/// Less than one part in so many of the memory is little, too.
+/// Available memory below the total divided by this is reported too.
 const MEMORY_PART: u64 = 50;
 
-/// The directory must be there, writable, not full, and outlive a reboot.
+/// The state directory must be writable, have free space, and survive a reboot.
 pub(super) fn state(machine: &Machine) -> Vec<Finding> {
     let Some(path) = &machine.state else { return Vec::new() };
-    // Before the first start only its parent is there.
+    // Before the first start, only an ancestor exists.
     let Some(present) = path.ancestors().find(|path| path.is_dir()) else { return Vec::new() };
     let shown = path.display();
     if let Err(error) = try_to_write(present) {
-        let remedy = format!("df -h {shown}; mount | grep ' / '; touch {shown}/try: make room, or use another --state");
-        let why = "jobs can be neither started nor received there";
+        let remedy =
+            format!("df -h {shown}; mount | grep ' / '; touch {shown}/try: free some space, or use another --state");
+        let why = "jobs can't be started or received";
         let what = format!("the state directory {shown} can't be written ({error})");
         let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
         let prevented = if is_full { Prevented::Run } else { Prevented::Daemon };
@@ -38,7 +39,8 @@ pub(super) fn state(machine: &Machine) -> Vec<Finding> {
                 format!("the state directory {shown} has only {} MB of free space", free >> 20),
                 "when it is full, jobs can't be started or moved, and their output is lost",
                 format!(
-                    "make room: du -xh --max-depth=2 {shown} | sort -h | tail; `migd rm JOB` removes an ended job's log"
+                    "free some space: du -xh --max-depth=2 {shown} | sort -h | tail; `migd rm JOB` removes \
+                     an exited job's log"
                 ),
             ));
         }
@@ -46,7 +48,8 @@ pub(super) fn state(machine: &Machine) -> Vec<Finding> {
     if is_lost_at_boot(machine, path) {
         findings.push(Finding::new(
             format!("the state directory {shown} is in memory"),
-            "after a reboot the node has forgotten its cluster, and if it served the directory, the cluster is lost",
+            "after a reboot the node no longer knows its cluster, and if it served the cluster store, the \
+             cluster is lost",
             "stop the daemon, copy the directory to a disk, and start the daemon with it: cp -a /run/migd /var/lib/migd; \
              migd daemon --state /var/lib/migd ...",
         ));
@@ -54,7 +57,7 @@ pub(super) fn state(machine: &Machine) -> Vec<Finding> {
     findings
 }
 
-/// Whoever can write there commands all jobs, and the files tell what the cluster does.
+/// Write access to the state directory gives control of all jobs, and read access reveals the cluster's data.
 pub(super) fn access(machine: &Machine) -> Vec<Finding> {
     let Some(path) = &machine.state else { return Vec::new() };
     let Ok(found) = path.metadata() else { return Vec::new() };
@@ -62,13 +65,13 @@ pub(super) fn access(machine: &Machine) -> Vec<Finding> {
     let remedy = format!("chown root: {shown} && chmod 700 {shown}");
     let is_ours = found.uid() == 0 || found.uid() == rustix::process::geteuid().as_raw();
     if !is_ours || found.mode() & 0o022 != 0 {
-        let why = "others could put in files that the daemon trusts";
-        let what = format!("others than root can write to the state directory {shown}");
+        let why = "they could plant files that the daemon trusts";
+        let what = format!("users other than root can write to the state directory {shown}");
         return vec![Finding::new(what, why, remedy).preventing(Prevented::Daemon)];
     }
     if found.mode() & 0o055 != 0 {
-        let why = "they see the cluster's directory and the logs of jobs";
-        return vec![Finding::new(format!("others than root can read the state directory {shown}"), why, remedy)];
+        let why = "they can read the cluster store and the logs of jobs";
+        return vec![Finding::new(format!("users other than root can read the state directory {shown}"), why, remedy)];
     }
     Vec::new()
 }
@@ -80,13 +83,13 @@ fn try_to_write(directory: &Path) -> std::io::Result<()> {
     written
 }
 
-/// Whether a directory is on a file system without a disk. Nodes of a lab live no longer than the machine anyway.
+/// Whether a directory is on tmpfs or ramfs. Lab nodes are exempt, because they don't survive a reboot anyway.
 fn is_lost_at_boot(machine: &Machine, path: &Path) -> bool {
     if api::lab_paths::lab_around(path).is_some() {
         return false;
     }
     let mounts = machine.proc("self/mounts").unwrap_or_default();
-    // Device, place, kind and options. The longest place counts, and of equal ones the last.
+    // Fields: device, mount point, type, options. The longest matching mount point wins, and among equals the last.
     let places = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
         Some((Path::new(fields.next()?), fields.next()?))
@@ -107,7 +110,7 @@ pub(super) fn memory(machine: &Machine) -> Vec<Finding> {
     }
     vec![Finding::new(
         format!("only {} of {} MB of memory are free", free >> 20, all >> 20),
-        "jobs can't move here, and the kernel may end running ones",
-        "move jobs to another node: migd move JOB NODE; `ps aux --sort=-rss | head` shows what takes most",
+        "jobs can't migrate to this node, and the OOM killer may kill running ones",
+        "move jobs to another node: migd move JOB NODE; `ps aux --sort=-rss | head` shows the largest processes",
     )]
 }

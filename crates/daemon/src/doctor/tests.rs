@@ -1,4 +1,4 @@
-//! A sound machine made of files, on which each test case plants one fault.
+//! Each test case injects one fault into the files of a healthy fake machine.
 
 use std::fs;
 use std::path::Path;
@@ -72,11 +72,11 @@ impl Fake {
 
 type Plant = fn(&mut Fake);
 
-/// (the fault, words of what is found, words of its remedy, what it prevents)
+/// (function that injects the fault, expected text of the finding, expected text of its remedy, what it prevents)
 const FAULTS: &[(Plant, &str, &str, Option<Prevented>)] = &[
     (
         |fake| fake.machine.abilities.tracks_writes = false,
-        "the kernel (6.12.0) doesn't say which memory",
+        "the kernel (6.12.0) can't track dirty pages",
         "boot Linux 6.7",
         None,
     ),
@@ -126,12 +126,7 @@ const FAULTS: &[(Plant, &str, &str, Option<Prevented>)] = &[
         "grep -r ptrace_scope",
         Some(Prevented::Move),
     ),
-    (
-        |fake| fake.write("proc/loadavg", "9 9 9 1/32000 4"),
-        "32000 of 32768 process numbers",
-        "sysctl -w kernel.pid_max=",
-        None,
-    ),
+    (|fake| fake.write("proc/loadavg", "9 9 9 1/32000 4"), "32000 of 32768 PIDs", "sysctl -w kernel.pid_max=", None),
     (|fake| fake.write("proc/sys/fs/file-nr", "99000\t0\t100000"), "99000 of 100000 files", "fs.file-max=", None),
     (
         |fake| fake.machine.state = Some("/proc/self/nothing".into()),
@@ -139,8 +134,8 @@ const FAULTS: &[(Plant, &str, &str, Option<Prevented>)] = &[
         "another --state",
         Some(Prevented::Daemon),
     ),
-    (|fake| fake.open_state(0o770), "others than root can write to", "chmod 700", Some(Prevented::Daemon)),
-    (|fake| fake.open_state(0o755), "others than root can read", "chmod 700", None),
+    (|fake| fake.open_state(0o770), "users other than root can write to", "chmod 700", Some(Prevented::Daemon)),
+    (|fake| fake.open_state(0o755), "users other than root can read", "chmod 700", None),
     (
         |fake| {
             let place = fake.root.path().display().to_string();

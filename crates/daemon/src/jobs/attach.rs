@@ -1,11 +1,11 @@
-//! Streams a job's output and input, wherever the job runs and while it moves.
+//! Streams a job's output and input, wherever the job runs and across migrations.
 //!
-//! Three layers have the same interface, [`Attachment`]: [`local`] attaches to a job of this node (to its shim, or to
-//! its log after it ended), [`at`] to a job on any node until it moves, and [`following`] to a job until it ends.
+//! Three layers share the interface [`Attachment`]: [`local`] attaches to a job on this node (to its shim, or to its
+//! log after it has exited), [`at`] to a job on any node until it migrates, and [`following`] to a job until it exits.
 //!
-//! Output and input never wait for each other on any layer, because a job may read only after its output was read, and
+//! Output and input never block each other on any layer, because a job may read only after its output was consumed, or
 //! write only after it got input. Output is limited by its reader's speed. Input is limited by the sender's window, so
-//! the channels for input need no bound.
+//! the input channels are unbounded.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,22 +23,22 @@ use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, PeerRequest};
 
-/// Events in a channel; few, so that a reader that pauses makes the writer pause.
+/// Capacity of the event channel. It is small, so that a slow reader applies backpressure.
 const QUEUE: usize = 16;
-/// How long to look for a job that can't be found, as while its node's daemon restarts, before the stream fails.
+/// How long to keep trying to locate a job, for example while its node's daemon restarts, before the stream fails.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long to wait for the supervisor to find out why a shim closed a connection.
 const VERDICT: Duration = Duration::from_secs(10);
-/// How long the report of a job's end waits until its name and addresses are released, so that the next job can use
+/// How long the report of a job's exit waits for its name and addresses to be released, so that the next job can use
 /// them at once.
 const GIVING_BACK: Duration = Duration::from_secs(2);
-/// Pause before looking for a job again.
+/// Delay before locating the job again.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// An open stream of a job's output and input. It ends when `events` ends; dropping it detaches.
 #[derive(Debug)]
 pub struct Attachment {
-    /// What the job writes, and how it ends.
+    /// The job's output and its exit status.
     pub events: mpsc::Receiver<AttachEvent>,
     /// Input for the job.
     pub input: mpsc::UnboundedSender<AttachInput>,
@@ -61,7 +61,7 @@ impl Attachment {
 /// What to attach to.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Full id.
+    /// Full job ID.
     pub id: String,
     /// Where in the output to begin.
     pub from_offset: u64,
@@ -73,7 +73,7 @@ pub struct Request {
     pub input: bool,
 }
 
-/// Attaches to a job of this node until it ends or moves.
+/// Attaches to a job on this node until it exits or migrates.
 pub fn local(job: Arc<LocalJob>, request: Request) -> Attachment {
     let (attachment, mut pump) = Attachment::new();
     tokio::spawn(async move {
@@ -84,7 +84,7 @@ pub fn local(job: Arc<LocalJob>, request: Request) -> Attachment {
         if !matches!(job.standing().phase, Phase::Ended(_)) && from_shim(&job, &request, &mut next, &mut pump).await {
             return;
         }
-        // The shim sent no final event; the supervisor finds out how the job ended.
+        // The shim sent no final event; the supervisor finds out how the job exited.
         let over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::MovedAway { .. } | Phase::Failed(_));
         let last = match job.wait(VERDICT, over).await.map(|standing| standing.phase) {
             Some(Phase::Ended(ended)) => {
@@ -105,8 +105,8 @@ pub fn local(job: Arc<LocalJob>, request: Request) -> Attachment {
     attachment
 }
 
-/// Sends what a running job's log holds now, and nothing that the job writes meanwhile. `false` if the job doesn't run
-/// here.
+/// Sends the current content of a running job's log, without later output. Returns `false` if the job doesn't run on
+/// this node.
 async fn what_is_there(job: &LocalJob, request: &Request, pump: &Pump) -> bool {
     let snapshot = Snapshot::take(&job.paths.output());
     // Checked after the log was opened, because the log of a job that moves away is removed.
@@ -212,10 +212,10 @@ pub fn is_final(event: &AttachEvent) -> bool {
     }
 }
 
-/// Attaches to a job on node `place` until it ends or moves.
+/// Attaches to a job on node `place` until it exits or migrates.
 ///
 /// # Errors
-/// When that node does not answer or does not have the job.
+/// If that node does not respond or does not have the job.
 async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<Attachment, ApiError> {
     if place == node.name {
         let job = node.jobs.get(&request.id);
@@ -267,7 +267,7 @@ pub async fn serve_peer(stream: PeerStream, mut attachment: Attachment) -> std::
     let input = attachment.input.clone();
     let reader = tokio::spawn(async move {
         while let Ok(Some(message)) = protocol::read::<AttachInput>(&mut read_half).await {
-            // After the job's end input is discarded, but reading on shows when the other side closes the connection.
+            // Input after the job's exit is discarded. Reading continues in order to detect the peer's disconnect.
             let _ = input.send(message);
         }
     });
@@ -287,7 +287,8 @@ pub async fn serve_peer(stream: PeerStream, mut attachment: Attachment) -> std::
     result
 }
 
-/// Attaches to a job until it ends, and attaches again after each move. Here [`AttachEvent::Moved`] is only a notice.
+/// Attaches to a job until it exits, and reattaches after each migration. [`AttachEvent::Moved`] doesn't end this
+/// stream.
 pub fn following(node: Arc<Node>, place: String, request: Request) -> Attachment {
     let (attachment, pump) = Attachment::new();
     tokio::spawn(async move {
@@ -316,13 +317,13 @@ struct Follower {
     pending: VecDeque<(u64, Vec<u8>)>,
     accepted: u64,
     eof: bool,
-    /// Since when the job can't be reached.
+    /// When the job became unreachable.
     lost_since: Option<Instant>,
 }
 
 /// How one attachment of a [`Follower`] ended.
 enum Ending {
-    /// The job has moved to this node.
+    /// The job has migrated to the named node.
     Moved(String),
     /// The connection broke, and the job must be located again.
     Lost(ApiError),
@@ -401,7 +402,7 @@ impl Follower {
         }
     }
 
-    /// Records the progress, and cuts off output that was forwarded before.
+    /// Updates the stream offsets, and trims output that was already forwarded.
     fn note(&mut self, event: AttachEvent) -> Option<AttachEvent> {
         match event {
             AttachEvent::Output(mut output) => {
@@ -448,7 +449,7 @@ impl Follower {
 /// The offset at which the last `lines` lines of a job's output begin, as far as the log is on this node.
 ///
 /// # Errors
-/// When the log can't be read.
+/// If the log can't be read.
 pub fn tail_offset(job: &LocalJob, lines: u64) -> Result<u64, ApiError> {
     let snapshot = Snapshot::take(&job.paths.output());
     snapshot.and_then(|snapshot| snapshot.tail_offset(lines)).map_err(|error| unreadable(job, &error))
@@ -494,7 +495,7 @@ mod tests {
         let request = Request { id: file.spec.id.clone(), from_offset: 0, follow: true, tail: None, input: false };
         let job = LocalJob::new(file, JobPaths::new(directory.path()));
         let exit = Exit::Code(0);
-        // Its shim had ended before anybody could attach.
+        // The shim exited before the client attached.
         job.set(Phase::Ended(ExitFile { finished_ms: 0, ..ExitFile::now(exit) }), None);
         let mut attachment = local(Arc::clone(&job), request);
         for _ in 0..100 {

@@ -1,7 +1,7 @@
-//! Streams a job's packets for `migd pcap`, wherever the job runs and while it moves.
+//! Streams a job's packets for `migd pcap`, wherever the job runs and across migrations.
 //!
-//! Built like [`super::attach`], with packets in one direction only: [`at`] streams from a job on one node,
-//! [`following`] continues after each move.
+//! Built like [`super::attach`], but in one direction only: [`at`] streams from a job on one node, and [`following`]
+//! continues after each migration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,23 +15,24 @@ use super::registry::{LocalJob, Phase};
 use crate::node::Node;
 use crate::peer::protocol::{self, PeerRequest};
 
-/// Events in a channel; few, so that a slow reader slows down the shim, which counts the packets that it drops.
+/// Capacity of the event channel. It is small, so that backpressure reaches the shim, which counts the packets it
+/// drops.
 const QUEUE: usize = 4;
-/// How long to look for a job that can't be found, as while its node's daemon restarts, before the stream fails.
+/// How long to keep trying to locate a job, for example while its node's daemon restarts, before the stream fails.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long to wait for the supervisor to find out why a shim closed a connection.
 const VERDICT: Duration = Duration::from_secs(10);
-/// Pause before looking for a job again.
+/// Delay before locating the job again.
 const RETRY: Duration = Duration::from_millis(20);
 
-/// What to record.
+/// The parameters of a packet capture.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Full id of the job.
+    /// Full ID of the job.
     pub id: String,
-    /// The recording's number.
+    /// Identifies the capture.
     pub number: u64,
-    /// Bytes kept of each packet.
+    /// Maximum number of bytes captured from each packet.
     pub snap_length: u32,
 }
 
@@ -39,7 +40,7 @@ fn is_final(event: &CaptureEvent) -> bool {
     !matches!(event, CaptureEvent::Packets { .. })
 }
 
-/// The packets of a job of this node until it ends or moves, which the last event reports.
+/// Streams the packets of a job on this node until it exits or migrates, which the last event reports.
 pub fn local(job: Arc<LocalJob>, request: Request) -> mpsc::Receiver<CaptureEvent> {
     let (sender, receiver) = mpsc::channel(QUEUE);
     tokio::spawn(async move {
@@ -90,7 +91,7 @@ async fn from_shim(job: &LocalJob, request: &Request, events: &mpsc::Sender<Capt
     }
 }
 
-/// The packets of a job on node `place` until it ends or moves.
+/// Streams the packets of a job on node `place` until it exits or migrates.
 async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<mpsc::Receiver<CaptureEvent>, ApiError> {
     if place == node.name {
         let job = node.jobs.get(&request.id).ok_or_else(|| locate::not_found(&request.id))?;
@@ -125,7 +126,7 @@ async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<mpsc::Rec
     Ok(receiver)
 }
 
-/// The packets of a job until it ends, across its moves. Here [`CaptureEvent::Moved`] is only a notice.
+/// Streams the packets of a job until it exits. [`CaptureEvent::Moved`] doesn't end this stream.
 pub fn following(node: Arc<Node>, mut place: String, request: Request) -> mpsc::Receiver<CaptureEvent> {
     let (sender, receiver) = mpsc::channel(QUEUE);
     tokio::spawn(async move {

@@ -1,7 +1,7 @@
-//! Starts jobs anew that were lost with their node, if they were run with `--restart`.
+//! Restarts jobs that were run with `--restart` and were lost with their node.
 //!
-//! What such a job was started with is in the directory. `migd node forget` starts it on another node, under its name and with its
-//! addresses. If that fails, one node tries again and again ([`keep`]). It can't run twice, because only one job can have its name.
+//! The store keeps such a job's run request. `migd node forget` starts the job on another node, with the same name and
+//! addresses. If that fails, one node keeps retrying ([`keep`]). The job can't run twice, because job names are unique.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,17 +20,17 @@ use crate::migration::placement;
 use crate::node::Node;
 use crate::store::handle::Store;
 
-/// Pause between two looks at the lost jobs.
+/// Interval between checks for lost jobs.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Longest pause before a job is tried again that can't start.
+/// Maximum delay before a job that failed to start is retried.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// How long lost jobs are listed.
+/// How long lost jobs stay listed.
 const KEPT: Duration = Duration::from_hours(7 * 24);
 
-/// Held while this daemon starts lost jobs, so that none is tried twice at a time.
+/// Held while this daemon restarts lost jobs, so that no job is tried twice concurrently.
 static LOCK: Mutex<()> = Mutex::const_new(());
 
-/// Starts those of the lost jobs with these names that were run with `--restart`.
+/// Restarts the named lost jobs, if they were run with `--restart`.
 pub async fn start_lost(node: &Arc<Node>, names: &[String]) -> (Vec<RestartedJob>, Vec<WaitingJob>) {
     let (mut restarted, mut waiting) = (Vec::new(), Vec::new());
     let _alone = LOCK.lock().await;
@@ -46,13 +46,13 @@ pub async fn start_lost(node: &Arc<Node>, names: &[String]) -> (Vec<RestartedJob
     (restarted, waiting)
 }
 
-/// A job that could not start, and when it is tried again.
+/// The retry schedule of a job that failed to start.
 struct Attempt {
     next: Instant,
     pause: Duration,
 }
 
-/// Starts lost jobs that could not start before, for ever. One node does this for all.
+/// Retries lost jobs that failed to start. Only the first live node by name does this. Never returns.
 pub async fn keep(node: Arc<Node>) {
     let mut attempts: HashMap<JobId, Attempt> = HashMap::new();
     loop {
@@ -79,17 +79,17 @@ pub async fn keep(node: Arc<Node>) {
             if let Err(reason) = start(&node, &lost, &with).await {
                 let pause = attempts.get(id).map_or(PAUSE, |attempt| (attempt.pause * 2).min(RETRY_MAX));
                 attempts.insert(id.clone(), Attempt { next: Instant::now() + pause, pause });
-                tracing::warn!(job = %id, name = lost.job.name, reason, "the lost job can't start anew yet");
+                tracing::warn!(job = %id, name = lost.job.name, reason, "can't restart the lost job yet");
             }
         }
     }
 }
 
-/// The lost jobs that are to start anew, with their requests. What has no use any more is removed from the directory.
+/// The lost jobs to restart, with their encoded requests. Also removes obsolete records from the store.
 async fn find(store: &Store) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
     let Ok(cluster) = store.cluster() else { return Ok(Vec::new()) };
     let restarts = cluster.restarts().await?;
-    // In this order: a job that is lost meanwhile is in one of the two lists.
+    // List running jobs before lost ones, so that a job that is lost in between appears in at least one list.
     let jobs = if restarts.is_empty() { Vec::new() } else { cluster.jobs().await?.0 };
     let mut lost = cluster.lost_jobs().await?;
     let is_old = |lost: &LostJob| u128::from(unix_ms().saturating_sub(lost.since_ms)) > KEPT.as_millis();
@@ -101,14 +101,14 @@ async fn find(store: &Store) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
         match lost.iter().find(|lost| lost.job.id == id) {
             Some(lost) => found.push((lost.clone(), with)),
             None if jobs.iter().any(|job| job.id == id) => {}
-            // It has ended on a node of an earlier release.
+            // The job exited on a node of an earlier release, which left the request behind.
             None => cluster.forget_restart(&id).await?,
         }
     }
     Ok(found)
 }
 
-/// Starts a lost job on one of the nodes that take jobs, and returns that.
+/// Starts a lost job on the best node that accepts it, and returns that node's name.
 async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8]) -> Result<String, String> {
     let Restart { request, storage } = Restart::decode(with).map_err(|error| error.to_string())?;
     let mut candidates = heartbeat::candidates(node).await;
@@ -118,7 +118,7 @@ async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8]) -> Result<String, 
         let (at, of) = (Some(target.clone()), Some(lost.job.id.to_string()));
         match launch::run(node, RunRequest { node: at, in_place_of: of, ..request.clone() }, storage.clone()).await {
             Ok(job) => {
-                tracing::warn!(job = job.id, name = job.name, on = target, "a lost job was started anew");
+                tracing::warn!(job = job.id, name = job.name, on = target, "restarted a lost job");
                 if let Ok(cluster) = node.store.cluster()
                     && let Err(error) = cluster.forget_lost(&lost.job.id).await
                 {

@@ -1,4 +1,4 @@
-//! Starts jobs: gets an address and a record from the directory, makes the job's files, and starts a shim.
+//! Starts jobs: creates the job's record and addresses in the store, creates its directory, and starts its shim.
 
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
@@ -31,13 +31,13 @@ use crate::store::handle::Store;
 
 /// How long a shim may take to start the program.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a shim may take to mount the job's volumes. One that receives a job waits half of that for its source.
+/// How long a shim may take to mount the job's volumes. A receiving shim may spend half of this waiting for its source.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts a job, here or on the requested node, and waits until its program has been executed.
+/// Starts a job on this node or the requested one, and waits until its program has been executed.
 ///
 /// # Errors
-/// Why the job did not start; nothing of it is left then.
+/// Why the job did not start. Nothing is left behind.
 pub async fn run(node: &Arc<Node>, mut request: RunRequest, storage: StorageRequest) -> Result<JobView, ApiError> {
     match request.node.take() {
         Some(name) if name != node.name => {
@@ -46,13 +46,13 @@ pub async fn run(node: &Arc<Node>, mut request: RunRequest, storage: StorageRequ
                 return Err(too_old(&name, "can't restrict jobs"));
             }
             if request.restart && node.peers.revision(target.peer).await? < RESTART {
-                return Err(too_old(&name, "starts no jobs anew"));
+                return Err(too_old(&name, "doesn't support --restart"));
             }
             if storage == StorageRequest::default() {
                 return Ok(node.peers.ask_within(target.peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await?);
             }
             if node.peers.revision(target.peer).await? < STORAGE {
-                return Err(too_old(&name, "has no volumes or private directories"));
+                return Err(too_old(&name, "doesn't support volumes or private directories"));
             }
             node.peers
                 .ask_patiently(target.peer, &PeerRequest::RunWithStorage(Box::new(request), storage))
@@ -85,7 +85,7 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
     let mut env = request.env.clone();
     let user = match request.user.clone() {
         None => None,
-        // Users may be known to a server that is slow.
+        // The lookup can block on a slow name service such as LDAP.
         Some(text) => {
             let name = node.name.clone();
             let found = tokio::task::spawn_blocking(move || users::find(&text, &name)).await;
@@ -118,8 +118,8 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
     node.store.last_restore().settle().await;
     let record =
         node.store.cluster()?.create_job_anew(new, anew).await.map_err(|error| node.store.report_error(error))?;
-    // After the record was made: who drains this node reads the records after marking the node, and so finds this job
-    // unless it is refused here.
+    // Check after creating the record: a drain lists the records after it marks the node, so it either finds this job
+    // or the job is refused here.
     if let Err(error) = node.members.refuse_if_drained().await {
         supervise::release(&node.store, &node.job_cache, &record).await;
         return Err(error);
@@ -157,18 +157,19 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
         Some(_) => job.view().await.ok_or_else(|| {
             ApiError::new(
                 ErrorKind::Conflict,
-                format!("job {} moved to another node while it was started", job.label()),
+                format!("job {} moved to another node while it was starting", job.label()),
             )
         }),
         None => {
             let message = format!("job {} did not start within {} s", job.label(), START_TIMEOUT.as_secs());
-            let hint = format!("see {}; `migd ps` shows whether the job still starts", job.paths.shim_log().display());
+            let hint =
+                format!("see {}; `migd ps` shows whether the job is still starting", job.paths.shim_log().display());
             Err(ApiError::new(ErrorKind::Unavailable, message).hint(hint))
         }
     }
 }
 
-/// What the directory is to know, should the job be lost with its node (see `restart`).
+/// The data that the store needs to restart the job if its node is lost (see [`super::failover`]).
 async fn anew(store: &Store, Restart { request, storage }: Restart, name: &str) -> Result<Anew, ApiError> {
     let mut anew = Anew::default();
     if request.restart {
@@ -177,10 +178,12 @@ async fn anew(store: &Store, Restart { request, storage }: Restart, name: &str) 
         let with = with.encode().map_err(ApiError::internal)?;
         if with.len() > VALUE_MAX {
             let (bytes, most) = (with.len() >> 10, VALUE_MAX >> 10);
-            let message =
-                format!("the arguments and the environment of a job with --restart can have {most} KB, not {bytes}");
+            let message = format!(
+                "the arguments and environment of a job with --restart are limited to {most} KB, but have \
+                 {bytes} KB"
+            );
             return Err(
-                ApiError::new(ErrorKind::Invalid, message).hint("leave variables out: env -i PATH=$PATH migd run ...")
+                ApiError::new(ErrorKind::Invalid, message).hint("pass fewer variables: env -i PATH=$PATH migd run ...")
             );
         }
         anew.with = Some(with);
@@ -208,7 +211,7 @@ fn wanted(address: Option<String>) -> Wanted {
 /// Finds the sources of a job's mounts on this node.
 ///
 /// # Errors
-/// When one is missing.
+/// If one is missing.
 pub async fn prepare_mounts(node: &Arc<Node>, storage: JobStorage) -> Result<Prepared, ApiError> {
     attach::blocking(node, |node| Ok(mounts::prepare(&node.storage, storage))).await?
 }
@@ -216,7 +219,7 @@ pub async fn prepare_mounts(node: &Arc<Node>, storage: JobStorage) -> Result<Pre
 /// Tells a job's shim what to mount, and keeps the images attached until it has.
 ///
 /// # Errors
-/// When the job's file can't be written.
+/// If the job's file can't be written.
 pub fn give_mounts(job: &Arc<LocalJob>, Prepared { file, images }: Prepared) -> io::Result<()> {
     job.set_storage_file(file)?;
     if !images.is_empty() {
@@ -231,10 +234,10 @@ pub fn give_mounts(job: &Arc<LocalJob>, Prepared { file, images }: Prepared) -> 
     Ok(())
 }
 
-/// Makes the job's directory, starts its shim and supervises it from now on.
+/// Creates the job's directory, starts its shim and begins to supervise it.
 ///
 /// # Errors
-/// When the directory can't be made or the shim can't be executed; nothing is left then.
+/// If the directory can't be created or the shim can't be executed. Nothing is left behind.
 pub fn start(
     node: &Arc<Node>,
     spec: JobSpec,
@@ -286,7 +289,7 @@ pub fn start(
     }
 }
 
-/// Makes the job's directory, with the shim's listening socket in it.
+/// Creates the job's directory, and binds the shim's socket in it.
 fn prepare(job: &LocalJob) -> io::Result<UnixListener> {
     fs::DirBuilder::new().mode(0o700).recursive(true).create(job.paths.root())?;
     write_json(&job.paths.spec(), &job.file)?;
@@ -298,7 +301,7 @@ fn prepare(job: &LocalJob) -> io::Result<UnixListener> {
     UnixListener::bind(&socket)
 }
 
-/// The program's file name and some of the id's digits, so that the same program can be started twice.
+/// The default job name: the program's file name plus four digits of the ID, so that a program can be started twice.
 fn derive_name(program: &str, id: &JobId) -> String {
     let file = Path::new(program).file_name().map_or_else(|| "job".into(), |name| name.to_string_lossy());
     let clean: String = file.chars().filter(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')).collect();

@@ -1,4 +1,4 @@
-//! Finds jobs by name, id or prefix of an id, on any node.
+//! Finds jobs by name, ID or prefix of an ID, on any node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,22 +17,22 @@ use crate::store::job_cache::JobCache;
 
 /// How long another node may take to list its jobs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
-/// First and longest pause before the directory is asked again.
+/// Initial and maximum delay between retries of a store request.
 const RETRY: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(3);
-/// Shortest prefix of an id that selects a job.
+/// Shortest prefix of an ID that selects a job.
 const PREFIX_MIN: usize = 2;
 
-/// A job that was found.
+/// A job and the node that it is on.
 #[derive(Debug, Clone)]
 pub struct Located {
-    /// Full id.
+    /// Full job ID.
     pub id: String,
-    /// Name.
+    /// The job's name.
     pub name: String,
-    /// The node where it runs or ended.
+    /// The node on which the job runs or exited.
     pub node: String,
-    /// Whether it ended.
+    /// Whether the job has exited.
     pub ended: bool,
 }
 
@@ -48,7 +48,7 @@ impl Located {
         }
     }
 
-    /// The job's name and short id, for messages.
+    /// The job's name and short ID, for messages.
     pub fn label(&self) -> String {
         format!("{} ({})", self.name, &self.id[..self.id.len().min(12)])
     }
@@ -62,7 +62,7 @@ pub fn not_found(selector: &str) -> ApiError {
 /// A job's record in the store.
 ///
 /// # Errors
-/// When it has none, or the store doesn't respond.
+/// If it has none, or the store doesn't respond.
 pub async fn record(store: &Store, id: &str) -> Result<JobRecord, ApiError> {
     let parsed = id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?;
     store.cluster()?.job(&parsed).await.map_err(|error| store.report_error(error))?.ok_or_else(|| not_found(id))
@@ -76,13 +76,13 @@ pub fn here(jobs: &Registry, id: &str) -> Result<Arc<LocalJob>, ApiError> {
     jobs.get(id).ok_or_else(|| not_found(id))
 }
 
-/// Finds the job that a user means. Running jobs come before ended ones, and names before ids; of several ended jobs
-/// with the same name, the last one is found.
+/// Finds a job by name, ID or ID prefix. Running jobs take precedence over exited ones, and names over IDs. Among
+/// exited jobs with the same name, the latest wins.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`], [`ErrorKind::Ambiguous`].
 pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError> {
-    // Jobs of this node are found even if the directory doesn't answer.
+    // Local jobs are found even if the store is unreachable.
     let mut running: Vec<Located> = records(&node.store, &node.job_cache).await.0.iter().map(from_record).collect();
     for job in node.jobs.all() {
         let known = running.iter().any(|found| found.id == job.id());
@@ -117,7 +117,7 @@ pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError>
     }
     let mut error = not_found(selector);
     if !warnings.is_empty() {
-        error = error.hint(format!("some nodes could not be asked: {}", warnings.join("; ")));
+        error = error.hint(format!("some nodes could not be queried: {}", warnings.join("; ")));
     }
     Err(error)
 }
@@ -147,7 +147,7 @@ fn pick(jobs: &[Located], selector: &str) -> Result<Option<Located>, ApiError> {
     }
 }
 
-/// All job records; if the directory doesn't answer, the last known ones and a warning.
+/// All job records. If the store is unreachable, returns the cached records and a warning.
 async fn records(store: &Store, job_cache: &JobCache) -> (Vec<JobRecord>, Option<String>) {
     let failure = match store.cluster() {
         Ok(cluster) => match cluster.jobs().await {
@@ -166,7 +166,7 @@ async fn records(store: &Store, job_cache: &JobCache) -> (Vec<JobRecord>, Option
     (job_cache.all(), Some(warning))
 }
 
-/// The node where the job with this full id is now; `None` if that can't be found out.
+/// The node that currently has the job with this full ID; `None` if that can't be determined.
 pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
     let record = match node.store.cluster() {
         Ok(cluster) => cluster.job(&id.parse().ok()?).await,
@@ -174,13 +174,13 @@ pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
     };
     match record {
         Ok(Some(record)) => Some(record.owner.node),
-        // The job has ended; its last node has its log.
+        // The job has exited; its last node has its log.
         Ok(None) => everywhere(node).await.0.into_iter().find(|view| view.id == id).map(|view| view.node),
         Err(_) => None,
     }
 }
 
-/// Asks all nodes for their jobs, running or ended. Also returns a warning for each node that did not answer.
+/// Queries all nodes for their running and exited jobs. Also returns a warning for each node that did not respond.
 pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
     let mut asked = JoinSet::new();
     let mut warnings = Vec::new();
@@ -189,9 +189,9 @@ pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
         if *name == node.name {
             continue;
         }
-        // It is asked again every two seconds: nobody has to wait for it here.
+        // Don't wait for a node that is down; the heartbeat notices when it returns.
         if let Some(heard) = member.last_seen.filter(|_| !member.is_alive()) {
-            warnings.push(format!("node {name} does not answer since {} s", heard.elapsed().as_secs()));
+            warnings.push(format!("node {name} has not responded for {} s", heard.elapsed().as_secs()));
             continue;
         }
         let (name, peer) = (name.clone(), *peer);
@@ -209,7 +209,7 @@ pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
                 node.members.mark_seen(&name);
                 views.extend(more);
             }
-            Err(error) => warnings.push(format!("node {name} does not answer: {error}")),
+            Err(error) => warnings.push(format!("node {name} does not respond: {error}")),
         }
     }
     warnings.sort();
@@ -247,7 +247,7 @@ pub async fn list(node: &Arc<Node>, all: bool) -> JobList {
     JobList { jobs: truncate::listing(jobs), warnings }
 }
 
-/// A job as its directory record describes it, because its node does not answer.
+/// A listing entry built from a job's record alone, for when its node doesn't respond.
 pub fn from_record_only(record: &JobRecord) -> JobView {
     JobView {
         id: record.id.to_string(),
@@ -270,7 +270,7 @@ pub fn from_record_only(record: &JobRecord) -> JobView {
     }
 }
 
-/// The jobs that were lost with their nodes, if the directory answers.
+/// The jobs that were lost with their nodes; empty if the store is unreachable.
 async fn lost_views(store: &Store) -> Vec<JobView> {
     let lost = match store.cluster() {
         Ok(cluster) => cluster.lost_jobs().await.unwrap_or_default(),
@@ -286,7 +286,7 @@ async fn lost_views(store: &Store) -> Vec<JobView> {
     lost.iter().map(view).collect()
 }
 
-/// The job's record; retries until the directory answers.
+/// The job's record. Retries until the store responds.
 pub async fn ask_record(store: &Store, id: &str) -> Option<JobRecord> {
     let id = id.parse().ok()?;
     let mut pause = RETRY;

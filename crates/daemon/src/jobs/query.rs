@@ -1,7 +1,6 @@
-//! Forwards questions to a job, wherever it runs.
+//! Forwards queries to a job's shim on any node, and implements `migd inspect`.
 //!
-//! The daemon finds the job's node and forwards the question unread, to that node's daemon or to the job's shim. Only
-//! the client and the shim interpret questions and answers: see [`ShimRequest`].
+//! The daemon doesn't parse a query or its response. Only the client and the shim do: see [`ShimRequest`].
 
 use std::sync::Arc;
 
@@ -15,10 +14,10 @@ use crate::migration::{obstacles, preflight};
 use crate::node::Node;
 use crate::peer::protocol::{ASK, PeerRequest};
 
-/// Forwards a question to the job that a user means.
+/// Forwards a query to the job that `selector` names.
 ///
 /// # Errors
-/// When there is no such job, when its node or its shim does not answer, or when the shim refuses the question.
+/// If there is no such job, its node or shim doesn't respond, or the shim refuses the query.
 pub async fn ask(node: &Arc<Node>, selector: &str, question: Value) -> Result<JobAnswer, ApiError> {
     let found = locate::find(node, selector).await?;
     let answer = if found.node == node.name {
@@ -27,11 +26,11 @@ pub async fn ask(node: &Arc<Node>, selector: &str, question: Value) -> Result<Jo
         let owner = node.members.find(&found.node).await?;
         let request = match node.peers.revision(owner.peer).await? {
             ASK.. => PeerRequest::Ask { id: found.id.clone(), question },
-            // The first release has one request for each question.
+            // Release 0.1.0 has a separate request for each query.
             _ if question == serde_json::json!(ShimRequest::Sockets) => PeerRequest::Sockets { id: found.id.clone() },
             _ => {
                 let message =
-                    format!("node {} runs an older release of migd, which can't answer this question", owner.name);
+                    format!("node {} runs an older release of migd, which doesn't support this request", owner.name);
                 return Err(ApiError::new(ErrorKind::Unavailable, message).hint("update migd on that node"));
             }
         };
@@ -40,7 +39,8 @@ pub async fn ask(node: &Arc<Node>, selector: &str, question: Value) -> Result<Jo
     Ok(JobAnswer { job: found.label(), node: found.node, answer })
 }
 
-/// A job's details, from its daemon and its shim, with the node that `migd drain` would choose or why none takes the job.
+/// A job's details, from its daemon and its shim, with the node that `migd drain` would choose or why none takes the
+/// job.
 ///
 /// # Errors
 /// As [`ask`].
@@ -91,7 +91,7 @@ pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobInspection, A
         false => None,
     };
     let detail = detail.map(|mut detail| {
-        // What keeps all jobs of this node is no matter of the job's shim.
+        // The shim doesn't know about problems of the node that block every migration.
         if let Err(fault) = node.refuse_if_faulty(Prevented::Move) {
             let obstacle = obstacles::of_error(&fault);
             for (key, value) in

@@ -1,7 +1,7 @@
-//! Jobs whose addresses the cluster has given to others, because it took their node for gone: they leave the addresses to them.
+//! Makes jobs stop using addresses that the cluster reassigned after it declared their node lost.
 //!
-//! The node was expelled then (`migd node forget`), so it can't ask the directory. It asks other nodes as a machine without a certificate
-//! does ([`super::newcomers`]).
+//! `migd node forget` has expelled such a node, so it can't read the store. It queries other nodes without a client
+//! certificate instead ([`crate::server::join_requests`]).
 
 use std::net::SocketAddr;
 
@@ -13,13 +13,13 @@ use crate::peer::protocol::PeerRequest;
 use crate::pki::enroll;
 use crate::store::handle::Store;
 
-/// Most jobs in one question, which must fit into the first message of a machine without a certificate.
+/// Maximum number of jobs in one query, which must fit the size limit for unauthenticated requests.
 const JOBS_MAX: usize = 4000;
 
-/// Those of a node's jobs that have no record any more, if the holder of this key was expelled.
+/// Returns the `jobs` that no longer have a record, provided that `key` was expelled.
 ///
 /// # Errors
-/// When the directory doesn't answer.
+/// If the store is unreachable.
 pub async fn answer(store: &Store, key: &str, mut jobs: Vec<String>) -> Result<Vec<String>, ApiError> {
     let cluster = store.cluster()?;
     let (membership, _) = cluster.membership().await.map_err(|error| store.report_error(error))?;
@@ -31,7 +31,7 @@ pub async fn answer(store: &Store, key: &str, mut jobs: Vec<String>) -> Result<V
     Ok(jobs)
 }
 
-/// Asks these nodes, none of which talks to this one, which jobs of this node have lost their addresses.
+/// Asks `peers`, none of which accepts this node's heartbeats, which local jobs have lost their addresses.
 pub async fn ask(node: &Node, peers: Vec<SocketAddr>) {
     let Some(credentials) = node.peers.trust.credentials() else { return };
     let running = node.jobs.all().into_iter().filter(|job| job.standing().phase == Phase::Running && !job.is_cut_off());
@@ -45,14 +45,14 @@ pub async fn ask(node: &Node, peers: Vec<SocketAddr>) {
         let released: Result<Vec<String>, _> = enroll::ask(peer, credentials.authority(), &node.name, &question).await;
         if let Ok(released) = released {
             for job in running.iter().filter(|job| released.iter().any(|id| id == job.id())) {
-                cut_off(job, "this node was taken for gone").await;
+                cut_off(job, "the cluster declared this node lost").await;
             }
             return;
         }
     }
 }
 
-/// Has a job leave its addresses to others.
+/// Tells a job's shim to stop using the job's addresses.
 pub async fn cut_off(job: &LocalJob, reason: &str) {
     if !job.cut_off() {
         return;
@@ -62,12 +62,13 @@ pub async fn cut_off(job: &LocalJob, reason: &str) {
         Ok(()) => tracing::error!(
             job = job.label(),
             reason,
-            "the job's addresses are others' by now, so nobody reaches it here any more; to end it: migd kill {id}"
+            "the job's IP addresses were reassigned, so it is unreachable on this node; to stop it: migd \
+             kill {id}"
         ),
         // A shim of an earlier release doesn't know the request.
         Err(error) => tracing::error!(
             job = job.label(), reason, %error,
-            "the job's addresses are others' by now, and it still uses them: end it: migd kill {id}"
+            "the job's IP addresses were reassigned, but it still uses them; stop it: migd kill {id}"
         ),
     }
 }

@@ -1,8 +1,7 @@
-//! The jobs of this node: one [`LocalJob`] for each directory under `STATE/jobs`, supervised from its creation until it
-//! is forgotten.
+//! The registry of this node's jobs: one [`LocalJob`] for each directory under `STATE/jobs`.
 //!
-//! A job's shim reports the job's phase over a watch connection; `exit.json` holds its exit status. The daemon keeps
-//! nothing in memory that it can't find again after a restart.
+//! A job's shim reports the job's phase over a watch connection, and `exit.json` holds its exit status. The daemon can
+//! therefore rebuild the registry after a restart.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -18,9 +17,9 @@ use tokio::sync::watch;
 
 use crate::state_dir::write_json;
 
-/// How long a shim may take to answer a question.
+/// Timeout of an ordinary request to a shim.
 const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a shim may take to go through all processes and descriptors of its job.
+/// Timeout of a request for which the shim scans all processes and file descriptors of its job.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a job is doing, as seen from this node.
@@ -28,29 +27,29 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum Phase {
     /// The shim was started and has not reported anything yet.
     Starting,
-    /// The job is moving to this node.
+    /// The job is migrating to this node.
     Receiving,
     /// The job runs.
     Running,
-    /// The job is moving to another node.
+    /// The job is migrating to another node.
     Moving {
-        /// The target.
+        /// The target node.
         to: String,
     },
-    /// The process runs on another node; the sockets are here.
+    /// The job's processes run on another node, and this node is the home node that keeps its sockets.
     Home {
-        /// The owner.
+        /// The node that runs the processes.
         to: String,
     },
     /// The shim died; the daemon is finding out what happened to the job.
     Unclear,
-    /// The job is this node's and could not be started here. Its source may take it back.
+    /// This node won ownership of a migrating job but could not start it. The source may take it back.
     Unstarted,
-    /// The job ended. Its log is kept until the job is removed.
+    /// The job exited. Its log is kept until the job is removed.
     Ended(ExitFile),
-    /// The job could not be started or received. Final; its directory is gone.
+    /// The job could not be started or received. This phase is final, and the job's directory is deleted.
     Failed(ApiError),
-    /// The job belongs to another node. Final; its directory is gone.
+    /// The job belongs to another node. This phase is final, and the job's directory is deleted.
     MovedAway {
         /// The new owner.
         to: String,
@@ -71,24 +70,24 @@ pub struct Standing {
 pub struct LocalJob {
     /// The job file with which its shim was started.
     pub file: JobFile,
-    /// Its directory.
+    /// The paths in the job's directory.
     pub paths: JobPaths,
     standing: watch::Sender<Standing>,
-    /// Whether its name and addresses have been released.
+    /// Whether the job's name and addresses have been released in the store.
     given_back: watch::Sender<bool>,
-    /// The target of the move that is under way, from the request to its end: a shim can carry out one move at a time.
+    /// The target of the migration in progress. A shim performs only one migration at a time.
     wanted_at: Mutex<Option<String>>,
-    /// What became of the move from the owner of this epoch, if the directory couldn't say.
+    /// The outcome of the migration that began at this epoch, if it was decided while the store was unreachable.
     decision: Mutex<Option<(u64, TransferReply)>>,
-    /// Whether its addresses are others' by now.
+    /// Whether the cluster has reassigned the job's addresses.
     cut_off: AtomicBool,
-    /// As in its `storage.json`.
+    /// The content of the job's `storage.json`.
     storage: Mutex<StorageFile>,
-    /// The state of its files when it was last paused for a checkpoint.
+    /// The state of the job's files when it was last paused for a checkpoint.
     snapshot: Mutex<Option<StorageSnapshot>>,
 }
 
-/// Reserves a job for one move; other moves are refused until this is dropped.
+/// Reserves a job for one migration. Other migrations are refused until this is dropped.
 #[derive(Debug)]
 pub struct Departure(Arc<LocalJob>);
 
@@ -99,7 +98,7 @@ impl Drop for Departure {
 }
 
 impl LocalJob {
-    /// A job whose shim is being started, or was found.
+    /// Creates the entry for a job whose shim is being started or is already running.
     pub fn new(file: JobFile, paths: JobPaths) -> Arc<Self> {
         let standing = Standing { phase: Phase::Starting, epoch: file.epoch };
         let (standing, given_back) = (watch::Sender::new(standing), watch::Sender::new(false));
@@ -121,25 +120,25 @@ impl LocalJob {
         })
     }
 
-    /// Its volumes and private directories.
+    /// The job's volumes and private directories.
     pub fn storage(&self) -> JobStorage {
         self.storage.lock().unwrap_or_else(PoisonError::into_inner).storage.clone()
     }
 
-    /// Replaces its storage with one that needs no further mounts.
+    /// Replaces the job's storage description. The new one must need no additional mounts.
     ///
     /// # Errors
-    /// When its file can't be written.
+    /// If `storage.json` can't be written.
     pub fn set_storage(&self, storage: JobStorage) -> io::Result<()> {
         let mut file = self.storage.lock().unwrap_or_else(PoisonError::into_inner).clone();
         file.storage = storage;
         self.set_storage_file(file)
     }
 
-    /// Replaces its storage and its mounts, before its shim makes its namespaces.
+    /// Replaces the job's storage description and mounts. Call this before the shim creates the job's namespaces.
     ///
     /// # Errors
-    /// When its file can't be written.
+    /// If `storage.json` can't be written.
     pub fn set_storage_file(&self, file: StorageFile) -> io::Result<()> {
         let mut known = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
         if *known != file {
@@ -149,7 +148,7 @@ impl LocalJob {
         Ok(())
     }
 
-    /// The state of its files when it was last paused for a checkpoint.
+    /// The state of the job's files when it was last paused for a checkpoint.
     pub fn snapshot(&self) -> MutexGuard<'_, Option<StorageSnapshot>> {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -158,10 +157,10 @@ impl LocalJob {
         self.wanted_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reserves the job for a move to node `to`.
+    /// Reserves the job for a migration to node `to`.
     ///
     /// # Errors
-    /// The target of the move that is under way already.
+    /// The target of the migration that is already in progress.
     pub fn depart(self: &Arc<Self>, to: &str) -> Result<Departure, String> {
         let mut wanted_at = self.wanted_at();
         match &*wanted_at {
@@ -173,33 +172,33 @@ impl LocalJob {
         }
     }
 
-    /// Decides the move that began at this epoch, in the directory's place.
+    /// Records the outcome of the migration that began at this epoch, when the store is unreachable.
     pub fn decide(&self, epoch: u64, decision: TransferReply) {
         *self.decision.lock().unwrap_or_else(PoisonError::into_inner) = Some((epoch, decision));
     }
 
-    /// The decision on the move that began at this epoch, if the directory didn't make it.
+    /// The outcome that [`LocalJob::decide`] recorded for the migration that began at this epoch.
     pub fn decision(&self, epoch: u64) -> Option<TransferReply> {
         let decision = self.decision.lock().unwrap_or_else(PoisonError::into_inner);
         decision.as_ref().filter(|(decided, _)| *decided == epoch).map(|(_, decision)| decision.clone())
     }
 
-    /// Records that its addresses are others' by now. Returns whether that is new.
+    /// Records that the job's addresses were reassigned. Returns `false` if that was already known.
     pub fn cut_off(&self) -> bool {
         !self.cut_off.swap(true, Ordering::Relaxed)
     }
 
-    /// Whether its addresses are others' by now.
+    /// Whether the cluster has reassigned the job's addresses.
     pub fn is_cut_off(&self) -> bool {
         self.cut_off.load(Ordering::Relaxed)
     }
 
-    /// Whether a move of the job is under way.
+    /// Whether this daemon is migrating the job to another node.
     pub fn is_departing(&self) -> bool {
         self.wanted_at().is_some()
     }
 
-    /// The target of the move that is under way. This daemon may have been started since it began.
+    /// The target of the migration in progress, even if a previous daemon process began it.
     pub fn destination(&self) -> Option<String> {
         self.wanted_at().clone().or(match self.standing().phase {
             Phase::Moving { to } => Some(to),
@@ -207,12 +206,12 @@ impl LocalJob {
         })
     }
 
-    /// Its id.
+    /// The job's full ID.
     pub fn id(&self) -> &str {
         &self.file.spec.id
     }
 
-    /// The job's name and short id, for messages.
+    /// The job's name and short ID, for messages.
     pub fn label(&self) -> String {
         format!("{} ({})", self.file.spec.name, &self.id()[..self.id().len().min(12)])
     }
@@ -230,15 +229,15 @@ impl LocalJob {
         });
     }
 
-    /// Records that its name and addresses have been released.
+    /// Records that the job's name and addresses have been released.
     pub fn set_given_back(&self) {
         self.given_back.send_replace(true);
     }
 
-    /// Waits until its name and addresses have been released, no longer than `limit`.
+    /// Waits up to `limit` for the job's name and addresses to be released.
     pub async fn wait_given_back(&self, limit: Duration) {
         let mut receiver = self.given_back.subscribe();
-        // If the directory doesn't answer, the end of the job is reported all the same.
+        // The job's exit must be reported even if the store is unreachable.
         let _ = tokio::time::timeout(limit, receiver.wait_for(|given| *given)).await;
     }
 
@@ -246,21 +245,21 @@ impl LocalJob {
     pub async fn wait(&self, limit: Duration, mut until: impl FnMut(&Phase) -> bool) -> Option<Standing> {
         let mut receiver = self.standing.subscribe();
         let found = tokio::time::timeout(limit, receiver.wait_for(|standing| until(&standing.phase))).await;
-        // The sender lives as long as `self`, so waiting can't fail in another way.
+        // The sender lives as long as `self`, so only the timeout can fail.
         found.ok()?.ok().map(|standing| standing.clone())
     }
 
-    /// Sends the job's shim a request with one answer.
+    /// Sends a request to the job's shim and reads one response.
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`] when the shim does not answer, or the error that it answers.
+    /// [`ErrorKind::Unavailable`] if the shim doesn't respond, or the error in its response.
     pub async fn ask<R: serde::de::DeserializeOwned>(&self, request: &impl serde::Serialize) -> Result<R, ApiError> {
         let body = self.exchange(frame::encode(request)).await?;
         frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
     }
 
-    /// As [`LocalJob::ask`], for a request that takes long for a large job. `None` if the shim closes the connection, as one does that
-    /// doesn't know the request.
+    /// As [`LocalJob::ask`], with a timeout that suits large jobs. Returns `None` if the shim closes the connection,
+    /// which an older shim does for an unknown request.
     ///
     /// # Errors
     /// As [`LocalJob::ask`].
@@ -275,21 +274,21 @@ impl LocalJob {
         };
         match tokio::time::timeout(SURVEY_TIMEOUT, exchange).await {
             Ok(reply) => reply.map_err(|error| self.unavailable(&error.to_string()))?.map(Result::from).transpose(),
-            Err(_) => Err(self.unavailable(&format!("nothing within {} s", SURVEY_TIMEOUT.as_secs()))),
+            Err(_) => Err(self.unavailable(&format!("no response within {} s", SURVEY_TIMEOUT.as_secs()))),
         }
     }
 
-    /// What the shim answers to a request in a frame.
+    /// Sends an encoded request to the shim, and returns the body of its response.
     async fn exchange(&self, request: io::Result<Vec<u8>>) -> Result<impl AsRef<[u8]>, ApiError> {
         let exchange = async { api::Connection::connect(&self.paths.socket()).await?.exchange(&request?).await };
         match tokio::time::timeout(SHIM_TIMEOUT, exchange).await {
             Ok(answer) => answer.map_err(|error| self.unavailable(&error.to_string())),
-            Err(_) => Err(self.unavailable(&format!("nothing within {} s", SHIM_TIMEOUT.as_secs()))),
+            Err(_) => Err(self.unavailable(&format!("no response within {} s", SHIM_TIMEOUT.as_secs()))),
         }
     }
 
     fn unavailable(&self, reason: &str) -> ApiError {
-        ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not answer: {reason}", self.label()))
+        ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not respond: {reason}", self.label()))
             .hint(format!("see {}", self.paths.shim_log().display()))
     }
 
@@ -310,7 +309,7 @@ impl LocalJob {
             JobState::Running => self.ask::<ShimStatus>(&ShimRequest::Status).await.ok(),
             _ => None,
         };
-        // The first release didn't say.
+        // Shims of release 0.1.0 don't report their release.
         let release = status.as_ref().map(|status| status.release.clone().unwrap_or_else(|| "0.1.0".into()));
         let (pid, home) = status.map_or((None, None), |status| (status.pid, status.home));
         let spec = &self.file.spec;
@@ -336,11 +335,11 @@ impl LocalJob {
     }
 }
 
-/// The jobs of this node by id.
+/// The jobs of this node by ID.
 #[derive(Debug, Default)]
 pub struct Registry {
     jobs: Mutex<HashMap<String, Arc<LocalJob>>>,
-    /// Ids of jobs that run here and whose files can't be read or are gone.
+    /// IDs of jobs that run on this node but whose files are missing or unreadable.
     strays: Mutex<HashSet<String>>,
 }
 
@@ -350,7 +349,7 @@ impl Registry {
         self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The job with this full id.
+    /// The job with this full ID.
     pub fn get(&self, id: &str) -> Option<Arc<LocalJob>> {
         self.lock().get(id).cloned()
     }
@@ -359,27 +358,27 @@ impl Registry {
         self.strays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that a job runs here whose files can't be read or are gone.
+    /// Records a running job whose files are missing or unreadable.
     pub fn note_stray(&self, id: &str) {
         self.strays().insert(id.to_owned());
     }
 
-    /// Records that such a job has ended.
+    /// Records that a job passed to [`Registry::note_stray`] has exited.
     pub fn forget_stray(&self, id: &str) {
         self.strays().remove(id);
     }
 
-    /// Whether something of the job with this full id is here.
+    /// Whether the job with this full ID is registered, or runs on this node without its files.
     pub fn is_here(&self, id: &str) -> bool {
         self.lock().contains_key(id) || self.strays().contains(id)
     }
 
-    /// Whether any job has not ended.
+    /// Whether any job has not exited.
     pub fn any_runs(&self) -> bool {
         !self.strays().is_empty() || self.all().iter().any(|job| !matches!(job.standing().phase, Phase::Ended(_)))
     }
 
-    /// Adds a job; `false` if there is one with its id.
+    /// Adds a job. Returns `false` if its ID is already registered.
     pub fn insert(&self, job: &Arc<LocalJob>) -> bool {
         match self.lock().entry(job.id().to_owned()) {
             std::collections::hash_map::Entry::Occupied(_) => false,
@@ -390,7 +389,6 @@ impl Registry {
         }
     }
 
-    /// Forgets a job.
     pub fn remove(&self, id: &str) {
         self.lock().remove(id);
     }

@@ -1,4 +1,4 @@
-//! What the store keeps of a job that was run with `--restart`.
+//! The store's record of how to restart a job that was run with `--restart`.
 
 use std::io;
 
@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 /// How to start a job again.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Restart {
-    /// The job.
+    /// The job's run request.
     pub request: RunRequest,
-    /// Its volumes, by their ids.
+    /// Its volumes, by their IDs.
     pub storage: StorageRequest,
 }
 
 impl Restart {
-    /// The same with the storage that the job has now.
+    /// Replaces the requested storage with the storage that the job has now.
     pub fn with(mut self, storage: &JobStorage) -> Restart {
         let allow_stale_ms = self.storage.allow_stale_ms;
         self.storage = storage.to_request();
@@ -23,8 +23,8 @@ impl Restart {
         self
     }
 
-    /// A job without storage is stored as its bare request, which earlier releases can start. They fail to read any other, and so don't
-    /// start it without its volumes.
+    /// A job without storage is stored as its bare request, which earlier releases can start. They fail to read any
+    /// other, and so don't start it without its volumes.
     ///
     /// # Errors
     /// Never, since it is plain data.
@@ -39,7 +39,7 @@ impl Restart {
     /// Reads either form.
     ///
     /// # Errors
-    /// When it is neither.
+    /// If it is neither.
     pub fn decode(bytes: &[u8]) -> io::Result<Restart> {
         let bare = |_| Ok(Restart { request: serde_json::from_slice(bytes)?, storage: StorageRequest::default() });
         serde_json::from_slice(bytes).or_else(bare)

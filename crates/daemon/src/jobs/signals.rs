@@ -12,17 +12,17 @@ use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::PeerRequest;
 
-/// How long to retry a signal while the job moves.
+/// How long to retry a signal while the job is migrating.
 const KILL_PATIENCE: Duration = Duration::from_secs(20);
-/// How long SIGKILL may take to break a move.
+/// How long SIGKILL may take to interrupt a migration.
 const MOVE_PATIENCE: Duration = Duration::from_secs(2);
-/// Pause between tries.
+/// Delay between tries.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// Sends a signal to a job, wherever it runs; retries while the job moves.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`], [`ErrorKind::Invalid`] when the job has ended, [`ErrorKind::Unavailable`].
+/// [`ErrorKind::NotFound`], [`ErrorKind::Invalid`] when the job has exited, [`ErrorKind::Unavailable`].
 pub async fn kill(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiError> {
     let deadline = tokio::time::Instant::now() + KILL_PATIENCE;
     loop {
@@ -46,7 +46,7 @@ async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErr
     }
     let place = locate::find(node, id).await?;
     if place.node == node.name {
-        // The job has just left, and the directory does not show it yet; or it is just arriving.
+        // The job has just left and the store doesn't show that yet, or it is just arriving.
         return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is moving", place.label())));
     }
     let owner = node.members.find(&place.node).await?;
@@ -69,7 +69,7 @@ pub async fn kill_here(node: &Node, job: &LocalJob, signal: i32) -> Result<(), A
             Err(locate::not_found(job.id()))
         }
         Phase::Ended(ended) => {
-            let message = format!("job {} has ended: {}", job.label(), ended.exit);
+            let message = format!("job {} has exited: {}", job.label(), ended.exit);
             Err(ApiError::new(ErrorKind::Invalid, message))
         }
         Phase::Unclear => {
@@ -77,7 +77,8 @@ pub async fn kill_here(node: &Node, job: &LocalJob, signal: i32) -> Result<(), A
             Err(ApiError::new(ErrorKind::Unavailable, message))
         }
         Phase::Unstarted => {
-            let message = format!("job {} could not be started here and returns to the node it came from", job.label());
+            let message =
+                format!("job {} could not be started on its target and is returning to its source", job.label());
             Err(ApiError::new(ErrorKind::Conflict, message).hint("`migd ps` shows where it runs"))
         }
         Phase::Starting => Err(ApiError::new(ErrorKind::Conflict, format!("job {} is being started", job.label()))),
@@ -86,15 +87,15 @@ pub async fn kill_here(node: &Node, job: &LocalJob, signal: i32) -> Result<(), A
             if let Ok(ended) = tokio::time::timeout(MOVE_PATIENCE, job.ask(&kill)).await {
                 return ended;
             }
-            // The move stands still because the directory is silent.
+            // The migration is stuck because the store is unreachable.
             if resolve::resolve_here(node, job, None).await? == node.name {
                 return job.ask(&kill).await;
             }
-            // Where it runs it is asked next.
+            // The caller retries on the job's new node.
             Err(ApiError::new(ErrorKind::Conflict, format!("job {} has just moved", job.label())))
         }
         Phase::Running | Phase::Moving { .. } => match job.ask(&ShimRequest::Kill { signal }).await {
-            // The shim may have ended just now, and the phase be about to change.
+            // The shim may have just exited, and the phase may be about to change.
             Err(error) if error.kind == ErrorKind::Unavailable => {
                 let over = |phase: &Phase| !matches!(phase, Phase::Running | Phase::Moving { .. });
                 match job.wait(Duration::from_secs(1), over).await {

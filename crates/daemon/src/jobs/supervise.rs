@@ -1,8 +1,8 @@
-//! Supervises each job of this node from its start to its end.
+//! Supervises each local job from its start to its exit.
 //!
-//! One task per job holds a watch connection to the job's shim. When the connection ends, the shim's last event,
-//! `exit.json` and the directory together show what happened to the job. Only the node that the directory's record
-//! names as the owner releases the record, and only when the job is known to be gone.
+//! One task per job holds a watch connection to the job's shim. When it closes, the shim's last event, `exit.json` and
+//! the store together show what happened to the job. Only the owner named in the job's record releases the record, and
+//! only when the job is known to be gone.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,15 +25,15 @@ use crate::storage::mounts;
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
 
-/// First pause before a shim or the directory is asked again.
+/// Initial delay before a request to a shim or the store is retried.
 const RETRY: Duration = Duration::from_millis(100);
 /// How long a shim may take to send the job's file.
 const ANSWER: Duration = Duration::from_secs(5);
-/// Longest pause before the directory is asked again.
+/// Maximum delay between retries of a store request.
 const RETRY_MAX: Duration = Duration::from_secs(3);
-/// How many ended jobs a node remembers; the oldest are forgotten first.
+/// Maximum number of exited jobs that a node keeps. The oldest are removed first.
 const ENDED_MAX: usize = 200;
-/// Most bytes of their logs together: the state directory may be in memory.
+/// Maximum total size of their logs, in bytes. The state directory may be on tmpfs.
 const ENDED_LOG_BYTES: u64 = 512 << 20;
 
 /// Supervises a job whose shim was just started (`shim`), or which was found in the state directory (`None`).
@@ -43,8 +43,8 @@ pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimEnd>) {
         let last = watch(&node, &job).await;
         let moved = matches!(last, Some(ShimEvent::Moved { .. }));
         if moved {
-            // The shim has removed the routes to the job and no longer uses the job's files. The kernel takes a while
-            // to end the shim's process; the job may be back before that, with another shim.
+            // The shim has removed the job's routes and no longer uses its files. Its process can take a while to exit,
+            // and the job may return with a new shim before that.
             node.migrations.transfers().note_remains(job.id());
             forget(&node.jobs, &job);
         }
@@ -63,14 +63,14 @@ pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimEnd>) {
 /// Supervises the jobs that an earlier daemon left in the state directory.
 ///
 /// # Errors
-/// When the directory of the jobs can't be read.
+/// If the directory of the jobs can't be read.
 pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(node.paths.jobs())? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         let paths = node.paths.job(&name);
         if paths.root().is_symlink() && !paths.root().exists() {
-            // A job of a daemon that was started by hand, before the machine was restarted (see `earlier_state`).
+            // A dangling link to a job of a manually started daemon, from before a reboot (see `legacy_state`).
             std::fs::remove_file(paths.root())?;
             continue;
         }
@@ -89,15 +89,15 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
                 Recovered::Silent => {
                     tracing::error!(
                         path = %paths.spec().display(), %error,
-                        "the job's file is unusable and its shim doesn't answer: the job can't be listed or moved; restart \
-                         the daemon when the shim answers, or end the shim"
+                        "the job's file is unusable and its shim doesn't respond, so the job can't be listed \
+                         or moved; restart the daemon once the shim responds, or kill the shim"
                     );
                     node.jobs.note_stray(&name);
                     continue;
                 }
             },
         };
-        // An earlier release has written the values of the job's environment.
+        // Earlier releases saved the values of the job's environment; rewriting the file hides them.
         if file.spec.env.iter().any(|(_, value)| value != HIDDEN_VALUE)
             && let Err(error) = write_json(&paths.spec(), &file)
         {
@@ -107,7 +107,7 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
         node.jobs.insert(&job);
         found.push(job);
     }
-    // All jobs must be registered before this, because the end of one job checks the others (see `clean_up`).
+    // Register all jobs first, because cleaning up after one job checks the others (see `clean_up`).
     for job in found {
         tracing::info!(job = job.label(), "found");
         spawn(Arc::clone(node), job, None);
@@ -115,12 +115,12 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
     Ok(())
 }
 
-/// What the attempt to recover a job's file found.
+/// The result of an attempt to recover a job's file.
 enum Recovered {
     File(Box<JobFile>),
     /// There is no shim.
     Nobody,
-    /// The shim does not answer.
+    /// The shim does not respond.
     Silent,
 }
 
@@ -211,7 +211,7 @@ fn note(node: &Arc<Node>, job: &Arc<LocalJob>, event: &ShimEvent) {
 async fn conclude(node: &Arc<Node>, job: &Arc<LocalJob>, last: Option<ShimEvent>, fresh: bool) {
     clean_up(node, job);
     let ended = read_exit(&job.paths);
-    // A shim of an earlier daemon may be of a release that doesn't say when the job begins.
+    // Only for a shim that this daemon started: an older shim may not record when the job begins to run.
     let never_ran = fresh && job.file.receive && rollback::never_ran(job);
     let is_lost = never_ran && rollback::leave_to_source(node, job).await;
     match (ended, last) {
@@ -251,18 +251,18 @@ async fn conclude_death(node: &Arc<Node>, job: &Arc<LocalJob>) {
     let record = locate::ask_record(&node.store, job.id()).await;
     match record {
         Some(record) if record.owner.node != node.name => {
-            tracing::info!(job = job.label(), owner = record.owner.node, "the shim ended; the job is another node's");
+            tracing::info!(job = job.label(), owner = record.owner.node, "the shim exited; another node owns the job");
             job.set(Phase::MovedAway { to: record.owner.node }, Some(record.owner.epoch));
             forget(&node.jobs, job);
         }
         None if matches!(before, Phase::Receiving | Phase::Unstarted) => {
             // The job ended at its source before it could move.
-            let message = format!("job {} ended before it arrived", job.label());
+            let message = format!("job {} exited before it arrived", job.label());
             job.set(Phase::Failed(ApiError::new(ErrorKind::NotFound, message)), None);
             forget(&node.jobs, job);
         }
         _ => {
-            tracing::error!(job = job.label(), "the shim died and the job with it{}", last_words(job));
+            tracing::error!(job = job.label(), "the shim died, which killed the job{}", last_words(job));
             let ended = lost_now();
             keep_exit(job, &ended);
             conclude_ended(node, job, ended).await;
@@ -274,7 +274,7 @@ async fn conclude_ended(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) 
     end(node, job, ended);
     release_if_owned(node, job.id()).await;
     let (files, storage) = (Arc::clone(&node.storage), job.storage());
-    // A panic there is in the log.
+    // A panic has already been logged.
     let _ = tokio::task::spawn_blocking(move || mounts::delete_scratch(&files, &storage)).await;
     prune(node);
 }
@@ -302,7 +302,7 @@ async fn fail(node: &Arc<Node>, job: &Arc<LocalJob>, error: ApiError) {
         tracing::warn!(job = job.label(), %error, "the job could not be started");
         release_if_owned(node, job.id()).await;
     }
-    // In this order: see `forget`.
+    // The order matters: see `forget`.
     remove_directory(job);
     node.jobs.remove(job.id());
     job.set(Phase::Failed(error), None);
@@ -310,12 +310,12 @@ async fn fail(node: &Arc<Node>, job: &Arc<LocalJob>, error: ApiError) {
 
 /// Removes what is left of a job on this node.
 fn forget(jobs: &Registry, job: &LocalJob) {
-    // In this order: once the job isn't registered it may come back, into a directory of the same name.
+    // Remove the directory first: once the job is unregistered, it may return and recreate the directory.
     remove_directory(job);
     jobs.remove(job.id());
 }
 
-/// Removes what is left of a job that has ended here, because the job is about to return from a file. `false` if it has not ended.
+/// Removes an exited job, so that it can be restored from a checkpoint. Returns `false` if it has not exited.
 pub fn forget_ended(jobs: &Registry, job: &LocalJob) -> bool {
     let has_ended = matches!(job.standing().phase, Phase::Ended(_));
     if has_ended {
@@ -324,10 +324,10 @@ pub fn forget_ended(jobs: &Registry, job: &LocalJob) -> bool {
     has_ended
 }
 
-/// Removes an ended job of this node with its log.
+/// Removes an exited local job and its log.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`]; [`ErrorKind::Conflict`] when the job has not ended.
+/// [`ErrorKind::NotFound`]; [`ErrorKind::Conflict`] if the job has not exited.
 pub fn remove_ended(jobs: &Registry, id: &str) -> Result<(), ApiError> {
     let job = locate::here(jobs, id)?;
     match job.standing().phase {
@@ -339,7 +339,7 @@ pub fn remove_ended(jobs: &Registry, id: &str) -> Result<(), ApiError> {
         _ => {
             let message = format!("job {} is still running", job.label());
             Err(ApiError::new(ErrorKind::Conflict, message)
-                .hint(format!("end it first: migd kill {}", job.file.spec.name)))
+                .hint(format!("kill it first: migd kill {}", job.file.spec.name)))
         }
     }
 }
@@ -347,7 +347,7 @@ pub fn remove_ended(jobs: &Registry, id: &str) -> Result<(), ApiError> {
 /// Removes the job's directory.
 pub fn remove_directory(job: &LocalJob) {
     let path = job.paths.root();
-    // It may be a link, see `earlier_state`.
+    // It may be a symbolic link: see `legacy_state`.
     let linked = std::fs::read_link(path).ok();
     for path in linked.iter().map(PathBuf::as_path).chain([path]) {
         match std::fs::remove_dir_all(path) {
@@ -375,18 +375,18 @@ fn last_words(job: &LocalJob) -> String {
     }
 }
 
-/// Releases the address and the name of an ended job if the directory names this node as its owner.
+/// Releases the name and addresses of an exited job, if the store names this node as its owner.
 async fn release_if_owned(node: &Arc<Node>, id: &str) {
     match locate::ask_record(&node.store, id).await {
         Some(record) if record.owner.node == node.name => release(&node.store, &node.job_cache, &record).await,
         Some(record) => {
-            tracing::warn!(job = id, owner = record.owner.node, "the job ended here but belongs to another node")
+            tracing::warn!(job = id, owner = record.owner.node, "the job exited on this node but belongs to another")
         }
         None => {}
     }
 }
 
-/// Releases the address and the name of a job; retries until the directory answers.
+/// Releases a job's name and addresses. Retries until the store responds.
 pub async fn release(store: &Store, job_cache: &JobCache, record: &JobRecord) {
     let mut pause = RETRY;
     loop {
@@ -415,7 +415,7 @@ fn prune(node: &Arc<Node>) {
     let mut bytes = 0;
     for (newer, (_, job)) in jobs.iter().enumerate() {
         bytes += output::stored_bytes(&job.paths.output());
-        // The last one stays, however long its log is.
+        // Always keep the newest job, however large its log is.
         if newer >= ENDED_MAX || (newer > 0 && bytes > ENDED_LOG_BYTES) {
             forget(&node.jobs, job);
         }

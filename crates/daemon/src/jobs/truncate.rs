@@ -1,13 +1,14 @@
-//! Command lines in brief, for directory records and listings: one can be longer than all the rest of a cluster's jobs.
+//! Truncates command lines for store records and listings. A single one can be larger than all other job records
+//! together.
 
 use api::JobView;
 
-/// Most bytes of a job's command line in its directory record and in a listing.
+/// Maximum size of a job's command line in its store record and in a listing, in bytes.
 pub const COMMAND_BYTES: usize = 4096;
-/// Most bytes of all command lines in a listing, which must fit into a frame.
+/// Maximum total size of the command lines in a listing, which must fit into one frame.
 const LISTING_BYTES: usize = 16 << 20;
 
-/// A command cut to about this many bytes.
+/// Truncates a command line to about `bytes` bytes.
 pub fn command(argv: &[String], bytes: usize) -> Vec<String> {
     let mut room = bytes;
     let mut brief = Vec::new();
@@ -24,7 +25,7 @@ pub fn command(argv: &[String], bytes: usize) -> Vec<String> {
     brief
 }
 
-/// A listing whose commands are cut as its length demands.
+/// Truncates the command lines of a listing so that it fits into one frame.
 pub fn listing(mut jobs: Vec<JobView>) -> Vec<JobView> {
     let bytes = COMMAND_BYTES.min(LISTING_BYTES / jobs.len().max(1));
     for job in &mut jobs {

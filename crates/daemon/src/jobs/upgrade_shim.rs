@@ -1,4 +1,5 @@
-//! Gives a job that stays where it is a shim of this release: it goes to another node and comes back. Each move starts a new shim.
+//! Upgrades a job's shim to this release by migrating the job to another node and back. Each migration starts a new
+//! shim.
 
 use std::sync::Arc;
 
@@ -10,10 +11,11 @@ use crate::membership::heartbeat;
 use crate::migration::{placement, source};
 use crate::node::Node;
 
-/// Begins to move a job, as [`moves::begin`] does. One that is there already gets a new shim, if it has an old one.
+/// As [`source::begin`](super::super::migration::source::begin), but if the job is already on node `to` and has an old
+/// shim, upgrades the shim.
 ///
 /// # Errors
-/// As [`moves::begin`]; when no other node takes the job meanwhile.
+/// If the migration can't begin, or no other node can hold the job during the upgrade.
 pub async fn begin(
     node: &Arc<Node>,
     job: &Located,
@@ -29,7 +31,7 @@ pub async fn begin(
     }
 }
 
-/// Renews the shim of a job of this node, and reports the progress of both moves.
+/// Upgrades the shim of a local job, and reports the progress of both migrations.
 async fn renew(
     node: &Arc<Node>,
     job: &Located,
@@ -43,9 +45,9 @@ async fn renew(
     others.retain(|other| other.name != node.name);
     let Some(other) = placement::choose(&others, 0).map(|other| other.name.clone()) else {
         let message =
-            format!("job {} has a shim of release {release}, which can only be renewed on another node", job.label());
+            format!("job {} has a shim of release {release}, and upgrading it requires a second node", job.label());
         return Err(ApiError::new(ErrorKind::Conflict, message)
-            .hint("no other node takes jobs now; its clients notice nothing of the old shim"));
+            .hint("no other node takes jobs at the moment; the old shim doesn't affect the job's clients"));
     };
     let mut there = source::begin(node, job, &other, options).await?;
     let (events, receiver) = mpsc::unbounded_channel();
@@ -70,7 +72,7 @@ async fn renew(
     Ok(receiver)
 }
 
-/// Passes the progress on, and returns the end.
+/// Forwards progress events, and returns the final event.
 async fn forward(
     from: &mut mpsc::UnboundedReceiver<MigrationEvent>,
     to: &mpsc::UnboundedSender<MigrationEvent>,
@@ -80,12 +82,12 @@ async fn forward(
             // The client may have disconnected.
             Some(progress @ MigrationEvent::Progress { .. }) => drop(to.send(progress)),
             Some(end) => return end,
-            None => return MigrationEvent::Failed(ApiError::internal("the move ended without a word")),
+            None => return MigrationEvent::Failed(ApiError::internal("the migration ended without a result")),
         }
     }
 }
 
-/// Both moves as one, with the longer standstill.
+/// Combines the summaries of both migrations. The downtime is the longer of the two.
 fn sum(first: MoveSummary, second: MoveSummary) -> MoveSummary {
     MoveSummary {
         from: first.from,
@@ -107,7 +109,7 @@ fn stranded(job: &Located, at: &str, home: &str, end: &MigrationEvent) -> ApiErr
     };
     ApiError::new(
         ErrorKind::Conflict,
-        format!("job {} has a new shim, and runs on node {at} now: {reason}", job.label()),
+        format!("job {} has a new shim, but could not move back from node {at}: {reason}", job.label()),
     )
     .hint(format!("to bring it back: migd move {} {home}", job.name))
 }

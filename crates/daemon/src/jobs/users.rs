@@ -8,7 +8,7 @@ use nix::unistd::{self, Gid, Group, Uid, getgrouplist};
 /// The user of `USER[:GROUP]`, given by names or numbers, and the variables that describe its account.
 ///
 /// # Errors
-/// When this node has no such user or group.
+/// If this node has no such user or group.
 pub fn find(text: &str, node: &str) -> Result<(User, Vec<(String, String)>), ApiError> {
     let (name, group) = text.split_once(':').map_or((text, None), |(name, group)| (name, Some(group)));
     let failed = |error: nix::Error| ApiError::internal(format!("can't look up user {text} on node {node}: {error}"));
@@ -34,7 +34,7 @@ pub fn find(text: &str, node: &str) -> Result<(User, Vec<(String, String)>), Api
         (None, None, _) => {
             let message = format!("node {node} has no user {name:?}");
             return Err(ApiError::new(ErrorKind::Invalid, message)
-                .hint(format!("make one there: useradd --system {name}; `getent passwd` lists those it has")));
+                .hint(format!("create it on that node: useradd --system {name}; `getent passwd` lists the users")));
         }
     };
     let groups = match account.as_ref().and_then(|account| CString::new(account.name.as_str()).ok()) {
@@ -59,7 +59,7 @@ fn find_group(text: &str, node: &str) -> Result<u32, ApiError> {
         Ok(None) => {
             let message = format!("node {node} has no group {text:?}");
             Err(ApiError::new(ErrorKind::Invalid, message)
-                .hint(format!("make one there: groupadd --system {text}; `getent group` lists those it has")))
+                .hint(format!("create it on that node: groupadd --system {text}; `getent group` lists the groups")))
         }
         Err(error) => Err(ApiError::internal(format!("can't look up group {text} on node {node}: {error}"))),
     }

@@ -1,4 +1,4 @@
-//! `cluster.json`: where a node finds its cluster after a restart.
+//! `cluster.json`, from which a node finds its cluster after a restart.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,26 +15,26 @@ use crate::store::restore_record::Restoration;
 
 /// The file's name in the state directory.
 pub const FILE: &str = "cluster.json";
-/// A file in the state directory of a service that has not joined yet: which cluster to make or join, in options of the
-/// daemon's configuration. It goes once `cluster.json` is there.
+/// Name of the file in the state directory that tells a new service which cluster to create or join. It has the syntax
+/// of the configuration file, and is removed once `cluster.json` exists.
 pub const BOOTSTRAP_FILE: &str = "start.toml";
 
-/// `cluster.json`: what a node remembers of its cluster.
+/// The content of `cluster.json`: the data that a node needs to find its cluster after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
-    /// The cluster's id.
+    /// The cluster's ID.
     pub cluster: String,
-    /// The node that serves the directory, or this node's own address when none does.
+    /// The address of the daemon that serves the embedded store, or this node's own address if the backend is etcd.
     pub directory: SocketAddr,
-    /// The etcd that holds the directory, if one does.
+    /// The etcd cluster that holds the store, if any.
     pub etcd: Option<cluster_addr::etcd::Place>,
     /// Prefixes of the jobs' addresses, to which this node may have routes.
     #[serde(default)]
     pub prefixes: Vec<IpNet>,
-    /// The daemons of the cluster's nodes: any of them knows where the directory is.
+    /// The peer addresses of the cluster's nodes, each of which knows where the store is.
     #[serde(default)]
     pub nodes: Vec<SocketAddr>,
-    /// The last time the directory was restored from a copy.
+    /// The latest restore of the store from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<Restoration>,
 }
@@ -43,13 +43,13 @@ impl ClusterFile {
     /// Reads the file in a state directory; `None` if there is none.
     ///
     /// # Errors
-    /// When the file is damaged.
+    /// If the file is corrupt.
     pub fn read(state: &Path) -> anyhow::Result<Option<ClusterFile>> {
         let path = state.join(FILE);
         let damaged = || {
             format!(
-                "{} is damaged; remove it and start again with --join IP:PORT of another node (--create if this node \
-                 serves the cluster's directory)",
+                "{} is corrupt; remove it and start again with --join IP:PORT of another node (--create if \
+                 this node serves the cluster store)",
                 path.display()
             )
         };
@@ -60,10 +60,10 @@ impl ClusterFile {
     }
 }
 
-/// Records where this node finds its cluster after a restart.
+/// Writes `cluster.json` if its content has changed.
 ///
 /// # Errors
-/// When the file can't be written.
+/// If the file can't be written.
 pub fn remember(node: &Node, cluster: &ClusterRecord) -> std::io::Result<()> {
     let memory = node.paths.root().join(FILE);
     let etcd = match node.store.backend() {

@@ -10,10 +10,10 @@ use super::expel;
 use crate::node::Node;
 use crate::pki::{secure, tokens};
 
-/// Answers a request, with a value of the type that the request's documentation names.
+/// Handles a request. The response has the type that the request's documentation names.
 ///
 /// # Errors
-/// Why the request was not carried out.
+/// Why the request failed.
 pub async fn answer(node: &Arc<Node>, request: MembershipRequest) -> Result<serde_json::Value, ApiError> {
     match request {
         MembershipRequest::MakeToken { valid_s, replaces } => {

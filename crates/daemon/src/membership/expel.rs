@@ -1,7 +1,7 @@
-//! Sends a node away from the cluster.
+//! Expels a node from the cluster by revoking its key.
 //!
-//! The record in the directory decides. Each node watches it ([`super::membership`]), ends its connections to the node
-//! that is gone, and accepts none from it. A node that was down reads the record before it answers others.
+//! The store's record is authoritative. Each node watches it ([`super::key_sync`]), closes its connections to the
+//! expelled node, and accepts no new ones. A node that was down reads the record before it serves other nodes.
 
 use std::collections::HashSet;
 
@@ -17,10 +17,10 @@ use crate::pki::tokens;
 use crate::store::client::Place;
 use crate::store::replicas;
 
-/// Sends a node away.
+/// Expels a node.
 ///
 /// # Errors
-/// When the cluster can't do without the node, or has no such node.
+/// If there is no such node, or the cluster depends on it.
 pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
     let cluster = node.store.cluster()?;
     let refuse = |message: String, hint: String| Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
@@ -29,28 +29,24 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
     }
     let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
     if membership.security != Security::Secured {
-        let message = "this cluster takes any machine, so it can't keep one out".to_owned();
-        return refuse(message, "first give its nodes certificates: migd cluster secure".into());
+        let message = "this cluster is unsecured and admits any machine, so it can't expel one".to_owned();
+        return refuse(message, "secure it first: migd cluster secure".into());
     }
     let record = node.members.find(name).await?;
     if matches!(node.store.backend(), Some(Place::Remote(server)) if server == record.peer) {
-        let message =
-            format!("node {name} serves the cluster's directory, without which no job can be started or moved");
-        return refuse(
-            message,
-            "first move the directory: migd cluster migrate-directory etcd:http://HOST:2379".into(),
-        );
+        let message = format!("node {name} serves the cluster store, without which no job can be started or moved");
+        return refuse(message, "migrate the store first: migd cluster migrate-store etcd:http://HOST:2379".into());
     }
     let has_authority = membership.authorities.contains(name);
     if has_authority && !membership.authorities.contains(&node.name) {
-        let message = format!("node {name} has the key of the cluster's authority, and node {} doesn't", node.name);
+        let message = format!("node {name} has the CA key, and node {} doesn't", node.name);
         return match membership.authorities.iter().find(|other| *other != name) {
             Some(other) => refuse(message, format!("run the command on node {other}, which has it too")),
             None => refuse(
                 message,
                 format!(
-                    "copy identity/{} from its state directory (/var/lib/migd), or from a back-up, to another node, restart that \
-                     node's daemon, and run the command there",
+                    "copy identity/{} from its state directory (/var/lib/migd), or from a backup, to another \
+                     node, restart that node's daemon, and run the command on that node",
                     identity::authority::FILE
                 ),
             ),
@@ -72,7 +68,8 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
     Ok(Expelled { node: name.to_owned(), jobs: on_it.map(|job| job.name).collect() })
 }
 
-/// Ends all tokens, and expels those that have a certificate and never came: a node that could let machines in may have done so in secret.
+/// Revokes all join tokens, and expels keys that have a certificate but never joined: the expelled holder of the CA key
+/// may have issued them covertly.
 async fn shut_out_unknown(node: &Node) -> Result<(), ApiError> {
     tokens::withdraw_all(node).await?;
     let cluster = node.store.cluster()?;
@@ -86,11 +83,11 @@ async fn shut_out_unknown(node: &Node) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Takes over who belongs to the cluster. This node's connections to those that were expelled end, those of its jobs' shims too, and it
-/// accepts none from them.
+/// Applies the membership records. Closes the connections of this daemon and its shims to expelled nodes, and refuses
+/// new ones.
 ///
 /// # Errors
-/// When the list can't be written; it holds until the next start then.
+/// If the list can't be saved. It then applies only until the daemon restarts.
 pub async fn end_connections(jobs: &Registry, peers: &Peers, membership: &Membership) -> Result<(), CredentialsError> {
     let keys: HashSet<Fingerprint> = membership.expelled.keys().filter_map(|key| key.parse().ok()).collect();
     let known = peers.trust.expelled();

@@ -1,8 +1,8 @@
-//! Two clusters in one place: the first node was installed anew and has made another cluster, while the nodes of the
-//! old one still run jobs, with addresses that the new one could give out again.
+//! Prevents address conflicts between two clusters on one network. If the first node is reinstalled and creates a new
+//! cluster, the old cluster's nodes still run jobs whose addresses the new cluster could assign again.
 //!
-//! The old nodes keep looking for their directory there. When they are refused, they name their jobs, and the new
-//! cluster reserves the addresses.
+//! The old nodes keep trying to reach their store on that node. When it refuses them, they report their jobs, and the
+//! new cluster reserves those addresses.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,26 +17,26 @@ use crate::peer::PeerError;
 use crate::peer::protocol::{ForeignJob, Hello};
 use crate::store::handle::Store;
 
-/// Whether this is the answer of a node of another cluster.
+/// Whether the error is a refusal by a node of another cluster.
 pub fn is_refusal(error: &PeerError) -> bool {
     matches!(error, PeerError::Api(error) if error.kind == ErrorKind::Conflict)
 }
 
-/// Names the jobs of this node to a node of another cluster.
+/// Reports this node's running jobs to a node of another cluster.
 pub async fn report(node: &Node, stranger: SocketAddr) {
     let jobs = node.jobs.all();
-    // After a start it takes a moment until the end of a job shows in its phase.
+    // After a daemon restart, a job's phase shows its exit only after a moment.
     let has_ended = |job: &LocalJob| matches!(job.standing().phase, Phase::Ended(_)) || read_exit(&job.paths).is_some();
     let running = jobs.iter().filter(|job| !has_ended(job));
     let jobs: Vec<_> =
         running.map(|job| ForeignJob { name: job.file.spec.name.clone(), addresses: job.file.addresses() }).collect();
     if !jobs.is_empty() {
-        // It refuses the connection again, after it has read this.
+        // The peer reads the jobs in the hello, then refuses the connection again.
         let _ = node.peers.greet(stranger, jobs).await;
     }
 }
 
-/// Reserves the addresses of another cluster's jobs, as far as they are this cluster's too.
+/// Reserves the addresses of another cluster's jobs that lie in this cluster's prefixes.
 pub async fn reserve(store: &Store, network: &NetworkState, hello: &Hello) {
     let Ok(cluster) = store.cluster() else { return };
     // Nodes refuse each other for other reasons, too.
@@ -51,7 +51,7 @@ pub async fn reserve(store: &Store, network: &NetworkState, hello: &Hello) {
         }
         let name: String = format!("{}.{}", hello.node, job.name).chars().take(NAME_MAX).collect();
         match cluster.survey().await {
-            // An earlier start of this daemon did it.
+            // Already reserved before this daemon restarted.
             Ok(survey) if survey.reservations.contains_key(&name) => {}
             Ok(_) => match cluster.reserve(&name, &addresses).await {
                 Ok(_) => tracing::warn!(
@@ -62,7 +62,7 @@ pub async fn reserve(store: &Store, network: &NetworkState, hello: &Hello) {
                 ),
                 Err(error @ ClusterError::AddressUnavailable { .. }) => tracing::error!(
                     job = job.name, node = hello.node, ?addresses, %error,
-                    "a job of another cluster has the same address as one of this cluster: end one of them"
+                    "a job of another cluster has the same address as a job of this cluster: kill one of them"
                 ),
                 Err(_) => continue,
             },

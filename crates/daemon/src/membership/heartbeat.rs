@@ -1,4 +1,4 @@
-//! The other nodes: who they are and whether they answer.
+//! Heartbeats between nodes, and the node list and placement candidates that are derived from them.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,11 +23,11 @@ use crate::store::{etcd_member, lost_records, restore};
 /// Heartbeats between two runs of the address maintenance.
 const MAINTENANCE: u32 = 5;
 
-/// What a node says while it takes connections in clear.
-pub const CLEAR: &str =
-    "the nodes talk in clear, and anybody who reaches their ports can use them; `migd cluster secure` ends that";
+/// The warning of a node that accepts unencrypted connections.
+pub const CLEAR: &str = "traffic between nodes is unencrypted, and any host that reaches their ports can control them; to fix \
+     this: migd cluster secure";
 
-/// Updates the list of nodes and pings each of them, for ever.
+/// Refreshes the node list and pings each node periodically. Never returns.
 pub async fn heartbeat(node: Arc<Node>) {
     let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -38,7 +38,7 @@ pub async fn heartbeat(node: Arc<Node>) {
             topology_watch::update(&node).await;
             answers
         };
-        // Together: while the directory's node is down, its link needs another carrier.
+        // Concurrently, so that an unreachable store doesn't delay choosing a new carrier for its node's link.
         let (_, answers) = tokio::join!(refresh(&node.store, &node.members), ask);
         restore::follow(&node, &answers).await;
         // There may be new nodes.
@@ -56,7 +56,7 @@ pub async fn heartbeat(node: Arc<Node>) {
             let others = answers.iter().filter(|(member, _)| member.record.name != node.name);
             let (silent, others): (Vec<_>, Vec<_>) =
                 others.map(|(member, answer)| (answer.is_err(), member.record.peer)).unzip();
-            // Perhaps they don't talk to this node any more.
+            // If no node responds, this node may have been expelled.
             if silent.into_iter().all(|is_silent| is_silent) {
                 reassigned_addresses::ask(&node, others).await;
             }
@@ -69,7 +69,7 @@ pub async fn heartbeat(node: Arc<Node>) {
     }
 }
 
-/// Reads the list of nodes again. Returns a warning if the directory doesn't answer.
+/// Reloads the node list from the store. Returns a warning if the store is unreachable.
 pub async fn refresh(store: &Store, members: &Members) -> Option<String> {
     let error = match store.cluster() {
         Ok(cluster) => match cluster.marked_nodes().await {
@@ -88,7 +88,7 @@ pub async fn refresh(store: &Store, members: &Members) -> Option<String> {
     })
 }
 
-/// This node's answer to a ping.
+/// This node's response to a ping.
 pub fn pong(node: &Node) -> Pong {
     let present = node.jobs.all().iter().filter(|job| !matches!(job.standing().phase, Phase::Ended(_))).count();
     let load = Load { memory_free_bytes: sys::proc::free_memory(), jobs_present: present + node.migrations.arrivals() };
@@ -105,7 +105,7 @@ pub fn pong(node: &Node) -> Pong {
     }
 }
 
-/// The load of a node, if it answers and its release says it.
+/// A node's load; `None` if it doesn't respond or its release doesn't report load.
 pub async fn load(node: &Arc<Node>, name: &str) -> Option<Load> {
     if name == node.name {
         return pong(node).load;
@@ -114,7 +114,7 @@ pub async fn load(node: &Arc<Node>, name: &str) -> Option<Load> {
     node.peers.ask_within::<Pong>(peer, &PeerRequest::Ping, HEARTBEAT_TIMEOUT).await.ok()?.load
 }
 
-/// The nodes that can take a job now: they answer, and are not drained.
+/// The nodes that can take a job now: they respond and are not drained.
 pub async fn candidates(node: &Arc<Node>) -> Vec<Candidate> {
     let jobs = node.job_cache.all();
     let able = node.members.all().into_iter().filter(|member| !member.drained && member.is_alive()).collect();
@@ -127,7 +127,7 @@ pub async fn candidates(node: &Arc<Node>) -> Vec<Candidate> {
     answers.into_iter().filter_map(candidate).collect()
 }
 
-/// Asks each node how it is.
+/// Pings all nodes.
 pub async fn ask_all(node: &Arc<Node>) -> Vec<(Member, Result<Pong, PeerError>)> {
     ask(node, node.members.all()).await
 }
@@ -143,7 +143,7 @@ async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong
             } else {
                 let answer =
                     node.peers.ask_within::<Pong>(member.record.peer, &PeerRequest::Ping, HEARTBEAT_TIMEOUT).await;
-                // Another node may use the address of a node that is gone.
+                // Another node may have taken over the address of a removed node.
                 answer.and_then(
                     |pong| if pong.node == member.record.name { Ok(pong) } else { Err(stranger(&member, &pong)) },
                 )
@@ -159,7 +159,7 @@ async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong
                 node.members.set_links(&member.record.name, pong.links.clone());
             }
             Err(error) if member.is_alive() => {
-                tracing::warn!(node = member.record.name, %error, "the node does not answer")
+                tracing::warn!(node = member.record.name, %error, "the node does not respond")
             }
             Err(_) => {}
         }
@@ -168,7 +168,7 @@ async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong
 }
 
 fn stranger(member: &Member, pong: &Pong) -> PeerError {
-    let message = format!("node {} answers at {}", pong.node, member.record.peer);
+    let message = format!("node {} responded at {}", pong.node, member.record.peer);
     PeerError::Api(ApiError::new(ErrorKind::Unavailable, message))
 }
 

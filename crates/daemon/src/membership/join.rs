@@ -39,7 +39,7 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// How this node joins its cluster.
 #[derive(Debug, Clone)]
 pub enum Way {
-    /// Create the cluster, or continue to serve its directory.
+    /// Create the cluster, or continue to serve its store.
     Create {
         /// The prefixes of `--prefix`; empty for the defaults.
         prefixes: Vec<IpNet>,
@@ -48,12 +48,10 @@ pub enum Way {
     Join(SocketAddr),
 }
 
-/// Joins the cluster; returns once that is done.
+/// Joins the cluster, and returns once this node is a member. `etcd` is the value of `--store`.
 ///
 /// # Errors
-/// When the cluster refuses this node, or when a node that has never been in a cluster finds none.
-///
-/// `etcd` is the place of the directory, if `--directory` names one.
+/// If the cluster refuses this node, or a node that has never been in a cluster finds none.
 pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::Place>) -> anyhow::Result<()> {
     let remembered = ClusterFile::read(node.paths.root())?;
     if let Some(remembered) = &remembered {
@@ -63,7 +61,7 @@ pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::P
     tokio::spawn(replicas::supervise(Arc::clone(node)));
     let replicated = remembered.as_ref().and_then(|remembered| remembered.etcd.as_ref()?.nodes());
     let cluster = match way {
-        // The nodes with the directory may all be starting, and need each other for it.
+        // All replicas may be starting at once, and the store is unavailable until they have a quorum.
         Way::Create { .. } if replicated.is_some() => {
             let place = remembered.as_ref().and_then(|remembered| remembered.etcd.clone());
             join_until(node, node.peer, remembered.as_ref(), place.as_ref()).await?
@@ -88,7 +86,10 @@ pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::P
     };
     let id = cluster.record().id;
     if let Some(credentials) = node.peers.trust.credentials().filter(|credentials| credentials.cluster() != id) {
-        bail!("this node's certificate is for cluster {}, but the directory holds cluster {id}", credentials.cluster());
+        bail!(
+            "this node's certificate is for cluster {}, but the store belongs to cluster {id}",
+            credentials.cluster()
+        );
     }
     let is_restored = restore::learn(node).await?;
     key_sync::enter(node, &cluster, is_restored).await?;
@@ -98,28 +99,27 @@ pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::P
     }
     remember(node, &cluster.record())
         .with_context(|| format!("can't write {FILE} in {}", node.paths.root().display()))?;
-    // Where a service's first daemon found which cluster to join. It must not make another one, should the rest of the
-    // state directory get lost.
+    // Remove the bootstrap file, so that the daemon doesn't create a second cluster if the rest of its state is lost.
     let _ = std::fs::remove_file(node.paths.root().join(BOOTSTRAP_FILE));
     release_leaks(node, &cluster, &records).await?;
     lift_mark(node, &cluster).await?;
     let nodes = cluster.marked_nodes().await?;
     tracing::info!(cluster = id, prefixes = cluster.record().prefixes_in_words(), place = ?node.store.backend(), "joined");
     node.store.set_cluster(cluster);
-    // Only now: who sees this node list the others may start jobs on it.
+    // After `set_cluster`: a client that sees the node list may start jobs on this node at once.
     node.members.replace_all(nodes);
-    // Once more, with the other nodes.
+    // Save again, now with the other nodes' addresses.
     drop(remember(node, &node.store.cluster()?.record()));
     node.store.set_failure(None);
     Ok(())
 }
 
-/// Removes the mark of a node that was drained only until its machine starts anew.
+/// Removes a drain mark that was set only until the next boot, if the machine has rebooted since.
 async fn lift_mark(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
     let boot = cluster.drain_mark(&node.name).await?.and_then(|mark| mark.until_boot);
     if boot.is_some() && boot != machine::boot_id() {
         cluster.set_drain_mark(&node.name, None).await?;
-        tracing::info!("the machine was started anew; this node takes jobs again");
+        tracing::info!("the machine has rebooted; this node is no longer drained");
     }
     Ok(())
 }
@@ -128,24 +128,28 @@ fn own_record(node: &Node) -> NodeRecord {
     NodeRecord { name: node.name.clone(), peer: node.peer, hops: node.hops.clone() }
 }
 
-/// The place of the directory, for a daemon that creates or has created the cluster.
+/// Opens the store for a daemon that creates or has created the cluster.
 async fn own_place(
     store: &Store,
     paths: &StatePaths,
     etcd: Option<cluster_addr::etcd::Place>,
 ) -> anyhow::Result<Place> {
     let path = paths.directory();
-    // The file decides, because it records whether the directory has moved to an etcd.
+    // The embedded store's file takes precedence, because it records whether the store was migrated to etcd.
     if path.exists() || etcd.is_none() {
         let engine = Embedded::open(&path).with_context(|| {
             let path = path.display();
             format!(
-                "can't open the directory {path}; running jobs are not affected: restore a complete copy of the file and start again"
+                "can't open the cluster store {path}; running jobs are not affected: restore a complete copy \
+                 of the file and start again"
             )
         })?;
         let Some(to) = engine.moved() else {
             if let Some(etcd) = etcd {
-                bail!("this node serves a cluster's directory; move it with: migd cluster migrate-directory {etcd}");
+                bail!(
+                    "this node serves the embedded cluster store; to switch to etcd: migd cluster migrate-store \
+                 {etcd}"
+                );
             }
             return Ok(Place::Local(Arc::new(engine)));
         };
@@ -154,11 +158,11 @@ async fn own_place(
         finish(&etcd).await?;
         return Ok(Place::Etcd(Arc::new(etcd)));
     }
-    let Some(etcd) = etcd else { bail!("there is no directory") };
+    let Some(etcd) = etcd else { bail!("there is no cluster store") };
     Ok(Place::Etcd(Arc::new(store.connect_etcd(etcd).await?)))
 }
 
-/// The error for a node that is started with --create, already belongs to a cluster, and has no directory.
+/// The error for a node that is started with --create and already belongs to a cluster, but has no store.
 fn no_longer(remembered: &ClusterFile, node: &Node) -> String {
     let ClusterFile { cluster, directory, etcd, .. } = remembered;
     if let Some(etcd) = etcd {
@@ -168,8 +172,8 @@ fn no_longer(remembered: &ClusterFile, node: &Node) -> String {
     } else if *directory == node.peer {
         let path = node.paths.directory();
         format!(
-            "this node served the directory of cluster {cluster}, and {} is gone or empty: restore a copy of the file; \
-             without one the cluster is lost, and every node needs an empty --state for a new one",
+            "this node served the store of cluster {cluster}, but {} is missing or empty: restore a copy of \
+             the file; without one the cluster is lost, and every node needs an empty --state for a new one",
             path.display()
         )
     } else {
@@ -250,8 +254,8 @@ async fn join_until(
             return Err(error.context(format!("no cluster at {through}; is its daemon running?")));
         }
         if !reported && began.elapsed() > FIRST_JOIN {
-            // This node has its cluster, and serves its jobs. The service manager must not end the daemon because
-            // another node is down.
+            // This node knows its cluster and serves its jobs, so systemd must not time it out because another node is
+            // down.
             systemd::ready();
             reported = true;
         }
@@ -277,7 +281,7 @@ async fn join_once(
     let (server, etcd) = match (node.peers.connect(through).await, remembered) {
         _ if etcd.is_some() => (None, etcd.cloned()),
         (Ok(connection), _) => (connection.welcome.directory, connection.welcome.etcd),
-        // As when the directory's node was installed anew, with another cluster. The jobs of this node need their
+        // For example, the store's node was reinstalled with a new cluster. Keep retrying: local jobs need their
         // daemon.
         (Err(error), Some(_)) if foreign_jobs::is_refusal(&error) && node.jobs.any_runs() => {
             foreign_jobs::report(node, through).await;
@@ -312,7 +316,7 @@ async fn join_once(
     Ok(cluster)
 }
 
-/// Where the directory is, by the word of any node that this one remembers.
+/// Asks all previously known nodes where the store is, and returns the first response.
 async fn ask_around(
     node: &Arc<Node>,
     remembered: &ClusterFile,
@@ -330,15 +334,15 @@ async fn ask_around(
     None
 }
 
-/// Refuses a directory that holds another cluster than the one to which this node belongs, such as an etcd that was
-/// emptied and used again. Returns whether it holds any.
+/// Refuses a store that belongs to a different cluster, such as an etcd that was emptied and reused. Returns whether
+/// the store holds a cluster at all.
 async fn refuse_other(directory: &dyn Directory, remembered: Option<&ClusterFile>) -> anyhow::Result<bool> {
     let Some(found) = directory.get(CLUSTER_KEY).await? else { return Ok(false) };
     let there: ClusterRecord = cluster_addr::records::decode(CLUSTER_KEY, &found.value)?;
     match remembered {
         Some(remembered) if remembered.cluster != there.id => bail!(
-            "the directory holds cluster {}, but this node belongs to cluster {}; to let it join another cluster, end its \
-             jobs and start its daemon with an empty state directory",
+            "the store belongs to cluster {}, but this node belongs to cluster {}; to join another cluster, \
+             kill this node's jobs and start its daemon with an empty state directory",
             there.id,
             remembered.cluster
         ),
@@ -346,7 +350,7 @@ async fn refuse_other(directory: &dyn Directory, remembered: Option<&ClusterFile
     }
 }
 
-/// Refuses to join while another node with this name answers, because that node would lose its jobs to this one.
+/// Refuses to join while another node with this name responds, because that node would lose its jobs to this one.
 async fn refuse_twin(node: &Arc<Node>, directory: &dyn Directory) -> Result<(), Failure> {
     let key = cluster_addr::records::node_key(&node.name);
     let found = directory.get(&key).await.map_err(|error| Failure::Passing(error.into()))?;
@@ -368,9 +372,9 @@ async fn refuse_twin(node: &Arc<Node>, directory: &dyn Directory) -> Result<(), 
     }
 }
 
-/// Releases the names and addresses of this node's jobs that don't exist, because the machine was switched off, or
-/// because the daemon was killed after it had made the record and before it started the job. Runs before any job can be
-/// started here.
+/// Releases the names and addresses of jobs that the store lists on this node but that don't exist: the machine was
+/// powered off, or the daemon was killed between creating the record and starting the job. Runs before any job can
+/// start on this node.
 async fn release_leaks(node: &Arc<Node>, cluster: &Cluster, records: &[JobRecord]) -> anyhow::Result<()> {
     let shims = node.machine.shims();
     for record in records.iter().filter(|record| record.owner.node == node.name) {
@@ -389,12 +393,13 @@ async fn release_leaks(node: &Arc<Node>, cluster: &Cluster, records: &[JobRecord
     Ok(())
 }
 
-/// Keeps the addresses of a job that still runs although its files are gone, as after the state directory was emptied.
-/// Nothing can reach its shim any more.
+/// Keeps the addresses of a running job whose files are gone, for example because the state directory was emptied,
+/// until the job exits. Its shim's socket is gone too.
 fn keep_until_end(node: &Arc<Node>, record: JobRecord, shim: &RunningShim) {
     tracing::error!(
         job = %record.id, name = record.name, process = shim.process,
-        "the job still runs here, but its files in {} are gone, so nobody can reach or move it; to end it, end this process",
+        "the job is still running, but its files in {} are gone, so it can't be controlled or migrated; to \
+         stop it, kill this process",
         shim.directory.display()
     );
     node.jobs.note_stray(record.id.as_str());
@@ -408,8 +413,8 @@ fn keep_until_end(node: &Arc<Node>, record: JobRecord, shim: &RunningShim) {
     });
 }
 
-/// Refuses to start in a cluster that doesn't know the jobs which an emptied state directory has left running: it could
-/// give their addresses to others.
+/// Refuses to start if jobs from an emptied state directory are still running and the cluster doesn't know them: it
+/// could assign their addresses to other jobs.
 fn refuse_orphans(node: &Node, records: &[JobRecord]) -> anyhow::Result<()> {
     let known = |job: &str| node.jobs.is_here(job) || records.iter().any(|record| record.id.as_str() == job);
     let is_ours = |shim: &RunningShim| shim.directory.starts_with(node.paths.jobs()) && !known(&shim.job);
@@ -419,8 +424,8 @@ fn refuse_orphans(node: &Node, records: &[JobRecord]) -> anyhow::Result<()> {
         return Ok(());
     }
     bail!(
-        "jobs of another cluster are still running here, though the state directory {} has nothing of them. This cluster \
-         could give their addresses to other jobs: end them first (kill {})",
+        "jobs of another cluster are still running on this machine, although the state directory {} doesn't \
+         list them. This cluster could assign their addresses to other jobs: kill them first (kill {})",
         node.paths.root().display(),
         processes.join(" ")
     )

@@ -1,4 +1,4 @@
-//! Follows who belongs to the cluster, and answers the requests of `migd cluster` about that.
+//! Keeps this node's view of admitted and expelled keys in sync with the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,16 +16,16 @@ use crate::peer::{Acceptance, Peers};
 use crate::pki::{renew, tokens};
 use crate::store::handle::Store;
 
-/// Pause before a new watch after the last one ended.
+/// Delay before a new watch after the last one ended.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Follows who belongs to the cluster, for ever.
+/// Watches the membership records and applies their changes. Never returns.
 pub async fn follow(node: Arc<Node>) {
     loop {
         if let Ok(cluster) = node.store.cluster()
             && let Err(error) = follow_once(&node, cluster).await
         {
-            tracing::debug!(error = format!("{error:#}"), "following who belongs to the cluster");
+            tracing::debug!(error = format!("{error:#}"), "can't watch the cluster's membership");
         }
         tokio::time::sleep(RETRY).await;
     }
@@ -48,25 +48,25 @@ async fn follow_once(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
     }
 }
 
-/// Reads who belongs to the cluster, and records this node there. Before that it talks to no other node. `replaces`: this machine takes the
-/// place of whoever had its name.
+/// Reads the membership records and registers this node's key. The node serves no other node before this. With
+/// `replaces`, the key replaces the one that held the node's name.
 ///
 /// # Errors
-/// When this node was expelled, its name belongs to another, or the directory doesn't answer.
+/// If this node was expelled, its name belongs to another key, or the store is unreachable.
 pub async fn enter(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Result<()> {
     let Some(credentials) = node.peers.trust.credentials() else { return Ok(()) };
     let key = credentials.key().to_string();
     match cluster.claim_name(&node.name, &key, replaces.then(unix_ms)).await? {
         Claim::Granted => {}
         Claim::Taken => bail!(
-            "the name {} belongs to another machine now, which took this one's place; to let this one in again, end its \
+            "the name {} now belongs to a machine that replaced this one; to rejoin, kill this machine's \
              jobs, empty its state directory {}, and join with a token under another name",
             node.name,
             node.paths.root().display()
         ),
         Claim::Expelled(_) => bail!(
-            "this node was expelled from the cluster; to let it in again, end its jobs, empty its state directory {}, and \
-             join with a token",
+            "this node was expelled from the cluster; to rejoin, kill its jobs, empty its state directory \
+             {}, and join with a token",
             node.paths.root().display()
         ),
     }
@@ -76,18 +76,18 @@ pub async fn enter(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Re
     let (membership, _) = cluster.membership().await?;
     let has_authority = membership.authorities.contains(&node.name);
     if membership.security == Security::Open && has_authority && node.peers.trust.acceptance() == Acceptance::Secured {
-        // The cluster was made with certificates.
+        // The cluster was created with certificates.
         cluster.set_security(Security::Secured).await?;
     }
     Ok(expel::end_connections(&node.jobs, &node.peers, &membership).await?)
 }
 
-/// Whether the cluster knows the key of a certificate under the node's name. Once a node was expelled that had the authority's key, a
-/// certificate alone lets nobody in.
+/// Whether the certificate's key is registered under its node's name. Once a node that held the CA key has been
+/// expelled, a valid certificate alone is not enough.
 pub async fn knows(store: &Store, peers: &Peers, subject: &Subject) -> bool {
     match (peers.trust.knows(subject), store.cluster()) {
         (Some(true) | None, _) => true,
-        // It may have joined just now.
+        // The node may have joined since the keys were cached.
         (Some(false), Ok(cluster)) => {
             cluster.membership().await.is_ok_and(|(known, _)| match known.keys.get(&subject.node) {
                 Some(key) => *key == subject.key.to_string(),
@@ -105,7 +105,7 @@ async fn apply(node: &Node, membership: &Membership) -> anyhow::Result<()> {
         (Security::Closing, Acceptance::Open) => renew::obtain_first(node, membership).await?,
         (Security::Secured, Acceptance::Both) => {
             trust.close()?;
-            tracing::info!("from now on this node talks only to nodes with a certificate");
+            tracing::info!("this node now accepts only peers that have a certificate");
         }
         _ => {}
     }

@@ -1,4 +1,4 @@
-//! The connection between a job's node and the one where a client waits to put the job into a file.
+//! The connection between a job's node and the node on which `migd checkpoint` writes the file.
 
 use std::io;
 
@@ -11,18 +11,18 @@ use crate::jobs::registry::LocalJob;
 use crate::peer::protocol::{self, PeerRequest};
 use crate::peer::{PeerStream, Peers};
 
-/// Why a job can't be put into a file.
+/// The obstacle to checkpointing a job whose sockets are on its home node.
 pub fn obstacle(job: &LocalJob, record: &JobRecord) -> Option<Obstacle> {
     let home = record.home.as_ref()?;
     let name = &job.file.spec.name;
-    let remedy = format!("have the job follow them first: migd move {name} {home}");
+    let remedy = format!("move the job back to its sockets first: migd move {name} {home}");
     Some(Obstacle::new("sockets_at_home", format!("its sockets are on node {home}")).remedy(remedy))
 }
 
-/// For the job's node: connects to the node where a client waits for the job.
+/// On the job's node: connects to the node where the client waits.
 ///
 /// # Errors
-/// When that node does not answer, or the client is gone.
+/// If that node does not respond, or the client is gone.
 pub async fn connect(peers: &Peers, at: &NodeAddress, ticket: u64) -> Result<Link, ApiError> {
     let mut connection = peers.connect(at.peer).await?;
     let broken = |error: io::Error| {
@@ -32,13 +32,13 @@ pub async fn connect(peers: &Peers, at: &NodeAddress, ticket: u64) -> Result<Lin
     Link::of(&connection.stream).map_err(ApiError::internal)
 }
 
-/// For the client's node: leaves the connection to the client.
+/// On the client's node: hands the connection to the waiting client.
 ///
 /// # Errors
-/// When the stream fails.
+/// If the stream fails.
 pub async fn take(migrations: &Migrations, mut stream: PeerStream, ticket: u64) -> io::Result<()> {
     let Some(client) = migrations.waiting_clients().take(ticket) else {
-        let error = ApiError::new(ErrorKind::Unavailable, "the command that was to write the file has ended");
+        let error = ApiError::new(ErrorKind::Unavailable, "the command that was to write the checkpoint has exited");
         return protocol::write(&mut stream, &Reply::<()>::Error(error)).await;
     };
     protocol::write(&mut stream, &Reply::Ok(())).await?;

@@ -1,8 +1,8 @@
-//! Jobs in files: `migd checkpoint` and `migd restore`.
+//! `migd checkpoint` and `migd restore`.
 //!
-//! A file takes the place of a node. A checkpoint is a move into it and a restoration a move out of it, with the command line in the
-//! place of the other shim. In between the directory names the file as the job's owner ([`IN_FILE`]), so that the job keeps its name and
-//! addresses, and only one node can get it out.
+//! A checkpoint is a migration to a file, and a restore is a migration from it. The `migd` command plays the role of
+//! the other shim. In between, the store names the file as the job's owner ([`IN_FILE`]), so the job keeps its name and
+//! addresses, and only one node can restore it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,30 +30,30 @@ use crate::storage::{attach, snapshot};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
 
-/// How long a job's node may take to connect to the one with the file.
+/// How long the job's node may take to connect to the node that writes the file.
 const ARRIVAL: Duration = Duration::from_secs(20);
 
-/// A job that is on its way into a file.
+/// A checkpoint that has begun.
 pub struct Begun {
-    /// Its record.
+    /// The job's record.
     pub record: JobRecord,
-    /// The connection to its shim; `None` if the move has ended already.
+    /// The connection to the job's shim; `None` if the checkpoint has already ended.
     pub link: Option<ClientLink>,
-    /// The progress of the move.
+    /// Progress events.
     pub events: mpsc::UnboundedReceiver<MigrationEvent>,
 }
 
-/// Begins to move a job into a file of a client of this daemon.
+/// Begins to checkpoint a job to a file that a client of this daemon writes.
 ///
 /// # Errors
-/// When the move can't begin; the job is not affected then.
+/// If the checkpoint can't begin. The job is then unaffected.
 pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
     if job.ended {
         return Err(source::has_ended(&job.label()));
     }
     let owner = node.members.find(&job.node).await?;
     if node.peers.revision(owner.peer).await? < CHECKPOINT {
-        return Err(launch::too_old(&job.node, "puts no jobs into files"));
+        return Err(launch::too_old(&job.node, "can't checkpoint jobs"));
     }
     refuse_old_directory(node).await?;
     let record =
@@ -73,10 +73,10 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
             let late = || ApiError::new(ErrorKind::Unavailable, format!("node {} did not connect", job.node));
             Some(link.ok().and_then(Result::ok).ok_or_else(late)?)
         }
-        // Nothing but its end can come before the connection.
+        // The only event that can precede the connection is the final one.
         event = events.recv() => {
-            let lost = || MigrationEvent::Failed(ApiError::internal("the move ended without a word"));
-            // The receiver is in this function.
+            let lost = || MigrationEvent::Failed(ApiError::internal("the migration ended without a result"));
+            // This can't fail, because the receiver is still in scope.
             let _ = sender.send(event.unwrap_or_else(lost));
             None
         }
@@ -85,20 +85,21 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
     Ok(Begun { record, link, events })
 }
 
-/// A node of an earlier release that serves the directory lets nobody leave a job to a file.
+/// Refuses if the store's node runs an earlier release, which rejects a file as a job's owner.
 async fn refuse_old_directory(node: &Node) -> Result<(), ApiError> {
     match node.store.server_address().filter(|server| *server != node.peer) {
-        Some(server) if node.peers.revision(server).await? < CHECKPOINT => {
-            Err(launch::too_old(&format!("at {server}, which serves the directory,"), "knows no jobs in files"))
-        }
+        Some(server) if node.peers.revision(server).await? < CHECKPOINT => Err(launch::too_old(
+            &format!("at {server}, which serves the cluster store,"),
+            "doesn't support checkpoints",
+        )),
         _ => Ok(()),
     }
 }
 
-/// Has a node wait for a job that comes out of a file.
+/// Prepares a node to receive a job from a checkpoint file.
 ///
 /// # Errors
-/// When the job runs, when others have its name or addresses, or when the node doesn't take it.
+/// If the job is running, its name or addresses are taken, or the node refuses it.
 pub async fn restore(
     node: &Arc<Node>,
     request: RestoreRequest,
@@ -108,16 +109,17 @@ pub async fn restore(
     let RestoreRequest { record, cluster, spec, node: target } = request;
     let own = node.store.cluster()?.record().id.clone();
     if cluster != own {
-        let message = format!("the file is of cluster {cluster}, and node {} belongs to cluster {own}", node.name);
+        let message =
+            format!("the checkpoint is from cluster {cluster}, but node {} belongs to cluster {own}", node.name);
         return Err(ApiError::new(ErrorKind::Conflict, message)
-            .hint("restore it on a node of its own cluster, where its address is kept for it"));
+            .hint("restore it on a node of its own cluster, where its address is reserved"));
     }
     if spec.id != record.id.as_str() {
-        return Err(ApiError::new(ErrorKind::Invalid, "the file has the records of two jobs"));
+        return Err(ApiError::new(ErrorKind::Invalid, "the checkpoint file has records of two different jobs"));
     }
     let target = node.members.find(target.as_ref().unwrap_or(&node.name)).await?;
     if node.peers.revision(target.peer).await? < CHECKPOINT {
-        return Err(launch::too_old(&target.name, "takes no jobs out of files"));
+        return Err(launch::too_old(&target.name, "can't restore checkpoints"));
     }
     refuse_old_directory(node).await?;
     let (record, is_new) = settle(node, &record).await?;
@@ -126,7 +128,7 @@ pub async fn restore(
         let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
         let offer = MoveOffer { spec, record: record.clone(), source: node.address(), line_to: None, storage };
         let refused = |found: Vec<Obstacle>| {
-            obstacles::into_error(&format!("node {} doesn't take job {}", target.name, record.name), &found)
+            obstacles::into_error(&format!("node {} refuses job {}", target.name, record.name), &found)
         };
         source::offer(&node.peers, &target, offer).await?.map_err(refused)
     };
@@ -141,7 +143,7 @@ pub async fn restore(
     }
 }
 
-/// Has the target get the job's volumes, and check that its files are as they were.
+/// Tells the target to fetch the job's volumes and to verify that its files are unchanged.
 async fn prepare_files(
     peers: &Peers,
     target: &NodeAddress,
@@ -160,10 +162,10 @@ async fn prepare_files(
         .await?)
 }
 
-/// Records the state of the files of a job that is paused for a checkpoint, and holds these besides its volumes.
+/// Records the state of the volumes and `files` of a job that is paused for a checkpoint.
 ///
 /// # Errors
-/// When a file can't be read.
+/// If a file can't be read.
 pub async fn take_snapshot(node: &Arc<Node>, job: &LocalJob, files: Vec<HeldFile>) -> Result<(), ApiError> {
     let storage = job.storage();
     let taken = attach::blocking(node, |node| snapshot::take(&node.storage, storage, files)).await?;
@@ -171,10 +173,11 @@ pub async fn take_snapshot(node: &Arc<Node>, job: &LocalJob, files: Vec<HeldFile
     Ok(())
 }
 
-/// The state of a job's files when it was last paused for a checkpoint; none for a shim or a node of an earlier release.
+/// The state of a job's files when it was last paused for a checkpoint; `None` if its shim or node is of an earlier
+/// release.
 ///
 /// # Errors
-/// When the job's node doesn't respond, or the job has volumes that weren't recorded.
+/// If the job's node doesn't respond, or the job has volumes that weren't recorded.
 pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSnapshot>, ApiError> {
     let found = locate::find(node, id).await?;
     if found.node == node.name {
@@ -197,12 +200,12 @@ pub fn snapshot_here(jobs: &Registry, node_name: &str, id: &str) -> Result<Optio
     if snapshot.is_none() && !job.storage().mounts.is_empty() {
         let message = format!("the shim of job {} is too old to record its volumes", job.label());
         return Err(ApiError::new(ErrorKind::Conflict, message)
-            .hint(format!("renew it: migd move {} {}", job.file.spec.name, node_name)));
+            .hint(format!("upgrade the shim: migd move {} {}", job.file.spec.name, node_name)));
     }
     Ok(snapshot)
 }
 
-/// Makes sure that the file owns the job. Returns the job's record, and whether there was none.
+/// Ensures that the store lists the job as checkpointed. Returns the job's record, and whether it had to be created.
 async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool), ApiError> {
     let cluster = node.store.cluster()?;
     let label = format!("{} ({})", filed.name, filed.id.short());
@@ -216,21 +219,27 @@ async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool)
                 let is_alive = *owner == node.name
                     || node.members.all().iter().any(|member| member.record.name == *owner && member.is_alive());
                 let hint = match is_alive {
-                    true => format!("to go back to the file, end the job first: migd kill -s KILL {}", record.name),
-                    false => format!("node {owner} doesn't answer; if it is off for good: migd node forget {owner}"),
+                    true => {
+                        format!("to return to the checkpoint, kill the job first: migd kill -s KILL {}", record.name)
+                    }
+                    false => {
+                        format!("node {owner} doesn't respond; if it is permanently down: migd node forget {owner}")
+                    }
                 };
                 return Err(conflict(format!("job {label} runs on node {owner}")).hint(hint));
             }
             None => {}
         }
         if let Some(other) = jobs.iter().find(|job| job.name == filed.name) {
-            let message = format!("job {label} can't have its name again: job {} has it by now", other.id.short());
-            return Err(conflict(message).hint(format!("end that job first: migd kill {}", other.name)));
+            let message = format!("job {label} can't be restored: job {} now has its name", other.id.short());
+            return Err(conflict(message).hint(format!("kill that job first: migd kill {}", other.name)));
         }
         if let Some(address) = filed.addresses().find(|address| cluster.prefix_of(*address).is_none()) {
-            return Err(conflict(format!("the address {address} of job {label} is no longer the cluster's")));
+            return Err(conflict(format!(
+                "the address {address} of job {label} is no longer in the cluster's prefixes"
+            )));
         }
-        // Beyond the epochs of its former life, however often it has moved.
+        // The current time in seconds exceeds every epoch that the job can have had before.
         let owner = Owner { node: IN_FILE.to_owned(), epoch: unix_ms() / 1000 };
         let wanted = JobRecord { owner, home: None, reservation: None, ..filed.clone() };
         match cluster.restore_job(&wanted).await.map_err(|error| node.store.report_error(error))? {
@@ -238,22 +247,22 @@ async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool)
                 cluster.forget_lost(&record.id).await.map_err(|error| node.store.report_error(error))?;
                 return Ok((record, true));
             }
-            // Another job got its name, or another file the job, since the jobs were listed.
+            // Since the jobs were listed, another job took the name or another restore took the job.
             Restored::Recorded(record) => supervise::release(&node.store, &node.job_cache, &record).await,
             Restored::Known(_) => {}
             Restored::Taken { address, job } => {
                 let message =
-                    format!("job {label} can't have its address {address} again: job {} has it by now", job.short());
-                return Err(conflict(message).hint(format!("end that job first: migd kill {}", job.short())));
+                    format!("job {label} can't be restored: job {} now has its address {address}", job.short());
+                return Err(conflict(message).hint(format!("kill that job first: migd kill {}", job.short())));
             }
         }
     }
 }
 
-/// Gives up the name and the addresses of a job that is in a file. The file can still be restored as long as nobody else has them.
+/// Releases the name and addresses of a checkpointed job. The file can still be restored until they are reassigned.
 ///
 /// # Errors
-/// [`ErrorKind::Conflict`] when the job is not, or no longer, in a file.
+/// [`ErrorKind::Conflict`] if the job is not checkpointed.
 pub async fn give_up(store: &Store, job_cache: &JobCache, id: &str) -> Result<(), ApiError> {
     let record = store.cluster()?.job(&source::parse(id)?).await.map_err(|error| store.report_error(error))?;
     match record {

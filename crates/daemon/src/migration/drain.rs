@@ -1,10 +1,10 @@
-//! Empties a node: marks it, so that it takes no jobs, and moves its jobs to the other nodes.
+//! Drains a node: marks it so that it takes no jobs, and migrates its jobs to the other nodes.
 //!
-//! Any node can do this for any other. All that must last is the mark in the directory: a drain that was interrupted is
-//! simply begun again. The mark comes before the list of jobs, and a node that starts or receives a job reads its mark
-//! after it has made the job known. So each job is either on the list or refused.
+//! Any node can drain any other. The only persistent state is the mark in the store, so an interrupted drain is simply
+//! run again. The drain writes the mark before it lists the jobs, and a node that starts or receives a job reads its
+//! mark after it has made the job visible. Each job is therefore either listed or refused.
 //!
-//! A job counts as present as long as its process or its sockets are on the node.
+//! A job counts as present while its processes or its sockets are on the node.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,13 +29,13 @@ use crate::membership::view::Members;
 use crate::node::Node;
 use crate::store::handle::Store;
 
-/// How many jobs are asked at the same time what keeps them.
+/// Maximum number of jobs that are inspected concurrently.
 const ASKED_AT_ONCE: usize = 8;
-/// Pause before something that passes by itself is tried again.
+/// Delay before a retry after a transient failure.
 const PAUSE: Duration = Duration::from_millis(300);
-/// How often a job is tried again for reasons that pass by themselves.
+/// Maximum number of retries of a job after transient failures.
 const AGAIN_MAX: u32 = 20;
-/// How long the remains of the last moves may take to go away.
+/// How long to wait for the cleanup of the last migrations.
 const CLEARING: Duration = Duration::from_secs(15);
 
 /// A job on the list, with the memory that it needs.
@@ -45,7 +45,7 @@ struct Listed {
     bytes: u64,
 }
 
-/// Where a job is going, and the memory that it needs there.
+/// The target of a migration in progress, and the memory that the job needs there.
 struct UnderWay {
     target: String,
     bytes: u64,
@@ -54,19 +54,20 @@ struct UnderWay {
 /// A drain that is under way.
 struct Drain {
     node: Arc<Node>,
-    /// The node that is emptied.
+    /// The node that is drained.
     name: String,
     options: MigrationOptions,
     events: mpsc::UnboundedSender<DrainEvent>,
-    /// The moves that are under way, by the job's id.
+    /// The migrations in progress, by job ID.
     under_way: Mutex<HashMap<String, UnderWay>>,
 }
 
-/// Marks a node, lists what has to leave it, and begins to move it. The stream ends with [`DrainEvent::Done`]; there is
-/// none if the report has an outcome. When the receiver is dropped, moves that are under way go on and no other begins.
+/// Marks a node, lists its jobs, and begins to migrate them. The event stream ends with [`DrainEvent::Done`]; there is
+/// no stream if the report already has an outcome. When the receiver is dropped, migrations in progress continue and no
+/// others begin.
 ///
 /// # Errors
-/// When there is no such node or the directory does not answer. The node then has the mark that it had before.
+/// If there is no such node or the store is unreachable. The node's previous mark is then restored.
 pub async fn begin(
     node: &Arc<Node>,
     request: DrainRequest,
@@ -75,7 +76,7 @@ pub async fn begin(
     let deadline = request.timeout_ms.map(|limit| Instant::now() + Duration::from_millis(limit));
     let name = request.node.clone().unwrap_or_else(|| node.name.clone());
     if request.until_boot && name != node.name {
-        let message = "only the node that is asked can be drained until its next boot";
+        let message = "only the local node can be drained until its next boot";
         return Err(ApiError::new(ErrorKind::Invalid, message).hint(format!("run this command on node {name}")));
     }
     node.store.cluster()?;
@@ -111,8 +112,8 @@ pub async fn begin(
         let outcome = tokio::select! {
             outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)) => outcome,
             () = sleep_until(deadline) => DrainOutcome::TimedOut,
-            // The moves that have begun go on by themselves.
-            () = drain.events.closed() => return tracing::info!(node = drain.name, "nobody waits for the drain any more"),
+            // Migrations that have begun run in their own tasks and continue.
+            () = drain.events.closed() => return tracing::info!(node = drain.name, "the client has disconnected; the drain stops"),
         };
         tracing::info!(node = drain.name, ?outcome, "the drain ended");
         let _ = drain.events.send(DrainEvent::Done(outcome));
@@ -120,10 +121,10 @@ pub async fn begin(
     Ok((report, Some(receiver)))
 }
 
-/// Lets a node take jobs again. Returns whether it was drained.
+/// Removes a node's drain mark. Returns whether it was drained.
 ///
 /// # Errors
-/// When there is no such node or the directory does not answer.
+/// If there is no such node or the store is unreachable.
 pub async fn undo(node: &Arc<Node>, name: Option<String>) -> Result<bool, ApiError> {
     let name = name.unwrap_or_else(|| node.name.clone());
     node.store.cluster()?;
@@ -152,7 +153,7 @@ async fn set_mark(
     Ok(before)
 }
 
-/// Marks a node; returns the mark that it had before. A mark that lasts longer than the new one stays.
+/// Marks a node as drained, and returns its previous mark. An existing mark that lasts at least as long is kept.
 async fn mark(store: &Store, members: &Members, name: &str, until_boot: bool) -> Result<Option<DrainMark>, ApiError> {
     let before = store.cluster()?.drain_mark(name).await.map_err(|error| store.report_error(error))?;
     if before.as_ref().is_none_or(|before| before.until_boot.is_some() && !until_boot) {
@@ -162,15 +163,16 @@ async fn mark(store: &Store, members: &Members, name: &str, until_boot: bool) ->
     Ok(before)
 }
 
-/// What an operator who empties a node should know beside the jobs.
+/// Warnings for the operator who drains this node.
 fn notes(node: &Node, name: &str) -> Vec<String> {
     let serves = match node.store.health() {
         DirectoryHealth::Local => name == node.name,
         _ => node.members.get(name).is_some_and(|member| node.store.server_address() == Some(member.peer)),
     };
     let warning = format!(
-        "node {name} serves the cluster's directory: while its daemon is stopped, no job can be started or moved anywhere. \
-         With etcd-server installed on three nodes, the directory does without any one of them"
+        "node {name} serves the cluster store: while its daemon is stopped, no job can be started or moved \
+         on any node. With etcd-server installed on three nodes, the store tolerates the loss of any one of \
+         them"
     );
     serves.then_some(warning).into_iter().collect()
 }
@@ -186,8 +188,8 @@ fn is_at(record: &JobRecord, name: &str) -> bool {
     record.owner.node == name || record.home.as_deref() == Some(name)
 }
 
-/// The jobs that have to leave, the smallest first, so that a time limit leaves few behind; each with a planned target or
-/// with what keeps it.
+/// The jobs to migrate, each with a planned target or its obstacles. The smallest come first, so that a timeout leaves
+/// few behind.
 async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Result<Vec<Listed>, ApiError> {
     let gate = Arc::new(Semaphore::new(ASKED_AT_ONCE));
     let mut asked = JoinSet::new();
@@ -206,7 +208,7 @@ async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Resul
         if job.state == DrainState::Stays {
             continue;
         }
-        // If only the job's sockets are here, its processes stay where they are only if there is no third node.
+        // If only the job's sockets are on the drained node, prefer a third node to the one that runs its processes.
         let others: Vec<_> = candidates.iter().filter(|node| node.name != job.from).cloned().collect();
         let chosen = match placement::choose(&others, *bytes) {
             Some(_) => preflight::best_target(node, &located(job, &job.from), others, *bytes, options).await,
@@ -231,7 +233,7 @@ fn located(job: &DrainJob, node: &str) -> Located {
 
 fn no_target(candidates: &[Candidate], bytes: u64) -> Obstacle {
     match candidates {
-        [] => Obstacle::new("no_target", "no other node takes jobs: each is drained or does not answer").remedy(
+        [] => Obstacle::new("no_target", "no other node can take jobs: each is drained or does not respond").remedy(
             "start `migd daemon` on another node, or let a drained one take jobs again: migd undrain NODE".to_owned(),
         ),
         _ => Obstacle::new("no_memory", format!("no other node has {} MB of memory free", bytes.div_ceil(1_000_000)))
@@ -244,7 +246,7 @@ fn stays(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
         let remedy = match (remedy, transient) {
             (_, true) => "repeat the command".to_owned(),
             (Some(remedy), _) => remedy,
-            (None, _) => format!("end the job and start it on another node: migd kill {}", job.name),
+            (None, _) => format!("kill the job and start it on another node: migd kill {}", job.name),
         };
         DrainObstacle { what: message, remedy }
     };
@@ -253,7 +255,7 @@ fn stays(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
     job.phase = None;
 }
 
-/// Asks a job how much memory it has. What keeps it is found out with its target.
+/// Queries a job's memory size. Its obstacles are determined later, together with its target.
 async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
     let owner = &record.owner.node;
     let mut job = DrainJob {
@@ -270,27 +272,27 @@ async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
         Ok(inspection) => inspection.detail.unwrap_or_default(),
         Err(error) if error.kind == ErrorKind::Unavailable => {
             let obstacle =
-                Obstacle::new("node_unavailable", format!("node {owner} does not answer: {}", error.message));
+                Obstacle::new("node_unavailable", format!("node {owner} does not respond: {}", error.message));
             stays(
                 &mut job,
-                vec![obstacle.remedy("start `migd daemon` on that node; its jobs run on without it".to_owned())],
+                vec![obstacle.remedy("start `migd daemon` on that node; its jobs keep running without it".to_owned())],
             );
             return Listed { job, bytes: 0 };
         }
-        // The job is just moving or ending; its own move will show.
+        // The job is migrating or exiting. The attempt to migrate it will find out which.
         Err(_) => return Listed { job, bytes: 0 },
     };
     Listed { job, bytes: detail["memory_bytes"].as_u64().unwrap_or(0) }
 }
 
-/// What became of an attempt to move a job.
+/// The result of one attempt to migrate a job.
 enum Attempt {
     Moved {
         downtime_us: u64,
     },
-    /// Another move of the job, or its start or end, comes first.
+    /// The job is already migrating, starting or exiting.
     Busy(String),
-    /// It was refused or aborted.
+    /// The migration was refused or aborted.
     Failed(Vec<Obstacle>),
 }
 
@@ -342,7 +344,7 @@ impl Drain {
             let since = *clearing.get_or_insert_with(Instant::now);
             let present = heartbeat::load(&self.node, &self.name).await.map_or(0, |load| load.jobs_present);
             if present > staying && since.elapsed() > CLEARING {
-                tracing::warn!(node = self.name, present, "remains of jobs that have left don't go away");
+                tracing::warn!(node = self.name, present, "the state of migrated jobs has not been cleaned up");
             }
             if present <= staying || since.elapsed() > CLEARING {
                 return if staying == 0 { DrainOutcome::Empty } else { DrainOutcome::Remaining };
@@ -352,7 +354,7 @@ impl Drain {
     }
 
     fn report(&self, job: &DrainJob) {
-        // Fails when nobody waits any more, which ends the drain.
+        // This fails if the client has disconnected, which ends the drain.
         let _ = self.events.send(DrainEvent::Job(job.clone()));
     }
 
@@ -360,7 +362,7 @@ impl Drain {
         self.under_way.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether somebody has let the node take jobs again.
+    /// Whether the drain mark was removed in the meantime.
     async fn is_undone(&self) -> bool {
         match self.node.store.cluster() {
             Ok(cluster) => matches!(cluster.drain_mark(&self.name).await, Ok(None)),
@@ -368,7 +370,7 @@ impl Drain {
         }
     }
 
-    /// Moves one job, to the next best node if one refuses it. Returns its final state.
+    /// Migrates one job, trying the next best node whenever one refuses it. Returns the job's final state.
     async fn move_away(self: Arc<Self>, Listed { mut job, bytes }: Listed) -> DrainState {
         let mut failed: Vec<(String, Vec<Obstacle>)> = Vec::new();
         let mut again = 0;
@@ -403,7 +405,8 @@ impl Drain {
             if matches!(attempt, Attempt::Moved { .. }) {
                 self.node.job_cache.update(&job.id, self.record(&job.id).await.ok().flatten());
             }
-            // Not before its record is known: the next choice counts the job by the one or by the other.
+            // Only after the cache is updated, so that placement always counts the job either as migrating or by its
+            // record.
             self.under_way().remove(&job.id);
             match attempt {
                 Attempt::Moved { downtime_us } => {
@@ -414,7 +417,7 @@ impl Drain {
                     again += 1;
                     self.wait(&mut job, &obstacles[0].message).await;
                 }
-                // No target can have it.
+                // The obstacle applies to every target.
                 Attempt::Failed(obstacles)
                     if obstacles.iter().any(|obstacle| obstacle.target.is_none() && !obstacle.transient) =>
                 {
@@ -433,9 +436,9 @@ impl Drain {
         job.state
     }
 
-    /// Shows why a job doesn't move at this moment, and pauses.
+    /// Reports why a job can't migrate at the moment, and sleeps before the next attempt.
     async fn wait(&self, job: &mut DrainJob, reason: &str) {
-        job.phase = Some(format!("waits: {reason}"));
+        job.phase = Some(format!("waiting: {reason}"));
         self.report(job);
         tokio::time::sleep(PAUSE).await;
     }
@@ -445,14 +448,14 @@ impl Drain {
         self.node.store.cluster()?.job(&id).await.map_err(|error| self.node.store.report_error(error))
     }
 
-    /// The best node that hasn't failed yet, which has the job under way from then on. If only the job's sockets are here
-    /// and no third node can have it, that is this node itself: the process comes back to its sockets, and then both leave
-    /// together.
+    /// Chooses the best node that hasn't failed yet, and counts the job as migrating to it. If only the job's sockets
+    /// are on the drained node and no third node can take it, chooses the drained node itself: the processes return to
+    /// their sockets, and then both leave together.
     async fn choose(&self, record: &JobRecord, failed: &[(String, Vec<Obstacle>)], bytes: u64) -> Option<String> {
         let mut candidates = heartbeat::candidates(&self.node).await;
         let is_out = |name: &str| name == record.owner.node || failed.iter().any(|(node, _)| node == name);
         candidates.retain(|candidate| candidate.name != self.name && !is_out(&candidate.name));
-        // Read at one moment: a job that arrives meanwhile counts by the one or by the other, and once.
+        // Read the cache under the lock, so that a job that arrives meanwhile is counted exactly once.
         let mut under_way = self.under_way();
         let known: HashMap<_, _> =
             self.node.job_cache.all().into_iter().map(|known| (known.id.to_string(), known.owner.node)).collect();
@@ -477,7 +480,7 @@ impl Drain {
         let mut events = match source::begin(&self.node, &located(job, &record.owner.node), target, &self.options).await
         {
             Ok(events) => events,
-            // It is moving already, or has just moved or ended: its record will show.
+            // The job is already migrating, or has just migrated or exited. The next iteration reads its record.
             Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::NotFound) => {
                 return Attempt::Busy(error.message);
             }
@@ -506,6 +509,8 @@ impl Drain {
                 _ => {}
             }
         }
-        Attempt::Failed(vec![Obstacle::new("unknown_outcome", "the move's end is not known yet").transient(true)])
+        Attempt::Failed(vec![
+            Obstacle::new("unknown_outcome", "the outcome of the migration is not known yet").transient(true),
+        ])
     }
 }

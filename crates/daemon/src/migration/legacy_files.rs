@@ -1,6 +1,7 @@
 //! The files of a job whose shim is of release 0.2.
 //!
-//! Such a shim lists open files without saying which of them are written, and leaves out shared mappings. The rest is read from /proc.
+//! Such a shim lists open files without saying which of them are written, and leaves out shared mappings. The rest is
+//! read from /proc.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::unix::fs::MetadataExt;
@@ -26,7 +27,7 @@ struct Uses {
 /// Completes the list that the shim with this PID has sent.
 ///
 /// # Errors
-/// When /proc can't be listed.
+/// If /proc can't be listed.
 pub fn held(shim: u32, listed: Vec<OpenFile>) -> io::Result<Vec<HeldFile>> {
     let mut uses = Uses::default();
     for process in descendants(shim)? {
@@ -40,7 +41,7 @@ pub fn held(shim: u32, listed: Vec<OpenFile>) -> io::Result<Vec<HeldFile>> {
             true if is_in(&uses.output) => Usage::Output,
             true => Usage::Append,
             false if is_in(&uses.written) => Usage::Write,
-            // Also a read-only mapping: this shim can't transfer the content of one whose file differs.
+            // Includes read-only mappings: a 0.2 shim can't transfer a mapping's content if the target's file differs.
             false => Usage::Read,
         };
         HeldFile::new(path, usage)

@@ -1,29 +1,30 @@
-//! Types the obstacles of shims and daemons of earlier releases, which send only sentences. No other code looks at a message's wording.
+//! Converts the plain-text refusals of earlier releases into typed obstacles. No other code depends on a message's
+//! wording.
 
 use api::{MigrationOutcome, Obstacle};
 
-/// (words of a reason, what helps). The first that fits counts.
+/// (text in an earlier release's message, remedy). The first match wins.
 const REMEDIES: &[(&str, &str)] = &[
     (
         "its processor",
-        "set the same cpu-baseline in /etc/migd/migd.toml of all nodes, restart migd there, then restart the job; \
-         docs/cluster.md says more",
+        "set the same cpu-baseline in /etc/migd/migd.toml on all nodes, restart migd on them, then restart \
+         the job",
     ),
     ("io_uring", "start the program with io_uring switched off"),
     ("unix socket", "run both programs in one job: migd run -- sh -c 'ONE & OTHER'"),
     ("end is outside the job", "run both programs in one job: migd run -- sh -c 'ONE | OTHER'"),
     ("controlling terminal", "start it without a terminal: migd run -d -- PROGRAM"),
     ("terminal", "start it without a terminal: migd run -d -- PROGRAM"),
-    ("traces it", "detach the debugger or strace: end that process"),
+    ("traces it", "detach the debugger or strace, or kill it"),
     ("is deleted", "restart the program, so that it uses the file that is there now"),
     ("not there any more", "restart the program, so that it opens the file that is there now"),
     ("another file by now", "restart the program, so that it opens the file that is there now"),
     ("in a file without a name", "restart the program; docs/limits.md says how large such files may be"),
     ("namespace", "switch off the program's own sandbox in its settings"),
-    ("lease", "let the program give up its lease, or restart it"),
+    ("lease", "make the program release its lease, or restart it"),
     ("ipcrm removes it", "remove the segment from within the job: ipcrm -m ID"),
     ("pidfd", "restart the program that watches the other process"),
-    ("does not answer", "start `migd daemon` on that node; its jobs run on without it"),
+    ("does not answer", "start `migd daemon` on that node; its jobs keep running without it"),
 ];
 
 /// The obstacle that a sentence describes, in a migration to `target`.
@@ -35,7 +36,7 @@ pub fn obstacle(reason: &str, target: &str) -> Obstacle {
     let is_transient = ["try again", "timed out"].iter().any(|words| reason.contains(words));
     let message = message.trim_end_matches("; try again");
     let obstacle = Obstacle::new("untyped", message).remedy(remedy.map(str::to_owned)).transient(is_transient);
-    // So a shim names what keeps its job from any target.
+    // Shims use this prefix for obstacles that apply to every target.
     if reason.starts_with("process ") { obstacle } else { obstacle.at(target) }
 }
 

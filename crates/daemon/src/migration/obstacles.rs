@@ -1,4 +1,5 @@
-//! The obstacles that daemons find, with their words and remedies. Those within a job's processes are `checkpoint::Cause`.
+//! The migration obstacles that daemons detect, with their messages and remedies. Obstacles inside a job's processes
+//! are `checkpoint::Cause`.
 
 use std::path::{Path, PathBuf};
 
@@ -14,14 +15,14 @@ pub struct Parties {
     pub job: String,
     /// The source.
     pub source: String,
-    /// The target.
+    /// The target node.
     pub target: String,
 }
 
 /// Why a job can't migrate to a target.
 #[derive(Debug)]
 pub enum Reason {
-    /// The target runs a release that lacks this.
+    /// The target runs a release that lacks the described feature.
     OldTarget(&'static str),
     /// The target is drained.
     Drained,
@@ -35,7 +36,8 @@ pub enum Reason {
     Mismatch(Mismatch),
     /// The job writes to a file that is not on shared storage.
     NotShared(PathBuf),
-    /// The same for files of a data directory, of which `--ship` would leave one behind.
+    /// The job writes to files in a data directory that is not on shared storage, or `--ship` would copy only part of
+    /// it.
     DataDirectory {
         /// The directory.
         directory: PathBuf,
@@ -70,7 +72,6 @@ pub enum Reason {
     Conflict {
         /// The volume's name or path, or the file.
         volume: PathBuf,
-        /// Why.
         conflict: Conflict,
     },
     /// The job writes faster than its files can be copied.
@@ -86,7 +87,7 @@ pub enum Reason {
 pub const HALF_READ: &str = "half_read_directory";
 
 impl Parties {
-    /// The obstacle in words.
+    /// Builds the obstacle, with its message and remedy.
     pub fn obstacle(&self, reason: Reason) -> Obstacle {
         let Parties { job, source, target } = self;
         let migrate = |option: &str| format!("migd move {job} {target} {option}");
@@ -101,7 +102,7 @@ impl Parties {
             Reason::Drained => lasting(
                 "target_drained",
                 format!("node {target} is drained and takes no jobs"),
-                format!("use another node, or let that one take jobs again: migd undrain {target}"),
+                format!("use another node, or let node {target} take jobs again: migd undrain {target}"),
             ),
             Reason::Leftovers => {
                 let message = format!("node {target} still has processes or files of job {job}; see `migd ps`");
@@ -148,8 +149,8 @@ impl Parties {
             ),
             Reason::FileDiffers(path) => lasting(
                 "file_differs",
-                format!("{}, which the job has open, has other content on node {target}", path.display()),
-                format!("replace it on node {target} with the file of node {source}"),
+                format!("{}, which the job has open, differs on node {target}", path.display()),
+                format!("replace it on node {target} with the file from node {source}"),
             ),
             Reason::DirectoryDiffers { directory, path } => lasting(
                 "directory_differs",
@@ -182,7 +183,7 @@ impl Parties {
                 "path_taken",
                 format!("{} on node {target} belongs to another program", path.display()),
                 format!(
-                    "if nothing needs it there, move it away on node {target}: {}{}",
+                    "if it is not needed, move it aside on node {target}: {}{}",
                     move_away(&path),
                     if is_temporary { "; or start the job with --private-tmp or --tmpfs DIR" } else { "" }
                 ),
@@ -212,7 +213,7 @@ impl Parties {
             (true, Ok(found)) if is_mount_point(volume, &found) => {
                 format!("move {} out of {} on node {target}", quoted(path), quoted(volume))
             }
-            (true, _) => format!("to keep that data apart, run on node {target}: {}", move_away(volume)),
+            (true, _) => format!("to set that data aside, run on node {target}: {}", move_away(volume)),
         };
         let more_space = format!("free space on node {target}; migd volume prune deletes stale copies");
         match conflict {
@@ -220,7 +221,7 @@ impl Parties {
                 on_target("foreign_data", &path, "differs from the job's files, and is not overwritten", discard(&path))
             }
             Conflict::Changed(path) => {
-                let what = "was changed there since the volume left that node, and is not overwritten";
+                let what = "was modified after the volume left that node, and is not overwritten";
                 on_target("copy_changed", &path, what, discard(&path))
             }
             Conflict::OtherVolume(path) => {
@@ -238,7 +239,7 @@ impl Parties {
                 )
             }
             Conflict::MountPoint(path) => {
-                let what = "is a mount point, and no directory of the volume";
+                let what = "is a mount point that is not part of the volume";
                 on_target("mount_point", &path, what, format!("run on node {target}: umount {}", quoted(&path)))
             }
             Conflict::ReadOnly(path) => on_target(
@@ -248,7 +249,7 @@ impl Parties {
                 format!("mount it read-write on node {target}"),
             ),
             Conflict::NoMarks(path) => {
-                let what = "is on a file system without trusted extended attributes, by which copies are marked";
+                let what = "is on a file system without trusted extended attributes, which migd needs to mark copies";
                 on_target("no_attributes", &path, what, "use a managed volume: migd run -v NAME:DIR".to_owned())
             }
             Conflict::Diverted(path) => {
@@ -271,20 +272,20 @@ impl Parties {
     }
 }
 
-/// An error with its hint as the remedy.
+/// Converts an error into an obstacle, with the error's hint as the remedy.
 pub fn of_error(error: &ApiError) -> Obstacle {
     let remedy = error.hint.as_deref().map(|hint| hint.trim_start_matches("remedy: ").to_owned());
     Obstacle::new("node_unavailable", &error.message).remedy(remedy)
 }
 
-/// The first of some obstacles as an error, for a command that isn't a migration.
+/// Joins obstacles into one error, for a command that isn't a migration.
 pub fn into_error(context: &str, obstacles: &[Obstacle]) -> ApiError {
     let messages: Vec<_> = obstacles.iter().map(|obstacle| obstacle.message.as_str()).collect();
     let error = ApiError::new(api::ErrorKind::Conflict, format!("{context}: {}", messages.join("; ")));
     ApiError { hint: obstacles.iter().find_map(|obstacle| obstacle.remedy.clone()), ..error }
 }
 
-/// A path as a shell takes it.
+/// Quotes a path for the shell.
 pub fn quoted(path: &Path) -> String {
     let text = path.to_string_lossy();
     match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:,@=".contains(&byte)) {

@@ -1,6 +1,7 @@
-//! Changes a job's owner at the request of its shims, and never guesses: an uncertain outcome is `Unknown`.
+//! Changes a job's owner at the request of its shims. An uncertain outcome is reported as `Unknown`, never guessed.
 //!
-//! The target of a move *claims* the job. The source *fences* it if it doesn't know what became of a move that it gives up.
+//! The target of a migration *claims* the job. A source that aborts without knowing whether the target has claimed it
+//! *fences* the job: it transfers the job to itself, which makes the target's claim fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +18,16 @@ use crate::node::Node;
 use crate::store::handle::Store;
 use crate::store::lost_records::{self, Found};
 
-/// How long to ask the directory whether an unanswered transfer was made, before the shim has to ask again.
+/// How long to spend checking whether an unacknowledged transfer was committed, before the shim has to retry.
 const VERIFY: Duration = Duration::from_secs(1);
-/// How long a fence waits for the target's word. The job stands still meanwhile, and the directory is enough if it was never put back.
+/// How long a fence waits for the target to withdraw. It is short, because the job is paused, and the store alone
+/// suffices unless it was restored from a backup.
 const WORD: Duration = Duration::from_secs(1);
 
 /// Makes `to` the owner of a job, if `from` still is.
 ///
 /// # Errors
-/// [`api::ErrorKind::Invalid`] when the id is none.
+/// [`api::ErrorKind::Invalid`] if the job ID is malformed.
 pub async fn transfer(
     node: &Arc<Node>,
     job: &str,
@@ -36,7 +38,7 @@ pub async fn transfer(
     change(node, job, from, to, home, None).await
 }
 
-/// Makes this node the owner of a job that was here at this epoch, and that the target of its move has promised never to run.
+/// Takes back a job that this node owned at `epoch`, after the migration's target has promised never to run it.
 ///
 /// # Errors
 /// As [`transfer`].
@@ -68,10 +70,10 @@ async fn change(
     Ok(reply)
 }
 
-/// The owner of a job, for a home that has lost its connection to the process.
+/// A job's owner, for a home node that has lost its relay connection.
 ///
 /// # Errors
-/// When the directory does not answer.
+/// If the store is unreachable.
 pub async fn owner(store: &Store, job: &str) -> Result<Option<JobOwner>, ApiError> {
     let record = store.cluster()?.job(&parse(job)?).await.map_err(|error| store.report_error(error))?;
     Ok(record.map(|record| JobOwner { node: record.owner.node, epoch: record.owner.epoch }))
@@ -93,7 +95,7 @@ impl Change<'_> {
 
     async fn swap(&self, from: &Owner) -> Result<Transfer, ClusterError> {
         let known = self.node.job_cache.get(self.id.as_str()).filter(|_| *from == self.from);
-        // A job that goes into a file leaves its volumes where they are.
+        // A checkpointed job leaves its volumes where they are.
         let local = self.node.jobs.get(self.id.as_str()).filter(|_| self.to == self.node.name);
         let volumes: Vec<_> = local.map(|job| job.storage().volumes().cloned().collect()).unwrap_or_default();
         self.cluster.transfer_with_volumes(&self.id, from, self.to, self.home, known.as_ref(), &volumes).await
@@ -106,12 +108,12 @@ impl Change<'_> {
         self.conclude(self.swap(&self.from).await).await
     }
 
-    /// `word` is what the target has said, if that is known already.
+    /// Transfers the job to its source. `word` is whether the target has started the job, if that is already known.
     async fn fence(&self, local: &LocalJob, mut word: Option<Begun>) -> TransferReply {
         if let Some(decision) = local.decision(self.from.epoch) {
             return decision;
         }
-        // The target's word comes first: a directory that was put back from an older copy may have forgotten that the job runs there.
+        // Ask the target first: a store restored from an older backup may not know that the job runs there.
         let target = local.destination().filter(|target| *target != self.node.name);
         if let (Some(target), None) = (&target, word) {
             let asked = rollback::withdraw_at(
@@ -133,16 +135,16 @@ impl Change<'_> {
             Ok(Transfer::Lost(Some(owner))) if owner.epoch == self.next_epoch() && owner.node != self.to => {
                 self.take_back(&owner, word).await
             }
-            // It was taken back by a request whose answer was lost. As long as this node has the job as it was before the move, nobody
-            // else can make it the owner.
+            // An earlier request, whose response was lost, took the job back. While this node still has the paused job,
+            // no other node can have made it the owner.
             Ok(Transfer::Lost(Some(owner))) if owner.epoch > self.next_epoch() && owner.node == self.to => {
                 TransferReply::Won { epoch: owner.epoch }
             }
             change => match self.conclude(change).await {
-                // The target never runs it, whatever the directory says once it answers: then it gets the job's present owner (see
-                // `lost_records`), whose epoch is beyond that of any change which may still be on its way there.
+                // The target will never run the job. When the store returns, `lost_records` writes this owner, whose
+                // epoch exceeds that of any transfer still in flight.
                 TransferReply::NotMade { reason } | TransferReply::Unknown { reason } if word == Some(Begun::Never) => {
-                    tracing::warn!(job = %self.id, reason, "the job runs on here without the directory's word: the target has given it up");
+                    tracing::warn!(job = %self.id, reason, "resuming the job without confirmation from the store, because the target has withdrawn");
                     let decision = TransferReply::Won { epoch: self.from.epoch + 2 };
                     local.decide(self.from.epoch, decision.clone());
                     decision
@@ -152,7 +154,7 @@ impl Change<'_> {
         }
     }
 
-    /// A fence for a job that was to come out of a file. Nothing of it runs, so the directory is enough.
+    /// Fences a job whose restore from a checkpoint was aborted. It runs nowhere, so the store alone suffices.
     async fn keep_in_file(&self) -> TransferReply {
         match self.swap(&self.from).await {
             Ok(Transfer::Lost(Some(owner))) if owner.epoch == self.next_epoch() && owner.node != self.to => {
@@ -162,7 +164,7 @@ impl Change<'_> {
         }
     }
 
-    /// The directory has no record of the job, or one of an earlier time.
+    /// Handles a fence for a job whose record is missing or outdated.
     async fn find_without_record(&self, local: &LocalJob) -> TransferReply {
         match lost_records::find(self.node, local, self.from.epoch).await {
             Ok(Found::Ended) => lost(None),
@@ -175,7 +177,7 @@ impl Change<'_> {
         }
     }
 
-    /// The target has won the job: it stays there, unless the target could not start it.
+    /// Handles a fence after the target has won the job. The job returns only if the target could not start it.
     async fn take_back(&self, target: &Owner, word: Option<Begun>) -> TransferReply {
         let word = match word {
             Some(Begun::Never) => Begun::Never,
@@ -185,7 +187,7 @@ impl Change<'_> {
             Begun::Yes | Begun::Unknown => lost(Some(target.clone())),
             Begun::NotYet => TransferReply::Unknown { reason: format!("node {} is about to start it", target.node) },
             Begun::Never => {
-                tracing::warn!(job = %self.id, node = target.node, "that node can't start the job, which stays here");
+                tracing::warn!(job = %self.id, node = target.node, "the target can't start the job; rolling back");
                 match self.swap(target).await {
                     Ok(Transfer::Won(owner)) => TransferReply::Won { epoch: owner.epoch },
                     Ok(Transfer::Lost(owner)) => lost(owner),
@@ -200,18 +202,18 @@ impl Change<'_> {
         let wanted = Owner { node: self.to.to_owned(), epoch: self.next_epoch() };
         match change {
             Ok(Transfer::Won(owner)) => TransferReply::Won { epoch: owner.epoch },
-            // An earlier request, whose answer was lost, has made the change.
+            // An earlier request, whose response was lost, made the change.
             Ok(Transfer::Lost(Some(owner))) if owner == wanted => TransferReply::Won { epoch: owner.epoch },
             Ok(Transfer::Lost(owner)) => lost(owner),
             Err(ClusterError::Directory(error @ (DirectoryError::Storage(_) | DirectoryError::Unreachable(_)))) => {
                 TransferReply::NotMade { reason: error.to_string() }
             }
             Err(ClusterError::Directory(error)) => {
-                tracing::warn!(job = %self.id, %error, "the directory did not answer a transfer");
+                tracing::warn!(job = %self.id, %error, "the store did not acknowledge a transfer");
                 let asked = tokio::time::timeout(VERIFY, self.cluster.job(&self.id)).await;
                 match asked {
                     Ok(Ok(Some(record))) if record.owner == wanted => TransferReply::Won { epoch: wanted.epoch },
-                    // The request may still be on its way to the directory.
+                    // The request may still be in flight.
                     Ok(Ok(Some(record))) if record.owner == self.from => unknown(&error),
                     Ok(Ok(record)) => lost(record.map(|record| record.owner)),
                     Ok(Err(_)) | Err(_) => unknown(&error),

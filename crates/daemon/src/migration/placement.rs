@@ -3,11 +3,11 @@
 /// A node that can take a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Jobs that it has or is about to get.
+    /// The number of jobs that the node has or is about to receive.
     pub jobs: usize,
-    /// Memory that is free there, in bytes; `None` if its release doesn't say.
+    /// The node's free memory in bytes; `None` if its release doesn't report it.
     pub free_bytes: Option<u64>,
 }
 
@@ -23,7 +23,7 @@ impl Candidate {
 /// Among equal nodes that is the one with the fewest jobs, and a larger node gets more of them. `None` if no node has
 /// room.
 pub fn choose(candidates: &[Candidate], job_bytes: u64) -> Option<&Candidate> {
-    // A node that doesn't say what it has counts as the smallest that does.
+    // A node that doesn't report its memory counts as the smallest one that does.
     let smallest = candidates.iter().filter_map(|node| node.free_bytes).filter(|free| *free >= job_bytes).min();
     let share = |node: &Candidate| {
         let free = match node.free_bytes {
@@ -61,7 +61,11 @@ mod tests {
     #[test]
     fn equal_nodes_get_equally_many_jobs() {
         assert_eq!(spread(vec![node("a", 0, Some(8)), node("b", 0, Some(8)), node("c", 0, Some(8))], 6, GB), [2, 2, 2]);
-        assert_eq!(spread(vec![node("a", 3, Some(8)), node("b", 0, Some(8))], 3, 0), [0, 3], "who has few gets more");
+        assert_eq!(
+            spread(vec![node("a", 3, Some(8)), node("b", 0, Some(8))], 3, 0),
+            [0, 3],
+            "the node with fewer jobs gets more"
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
-//! Everything that can refuse a migration before it begins, by the word of the job's shim and of the real target.
+//! Checks a migration before it begins, by querying the job's shim and the actual target.
 //!
-//! A migration, `move --dry-run`, `drain` and `inspect` all run this, so they agree. It changes nothing on either node.
+//! Migrations, `move --dry-run`, `drain` and `inspect` all use these checks, so they agree. Nothing is changed on
+//! either node.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -31,15 +32,15 @@ use crate::storage::{attach, paths};
 
 /// How long a migration waits for a job to finish reading a directory.
 pub const HALF_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two looks at such a job.
+/// Polling interval of that wait.
 const HALF_READ_STEP: Duration = Duration::from_millis(50);
 
-/// What the job's shim can do.
+/// The generation of a job's shim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shim {
-    /// It takes a plan for the job's files.
+    /// The shim accepts a plan for the job's files.
     Current,
-    /// It is of an earlier release.
+    /// The shim is of release 0.2 or earlier.
     Earlier,
 }
 
@@ -53,14 +54,14 @@ pub struct Checked {
     pub storage: JobStorage,
     /// The job's shim.
     pub shim: Shim,
-    /// The transfer with its plan, if the job has files to care about.
+    /// The file transfer and its plan, if the job's files need one.
     pub departure: Option<Departure>,
 }
 
-/// A node to which jobs of this one can migrate.
+/// Looks up the target of a migration from this node.
 ///
 /// # Errors
-/// When there is no such node, or a fault of this one prevents that.
+/// If there is no such node, or a problem on this node or in the tunnel prevents migrations.
 pub async fn find_target(node: &Node, to: &str) -> Result<NodeAddress, ApiError> {
     node.refuse_if_faulty(Prevented::Move)?;
     let target = node.members.find(to).await?;
@@ -70,10 +71,10 @@ pub async fn find_target(node: &Node, to: &str) -> Result<NodeAddress, ApiError>
     Ok(NodeAddress { name: target.name, peer: target.peer, hops: target.hops })
 }
 
-/// What the migration of any job to node `to` would do.
+/// Checks the migration of a job on any node to node `to`, without performing it.
 ///
 /// # Errors
-/// When a node or the store doesn't respond.
+/// If a node or the store doesn't respond.
 pub async fn dry_run(
     node: &Arc<Node>,
     job: &locate::Located,
@@ -91,7 +92,7 @@ pub async fn dry_run(
             node.peers.ask(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?;
         let mut report =
             report(&job.name, &job.node, to, &survey_of_inspection(&inspection.detail.unwrap_or_default(), to));
-        report.notes.push(format!("node {} runs an older release of migd, which can't ask the target", job.node));
+        report.notes.push(format!("node {} runs an older release of migd, which can't check the target", job.node));
         return Ok(report);
     }
     let request = PeerRequest::CheckMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
@@ -101,7 +102,7 @@ pub async fn dry_run(
 /// Checks the migration of a job of this node.
 ///
 /// # Errors
-/// When the target, the store or the shim doesn't respond.
+/// If the target, the store or the shim doesn't respond.
 pub async fn check(
     node: &Arc<Node>,
     job: &LocalJob,
@@ -185,7 +186,7 @@ pub async fn check(
 /// Adds the files that the job has opened since its plan was made. Waits for it to finish reading a directory.
 ///
 /// # Errors
-/// When the shim doesn't respond.
+/// If the shim doesn't respond.
 pub async fn look_again(
     job: &LocalJob,
     departure: &Departure,
@@ -203,17 +204,17 @@ pub async fn look_again(
     }
 }
 
-/// Whether nothing is in the way but directories that the job is reading.
+/// Whether the only obstacles are directories that the job is reading.
 pub fn is_half_read(obstacles: &[Obstacle]) -> bool {
     !obstacles.is_empty() && obstacles.iter().all(|obstacle| obstacle.code == obstacles::HALF_READ)
 }
 
-/// Whether an obstacle is a state of the job's processes that will have passed by the time that its shim looks again.
+/// Whether an obstacle is a transient state of the job's processes, which the shim handles by retrying.
 pub fn is_momentary(obstacle: &Obstacle) -> bool {
     obstacle.transient && obstacle.target.is_none()
 }
 
-/// The best of the candidates that would take a job which needs this much memory, or why none would.
+/// The best candidate that would accept a job that needs `bytes` of memory.
 ///
 /// # Errors
 /// The obstacles of all candidates; none if no candidate has the memory.
@@ -245,16 +246,16 @@ pub async fn best_target(
     Err(all)
 }
 
-/// Asks a job's shim what keeps the job, and which files it holds.
+/// Asks a job's shim for the job's obstacles and the files that it uses.
 ///
 /// # Errors
-/// When the shim doesn't respond.
+/// If the shim doesn't respond.
 pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Result<(Survey, Shim), ApiError> {
     let survey = job.ask_if_known(&DepartureRequest::Survey(covering(storage))).await;
     if !matches!(survey, Ok(Some(_))) && job.standing().phase != Phase::Running {
         return Err(ApiError::new(
             ErrorKind::Conflict,
-            format!("job {} is starting, moving or has ended", job.label()),
+            format!("job {} is starting, is migrating or has exited", job.label()),
         ));
     }
     if let Some(survey) = survey? {
@@ -265,7 +266,7 @@ pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Resul
         return Err(ApiError::internal(format!("the shim of job {} closed the connection", job.label())));
     }
     let mut survey = survey_of_inspection(&job.ask(&ShimRequest::Inspect).await.unwrap_or_default(), target);
-    // A shim of the first release lists no files, and can't wait for their last round.
+    // A shim of release 0.1.0 lists no files, and can't wait for their last round.
     if let Some(listed) = job.ask_if_known::<Vec<OpenFile>>(&ShimRequest::OpenFiles).await? {
         let shim = status?.shim_pid;
         let held = tokio::task::spawn_blocking(move || legacy_files::held(shim, listed)).await;
@@ -274,12 +275,12 @@ pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Resul
     Ok((survey, Shim::Earlier))
 }
 
-/// Whether a shim takes a plan for its job's files. The first release doesn't say which it is.
+/// Whether a shim accepts a plan for its job's files. Shims of release 0.1.0 report no release.
 pub fn is_current(status: &ShimStatus) -> bool {
     status.release.as_ref().is_some_and(|release| !release.starts_with("0.2."))
 }
 
-/// A plan that covers the job's mounts, and has nothing else.
+/// A plan that covers only the job's mounts.
 pub fn covering(storage: &JobStorage) -> FilePlan {
     let mut plan = FilePlan::default();
     let on_disk = storage.mounts.iter().filter(|mount| mount.source != api::Source::Tmpfs);
@@ -288,7 +289,7 @@ pub fn covering(storage: &JobStorage) -> FilePlan {
     plan
 }
 
-/// What a shim of an earlier release says in `migd inspect`.
+/// Builds a survey from the `migd inspect` output of a shim of an earlier release.
 fn survey_of_inspection(detail: &serde_json::Value, target: &str) -> Survey {
     let reasons = detail["stay_reasons"].as_array().into_iter().flatten().filter_map(|reason| reason.as_str());
     let mut survey = Survey::default();
@@ -304,8 +305,8 @@ fn report(job: &str, from: &str, to: &str, survey: &Survey) -> MigrationCheck {
     report
 }
 
-/// A target of an earlier release takes no volumes, and takes equal inode numbers for the same file. It gets a job that writes to files only
-/// if they are proven to be shared.
+/// Checks a target of an earlier release. It doesn't support volumes, and assumes that equal inode numbers mean the
+/// same file. A job that writes to files may migrate to it only if they are proven to be on shared storage.
 async fn judge_earlier_target(
     peers: &Peers,
     job: &LocalJob,
@@ -323,7 +324,7 @@ async fn judge_earlier_target(
     let files = survey.files.clone();
     let directories =
         tokio::task::spawn_blocking(move || data_directories(&files)).await.map_err(ApiError::internal)?;
-    // The first release can't be asked.
+    // Release 0.1.0 doesn't support the proof.
     if directories.is_empty() || revision < CHECKPOINT {
         return Ok(None);
     }

@@ -1,4 +1,5 @@
-//! Connects the two ends of a line, which leads from a job's home, where its sockets are, to the node of its process.
+//! Sets up the relay connection between a job's home node, which keeps its sockets, and the node that runs its
+//! processes.
 
 use std::io;
 use std::sync::Arc;
@@ -13,11 +14,11 @@ use crate::node::Node;
 use crate::peer::protocol::{self, PeerRequest};
 use crate::peer::{PeerStream, Peers};
 
-/// The node to which the target of a move needs a line: the node with the sockets, unless the source sends them along
-/// with the process.
+/// The node to which the target of a migration needs a relay connection; `None` if the sockets migrate with the
+/// processes.
 ///
 /// # Errors
-/// When the home is no node of the cluster.
+/// If the home node is not in the cluster.
 pub async fn line_to(
     node: &Arc<Node>,
     record: &JobRecord,
@@ -33,10 +34,10 @@ pub async fn line_to(
     }
 }
 
-/// Connects to the shim at a job's home. `None` when the home is this node.
+/// Connects to the shim on a job's home node. Returns `None` if this node is the home node.
 ///
 /// # Errors
-/// When the home can't be reached, or does not have the job's sockets.
+/// If the home node is unreachable or doesn't have the job's sockets.
 pub async fn connect(
     node: &Arc<Node>,
     home: Option<&NodeAddress>,
@@ -54,10 +55,10 @@ pub async fn connect(
     Link::of(&connection.stream).map(Some).map_err(failed)
 }
 
-/// The home's side: hands the line to the job's shim, and answers once the shim has accepted it.
+/// On the home node: hands the relay connection to the job's shim, and responds once the shim has accepted it.
 ///
 /// # Errors
-/// When the stream fails.
+/// If the stream fails.
 pub async fn serve_line(
     jobs: &Registry,
     peers: &Peers,
@@ -73,9 +74,9 @@ pub async fn serve_line(
         let shim = shim_link::request(&job.paths.socket(), request, vec![link], peers.trust.expelled()).await;
         let mut shim = shim.map_err(ApiError::internal)?;
         let reply = shim.receive::<Reply<()>>().await.map_err(ApiError::internal)?;
-        reply.map_or_else(|| Err(ApiError::internal("the job's shim has gone")), Result::from)
+        reply.map_or_else(|| Err(ApiError::internal("the job's shim has exited")), Result::from)
     };
-    // Neither shim sends anything over the line before this answer has arrived.
+    // Neither shim uses the relay connection before this response has arrived.
     let answer = handed.await;
     protocol::write(&mut stream, &Reply::from(answer)).await
 }

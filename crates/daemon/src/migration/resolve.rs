@@ -1,7 +1,8 @@
-//! Ends a move that can't end by itself, because the directory has not answered since the job was frozen.
+//! Resolves a migration that is stuck because the store has been unreachable since the job was paused.
 //!
-//! The job must not run on both nodes. So the target's node first promises that the job never runs there, or an operator
-//! says that the node is gone. Once the directory answers again, it gets the job's present owner (see `lost_records`).
+//! The job must never run on both nodes. So either the target first promises never to run it, or an operator asserts
+//! that the target is permanently down. When the store returns, [`crate::store::lost_records`] writes the job's actual
+//! owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +16,17 @@ use crate::node::Node;
 use crate::peer::protocol::{BEGUN, PeerRequest};
 use crate::store::handle::Store;
 
-/// How long the directory may take to answer.
+/// How long the store may take to respond before it counts as unreachable.
 const ANSWER: Duration = Duration::from_secs(2);
-/// How long the job's shim may take to learn the decision: it may still be waiting for the answer to its last question.
+/// How long the job's shim may take to learn the decision. Its previous transfer request may still be pending.
 const DECISION: Duration = Duration::from_secs(15);
 
-/// Ends a job's move wherever the job is, and returns the node where it runs. `gone` is the target if that is off for good.
+/// Resolves the migration of a job on any node, and returns the node on which the job then runs. `gone` names the
+/// target if it is permanently down.
 ///
 /// # Errors
-/// [`ErrorKind::Conflict`] when the job isn't moving, or the move goes on; [`ErrorKind::Unavailable`] when the target
-/// doesn't answer.
+/// [`ErrorKind::Conflict`] if the job isn't migrating or the migration isn't stuck; [`ErrorKind::Unavailable`] if the
+/// target doesn't respond.
 pub async fn resolve(node: &Arc<Node>, job: &Located, gone: Option<String>) -> Result<String, ApiError> {
     if let Some(local) = node.jobs.get(&job.id) {
         return resolve_here(node, &local, gone.as_deref()).await;
@@ -33,10 +35,11 @@ pub async fn resolve(node: &Arc<Node>, job: &Located, gone: Option<String>) -> R
     let request = PeerRequest::ResolveMove { id: job.id.clone(), gone };
     match node.peers.revision(owner.peer).await? {
         BEGUN.. => Ok(node.peers.ask(owner.peer, &request).await?),
-        _ => {
-            Err(ApiError::new(ErrorKind::Invalid, format!("node {} runs a release that can't resolve moves", job.node))
-                .hint("upgrade it; its jobs run on meanwhile"))
-        }
+        _ => Err(ApiError::new(
+            ErrorKind::Invalid,
+            format!("node {} runs a release that can't resolve migrations", job.node),
+        )
+        .hint("upgrade it; its jobs keep running meanwhile")),
     }
 }
 
@@ -52,16 +55,16 @@ pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Re
     if let Some(gone) = gone
         && gone != to
     {
-        return Err(conflict(format!("job {} moves to node {to}, not to {gone}", job.label())));
+        return Err(conflict(format!("job {} is moving to node {to}, not to {gone}", job.label())));
     }
     if directory_answers(&node.store, job).await {
         return match job.wait(DECISION, |phase| !matches!(phase, Phase::Moving { .. })).await {
             Some(standing) => Ok(place(&standing, &node.name)),
             None => Err(conflict(format!(
-                "the move of job {} to node {to} goes on, and the directory answers",
+                "the migration of job {} to node {to} is still in progress, and the cluster store is reachable",
                 job.label()
             ))
-            .hint("wait for its end; `migd ps` shows where the job runs")),
+            .hint("wait for it to finish; `migd ps` shows where the job runs")),
         };
     }
     let begun = match gone {
@@ -71,17 +74,17 @@ pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Re
             .map_err(|error| silent(job, &to, &error.message))?,
     };
     let decision = match begun {
-        // Later than any change that may still be on its way to the directory.
+        // This epoch exceeds that of any transfer still in flight.
         Begun::Never => TransferReply::Won { epoch: epoch + 2 },
-        // It may have run there and moved on.
-        Begun::Unknown => return Err(silent(job, &to, "it knows nothing of the job")),
+        // The job may have run there and migrated again.
+        Begun::Unknown => return Err(silent(job, &to, "it has no trace of the job")),
         Begun::Yes | Begun::NotYet => TransferReply::Lost { owner: Some(to.clone()), epoch: epoch + 1 },
     };
-    tracing::warn!(job = job.label(), to, ?decision, "the directory is silent: the move was ended on request");
+    tracing::warn!(job = job.label(), to, ?decision, "resolved a migration on request while the store is unreachable");
     job.decide(epoch, decision);
     match job.wait(DECISION, |phase| !matches!(phase, Phase::Moving { .. })).await {
         Some(standing) => Ok(place(&standing, &node.name)),
-        None => Err(ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not answer", job.label()))
+        None => Err(ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not respond", job.label()))
             .hint(format!("see {}", job.paths.shim_log().display()))),
     }
 }
@@ -92,10 +95,10 @@ async fn directory_answers(store: &Store, job: &LocalJob) -> bool {
 }
 
 fn silent(job: &LocalJob, to: &str, reason: &str) -> ApiError {
-    let message = format!("neither the directory nor node {to} can say where job {} runs: {reason}", job.label());
+    let message = format!("neither the cluster store nor node {to} can tell where job {} runs: {reason}", job.label());
     let remedy = format!("migd move {} --resolve --gone {to}", job.file.spec.name);
     ApiError::new(ErrorKind::Unavailable, message)
-        .hint(format!("start one of them; or, if node {to} is off for good: {remedy}"))
+        .hint(format!("bring one of them back; or, if node {to} is permanently down: {remedy}"))
 }
 
 fn place(standing: &Standing, here: &str) -> String {
@@ -105,7 +108,7 @@ fn place(standing: &Standing, here: &str) -> String {
     }
 }
 
-/// Finds the job that a user means, and ends its move.
+/// Finds the job that `selector` names, and resolves its migration.
 ///
 /// # Errors
 /// As [`locate::find`] and [`resolve`].

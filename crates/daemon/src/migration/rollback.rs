@@ -1,5 +1,5 @@
-//! A job that this node got from another and could not start. Its source still has it as it was and takes it back, because no
-//! instruction of it has run here.
+//! Rolls back a migration whose target won the job but could not start it. The source still has the paused job and can
+//! resume it, because no instruction has run on the target.
 
 use std::io;
 use std::sync::Arc;
@@ -17,28 +17,28 @@ use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::protocol::{BEGUN, PeerRequest};
 
-/// How long the source has to take the job back. It asks within seconds, unless its machine is gone.
+/// How long the source has to take the job back. It does so within seconds, unless its machine is down.
 const HOLD: Duration = Duration::from_secs(30);
-/// What the file says that a shim otherwise makes when a job begins.
+/// The content of `begun-EPOCH` if the daemon created it. Otherwise the shim creates the file before it runs the job.
 const WITHDRAWN: &[u8] = b"withdrawn";
-/// Pause between two looks at the job's record.
+/// Polling interval for the job's record.
 const STEP: Duration = Duration::from_millis(200);
 
-/// Whether a job that moved to a node has run there.
+/// Whether a migrated job has started running on its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Begun {
-    /// It runs there, or has run.
+    /// The job is running there, or has run.
     Yes,
-    /// It may begin at any moment.
+    /// The job may start at any moment.
     NotYet,
     /// Not one instruction has run, and none ever will.
     Never,
-    /// Nothing is known of it.
+    /// The target has no trace of the job.
     Unknown,
 }
 
-/// Whether a job that was to move to this node and be its at this epoch has run here.
+/// Whether a job that migrates to this node, which would own it at `epoch`, has started running.
 pub fn has_begun(jobs: &Registry, id: &str, epoch: u64) -> Begun {
     let Some(job) = jobs.get(id) else { return Begun::Unknown };
     let standing = job.standing();
@@ -55,15 +55,15 @@ pub fn has_begun(jobs: &Registry, id: &str, epoch: u64) -> Begun {
     }
 }
 
-/// Prevents that a job on its way to this node ever runs here, unless it has begun to.
+/// Ensures that an arriving job never runs on this node, unless it has already started.
 ///
 /// # Errors
-/// When the job's directory can't be written.
+/// If the job's directory can't be written.
 pub fn withdraw(jobs: &Registry, id: &str, epoch: u64) -> io::Result<Begun> {
     if has_begun(jobs, id, epoch) == Begun::NotYet
         && let Some(job) = jobs.get(id)
     {
-        // Whoever makes the file first decides: the shim, which then runs the job, or this.
+        // The shim and the daemon race to create the file. If the shim wins, it runs the job.
         let word = job.paths.begun(epoch).with_extension("withdrawn");
         std::fs::write(&word, WITHDRAWN)?;
         match std::fs::hard_link(&word, job.paths.begun(epoch)) {
@@ -74,20 +74,20 @@ pub fn withdraw(jobs: &Registry, id: &str, epoch: u64) -> io::Result<Begun> {
     Ok(has_begun(jobs, id, epoch))
 }
 
-/// Has a node promise that a job never runs there, unless it does already.
+/// Asks node `at` to promise never to run a job, unless it has already started there.
 ///
 /// # Errors
-/// When the node doesn't answer.
+/// If the node doesn't respond.
 pub async fn withdraw_at(members: &Members, peers: &Peers, at: &str, id: &str, epoch: u64) -> Result<Begun, ApiError> {
     let peer = members.find(at).await?.peer;
     if peers.revision(peer).await? < BEGUN {
-        let message = format!("node {at} runs a release that can't take a move back");
-        return Err(ApiError::new(ErrorKind::Invalid, message).hint("upgrade it; its jobs run on meanwhile"));
+        let message = format!("node {at} runs a release that can't roll back a migration");
+        return Err(ApiError::new(ErrorKind::Invalid, message).hint("upgrade it; its jobs keep running meanwhile"));
     }
     Ok(peers.ask(peer, &PeerRequest::Withdraw { id: id.to_owned(), epoch }).await?)
 }
 
-/// Whether a job whose shim has ended was to move here and never ran.
+/// Whether a job whose shim has exited was migrating to this node and never ran.
 pub fn never_ran(job: &LocalJob) -> bool {
     match std::fs::read(job.paths.begun(job.file.epoch.saturating_add(1))) {
         Ok(word) => word == WITHDRAWN,
@@ -95,7 +95,7 @@ pub fn never_ran(job: &LocalJob) -> bool {
     }
 }
 
-/// Leaves the job to its source, if this node owns it and never ran it. `true` if the source didn't take it back.
+/// Waits for the source to take back a job that this node owns but never ran. Returns `true` if the source didn't.
 pub async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
     job.set(Phase::Unstarted, None);
     let here = Owner { node: node.name.clone(), epoch: job.file.epoch.saturating_add(1) };

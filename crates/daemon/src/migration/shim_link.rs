@@ -1,7 +1,8 @@
-//! Gives connections between nodes to a job's shim.
+//! Hands connections between nodes over to a job's shim.
 //!
-//! A shim encrypts them itself, with the key that comes along. A shim of the first release can't: it gets a connection to
-//! this daemon, which encrypts for it. So jobs that were started before their cluster had certificates can still move.
+//! The shim encrypts the connection itself, with a key that is passed along. A shim of release 0.1.0 can't, so it gets
+//! a loopback connection to this daemon, which encrypts on its behalf. Jobs that were started before their cluster was
+//! secured can therefore still migrate.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -30,8 +31,8 @@ pub struct Link {
 }
 
 impl Link {
-    /// The socket of a connection whose last message is the answer to the present request. The side that opened the
-    /// connection speaks next, so neither daemon has read anything of what the shims say.
+    /// Duplicates the socket of a connection on which the response to the current request was the last message. The
+    /// connecting side sends next, so neither daemon has read any of the shims' data.
     ///
     /// # Errors
     /// As dup(2).
@@ -47,11 +48,11 @@ impl Link {
     }
 }
 
-/// Sends a request with connections to the shim that listens at this path, and returns the connection on which it
-/// answers. The connections end when their nodes are expelled.
+/// Sends a request and `links` to the shim at this socket path, and returns the connection on which it responds. A link
+/// is closed when its node is expelled.
 ///
 /// # Errors
-/// When the shim can't be reached.
+/// If the shim can't be reached.
 pub async fn request(
     shim: &Path,
     request: ShimRequest,
@@ -78,7 +79,7 @@ pub async fn request(
 /// As [`request`], for a shim of this release. `request` gets the link's key and the node at its other end.
 ///
 /// # Errors
-/// When the shim can't be reached.
+/// If the shim can't be reached.
 pub async fn depart(
     shim: &Path,
     link: Link,
@@ -89,7 +90,7 @@ pub async fn depart(
     Ok(connection)
 }
 
-/// A shim that doesn't know the request closes the connection.
+/// Whether the shim can encrypt links. An older shim closes the connection on the unknown request.
 async fn can_encrypt(shim: &Path) -> io::Result<bool> {
     let mut connection = Connection::connect(shim).await?;
     let request = Box::new(ShimRequest::Status);
@@ -97,7 +98,7 @@ async fn can_encrypt(shim: &Path) -> io::Result<bool> {
     Ok(matches!(connection.receive::<Reply<ShimStatus>>().await, Ok(Some(_))))
 }
 
-/// Encrypts for a shim until `end`; returns the shim's end.
+/// Encrypts a connection on behalf of a shim until `end` completes. Returns the socket for the shim.
 async fn relay(
     socket: std::net::TcpStream,
     key: LinkKey,
@@ -133,7 +134,7 @@ async fn relay(
     theirs.into_std()
 }
 
-/// Has the shims of this node end their connections to nodes that were expelled.
+/// Tells all local shims to close their connections to the expelled nodes.
 pub async fn end_links(jobs: &Registry, expelled: Vec<Fingerprint>) {
     for job in jobs.all() {
         let ended = async {
@@ -141,9 +142,9 @@ pub async fn end_links(jobs: &Registry, expelled: Vec<Fingerprint>) {
             shim.send(&ShimRequest::EndLinks { nodes: expelled.clone() }).await?;
             shim.receive::<Reply<()>>().await
         };
-        // A shim that has ended has no connections, and for one of the first release this daemon encrypts.
+        // Harmless: an exited shim has no connections, and this daemon relays those of a 0.1.0 shim.
         if let Err(error) = ended.await {
-            tracing::debug!(job = job.label(), %error, "the shim ends no connections");
+            tracing::debug!(job = job.label(), %error, "can't tell the shim to close its connections");
         }
     }
 }

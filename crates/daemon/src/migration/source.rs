@@ -1,8 +1,9 @@
 //! The source's side of a migration.
 //!
-//! The daemon [checks](preflight) the migration and copies the job's files. Then it only connects the two shims: the target's daemon starts
-//! a shim that waits, and both daemons hand the connection between them to their shims, which migrate the job. The shims ask their daemons
-//! for two things more: the last round of the files, and the transfer of ownership (`ownership`), which only the store can decide.
+//! The daemon [checks](preflight) the migration and copies the job's files. Then it only connects the two shims: the
+//! target's daemon starts a shim that waits, and both daemons hand the connection between them to their shims, which
+//! migrate the job. The shims ask their daemons for two things more: the last round of the files, and the transfer of
+//! ownership (`ownership`), which only the store can decide.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,10 +39,10 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(15);
 /// After a copy of the files that took longer than this, the job is asked again which files it holds.
 const LONG_COPY: Duration = Duration::from_millis(200);
 
-/// Begins to move a job and reports the progress. The move continues even if the receiver is dropped.
+/// Begins to migrate a job, and returns its progress events. The migration continues even if the receiver is dropped.
 ///
 /// # Errors
-/// When the move can't begin; the job is not affected then.
+/// If the migration can't begin. The job is then unaffected.
 pub async fn begin(
     node: &Arc<Node>,
     job: &Located,
@@ -56,10 +57,10 @@ pub async fn begin(
     depart(node, &locate::here(&node.jobs, &job.id)?, Destination::Node(target, options.clone())).await
 }
 
-/// Refuses a job that has ended, or is on that node already.
+/// Refuses to migrate a job that has exited or is already on node `to`.
 ///
 /// # Errors
-/// Which of the two.
+/// Says which of the two applies.
 pub fn refuse_pointless(job: &Located, to: &str) -> Result<(), ApiError> {
     if job.ended {
         return Err(has_ended(&job.label()));
@@ -70,14 +71,13 @@ pub fn refuse_pointless(job: &Located, to: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Where a job goes.
+/// The destination of a migration.
 #[derive(Debug, Clone)]
 pub enum Destination {
-    /// To another node.
+    /// Another node.
     Node(NodeAddress, MigrationOptions),
-    /// Into a file, for which a client waits at this node.
+    /// A checkpoint file, which a client of some node writes.
     File {
-        /// The node.
         at: NodeAddress,
         /// Identifies the client.
         ticket: u64,
@@ -85,7 +85,7 @@ pub enum Destination {
 }
 
 impl Destination {
-    /// The future owner, and where its end of the connection is.
+    /// The job's next owner, with the address to connect to.
     fn address(&self) -> NodeAddress {
         match self {
             Destination::Node(target, _) => target.clone(),
@@ -94,7 +94,7 @@ impl Destination {
     }
 }
 
-/// Begins to move a job of this node away, as [`begin`] does.
+/// As [`begin`], for a job on this node and any destination.
 ///
 /// # Errors
 /// As [`begin`].
@@ -105,14 +105,14 @@ pub async fn depart(
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     let moving = |to: &str| {
         let message = match to {
-            IN_FILE => format!("job {} is already being put into a file", local.label()),
+            IN_FILE => format!("job {} is already being checkpointed", local.label()),
             _ => format!("job {} is already moving to node {to}", local.label()),
         };
-        ApiError::new(ErrorKind::Conflict, message).hint("wait for that move to end")
+        ApiError::new(ErrorKind::Conflict, message).hint("wait for that migration to finish")
     };
     let departure = local.depart(&to.address().name).map_err(|to| moving(&to))?;
-    // The job may have arrived a moment ago, or its last move may just have failed, and its shim's report of that may
-    // still be on the way.
+    // The job may have just arrived, or its last migration may have just failed, and the shim's event may still be in
+    // flight.
     let runs = |phase: &Phase| {
         !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Home { .. } | Phase::Moving { .. })
     };
@@ -121,12 +121,12 @@ pub async fn depart(
         Phase::Running => {}
         Phase::Moving { to } => return Err(moving(&to)),
         Phase::Ended(_) => return Err(has_ended(&local.label())),
-        _ => return Err(ApiError::new(ErrorKind::Conflict, format!("job {} does not run yet", local.label()))),
+        _ => return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is not running yet", local.label()))),
     }
     let (events, receiver) = mpsc::unbounded_channel();
     let (node, local) = (Arc::clone(node), Arc::clone(local));
     tokio::spawn(async move {
-        tracing::info!(job = local.label(), to = to.address().name, "move begins");
+        tracing::info!(job = local.label(), to = to.address().name, "migration started");
         let migration =
             Migration { node: &node, job: &local, target: to.address(), epoch: standing.epoch, events: &events };
         let outcome = match to {
@@ -138,16 +138,16 @@ pub async fn depart(
             Err(error) => MigrationEvent::Failed(error),
         };
         drop(departure);
-        tracing::info!(job = local.label(), ?end, "move ended");
+        tracing::info!(job = local.label(), ?end, "migration finished");
         // The client may have disconnected.
         let _ = events.send(end);
     });
     Ok(receiver)
 }
 
-/// The error for a job that runs no more.
+/// The error for a job that has exited.
 pub fn has_ended(job: &str) -> ApiError {
-    ApiError::new(ErrorKind::Conflict, format!("job {job} has ended"))
+    ApiError::new(ErrorKind::Conflict, format!("job {job} has exited"))
 }
 
 /// A migration that has begun.
@@ -179,7 +179,7 @@ impl Migration<'_> {
             return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
         };
         departure.register(self.job.id());
-        // After an error the job may run at the target, which then finds out itself whether to keep its copies.
+        // After an error the job may be running on the target, so the target decides whether to keep its copies.
         let mut outcome = self.with_files(&departure, offer, options.sockets, shim, report.disk_bytes).await?;
         match &mut outcome {
             MigrationOutcome::Moved(summary) => {
@@ -192,7 +192,8 @@ impl Migration<'_> {
         Ok(outcome)
     }
 
-    /// Copies the files, and has the shims migrate the job. A pause that meets a half-read directory is aborted and tried again.
+    /// Copies the files, then lets the shims migrate the job. If the pause catches the job in the middle of reading a
+    /// directory, the migration is aborted and retried.
     async fn with_files(
         &self,
         departure: &Departure,
@@ -263,7 +264,7 @@ impl Migration<'_> {
             .await
     }
 
-    /// Has the job's shim migrate it over `link`, and passes its progress on.
+    /// Tells the job's shim to migrate the job over `link`, and forwards its progress.
     async fn run_shim(
         &self,
         link: Link,
@@ -274,7 +275,7 @@ impl Migration<'_> {
         let lost = |what: &str| {
             ApiError::new(
                 ErrorKind::Unavailable,
-                format!("the shim of job {} {what} during the move", self.job.label()),
+                format!("the shim of job {} {what} during the migration", self.job.label()),
             )
             .hint("`migd ps` shows where the job runs")
         };
@@ -297,7 +298,8 @@ impl Migration<'_> {
                     false => {
                         let obstacle = Obstacle::new(
                             "old_shim",
-                            "the job's shim is of an earlier release, which copies files only with the sockets",
+                            "the job's shim is of an earlier release, which can't copy files while the \
+                             sockets stay on the source",
                         );
                         return Ok(MigrationOutcome::refused(vec![
                             obstacle.remedy("leave out --sockets home".to_owned()),
@@ -307,7 +309,7 @@ impl Migration<'_> {
                 shim_link::request(&socket, request, vec![link], self.node.peers.trust.expelled()).await
             }
         };
-        let mut connection = connection.map_err(|error| lost(&format!("did not answer ({error})")))?;
+        let mut connection = connection.map_err(|error| lost(&format!("did not respond ({error})")))?;
         loop {
             match connection.receive::<MigrationEvent>().await {
                 Ok(Some(MigrationEvent::Done(mut outcome))) => {
@@ -328,7 +330,8 @@ impl Migration<'_> {
     }
 }
 
-/// Adds to a shim's summary what the daemon has done: the whole migration took `total`, and `sent` bytes of files before and in the pause.
+/// Adds the daemon's part to a shim's summary. `total` is the duration of the whole migration, and `sent` the file
+/// bytes sent before and during the pause.
 fn add_files(summary: &mut MoveSummary, total: Duration, sent: Option<[u64; 2]>) {
     let total_us = u64::try_from(total.as_micros()).unwrap_or(u64::MAX).max(summary.total_us);
     let (name, [before, paused]) = sent.map_or(("check", [0; 2]), |sent| ("copy files", sent));
@@ -343,10 +346,10 @@ fn add_files(summary: &mut MoveSummary, total: Duration, sent: Option<[u64; 2]>)
     summary.freeze_bytes += paused;
 }
 
-/// Offers a job to a node. Returns the connection to the shim that waits there, or why that node doesn't take the job.
+/// Offers a job to a node. Returns the connection to the receiving shim, or the obstacles if the node refuses.
 ///
 /// # Errors
-/// When the node doesn't answer.
+/// If the node doesn't respond.
 pub async fn offer(
     peers: &Peers,
     target: &NodeAddress,
@@ -362,18 +365,18 @@ pub async fn offer(
     let answer = match tokio::time::timeout(OFFER_TIMEOUT, answer).await {
         Ok(Ok(answer)) => Result::from(answer)?,
         Ok(Err(error)) => return Err(silent(error.to_string())),
-        Err(_) => return Err(silent(format!("no answer within {} s", OFFER_TIMEOUT.as_secs()))),
+        Err(_) => return Err(silent(format!("no response within {} s", OFFER_TIMEOUT.as_secs()))),
     };
     if let MoveAnswer::Refused { reasons, obstacles } = answer {
         let mut refusal = MigrationOutcome::Refused { reasons, obstacles };
         legacy_obstacles::complete(&mut refusal, &target.name);
         return Ok(Err(refusal.obstacles().to_vec()));
     }
-    // The shim owns the connection now. If it stayed open here, the target could not see the shim's end.
+    // Only the shim may keep the connection open; otherwise the target would not notice if the shim died.
     Link::of(&connection.stream).map(Ok).map_err(ApiError::internal)
 }
 
-/// Connects to a node that the move needs.
+/// Connects to a node that takes part in the migration.
 async fn connect(peers: &Peers, job: &str, name: &str, peer: SocketAddr) -> Result<PeerConnection, ApiError> {
     peers.connect(peer).await.map_err(|error| {
         let error = ApiError::from(error);
@@ -381,7 +384,7 @@ async fn connect(peers: &Peers, job: &str, name: &str, peer: SocketAddr) -> Resu
     })
 }
 
-/// Asks the job's own node to move it.
+/// Forwards a migration request to the node that runs the job.
 ///
 /// # Errors
 /// As [`begin`].
@@ -401,12 +404,12 @@ pub async fn relay(
         protocol::CHECKPOINT.. if options.close_sockets.is_empty() => {
             PeerRequest::MoveWithFiles { id, node: to, volumes: options.volumes.clone() }
         }
-        _ => return Err(launch::too_old(&job.node, "lacks these options")),
+        _ => return Err(launch::too_old(&job.node, "doesn't support these options")),
     };
     relay_request(members, peers, job, &request).await
 }
 
-/// Sends the job's own node a request that it answers with the progress of a move.
+/// Sends `request` to the node that runs the job, and returns the progress events that it streams back.
 ///
 /// # Errors
 /// As [`begin`].
@@ -432,9 +435,9 @@ pub async fn relay_request(
                 _ => MigrationEvent::Failed(
                     ApiError::new(
                         ErrorKind::Unavailable,
-                        format!("the connection to node {name} broke during the move"),
+                        format!("the connection to node {name} broke during the migration"),
                     )
-                    .hint("the move continues without this connection; `migd ps` shows where the job runs"),
+                    .hint("the migration continues without this connection; `migd ps` shows where the job runs"),
                 ),
             };
             let last = !matches!(event, MigrationEvent::Progress { .. });
@@ -446,7 +449,7 @@ pub async fn relay_request(
     Ok(receiver)
 }
 
-/// The id of a job.
+/// Parses a job ID.
 ///
 /// # Errors
 /// [`ErrorKind::Invalid`].

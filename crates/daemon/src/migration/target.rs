@@ -1,4 +1,4 @@
-//! The target's side of a migration: whether this node takes a job, and the shim that waits for it.
+//! The target's side of a migration: decides whether to accept a job, and starts the shim that receives it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,21 +18,21 @@ use crate::peer::PeerStream;
 use crate::peer::protocol::{self, Admission, MoveAnswer, MoveOffer};
 use crate::storage::attach;
 
-/// How long to wait until the remains of the job's last move are cleaned up.
+/// How long to wait for the cleanup of the job's previous migration.
 pub const CLEARING: Duration = Duration::from_secs(5);
-/// Pause between two checks for such remains.
+/// Polling interval of that wait.
 const CLEARING_STEP: Duration = Duration::from_millis(10);
 
-/// Whether this node would take a job with these needs, which are a packed `checkpoint::Offer`.
+/// Checks whether this node would accept a job. `needs` is its encoded `checkpoint::Offer`.
 ///
 /// # Errors
-/// When they can't be decoded.
+/// If `needs` can't be decoded.
 pub async fn admit(node: &Arc<Node>, offer: &MoveOffer, needs: Vec<u8>) -> Result<Admission, ApiError> {
-    // A process that comes back to its sockets is on this node anyway.
+    // A job that returns to its home node is accepted even if the node is drained: its sockets are already there.
     let is_home = offer.record.home.as_ref() == Some(&node.name);
     let refusal = if is_home { None } else { judge(node, offer).await.err() };
     let mismatches = tokio::task::spawn_blocking(move || match needs.as_slice() {
-        // A shim of an earlier release doesn't say.
+        // Shims of earlier releases send no requirements.
         [] => Ok(Vec::new()),
         needs => checkpoint::Offer::from_bytes(needs).map(|needs| needs.mismatches()),
     });
@@ -43,7 +43,7 @@ pub async fn admit(node: &Arc<Node>, offer: &MoveOffer, needs: Vec<u8>) -> Resul
 /// Starts a shim, accepts the offer, and hands the connection to the shim.
 ///
 /// # Errors
-/// When the stream or the shim fails; the source then sees the end of the stream.
+/// If the stream or the shim fails. The source then sees the connection close.
 pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) -> std::io::Result<()> {
     let _arrival = node.migrations.begin_arrival();
     let epoch = offer.record.owner.epoch;
@@ -78,7 +78,7 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, R
     if !ids::is_job(&offer.spec.id) || offer.record.id.as_str() != offer.spec.id {
         return Err(Reason::Failed(ApiError::new(
             ErrorKind::Invalid,
-            format!("{:?} is not the id of a job", offer.spec.id),
+            format!("{:?} is not a valid job ID", offer.spec.id),
         )));
     }
     let mut storage = offer.storage.clone();
@@ -114,7 +114,7 @@ async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
     };
     node.refuse_if_faulty(Prevented::Run).map_err(faulty)?;
     node.machine.refuse_limits(&offer.spec.isolation.limits).map_err(faulty)?;
-    // The source has looked at the tunnel between the two.
+    // The source has checked the tunnel between source and target, but not the one to this node's exit node.
     if let Some(exit) = &node.network.topology().exit
         && let Some(finding) = topology_watch::obstacle(&node.network, &*node.machine, &exit.name)
     {
@@ -137,19 +137,19 @@ fn obstacle(node: &Node, offer: &MoveOffer, reason: Reason) -> Obstacle {
         .obstacle(reason)
 }
 
-/// What this node still has of a job that is offered to it.
+/// The state that this node still has for a job that is offered to it.
 #[derive(Debug, PartialEq, Eq)]
 enum Leftover {
-    /// The job's sockets; the shim that has them takes the process back.
+    /// This node holds the job's sockets, and their shim receives the processes.
     Home,
-    /// Remains of an earlier move, which a shim is still cleaning up.
+    /// State from an earlier migration, which a shim is still cleaning up.
     Over,
-    /// The job itself, as far as is known here.
+    /// The job appears to be running on this node.
     Present,
 }
 
-/// Only the job's owner offers it, in one move at a time. So what the record doesn't mention is left from an earlier
-/// move.
+/// Classifies existing state. Only a job's owner offers it, in one migration at a time, so any state that the record
+/// doesn't mention is left over from an earlier migration.
 fn leftover(standing: &Standing, record: &JobRecord, node: &str) -> Leftover {
     match standing.phase {
         Phase::Home { .. } if record.home.as_deref() == Some(node) => Leftover::Home,
@@ -192,13 +192,13 @@ mod tests {
         };
         let home = || Phase::Home { to: "B".into() };
         assert_eq!(found(home(), 5, Some("A")), Leftover::Home);
-        // The sockets have left, and their shim is about to end.
+        // The sockets have migrated, and their shim is about to exit.
         assert_eq!(found(home(), 5, None), Leftover::Over);
         assert_eq!(found(home(), 4, Some("C")), Leftover::Over);
         // The job didn't arrive, and is offered again.
         assert_eq!(found(Phase::Receiving, 5, None), Leftover::Over);
         assert_eq!(found(Phase::Starting, 5, None), Leftover::Over);
-        // The job left, which its shim has reported, or not yet.
+        // The job migrated away, whether or not its shim has reported that yet.
         assert_eq!(found(Phase::MovedAway { to: "B".into() }, 5, None), Leftover::Over);
         assert_eq!(found(Phase::Running, 4, None), Leftover::Over);
         assert_eq!(found(Phase::Running, 5, None), Leftover::Present);

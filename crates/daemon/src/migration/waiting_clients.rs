@@ -1,4 +1,4 @@
-//! Clients of this daemon that wait for a job, to put it into a file.
+//! The `migd checkpoint` commands that wait for a connection from their job's shim.
 
 use std::collections::HashMap;
 use std::net::TcpStream;
@@ -18,7 +18,7 @@ pub type ClientLink = (TcpStream, Option<LinkKey>);
 pub struct WaitingClients(Mutex<HashMap<u64, oneshot::Sender<ClientLink>>>);
 
 impl WaitingClients {
-    /// A ticket for one more client, and where the connection arrives.
+    /// Registers a client. Returns its ticket and the channel on which its connection will arrive.
     ///
     /// # Errors
     /// As getrandom(2).

@@ -1,4 +1,4 @@
-//! Answers the requests of `migd addr`.
+//! Handles the requests of `migd addr`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use crate::jobs::failover;
 use crate::node::Node;
 use crate::store::handle::Store;
 
-/// A node that answered within this time counts as alive.
+/// A node that responded within this time counts as alive.
 const LATELY: Duration = Duration::from_secs(6);
 
-/// Answers one request, with a value of the type that the request's documentation names.
+/// Handles a request. The response has the type that the request's documentation names.
 ///
 /// # Errors
-/// Why the request was not carried out.
+/// Why the request failed.
 pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_json::Value, ApiError> {
     let cluster = node.store.cluster()?;
     match request {
@@ -43,8 +43,9 @@ pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
             cluster.release_block(block).await.map_err(|error| node.store.report_error(error))?;
             let before = blocks(node, &survey).blocks.into_iter().find(|view| view.net == block);
             json(
-                before
-                    .ok_or_else(|| ApiError::internal("the block is released, but was leased only a moment before"))?,
+                before.ok_or_else(|| {
+                    ApiError::internal("the block was released; it had been leased only a moment before")
+                })?,
             )
         }
         AddressRequest::ForgetNode { node: name, gone } => {
@@ -54,7 +55,7 @@ pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
             };
             let forgotten = forgotten.map_err(|error| node.store.report_error(error))?;
             if gone {
-                // Should the machine come back after all, its name may be another's.
+                // Revoke the machine's key: if it comes back, its name may belong to another node.
                 cluster.expel(&name, unix_ms()).await.map_err(|error| node.store.report_error(error))?;
             }
             node.members.remove(&name);

@@ -1,6 +1,6 @@
-//! What the daemon changes in this machine's network for jobs as a whole: the kernel's settings, and the programs on
-//! the devices through which jobs' packets come. The state directory remembers what was there before, so that the
-//! last job's end undoes everything, whichever daemon sees it.
+//! The node-wide network configuration for jobs: sysctls, eBPF programs on the ingress interfaces, the tunnel, and
+//! routing rules. The previous state is saved in the state directory, so that any later daemon can restore it when the
+//! last job is gone.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -19,44 +19,42 @@ use sys::receive_offload;
 
 use crate::state_dir::write_json;
 
-/// The table of the machine's firewall that is migd's.
+/// The name of migd's nftables table.
 const TABLE: &str = "migd";
 
-/// Where the rules of the guards stand among those that choose a routing table: before all that lead to more than the
-/// machine's own addresses.
+/// Priority of the routing rules that restrict forwarding. They follow the local table's rule and precede all others.
 const GUARD_PRIORITY: u32 = 7070;
 
-/// The routing table for what jobs send to clients beyond this machine's networks.
+/// The routing table for packets from jobs to clients outside this machine's subnets.
 const DETOUR_TABLE: u32 = 7070;
-/// Where the rules that choose that table stand: before those of the guards. Also the metric of its routes.
+/// Priority of the rules that select that table, ahead of the forwarding restrictions. Also the metric of its routes.
 pub const DETOUR_PRIORITY: u32 = GUARD_PRIORITY - 1;
 
-/// What jobs need of the machine's network.
+/// The network configuration that jobs require.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Needs {
-    /// The networks of their addresses.
+    /// The prefixes of the jobs' addresses.
     pub networks: Vec<Network>,
     /// The tunnel, if nodes are reached through it.
     pub tunnel: Option<Tunnel>,
-    /// The longest packet of jobs that gets through the tunnel to each node without being cut, if that is known.
+    /// The largest packet that passes through the tunnel to every node without fragmentation, if known.
     pub packet_max: Option<u32>,
-    /// Where packets of jobs leave, if that isn't here.
+    /// The node through which jobs' packets leave, if that is not this one.
     pub exit: Option<Exit>,
 }
 
 /// Another node through which packets of jobs leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {
-    /// The node.
     pub node: NodeAddress,
-    /// Whether even those to the uplinks' own networks leave there.
+    /// Whether packets to the uplinks' own subnets also leave through that node.
     pub even_to_neighbours: bool,
 }
 
-/// This machine's network.
+/// Applies and undoes the node-wide network configuration.
 #[derive(Debug)]
 pub struct NodeNetwork {
-    /// Where the former state is kept.
+    /// The file in which the previous state is saved.
     file: PathBuf,
     uplinks: Vec<String>,
     /// The addresses at which other nodes reach this one, and send it packets for jobs.
@@ -66,46 +64,46 @@ pub struct NodeNetwork {
 
 #[derive(Debug)]
 struct State {
-    /// As the administrator wants it, until the kernel refuses.
+    /// The configured mode, or `Respect` if the kernel has refused the eBPF programs.
     firewall: Firewall,
     before: Before,
-    /// The devices whose programs this daemon has attached, and for which networks.
+    /// The interfaces to which this daemon has attached programs, with the prefixes that each was built for.
     attached: Vec<(Link, Vec<Network>)>,
-    /// The uplinks that the programs of jobs' devices know.
+    /// The uplink indexes that the programs on the jobs' interfaces were built for.
     job_uplinks: Vec<u32>,
-    /// The translations that this daemon has made.
+    /// The source NAT rules that this daemon has installed.
     translations: Vec<SourceNat>,
-    /// The longest packet of jobs that fits through the tunnel.
+    /// The largest job packet that fits through the tunnel.
     packet_max: Option<u32>,
     /// Why there is no tunnel although one is needed.
     tunnel_failure: Option<String>,
 }
 
-/// What has to be undone.
+/// The changes to undo. Saved as JSON.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Before {
-    /// The start of the machine that it belongs to: a reboot undoes everything.
+    /// The boot ID. A reboot undoes all changes, so a record from another boot is ignored.
     boot: String,
     settings: Vec<Change>,
-    /// Devices that have programs now.
+    /// The interfaces to which programs are attached.
     programs: Vec<String>,
-    /// Those of them that had no hooks for programs.
+    /// The interfaces to which a clsact qdisc was added.
     hooks: Vec<String>,
-    /// Those that merged received packets so that they can't be sent on.
+    /// The interfaces on which large receive offload was disabled, because merged packets can't be forwarded.
     receive_offload: Vec<String>,
-    /// What limits the forwarding of devices that didn't forward.
+    /// The rules that restrict forwarding on interfaces that didn't forward before.
     guards: Vec<Guard>,
-    /// How clients within this machine appear to jobs.
+    /// Whether source NAT rules for clients in local containers are installed.
     translations: bool,
     /// Whether there is a tunnel to other nodes.
     tunnel: bool,
-    /// Where packets of jobs leave.
+    /// The policy route to the exit node.
     detour: Option<Detour>,
 }
 
 impl NodeNetwork {
-    /// The network of a node with these uplinks. `file` is where its former state is kept.
+    /// Loads the saved state from `file`, if there is one from the current boot.
     pub fn new(firewall: Firewall, uplinks: Vec<String>, addresses: Vec<IpAddr>, file: PathBuf) -> NodeNetwork {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let saved = fs::read(&file).ok().and_then(|text| serde_json::from_slice::<Before>(&text).ok());
@@ -127,7 +125,7 @@ impl NodeNetwork {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // It is only a record of what was done; at worst something is done once more.
+        // The state only records what was done, so after a panic a step is at worst repeated.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -151,10 +149,10 @@ impl NodeNetwork {
         self.state().tunnel_failure.clone()
     }
 
-    /// The networks of the uplinks; without uplinks, those of the device through which other nodes reach this one.
+    /// The subnets of the uplinks or, without uplinks, those of the interface that has the peer address.
     ///
     /// # Errors
-    /// When the kernel can't be asked.
+    /// If a netlink request fails.
     pub fn uplink_networks(&self) -> io::Result<Vec<IpNet>> {
         let mut netlink = Netlink::open()?;
         let mut devices = self.entrances(&mut netlink)?;
@@ -168,10 +166,10 @@ impl NodeNetwork {
         Ok(networks)
     }
 
-    /// Makes the node ready for jobs. Repeating it repairs what others have changed.
+    /// Applies the configuration. Calling it again repairs changes by other programs.
     ///
     /// # Errors
-    /// When the kernel can't be asked.
+    /// If a netlink request fails.
     pub fn keep(&self, needs: &Needs) -> io::Result<()> {
         let state = &mut *self.state();
         let known = state.before.clone();
@@ -187,7 +185,7 @@ impl NodeNetwork {
         result
     }
 
-    /// Makes the tunnel to other nodes, for packets as long as those of the uplinks, or removes it.
+    /// Creates or removes the tunnel to other nodes. It has the MTU of the uplinks.
     fn keep_tunnel(&self, state: &mut State, needs: &Needs) -> io::Result<()> {
         let mut netlink = Netlink::open()?;
         let Some(tunnel) = &needs.tunnel else {
@@ -203,7 +201,7 @@ impl NodeNetwork {
         tunnel::keep(&mut netlink, tunnel, mtu).map(drop)
     }
 
-    /// Has packets of jobs leave at another node, or no longer.
+    /// Installs or removes the policy route that sends jobs' packets through the exit node.
     fn keep_detour(&self, state: &mut State, needs: &Needs) -> io::Result<()> {
         let mut netlink = Netlink::open()?;
         let former = state.before.detour.take();
@@ -226,7 +224,7 @@ impl NodeNetwork {
         let hops = [hop_for([0; 4].into())?, hop_for([0; 16].into())?];
         let detour =
             Detour { from: needs.networks.clone(), except, hops, table: DETOUR_TABLE, priority: DETOUR_PRIORITY };
-        // Noted first: what fails in the middle is undone as well.
+        // Record it first, so that a partial failure is undone too.
         state.before.detour = Some(detour.clone());
         netlink.set_detour(&detour, former.as_ref())
     }
@@ -246,7 +244,7 @@ impl NodeNetwork {
             state.firewall = Firewall::Respect;
         }
         detach(state, &mut netlink)?;
-        // In this order: nothing but jobs' packets is to be forwarded at any moment.
+        // Restrict forwarding before enabling it, so that only job traffic is ever forwarded.
         let links = netlink.links()?;
         set_guards(state, &mut netlink, &links, &entrances, networks)?;
         make_settings(state, &entrances);
@@ -254,7 +252,7 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// The uplinks, and the device with the address at which other nodes reach this one.
+    /// The ingress interfaces: the uplinks, and the interface that has the peer address.
     fn entrances(&self, netlink: &mut Netlink) -> io::Result<Vec<Link>> {
         let own = match self.addresses.first() {
             Some(address) => netlink.device_of(*address)?,
@@ -265,7 +263,8 @@ impl NodeNetwork {
         Ok(links)
     }
 
-    /// Attaches a program to each entrance that lacks it. `false` if the kernel refuses the program.
+    /// Attaches an eBPF program to each ingress interface that lacks it. Returns `false` if the kernel refuses the
+    /// program.
     fn attach(
         &self,
         state: &mut State,
@@ -283,7 +282,7 @@ impl NodeNetwork {
                 note(&mut state.before.hooks, link);
             }
             note(&mut state.before.programs, link);
-            // Most devices can't do it at all.
+            // Most interfaces don't support large receive offload, so errors are ignored.
             if receive_offload::set(&link.name, false).unwrap_or(false) {
                 note(&mut state.before.receive_offload, link);
             }
@@ -295,8 +294,8 @@ impl NodeNetwork {
             if let Err(error) = attached {
                 tracing::warn!(
                     %error, device = link.name,
-                    "the kernel takes no program for jobs' packets (needs Linux 5.10), so it forwards them itself: the \
-                     node's firewall must let them pass"
+                    "the kernel refused the eBPF program for job traffic; falling back to kernel forwarding, \
+                     so the node's firewall must accept that traffic"
                 );
                 return Ok(false);
             }
@@ -306,10 +305,10 @@ impl NodeNetwork {
         Ok(true)
     }
 
-    /// Has jobs see the clients in this machine's containers at the machine's own address.
+    /// Installs source NAT, so that jobs see clients in this machine's containers at the machine's own address.
     ///
-    /// Container engines do that, too, but by a rule (MASQUERADE) that gives a connection up once its packets leave
-    /// through another device, as they do when the job moves: the client's connection was then reset.
+    /// Container engines do the same with MASQUERADE. That drops a connection's state when its packets leave through
+    /// another interface, as they do after the job migrates, and the client's connection is reset.
     fn translate(&self, state: &mut State, networks: &[Network]) -> io::Result<()> {
         let inner = Netlink::open()?.inner_networks()?;
         let mut wanted = Vec::new();
@@ -334,7 +333,7 @@ impl NodeNetwork {
     /// Undoes everything, unless jobs still have devices here.
     ///
     /// # Errors
-    /// When the kernel can't be asked.
+    /// If a netlink request fails.
     pub fn leave(&self) -> io::Result<()> {
         let state = &mut *self.state();
         let mut netlink = Netlink::open()?;
@@ -357,7 +356,7 @@ impl NodeNetwork {
         state.before.settings.clear();
         set_guards(state, &mut netlink, &[], &[], &[])?;
         self.save(&state.before);
-        tracing::info!("no job is left; the machine's network is as before");
+        tracing::info!("no jobs are left; restored the previous network configuration");
         Ok(())
     }
 
@@ -370,7 +369,7 @@ impl NodeNetwork {
             write_json(path, before)
         };
         if let Err(error) = saved {
-            tracing::warn!(path = %path.display(), %error, "can't record the former state of the machine's network");
+            tracing::warn!(path = %path.display(), %error, "can't save the previous network configuration");
         }
     }
 }
@@ -378,26 +377,26 @@ impl NodeNetwork {
 fn make_settings(state: &mut State, entrances: &[Link]) {
     let entrances: Vec<_> = entrances.iter().map(|link| link.name.clone()).collect();
     for change in node_settings::make(state.firewall, &entrances) {
-        // The first value is the one to go back to.
+        // Keep the earliest saved value, which is the one to restore.
         if !state.before.settings.iter().any(|known| known.name == change.name) {
             state.before.settings.push(change);
         }
     }
 }
 
-/// Undoes what an earlier daemon has set that treated the firewall otherwise.
+/// Undoes the sysctls that a previous daemon set for a different `--firewall` mode.
 fn undo_outdated_settings(state: &mut State, entrances: &[Link]) {
     let names: Vec<_> = entrances.iter().map(|link| link.name.clone()).collect();
     let outdated = node_settings::take_outdated(&mut state.before.settings, state.firewall, &names);
     if !outdated.is_empty() {
         node_settings::undo(&outdated);
-        // The end of forwarding for all devices is also the end of that for each.
+        // Disabling forwarding globally also disables it on each interface, so apply the settings again.
         make_settings(state, entrances);
     }
 }
 
-/// A shim attaches the program of its job's device, but this daemon may be newer than the shim, or the
-/// administrator may have wanted something else then.
+/// Attaches programs to the jobs' interfaces. Each shim does this too, but it may be of an older release, or have
+/// started with a different `--firewall` mode.
 fn attach_to_jobs(state: &mut State, netlink: &mut Netlink, entrances: &[Link]) -> io::Result<()> {
     let links = netlink.links()?;
     let uplinks: Vec<_> = entrances.iter().map(|link| link.index).collect();
@@ -413,15 +412,15 @@ fn attach_to_jobs(state: &mut State, netlink: &mut Netlink, entrances: &[Link]) 
         match bypass::attach_to_job(netlink, &link, &uplinks) {
             Ok(()) if is_current => {}
             Ok(()) => state.attached.push((link, Vec::new())),
-            // The job has just ended, for example.
+            // For example, the job has just exited.
             Err(error) => tracing::debug!(%error, device = link.name, "can't attach a program"),
         }
     }
     Ok(())
 }
 
-/// Makes devices that forward for jobs drop everybody else's packets, unless the machine forwards anyway. With IPv4
-/// these are the entrances, with IPv6 all devices.
+/// Restricts forwarding to job traffic, unless the machine already forwarded before. This applies to the ingress
+/// interfaces for IPv4, and to all interfaces for IPv6.
 fn set_guards(
     state: &mut State,
     netlink: &mut Netlink,
@@ -478,7 +477,7 @@ impl Before {
     }
 }
 
-/// A network by its first address.
+/// Clears the host bits of a network's address.
 fn in_short((address, length): Network) -> Option<Network> {
     let network = IpNet::new(address, length).ok()?.trunc();
     Some((network.addr(), length))
@@ -490,7 +489,7 @@ fn note(devices: &mut Vec<String>, link: &Link) {
     }
 }
 
-/// Whether a program made for the one device is right for the other.
+/// Whether a program built for the one interface also fits the other.
 fn is_same(known: &Link, link: &Link) -> bool {
     (known.index, known.ethernet) == (link.index, link.ethernet)
 }

@@ -1,7 +1,7 @@
-//! Finds out how long packets to another node may be without being cut on the way.
+//! Measures the path MTU to another node.
 //!
-//! A datagram as long as the first link allows asks for it: a router with a shorter link behind it answers with an ICMP
-//! error, which the kernel remembers. Nobody has to answer the datagram itself, which the other node drops.
+//! The probe is a UDP datagram of the currently known MTU that may not be fragmented. A router with a smaller MTU
+//! returns an ICMP error, and the kernel caches the new value. The other node simply drops the datagram.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -11,9 +11,9 @@ use std::time::Duration;
 use sys::fds::sockets::{int_option, set_int_option};
 use sys::libc;
 
-/// How long an error may take to come back.
+/// How long to wait for an ICMP error.
 const PATIENCE: Duration = Duration::from_millis(300);
-/// Headers of IP and UDP.
+/// Size of the IP and UDP headers, for IPv4 and IPv6.
 const HEADERS_LEN: (usize, usize) = (28, 48);
 
 /// The path's MTU in bytes.
@@ -30,10 +30,10 @@ pub async fn measure(own: IpAddr, node: SocketAddr) -> io::Result<u32> {
     set_int_option(socket.as_fd(), level, discover, libc::IP_PMTUDISC_DO)?;
     socket.connect(node)?;
     let known = || int_option(socket.as_fd(), level, mtu).map(|mtu| u32::try_from(mtu).unwrap_or(0));
-    // One router after the other may have a shorter link.
+    // Repeat, because each router on the path may lower the MTU further.
     let mut before = known()?;
     loop {
-        // An error that has come meanwhile is reported here, and is what this is about.
+        // `send` reports pending ICMP errors, which are expected here.
         let _ = socket.send(&vec![0; (before as usize).saturating_sub(headers).min(usize::from(u16::MAX) - headers)]);
         tokio::time::sleep(PATIENCE).await;
         let now = known()?;

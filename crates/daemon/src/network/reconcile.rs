@@ -1,4 +1,4 @@
-//! Decides whether this machine's network has to be ready for jobs, and for which addresses.
+//! Derives the kernel's required network configuration from the cluster's jobs and topology.
 
 use std::net::IpAddr;
 
@@ -10,10 +10,11 @@ use crate::jobs::registry::Phase;
 use crate::node::Node;
 use crate::store::handle::Store;
 
-/// Makes the machine's network ready if the cluster has jobs, which may come here or send their packets this way, and
-/// undoes that if it has none. Repeating it repairs what others have changed.
+/// Configures the kernel's network if the cluster has any jobs, which may migrate to this node or route through it, and
+/// undoes the configuration otherwise. Calling it again repairs changes by other programs.
 pub fn settle(node: &Node) {
-    // A job that starts is registered first: it is seen here, or makes the network ready after this.
+    // A starting job is registered before it calls this, so it is either seen below or configures the network
+    // afterwards.
     let _one_at_a_time = node.network.lock_setup();
     let is_over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::Failed(_) | Phase::MovedAway { .. });
     let own = node.jobs.all().into_iter().filter(|job| !is_over(&job.standing().phase));
@@ -34,11 +35,11 @@ pub fn settle(node: &Node) {
         node.machine.keep_network(&Needs { networks, ..between_nodes(node) })
     };
     if let Err(error) = done {
-        tracing::warn!(%error, "can't prepare the machine's network for jobs");
+        tracing::warn!(%error, "can't configure the network for jobs");
     }
 }
 
-/// What the ways to the other nodes need.
+/// The tunnel and exit node that the topology requires.
 fn between_nodes(node: &Node) -> Needs {
     let ways = node.network.topology();
     let is_needed = !ways.tunnelled.is_empty();
@@ -50,7 +51,7 @@ fn between_nodes(node: &Node) -> Needs {
     Needs { networks: Vec::new(), tunnel: is_needed.then(tunnel), packet_max: ways.packet_max, exit }
 }
 
-/// A number of 24 bits out of the cluster's id, which is random.
+/// The VXLAN network identifier: 24 bits of the cluster's random ID.
 fn tunnel_id(store: &Store) -> u32 {
     let id = store.cluster_id().unwrap_or_default();
     u32::from_str_radix(id.get(..6).unwrap_or_default(), 16).unwrap_or(1)

@@ -1,9 +1,9 @@
-//! Puts back what others remove from this machine's network: an uplink that goes down takes its routes and proxy entries
-//! with it, a network service that restarts removes routes that it doesn't know, somebody switches a setting back.
+//! Repairs network configuration that was changed externally: an uplink that goes down loses its routes and proxy
+//! entries, a restarting network manager removes routes that it doesn't know, or an administrator resets a sysctl.
 //!
-//! The kernel reports such changes, and they are repaired at once; a slow check repairs what was missed. Each part is
-//! repaired by its owner: the programs and settings and the routes to other nodes by the daemon, a job's own routes and
-//! announcements by its shim, which alone knows whether the job is just moving.
+//! Netlink notifications trigger an immediate repair, and a periodic check catches the rest. The daemon repairs eBPF
+//! programs, sysctls and routes to other nodes. Each shim repairs its job's routes and announcements, because only it
+//! knows whether the job is migrating.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,23 +20,23 @@ use crate::jobs::registry::{Phase, Registry};
 use crate::machine::Machine;
 use crate::node::Node;
 
-/// Time between checks that no change calls for.
+/// Interval of the periodic check.
 const PERIOD: Duration = Duration::from_secs(30);
-/// Changes come in groups, as when a device comes up.
+/// How long to collect notifications, which come in bursts, for example when an interface comes up.
 const GROUP: Duration = Duration::from_millis(10);
 
-/// What may have been undone.
+/// The parts of the configuration that may need repair.
 #[derive(Debug, Clone, Copy, Default)]
 struct Damage {
-    /// Something that the daemon looks after.
+    /// The node-wide configuration, which the daemon maintains.
     to_node: bool,
-    /// Something that the shims look after.
+    /// The jobs' routes, which the shims maintain.
     to_jobs: bool,
-    /// Neighbours may have missed where the jobs are.
+    /// The neighbours' ARP and NDP caches, which need new announcements.
     to_neighbours: bool,
 }
 
-/// Repairs the network for ever.
+/// Repairs the network whenever necessary. Never returns.
 pub async fn watch(node: Arc<Node>) {
     let mut notices = notices(&*node.machine);
     loop {
@@ -54,7 +54,7 @@ pub async fn watch(node: Arc<Node>) {
     }
 }
 
-/// What the kernel reports, read by a thread of its own.
+/// Netlink notifications, read by a dedicated thread.
 fn notices(machine: &dyn Machine) -> UnboundedReceiver<Notice> {
     let (sender, receiver) = unbounded_channel();
     let started = machine.watch_network().and_then(|monitor| {
@@ -68,7 +68,7 @@ fn notices(machine: &dyn Machine) -> UnboundedReceiver<Notice> {
         std::thread::Builder::new().name("network".into()).spawn(forward)
     });
     if let Err(error) = started {
-        tracing::debug!(%error, "the kernel reports no changes of the network");
+        tracing::debug!(%error, "can't subscribe to network notifications");
     }
     receiver
 }
@@ -109,7 +109,7 @@ impl Damage {
     }
 }
 
-/// Asks the shims to put their jobs' routes and announcements back.
+/// Tells the shims to restore their jobs' routes and announcements.
 fn repair_jobs(jobs: &Registry, announce: bool) {
     let has_links = |phase: &Phase| matches!(phase, Phase::Running | Phase::Home { .. });
     for job in jobs.all().into_iter().filter(|job| has_links(&job.standing().phase)) {

@@ -1,8 +1,7 @@
-//! Follows the job records of the directory, and keeps routes to the jobs of other nodes.
+//! Watches the job records in the store, and maintains routes to the jobs on other nodes.
 //!
-//! The addresses of a job on another node are routed via the node that has its sockets. The kernel prefers a shim's own
-//! route to a TUN device, because of the metric ([`node_net::links::FOLLOW_METRIC`]). So these routes are right at
-//! every moment, whatever the shims of this node do meanwhile.
+//! A remote job's addresses are routed via the node that has its sockets. A local shim's route to its TUN device has a
+//! better metric than [`node_net::links::FOLLOW_METRIC`], so these routes need no coordination with local shims.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,12 +17,12 @@ use crate::machine::Machine;
 use crate::node::Node;
 use crate::store::{lost_records, migrate};
 
-/// Pause before a new watch after the last one ended.
+/// Delay before a new watch after the last one ended.
 const RETRY: Duration = Duration::from_millis(500);
-/// Pauses before the announcements of an address: a neighbour may miss one.
+/// Delays before the repeated announcements of an address. A neighbour may miss one.
 const ANNOUNCEMENTS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(30), Duration::from_millis(300)];
 
-/// Follows the directory for ever.
+/// Watches the job records and updates the routes. Never returns.
 pub async fn follow(node: Arc<Node>) {
     loop {
         if let Ok(cluster) = node.store.cluster()
@@ -44,7 +43,7 @@ async fn follow_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterE
     migrate::after_change(node).await;
     let (records, mut revision) = cluster.jobs().await?;
     if node.store.location().take_changed() {
-        // This request has found that the directory has moved.
+        // The listing above has discovered that the store was migrated.
         node.store.location().put_changed();
         migrate::after_change(node).await;
     }
@@ -52,7 +51,7 @@ async fn follow_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterE
     for gone in node.job_cache.replace_all(&records) {
         unroute(node, &gone);
     }
-    // Releases before the watch may have been missed.
+    // Addresses may have been released while no watch was running.
     cluster.reconcile().await?;
     // Before the routes, which may lead through the tunnel.
     reconcile::settle(node);
@@ -105,8 +104,8 @@ async fn apply(node: &Arc<Node>, record: &JobRecord) {
     }
 }
 
-/// Routes a job's addresses via the node that has them, and returns what went wrong. If that node is on another link, and
-/// this one is its link's carrier, the neighbours here learn that the addresses are here.
+/// Routes a job's addresses via the node that has its sockets, and returns the errors. If that node is on another link
+/// and this node is its own link's carrier, also announces the addresses.
 async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
     let at = record.addressed_at();
     if at == node.name {
@@ -121,7 +120,7 @@ async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
         Ok(owner) => owner,
         Err(error) => return vec![error.to_string()],
     };
-    // Of nodes without IPv6 no neighbour expects to reach a job by it.
+    // Skip addresses of an IP version for which that node has no next hop.
     let reachable: Vec<_> = record.addresses().filter(|address| owner.hop_for(*address).is_some()).collect();
     let owner = NodeAddress { name: owner.name, peer: owner.peer, hops: owner.hops };
     let is_carried = node.network.topology().carried.contains(at);
@@ -139,7 +138,7 @@ async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
     problems
 }
 
-/// Tells the neighbours that addresses of a job on another link are here, for as long as the job is there.
+/// Announces the addresses of a job on another link to the neighbours. Stops if the job migrates again.
 async fn announce(node: Arc<Node>, record: JobRecord, addresses: Vec<IpAddr>) {
     for pause in ANNOUNCEMENTS {
         tokio::time::sleep(pause).await;
@@ -162,22 +161,22 @@ fn unroute_address(machine: &dyn Machine, address: IpAddr, is_here: bool) {
     }
 }
 
-/// Routes all jobs of other nodes anew, after the ways to the nodes have changed.
+/// Recomputes the routes to all remote jobs, after the topology has changed.
 pub async fn renew(node: &Arc<Node>) {
     for record in node.job_cache.all() {
         apply(node, &record).await;
     }
 }
 
-/// Puts back routes that somebody has removed.
+/// Restores routes that another program has removed.
 pub async fn repair(node: &Arc<Node>) {
     let there: BTreeSet<IpAddr> = node.machine.followed().into_iter().collect();
     for record in node.job_cache.all() {
         let is_here = record.addressed_at() == node.name;
-        // An uplink that was down has lost what answers for an address on other links.
+        // An uplink that was down has lost its proxy entries, so always restore those.
         let is_carried = node.network.topology().carried.contains(record.addressed_at());
         if !is_here && (is_carried || !record.addresses().all(|address| there.contains(&address))) {
-            // Known from the first attempt, if it isn't just that an uplink is down.
+            // Debug level: the first attempt has logged the problem, unless an uplink is merely down.
             for problem in route(node, &record).await {
                 tracing::debug!(job = %record.id, problem, "can't route to the job");
             }

@@ -1,13 +1,12 @@
-//! The ways between the nodes and to their jobs, found from where each node says that it is.
+//! Computes how packets travel between nodes, from the links that each node reports.
 //!
-//! Nodes are on one link if their uplinks have a network in common. There, neighbours find a job's address on its own
-//! node. On each other link one node, its *carrier*, answers for the address and carries the packets to the job's node:
-//! the first node by name that answers. So the nodes need not agree on it by messages, and the next one takes over when
-//! the first is gone. If two take each other's place for a moment, both carry.
+//! Nodes share a link if their uplinks have a subnet in common. On that link, a job's own node responds to ARP and NDP
+//! for its address. On every other link one node, the *carrier*, responds and forwards the packets to the job's node.
+//! The carrier is the first live node by name, so no election is needed, and the next node takes over when it fails. If
+//! two nodes briefly disagree, both forward.
 //!
-//! What a job sends beyond its node's networks leaves at the *entry*, the link on which routers find the cluster's
-//! addresses: from any other link, a router with a reverse path filter or a firewall that sees one half of a connection
-//! would drop it.
+//! Packets that a job sends beyond its node's subnets leave through the *entry* link, on which routers resolve the
+//! cluster's addresses. From any other link, reverse path filtering or a stateful firewall would drop them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,16 +17,16 @@ use ipnet::IpNet;
 use node_net::tunnel;
 use serde::{Deserialize, Serialize};
 
-/// How packets reach the jobs of other nodes, and their clients.
+/// How packets are routed between clients and jobs on other nodes (`--routing`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Reach {
     /// Directly on a common link, otherwise through the tunnel.
     #[default]
     Auto,
-    /// Always through the tunnel, for networks that carry no packets with addresses of jobs.
+    /// Always through the tunnel, for networks that drop packets with job addresses.
     Tunnel,
-    /// As [`Reach::Auto`] between nodes. The network has routes to the jobs, so nobody answers for those of other links,
-    /// and jobs' packets leave directly.
+    /// As [`Reach::Auto`] between nodes. The network has its own routes to the jobs, so no node proxies ARP or NDP for
+    /// jobs on other links, and jobs' packets leave directly.
     Routed,
 }
 
@@ -39,7 +38,7 @@ impl FromStr for Reach {
             "auto" => Ok(Reach::Auto),
             "tunnel" => Ok(Reach::Tunnel),
             "routed" => Ok(Reach::Routed),
-            _ => Err(format!("{text:?} is none of auto, tunnel and routed")),
+            _ => Err(format!("{text:?} is not auto, tunnel or routed")),
         }
     }
 }
@@ -54,57 +53,56 @@ impl fmt::Display for Reach {
     }
 }
 
-/// The links that a node is on, as it says itself.
+/// The links that a node reports being attached to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLinks {
-    /// The networks of its uplinks.
+    /// The subnets of the node's uplinks.
     pub networks: Vec<IpNet>,
-    /// Whether it can answer for jobs of other links.
+    /// Whether the node can be a carrier, which proxies ARP and NDP for jobs on other links.
     pub carries: bool,
 }
 
 impl NodeLinks {
-    /// Whether both are on one link.
+    /// Whether the two nodes have a subnet in common.
     fn shares_link(&self, other: &NodeLinks) -> bool {
         self.networks.iter().any(|network| other.networks.contains(network))
     }
 
-    /// Whether the node is on the link with these networks, or on a part of it.
+    /// Whether one of the node's subnets lies within one of `networks`.
     fn is_in(&self, networks: &[IpNet]) -> bool {
         networks.iter().any(|whole| self.networks.iter().any(|network| whole.contains(network)))
     }
 }
 
-/// Another node, as far as the ways depend on it.
+/// The facts about another node from which the topology is computed.
 #[derive(Debug, Clone)]
 pub struct OtherNode {
-    /// The node.
     pub address: NodeAddress,
-    /// Its links; `None` if it hasn't said them yet, or is of a release that doesn't.
+    /// The node's links; `None` if it hasn't reported them yet, or its release doesn't.
     pub links: Option<NodeLinks>,
-    /// Whether it answers.
+    /// Whether the node responds to heartbeats.
     pub alive: bool,
-    /// Whether packets to it pass no router.
+    /// Whether the node is reachable without a router.
     pub on_link: bool,
-    /// The MTU of the path there, once it is known.
+    /// The path MTU to the node, once it is measured.
     pub path_mtu: Option<u32>,
 }
 
-/// The ways from one node.
+/// The cluster's topology as seen from one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ways {
     /// The nodes that are reached through the tunnel.
     pub tunnelled: Vec<NodeAddress>,
-    /// The names of nodes for whose jobs this node answers on its link.
+    /// The nodes for whose jobs this node proxies ARP and NDP on its link.
     pub carried: BTreeSet<String>,
-    /// The node at the entry that gets what jobs here send beyond this node's networks, if this node is elsewhere.
+    /// The node on the entry link through which local jobs' packets leave, if this node is not on that link.
     pub exit: Option<NodeAddress>,
-    /// The longest packet, in bytes, that gets through the tunnel to each node without being cut, as far as is known.
+    /// The largest packet, in bytes, known to pass through the tunnel to every node without fragmentation.
     pub packet_max: Option<u32>,
 }
 
 impl Ways {
-    /// Finds the ways from the node called `name` at `own`. `entry` are the networks of the entry.
+    /// Computes the topology for node `name`, which is on the links `own`. `entry` lists the entry link's subnets.
     pub fn find(reach: Reach, name: &str, own: &NodeLinks, others: &[OtherNode], entry: &[IpNet]) -> Ways {
         let mut others: Vec<_> = others.iter().collect();
         others.sort_by(|a, b| a.address.name.cmp(&b.address.name));
@@ -127,7 +125,7 @@ impl Ways {
         let exit = others.iter().find(is_at_entry).map(|other| &other.address);
         let is_exit = match reach {
             Reach::Auto => own.is_in(entry),
-            // One node alone may send packets with addresses of jobs.
+            // Only one node may send packets with job addresses.
             Reach::Tunnel => own.is_in(entry) && exit.is_none_or(|exit| name < exit.name.as_str()),
             Reach::Routed => true,
         };
@@ -140,7 +138,7 @@ impl Ways {
         }
     }
 
-    /// Whether the way to this node leads through the tunnel.
+    /// Whether `node` is reached through the tunnel.
     pub fn is_tunnelled(&self, node: &str) -> bool {
         self.tunnelled.iter().any(|other| other.name == node)
     }
@@ -152,10 +150,7 @@ impl fmt::Display for Ways {
         let tunnelled = names(self.tunnelled.iter().map(|node| node.name.as_str()).collect());
         let carried = names(self.carried.iter().map(String::as_str).collect());
         let exit = self.exit.as_ref().map_or("this node", |node| &node.name);
-        write!(
-            f,
-            "through the tunnel: {tunnelled}; answers here for jobs of: {carried}; jobs' packets leave at: {exit}"
-        )
+        write!(f, "tunnel to: {tunnelled}; ARP and NDP proxy for: {carried}; exit node: {exit}")
     }
 }
 

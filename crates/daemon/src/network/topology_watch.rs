@@ -1,5 +1,5 @@
-//! Keeps the ways to the other nodes ([`super::ways`]) as the cluster is now: which nodes are on this node's links, which
-//! answer, and where the cluster's entry is.
+//! Keeps the [topology](super::topology) up to date: which nodes share a link with this one, which nodes respond, and
+//! which link is the cluster's entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::membership::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member};
 use crate::node::Node;
 use crate::store::handle::Store;
 
-/// Pause between measurements of the paths to the other nodes.
+/// Interval between path MTU measurements.
 const MEASURE: Duration = Duration::from_secs(10);
 
-/// The links that this node is on. Without a common link every node is on one of its own.
+/// The links that this node is attached to. In tunnel mode, each node counts as being alone on its link.
 pub fn own_links(node: &Node) -> NodeLinks {
     let networks = match node.network.reach() {
         Reach::Tunnel => vec![IpNet::from(node.peer.ip())],
@@ -29,36 +29,36 @@ pub fn own_links(node: &Node) -> NodeLinks {
     NodeLinks { networks, carries: node.network.reach() == Reach::Auto && !node.network.uplinks().is_empty() }
 }
 
-/// Finds the ways anew. If they have changed, the machine's network and the routes to jobs follow.
+/// Recomputes the topology. If it has changed, updates the kernel's network configuration and the routes to jobs.
 pub async fn update(node: &Arc<Node>) {
     let others = node.members.all().into_iter().filter(|member| member.record.name != node.name);
     let others: Vec<_> = others.map(|member| look_at(&node.network, &*node.machine, member)).collect();
     let ways = Ways::find(node.network.reach(), &node.name, &own_links(node), &others, &node.network.entry());
     if node.network.set_topology(ways) {
-        tracing::info!(ways = %node.network.topology(), "the ways to other nodes have changed");
+        tracing::info!(ways = %node.network.topology(), "the network topology has changed");
         reconcile::settle(node);
         routes::renew(node).await;
     }
 }
 
 fn look_at(network: &NetworkState, machine: &dyn Machine, member: Member) -> OtherNode {
-    // One heartbeat without an answer is enough: should the node be there after all, two carry packets instead of one.
+    // One missed heartbeat counts as down. If the node is in fact up, the only effect is two carriers instead of one.
     let alive = member.last_seen.is_some_and(|heard| heard.elapsed() < HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT);
     let Member { record, links, path_mtu, .. } = member;
-    // Without any route, as while an uplink is down, the last way is as good as another.
+    // If there is no route, as while an uplink is down, keep the previous result.
     let on_link = machine.is_on_link(record.peer.ip()).unwrap_or(!network.topology().is_tunnelled(&record.name));
     let address = NodeAddress { name: record.name, peer: record.peer, hops: record.hops };
     OtherNode { address, links, alive, on_link, path_mtu }
 }
 
-/// What keeps packets of jobs from getting through the tunnel to a node, if that is the way there.
+/// The problem with the tunnel to node `to`, if that node is reached through the tunnel and the tunnel drops packets.
 pub fn obstacle(network: &NetworkState, machine: &dyn Machine, to: &str) -> Option<Finding> {
     let ways = network.topology();
     let there = ways.tunnelled.iter().find(|other| other.name == to)?;
     tunnel_check::finding(there, machine.passage(there))
 }
 
-/// Measures the paths to the other nodes, for ever.
+/// Measures the path MTU to each other node periodically. Never returns.
 pub async fn measure(node: Arc<Node>) {
     let mut ticks = tokio::time::interval(MEASURE);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -74,13 +74,13 @@ pub async fn measure(node: Arc<Node>) {
         for (name, mtu) in measured.join_all().await {
             match mtu {
                 Ok(mtu) => node.members.set_path_mtu(&name, mtu),
-                Err(error) => tracing::debug!(node = name, %error, "can't measure the path"),
+                Err(error) => tracing::debug!(node = name, %error, "can't measure the path MTU"),
             }
         }
     }
 }
 
-/// Reads where the cluster's entry is.
+/// Reads the cluster's entry subnets from the store.
 pub async fn read_entry(store: &Store, network: &NetworkState) {
     let Ok(cluster) = store.cluster() else { return };
     match cluster.entry().await {
@@ -89,8 +89,9 @@ pub async fn read_entry(store: &Store, network: &NetworkState) {
     }
 }
 
-/// Records where the cluster's entry is: where the node's configuration says, or else on this node's links, if there is no
-/// record yet and the node `is_first_or_old`, as no node on another link can be before the record is made.
+/// Records the cluster's entry subnets. A configured subnet always wins. Otherwise this node's subnets are recorded, if
+/// there is no record yet and the node created the cluster or was already a member (`is_first_or_old`): no node on
+/// another link can have joined before the record existed.
 pub async fn settle_entry(node: &Arc<Node>, configured: Option<IpNet>, is_first_or_old: bool) {
     let networks = match configured {
         Some(network) => vec![network.trunc()],

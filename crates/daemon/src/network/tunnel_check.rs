@@ -1,8 +1,8 @@
-//! Finds out whether packets get through the tunnel between nodes ([`node_net::tunnel`]).
+//! Probes the tunnel between nodes ([`node_net::tunnel`]).
 //!
-//! That other daemons answer over TCP says nothing of the tunnel: a firewall between may drop its datagrams, or the
-//! fragments of long ones. So while there is a tunnel, each daemon sends short and long frames to the others through it
-//! and answers theirs.
+//! A working TCP connection between daemons proves nothing about the tunnel: a firewall may drop its UDP datagrams, or
+//! the fragments of large ones. So while the tunnel exists, each daemon sends small and large probe frames through it,
+//! and echoes those of other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -14,30 +14,30 @@ use node_net::tunnel::{DEVICE, ethernet_of};
 use sys::netlink::{Link, Netlink};
 use sys::packet::FrameSocket;
 
-/// Pause between questions.
+/// Interval between probes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Questions without an answer after which the tunnel counts as broken.
+/// Number of consecutive lost probes after which the tunnel counts as broken.
 const UNANSWERED_MAX: u32 = 4;
-/// For experiments within an organisation (IEEE 802, "Local Experimental EtherType 1").
+/// IEEE 802 "Local Experimental EtherType 1".
 const ETHERTYPE: u16 = 0x88b5;
 /// Length of an Ethernet header, and of the shortest frame.
 const HEADER_LEN: usize = 14;
 const SHORT_LEN: usize = 60;
-/// Where a frame says what it is.
+/// Offset of the byte that distinguishes a probe from its echo.
 const KIND: usize = HEADER_LEN;
 const QUESTION: u8 = 1;
 const ANSWER: u8 = 2;
 
-/// Whether the tunnel leads to a node.
+/// The state of the tunnel to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Passage {
-    /// As far as is known.
+    /// No failure is known.
     Open,
-    /// For short packets alone.
+    /// Only small packets pass.
     ShortOnly,
-    /// Nothing arrives, or no answer comes back.
+    /// No probe is echoed.
     Closed,
-    /// The kernel has no tunnel, for this reason.
+    /// The tunnel device could not be created, for this reason.
     Missing(String),
 }
 
@@ -48,12 +48,12 @@ pub struct TunnelCheck(Arc<Mutex<Board>>);
 #[derive(Debug, Default)]
 struct Board {
     runs: bool,
-    /// Questions since the last answer, for short and for long frames, by the hardware addresses of the nodes.
+    /// The number of small and of large probes since the last echo, by the node's MAC address.
     unanswered: BTreeMap<[u8; 6], [u32; 2]>,
 }
 
 fn lock(board: &Mutex<Board>) -> MutexGuard<'_, Board> {
-    // It holds counters only.
+    // The state is only counters, which are usable after a panic.
     board.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -75,7 +75,7 @@ impl TunnelCheck {
         }
     }
 
-    /// Whether the tunnel leads to a node.
+    /// The state of the tunnel to a node.
     pub fn passage(&self, node: &NodeAddress) -> Passage {
         match lock(&self.0).unanswered.get(&ethernet_of(node.peer.ip())) {
             Some([short, _]) if *short >= UNANSWERED_MAX => Passage::Closed,
@@ -85,7 +85,7 @@ impl TunnelCheck {
     }
 }
 
-/// Asks and answers until the device is gone.
+/// Sends and echoes probes until the tunnel device is gone.
 fn run(board: &Mutex<Board>) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
     let link = netlink.link(DEVICE)?;
@@ -106,7 +106,7 @@ fn run(board: &Mutex<Board>) -> io::Result<()> {
 }
 
 fn ask(netlink: &mut Netlink, link: &Link, socket: &FrameSocket, board: &Mutex<Board>) -> io::Result<()> {
-    // The device may have been made anew, or have another MTU.
+    // The device may have been recreated, or its MTU changed.
     let now = netlink.link(DEVICE)?;
     if (now.index, now.mtu) != (link.index, link.mtu) {
         return Err(ErrorKind::NotFound.into());
@@ -121,14 +121,14 @@ fn ask(netlink: &mut Netlink, link: &Link, socket: &FrameSocket, board: &Mutex<B
             frame[6..12].copy_from_slice(&link.ethernet.unwrap_or_default());
             frame[12..14].copy_from_slice(&ETHERTYPE.to_be_bytes());
             frame[KIND] = QUESTION;
-            // What the kernel can't send shows as a missing answer.
+            // A failed send shows up as a missing echo.
             let _ = socket.send(&frame);
         }
     }
     Ok(())
 }
 
-/// Answers a question with a frame of the same length, and notes an answer.
+/// Echoes a probe with a frame of the same length, or records an echo.
 fn take(len: usize, frame: &mut [u8], socket: &FrameSocket, board: &Mutex<Board>) {
     let Some(frame) = frame.get_mut(..len).filter(|frame| frame.len() > KIND) else { return };
     let mut sender = [0; 6];
@@ -149,7 +149,7 @@ fn take(len: usize, frame: &mut [u8], socket: &FrameSocket, board: &Mutex<Board>
     }
 }
 
-/// What is wrong with the tunnel to a node, with a remedy.
+/// The finding for a tunnel state, unless the tunnel works.
 pub fn finding(node: &NodeAddress, passage: Passage) -> Option<Finding> {
     let NodeAddress { name, peer, .. } = node;
     let port = peer.port();
@@ -157,28 +157,26 @@ pub fn finding(node: &NodeAddress, passage: Passage) -> Option<Finding> {
         Passage::Open => None,
         Passage::Missing(reason) => Some(Finding::new(
             format!("this node has no tunnel to node {name}: {reason}"),
-            "clients on this node's link can't reach the jobs there, nor those there the jobs here",
+            "clients on each of the two nodes' links can't reach the jobs on the other node",
             format!(
                 "modprobe vxlan; on Debian and Ubuntu the module is in the package of the kernel. If another program uses UDP \
                  port {port}, give all daemons another one: --listen IP:PORT"
             ),
         )),
         Passage::Closed => Some(Finding::new(
-            format!("the tunnel to node {name} carries nothing: UDP datagrams between here and {peer} get lost"),
-            "clients on this node's link can't reach the jobs there, nor those there the jobs here",
+            format!("the tunnel to node {name} is blocked: UDP datagrams to or from {peer} are lost"),
+            "clients on each of the two nodes' links can't reach the jobs on the other node",
             format!(
                 "let UDP port {port} pass between the nodes, in the firewalls of both and in those between (in a cloud: its \
                  security groups): nft list ruleset | grep -n drop; iptables -S INPUT"
             ),
         )),
         Passage::ShortOnly => Some(Finding::new(
+            format!("the tunnel to node {name} drops large packets: fragments of UDP datagrams to {peer} are lost"),
+            "connections that were opened before the cluster had a tunnel hang when their job moves to that node",
             format!(
-                "the tunnel to node {name} carries no long packets: fragments of UDP datagrams get lost on the way to {peer}"
-            ),
-            "connections that began before the cluster had a tunnel hang when their job moves there",
-            format!(
-                "let fragments to UDP port {port} pass, or give the uplinks and the network between the nodes an MTU that is \
-                 70 bytes longer than that of the clients"
+                "allow fragments to UDP port {port}, or give the uplinks and the network between the nodes \
+                 an MTU that is 70 bytes larger than that of the clients"
             ),
         )),
     }

@@ -20,23 +20,22 @@ use super::protocol::{self, ForeignJob, Hello, MAGIC, PROTOCOL, PeerRequest, Wel
 use super::stream::PeerStream;
 use super::trust::{Acceptance, Trust};
 
-/// How long a machine may take to answer at all.
+/// Timeout of the TCP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long its daemon may take to say who it is. One that is busy, as while its machine boots, would only get more to do if others gave
-/// up and began again.
+/// Timeout of the whole connection setup. It is generous, because retries would only add load to a busy daemon.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long another machine may be silent, which is asked for a sign of life every two seconds ([`set_options`]).
+/// A peer that is silent for this long is considered dead. TCP keepalive probes it every two seconds ([`set_options`]).
 const GONE: Duration = Duration::from_secs(5);
-/// Pause between two looks at that.
+/// Interval between checks of a peer's idle time.
 const STEP: Duration = Duration::from_millis(500);
-/// How long an ordinary answer may take.
+/// Timeout of an ordinary request.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a request may take that starts a job.
+/// Timeout of a request that starts a job.
 pub const LAUNCH_TIMEOUT: Duration = Duration::from_secs(40);
 /// Most idle connections that are kept for each peer.
 const IDLE_MAX: usize = 4;
 
-/// Why another daemon did not answer.
+/// Why a request to another daemon failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// The request was not sent.
@@ -44,7 +43,7 @@ pub enum PeerError {
     Unreachable {
         /// The daemon's address.
         peer: SocketAddr,
-        /// What failed.
+        /// The cause.
         reason: String,
     },
     /// The request was not sent: the machine is up, and no daemon listens there.
@@ -55,12 +54,12 @@ pub enum PeerError {
         /// The error.
         reason: String,
     },
-    /// The request was sent, and no answer came.
-    #[error("{peer} did not answer: {reason}")]
+    /// The request was sent, and no response came.
+    #[error("{peer} did not respond: {reason}")]
     NoAnswer {
         /// The daemon's address.
         peer: SocketAddr,
-        /// What failed.
+        /// The cause.
         reason: String,
     },
     /// The daemon refused the request.
@@ -73,7 +72,7 @@ impl From<PeerError> for ApiError {
         match error {
             PeerError::Api(error) => error,
             other => ApiError::new(ErrorKind::Unavailable, other.to_string())
-                .hint("is the daemon of that node running? Its jobs run on without it"),
+                .hint("check that node's daemon; its jobs keep running without it"),
         }
     }
 }
@@ -81,37 +80,37 @@ impl From<PeerError> for ApiError {
 /// A connection to another daemon after the hello.
 #[derive(Debug)]
 pub struct PeerConnection {
-    /// The stream. No byte is read ahead, so that a shim can take the connection over.
+    /// The stream. It is never read ahead, so that a shim can take over the connection.
     pub stream: PeerStream,
-    /// The other daemon's answer to the hello.
+    /// The other daemon's response to the hello.
     pub welcome: Welcome,
     peer: SocketAddr,
 }
 
-/// Makes and keeps connections to other daemons.
+/// Opens and pools connections to other daemons.
 #[derive(Debug)]
 pub struct Peers {
     node: String,
     cluster: OnceLock<String>,
-    /// What this node shows, and what it accepts.
+    /// This node's credentials, and the peers that it accepts.
     pub trust: Trust,
-    /// The nodes that should answer at these addresses.
+    /// The node name to expect in the certificate at each address.
     names: Mutex<HashMap<SocketAddr, String>>,
     idle: Mutex<HashMap<SocketAddr, Vec<PeerConnection>>>,
 }
 
 impl Peers {
-    /// For the daemon of this node.
+    /// Creates the client for the node with this name.
     pub fn new(node: &str, trust: Trust) -> Self {
         Self { node: node.to_owned(), cluster: OnceLock::new(), trust, names: Mutex::default(), idle: Mutex::default() }
     }
 
-    /// Sets which node must answer at which address. At any other address any node of the cluster may.
+    /// Sets the node name to expect at each address. At other addresses, any node of the cluster is accepted.
     pub fn set_names(&self, names: HashMap<SocketAddr, String>) {
         *self.names.lock().unwrap_or_else(PoisonError::into_inner) = names;
     }
 
-    /// Sets the cluster that hellos name from now on. Only the first call counts.
+    /// Sets the cluster ID to send in hellos. Later calls have no effect.
     pub fn set_cluster(&self, id: &str) {
         // A second call has the same value: a daemon never changes its cluster.
         let _ = self.cluster.set(id.to_owned());
@@ -120,12 +119,13 @@ impl Peers {
     /// Opens a new connection, for a stream or for a shim.
     ///
     /// # Errors
-    /// [`PeerError::Unreachable`], [`PeerError::NotListening`]; [`PeerError::Api`] when the other side refuses this node.
+    /// [`PeerError::Unreachable`], [`PeerError::NotListening`]; [`PeerError::Api`] when the other side refuses this
+    /// node.
     pub async fn connect(&self, peer: SocketAddr) -> Result<PeerConnection, PeerError> {
         self.greet(peer, Vec::new()).await
     }
 
-    /// As [`Peers::connect`], with jobs that a node of another cluster is to learn of.
+    /// As [`Peers::connect`], and reports `jobs` in the hello, for a node of another cluster.
     ///
     /// # Errors
     /// As [`Peers::connect`].
@@ -150,7 +150,7 @@ impl Peers {
                 return Err(PeerError::NotListening { peer, reason: error.to_string() });
             }
             Ok(Err(error)) => return Err(unreachable(in_words(&error))),
-            Err(_) => return Err(unreachable(format!("no answer within {} s", GREETING_TIMEOUT.as_secs()))),
+            Err(_) => return Err(unreachable(format!("no response within {} s", GREETING_TIMEOUT.as_secs()))),
         };
         let welcome: Welcome = Result::from(reply)?;
         if let (Some(own), Some(theirs)) = (self.cluster.get(), &welcome.cluster)
@@ -161,7 +161,7 @@ impl Peers {
         if let Some(subject) = stream.subject()
             && subject.node != welcome.node
         {
-            return Err(unreachable(format!("node {} calls itself {}", subject.node, welcome.node)));
+            return Err(unreachable(format!("node {} claims to be node {}", subject.node, welcome.node)));
         }
         Ok(PeerConnection { stream, welcome, peer })
     }
@@ -173,20 +173,19 @@ impl Peers {
         let connector = TlsConnector::from(credentials.client_config(expected.as_deref()));
         match connector.connect(ServerName::from(peer.ip()), connect(peer).await?).await {
             Ok(stream) => Ok(PeerStream::Client(Box::new(stream))),
-            // A node without a certificate closes the connection. Only while the cluster gets its certificates, that is
-            // no reason to refuse it.
+            // A node without a certificate closes a TLS connection. Fall back only while the cluster is being secured.
             Err(error) if self.trust.acceptance() == Acceptance::Both && tls_error(&error).is_none() => {
                 connect(peer).await.map(PeerStream::Plain)
             }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(io::Error::new(error.kind(), "it ended the connection; has that node a certificate?"))
+                Err(io::Error::new(error.kind(), "it closed the connection; that node may have no certificate"))
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Opens a new connection for questions to the directory. Until a node has joined its cluster, the directory that
-    /// it serves may be that of another.
+    /// Opens a new connection for store requests. Refuses a node that has not joined yet, whose store may belong to
+    /// another cluster.
     ///
     /// # Errors
     /// As [`Peers::connect`].
@@ -213,7 +212,7 @@ impl Peers {
         Ok(revision)
     }
 
-    /// Sends a request and waits up to [`ANSWER_TIMEOUT`] for the answer.
+    /// Sends a request and waits up to [`ANSWER_TIMEOUT`] for the response.
     ///
     /// # Errors
     /// See [`PeerError`].
@@ -225,7 +224,7 @@ impl Peers {
         self.ask_within(peer, request, ANSWER_TIMEOUT)
     }
 
-    /// Sends a request and waits up to `limit` for the answer.
+    /// Sends a request and waits up to `limit` for the response.
     ///
     /// # Errors
     /// See [`PeerError`].
@@ -239,7 +238,7 @@ impl Peers {
         Ok(Result::from(reply)?)
     }
 
-    /// Sends a request whose work may take any time, such as copying a volume. It fails as soon as the other machine is gone.
+    /// Sends a request without a timeout, for work such as copying a volume. Fails if the peer's machine goes silent.
     ///
     /// # Errors
     /// See [`PeerError`].
@@ -252,7 +251,7 @@ impl Peers {
         Ok(Result::from(reply.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?)?)
     }
 
-    /// Sends a request and reads the one frame that answers it, over an idle connection if there is one.
+    /// Sends a request and reads its response frame, over a pooled connection if there is one.
     ///
     /// # Errors
     /// [`PeerError::NoAnswer`] when the request may have been carried out.
@@ -282,7 +281,7 @@ impl Peers {
         let answer = match timeout(limit, connection.exchange_frames(request)).await {
             Ok(answer) => answer.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?,
             Err(_) => {
-                return Err(PeerError::NoAnswer { peer, reason: format!("nothing within {} s", limit.as_secs()) });
+                return Err(PeerError::NoAnswer { peer, reason: format!("no response within {} s", limit.as_secs()) });
             }
         };
         self.put_idle(connection);
@@ -293,12 +292,12 @@ impl Peers {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = idle.get_mut(&peer)?;
         while let Some(connection) = kept.pop() {
-            // The cluster may have got certificates meanwhile, or the node may have been expelled.
+            // The cluster may have been secured meanwhile, or the node expelled.
             let fits = match connection.stream.subject() {
                 Some(subject) => !self.trust.expelled().contains(&subject.key),
                 None => self.trust.acceptance() == Acceptance::Open,
             };
-            // Between two requests nothing can be read, unless the connection has ended.
+            // An idle connection is readable only if it was closed.
             if fits && connection.stream.is_quiet() {
                 return Some(connection);
             }
@@ -307,7 +306,7 @@ impl Peers {
     }
 
     fn put_idle(&self, connection: PeerConnection) {
-        // The next hello will tell which cluster that node has joined.
+        // Don't pool it: a new hello will show which cluster that node has joined.
         if connection.welcome.cluster.is_none() {
             return;
         }
@@ -320,10 +319,10 @@ impl Peers {
 }
 
 impl PeerConnection {
-    /// Sends a request and reads the one frame that answers it.
+    /// Sends a request and reads its response frame.
     ///
     /// # Errors
-    /// When the stream fails.
+    /// If the stream fails.
     pub async fn exchange<A: DeserializeOwned>(&mut self, request: &PeerRequest) -> io::Result<A> {
         protocol::decode(&self.exchange_frames(request).await?)
     }
@@ -333,7 +332,7 @@ impl PeerConnection {
         Ok(frame::read_body(&mut self.stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?)
     }
 
-    /// As [`PeerConnection::exchange`], for an answer that may take long: it fails as soon as the other machine is gone.
+    /// As [`PeerConnection::exchange`], for a slow request. Fails if the peer's machine goes silent.
     ///
     /// # Errors
     /// As [`PeerConnection::exchange`]; [`io::ErrorKind::TimedOut`].
@@ -342,13 +341,13 @@ impl PeerConnection {
         let socket = self.stream.socket().as_fd().try_clone_to_owned()?;
         let body = tokio::select! {
             body = frame::read_body(&mut self.stream) => body?,
-            () = gone(&socket) => return Err(io::Error::new(io::ErrorKind::TimedOut, "its machine doesn't answer any more")),
+            () = gone(&socket) => return Err(io::Error::new(io::ErrorKind::TimedOut, "its machine has stopped responding")),
         };
         protocol::decode(&body.ok_or(io::ErrorKind::UnexpectedEof)?)
     }
 }
 
-/// Waits until the machine at the other end has been silent for so long that it must be gone.
+/// Completes when the peer has been silent for [`GONE`].
 pub async fn gone(socket: &OwnedFd) {
     while sockets::silence(socket.as_fd()).is_ok_and(|silence| silence < GONE) {
         tokio::time::sleep(STEP).await;
@@ -356,7 +355,8 @@ pub async fn gone(socket: &OwnedFd) {
 }
 
 async fn connect(peer: SocketAddr) -> io::Result<TcpStream> {
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} s", CONNECT_TIMEOUT.as_secs()));
+    let late =
+        |_| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", CONNECT_TIMEOUT.as_secs()));
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(peer)).await.map_err(late)??;
     set_options(&stream)?;
     Ok(stream)
@@ -366,20 +366,20 @@ fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// An error of a connection, which may be one of TLS.
+/// Describes a connection error, with an explanation if it is a TLS error.
 pub fn in_words(error: &io::Error) -> String {
     tls_error(error).map_or_else(|| error.to_string(), explain)
 }
 
-/// The error for two nodes that don't belong together.
+/// The error for two nodes that belong to different clusters.
 pub fn other_cluster(one: &str, its_cluster: &str, other: &str, cluster_of_other: &str) -> ApiError {
     let message = format!("node {one} belongs to cluster {its_cluster}, node {other} to cluster {cluster_of_other}");
     ApiError::new(ErrorKind::Conflict, message)
-        .hint("to let a node join another cluster, end its jobs and start its daemon with an empty state directory")
+        .hint("to move a node to another cluster, kill its jobs and start its daemon with an empty state directory")
 }
 
-/// Sends small messages at once, and enables keepalive, so that a read from a machine that lost its power ends. (No
-/// TCP_USER_TIMEOUT, which also ends connections whose reader merely pauses.)
+/// Sets TCP_NODELAY, and enables keepalive so that a read from a machine that lost power fails. TCP_USER_TIMEOUT is not
+/// used, because it also closes connections whose reader merely pauses.
 pub fn set_options(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;

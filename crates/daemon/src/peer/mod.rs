@@ -1,10 +1,9 @@
 //! The protocol between daemons, over TCP.
 //!
-//! In a cluster whose nodes have certificates the connection is TLS 1.3 ([`trust`], [`stream`]). Both sides send a hello
-//! ([`protocol::Hello`], [`protocol::Welcome`]). Then the side that connected sends one request at a time
-//! ([`protocol::PeerRequest`]). Most requests have one answer and leave the connection ready for the next. Some turn it
-//! into a stream of one kind of message. After [`protocol::PeerRequest::MoveOffer`] the shims use the connection, so
-//! nothing here may read a byte ahead.
+//! In a secured cluster the connection uses TLS 1.3 ([`trust`], [`stream`]). It begins with a [`protocol::Hello`] and a
+//! [`protocol::Welcome`]. Then the connecting side sends one [`protocol::PeerRequest`] at a time. Most requests have
+//! one response and leave the connection reusable; some turn it into a stream. After
+//! [`protocol::PeerRequest::MoveOffer`] the shims take over the connection, so no code here may read ahead.
 
 pub mod client;
 pub mod protocol;

@@ -20,33 +20,33 @@ use crate::store::restore_record::Restoration;
 
 /// Version of this protocol. Daemons of different versions refuse each other.
 pub const PROTOCOL: u32 = 1;
-/// Incremented when requests are added. A node sends another only requests that the other's revision has; the first
-/// release has revision 0.
+/// Incremented when requests are added. A node sends another only requests that the other's revision has; release 0.1.0
+/// has revision 0.
 pub const REVISION: u32 = STORAGE;
 /// The revision with [`PeerRequest::Ask`].
 pub const ASK: u32 = 1;
 /// The revision with [`PeerRequest::Doctor`] and [`PeerRequest::Compare`].
 pub const DOCTOR: u32 = 2;
-/// The revision with [`PeerRequest::Certify`]: from this one on nodes have certificates.
+/// The revision with [`PeerRequest::Certify`] and node certificates.
 pub const MEMBERSHIP: u32 = 4;
 /// The revision with [`PeerRequest::Begun`], [`PeerRequest::Withdraw`] and [`PeerRequest::ResolveMove`].
 pub const BEGUN: u32 = 5;
 /// The revision with [`api::RunRequest::restart`].
 pub const RESTART: u32 = 6;
-/// The revision with [`PeerRequest::Checkpoint`] and [`PeerRequest::File`], and with jobs that are in files.
+/// The revision with [`PeerRequest::Checkpoint`], [`PeerRequest::File`] and checkpointed jobs.
 pub const CHECKPOINT: u32 = 7;
 /// The revision with volumes, typed obstacles and dry runs: [`PeerRequest::Migrate`] and the requests after it.
 pub const STORAGE: u32 = 8;
-/// Longest hello, in bytes: it comes from anybody.
+/// Maximum size of a hello, in bytes. It is small, because the sender may be unauthenticated.
 pub const HELLO_MAX: usize = 256 << 10;
-/// Longest request, in bytes. The longest in use have a job's arguments and environment, which the kernel limits to
-/// 6 MiB.
+/// Maximum size of a request, in bytes. The largest ones carry a job's arguments and environment, which the kernel
+/// limits to 6 MiB.
 pub const REQUEST_MAX: usize = 16 << 20;
 /// Maximum nesting depth of a message. It bounds the stack that the decoder uses.
 const DEPTH_MAX: usize = 96;
 /// The revision with [`api::Isolation`] in the specification of a job and in a request to start one.
 pub const ISOLATION: u32 = 3;
-/// The first field of a hello, by which a client that is no daemon is detected.
+/// The first field of a hello. It distinguishes daemons from other clients.
 pub const MAGIC: &str = "migd-peer";
 
 /// The first frame from the side that connected.
@@ -60,7 +60,7 @@ pub struct Hello {
     pub cluster: Option<String>,
     /// The name of the sender's node.
     pub node: String,
-    /// For a node of another cluster: the sender's jobs.
+    /// The sender's running jobs, sent only to a node of another cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<ForeignJob>,
 }
@@ -68,13 +68,13 @@ pub struct Hello {
 /// A running job of another cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForeignJob {
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// Its addresses.
     pub addresses: Vec<IpAddr>,
 }
 
-/// The answer to a [`Hello`].
+/// The response to a [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// [`PROTOCOL`].
@@ -82,19 +82,20 @@ pub struct Welcome {
     /// [`REVISION`].
     #[serde(default)]
     pub revision: u32,
-    /// Version of the program.
+    /// The migd version.
     pub version: String,
     /// The cluster; `None` while that node itself is still joining.
     pub cluster: Option<String>,
     /// The node's name.
     pub node: String,
-    /// The address of the daemon that serves the directory, if one does and the node knows it.
+    /// The address of the daemon that serves the embedded store, if any and if known.
     pub directory: Option<SocketAddr>,
-    /// The etcd that holds the directory, if one does.
+    /// The etcd cluster that holds the store, if any.
     pub etcd: Option<cluster_addr::etcd::Place>,
 }
 
-/// Requests between daemons. Each is answered by a `Reply` of the type named, unless its documentation says otherwise.
+/// Requests between daemons. Each variant's documentation begins with its response type, which is wrapped in a `Reply`
+/// unless stated otherwise. Variant and field names are part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerRequest {
@@ -102,88 +103,90 @@ pub enum PeerRequest {
     Ping,
     /// `Result<DirectoryAnswer, DirectoryError>`, without `Reply`.
     Directory(DirectoryRequest),
-    /// `Result<(), DirectoryError>`, without `Reply`; then a stream of `cluster_addr::directory::Change`. Ends the connection.
+    /// `Result<(), DirectoryError>`, without `Reply`; then a stream of `cluster_addr::directory::Change`. Ends the
+    /// connection.
     Watch {
         /// Prefix of the keys.
         prefix: String,
         /// Only changes after this revision are sent.
         after: Revision,
     },
-    /// As [`PeerRequest::Directory`], for a directory that several nodes keep. Its revisions are others than those of the one before.
+    /// As [`PeerRequest::Directory`], for a replicated store, whose revisions are unrelated to those of the embedded
+    /// store.
     SharedDirectory(DirectoryRequest),
-    /// As [`PeerRequest::Watch`], for a directory that several nodes keep.
+    /// As [`PeerRequest::Watch`], for a replicated store.
     SharedWatch {
         /// Prefix of the keys.
         prefix: String,
         /// Only changes after this revision are sent.
         after: Revision,
     },
-    /// `Migrated`. Sent to the node that serves the directory.
+    /// `StoreMigrationReport`. Sent to the node that serves the embedded store.
     MigrateDirectory {
-        /// The new place, as `cluster_addr::etcd::Place` reads it.
+        /// The etcd URL, as for `--store`.
         to: String,
     },
     /// `JobView`.
     Run(RunRequest),
-    /// `Vec<JobView>`: jobs that run or ended on that node.
+    /// `Vec<JobView>`: the running and exited jobs on that node.
     LocalJobs,
     /// `JobInspection`.
     Inspect {
-        /// Full id.
+        /// Full job ID.
         id: String,
     },
-    /// What the job's shim answers to this [`api::ShimRequest`].
+    /// The response of the job's shim to this [`api::ShimRequest`].
     Ask {
-        /// Full id.
+        /// Full job ID.
         id: String,
-        /// The request, forwarded unread.
+        /// The request, which is forwarded without being parsed.
         question: serde_json::Value,
     },
-    /// `Vec<SocketDescription>`. Used from and to nodes of the first release.
+    /// `Vec<SocketDescription>`. For compatibility with release 0.1.0.
     Sockets {
-        /// Full id.
+        /// Full job ID.
         id: String,
     },
     /// A stream of `CaptureEvent`. Ends the connection.
     Capture {
-        /// Full id.
+        /// Full job ID.
         id: String,
-        /// The recording's number.
+        /// Identifies the capture.
         number: u64,
-        /// Bytes kept of each packet.
+        /// Maximum number of bytes captured from each packet.
         snap_length: u32,
     },
-    /// `Vec<Finding>`: what is wrong with that node.
+    /// `Vec<Finding>`: the results of `migd doctor` on that node.
     Doctor,
     /// `Traits`.
     Compare {
-        /// The requesting node. That node connects to it, to find out whether it can.
+        /// The requesting node. The receiver connects back to it, to test reachability.
         from: NodeAddress,
-        /// Makes the packets of this request long; the answer returns it.
+        /// Enlarges the request to test the path MTU; the response echoes it.
         padding: String,
     },
     /// `()`.
     Kill {
-        /// Full id.
+        /// Full job ID.
         id: String,
         /// Signal number.
         signal: i32,
     },
     /// `()`.
     Remove {
-        /// Full id.
+        /// Full job ID.
         id: String,
     },
     /// `u64`: the offset in the job's output where its last `lines` lines begin.
     TailOffset {
-        /// Full id.
+        /// Full job ID.
         id: String,
-        /// Lines.
+        /// The number of lines.
         lines: u64,
     },
     /// A stream of `AttachEvent`, and of `AttachInput` in the other direction. Ends the connection.
     Attach {
-        /// Full id.
+        /// Full job ID.
         id: String,
         /// Where in the output to begin.
         from_offset: u64,
@@ -198,80 +201,82 @@ pub enum PeerRequest {
     },
     /// A stream of `MoveEvent`. Ends the connection.
     Move {
-        /// Full id.
+        /// Full job ID.
         id: String,
         /// Target node.
         node: String,
-        /// Where the job's sockets are to be.
+        /// Whether the job's sockets migrate or stay on their home node.
         sockets: SocketPlace,
     },
-    /// `identity::request::Admission`. The only request of a machine without a certificate, in a cluster of nodes that
-    /// have some.
+    /// `identity::request::Admission`: a certificate, or the nodes that can issue one. Allowed without a client
+    /// certificate.
     Certify(CertificateRequest),
-    /// `Vec<String>`: those of these jobs whose names and addresses are free, or others' by now. For a node that was expelled, over a connection
-    /// without a certificate.
+    /// `Vec<String>`: the subset of `jobs` whose names and addresses were released. Sent by an expelled node, without a
+    /// client certificate.
     Released {
         /// The key of the node, as 64 hexadecimal digits.
         key: String,
-        /// Full ids.
+        /// Full IDs.
         jobs: Vec<String>,
     },
-    /// `String`: the file with the key of the cluster's authority, for a node that keeps the directory.
+    /// `String`: the content of the CA key file. Only for nodes with a store replica.
     Authority,
-    /// `Begun`: whether a job that moved to that node has run there.
+    /// `Begun`: whether a job that migrated to that node has started running there.
     Begun {
-        /// Full id.
+        /// Full job ID.
         id: String,
-        /// The epoch at which the job is that node's.
+        /// The epoch at which that node owns the job.
         epoch: u64,
     },
-    /// `Begun`, after which a job that has not begun there never will.
+    /// `Begun`. If the job has not started on that node yet, the node promises never to start it.
     Withdraw {
-        /// Full id.
+        /// Full job ID.
         id: String,
-        /// The epoch at which the job would be that node's.
+        /// The epoch at which that node would own the job.
         epoch: u64,
     },
-    /// The name of the node where the job runs, after its move from that node was ended.
+    /// `String`: resolves a stuck migration from that node, and names the node on which the job then runs.
     ResolveMove {
-        /// Full id.
+        /// Full job ID.
         id: String,
-        /// The target, if it is off for good.
+        /// The target's name, if the operator asserts that it is permanently down.
         gone: Option<String>,
     },
-    /// `()`. After that the connection leads to that node's member of the directory's etcd.
+    /// `()`. The connection is then forwarded to that node's etcd member.
     Replica {
-        /// For whom it listens there.
+        /// The member's socket to connect to.
         door: Door,
     },
-    /// `()`. After that the shims use the connection as the line between the requesting node and the job's home.
+    /// `()`. The shims then use the connection as the relay connection between the requesting node and the job's home
+    /// node.
     Line {
-        /// Full id.
+        /// Full job ID.
         id: String,
         /// The requesting node.
         from: NodeAddress,
-        /// The job's epoch when its move starts.
+        /// The job's epoch at the start of the migration.
         epoch: u64,
     },
-    /// A stream of `MoveEvent`: the job moves to a file. Ends the connection.
+    /// A stream of `MoveEvent`: the job is checkpointed to a file. Ends the connection.
     Checkpoint {
-        /// Full id.
+        /// Full job ID.
         id: String,
         /// The requesting node, where a client waits for the job.
         to: NodeAddress,
         /// Identifies the client.
         ticket: u64,
     },
-    /// A stream of `MoveEvent`, as [`PeerRequest::Move`]: the job's files travel with it.
+    /// As [`PeerRequest::Move`], and copies the job's open files.
     MoveWithFiles {
-        /// Full id.
+        /// Full job ID.
         id: String,
         /// Target node.
         node: String,
-        /// Directories that travel as well.
+        /// Directories to copy as well.
         volumes: Vec<String>,
     },
-    /// `()`. After that the connection carries the files of a job that is about to move to that node, in the protocol of release 0.2.
+    /// `()`. After that the connection carries the files of a job that is about to move to that node, in the protocol
+    /// of release 0.2.
     Files,
     /// `()`. After that the job's shim and the client that waits for the job use the connection.
     File {
@@ -282,7 +287,7 @@ pub enum PeerRequest {
     MoveOffer(Box<MoveOffer>),
     /// As [`PeerRequest::Move`] with any options.
     Migrate {
-        /// Full id.
+        /// Full job ID.
         id: String,
         /// Target node.
         node: String,
@@ -291,22 +296,23 @@ pub enum PeerRequest {
     },
     /// `MigrationCheck`: what [`PeerRequest::Migrate`] would do.
     CheckMigration {
-        /// Full id.
+        /// Full job ID.
         id: String,
         /// Target node.
         node: String,
         /// The options.
         options: MigrationOptions,
     },
-    /// `Admission`: whether that node would take the job, which comes with its packed `checkpoint::Offer`. Nothing is changed.
+    /// `Admission`: whether that node would accept the job. The second field is its encoded `checkpoint::Offer`.
+    /// Changes nothing.
     Admit(Box<MoveOffer>, serde_bytes::ByteBuf),
     /// `()`. After that the connection carries a `volumes::transfer`.
     Storage(Arriving),
     /// [`PeerRequest::Run`] for a job with volumes or private directories.
     RunWithStorage(Box<RunRequest>, StorageRequest),
-    /// `Vec<Obstacle>`: without obstacles, the requesting node has the current copy of a volume that was on that one.
+    /// `Vec<Obstacle>`: sends that node's current copy of a volume to the requesting node. Empty on success.
     SendVolume {
-        /// The volume's id.
+        /// The volume's ID.
         id: String,
         /// The requesting node.
         to: NodeAddress,
@@ -320,12 +326,12 @@ pub enum PeerRequest {
     },
     /// `Option<StorageSnapshot>`: the state of a job's files when it was last paused for a checkpoint.
     CheckpointStorage {
-        /// Full id.
+        /// Full job ID.
         id: String,
     },
-    /// `JobStorage`: that node has the files of a job that is to be restored, as they were.
+    /// `JobStorage`: that node fetches the volumes of a checkpointed job, and verifies that its files are unchanged.
     PrepareRestore {
-        /// The job.
+        /// The job's run request.
         id: JobId,
         /// The state of its files.
         snapshot: StorageSnapshot,
@@ -334,73 +340,75 @@ pub enum PeerRequest {
     },
 }
 
-/// Whose files a transfer brings.
+/// Describes an incoming file transfer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arriving {
-    /// The job's id; none for a volume without a job.
+    /// The job's ID; none for a volume without a job.
     pub job: Option<String>,
-    /// Whether processes that the job has left on the target must be gone first, because they hold the files that are to be replaced.
+    /// Whether processes that the job has left on the target must be gone first, because they hold the files that are
+    /// to be replaced.
     pub needs_files_closed: bool,
 }
 
-/// Answer to [`PeerRequest::Admit`].
+/// Response to [`PeerRequest::Admit`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
-    /// Why the node takes no such job.
+    /// Why the node refuses the job.
     pub obstacles: Vec<Obstacle>,
-    /// What its machine lacks. The source leaves out programs that it is about to copy.
+    /// The job's requirements that the machine doesn't meet. The source ignores missing programs that it is about to
+    /// copy.
     pub mismatches: Vec<checkpoint::Mismatch>,
 }
 
-/// Answer to [`PeerRequest::Ping`].
+/// Response to [`PeerRequest::Ping`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pong {
     /// The node's name.
     pub node: String,
-    /// Version of its program.
+    /// The node's migd version.
     pub version: String,
-    /// What it has and what is free; the first release doesn't say.
+    /// The node's load. Release 0.1.0 doesn't report it.
     #[serde(default)]
     pub load: Option<Load>,
-    /// The links that it is on.
+    /// The links that the node is attached to.
     #[serde(default)]
     pub links: Option<NodeLinks>,
-    /// Whether it can run a member of the directory's etcd. A release that can't doesn't say, and wouldn't find the directory there.
+    /// Whether etcd is installed. `None` from releases that don't support a replicated store and could not find one.
     #[serde(default)]
     pub has_etcd: Option<bool>,
-    /// The last time the directory was restored from a copy, as far as the node knows.
+    /// The latest restore of the store from a backup that the node knows of.
     #[serde(default)]
     pub restored: Option<Restoration>,
 }
 
-/// What counts when a node is chosen for a job.
+/// The inputs to job placement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
     /// Memory that new processes can have without others being swapped out, in bytes.
     pub memory_free_bytes: u64,
-    /// Jobs of which anything is on the node: processes, sockets, or remains of a move. Jobs that are arriving count,
-    /// jobs that have ended don't.
+    /// The number of jobs with processes, sockets or leftover migration state on the node. Includes arriving jobs, but
+    /// not exited ones.
     pub jobs_present: usize,
 }
 
-/// What of a node has to fit to others.
+/// The properties of a node that must be compatible with other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traits {
-    /// Kernel and processor.
+    /// The kernel and the CPU.
     pub machine: checkpoint::Machine,
-    /// Its time, milliseconds since 1970.
+    /// The node's clock, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
-    /// The longest packet of its jobs, in bytes; `None` without an uplink.
+    /// The smallest MTU of the node's uplinks; `None` without an uplink.
     pub mtu: Option<u32>,
-    /// The number of process numbers.
+    /// The value of `kernel.pid_max`.
     pub pid_max: u64,
-    /// Why it can't connect to the requesting node, if it can't.
+    /// Why the node can't connect to the requesting node, if it can't.
     pub unreachable: Option<String>,
     /// As in the request.
     pub padding: String,
 }
 
-/// The offer of a job to the target of its move.
+/// The offer of a job to the target of its migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveOffer {
     /// The job's specification.
@@ -409,14 +417,14 @@ pub struct MoveOffer {
     pub record: JobRecord,
     /// The source.
     pub source: NodeAddress,
-    /// The node with the job's sockets, when the target needs a line to it.
+    /// The job's home node, if the target needs a relay connection to it.
     pub line_to: Option<NodeAddress>,
     /// The job's volumes and private directories, which the target has by now.
     #[serde(default)]
     pub storage: JobStorage,
 }
 
-/// Answer to a [`MoveOffer`].
+/// Response to a [`MoveOffer`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveAnswer {
@@ -432,47 +440,47 @@ pub enum MoveAnswer {
     },
 }
 
-/// For whom a member of the directory's etcd listens.
+/// One of the two sockets on which an etcd member listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Door {
-    /// The other members.
+    /// The socket for other members.
     Members,
-    /// Those who ask the directory.
+    /// The socket for clients.
     Clients,
 }
 
-/// An operation of the directory.
+/// An operation on the cluster store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DirectoryRequest {
-    /// See `Directory::get`.
+    /// See `ClusterStore::get`.
     Get(String),
-    /// See `Directory::list`.
+    /// See `ClusterStore::list`.
     List(String),
-    /// See `Directory::transact`.
+    /// See `ClusterStore::transact`.
     Transact(Transaction),
 }
 
-/// The answer to the [`DirectoryRequest`] of the same name.
+/// The response to the [`DirectoryRequest`] of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DirectoryAnswer {
-    /// See `Directory::get`.
+    /// See `ClusterStore::get`.
     Get(Option<Versioned>),
-    /// See `Directory::list`.
+    /// See `ClusterStore::list`.
     List(Listing),
-    /// See `Directory::transact`.
+    /// See `ClusterStore::transact`.
     Transact(Outcome),
 }
 
-/// The whole answer to a directory request.
+/// The result of a store request.
 pub type DirectoryReply = Result<DirectoryAnswer, DirectoryError>;
 
 /// Reads one message and not a byte more; `None` at a clean end. Not cancel-safe.
 ///
 /// # Errors
-/// When the stream fails, or [`io::ErrorKind::InvalidData`].
+/// If the stream fails, or [`io::ErrorKind::InvalidData`].
 pub async fn read<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<T>> {
     read_within(stream, frame::MAX_FRAME).await
 }
@@ -507,12 +515,12 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
 /// Writes one message.
 ///
 /// # Errors
-/// When the stream fails.
+/// If the stream fails.
 pub fn write<'a, S: AsyncWrite + Unpin, T: Serialize>(
     stream: &'a mut S,
     message: &T,
 ) -> impl Future<Output = io::Result<()>> + use<'a, S, T> {
-    // What waits is the same for all types of messages, so that it is compiled once.
+    // Encode eagerly, so that the future doesn't borrow `message`.
     write_frame(stream, encode(message))
 }
 
@@ -599,7 +607,7 @@ mod tests {
         all
     }
 
-    /// Each question that daemons of the first release asked each other, with its answer (`tests/fixtures/make`).
+    /// Decodes every request and response that was captured between daemons of release 0.1.0 (`tests/fixtures/make`).
     #[tokio::test]
     async fn what_the_first_release_said_is_understood() {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/peers");
@@ -658,7 +666,7 @@ mod tests {
                     | PeerRequest::CheckpointStorage { .. }
                     | PeerRequest::PrepareRestore { .. }
                     | PeerRequest::Certify(_) => {
-                        panic!("the first release does not ask so")
+                        panic!("release 0.1.0 doesn't send this request")
                     }
                     PeerRequest::Kill { signal, .. } => assert_eq!((signal, answer(&mut answered).await), (15, ())),
                     PeerRequest::Remove { .. } => answer(&mut answered).await,
@@ -696,7 +704,7 @@ mod tests {
                         assert!(matches!(last, Some(MoveEvent::Done(MoveOutcome::Moved(_)))), "{last:?}");
                         break;
                     }
-                    // What follows is the shims'.
+                    // The rest of the stream belongs to the shims.
                     PeerRequest::Line { from, .. } => {
                         assert_eq!((from.name, from.hops.len(), answer(&mut answered).await), (hello.node, 1, ()));
                         break;
@@ -716,7 +724,7 @@ mod tests {
                     | PeerRequest::MoveWithFiles { .. }
                     | PeerRequest::Files
                     | PeerRequest::File { .. } => {
-                        panic!("no directory was moved, and no file made")
+                        panic!("the fixtures have no store migration and no checkpoint")
                     }
                 }
             }

@@ -12,7 +12,7 @@ use tokio_rustls::{client, server};
 /// A connection to or from another daemon.
 #[derive(Debug)]
 pub enum PeerStream {
-    /// In clear.
+    /// Unencrypted.
     Plain(TcpStream),
     /// Encrypted; this side opened it.
     Client(Box<client::TlsStream<TcpStream>>),
@@ -30,7 +30,7 @@ impl PeerStream {
         }
     }
 
-    /// The node that the other side's certificate names, if it has shown one.
+    /// The node named in the peer's certificate, if it presented one.
     pub fn subject(&self) -> Option<Subject> {
         match self {
             Self::Plain(_) => None,
@@ -44,12 +44,12 @@ impl PeerStream {
         !matches!(self, Self::Plain(_))
     }
 
-    /// Whether nothing can be read. The connection is of no use otherwise, when nothing was asked.
+    /// Whether a read would block. An idle connection that is readable was closed or is out of sync.
     pub fn is_quiet(&self) -> bool {
         matches!(self.socket().try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// The key with which the shims encrypt, once they use the socket.
+    /// Derives the key with which the shims encrypt the connection once they take it over.
     ///
     /// # Errors
     /// Never after the handshake.

@@ -1,14 +1,15 @@
-//! What this daemon shows to others, and what it accepts from them.
+//! This node's credentials, and the connections that it accepts.
 //!
-//! | | connections to others | connections from others |
+//! | | outgoing connections | incoming connections |
 //! | --- | --- | --- |
-//! | [`Acceptance::Open`] | in clear | in clear, from anybody |
-//! | [`Acceptance::Both`] | encrypted, or in clear to a node that has no certificate yet | either |
+//! | [`Acceptance::Open`] | unencrypted | unencrypted, from any host |
+//! | [`Acceptance::Both`] | encrypted, or unencrypted to a node without a certificate | either |
 //! | [`Acceptance::Secured`] | encrypted | encrypted |
 //!
-//! A cluster is in the middle state only while `migd cluster secure` gives its nodes their certificates.
+//! A cluster is in the middle state only while `migd cluster secure` issues certificates to its nodes.
 //!
-//! A certificate is enough only as long as nobody can forge one: see [`crate::membership::knows`].
+//! A valid certificate is sufficient only while no expelled node has the CA key: see
+//! [`crate::membership::key_sync::knows`].
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -21,50 +22,50 @@ use identity::{Credentials, CredentialsError, Expelled, Fingerprint, Subject};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
-/// The folder of the state directory with all that concerns the node's identity.
+/// The subdirectory of the state directory that holds the node's keys and certificates.
 pub const FOLDER: &str = "identity";
-/// The keys of expelled nodes, for a start without the directory.
+/// Caches the keys of expelled nodes, for a start while the store is unreachable.
 const EXPELLED: &str = "expelled.json";
-/// The key of each node by its name, for a start without the directory.
+/// Caches each node's key by name, for a start while the store is unreachable.
 const NAMES: &str = "names.json";
-/// A file that is there while connections in clear are accepted too.
+/// A marker file that exists while unencrypted connections are accepted too.
 const BOTH: &str = "accepts-clear";
 
 /// Which connections a node accepts and makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acceptance {
-    /// In clear: the cluster has no certificates.
+    /// Only unencrypted: the cluster has no certificates.
     Open,
-    /// Encrypted and in clear, while the cluster's nodes get their certificates.
+    /// Encrypted and unencrypted, while the cluster is being secured.
     Both,
     /// Only encrypted.
     Secured,
 }
 
-/// The node's credentials and what it accepts, which can change while the daemon runs.
+/// The node's credentials and the peers that it accepts. Both can change while the daemon runs.
 #[derive(Debug)]
 pub struct Trust {
     folder: PathBuf,
     expelled: Expelled,
-    /// The key of each node by its name, as last seen; `None` before the directory was ever read.
+    /// Each node's key by name, as last read; `None` if the store was never read.
     names: RwLock<Option<BTreeMap<String, String>>>,
     state: RwLock<State>,
-    /// Wakes those who wait for the end of connections in clear.
+    /// Notified when unencrypted connections stop being accepted.
     closed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     credentials: Option<Arc<Credentials>>,
-    /// Whether connections in clear are accepted in spite of the credentials.
+    /// Whether unencrypted connections are accepted although the node has a certificate.
     clear_too: bool,
 }
 
 impl Trust {
-    /// Reads what a state directory has.
+    /// Loads the credentials and cached keys from a state directory.
     ///
     /// # Errors
-    /// When the credentials are damaged.
+    /// If the credentials are damaged.
     pub fn load(state: &Path) -> anyhow::Result<Self> {
         let folder = state.join(FOLDER);
         let expelled = Expelled::default();
@@ -104,23 +105,23 @@ impl Trust {
         &self.expelled
     }
 
-    /// Replaces the list of expelled nodes. Their connections end.
+    /// Replaces the list of expelled keys, which closes their connections.
     ///
     /// # Errors
-    /// When the list can't be written; it holds until the next start then.
+    /// If the list can't be saved. It then applies only until the daemon restarts.
     pub fn expel(&self, keys: HashSet<Fingerprint>) -> Result<(), CredentialsError> {
         let text = serde_json::to_vec(&keys).expect("fingerprints are text");
-        // The command and the news of it from the directory write the file at the same time.
+        // The expel command and the store watch may write the file concurrently.
         let _alone = self.state.write().unwrap_or_else(PoisonError::into_inner);
         self.expelled.replace(keys);
         write_private(&self.folder, EXPELLED, &text)
     }
 
-    /// Adds these keys of nodes, by their names. Others stay unless they were expelled: a directory that was restored from a copy may have
-    /// forgotten them.
+    /// Adds node keys by name. Existing keys are kept unless they were expelled, because a store restored from a backup
+    /// may lack them.
     ///
     /// # Errors
-    /// When the list can't be written; it holds until the next start then.
+    /// If the list can't be saved. It then applies only until the daemon restarts.
     pub fn learn_names(&self, fresh: &BTreeMap<String, String>) -> Result<(), CredentialsError> {
         let mut names = self.names.write().unwrap_or_else(PoisonError::into_inner);
         let mut all = names.clone().unwrap_or_default();
@@ -134,22 +135,22 @@ impl Trust {
         write_private(&self.folder, NAMES, &text)
     }
 
-    /// Whether the cluster knows the key of a certificate under the node's name; `None` before the directory was ever read.
+    /// Whether the certificate's key is registered under its node's name; `None` if the store was never read.
     pub fn knows(&self, subject: &Subject) -> Option<bool> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
         Some(names.as_ref()?.get(&subject.node) == Some(&subject.key.to_string()))
     }
 
-    /// The folder of the state directory with all that concerns the node's identity.
+    /// The subdirectory of the state directory that holds the node's keys and certificates.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Stores credentials, such as renewed ones, and uses them for connections from now on. With `clear_too`,
-    /// connections in clear are accepted as well.
+    /// Saves new credentials and uses them for future connections. With `clear_too`, unencrypted connections are
+    /// accepted as well.
     ///
     /// # Errors
-    /// When they can't be written; nothing changes then.
+    /// If they can't be written; nothing changes then.
     pub fn replace(&self, credentials: Credentials, clear_too: bool) -> Result<(), CredentialsError> {
         let credentials = credentials.sharing(self.expelled.clone())?;
         // Written first, so that a crash in between leaves the node reachable.
@@ -168,7 +169,7 @@ impl Trust {
     /// Accepts only encrypted connections from now on, once all nodes have certificates.
     ///
     /// # Errors
-    /// When that can't be stored; nothing changes then.
+    /// If that can't be stored; nothing changes then.
     pub fn close(&self) -> Result<(), CredentialsError> {
         self.remove_mark()?;
         self.state.write().unwrap_or_else(PoisonError::into_inner).clear_too = false;
@@ -198,7 +199,7 @@ impl Trust {
     }
 }
 
-/// What a file of the folder has, if there is one.
+/// Reads a JSON file; `None` if it doesn't exist.
 fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> anyhow::Result<Option<T>> {
     match fs::read(folder.join(name)) {
         Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),

@@ -1,7 +1,7 @@
-//! Gets this machine its certificate, from the authority of its cluster.
+//! Obtains this machine's certificate from its cluster's CA.
 //!
-//! All this goes over connections on which this side shows no certificate: the other side answers nothing there but
-//! requests for one ([`super::newcomers`]). So a node whose certificate has expired can renew it as well.
+//! The connections carry no client certificate, and the other side accepts little but certificate requests on them
+//! ([`crate::server::join_requests`]). A node whose certificate has expired can therefore renew it too.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -25,25 +25,25 @@ use crate::peer::protocol::{self, Hello, MAGIC, PROTOCOL, PeerRequest, Welcome};
 use crate::peer::trust::FOLDER;
 use crate::peer::{PeerError, Peers, Trust};
 
-/// How long a node may take to answer all that is asked here.
+/// Timeout of a whole exchange with one node, including the connection setup.
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// How a machine gets its first certificate.
 #[derive(Debug, Clone, Default)]
 pub enum Enrolment {
-    /// It needs none: its cluster is an open one, or it has a certificate.
+    /// No certificate is requested: the cluster is unsecured, or the machine already has one.
     #[default]
     Open,
-    /// It makes the authority of the new cluster.
+    /// The machine creates the CA of a new cluster.
     Authority,
-    /// It has a token.
+    /// The machine presents a join token.
     Token(Token),
 }
 
-/// Makes a cluster's authority and, with that, this node's certificate. What is there already stays.
+/// Creates a cluster's CA and issues this node's certificate. Existing files are kept.
 ///
 /// # Errors
-/// When the state directory can't be read or written.
+/// If the state directory can't be read or written.
 pub fn found(state: &Path, node: &str) -> anyhow::Result<()> {
     let folder = &state.join(FOLDER);
     if Credentials::load(folder)?.is_some() {
@@ -62,10 +62,10 @@ pub fn found(state: &Path, node: &str) -> anyhow::Result<()> {
     Ok(authority.issue(node)?.save(folder)?)
 }
 
-/// Joins the cluster of the node at this address with a token: stores a certificate in the state directory.
+/// Uses a join token to obtain a certificate from the node at `through`, and saves it in the state directory.
 ///
 /// # Errors
-/// Why the cluster doesn't let this machine in.
+/// Why the cluster refuses this machine.
 pub async fn join_with_token(through: SocketAddr, node: &str, token: &Token, state: &Path) -> anyhow::Result<()> {
     let folder = &state.join(FOLDER);
     if let Some(there) = Credentials::load(folder)? {
@@ -73,13 +73,14 @@ pub async fn join_with_token(through: SocketAddr, node: &str, token: &Token, sta
             return Ok(());
         }
         bail!(
-            "this machine has the certificate of node {} of cluster {} already; if it has left that cluster, remove {}",
+            "this machine already has the certificate of node {} of cluster {}; if it has left that cluster, \
+             remove {}",
             there.node(),
             there.cluster(),
             folder.display()
         );
     }
-    // Kept until there is a certificate for it: should the answer get lost, the name belongs to this key.
+    // Save the key first: if the response is lost, the name is already registered to this key.
     let key = NodeKey::keep(folder)?;
     let asked = CertificateRequest::new(node, &key, Some(token));
     request(through, token.authority(), &asked).await?.into_credentials(key)?.save(folder)?;
@@ -90,41 +91,41 @@ pub async fn join_with_token(through: SocketAddr, node: &str, token: &Token, sta
 /// Whether the node with this state directory has a certificate.
 ///
 /// # Errors
-/// When it is damaged.
+/// If the certificate is corrupt.
 pub fn has_certificate(state: &Path) -> anyhow::Result<bool> {
     Ok(Credentials::load(&state.join(FOLDER))?.is_some())
 }
 
-/// Asks the node at this address whether it lets this machine in without a token.
+/// Checks whether the node at `through` admits this machine without a join token.
 ///
 /// # Errors
-/// When it doesn't, with what to do.
+/// The refusal, with a remedy.
 pub async fn check_admission(through: SocketAddr, node: &str, state: &Path) -> anyhow::Result<()> {
     match Peers::new(node, Trust::load(state)?).connect(through).await {
         Err(PeerError::Api(refusal)) => Err(refusal.into()),
-        // The daemon will find out, and has the patience.
+        // Ignore connection errors: the daemon retries them when it starts.
         _ => Ok(()),
     }
 }
 
-/// Makes a new certificate for the key of these credentials.
+/// Obtains a new certificate for the key of these credentials.
 ///
 /// # Errors
-/// Why the authority gives none.
+/// Why the CA refuses.
 pub async fn renew(through: SocketAddr, credentials: &Credentials) -> anyhow::Result<Credentials> {
     let key = NodeKey::of(credentials)?;
     let asked = CertificateRequest::new(credentials.node(), &key, None);
     Ok(request(through, credentials.authority(), &asked).await?.into_credentials(key)?)
 }
 
-/// Asks the node at this address for a certificate, or those to which it points.
+/// Requests a certificate from the node at `through`, and follows its redirection to the holders of the CA key.
 async fn request(through: SocketAddr, authority: Fingerprint, asked: &CertificateRequest) -> anyhow::Result<Granted> {
     let question = PeerRequest::Certify(asked.clone());
     let others = match ask::<Admission>(through, authority, &asked.node, &question).await? {
         Admission::Granted(granted) => return Ok(granted),
         Admission::Elsewhere(others) => others,
     };
-    let mut failure = anyhow::anyhow!("the node at {through} names no node with the authority's key");
+    let mut failure = anyhow::anyhow!("the node at {through} knows no node that has the CA key");
     for other in others {
         match ask::<Admission>(other, authority, &asked.node, &question).await {
             Ok(Admission::Granted(granted)) => return Ok(granted),
@@ -135,10 +136,11 @@ async fn request(through: SocketAddr, authority: Fingerprint, asked: &Certificat
     Err(failure)
 }
 
-/// Asks a node of this authority's cluster something as a machine without a certificate does.
+/// Sends a request without a client certificate. The peer's certificate must come from the CA with fingerprint
+/// `authority`.
 ///
 /// # Errors
-/// When it doesn't answer, or refuses.
+/// If the peer doesn't respond, or refuses.
 pub async fn ask<T: DeserializeOwned>(
     peer: SocketAddr,
     authority: Fingerprint,
@@ -163,13 +165,13 @@ pub async fn ask<T: DeserializeOwned>(
     match timeout(LIMIT, conversation).await {
         Ok(Ok(reply)) => Ok(Result::from(reply)?),
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-            let message = format!("the node at {peer} ended the connection");
+            let message = format!("the node at {peer} closed the connection");
             Err(ApiError::new(ErrorKind::Unavailable, message)
-                .hint("if its cluster takes any machine (`migd nodes` says so there), join without --token")
+                .hint("if its cluster is unsecured (`migd nodes` on that node shows a warning), join without --token")
                 .into())
         }
-        Ok(Err(error)) => bail!("the node at {peer} can't be asked for a certificate: {}", in_words(&error)),
-        Err(_) => Err(anyhow::anyhow!("nothing within {} s", LIMIT.as_secs()))
-            .with_context(|| format!("the node at {peer} does not answer")),
+        Ok(Err(error)) => bail!("can't request a certificate from the node at {peer}: {}", in_words(&error)),
+        Err(_) => Err(anyhow::anyhow!("no response within {} s", LIMIT.as_secs()))
+            .with_context(|| format!("the node at {peer} does not respond")),
     }
 }

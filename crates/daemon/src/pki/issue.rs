@@ -1,11 +1,11 @@
-//! Decides who gets a certificate: machines that join, and nodes whose certificate ends.
+//! Issues certificates to machines that join and to nodes that renew theirs.
 //!
-//! | who asks | what is needed |
+//! | requester | requirement |
 //! | --- | --- |
-//! | a node, with the key that the cluster knows under its name | nothing: the certificate is of no use to others |
-//! | a machine with a new name | a token |
-//! | a machine with the name of a node, and another key | a token made for that: `migd cluster token --replace NODE` |
-//! | a node of a cluster that is just being secured | nothing, once |
+//! | a node with the key that is registered under its name | none: the certificate is useless without that key |
+//! | a machine with a new name | a join token |
+//! | a machine with a node's name and a different key | a token from `migd cluster token --replace NODE` |
+//! | a node of a cluster that is being secured | none, once |
 
 use api::{ApiError, ErrorKind, unix_ms};
 use cluster_addr::cluster::Claim;
@@ -16,10 +16,10 @@ use super::tokens;
 use crate::node::Node;
 use crate::store::handle::Store;
 
-/// Answers a request for a certificate.
+/// Handles a certificate request.
 ///
 /// # Errors
-/// Why the machine gets none, with what its operator can do.
+/// Why the request is refused, with a remedy.
 pub async fn answer(node: &Node, request: &CertificateRequest) -> Result<Admission, ApiError> {
     let cluster = node.store.cluster()?;
     let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
@@ -37,11 +37,11 @@ pub async fn answer(node: &Node, request: &CertificateRequest) -> Result<Admissi
     Ok(Admission::Granted(granted))
 }
 
-/// Gives a name to a key that didn't have it.
+/// Registers a new key under the requested node name.
 async fn admit(node: &Node, membership: &Membership, request: &CertificateRequest, key: &str) -> Result<(), ApiError> {
     let cluster = node.store.cluster()?;
     let name = &request.node;
-    // A node that was there before the cluster had an authority has a record and no key.
+    // A node that joined before the cluster had a CA has a node record but no key.
     let nodes = cluster.nodes().await.map_err(|error| node.store.report_error(error))?;
     let has_record = nodes.iter().any(|other| other.name == *name);
     let mut tokens = tokens::open(node).await?;
@@ -49,12 +49,12 @@ async fn admit(node: &Node, membership: &Membership, request: &CertificateReques
     let replaces = match &request.token {
         Some(token) => {
             let checked = tokens.issued.check(&token.id, &token.proof, name, &request.fingerprint(), now);
-            let hint = format!("make another on node {}: migd cluster token", node.name);
+            let hint = format!("create a new token on node {}: migd cluster token", node.name);
             checked.map_err(|error| ApiError::new(ErrorKind::Conflict, error.to_string()).hint(hint))?.replaces.clone()
         }
         None if membership.security == Security::Closing && has_record => None,
         None => {
-            let message = "this cluster lets only machines in that have a token";
+            let message = "this cluster admits only machines that have a join token";
             return Err(ApiError::new(ErrorKind::Conflict, message).hint(how_to_join(&node.store).await));
         }
     };
@@ -73,12 +73,11 @@ async fn admit(node: &Node, membership: &Membership, request: &CertificateReques
         Claim::Taken => return Err(taken(node, name)),
         Claim::Expelled(gone) => {
             let message = format!("this machine was expelled from the cluster, as node {}", gone.node);
-            return Err(ApiError::new(ErrorKind::Conflict, message).hint(
-                "to let it in again, end its jobs, empty its state directory (/var/lib/migd), and join with a token",
-            ));
+            return Err(ApiError::new(ErrorKind::Conflict, message)
+                .hint("to rejoin, kill its jobs, empty its state directory (/var/lib/migd), and join with a token"));
         }
     }
-    tracing::info!(node = name, token = request.token.as_ref().map(|token| &*token.id), "let into the cluster");
+    tracing::info!(node = name, token = request.token.as_ref().map(|token| &*token.id), "admitted to the cluster");
     match &request.token {
         Some(token) => {
             tokens.issued.note_joined(&token.id, name).map_err(ApiError::internal)?;
@@ -88,7 +87,7 @@ async fn admit(node: &Node, membership: &Membership, request: &CertificateReques
     }
 }
 
-/// How a machine gets into the cluster.
+/// The hint that tells an operator how to add a machine to the cluster.
 pub async fn how_to_join(store: &Store) -> String {
     let membership = match store.cluster() {
         Ok(cluster) => cluster.membership().await.map(|(membership, _)| membership).unwrap_or_default(),
@@ -100,22 +99,24 @@ pub async fn how_to_join(store: &Store) -> String {
 }
 
 fn taken(node: &Node, name: &str) -> ApiError {
-    ApiError::new(ErrorKind::Conflict, format!("the cluster has a node {name} already, with another key")).hint(format!(
-        "choose another name (`name` in /etc/migd/migd.toml); or, if this machine takes the place of that node, which is off \
-         for ever, use the command that this prints on node {}: migd cluster token --replace {name}",
-        node.name
-    ))
+    ApiError::new(ErrorKind::Conflict, format!("the cluster already has a node {name} with a different key")).hint(
+        format!(
+            "choose another name (`name` in /etc/migd/migd.toml); or, if this machine permanently replaces that \
+         node, use the command that this prints on node {}: migd cluster token --replace {name}",
+            node.name
+        ),
+    )
 }
 
-/// Names the nodes that have the authority's key.
+/// Redirects the requester to the nodes that hold the CA key.
 async fn elsewhere(node: &Node, membership: &Membership) -> Result<Admission, ApiError> {
     let mut peers = Vec::new();
     for name in membership.authorities.iter().filter(|name| **name != node.name) {
-        // One that was forgotten may come back with the key.
+        // Skip nodes that were removed from the cluster but are still listed as holders of the key.
         peers.extend(node.members.find(name).await.map(|other| other.peer));
     }
     if peers.is_empty() {
-        let message = "the cluster can let nobody in, because the key of its authority is gone";
+        let message = "the cluster can't admit machines, because no node has the CA key";
         return Err(ApiError::new(ErrorKind::Unavailable, message).hint(tokens::no_authority()));
     }
     Ok(Admission::Elsewhere(peers))

@@ -1,4 +1,4 @@
-//! Renews this node's certificate long before it expires, and gets it one while its cluster is being secured.
+//! Renews this node's certificate long before it expires, and obtains the first one while the cluster is being secured.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,10 +16,11 @@ use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
 use crate::peer::{Acceptance, Peers};
 
-/// How often a node looks at its certificate.
+/// Interval between checks of the certificate's expiry.
 const INTERVAL: Duration = Duration::from_hours(1);
 
-/// Whether a certificate has less than two thirds of its time left: then the authority may still be away for months.
+/// Whether less than two thirds of a certificate's lifetime is left. Renewing this early tolerates months without the
+/// CA.
 pub fn is_due(credentials: &Credentials) -> bool {
     left(credentials) < VALID / 3 * 2
 }
@@ -28,7 +29,7 @@ fn left(credentials: &Credentials) -> Duration {
     credentials.not_after().duration_since(SystemTime::now()).unwrap_or_default()
 }
 
-/// Renews the certificate whenever that is due, for ever.
+/// Renews the certificate whenever that is due. Never returns.
 pub async fn watch(node: Arc<Node>) {
     let mut ticks = tokio::time::interval(INTERVAL);
     loop {
@@ -61,11 +62,11 @@ async fn renew(node: &Node, credentials: &Credentials) -> anyhow::Result<()> {
     Ok(node.peers.trust.replace(renewed, clear_too)?)
 }
 
-/// Renews a certificate that has expired, as after the machine was off for long. Without it, no node says anything else to
-/// this one.
+/// Renews a certificate that has already expired, for example after a long shutdown. Until then, other nodes refuse all
+/// other requests from this one.
 ///
 /// # Errors
-/// When none of these nodes leads to a new certificate.
+/// If none of the nodes in `through` provides a certificate.
 pub async fn revive(peers: &Peers, through: &[SocketAddr]) -> anyhow::Result<()> {
     let Some(expired) = peers.trust.credentials().filter(|credentials| left(credentials).is_zero()) else {
         return Ok(());
@@ -74,9 +75,9 @@ pub async fn revive(peers: &Peers, through: &[SocketAddr]) -> anyhow::Result<()>
     Ok(peers.trust.replace(renewed, peers.trust.acceptance() == Acceptance::Both)?)
 }
 
-/// Asks each of these nodes in turn.
+/// Requests the renewal from each of these nodes in turn.
 async fn renew_at(peers: &[SocketAddr], credentials: &Credentials) -> anyhow::Result<Credentials> {
-    let mut failure = anyhow::anyhow!("no node has the authority's key");
+    let mut failure = anyhow::anyhow!("no node has the CA key");
     for peer in peers {
         match enroll::renew(*peer, credentials).await {
             Ok(renewed) => return Ok(renewed),
@@ -86,15 +87,15 @@ async fn renew_at(peers: &[SocketAddr], credentials: &Credentials) -> anyhow::Re
     Err(failure)
 }
 
-/// Gets this node its first certificate over the connections in clear of a cluster that is being secured.
+/// Obtains this node's first certificate over an unencrypted connection, while the cluster is being secured.
 ///
 /// # Errors
-/// When no node with the authority's key gives one.
+/// If no holder of the CA key issues one.
 pub async fn obtain_first(node: &Node, membership: &Membership) -> anyhow::Result<()> {
     let folder = node.peers.trust.folder();
     let key = NodeKey::keep(folder)?;
     let request = CertificateRequest::new(&node.name, &key, None);
-    let mut failure = anyhow::anyhow!("no node has the authority's key");
+    let mut failure = anyhow::anyhow!("no node has the CA key");
     for name in membership.authorities.iter().filter(|name| **name != node.name) {
         match ask(&node.peers, node.members.find(name).await?.peer, &request).await {
             Ok(granted) => {
@@ -112,6 +113,6 @@ pub async fn obtain_first(node: &Node, membership: &Membership) -> anyhow::Resul
 async fn ask(peers: &Peers, peer: SocketAddr, request: &CertificateRequest) -> Result<Granted, ApiError> {
     match peers.ask::<Admission>(peer, &PeerRequest::Certify(request.clone())).await? {
         Admission::Granted(granted) => Ok(granted),
-        Admission::Elsewhere(_) => Err(ApiError::internal("that node doesn't have the authority's key any more")),
+        Admission::Elsewhere(_) => Err(ApiError::internal("that node no longer has the CA key")),
     }
 }

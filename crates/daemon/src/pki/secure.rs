@@ -1,12 +1,12 @@
-//! Secures a cluster that takes anybody, while its jobs run.
+//! Secures an unsecured cluster while its jobs keep running.
 //!
-//! 1. This node makes the authority, and a certificate for itself.
-//! 2. The directory says that the cluster is being secured. Each node reads that, asks for a certificate over a connection
-//!    in clear, and then accepts connections of both kinds ([`super::membership`]).
-//! 3. Once every node answers over an encrypted connection, the directory says that the cluster is secured, and the nodes
-//!    refuse the others.
+//! 1. This node creates the CA and its own certificate.
+//! 2. The store records that the cluster is being secured. Each node sees that, requests a certificate over an
+//!    unencrypted connection, and then accepts both kinds of connection ([`crate::membership::key_sync`]).
+//! 3. Once every node responds over TLS, the store records that the cluster is secured, and the nodes refuse
+//!    unencrypted connections.
 //!
-//! After an interruption the command begins anew, and finds what is done already.
+//! The command is idempotent, so it can be repeated after an interruption.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,12 +28,12 @@ const POLL: Duration = Duration::from_millis(200);
 /// Secures the cluster.
 ///
 /// # Errors
-/// When a node doesn't answer, or can't have a certificate. The cluster still takes anybody then.
+/// If a node doesn't respond or can't get a certificate. The cluster then stays unsecured.
 pub async fn secure(node: &Arc<Node>, without_absent: bool) -> Result<Secured, ApiError> {
     if let Some(Place::Remote(server)) = node.store.backend() {
-        let message = "the key of the cluster's authority has to be on the node that serves the directory";
+        let message = "the CA key must be on the node that serves the cluster store";
         return Err(
-            ApiError::new(ErrorKind::Conflict, message).hint(format!("run the command there: the node at {server}"))
+            ApiError::new(ErrorKind::Conflict, message).hint(format!("run the command on the node at {server}"))
         );
     }
     let cluster = node.store.cluster()?;
@@ -53,7 +53,7 @@ pub async fn secure(node: &Arc<Node>, without_absent: bool) -> Result<Secured, A
     Ok(Secured { nodes: present.into_iter().map(|member| member.record.name).collect(), absent })
 }
 
-/// The nodes that answer, and the names of the others.
+/// The nodes that respond, and the names of those that don't.
 async fn roll_call(
     node: &Node,
     membership: &Membership,
@@ -74,7 +74,7 @@ async fn roll_call(
                 return Err(ApiError::new(ErrorKind::Conflict, message).hint("upgrade it, and try again"));
             }
             Ok(_) => present.push(member),
-            // It has its certificate, and will find out the rest.
+            // The node already has its certificate, and reads the final state when it returns.
             Err(_) if membership.keys.contains_key(name) => {}
             Err(_) => absent.push(name.clone()),
         }
@@ -82,20 +82,20 @@ async fn roll_call(
     if absent.is_empty() || without_absent || membership.security == Security::Secured {
         return Ok((present, absent));
     }
-    let message = format!("these nodes don't answer, and so can't get their certificates: {}", absent.join(", "));
+    let message = format!("these nodes don't respond, and so can't get their certificates: {}", absent.join(", "));
     Err(ApiError::new(ErrorKind::Unavailable, message).hint(
-        "start them and try again; or go on without them, which then need a token to come back: migd cluster secure \
-         --without-absent",
+        "start them and try again; or skip them, so that they need a join token to return: migd cluster \
+         secure --skip-unreachable",
     ))
 }
 
-/// Makes the authority and this node's certificate, unless an earlier attempt has.
+/// Creates the CA and this node's certificate, unless an earlier attempt has.
 async fn found(node: &Node, membership: &Membership) -> Result<(), ApiError> {
     let cluster = node.store.cluster()?;
     let trust = &node.peers.trust;
     if let Some(other) = membership.authorities.iter().find(|name| **name != node.name) {
-        let message = format!("node {other} has begun to secure the cluster, and has the authority's key");
-        return Err(ApiError::new(ErrorKind::Conflict, message).hint("run the command there"));
+        let message = format!("node {other} has begun to secure the cluster, and has the CA key");
+        return Err(ApiError::new(ErrorKind::Conflict, message).hint("run the command on that node"));
     }
     let authority = match Authority::load(trust.folder()).map_err(ApiError::internal)? {
         Some(authority) => authority,
@@ -125,7 +125,7 @@ async fn wait_until_encrypted(node: &Node, member: &Member, deadline: Instant) -
             _ if Instant::now() > deadline => {
                 let message = format!("node {} got no certificate within {} s", record.name, LIMIT.as_secs());
                 return Err(ApiError::new(ErrorKind::Unavailable, message)
-                    .hint("its log says why (journalctl -u migd); mend that, and run this command again"));
+                    .hint("see its log (journalctl -u migd), fix the cause, and run this command again"));
             }
             _ => tokio::time::sleep(POLL).await,
         }

@@ -1,5 +1,5 @@
-//! The tokens of this node's authority, by which machines join. They are in a file beside the authority's key, or in the directory if that is
-//! on several nodes: each of those has the key.
+//! Join tokens. They are kept in a file beside the CA key, or in the store if it is replicated, because every replica's
+//! node has the CA key.
 
 use std::time::Duration;
 
@@ -19,20 +19,20 @@ use crate::store::keys::TOKENS;
 /// Held while the tokens are read and written.
 static LOCK: Mutex<()> = Mutex::const_new(());
 
-/// The tokens, which nobody else of this daemon changes meanwhile.
+/// The join tokens, locked against concurrent changes within this daemon.
 pub struct Tokens<'a> {
-    /// As they were read.
+    /// The tokens as they were read.
     pub issued: IssuedTokens,
-    /// What the directory must have when they are written there.
+    /// The condition for writing them back to the store; `None` if they are kept in a file.
     there: Option<Expect>,
     node: &'a Node,
     _lock: MutexGuard<'static, ()>,
 }
 
-/// Reads the tokens of this node's authority.
+/// Locks and reads the join tokens.
 ///
 /// # Errors
-/// When they can't be read.
+/// If they can't be read.
 pub async fn open(node: &Node) -> Result<Tokens<'_>, ApiError> {
     let lock = LOCK.lock().await;
     let found = match node.store.backend() {
@@ -53,10 +53,10 @@ pub async fn open(node: &Node) -> Result<Tokens<'_>, ApiError> {
 }
 
 impl Tokens<'_> {
-    /// Writes them back if they are in the directory; in a file they are already.
+    /// Writes the tokens back to the store. A token file has already been saved.
     ///
     /// # Errors
-    /// When the directory doesn't answer, or another node has changed them meanwhile.
+    /// If the store is unreachable, or another node has changed them meanwhile.
     pub async fn keep(self) -> Result<(), ApiError> {
         let Some(expect) = self.there else { return Ok(()) };
         let write = Transaction::default().expect(TOKENS, expect).put(TOKENS, self.issued.to_text());
@@ -77,16 +77,16 @@ impl Tokens<'_> {
     }
 }
 
-/// Makes a token.
+/// Creates a join token.
 ///
 /// # Errors
-/// When this node doesn't have the authority's key, or the cluster has no node that is to be replaced.
+/// If this node doesn't have the CA key, or the node to replace doesn't exist.
 pub async fn make(node: &Node, valid: Duration, replaces: Option<String>) -> Result<NewToken, ApiError> {
     let authority = authority(node).await?;
     if let Some(name) = &replaces {
         let (membership, _) =
             node.store.cluster()?.membership().await.map_err(|error| node.store.report_error(error))?;
-        // A machine may have got its certificate and never come.
+        // A machine may have obtained its certificate and never joined.
         if !membership.keys.contains_key(name) {
             node.members.find(name).await?;
         }
@@ -101,33 +101,33 @@ pub async fn make(node: &Node, valid: Duration, replaces: Option<String>) -> Res
     Ok(NewToken { token: token.to_string(), peer: node.peer, view: view(&issued) })
 }
 
-/// The tokens that let machines in now.
+/// The join tokens that are currently valid.
 ///
 /// # Errors
-/// When this node doesn't have the authority's key.
+/// If this node doesn't have the CA key.
 pub async fn list(node: &Node) -> Result<Vec<TokenView>, ApiError> {
     authority(node).await?;
     Ok(open(node).await?.issued.valid(unix_ms()).map(view).collect())
 }
 
-/// Ends a token before its time.
+/// Revokes a join token.
 ///
 /// # Errors
-/// When this node doesn't have the authority's key, or no such token.
+/// If this node doesn't have the CA key, or no such token.
 pub async fn withdraw(node: &Node, id: &str) -> Result<(), ApiError> {
     authority(node).await?;
     let mut tokens = open(node).await?;
     if tokens.issued.withdraw(id, unix_ms()).map_err(ApiError::internal)? {
         return tokens.keep().await;
     }
-    let message = format!("there is no token {id} that lets machines in");
+    let message = format!("there is no valid token {id}");
     Err(ApiError::new(ErrorKind::NotFound, message).hint("`migd cluster token ls` lists them"))
 }
 
-/// Ends all tokens before their time.
+/// Revokes all join tokens.
 ///
 /// # Errors
-/// When the tokens can't be read or written.
+/// If the tokens can't be read or written.
 pub async fn withdraw_all(node: &Node) -> Result<(), ApiError> {
     let mut tokens = open(node).await?;
     let now = unix_ms();
@@ -137,18 +137,17 @@ pub async fn withdraw_all(node: &Node) -> Result<(), ApiError> {
     tokens.keep().await
 }
 
-/// The authority, if this node has its key.
+/// The CA, or an error with a remedy if this node can't use its key.
 async fn authority(node: &Node) -> Result<Authority, ApiError> {
     if let Some(authority) = usable_authority(&node.store, &node.peers)? {
         return Ok(authority);
     }
     let (membership, _) = node.store.cluster()?.membership().await.map_err(|error| node.store.report_error(error))?;
-    let message =
-        format!("node {} doesn't have the key of the cluster's authority, so it can make no tokens", node.name);
+    let message = format!("node {} doesn't have the CA key, so it can't manage join tokens", node.name);
     Err(match membership.authorities.first() {
         Some(other) => ApiError::new(ErrorKind::Conflict, message).hint(format!("run the command on node {other}")),
         None if membership.security == cluster_addr::membership::Security::Open => {
-            let message = "this cluster takes any machine, without a token";
+            let message = "this cluster is unsecured and admits any machine without a token";
             ApiError::new(ErrorKind::Conflict, message).hint(format!(
                 "on the new machine: migd cluster join {}; to admit only known ones: migd cluster secure",
                 node.peer
@@ -158,11 +157,10 @@ async fn authority(node: &Node) -> Result<Authority, ApiError> {
     })
 }
 
-/// The authority, if this node has its key and can let machines in: for that it must keep the directory, unless an etcd of the
-/// operator's own does.
+/// The CA, if this node has its key and direct access to the store, both of which it needs to admit machines.
 ///
 /// # Errors
-/// When the key's file is damaged.
+/// If the key's file is corrupt.
 pub fn usable_authority(store: &Store, peers: &Peers) -> Result<Option<Authority>, ApiError> {
     if !store.has_direct_access() {
         return Ok(None);
@@ -170,11 +168,11 @@ pub fn usable_authority(store: &Store, peers: &Peers) -> Result<Option<Authority
     Authority::load(peers.trust.folder()).map_err(ApiError::internal)
 }
 
-/// What to do in a cluster without its authority.
+/// The remedy for a cluster that has lost its CA key.
 pub fn no_authority() -> String {
     format!(
-        "put the back-up of identity/{} into the state directory (/var/lib/migd) of the node that serves the directory, or of \
-         any if an etcd does, and restart its daemon",
+        "copy the backup of identity/{} into the state directory (/var/lib/migd) of the node that serves the \
+         cluster store (any node, with an external etcd), and restart its daemon",
         identity::authority::FILE
     )
 }

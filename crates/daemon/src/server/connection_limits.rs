@@ -1,20 +1,20 @@
-//! How many connections the peer port takes, and what the log says of those it refuses.
+//! Limits the connections on the peer port, and rate-limits the log of refusals.
 //!
-//! Before a connection has said who it is, it costs memory and a place, so there are few places, for a short time. Each
-//! address has its own share: one machine can't keep the others out.
+//! An unauthenticated connection costs memory, so few are allowed at a time. Each source address has its own limit, so
+//! that one host can't lock out the others.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Connections in all, and of one address.
+/// Limits on all connections: in total, and per source address.
 const OPEN: Share = Share { all: 4096, each: 1024 };
-/// Of these, connections that have not said who they are.
+/// Limits on connections that have not identified themselves yet.
 const UNKNOWN: Share = Share { all: 128, each: 32 };
-/// How long the same refusal of the same address isn't logged again.
+/// Minimum interval between log entries for the same address and reason.
 const QUIET: Duration = Duration::from_secs(60);
-/// Most refusals that are remembered for this.
+/// Maximum number of refusals tracked for rate limiting.
 const REFUSALS_MAX: usize = 256;
 
 struct Share {
@@ -22,7 +22,7 @@ struct Share {
     each: usize,
 }
 
-/// The connections of the peer port.
+/// Counts the connections on the peer port.
 #[derive(Debug, Default)]
 pub struct Admission(Mutex<State>);
 
@@ -59,7 +59,7 @@ impl Count {
     }
 }
 
-/// The place of one connection, until it is dropped.
+/// Holds one connection slot until it is dropped.
 #[derive(Debug)]
 pub struct Ticket {
     admission: Arc<Admission>,
@@ -72,7 +72,7 @@ impl Admission {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A place for a connection from this address; `None` when there is none.
+    /// Takes a slot for a connection from this address; `None` if a limit is reached.
     pub fn enter(self: &Arc<Self>, address: IpAddr) -> Option<Ticket> {
         let mut state = self.state();
         if !state.open.has_room(&OPEN, &address) || !state.unknown.has_room(&UNKNOWN, &address) {
@@ -99,7 +99,7 @@ impl Admission {
 }
 
 impl Ticket {
-    /// The connection has said who it is.
+    /// Records that the peer has identified itself.
     pub fn note_known(&mut self) {
         if std::mem::take(&mut self.unknown) {
             self.admission.state().unknown.remove(self.address);

@@ -34,20 +34,21 @@ use crate::peer::protocol::PeerRequest;
 use crate::storage::{commands, send};
 use crate::store::{backup, migrate};
 
-/// Pause after accept(2) failed, as when no descriptors are left.
+/// Delay after accept(2) fails, for example because no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// Most connections at a time. Each `migd run` in the foreground keeps one, and each `migd logs -f`.
+/// Maximum number of concurrent connections. Each foreground `migd run` and each `migd logs -f` keeps one open.
 const CONNECTIONS_MAX: usize = 4096;
-/// Most requests that are received at a time; others wait.
+/// Maximum number of requests that are being read at once. Further clients wait.
 const ARRIVING_MAX: usize = 32;
 /// How long a request may take to arrive.
 const ARRIVAL: Duration = Duration::from_secs(30);
-/// The longest request, in bytes. The longest in use start jobs: the kernel takes 6 MB of arguments and environment.
+/// Maximum size of a request, in bytes. The largest requests start jobs: the kernel allows 6 MB of arguments and
+/// environment.
 const REQUEST_BYTES: usize = 16 << 20;
-/// Most bytes of standard input that a client may have sent before the job has accepted them. `migd run` sends 256 KB.
+/// Maximum bytes of standard input that a client may send before the job has accepted them. `migd run` sends 256 KB.
 const INPUT_BYTES: u64 = 16 << 20;
 
-/// Serves connections for ever.
+/// Accepts and serves connections. Never returns.
 pub async fn serve(node: Arc<Node>, listener: UnixListener) {
     let (connections, arriving) = (Semaphore::new(CONNECTIONS_MAX), Semaphore::new(ARRIVING_MAX));
     let (connections, arriving) = (Arc::new(connections), Arc::new(arriving));
@@ -71,8 +72,8 @@ pub async fn serve(node: Arc<Node>, listener: UnixListener) {
     }
 }
 
-/// Answers one request. `place` is missing if there are too many connections; `arriving` is given back as soon as the
-/// request is here.
+/// Handles one request. `place` is `None` if the connection limit is reached. `arriving` is released once the request
+/// has been read.
 async fn answer(
     node: &Arc<Node>,
     stream: UnixStream,
@@ -82,7 +83,7 @@ async fn answer(
     let refused = match place {
         Some(_) => control_access::refuse(&stream),
         None => Err(ApiError::new(ErrorKind::Unavailable, format!("the daemon has {CONNECTIONS_MAX} clients already"))
-            .hint("end some of them: pgrep -af 'migd (run|logs)'")),
+            .hint("stop some of them: pgrep -af 'migd (run|logs)'")),
     };
     let mut connection = Connection::from(stream);
     connection.accept_up_to(REQUEST_BYTES);
@@ -97,7 +98,7 @@ async fn answer(
         }
         Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
             let error = ApiError::new(ErrorKind::Invalid, format!("the request is too long: {error}"))
-                .hint("shorten the job's arguments and environment: the kernel takes 6 MB of them at most");
+                .hint("shorten the job's arguments and environment: the kernel allows at most 6 MB");
             return connection.send(&Reply::<()>::Error(error)).await;
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -109,7 +110,7 @@ async fn answer(
         }
         Err(error) => return Err(error),
     };
-    // Not before the request has come: closing with a part unread would lose the answer.
+    // Refuse only after reading the request: closing a socket with unread data would discard the response.
     if let Err(error) = refused {
         return reply::<()>(&mut connection, Err(error)).await;
     }
@@ -238,7 +239,7 @@ fn status(node: &Node) -> Result<DaemonStatus, ApiError> {
     })
 }
 
-/// Answers [`DaemonRequest::Sockets`], a request of the first release.
+/// Handles [`DaemonRequest::Sockets`], which clients of release 0.1.0 send.
 async fn sockets(node: &Arc<Node>, selector: &str) -> Result<SocketListing, ApiError> {
     let question = serde_json::to_value(ShimRequest::Sockets).map_err(ApiError::internal)?;
     let JobAnswer { job, node, answer } = query::ask(node, selector, question).await?;
@@ -282,7 +283,7 @@ async fn logs(
     Ok((found, attach::Request { id, from_offset, follow, tail, input: false }))
 }
 
-/// The job as listings show it, or as the directory last described it.
+/// The job's listing entry from its node or, failing that, from its cached record.
 async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError> {
     let known = node.job_cache.all().into_iter().find(|record| record.id.as_str() == found.id);
     let view = if found.node == node.name {
@@ -294,7 +295,7 @@ async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError
     };
     match (view, known) {
         (Ok(view), _) => Ok(view),
-        // The job is moving at this moment.
+        // The job is migrating at this moment.
         (Err(_), Some(record)) => Ok(locate::from_record_only(&record)),
         (Err(error), None) => Err(error),
     }
@@ -304,7 +305,7 @@ async fn inspect_view(jobs: &Registry, id: &str) -> Result<JobView, ApiError> {
     locate::here(jobs, id)?.view().await.ok_or_else(|| locate::not_found(id))
 }
 
-/// Answers with the job, then streams its output until the job ends or the client disconnects.
+/// Responds with the job's description, then streams its output until the job exits or the client disconnects.
 async fn stream_job(
     node: &Arc<Node>,
     mut connection: Connection,
@@ -335,7 +336,7 @@ async fn stream_job(
         let mut first = None;
         while let Some(message) = receiver.receive::<AttachInput>().await? {
             if let AttachInput::Stdin { offset, bytes } = &message
-                // Who attaches again begins where it was.
+                // A client that reattaches continues at its previous offset.
                 && let accepted = accepted.load(Relaxed).max(*first.get_or_insert(*offset))
                 && offset.saturating_add(bytes.len() as u64).saturating_sub(accepted) > INPUT_BYTES
             {
@@ -355,7 +356,7 @@ async fn stream_job(
     }
 }
 
-/// Answers with the job, then streams its packets until the job ends or the client disconnects.
+/// Responds with the job's description, then streams its packets until the job exits or the client disconnects.
 async fn stream_packets(
     node: &Arc<Node>,
     mut connection: Connection,
@@ -384,8 +385,8 @@ async fn stream_packets(
     }
 }
 
-/// Answers with the jobs that have to leave, then streams what happens to them. When the client disconnects, no further
-/// job begins to move.
+/// Responds with the jobs to migrate, then streams their progress. When the client disconnects, no further migration
+/// begins.
 async fn drain_node(
     node: &Arc<Node>,
     mut connection: Connection,
@@ -427,7 +428,7 @@ async fn move_job(
     stream_move(connection, begin.await).await
 }
 
-/// Answers with the job, and then with the progress of its move.
+/// Responds with the job's description, then streams the progress of its migration.
 async fn stream_move(
     connection: &mut Connection,
     begun: Result<(JobView, UnboundedReceiver<MigrationEvent>), ApiError>,
@@ -469,7 +470,7 @@ async fn checkpoint(node: &Arc<Node>, mut connection: Connection, selector: &str
     let begun = CheckpointBegun { job, record, cluster, key: key.flatten() };
     let descriptors: Vec<_> = socket.iter().map(AsFd::as_fd).collect();
     connection.send_with(&Reply::Ok(begun), &descriptors).await?;
-    // The shim must see the end of the client.
+    // Close this copy, so that the shim notices when the client closes its own.
     drop(socket);
     while let Some(event) = events.recv().await {
         connection.send(&event).await?;

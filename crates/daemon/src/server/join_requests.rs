@@ -1,5 +1,5 @@
-//! Machines without a certificate, in a cluster whose nodes have certificates. They can only ask for one, and what became of their jobs if
-//! they were expelled.
+//! Serves machines that connect to a secured cluster without a certificate. They may only request a certificate or, if
+//! they were expelled, ask which of their jobs have lost their addresses.
 
 use std::io;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest
 use crate::pki::issue;
 use crate::store::handle::Store;
 
-/// Answers a machine that has shown no certificate, over an encrypted connection. Returns why it was refused, if it was.
+/// Serves a TLS connection without a client certificate. Returns the reason if the machine was refused.
 ///
 /// # Errors
-/// When the stream fails.
+/// If the stream fails.
 pub async fn serve(node: &Arc<Node>, mut stream: PeerStream) -> io::Result<Option<String>> {
     let Some(hello) = protocol::read_within::<Hello>(&mut stream, HELLO_MAX).await? else { return Ok(None) };
     if hello.magic != MAGIC || hello.protocol != PROTOCOL {
@@ -40,7 +40,7 @@ pub async fn serve(node: &Arc<Node>, mut stream: PeerStream) -> io::Result<Optio
     }
 }
 
-/// Says no more than this node's certificate does.
+/// A welcome that reveals nothing about the cluster beyond this node's certificate.
 fn welcome(node: &Node) -> Welcome {
     Welcome {
         protocol: PROTOCOL,
@@ -53,12 +53,12 @@ fn welcome(node: &Node) -> Welcome {
     }
 }
 
-/// Tells a node without a certificate what it needs. Nodes of every release print this.
+/// Refuses a node without a certificate, with a hint on how to join. Nodes of every release display it.
 ///
 /// # Errors
-/// When the stream fails.
+/// If the stream fails.
 pub async fn refuse(store: &Store, stream: &mut PeerStream, hello: &Hello) -> io::Result<String> {
-    let message = format!("the nodes of this cluster have certificates, and node {} has shown none", hello.node);
+    let message = format!("this cluster requires a certificate, and node {} presented none", hello.node);
     let error = ApiError::new(ErrorKind::Conflict, message.clone()).hint(issue::how_to_join(store).await);
     protocol::write(stream, &Reply::<Welcome>::Error(error)).await?;
     Ok(message)

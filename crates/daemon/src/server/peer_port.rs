@@ -1,4 +1,4 @@
-//! Answers the requests of other daemons.
+//! Serves the peer port, for other daemons.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -36,16 +36,17 @@ use crate::store::client::{self, Place};
 use crate::store::handle::Store;
 use crate::store::{migrate, replicas};
 
-/// How long the other side may take to say who it is.
+/// How long a peer may take to identify itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a watcher of the directory may stop reading.
+/// How long a watcher of the store may stall before it is disconnected.
 const WATCHER_PAUSE: Duration = Duration::from_secs(30);
-/// Pause after accept(2) failed, as when no descriptors are left.
+/// Delay after accept(2) fails, for example because no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// The first byte of a TLS connection (a record with a handshake). That of a hello in clear is 0: its length is small.
+/// The first byte of a TLS connection (a handshake record). An unencrypted hello begins with 0, the high byte of its
+/// length.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// How a connection ended that was not closed in order.
+/// Why a connection ended abnormally.
 enum Ended {
     /// This node refused it, for this reason.
     Refused(String),
@@ -59,24 +60,24 @@ impl From<io::Error> for Ended {
     }
 }
 
-/// Who is at the other end.
+/// The kind of peer that has connected.
 enum Caller {
     /// A node, with its hello.
     Node(PeerStream, Hello),
     /// A machine that has no certificate, over an encrypted connection.
     Newcomer(PeerStream),
-    /// It has closed the connection.
+    /// The peer closed the connection without identifying itself.
     Nobody,
 }
 
-/// Serves connections for ever.
+/// Accepts and serves connections. Never returns.
 pub async fn serve(node: Arc<Node>, listener: TcpListener) {
     let admission = Arc::new(Admission::default());
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
                 let Some(ticket) = admission.enter(from.ip()) else {
-                    admission.note_refusal(from.ip(), "it has too many connections, or all places are taken");
+                    admission.note_refusal(from.ip(), "a connection limit is reached");
                     continue;
                 };
                 let (node, admission) = (Arc::clone(&node), Arc::clone(&admission));
@@ -98,7 +99,7 @@ pub async fn serve(node: Arc<Node>, listener: TcpListener) {
 
 async fn converse(node: &Arc<Node>, socket: TcpStream, mut ticket: Ticket) -> Result<(), Ended> {
     set_options(&socket)?;
-    let late = |_| Ended::Refused(format!("it did not say who it is within {} s", HELLO_TIMEOUT.as_secs()));
+    let late = |_| Ended::Refused(format!("it did not identify itself within {} s", HELLO_TIMEOUT.as_secs()));
     let (stream, hello) = match timeout(HELLO_TIMEOUT, identify(node, socket)).await.map_err(late)?? {
         Caller::Node(stream, hello) => (stream, hello),
         Caller::Newcomer(stream) => {
@@ -123,7 +124,7 @@ async fn converse(node: &Arc<Node>, socket: TcpStream, mut ticket: Ticket) -> Re
     }
 }
 
-/// Finds out who has connected, and answers the hello.
+/// Authenticates the peer and responds to its hello.
 async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> {
     let mut first = [0];
     if socket.peek(&mut first).await? == 0 {
@@ -146,7 +147,7 @@ async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> 
     if let Some(subject) = &subject
         && !key_sync::knows(&node.store, &node.peers, subject).await
     {
-        return Err(Ended::Refused(format!("the cluster doesn't know this key as that of node {}", subject.node)));
+        return Err(Ended::Refused(format!("this key is not registered for node {}", subject.node)));
     }
     let Some(hello) = protocol::read_within::<Hello>(&mut stream, HELLO_MAX).await? else { return Ok(Caller::Nobody) };
     if !stream.is_encrypted() && trust.acceptance() == Acceptance::Secured {
@@ -155,7 +156,7 @@ async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> 
     let welcome = match &subject {
         Some(subject) if subject.node != hello.node => {
             let message =
-                format!("the certificate of node {} doesn't allow it to speak as {}", subject.node, hello.node);
+                format!("the certificate of node {} doesn't allow it to act as node {}", subject.node, hello.node);
             Err(ApiError::new(ErrorKind::Conflict, message))
         }
         _ => greet(node, &hello),
@@ -198,10 +199,10 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             reply::<()>(&mut stream, Err(error)).await?;
             continue;
         }
-        // The members of the directory's etcd need each other before any node can join.
+        // The etcd members must reach each other before any node can join.
         let is_early = matches!(request, PeerRequest::Ping | PeerRequest::Replica { door: Door::Members });
         if certified.is_some() && node.store.cluster_id().is_none() && !is_early {
-            // It doesn't know yet who was expelled while it was down.
+            // This node doesn't know yet which nodes were expelled while it was down.
             let message = format!("node {} has not joined its cluster yet", node.name);
             reply::<()>(&mut stream, Err(ApiError::new(ErrorKind::Unavailable, message))).await?;
             continue;
@@ -243,10 +244,10 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
     Ok(())
 }
 
-/// Refuses a request that names another node as its sender than the certificate does.
+/// Refuses a request whose stated sender differs from the node in the certificate.
 fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiError> {
     let named = match request {
-        // Any node may let a job out of a file. The directory decides which of them does.
+        // Any node may restore a checkpoint; the store's transfer decides which one wins.
         PeerRequest::MoveOffer(offer) if offer.source.name == certified && offer.record.is_in_file() => return Ok(()),
         PeerRequest::MoveOffer(offer) if offer.source.name == certified => &offer.record.owner.node,
         PeerRequest::MoveOffer(offer) => &offer.source.name,
@@ -259,11 +260,11 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
     if named == certified {
         return Ok(());
     }
-    let message = format!("the certificate of node {certified} doesn't allow it to speak as {named}");
+    let message = format!("the certificate of node {certified} doesn't allow it to act as node {named}");
     Err(ApiError::new(ErrorKind::Conflict, message))
 }
 
-/// Refuses to serve the directory to a node of another cluster, as after this one was installed anew.
+/// Refuses to serve the store to a node of another cluster, for example after this node was reinstalled.
 fn refuse_other(store: &Store, node_name: &str, hello: &Hello) -> Result<(), DirectoryError> {
     match (store.cluster_id(), &hello.cluster) {
         (None, _) => Err(DirectoryError::Unreachable(format!("node {} has not joined its cluster yet", node_name))),
@@ -306,12 +307,12 @@ fn reply<T: Serialize>(stream: &mut PeerStream, result: Result<T, ApiError>) -> 
     protocol::write(stream, &Reply::from(result))
 }
 
-/// Forwards a question to a job of this node.
+/// Forwards a request to the shim of a local job.
 async fn ask(jobs: &Registry, id: &str, question: &impl Serialize) -> Result<serde_json::Value, ApiError> {
     locate::here(jobs, id)?.ask(question).await
 }
 
-/// Answers a request that leaves the connection ready for the next one.
+/// Handles a request that leaves the connection reusable.
 async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
     match request {
         PeerRequest::Ping => reply(stream, Ok(heartbeat::pong(node))).await,
@@ -417,7 +418,7 @@ async fn answer_for_directory(
 fn not_served(store: &Store, node_name: &str) -> DirectoryError {
     match store.backend() {
         Some(Place::Etcd(etcd)) => DirectoryError::Moved(etcd.place().to_string()),
-        _ => DirectoryError::Unreachable(format!("node {} does not serve the directory", node_name)),
+        _ => DirectoryError::Unreachable(format!("node {} doesn't serve the cluster store", node_name)),
     }
 }
 
@@ -437,7 +438,7 @@ async fn watch(node: &Node, mut stream: PeerStream, is_shared: bool, prefix: &st
         tokio::select! {
             () = node.peers.trust.wait_until_closed(), if is_clear => return Ok(()),
             change = watch.next() => match change {
-                // Changes queue up for a watcher that doesn't read. After this it has to begin anew.
+                // Changes queue up for a stalled watcher. After the timeout it has to start a new watch.
                 Some(change) => timeout(WATCHER_PAUSE, protocol::write(&mut write_half, &change)).await??,
                 None => return Ok(()),
             },
@@ -499,7 +500,7 @@ async fn serve_checkpoint(
     serve_progress(stream, begun).await
 }
 
-/// Answers whether a move has begun, and then with its progress.
+/// Responds with whether the migration has begun, then streams its progress.
 async fn serve_progress(
     mut stream: PeerStream,
     begun: Result<UnboundedReceiver<MigrationEvent>, ApiError>,

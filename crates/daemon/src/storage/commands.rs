@@ -14,13 +14,13 @@ use crate::peer::Peers;
 use crate::peer::protocol::{PeerRequest, STORAGE};
 use crate::store::handle::Store;
 
-/// Shortest prefix of an id that selects a volume.
+/// Shortest prefix of an ID that selects a volume.
 const PREFIX_MIN: usize = 4;
 
 /// Responds to a request about volumes.
 ///
 /// # Errors
-/// When the store doesn't respond, or as the request says.
+/// If the store doesn't respond, or as the request says.
 pub async fn answer(node: &Arc<Node>, request: VolumeRequest) -> Result<VolumeList, ApiError> {
     match request {
         VolumeRequest::List { volume } => survey(node, select(&node.store, volume.as_deref()).await?, None).await,
@@ -36,10 +36,10 @@ pub async fn answer(node: &Arc<Node>, request: VolumeRequest) -> Result<VolumeLi
     }
 }
 
-/// This node's copies of some volumes, or those that it has deleted, in the order of the volumes.
+/// Lists or deletes this node's copies of `volumes`, and returns them in the same order.
 ///
 /// # Errors
-/// When the store doesn't respond before a deletion.
+/// If the store doesn't respond before a deletion.
 pub async fn answer_here(
     node: &Arc<Node>,
     volumes: Vec<VolumeRecord>,
@@ -61,7 +61,8 @@ pub async fn answer_here(
 async fn delete(node: &Arc<Node>, volume: VolumeRecord, deletion: Deletion) -> Result<Option<CopyView>, ApiError> {
     let id = volume.id.clone();
     let lock = blocking(node, move |node| node.storage.lock(&id)).await?;
-    // With the lock, no transfer to this node is under way, so a record that is read now says whether the copy is current.
+    // With the lock, no transfer to this node is under way, so a record that is read now says whether the copy is
+    // current.
     let now = attach::list(&node.store).await?.into_iter().find(|stored| stored.record.id == volume.id);
     let volume = match (now, deletion) {
         (Some(_), Deletion::Removed) | (None, Deletion::Stale | Deletion::Diverged) => return Ok(None),
@@ -70,7 +71,7 @@ async fn delete(node: &Arc<Node>, volume: VolumeRecord, deletion: Deletion) -> R
     blocking(node, move |node| copies::delete(&node.storage, &node.name, &volume, deletion, &lock)).await
 }
 
-/// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's id.
+/// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's ID.
 async fn delete_orphaned_scratch(node: &Arc<Node>) -> Result<(), ApiError> {
     let mut names = node.storage.scratch_names();
     let (jobs, _) = node.store.cluster()?.jobs().await.map_err(|error| node.store.report_error(error))?;
@@ -101,7 +102,7 @@ async fn remove(node: &Arc<Node>, selector: &str) -> Result<VolumeList, ApiError
     survey(node, volumes, Some(Deletion::Removed)).await
 }
 
-/// The volumes that a user means by a name, a path or the beginning of an id; all without one.
+/// The volumes that match a name, a path or an ID prefix; all volumes without a selector.
 async fn select(store: &Store, selector: Option<&str>) -> Result<Vec<StoredVolume>, ApiError> {
     let mut volumes = attach::list(store).await?;
     volumes.sort_by(|one, other| (one.record.name(), &one.record.node).cmp(&(other.record.name(), &other.record.node)));

@@ -1,4 +1,5 @@
-//! The state of this node's copy of a volume. The store says which copy is current, and the copy's mark says the rest. All functions block.
+//! The state of this node's copy of a volume. The store records which copy is current, and each copy's mark (an
+//! extended attribute) records its own state. All functions block.
 
 use std::path::Path;
 
@@ -32,7 +33,7 @@ pub fn describe(storage: &Storage, node: &str, volume: &VolumeRecord) -> Result<
         // An image is created before its first mark.
         None if root.image().is_some() => view(CopyStatus::Partial, None),
         None => Ok(None),
-        // That node's copy, on storage that this one shares.
+        // This is another node's copy, visible through shared storage.
         Some(mark) if mark.state == CopyState::Complete && mark.node.as_deref() != Some(node) => Ok(None),
         Some(mark) if mark.first_change(&[], &root.scan(&Selection::all())?).is_some() => {
             view(CopyStatus::Diverged, mark.since.filter(|_| mark.state != CopyState::Partial))
@@ -56,7 +57,8 @@ pub fn has_old_directory(storage: &Storage, node: &str, volume: &VolumeRecord) -
     })
 }
 
-/// Marks a tree as the current copy of a volume. A directory that wasn't one of its copies gives the volume its baseline.
+/// Marks a tree as the current copy of a volume. A directory that wasn't one of its copies gives the volume its
+/// baseline.
 pub fn adopt(storage: &Storage, volume: &VolumeRecord, root: &Root) -> Result<()> {
     let mark = root.mark()?.filter(|mark| mark.owner == volume.id);
     if mark.as_ref().is_some_and(|mark| mark.state == CopyState::Complete) {
@@ -86,11 +88,13 @@ pub enum Deletion {
     Stale,
     /// Every image but the current one, and stale or partial directories.
     Diverged,
-    /// The volume was removed: every image, and stale or partial directories. The current directory only loses its marks.
+    /// The volume was removed: every image, and stale or partial directories. The current directory only loses its
+    /// marks.
     Removed,
 }
 
-/// Deletes this node's copy if it is of that kind, and returns what it was. Files of a directory that may be the only ones are kept.
+/// Deletes this node's copy if `deletion` selects it, and returns its previous state. Keeps a directory that may hold
+/// the only copy of its files.
 pub fn delete(
     storage: &Storage,
     node: &str,
@@ -101,7 +105,8 @@ pub fn delete(
     let Some(copy) = describe(storage, node, volume)? else { return Ok(None) };
     let location = location(volume);
     let Some(root) = storage.open(&location)? else { return Ok(None) };
-    // A directory that is marked as complete may be the current one on shared storage, or of a migration that is about to commit.
+    // A directory that is marked as complete may be the current one on shared storage, or of a migration that is about
+    // to commit.
     let may_be_current =
         volume.is_current_on(node) || root.mark()?.is_some_and(|mark| mark.state == CopyState::Complete);
     let is_deleted = match (copy.state, deletion, root.image().is_some()) {

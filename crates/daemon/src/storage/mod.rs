@@ -1,22 +1,22 @@
 //! A job's volumes and files.
 //!
-//! | module | what |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`attach`] | gives a job its volumes, with their current copies on this node |
-//! | [`mounts`] | what a job's shim mounts |
+//! | [`attach`] | attaches volumes to a job, and fetches their current copies |
+//! | [`mounts`] | the mounts that a job's shim sets up |
 //! | [`copies`] | the state of this node's copy of a volume |
 //! | [`commands`] | `migd volume` |
 //! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
-//! | [`paths`] | what a path says about a file: temporary, a log, or in a directory of the system |
-//! | [`departure`], [`arrival`] | the two daemons' ends of a transfer; [`transfers`] lists those under way |
+//! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
+//! | [`send`], [`receive`] | the two sides of a file transfer; [`transfers`] lists those in progress |
 //! | [`snapshot`] | the state of a job's files in a checkpoint |
 //!
 //! # Invariants
 //!
-//! * The cluster store names the node with a volume's current copy. While a job uses the volume, that changes only in the transaction that
-//!   changes the job's owner, after the copy is durable at the target.
+//! * The cluster store names the node with a volume's current copy. While a job uses the volume, that changes only in
+//!   the transaction that changes the job's owner, after the copy is durable at the target.
 //! * A volume has at most one job.
-//! * No job starts on a copy that isn't current, unless `--allow-stale` says so.
+//! * No job starts on a copy that isn't current, unless `--allow-stale` is given.
 
 pub mod attach;
 pub mod commands;

@@ -1,4 +1,4 @@
-//! What a job's shim mounts on this node. All functions block.
+//! Prepares the mounts that a job's shim sets up on this node. All functions block.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ const NOTICE: (&str, &str) = (
 /// A job's storage, ready to be mounted.
 #[derive(Debug, Default)]
 pub struct Prepared {
-    /// For the job's directory.
+    /// The content of the job's `storage.json`.
     pub file: StorageFile,
     /// Keeps the loop devices attached until the job's init has mounted them.
     pub images: Vec<Root>,
@@ -26,7 +26,7 @@ pub struct Prepared {
 /// Finds the sources of a job's mounts.
 ///
 /// # Errors
-/// When the node lacks one of them.
+/// If the node lacks one of them.
 pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError> {
     let mut prepared = Prepared::default();
     for mount in &storage.mounts {
@@ -52,7 +52,7 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
                 prepared.file.mounts.push(mount.with(NodeSource::Ext4(device)));
                 prepared.images.push(root);
             }
-            // The job sees it anyway, and a mount would make a rename into it fail.
+            // No mount is needed: the job sees the directory anyway, and a mount would make rename(2) into it fail.
             None if path == Path::new(&mount.target) && !mount.read_only && !storage.mounts.iter().any(is_covered) => {}
             None => prepared.file.mounts.push(mount.with(NodeSource::Bind(path))),
         }
@@ -64,7 +64,7 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
 /// Hides stale copies from a job, behind a read-only directory in `volumes` with a notice.
 ///
 /// # Errors
-/// When that directory can't be made.
+/// If that directory can't be made.
 pub fn hide(prepared: &mut Prepared, volumes: &Path, stale: &[PathBuf]) -> std::io::Result<()> {
     let is_visible =
         |path: &&PathBuf| !prepared.file.storage.mounts.iter().any(|mount| path.starts_with(&mount.target));

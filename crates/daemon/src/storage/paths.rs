@@ -1,4 +1,4 @@
-//! What a path says about a file, by the conventions of the Filesystem Hierarchy Standard.
+//! Classifies files by their paths, following the Filesystem Hierarchy Standard.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -55,7 +55,7 @@ pub fn is_system(directory: &Path) -> bool {
     })
 }
 
-/// Whether a job can have a directory of its own in this one's place without losing sight of the node's services.
+/// Whether this directory can be replaced with a private one without hiding the node's services from the job.
 pub fn can_be_private(directory: &Path) -> bool {
     is_temporary(directory) && !TEMPORARY.iter().chain(&["/run/lock"]).any(|top| directory == Path::new(top))
 }
@@ -73,13 +73,13 @@ fn is_named_log(path: &Path) -> bool {
     is_in_logs || words.any(|word| ["log", "logfile", "syslog", "out", "err", "stdout", "stderr"].contains(&word))
 }
 
-/// Whether a file that a job only appends to is a log for people. Databases append too: redis to its AOF, others to binary files named
-/// `*.log`, and those are data.
+/// Whether a file that a job only appends to is a text log. Databases append too, such as Redis to its AOF and others
+/// to binary `*.log` files, and those are data.
 pub fn is_log(path: &Path) -> bool {
     path.starts_with(LOGS) || is_named_log(path) && is_text(path)
 }
 
-/// Whether a file is a log for people however a job has opened it.
+/// Whether a file is a text log in /var/log, which counts as a log in any open mode.
 pub fn is_system_log(path: &Path) -> bool {
     path.starts_with(LOGS) && is_text(path)
 }

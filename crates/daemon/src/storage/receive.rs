@@ -1,4 +1,4 @@
-//! The target daemon's end of a transfer of files.
+//! The target daemon's side of a file transfer.
 
 use std::io;
 use std::net::TcpStream;
@@ -18,7 +18,7 @@ use crate::peer::protocol::{self, Arriving};
 
 /// How long to wait for the processes that a job has left on this node. After that their files are obstacles.
 const REMAINS_TIMEOUT: Duration = Duration::from_secs(15);
-/// Pause between two checks for them.
+/// Delay between two checks for them.
 const REMAINS_STEP: Duration = Duration::from_millis(2);
 /// How long the outcome of a migration may be unknown before its copies are simply kept.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(600);
@@ -26,7 +26,7 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(600);
 /// Serves a source until its transfer ends.
 ///
 /// # Errors
-/// When the stream fails before the transfer begins.
+/// If the stream fails before the transfer begins.
 pub async fn take(node: &Arc<Node>, stream: PeerStream, arriving: Arriving) -> io::Result<()> {
     if let Some(job) = arriving.job.as_deref().filter(|_| arriving.needs_files_closed) {
         let deadline = Instant::now() + REMAINS_TIMEOUT;
@@ -52,7 +52,7 @@ pub async fn take(node: &Arc<Node>, stream: PeerStream, arriving: Arriving) -> i
 /// Serves a source of release 0.2.
 ///
 /// # Errors
-/// When the stream fails.
+/// If the stream fails.
 pub async fn take_from_earlier_release(stream: PeerStream) -> io::Result<()> {
     let link = accept(stream).await?;
     let taken = tokio::task::spawn_blocking(move || volumes::receive(link, Path::new("/"))).await;
@@ -67,7 +67,8 @@ async fn accept(mut stream: PeerStream) -> io::Result<identity::Link<TcpStream>>
     Ok(LinkEnd::new(socket.into(), key).server())
 }
 
-/// Whether it is certain that complete copies have not become the current ones, when the source hasn't said.
+/// Whether the job is certain to have stayed on its source, so that the received copies can be rolled back. Used when
+/// the source sent neither commit nor abort.
 async fn has_stayed_at_source(node: &Node, arriving: &Arriving) -> bool {
     // Without a job the source's write to the store may still be under way, and a complete copy does no harm.
     let (Some(id), Ok(cluster)) = (&arriving.job, node.store.cluster()) else { return false };

@@ -1,7 +1,7 @@
-//! The source daemon's end of a transfer of files.
+//! The source daemon's side of a file transfer.
 //!
-//! The transfer has a connection of its own. Most files are at the target before the shims connect. In the pause the job's shim asks for
-//! the last round ([`finish`]), and the target can't run the job before that has succeeded.
+//! The transfer has its own connection. Most files reach the target before the shims connect. During the pause the
+//! job's shim requests the last round ([`finish`]), and the target can't run the job until that has succeeded.
 
 use std::io;
 use std::net::{Shutdown, TcpStream};
@@ -26,10 +26,10 @@ use crate::peer::protocol::{Arriving, PeerRequest};
 pub struct Departure {
     node: Arc<Node>,
     planner: Shared,
-    /// The job, once its shim can ask for rounds.
+    /// The job's ID, once its shim may request rounds.
     registered: Option<String>,
     socket: TcpStream,
-    /// Ends the connection when the target's machine is gone, where TCP would wait for minutes.
+    /// Closes the connection when the target's machine goes silent; TCP would wait for minutes.
     watchdog: JoinHandle<()>,
 }
 
@@ -37,7 +37,7 @@ impl Departure {
     /// Connects to the target.
     ///
     /// # Errors
-    /// When the target doesn't respond.
+    /// If the target doesn't respond.
     pub async fn connect(
         node: &Arc<Node>,
         target: &NodeAddress,
@@ -64,7 +64,7 @@ impl Departure {
     /// Runs a step of the planner on a thread that may block.
     ///
     /// # Errors
-    /// When the step panics.
+    /// If the step panics.
     pub async fn with<T: Send + 'static>(
         &self,
         step: impl FnOnce(&mut Planner) -> T + Send + 'static,
@@ -78,7 +78,7 @@ impl Departure {
         self.registered = Some(job.to_owned());
     }
 
-    /// The target's copies are the current ones.
+    /// Makes the target's copies the current ones.
     pub async fn commit(self) {
         self.end(Planner::commit).await;
     }
@@ -90,7 +90,7 @@ impl Departure {
 
     async fn end(&self, end: fn(Planner)) {
         let planner = Arc::clone(&self.planner);
-        // A panic is in the log.
+        // A panic has already been logged.
         let _ =
             tokio::task::spawn_blocking(move || planner.lock().unwrap_or_else(PoisonError::into_inner).take().map(end))
                 .await;
@@ -111,7 +111,7 @@ impl Drop for Departure {
 /// Opens a blocking connection that `request` dedicates to files. Returns it with its socket.
 ///
 /// # Errors
-/// When the target doesn't respond.
+/// If the target doesn't respond.
 pub async fn open(
     peers: &Peers,
     target: &NodeAddress,
@@ -131,7 +131,7 @@ pub async fn open(
 /// Runs another round for a job that is still running.
 ///
 /// # Errors
-/// When the round fails.
+/// If the round fails.
 pub async fn catch_up(migrations: &Migrations, job: &str) -> Result<(), ApiError> {
     with(&planner_of(migrations, job)?, |planner| planner.round().map(drop)).await?.map_err(ApiError::internal)
 }
@@ -139,12 +139,12 @@ pub async fn catch_up(migrations: &Migrations, job: &str) -> Result<(), ApiError
 /// Brings the target up to date with a paused job, which holds the `late` files too.
 ///
 /// # Errors
-/// When the job has no transfer, as after a restart of the daemon.
+/// If the job has no transfer, as after a restart of the daemon.
 pub async fn finish(migrations: &Migrations, job: &str, late: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
     with(&planner_of(migrations, job)?, |planner| planner.finish(late)).await
 }
 
-/// As [`finish`] for a request whose response has no room for obstacles.
+/// As [`finish`], for shims of release 0.2, whose request can't return obstacles.
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] for lasting obstacles.

@@ -1,7 +1,7 @@
 //! The state of a job's files in a checkpoint.
 //!
-//! A checkpoint file has the job's memory, not its files. It records a fingerprint of the volumes and of the files that the job writes to,
-//! taken in the pause, and a restore requires the same. All functions block.
+//! A checkpoint file has the job's memory, not its files. It records a fingerprint of the volumes and of the files that
+//! the job writes to, taken in the pause, and a restore requires the same. All functions block.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub fn sync(node: &Storage, storage: &JobStorage) -> Result<()> {
 /// Records the state of a paused job's volumes, and of the other `files` that it holds.
 ///
 /// # Errors
-/// When a file can't be read.
+/// If a file can't be read.
 pub fn take(node: &Storage, storage: JobStorage, files: Vec<HeldFile>) -> Result<StorageSnapshot> {
     // This also makes the next write through a mapping change the file's mtime.
     sync(node, &storage)?;
@@ -33,7 +33,7 @@ pub fn take(node: &Storage, storage: JobStorage, files: Vec<HeldFile>) -> Result
     for HeldFile { path, usage, .. } in files {
         if usage == Usage::Write || usage == Usage::Append && !paths::is_log(&path) {
             if !volumes::has_write_lease(&path) {
-                // A file that can't be synced only hides a write through a mapping.
+                // If the sync fails, only a later write through a mapping may go undetected.
                 let _ = std::fs::File::open(&*path).and_then(|file| file.sync_data());
             }
             snapshot.files.extend(of_file(node, &path)?.map(|fingerprint| (path, fingerprint)));

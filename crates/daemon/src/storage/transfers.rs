@@ -1,18 +1,18 @@
-//! The transfers of files that are under way from this node, by their jobs' ids.
+//! The transfers of files that are under way from this node, by their jobs' IDs.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::plan::Planner;
 
-/// A planner that the migration and the requests of the job's shim take turns with; none once the migration has ended.
+/// A planner that the migration and the shim's requests share; `None` once the migration has ended.
 pub type Shared = Arc<Mutex<Option<Planner>>>;
 
 /// The transfers from this node.
 #[derive(Default)]
 pub struct Transfers {
     planners: Mutex<HashMap<String, Shared>>,
-    /// Jobs that have left and whose stopped processes still hold their files, once for each such shim.
+    /// The IDs of jobs that have migrated away but whose stopped processes still hold their files, one entry per shim.
     remains: Mutex<Vec<String>>,
 }
 

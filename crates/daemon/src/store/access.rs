@@ -1,8 +1,9 @@
-//! What a node may write into the directory, by the name in its certificate.
+//! Authorizes writes to the store by the node name in the writer's certificate.
 //!
-//! Every node takes part in keeping the directory: it removes what others left behind, at an operator's word or after a
-//! time. But it takes blocks of addresses and jobs only for itself, and says only of itself where it is. What lets others in, and where the
-//! directory is, only those write that keep it. An etcd of the operator's own can't check this: whoever may write to it writes as any node.
+//! Any node may delete other nodes' records, as cleanup or at an operator's request. But a node may lease address
+//! blocks, own jobs and register a peer address only for itself. Only nodes with direct access may write join tokens
+//! and the records that describe the store. An external etcd doesn't enforce this: any client that can write to it can
+//! impersonate any node.
 
 use cluster_addr::directory::{Directory, DirectoryError, Transaction};
 use cluster_addr::records::{BLOCKS, IN_FILE, JOBS, NODES, decode};
@@ -10,10 +11,10 @@ use cluster_addr::{BlockRecord, JobRecord, NodeRecord};
 
 use super::keys;
 
-/// Refuses a transaction by which `writer` would speak for another node.
+/// Refuses a transaction by which `writer` would impersonate another node.
 ///
 /// # Errors
-/// [`DirectoryError::Invalid`] when it would, or as [`Directory::get`].
+/// [`DirectoryError::Invalid`] when it would, or as [`ClusterStore::get`].
 pub async fn check(directory: &dyn Directory, writer: &str, transaction: &Transaction) -> Result<(), DirectoryError> {
     for (key, value) in &transaction.writes {
         if keys::ALL.contains(&&**key) {
@@ -26,7 +27,7 @@ pub async fn check(directory: &dyn Directory, writer: &str, transaction: &Transa
             decode::<BlockRecord>(key, value)?.node
         } else if key.starts_with(NODES) {
             let node: NodeRecord = decode(key, value)?;
-            // Any node can mark another as drained, which changes nothing else of its record.
+            // Any node may change another's drain mark, if the rest of the record stays the same.
             let marks = match directory.get(key).await? {
                 Some(there) if node.name != writer => decode::<NodeRecord>(key, &there.value)? == node,
                 _ => false,
@@ -38,7 +39,7 @@ pub async fn check(directory: &dyn Directory, writer: &str, transaction: &Transa
         } else {
             continue;
         };
-        // Who may take a job may as well leave it to a file.
+        // A node that may own a job may also checkpoint it.
         if named != writer && named != IN_FILE {
             return Err(DirectoryError::Invalid(format!("node {writer} can't write {key} for node {named}")));
         }

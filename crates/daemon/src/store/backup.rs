@@ -1,7 +1,7 @@
-//! Copies of the cluster's directory, and the way back from one.
+//! Backs up the cluster store and restores it.
 //!
-//! A restored directory is a file of the node where `migd cluster restore` ran. The other nodes find it there, and bring it up to date with
-//! what they run ([`super::restored`]).
+//! A restored store is an embedded store on the node where `migd cluster restore` ran. The other nodes discover it
+//! there and reconcile it with their running jobs ([`super::restore`]).
 
 use std::fs;
 use std::path::Path;
@@ -23,14 +23,14 @@ use crate::peer::Peers;
 use crate::peer::trust::FOLDER;
 use crate::{configuration, state_dir};
 
-/// Copies the directory.
+/// Makes a backup of the store.
 ///
 /// # Errors
-/// When it doesn't answer, and this node has no part of it.
+/// If the store is unreachable and this node has no replica.
 pub async fn make(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
     let (listing, is_outdated) = match (store.client().list("").await, store.backend()) {
         (Ok(listing), _) => (listing, false),
-        // Most of the nodes with the directory are gone, perhaps for ever.
+        // The quorum is lost, perhaps permanently: read the local replica.
         (Err(error), Some(Place::Etcd(etcd))) if store.etcd_member().runs() => match etcd.list_of_one("").await {
             Ok(listing) => (listing, true),
             Err(_) => return Err(store.report_error(error.into())),
@@ -41,7 +41,7 @@ pub async fn make(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
         listing.entries.into_iter().map(|entry| BackupRecord { key: entry.key, value: entry.versioned.value });
     let records: Vec<_> = records.collect();
     let Some(cluster) = records.iter().find(|record| record.key == CLUSTER_KEY) else {
-        return Err(ApiError::internal("the directory has no cluster"));
+        return Err(ApiError::internal("the store has no cluster record"));
     };
     let cluster: ClusterRecord =
         decode(CLUSTER_KEY, &cluster.value).map_err(|error| store.report_error(error.into()))?;
@@ -56,25 +56,27 @@ pub async fn make(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
     })
 }
 
-/// Puts a copy of a cluster's directory into the state directory of a node whose daemon is stopped. The daemon serves it once it is started
-/// with `--create`, or as a service.
+/// Restores a backup into the state directory of a node whose daemon is stopped. The daemon serves the store once it is
+/// started with `--create` or as a service.
 ///
 /// # Errors
-/// When the daemon runs, the node belongs to another cluster, or something can't be written. The former directory is still there then.
+/// If the daemon is running, the node belongs to another cluster, or a file can't be written. The previous store is
+/// then left in place.
 pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
     if backup.format > BACKUP_FORMAT {
-        bail!("this copy was made by release {} of migd, and this one can't read it: upgrade migd", backup.release);
+        bail!("this backup was made by migd {}, and this release can't read it: upgrade migd", backup.release);
     }
     let paths = StatePaths::new(state);
     state_dir::create(paths.root())?;
-    let _lock = state_dir::lock(&paths).context("stop the daemon first (systemctl stop migd); its jobs run on")?;
+    let _lock =
+        state_dir::lock(&paths).context("stop the daemon first (systemctl stop migd); its jobs keep running")?;
     if let Some(there) = ClusterFile::read(state)?.filter(|there| there.cluster != backup.cluster) {
-        bail!("this node belongs to cluster {}, and the copy is of cluster {}", there.cluster, backup.cluster);
+        bail!("this node belongs to cluster {}, but the backup is of cluster {}", there.cluster, backup.cluster);
     }
     let new = state.join("directory.new");
     let _ = fs::remove_file(&new);
     let directory = Embedded::open(&new)?;
-    // Far beyond that of any directory, which counts changes.
+    // Continue at a revision far above that of any earlier store, whose revisions only count changes.
     directory.continue_at(unix_ms() << 8)?;
     let mark = restore_record::mark(&backup.records);
     let kept = backup.records.iter().filter(|record| !keys::ALL.contains(&&*record.key));

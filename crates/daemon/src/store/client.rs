@@ -1,8 +1,8 @@
-//! Access to the directory from any node. This daemon serves it, or another daemon over a peer connection, or an etcd.
-//! The place can change while the daemon runs ([`super::migrate_directory`]); [`Current`] follows the change.
+//! Clients of the cluster store. The store is served by this daemon, by another daemon over a peer connection, or by
+//! etcd. Its backend can change while the daemon runs ([`super::migrate`]), and [`Current`] follows the change.
 //!
-//! If nodes of the cluster run the etcd ([`super::replicas`]), only those ask it. The others ask them, as they would ask
-//! the one node that serves the directory, so that what they write is checked ([`rights`]).
+//! If the cluster's nodes run etcd themselves ([`super::replicas`]), only those nodes connect to it. Other nodes send
+//! their requests to them, so that their writes are authorized ([`access`]).
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,58 +21,58 @@ use super::{access, membership_access};
 use crate::peer::protocol::{self, DirectoryAnswer, DirectoryReply, DirectoryRequest, PeerRequest};
 use crate::peer::{PeerError, Peers};
 
-/// How long the directory may take to answer.
+/// How long the store may take to respond before it counts as unreachable.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long one of several daemons may take before the next is asked.
+/// Timeout of a read from one replica, after which the next replica is tried.
 const ATTEMPT: Duration = Duration::from_millis(1500);
-/// How long one of several daemons may take for a change, which can't be sent to another one as well. It waits for its etcd meanwhile.
+/// Timeout of a write to a replica. It is longer, because a write can't be retried on another replica.
 const CHANGE: Duration = Duration::from_secs(4);
 
-/// Where the directory is.
 #[derive(Debug, Clone)]
 pub enum Place {
-    /// Served by this daemon.
+    /// The embedded store of this daemon.
     Local(Arc<Embedded>),
-    /// Served by the daemon at this address.
+    /// The embedded store of the daemon at this address.
     Remote(SocketAddr),
-    /// In an etcd.
+    /// An etcd cluster.
     Etcd(Arc<Etcd>),
 }
 
-/// Where the directory is now, shared by all its users in this daemon.
+/// The store's current backend, shared by all tasks of this daemon.
 #[derive(Debug, Default)]
 pub struct Location {
     place: RwLock<Option<Place>>,
-    /// Whether the place has changed since [`Location::take_changed`] was called last.
+    /// Whether the backend has changed since the last call of [`Location::take_changed`].
     changed: AtomicBool,
-    /// How often it has changed.
+    /// Counts the changes of the backend.
     changes: watch::Sender<u64>,
 }
 
 impl Location {
-    /// The place, once it is known.
+    /// The backend, once it is known.
     pub fn get(&self) -> Option<Place> {
         self.place.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets the place while this node joins.
+    /// Sets the backend without signalling a change, as when this node joins.
     pub fn set(&self, place: Place) {
         *self.place.write().unwrap_or_else(PoisonError::into_inner) = Some(place);
     }
 
-    /// Sets the place to which the directory has moved.
+    /// Sets the backend to which the store was migrated, and signals the change.
     pub fn change(&self, place: Place) {
         self.set(place);
         self.changed.store(true, Ordering::SeqCst);
         self.changes.send_modify(|changes| *changes += 1);
     }
 
-    /// Tells of each change from now on. What watches the former place would hear nothing more.
+    /// Subscribes to changes of the backend. A watch on the previous backend receives no more events and must be
+    /// restarted.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Whether the directory has moved since the last call. If so, no known revision is valid any more.
+    /// Whether the backend has changed since the last call. If so, all cached revisions are invalid.
     pub fn take_changed(&self) -> bool {
         self.changed.swap(false, Ordering::SeqCst)
     }
@@ -83,14 +83,13 @@ impl Location {
     }
 }
 
-/// The directory, wherever it is. A request that fails with [`DirectoryError::Moved`] is repeated at the new place.
+/// A client of the store's current backend. A request that fails with [`DirectoryError::Moved`] is retried at the new
+/// backend.
 #[derive(Debug)]
 pub struct Current {
-    /// Where the directory is.
     pub location: Arc<Location>,
-    /// Connections to other daemons.
     pub peers: Arc<Peers>,
-    /// The way to an etcd that nodes run.
+    /// Provides the connections to an etcd cluster that the nodes run.
     pub etcd_member: Arc<EtcdMember>,
 }
 
@@ -107,7 +106,7 @@ impl Current {
         }
     }
 
-    /// Connects to the place to which the directory has moved.
+    /// Connects to the etcd cluster to which the store was migrated.
     async fn go(&self, to: &str) -> Result<(), DirectoryError> {
         let place: cluster_addr::etcd::Place = to.parse().map_err(DirectoryError::Invalid)?;
         if let Some(Place::Etcd(etcd)) = self.location.get()
@@ -116,7 +115,7 @@ impl Current {
             return Ok(());
         }
         let etcd = Etcd::connect_through(place, Arc::clone(&self.etcd_member) as _).await?;
-        tracing::info!(to, "the directory has moved");
+        tracing::info!(to, "the cluster store was migrated");
         self.location.change(Place::Etcd(Arc::new(etcd)));
         Ok(())
     }
@@ -152,10 +151,12 @@ impl Directory for Current {
             match self.engine()?.transact(transaction).await {
                 Err(DirectoryError::Moved(to)) => {
                     self.go(&to).await?;
-                    // The new engine counts revisions differently, so a condition on an old revision would hold or fail
-                    // by chance.
+                    // The new backend has unrelated revisions, so a condition on an old revision would hold or fail by
+                    // chance.
                     if transaction.conditions.iter().any(|(_, expect)| matches!(expect, Expect::Revision(_))) {
-                        return Err(DirectoryError::Unreachable(format!("it has just moved to {to}; try again")));
+                        return Err(DirectoryError::Unreachable(format!(
+                            "the store was just migrated to {to}; try again"
+                        )));
                     }
                     self.engine()?.transact(transaction).await
                 }
@@ -169,7 +170,7 @@ impl Directory for Current {
             match self.engine()?.watch(prefix, after).await {
                 Err(DirectoryError::Moved(to)) => {
                     self.go(&to).await?;
-                    // A watch can't continue from a revision of the old engine: the caller has to list the records
+                    // A watch can't continue from a revision of the old backend: the caller must list the records
                     // again.
                     Err(DirectoryError::Compacted(after))
                 }
@@ -179,7 +180,7 @@ impl Directory for Current {
     }
 }
 
-/// A directory served by other daemons, each of which will do.
+/// A client of a store that other daemons serve. Any one of them can handle a request.
 #[derive(Debug)]
 pub struct Remote {
     servers: Vec<SocketAddr>,
@@ -187,16 +188,16 @@ pub struct Remote {
     peers: Arc<Peers>,
 }
 
-/// The place in a list of servers at which the next request begins: after one that didn't answer.
+/// Index of the server that the next request tries first. It advances past servers that don't respond.
 static FIRST: AtomicUsize = AtomicUsize::new(0);
 
 impl Remote {
-    /// The directory that this daemon serves, or that several keep.
+    /// A client of one daemon's embedded store or, if `is_shared`, of a store that is replicated on `servers`.
     pub fn new(servers: Vec<SocketAddr>, is_shared: bool, peers: &Arc<Peers>) -> Self {
         Self { servers, is_shared, peers: Arc::clone(peers) }
     }
 
-    /// The servers in the order in which they are asked, with their places in the list.
+    /// The servers in the order in which they are tried, with their indexes.
     fn in_turn(&self) -> impl Iterator<Item = (usize, SocketAddr)> {
         let (first, count) = (FIRST.load(Ordering::Relaxed), self.servers.len());
         (0..count).map(move |turn| (first + turn) % count).map(|index| (index, self.servers[index]))
@@ -209,7 +210,7 @@ impl Remote {
             true => (PeerRequest::SharedDirectory(request), ATTEMPT),
             false => (PeerRequest::Directory(request), TIMEOUT),
         };
-        let mut last = DirectoryError::Unreachable("no node has it".into());
+        let mut last = DirectoryError::Unreachable("no node serves it".into());
         for (index, server) in self.in_turn() {
             let answer = self.peers.exchange::<DirectoryReply>(server, &request, limit).await;
             last = match answer.map_err(convert).and_then(|reply| reply) {
@@ -236,7 +237,7 @@ impl Remote {
         match tokio::time::timeout(TIMEOUT, accepted).await {
             Ok(Ok(accepted)) => accepted?,
             Ok(Err(error)) => return Err(DirectoryError::Unreachable(error.to_string())),
-            Err(_) => return Err(DirectoryError::Unreachable("no answer".into())),
+            Err(_) => return Err(DirectoryError::Unreachable("no response".into())),
         }
         let (sender, receiver) = mpsc::unbounded_channel();
         tokio::spawn(async move {
@@ -267,7 +268,7 @@ fn convert(error: PeerError) -> DirectoryError {
 }
 
 fn mixed_up<T>() -> Result<T, DirectoryError> {
-    Err(DirectoryError::Unknown("the directory answered something else than was asked".into()))
+    Err(DirectoryError::Unknown("the store's response doesn't match the request".into()))
 }
 
 impl Directory for Remote {
@@ -300,7 +301,7 @@ impl Directory for Remote {
 
     fn watch<'a>(&'a self, prefix: &'a str, after: Revision) -> Reply<'a, Watch> {
         Box::pin(async move {
-            let mut last = DirectoryError::Unreachable("no node has it".into());
+            let mut last = DirectoryError::Unreachable("no node serves it".into());
             for (_, server) in self.in_turn() {
                 last = match self.watch_at(server, prefix, after).await {
                     Err(error @ DirectoryError::Unreachable(_)) => error,
@@ -312,7 +313,7 @@ impl Directory for Remote {
     }
 }
 
-/// Carries out a request from another daemon. With a certificate it can write only what its node may.
+/// Executes another daemon's request. If that daemon has a certificate, its writes are authorized first.
 pub async fn serve(engine: &dyn Directory, writer: Option<Subject>, request: DirectoryRequest) -> DirectoryReply {
     if let (Some(writer), DirectoryRequest::Transact(transaction)) = (&writer, &request) {
         membership_access::check(engine, writer, transaction).await?;

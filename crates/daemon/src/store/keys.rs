@@ -1,13 +1,14 @@
-//! Keys of the directory for records that concern the directory itself. Only the nodes that keep it write them ([`super::rights`]).
+//! Keys of the records that describe the store itself. Only nodes with direct access to the store may write them
+//! ([`super::access`]).
 
-/// The nodes that keep the directory ([`super::replicas`]).
+/// The nodes that hold a replica ([`super::replicas`]).
 pub const REPLICAS: &str = "replicas";
-/// The tokens by which machines join, if several nodes keep the directory ([`super::tokens`]).
+/// The join tokens, if the store is replicated ([`crate::pki::tokens`]).
 pub const TOKENS: &str = "tokens";
-/// That a directory is being moved there; the value is the cluster's id ([`super::migrate_directory`]).
+/// Marks an etcd as the target of an unfinished store migration. The value is the cluster's ID ([`super::migrate`]).
 pub const MIGRATING: &str = "migrating";
-/// That the directory was restored from a copy ([`super::restored`]).
+/// Records that the store was restored from a backup ([`super::restore`]).
 pub const RESTORED: &str = "restored";
 
-/// All of them.
+/// All of these keys.
 pub const ALL: [&str; 4] = [REPLICAS, TOKENS, MIGRATING, RESTORED];

@@ -1,5 +1,5 @@
-//! Gives the directory back the records of jobs that run here: it may have been put back from an older copy, or somebody
-//! took this node for gone.
+//! Recreates missing store records of jobs that run on this node. Records go missing when the store is restored from an
+//! older backup, or when an operator has declared this node lost.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use crate::peer::protocol::PeerRequest;
 use crate::peer::{PeerError, Peers};
 use crate::storage::attach;
 
-/// Records the jobs that run here and that these records don't have, or only with an earlier owner. What this node knows of
-/// the directory is enough: it is asked again before it is changed.
+/// Restores the records of local jobs that `known` lacks or has with an older epoch. `known` may be stale, because each
+/// write is checked against the store.
 pub fn restore_all(node: &Arc<Node>, known: &[JobRecord]) {
     for job in node.jobs.all() {
         let known = known.iter().find(|record| record.id.as_str() == job.id());
@@ -28,7 +28,7 @@ pub fn restore_all(node: &Arc<Node>, known: &[JobRecord]) {
 
 fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
     let standing = job.standing();
-    // A job on its way may run at its target by now, or have ended there.
+    // A migrating job may already run on its target, or have exited there.
     if standing.phase != Phase::Running || job.is_departing() {
         return;
     }
@@ -39,9 +39,9 @@ fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
         match cluster.restore_job(&record).await {
             Ok(Restored::Recorded(record)) => {
                 let name = &record.name;
-                tracing::warn!(job = job.label(), name, "the directory had lost the job's record, and has it again");
+                tracing::warn!(job = job.label(), name, "restored the job's record, which the store had lost");
                 attach::restore_records(&node.store, &node.name, &job).await;
-                // It may have ended meanwhile, when there was no record to remove.
+                // The job may have exited meanwhile, when there was no record to remove.
                 if matches!(job.standing().phase, Phase::Ended(_)) {
                     supervise::release(&node.store, &node.job_cache, &record).await;
                 }
@@ -71,22 +71,23 @@ async fn record(node: &Node, job: &LocalJob, epoch: u64) -> Option<JobRecord> {
     })
 }
 
-/// Where a job is that has no record while its move is given up.
+/// The location of a job that has no record while its migration is being aborted.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found {
-    /// It has ended.
+    /// The job has exited.
     Ended,
-    /// It runs at the target of its move.
+    /// The job runs on the migration's target.
     At(Owner),
-    /// Here alone. It has its record again, with this node as its owner at the epoch before the move.
+    /// The job is only on this node. Its record is restored, with this node as the owner at the epoch before the
+    /// migration.
     Here,
 }
 
-/// Finds out where a job is that has no record while its move is given up: it has ended at its target, or the directory has lost the
-/// record. Then only the target's node can say whether the job runs there.
+/// Locates a job that has no record while its migration is being aborted. Either it has exited on the target, or the
+/// store has lost the record, in which case only the target knows whether the job runs there.
 ///
 /// # Errors
-/// Why that is not certain yet.
+/// Why the location is not certain yet.
 pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, String> {
     let in_words = |error: &dyn std::fmt::Display| error.to_string();
     let Some(record) = record(node, job, epoch).await else { return Ok(Found::Ended) };
@@ -100,16 +101,16 @@ pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, Stri
         return if owner.epoch > epoch {
             Ok(Found::At(owner))
         } else {
-            Err(format!("node {target} still receives it"))
+            Err(format!("node {target} is still receiving it"))
         };
     }
     match cluster.restore_job(&record).await.map_err(|error| in_words(&error))? {
         Restored::Recorded(_) | Restored::Known(_) => Ok(Found::Here),
-        Restored::Taken { address, job } => Err(format!("its address {address} is that of job {} by now", job.short())),
+        Restored::Taken { address, job } => Err(format!("its address {address} now belongs to job {}", job.short())),
     }
 }
 
-/// The owner of a job by what a node has of it; at epoch 0 if that is no whole job.
+/// The job's owner according to node `name`, if that node has the job. The epoch is 0 if it has only a shim for it.
 async fn look_at(members: &Members, peers: &Peers, name: &str, id: &str) -> Result<Option<Owner>, String> {
     let peer = members.find(name).await.map_err(|error| error.to_string())?.peer;
     let owner = |epoch| Some(Owner { node: name.to_owned(), epoch });
@@ -119,7 +120,7 @@ async fn look_at(members: &Members, peers: &Peers, name: &str, id: &str) -> Resu
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {}
         Err(error) => return Err(error.to_string()),
     }
-    // A job that is being received is not shown as one, but has a shim. Every release understands this question.
+    // A job that is being received can't be inspected yet, but has a shim. Every release supports this request.
     match peers.ask::<serde_json::Value>(peer, &PeerRequest::Sockets { id: id.to_owned() }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => Ok(None),
         Err(error @ (PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::NoAnswer { .. })) => {

@@ -1,17 +1,18 @@
-//! What a node may write about who belongs to the cluster ([`cluster_addr::membership`]).
+//! Authorizes writes to the membership records ([`cluster_addr::membership`]).
 //!
-//! Only the node that serves the directory gives names to keys, so the authority's key has to be there. The others can expel
-//! a node, which can't be undone, and record their own key if their name has none. An etcd can't check this.
+//! Only a node that serves the store registers keys under names, so the CA key must be on such a node. Other nodes may
+//! expel a node, which is irreversible, and register their own key if their name has none. An external etcd doesn't
+//! enforce this.
 
 use cluster_addr::directory::{Directory, DirectoryError, Transaction};
 use cluster_addr::membership::MEMBERSHIP;
 use cluster_addr::records::decode;
 use identity::Subject;
 
-/// Refuses a transaction by which `writer` would let somebody in, or escape from being expelled.
+/// Refuses a transaction by which `writer` would admit another key or evade being expelled.
 ///
 /// # Errors
-/// [`DirectoryError::Invalid`] when it would, or as [`Directory::get`].
+/// [`DirectoryError::Invalid`] when it would, or as [`ClusterStore::get`].
 pub async fn check(
     directory: &dyn Directory,
     writer: &Subject,
@@ -67,16 +68,16 @@ mod tests {
         let (b, other) = (subject("b", b"b"), Fingerprint::of(b"other").to_string());
         let may = async |write: Transaction| check(&*directory, &b, &write).await.is_ok();
         let put = |key: &str, value: &str| Transaction::default().put(format!("{MEMBERSHIP}{key}"), encode(&value));
-        assert!(!may(put("key/c", &other)).await, "a name for a key of its own");
-        assert!(!may(put("key/b", &other)).await, "another key for itself");
+        assert!(!may(put("key/c", &other)).await, "registers another name");
+        assert!(!may(put("key/b", &other)).await, "registers another key under its own name");
         assert!(may(put("key/b", &b.key.to_string())).await);
         cluster.claim_name("b", &b.key.to_string(), None).await.unwrap();
-        assert!(!may(put("key/b", &b.key.to_string())).await, "it has one");
+        assert!(!may(put("key/b", &b.key.to_string())).await, "its key is already registered");
         assert!(!may(put("authority/b", "")).await);
         assert!(!may(Transaction::default().put(format!("{MEMBERSHIP}state"), encode(&Security::Open))).await);
 
         let forget = || Transaction::default().delete(format!("{MEMBERSHIP}key/b"));
-        assert!(!may(forget()).await, "then nobody could expel it");
+        assert!(!may(forget()).await, "it could not be expelled without its key record");
         let expelled = format!("{MEMBERSHIP}expelled/{}", b.key);
         assert!(may(forget().put(&expelled, encode(&()))).await);
         assert!(!may(Transaction::default().delete(&expelled)).await);

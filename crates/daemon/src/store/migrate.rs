@@ -1,14 +1,13 @@
-//! Moving the directory of a running cluster from the node that serves it to an etcd.
+//! Migrates the store of a running cluster from the embedded backend to etcd.
 //!
-//! 1. The etcd is marked as the target of an unfinished move ([`MIGRATING`]); no node uses an etcd with this mark.
-//! 2. The old engine refuses changes. Readers and running jobs are not affected, and a job's move that is about to
-//!    commit stays frozen and asks again.
-//! 3. All records are copied, and compared.
-//! 4. The old engine is sealed: from then on it answers every request with the new place. This step decides. After a
-//!    crash before the seal, the old directory continues as if nothing had happened; after the seal, the new one is the
-//!    directory.
+//! 1. The etcd is marked as the target of an unfinished migration ([`MIGRATING`]). No node uses an etcd with this mark.
+//! 2. The embedded store refuses writes. Readers and running jobs are not affected; a job migration that is about to
+//!    commit stays paused and retries.
+//! 3. All records are copied and compared.
+//! 4. The embedded store is sealed: from then on it redirects every request to etcd. This is the commit point. After a
+//!    crash before it, the embedded store continues unchanged.
 //!
-//! The other nodes learn of the new place from the answers to their next requests ([`super::directory::Current`]) and
+//! The other nodes learn the new location from the responses to their next requests ([`super::client::Current`]), and
 //! renew their leases there.
 
 use std::sync::Arc;
@@ -25,17 +24,17 @@ use crate::membership::cluster_file::remember;
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
 
-/// How long the node that serves the directory may take to move it.
+/// How long the node that serves the store may take to migrate it.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Most records, and most bytes of them, that one transaction copies.
+/// Maximum number of records, and of bytes, that one transaction copies.
 const CHUNK: (usize, usize) = (100, 512 * 1024);
-/// Attempts at a change whose outcome is unknown.
+/// Maximum number of attempts at a write whose outcome is unknown.
 const TRIES: usize = 10;
 
-/// Moves the directory, wherever it is served.
+/// Migrates the store to the etcd at `to`, from whichever node serves it.
 ///
 /// # Errors
-/// Why the directory was not moved. It is still in its old place then, unless the message says otherwise.
+/// Why the migration failed. The embedded store stays in use, unless the message says otherwise.
 pub async fn migrate(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiError> {
     match node.store.backend() {
         Some(Place::Remote(server)) => {
@@ -46,7 +45,7 @@ pub async fn migrate(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiError> {
     }
 }
 
-/// Moves the directory that this node serves.
+/// Migrates the store that this node serves.
 ///
 /// # Errors
 /// As [`migrate`].
@@ -55,16 +54,21 @@ pub async fn migrate_here(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiErr
     let engine = match node.store.backend() {
         Some(Place::Local(engine)) => engine,
         Some(Place::Etcd(etcd)) => {
-            let message = format!("the directory is in {} already", etcd.place());
+            let message = format!("the cluster store is already in {}", etcd.place());
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }
-        _ => return Err(ApiError::new(ErrorKind::Unavailable, format!("node {} serves no directory", node.name))),
+        _ => {
+            return Err(ApiError::new(
+                ErrorKind::Unavailable,
+                format!("node {} doesn't serve the cluster store", node.name),
+            ));
+        }
     };
     let cluster = node.store.cluster()?;
     let id = cluster.record().id;
     let failed = |error: anyhow::Error| {
-        ApiError::new(ErrorKind::Unavailable, format!("the directory stays where it is: {error:#}"))
-            .hint("try again; what was copied is removed then")
+        ApiError::new(ErrorKind::Unavailable, format!("the cluster store was not migrated: {error:#}"))
+            .hint("try again; the next attempt removes the partial copy")
     };
     let etcd = node.store.connect_etcd(place).await.map_err(|error| failed(error.into()))?;
     prepare(&etcd, &id).await.map_err(failed)?;
@@ -75,23 +79,23 @@ pub async fn migrate_here(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiErr
         failed(error)
     })?;
     if let Err(error) = engine.seal(&etcd.place().to_string()) {
-        // Neither place may be used until the file was read again and shows which one is valid.
-        let message = format!("it is not known whether the directory has moved: {error}");
+        // Neither backend may be used until the file is reopened and shows whether the seal was written.
+        let message = format!("it is unknown whether the cluster store was migrated: {error}");
         return Err(ApiError::new(ErrorKind::Internal, message)
-            .hint(format!("restart the daemon of node {}, which finds out", node.name)));
+            .hint(format!("restart the daemon on node {} to resolve this", node.name)));
     }
     let held_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     let to = etcd.place().to_string();
-    tracing::info!(to, records, held_ms, "the directory has moved");
+    tracing::info!(to, records, held_ms, "the cluster store was migrated");
     if let Err(error) = finish(&etcd).await {
-        tracing::warn!(error = format!("{error:#}"), "the mark in the etcd stays until this daemon is restarted");
+        tracing::warn!(error = format!("{error:#}"), "the migration mark stays in etcd until this daemon is restarted");
     }
     node.store.location().change(Place::Etcd(Arc::new(etcd)));
     after_change(node).await;
     Ok(Migrated { to, records, held_ms })
 }
 
-/// Reacts to a move of the directory: renews this node's leases there, and records the new place.
+/// If the store's backend has changed, renews this node's leases in it and saves its location.
 pub async fn after_change(node: &Node) {
     let Ok(cluster) = node.store.cluster() else { return };
     if !node.store.location().take_changed() {
@@ -103,37 +107,38 @@ pub async fn after_change(node: &Node) {
         return;
     }
     if let Err(error) = remember(node, &cluster.record()) {
-        tracing::warn!(%error, "can't record the directory's new place");
+        tracing::warn!(%error, "can't save the store's new location");
     }
 }
 
-/// Refuses to use an etcd into which a directory is being moved.
+/// Refuses to use an etcd that is the target of an unfinished store migration.
 ///
 /// # Errors
-/// When a directory is being moved there, or when the etcd does not answer.
+/// If it is, or if it doesn't respond.
 pub async fn refuse_unfinished(directory: &dyn Directory) -> anyhow::Result<()> {
     if directory.get(MIGRATING).await?.is_some() {
         bail!(
-            "a cluster's directory is being moved to this etcd; if that was interrupted, repeat `migd cluster migrate-directory`"
+            "a cluster store is being migrated to this etcd; if that was interrupted, repeat `migd cluster \
+             migrate-store`"
         );
     }
     Ok(())
 }
 
-/// Removes the mark after the old engine was sealed.
+/// Removes the migration mark, after the embedded store was sealed.
 ///
 /// # Errors
-/// When the etcd does not answer.
+/// If the etcd does not respond.
 pub async fn finish(etcd: &Etcd) -> anyhow::Result<()> {
     for _ in 0..TRIES {
-        // To delete the mark twice does no harm.
+        // Deleting the mark twice is harmless.
         match etcd.transact(&Transaction::default().delete(MIGRATING)).await {
             Ok(_) => return Ok(()),
             Err(DirectoryError::Unknown(_)) => {}
-            Err(error) => return Err(error).context("can't remove the mark of the move"),
+            Err(error) => return Err(error).context("can't remove the migration mark"),
         }
     }
-    bail!("the etcd did not say whether the mark of the move was removed");
+    bail!("etcd did not confirm that the migration mark was removed");
 }
 
 /// Marks the etcd, and removes what an interrupted attempt has left there.
@@ -145,7 +150,7 @@ async fn prepare(etcd: &Etcd, cluster: &str) -> anyhow::Result<()> {
         None if there.is_empty() => {}
         _ => {
             bail!(
-                "{} holds {} other records; append /KEYS to the place for a key prefix of its own",
+                "{} holds {} unrelated records; append /KEY-PREFIX to the URL to use a separate key prefix",
                 etcd.place(),
                 there.len()
             )
@@ -160,9 +165,9 @@ async fn prepare(etcd: &Etcd, cluster: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Copies all records and returns their number. The engine still refuses changes afterwards.
+/// Copies all records and returns their number. The embedded store still refuses writes afterwards.
 async fn copy(engine: &Embedded, etcd: &Etcd) -> anyhow::Result<usize> {
-    let listing = engine.hold("it is just being moved to another engine; try again")?;
+    let listing = engine.hold("it is being migrated to another backend; try again")?;
     let records: Vec<_> = listing.entries.iter().map(|entry| (&*entry.key, &*entry.versioned.value)).collect();
     write_all(etcd, &records).await?;
     let mut copy = etcd.list("").await?.entries;
@@ -174,10 +179,10 @@ async fn copy(engine: &Embedded, etcd: &Etcd) -> anyhow::Result<usize> {
     Ok(copy.len())
 }
 
-/// Writes these records, by their keys, into a directory that nobody else uses.
+/// Writes key-value pairs into a store that no other client uses.
 ///
 /// # Errors
-/// When it doesn't take them.
+/// If a write fails.
 pub async fn write_all(to: &dyn Directory, mut records: &[(&str, &[u8])]) -> anyhow::Result<()> {
     while !records.is_empty() {
         let mut bytes = 0;
@@ -194,7 +199,7 @@ pub async fn write_all(to: &dyn Directory, mut records: &[(&str, &[u8])]) -> any
     Ok(())
 }
 
-/// Writes without a condition, and repeats that if the outcome is unknown, because no other client writes there.
+/// Writes unconditionally and retries if the outcome is unknown, which is safe because there is no other writer.
 async fn write(to: &dyn Directory, transaction: &Transaction) -> anyhow::Result<()> {
     debug_assert!(!transaction.conditions.iter().any(|(_, expect)| matches!(expect, Expect::Revision(_))));
     if transaction.writes.is_empty() {
@@ -208,5 +213,5 @@ async fn write(to: &dyn Directory, transaction: &Transaction) -> anyhow::Result<
             Err(error) => return Err(error.into()),
         }
     }
-    bail!("the new directory did not say whether records were written");
+    bail!("the new store did not confirm a write");
 }

@@ -1,11 +1,12 @@
-//! The directory on several nodes, so that it outlives each of them.
+//! Replicates the cluster store on several nodes, so that it survives the loss of any one.
 //!
-//! It is in an etcd then, of which those nodes run a member each. The record under [`REPLICAS`] names them. Every node brings itself in line
-//! with the record, again and again ([`keep`]): one that is named and has no member joins; one that isn't named any more
-//! deletes its member. A member that joins gets all records first, and only then counts for the majority.
+//! The store is then an etcd cluster with one member on each of those nodes, which the record [`REPLICAS`] lists. Every
+//! node periodically reconciles itself with that record ([`keep`]): a listed node without a member joins, and an
+//! unlisted node deletes its member. A new member is a learner, and counts for the quorum only once it has caught up.
 //!
-//! The members have no ports and no certificates: see [`super::etcd_member`]. Only the nodes in the record reach them, and have the key of the
-//! cluster's authority. The others ask these nodes, which check what they write ([`super::directory`]).
+//! The members have no ports or certificates: see [`super::etcd_member`]. Only the listed nodes can connect to them,
+//! and these nodes also hold the CA key. Other nodes send their requests to them, which authorize the writes
+//! ([`super::client`]).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,35 +37,36 @@ use crate::peer::protocol::{PeerRequest, Pong};
 use crate::peer::{Acceptance, PeerError, Peers};
 use crate::pki::tokens;
 
-/// Pause between two looks at the record.
+/// Interval between reconciliations.
 const PAUSE: Duration = Duration::from_secs(2);
-/// How long a new etcd may take to answer.
+/// How long a new etcd may take to start.
 const START: Duration = Duration::from_secs(30);
-/// How many questions a new etcd is asked before it gets the directory, by how many at a time, and how long it may take for all. Machines
-/// need a twentieth of that. Emulated ones need longer, and their etcds then lose one another again and again.
+/// The trial of a new etcd before it gets the store: the number of requests, their concurrency, and the time limit.
+/// Real machines need a twentieth of the limit. Emulated machines exceed it, and their etcd members would keep losing
+/// contact.
 const QUESTIONS: usize = 400;
 const ASKERS: usize = 8;
 const TRIAL: Duration = Duration::from_secs(2);
-/// When a machine that was too slow is tried again.
+/// Delay before the trial is repeated on a machine that was too slow.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// The nodes that keep the directory, by name.
+/// The nodes that hold a replica, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replicas {
     nodes: BTreeMap<String, Replica>,
 }
 
-/// A node that keeps the directory.
+/// A node that holds a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Replica {
-    /// Its daemon.
+    /// The node's peer address.
     daemon: SocketAddr,
-    /// Whether its member has all records, and counts for the majority.
+    /// Whether the node's member has caught up and counts for the quorum.
     votes: bool,
 }
 
 impl Replicas {
-    /// A directory on this node alone.
+    /// The record with this node as the only replica.
     fn of(node: &Node) -> Self {
         Self { nodes: BTreeMap::from([(node.name.clone(), Replica { daemon: node.peer, votes: true })]) }
     }
@@ -73,24 +75,24 @@ impl Replicas {
         self.nodes.iter().map(|(name, replica)| (name.clone(), replica.daemon)).collect()
     }
 
-    /// Where the directory can be asked.
+    /// The addresses of the voting replicas.
     fn place(&self) -> EtcdPlace {
         EtcdPlace::of_nodes(self.nodes.values().filter(|replica| replica.votes).map(|replica| replica.daemon))
     }
 }
 
-/// Keeps this node's member running, if it has one, for ever. This begins before the node joins its cluster: without a majority of the
-/// members none can.
+/// Restarts this node's etcd member whenever it exits. Never returns. This must start before the node joins its
+/// cluster, because joining needs a quorum.
 pub async fn supervise(node: Arc<Node>) {
     loop {
         if let Err(error) = node.store.etcd_member().revive() {
-            tracing::warn!(error = format!("{error:#}"), "this node's part of the directory doesn't run");
+            tracing::warn!(error = format!("{error:#}"), "can't start this node's etcd member");
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Keeps the directory on as many nodes as it is to be, for ever.
+/// Maintains the configured number of replicas. Never returns.
 pub async fn keep(node: Arc<Node>) {
     let wanted = node.store.wanted_replicas();
     let mut last = String::new();
@@ -104,7 +106,7 @@ pub async fn keep(node: Arc<Node>) {
         let is_slow = kept.as_ref().is_err_and(|error| error.is::<TooSlow>());
         let reason = kept.err().map(|error| format!("{error:#}")).unwrap_or_default();
         if !reason.is_empty() && reason != last {
-            tracing::info!(reason, "the directory is not on as many nodes as it should be yet");
+            tracing::info!(reason, "the cluster store doesn't have the configured number of replicas yet");
         }
         last = reason;
         if is_slow {
@@ -113,12 +115,12 @@ pub async fn keep(node: Arc<Node>) {
     }
 }
 
-/// This machine can't run an etcd that others rely on.
+/// The trial of etcd has timed out.
 #[derive(Debug, thiserror::Error)]
-#[error("this machine is too slow for an etcd, so the directory stays in its file")]
+#[error("this machine is too slow for etcd, so the embedded store stays in use")]
 struct TooSlow;
 
-/// Finds out whether an etcd can do what a cluster asks of it.
+/// Checks that a new etcd serves requests fast enough.
 async fn try_out(etcd: Etcd) -> anyhow::Result<()> {
     let etcd = Arc::new(etcd);
     let mut askers = JoinSet::new();
@@ -140,7 +142,7 @@ async fn try_out(etcd: Etcd) -> anyhow::Result<()> {
     tokio::time::timeout(TRIAL, answered).await.map_err(|_| TooSlow)?
 }
 
-/// The nodes that could keep the directory, and don't.
+/// The nodes that could hold a replica and are not in `but`.
 async fn candidates(node: &Arc<Node>, but: &Replicas) -> Vec<(String, Replica)> {
     choose(heartbeat::ask_all(node).await, but)
 }
@@ -158,30 +160,30 @@ fn choose(mut answers: Vec<(Member, Result<Pong, PeerError>)>, but: &Replicas) -
     found
 }
 
-/// Moves the directory from this node's file to an etcd, whose first member this node runs. The others join it then.
+/// Migrates the embedded store to an etcd cluster whose first member runs on this node. The other members join later.
 async fn found(node: &Arc<Node>, wanted: usize) -> anyhow::Result<()> {
     if node.peers.trust.acceptance() != Acceptance::Secured || !etcd_member::is_installed() {
         return Ok(());
     }
     let own = Replicas::of(node);
     let answers = heartbeat::ask_all(node).await;
-    // A node of an earlier release would not find the directory again.
+    // A node of an earlier release could not find a replicated store.
     let knows = |answer: &Result<Pong, PeerError>| answer.as_ref().is_ok_and(|pong| pong.has_etcd.is_some());
     if !answers.iter().all(|(_, answer)| knows(answer)) || choose(answers, &own).len() + 1 < wanted {
         return Ok(());
     }
-    tracing::info!(nodes = wanted, "the directory moves to several nodes");
+    tracing::info!(nodes = wanted, "replicating the cluster store");
     let place = own.place();
     let moved = async {
-        // What an interrupted attempt has left.
+        // Remove the leftovers of an interrupted attempt.
         node.store.etcd_member().delete()?;
         node.store.etcd_member().start(&own.daemons(), &[])?;
         let etcd = node.store.connect_etcd(place.clone()).await?;
         let answers = async { while etcd.get(REPLICAS).await.is_err() {} };
-        tokio::time::timeout(START, answers).await.context("its etcd does not answer")?;
+        tokio::time::timeout(START, answers).await.context("its etcd does not respond")?;
         try_out(etcd).await?;
         migrate::migrate_here(node, &place.to_string()).await?;
-        // The others are to know them too.
+        // Copy the join tokens into the store, so that the other replicas know them.
         Ok(tokens::open(node).await?.keep().await?)
     };
     let result = moved.await;
@@ -195,14 +197,14 @@ async fn write(directory: &Etcd, replicas: &Replicas, expect: Expect) -> anyhow:
     let transaction = Transaction::default().expect(REPLICAS, expect).put(REPLICAS, encode(replicas));
     match directory.transact(&transaction).await? {
         Outcome::Done(_) => Ok(()),
-        Outcome::Conflict { .. } => bail!("another node has just changed which nodes keep the directory"),
+        Outcome::Conflict { .. } => bail!("another node has just changed the list of replicas"),
     }
 }
 
-/// Brings this node in line with the record, and the record with the nodes that are there.
+/// Reconciles this node's member with the replica record, and the record with the cluster's nodes.
 async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::Result<()> {
     let Some(found) = node.store.client().get(REPLICAS).await? else {
-        // The first node has moved the directory and not recorded that yet.
+        // The first node has migrated the store but not written the record yet.
         let first = Replicas::of(node);
         return if first.place() == *etcd.place() { write(etcd, &first, Expect::Absent).await } else { Ok(()) };
     };
@@ -225,40 +227,40 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
         None => return join(&node.store, &node.name, etcd, &replicas, &there).await,
         Some(own) if node.store.etcd_member().runs() => {
             if !own.votes {
-                etcd.promote_replica(own).await.context("this node does not have all records yet")?;
+                etcd.promote_replica(own).await.context("this node's etcd member has not caught up yet")?;
             }
-            take_authority(node).await.context("the key of the cluster's authority is not on this node yet")?;
+            take_authority(node).await.context("the CA key is not on this node yet")?;
             next.nodes.entry(own.node.clone()).and_modify(|replica| replica.votes = true);
         }
         Some(own) if node.store.etcd_member().has_data() || !own.has_run => {
             node.store.etcd_member().start(&replicas.daemons(), &there)?
         }
-        // Its vote must not come from one that has forgotten how it voted.
+        // A member that lost its data has forgotten its Raft votes, so it must rejoin as a new member.
         Some(own) => etcd.remove_replica(own).await?,
     }
     if let Some(gone) = there.iter().find(|replica| !replicas.nodes.contains_key(&replica.node)) {
-        tracing::info!(node = gone.node, "the directory leaves a node");
+        tracing::info!(node = gone.node, "removing a store replica");
         etcd.remove_replica(gone).await?;
     }
-    // A node that was forgotten, or sent away, is replaced; one that is only down comes back.
+    // Replace nodes that were forgotten or expelled, but not nodes that are merely down.
     let records = node.members.all().into_iter().map(|member| member.record);
     let known: Daemons = records.map(|record| (record.name, record.peer)).collect();
     let (membership, _) = node.store.cluster()?.membership().await?;
     next.nodes.retain(|name, _| known.contains_key(name) && membership.keys.contains_key(name));
-    // A machine that took another's place may have another address.
+    // A machine that replaced a node may have a different address.
     next.nodes.iter_mut().for_each(|(name, replica)| replica.daemon = known[name]);
     if next.nodes.len() < wanted {
         let others = candidates(node, &next).await;
         next.nodes.extend(others.into_iter().take(wanted - next.nodes.len()));
     }
     if next != replicas && !next.nodes.is_empty() {
-        tracing::info!(nodes = ?next.nodes.keys(), "the directory is to be on these nodes");
+        tracing::info!(nodes = ?next.nodes.keys(), "updating the list of store replicas");
         write(etcd, &next, Expect::Revision(found.revision)).await?;
     }
     Ok(())
 }
 
-/// Has this node's member join the others.
+/// Adds this node's member to the etcd cluster and starts it.
 async fn join(
     store: &Store,
     node_name: &str,
@@ -266,13 +268,13 @@ async fn join(
     replicas: &Replicas,
     there: &[etcd::Replica],
 ) -> anyhow::Result<()> {
-    // What is left of an earlier member belongs to no etcd any more.
+    // The data of an earlier member is no longer valid.
     store.etcd_member().delete()?;
-    etcd.add_replica(node_name).await.context("the others don't let this node's member in yet")?;
+    etcd.add_replica(node_name).await.context("etcd doesn't accept this node's member yet")?;
     store.etcd_member().start(&replicas.daemons(), there)
 }
 
-/// Takes over the key of the cluster's authority, so that machines can still join when the node that made the cluster is gone.
+/// Fetches the CA key from another node, so that machines can still join after the cluster's first node is lost.
 async fn take_authority(node: &Node) -> anyhow::Result<()> {
     let folder = node.peers.trust.folder();
     let cluster = node.store.cluster()?;
@@ -289,7 +291,7 @@ async fn take_authority(node: &Node) -> anyhow::Result<()> {
     bail!("none of the nodes that have it answers")
 }
 
-/// Forgets the key of the cluster's authority, unless this node alone has it.
+/// Deletes this node's copy of the CA key, unless it is the only one.
 async fn give_up_authority(node: &Node) -> anyhow::Result<()> {
     let cluster = node.store.cluster()?;
     let authorities = cluster.membership().await?.0.authorities;
@@ -300,10 +302,10 @@ async fn give_up_authority(node: &Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Takes the directory away from a node that is about to be expelled, if it keeps it.
+/// Removes the replica of a node that is about to be expelled. Does nothing unless this node holds a replica too.
 ///
 /// # Errors
-/// When the directory doesn't answer, or this node doesn't keep it.
+/// If the store is unreachable.
 pub async fn dismiss(store: &Store, name: &str) -> Result<(), ApiError> {
     let Some(Place::Etcd(etcd)) = store.backend().filter(|_| store.etcd_member().runs()) else {
         return Ok(());
@@ -320,16 +322,16 @@ pub async fn dismiss(store: &Store, name: &str) -> Result<(), ApiError> {
         }
     };
     dismissed.await.map_err(|error: anyhow::Error| {
-        let message = format!("the directory can't be taken away from node {name}: {error:#}");
-        ApiError::new(ErrorKind::Unavailable, message).hint("try again; `migd nodes` shows which nodes keep it")
+        let message = format!("can't remove the store replica on node {name}: {error:#}");
+        ApiError::new(ErrorKind::Unavailable, message).hint("try again; `migd nodes` shows which nodes hold replicas")
     })
 }
 
-/// The file with the key of the cluster's authority, for a node that keeps the directory. That node could let anybody in already, by
-/// what it writes there.
+/// The CA key file, for a node that holds a replica. This grants no new privilege: such a node can already admit any
+/// key by writing to the store.
 ///
 /// # Errors
-/// When the node that asks is another, or this one doesn't have the file.
+/// If the requester holds no replica, or this node doesn't have the file.
 pub async fn authority(store: &Store, peers: &Peers, asker: Option<Subject>) -> Result<String, ApiError> {
     let found = store.client().get(REPLICAS).await.map_err(|error| store.report_error(error.into()))?;
     let replicas: Replicas = match found {
@@ -337,7 +339,7 @@ pub async fn authority(store: &Store, peers: &Peers, asker: Option<Subject>) -> 
         None => Replicas::default(),
     };
     if !asker.is_some_and(|asker| replicas.nodes.contains_key(&asker.node)) {
-        return Err(ApiError::new(ErrorKind::Conflict, "only nodes with the directory get the authority's key"));
+        return Err(ApiError::new(ErrorKind::Conflict, "only nodes with a store replica may get the CA key"));
     }
     std::fs::read_to_string(peers.trust.folder().join(authority::FILE)).map_err(ApiError::internal)
 }

@@ -1,10 +1,11 @@
-//! A directory that was restored from a copy: who serves it, and what is to be put right.
+//! Discovers a store that was restored from a backup, and reconciles it with the running jobs.
 //!
-//! It may be on another node than before, which the others don't know. So the nodes tell each other of the last restoration, when they ask
-//! whether they are alive. It counts if the cluster's authority has signed it. A node that serves the former directory leaves that.
+//! The restored store may be on a different node, so nodes report the latest restore in their heartbeat responses. A
+//! report is trusted if the cluster's CA has signed it. A node that serves the previous store then retires it.
 //!
-//! The copy is older than the cluster. Each node records the jobs that it runs ([`super::lost_records`]) and removes the records of those that
-//! it doesn't run any more. Until all have done that, no job starts, because its address could be one that is in use.
+//! The backup is out of date. Each node re-registers its running jobs ([`super::lost_records`]) and removes the records
+//! of jobs that it no longer runs. No job starts until the nodes have had time for that, because its address might be
+//! in use.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -31,18 +32,19 @@ use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, Pong};
 use crate::peer::{PeerError, Peers};
 
-/// How long another node may take to say what it knows, before this one serves its directory.
+/// How long to wait for other nodes' reports of a restore before serving the store.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Where the file of a directory goes that doesn't count any more.
+/// The path to which a superseded store file is moved.
 pub fn former(paths: &StatePaths) -> PathBuf {
     paths.directory().with_extension("former")
 }
 
-/// Reads whether the directory was restored. Returns whether that was here, just before this daemon started.
+/// Reads the store's restore record, and signs it if it is new. Returns whether the store was restored on this node
+/// just before this daemon started.
 ///
 /// # Errors
-/// When the directory doesn't answer, or the authority's key is missing.
+/// If the store is unreachable, or the CA key is missing.
 pub async fn learn(node: &Arc<Node>) -> anyhow::Result<bool> {
     let directory = node.store.client();
     let Some(found) = directory.get(RESTORED).await? else { return Ok(false) };
@@ -52,7 +54,11 @@ pub async fn learn(node: &Arc<Node>) -> anyhow::Result<bool> {
         restoration.directory = Some(node.peer);
         if let Some(credentials) = node.peers.trust.credentials() {
             let authority = Authority::load(node.peers.trust.folder())?.with_context(|| {
-                format!("the copy of the directory had no key of the cluster's authority: put identity/{} of another node here", authority::FILE)
+                format!(
+                    "the backup doesn't contain the CA key: copy identity/{} from another node's state directory \
+                 to this one",
+                    authority::FILE
+                )
             })?;
             restoration.signature = authority.sign(&restoration.message(credentials.cluster()))?;
         }
@@ -63,7 +69,7 @@ pub async fn learn(node: &Arc<Node>) -> anyhow::Result<bool> {
     Ok(is_new)
 }
 
-/// Whether the cluster's authority says so. A cluster without one believes its nodes.
+/// Whether the cluster's CA has signed the restore. An unsecured cluster trusts its nodes.
 fn is_genuine(peers: &Peers, restoration: &Restoration) -> bool {
     peers.trust.credentials().is_none_or(|credentials| {
         let message = restoration.message(credentials.cluster());
@@ -71,7 +77,7 @@ fn is_genuine(peers: &Peers, restoration: &Restoration) -> bool {
     })
 }
 
-/// Where the directory is by now, if one of these answers tells of a restoration that this node doesn't know.
+/// The store's new location, if one of these responses reports a newer restore on another node.
 fn elsewhere<'a>(node: &Node, answers: impl Iterator<Item = &'a Pong>) -> Option<(SocketAddr, Restoration)> {
     let newer = answers
         .filter_map(|pong| pong.restored.clone())
@@ -80,9 +86,9 @@ fn elsewhere<'a>(node: &Node, answers: impl Iterator<Item = &'a Pong>) -> Option
     Some((newest.directory.filter(|directory| *directory != node.peer)?, newest))
 }
 
-/// Leaves the former directory, if this node serves it or a part of it.
+/// Retires this node's embedded store or etcd member, if it has one.
 fn step_back(store: &Store, paths: &StatePaths, at: SocketAddr) -> anyhow::Result<()> {
-    tracing::warn!(%at, "the cluster's directory was restored from a copy there");
+    tracing::warn!(%at, "the cluster store was restored from a backup on another node");
     store.etcd_member().delete()?;
     match std::fs::rename(paths.directory(), former(paths)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
@@ -90,10 +96,11 @@ fn step_back(store: &Store, paths: &StatePaths, at: SocketAddr) -> anyhow::Resul
     }
 }
 
-/// Asks the nodes that this one remembers whether the directory was restored elsewhere, before this one serves it.
+/// Before this node serves its store, asks the previously known nodes whether the store was restored elsewhere. Returns
+/// the new location if so.
 ///
 /// # Errors
-/// When the former directory can't be put aside.
+/// If the previous store can't be moved aside.
 pub async fn look_around(node: &Arc<Node>, remembered: &ClusterFile) -> anyhow::Result<Option<SocketAddr>> {
     let mut asked = JoinSet::new();
     for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
@@ -106,13 +113,13 @@ pub async fn look_around(node: &Arc<Node>, remembered: &ClusterFile) -> anyhow::
     Ok(Some(at))
 }
 
-/// Goes to a directory that was restored elsewhere, if one of these answers tells of it.
+/// Switches to a store that was restored elsewhere, if one of these heartbeat responses reports one.
 pub async fn follow(node: &Arc<Node>, answers: &[(Member, Result<Pong, PeerError>)]) {
     let Some((at, restoration)) = elsewhere(node, answers.iter().filter_map(|(_, answer)| answer.as_ref().ok())) else {
         return;
     };
     if let Err(error) = step_back(&node.store, &node.paths, at) {
-        tracing::error!(error = format!("{error:#}"), "can't leave the former directory");
+        tracing::error!(error = format!("{error:#}"), "can't retire the previous store");
         return;
     }
     node.store.last_restore().set(Some(restoration), Some(Instant::now()));
@@ -123,22 +130,22 @@ pub async fn follow(node: &Arc<Node>, answers: &[(Member, Result<Pong, PeerError
     }
 }
 
-/// Removes the records of jobs that the directory has on this node, and that ended here after the copy was made.
+/// Removes the records of this node's jobs that exited after the backup was made.
 async fn release_missing(node: Arc<Node>) {
     node.store.last_restore().settle().await;
     let Ok(known) = node.store.cluster() else { return };
-    // Twice, because a job that is just being started has a record before it is here.
+    // Check twice, because a starting job has a record before it is registered locally.
     let first = missing(&node, known).await;
     tokio::time::sleep(SETTLING).await;
     if let (Ok(first), Ok(second)) = (first, missing(&node, known).await) {
         for record in second.iter().filter(|record| first.contains(record)) {
-            tracing::warn!(job = %record.id, name = record.name, "the job has ended since the copy was made; releasing its address and name");
+            tracing::warn!(job = %record.id, name = record.name, "the job exited after the backup was made; releasing its address and name");
             supervise::release(&node.store, &node.job_cache, record).await;
         }
     }
 }
 
-/// The records of jobs that the directory has on this node, and that aren't here.
+/// The records of jobs that the store lists on this node, but that don't exist on it.
 async fn missing(node: &Node, cluster: &Cluster) -> Result<Vec<JobRecord>, ClusterError> {
     let (mut records, _) = cluster.jobs().await?;
     let shims = node.machine.shims();

@@ -1,4 +1,4 @@
-//! The record that a directory was restored from a copy, and what a node knows of that.
+//! The record of the store's latest restore from a backup.
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
@@ -11,50 +11,50 @@ use tokio::time::Instant;
 
 use super::keys::RESTORED;
 
-/// How long the nodes get to record what they run: they hear of a restoration within two heartbeats.
+/// How long nodes get to re-register their jobs after a restore. They learn of it within two heartbeats.
 pub const SETTLING: Duration = Duration::from_secs(8);
 
-/// That the directory was put back from a copy.
+/// Describes a restore of the store from a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restoration {
-    /// When, milliseconds since 1970. The last one counts.
+    /// The time of the restore, in milliseconds since the Unix epoch. The latest restore wins.
     pub at_ms: u64,
-    /// The daemon that serves it. Missing until that has started.
+    /// The daemon that serves the restored store; `None` until it has started.
     pub directory: Option<SocketAddr>,
-    /// By the cluster's authority, if it has one.
+    /// The CA's signature of [`Restoration::message`]; empty in an unsecured cluster.
     #[serde(with = "serde_bytes")]
     pub signature: Vec<u8>,
 }
 
 impl Restoration {
-    /// What is signed.
+    /// The signed message. Its wording is part of the protocol.
     pub fn message(&self, cluster: &str) -> Vec<u8> {
         format!("the directory of migd cluster {cluster} was restored at {} on {:?}", self.at_ms, self.directory)
             .into_bytes()
     }
 }
 
-/// The last restoration that this node knows of, and when it heard of that.
+/// The latest restore that this node knows of, and when it learned of it.
 #[derive(Debug, Default)]
 pub struct LastRestore(Mutex<(Option<Restoration>, Option<Instant>)>);
 
 impl LastRestore {
-    /// The restoration.
     pub fn get(&self) -> Option<Restoration> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
     }
 
-    /// Replaces both.
+    /// Sets the restore. `heard` is when this node learned of it, or `None` if there is no need to wait for other
+    /// nodes.
     pub fn set(&self, restoration: Option<Restoration>, heard: Option<Instant>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (restoration, heard);
     }
 
-    /// When the directory was restored; 0 if it never was.
+    /// The time of the restore; 0 if there was none.
     pub fn at_ms(&self) -> u64 {
         self.get().unwrap_or_default().at_ms
     }
 
-    /// Waits until the nodes have recorded what they run.
+    /// Waits until the nodes have had time to re-register their jobs.
     pub async fn settle(&self) {
         let heard = self.0.lock().unwrap_or_else(PoisonError::into_inner).1;
         if let Some(heard) = heard {
@@ -63,11 +63,11 @@ impl LastRestore {
     }
 }
 
-/// The record for a directory that is just restored from these.
+/// Encodes the restore record for a store that is being restored from `records`.
 pub fn mark(records: &[BackupRecord]) -> Vec<u8> {
     let former = records.iter().find(|record| record.key == RESTORED);
     let former: Option<Restoration> = former.and_then(|record| decode(RESTORED, &record.value).ok());
-    // Later than the last one, whatever the clocks say.
+    // Later than the previous restore, even if the clock is wrong.
     let at_ms = unix_ms().max(former.unwrap_or_default().at_ms + 1);
     encode(&Restoration { at_ms, ..Restoration::default() })
 }

@@ -45,7 +45,7 @@ async fn a_drained_node_stays_empty_until_it_is_undrained() {
     assert_eq!(at, ["A", "A", "C", "C"]);
     assert_eq!(std::fs::read_dir(b.paths.jobs()).unwrap().count(), 0);
 
-    // Also over a restart of its daemon.
+    // The mark survives a restart of the daemon.
     let peer = b.kill();
     let b = scene.daemon("B", Some(peer), Way::Join(a.peer)).await;
     assert_eq!(a.drained().await, [false, true, false]);
@@ -97,7 +97,7 @@ async fn a_node_drained_at_shutdown_takes_jobs_after_the_next_boot() {
     let file = a.paths.directory();
     let peer = a.kill();
     let a = scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await;
-    assert_eq!(a.drained().await, [true], "only the daemon was started anew");
+    assert_eq!(a.drained().await, [true], "only the daemon was restarted");
     a.kill();
     {
         let engine = Arc::new(Embedded::open(&file).unwrap());

@@ -9,15 +9,15 @@ use super::*;
 pub struct Stage {
     pub runtime: Option<tokio::runtime::Runtime>,
     pub routes: Mutex<BTreeMap<(String, IpAddr), IpAddr>>,
-    /// What is wrong with a node.
+    /// The injected doctor finding of each node.
     pub faults: Mutex<BTreeMap<String, Finding>>,
-    /// Started and not ended, by their nodes' names.
+    /// The running shims, with their nodes' names.
     pub shims: Arc<Mutex<Vec<(String, RunningShim)>>>,
 }
 
 impl Drop for Stage {
     fn drop(&mut self) {
-        // The last to hold it may be a task, where waiting is not allowed.
+        // The last reference may be dropped in a task, where blocking is not allowed.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -49,7 +49,7 @@ impl Machine for PlayedMachine {
         });
         Ok(Box::pin(async move {
             if shim.await.unwrap_or_default() {
-                // The kernel takes down what it held, and takes its time.
+                // Simulates a process that takes very long to exit.
                 std::future::pending::<()>().await;
             }
         }))
@@ -123,23 +123,23 @@ impl Machine for PlayedMachine {
     }
 }
 
-/// A played shim.
+/// A fake shim.
 struct Shim {
     paths: JobPaths,
     file: JobFile,
     event: watch::Sender<ShimEvent>,
-    /// Bytes of output so far: the text of all numbers from 0, a line each.
+    /// The number of output bytes so far; see [`text`].
     output: AtomicU64,
     dead: watch::Sender<bool>,
 }
 
-/// The output of a played job from `offset` to `end`: the same bytes wherever it runs.
+/// The output of a fake job from `offset` to `end`, which is the same on every node.
 pub fn text(offset: u64, end: u64) -> Vec<u8> {
     (offset..end).map(|at| b'a' + u8::try_from(at % 26).unwrap()).collect()
 }
 
 impl Shim {
-    /// Plays until its job has ended or moved away. Returns whether its process is then to take for ever to end.
+    /// Runs until the job has exited or migrated. Returns whether the shim's process should then never exit.
     async fn play(paths: JobPaths, listener: UnixListener) -> bool {
         let file: JobFile = serde_json::from_slice(&std::fs::read(paths.spec()).unwrap()).unwrap();
         let first = match file.spec.argv[0].as_str() {
@@ -175,7 +175,7 @@ impl Shim {
         if let ShimEvent::Exited(exit) = last {
             write_json(&shim.paths.exit(), &ExitFile::now(exit)).unwrap();
         }
-        // Those who listen, or are about to, hear the end.
+        // Deliver the final event to current and imminent watchers.
         let farewell = async {
             while let Ok((stream, _)) = listener.accept().await {
                 let shim = Arc::clone(&shim);
@@ -190,7 +190,7 @@ impl Shim {
         let Ok(Some(request)) = connection.receive::<ShimRequest>().await else { return };
         match request {
             ShimRequest::Status | ShimRequest::Inspect | ShimRequest::Sockets | ShimRequest::Capture { .. } => {
-                let error = ApiError::new(ErrorKind::Internal, "only played");
+                let error = ApiError::new(ErrorKind::Internal, "not supported by the fake shim");
                 let _ = connection.send(&Reply::<()>::Error(error)).await;
             }
             ShimRequest::File => drop(connection.send(&Reply::Ok(&self.file)).await),
@@ -216,7 +216,7 @@ impl Shim {
             ShimRequest::Receive { source } => self.receive(connection, source.name).await,
             ShimRequest::Line { .. } | ShimRequest::Cancel | ShimRequest::RepairLinks { .. } => {}
             ShimRequest::GiveUpAddresses => drop(connection.send(&Reply::Ok(())).await),
-            // As a shim of the first release, which doesn't know these requests.
+            // As a shim of release 0.1.0, which doesn't know these requests.
             ShimRequest::Encrypted { .. }
             | ShimRequest::EndLinks { .. }
             | ShimRequest::MoveOutWithFiles { .. }
@@ -286,7 +286,7 @@ impl Shim {
         let _ = connection.send(&MoveEvent::Done(outcome)).await;
     }
 
-    /// Asks for the job until it is certain that it is here, as after a move whose target is silent.
+    /// Repeats a fence until it wins, as a real shim does when its target is silent.
     async fn fence(&self, epoch: u64) -> u64 {
         let node = &self.file.node.name;
         let fence = DaemonRequest::Transfer {
@@ -297,7 +297,7 @@ impl Shim {
             home: None,
         };
         loop {
-            // The test ends the directory's node meanwhile.
+            // The test kills the store's node meanwhile.
             tokio::time::sleep(STEP * 40).await;
             if let Ok(TransferReply::Won { epoch }) = Client::new(self.file.control.clone()).ask(&fence).await {
                 return epoch;
@@ -329,7 +329,7 @@ impl Shim {
         let won = loop {
             match client.ask::<TransferReply>(&transfer).await {
                 Ok(TransferReply::Won { epoch }) => break epoch,
-                Ok(TransferReply::Lost { .. }) => panic!("nobody else is there to win"),
+                Ok(TransferReply::Lost { .. }) => panic!("no other node competes for the job"),
                 Ok(TransferReply::Unknown { .. } | TransferReply::NotMade { .. }) | Err(_) => {
                     tokio::time::sleep(STEP).await
                 }

@@ -46,7 +46,7 @@ async fn a_job_can_be_listed_and_killed_from_any_node() {
     until(async || scene.route("B", job.address).is_none().then_some(())).await;
     until(async || scene.route("B", job.address6.unwrap()).is_none().then_some(())).await;
     let again = until(async || b.run("web", "prog", "B").await.ok()).await;
-    assert_ne!(again.address, job.address, "the address rests");
+    assert_ne!(again.address, job.address, "the address is quarantined");
     assert_eq!(
         kind(a.client.ask::<()>(&DaemonRequest::Remove { job: "web".into() }).await.unwrap_err()),
         ErrorKind::Conflict
@@ -83,7 +83,7 @@ async fn jobs_outlive_their_daemon() {
     let peer = b.kill();
     let gone = a.job("web").await.unwrap();
     assert_eq!(gone.state, JobState::Unreachable);
-    assert!(!a.jobs().await.warnings.is_empty(), "it is said why");
+    assert!(!a.jobs().await.warnings.is_empty(), "a warning gives the reason");
     // The job ends while its daemon is down.
     let shim = Client::new(scene.directory.path().join("B/jobs").join(&brief.id).join("shim.sock"));
     shim.ask_with::<_, ()>(&ShimRequest::Kill { signal: 1 }).await.unwrap();

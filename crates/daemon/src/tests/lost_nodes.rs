@@ -1,4 +1,4 @@
-//! Nodes that are given up, and what becomes of their jobs.
+//! Nodes that are declared lost, and the failover of their jobs.
 
 use super::*;
 
@@ -35,7 +35,7 @@ async fn a_job_starts_anew_when_its_node_is_lost() {
     a.client.ask::<()>(&DaemonRequest::Remove { job: "batch".into() }).await.unwrap();
     assert!(c.job("batch").await.is_none());
 
-    // The machine was not off after all: its jobs leave the addresses to others.
+    // The machine was not down after all: its jobs must stop using their addresses.
     let (b, _served) = scene.start("B", Some(address), Way::Join(a.peer));
     until(async || {
         let jobs = b.client.ask::<JobList>(&DaemonRequest::Jobs { all: true }).await.ok()?.jobs;

@@ -1,4 +1,4 @@
-//! Who gets into a cluster, who stays, and who is sent away.
+//! Join tokens, certificates and expelled nodes.
 
 use std::time::SystemTime;
 
@@ -9,7 +9,7 @@ use identity::token::Token;
 use super::*;
 
 impl Scene {
-    /// The first node of a cluster that lets only machines in that have a token.
+    /// Starts the first node of a secured cluster.
     pub(super) async fn secured(&self) -> Daemon {
         self.daemon_with("A", None, Way::Create { prefixes: Vec::new() }, Enrolment::Authority).await
     }
@@ -18,7 +18,7 @@ impl Scene {
         self.daemon_with(name, None, Way::Join(through.peer), Enrolment::Token(token)).await
     }
 
-    /// Why a daemon ends instead of joining. Its state directory is called otherwise than its node.
+    /// The error with which a daemon fails to join. `state` names its state directory.
     async fn refusal(&self, state: &str, name: &str, through: &Daemon, entry: Enrolment) -> String {
         let (_daemon, served) = self.start_as(state, name, None, Way::Join(through.peer), entry);
         let ended = tokio::time::timeout(PATIENCE, served).await.expect("in time");
@@ -57,7 +57,7 @@ async fn a_machine_joins_with_a_token_and_returns_without() {
     let b = scene.join("B", &a, token.clone()).await;
     until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
     assert_eq!(b.credentials().cluster(), a.credentials().cluster());
-    // Any node leads to the one that decides.
+    // Any node redirects to the holder of the CA key.
     let c = scene.join("C", &b, token.clone()).await;
     let tokens: Vec<TokenView> = a.membership(MembershipRequest::Tokens).await.unwrap();
     assert_eq!(tokens.iter().map(|token| token.joined.join(" ")).collect::<Vec<_>>(), ["B C"]);
@@ -68,7 +68,7 @@ async fn a_machine_joins_with_a_token_and_returns_without() {
     let without = scene.refusal("D", "D", &a, Enrolment::Open).await;
     assert!(without.contains("run `migd cluster token` on node A"), "{without}");
     let elsewhere = c.membership::<Vec<TokenView>>(MembershipRequest::Tokens).await.unwrap_err().to_string();
-    assert!(elsewhere.contains("doesn't have the key"), "{elsewhere}");
+    assert!(elsewhere.contains("doesn't have the CA key"), "{elsewhere}");
 
     let address = b.kill();
     let _b = scene.daemon("B", Some(address), Way::Join(a.peer)).await;
@@ -84,11 +84,11 @@ async fn a_second_machine_gets_no_name_that_is_taken() {
     let twin = Enrolment::Token(a.token(None).await);
     let refused = scene.refusal("B2", "B", &a, twin).await;
     assert!(refused.contains("migd cluster token --replace B"), "{refused}");
-    // Nor while the first one is down.
+    // The name stays taken while the first machine is down.
     let _ = b.kill();
     let twin = Enrolment::Token(a.token(None).await);
     let refused = scene.refusal("B3", "B", &a, twin).await;
-    assert!(refused.contains("has a node B already"), "{refused}");
+    assert!(refused.contains("already has a node B"), "{refused}");
     assert!(a.job("web").await.is_some(), "its record is still there");
 
     let replacing = a.token(Some("B")).await;
@@ -97,10 +97,10 @@ async fn a_second_machine_gets_no_name_that_is_taken() {
     let way = Way::Join(a.peer);
     let (second, _served) = scene.start_as("B4", "B", None, way.clone(), Enrolment::Token(replacing));
     until(async || second.client.ask::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
-    // The first machine has lost its place.
+    // The first machine has been replaced.
     let (_first, served) = scene.start("B", None, way);
     until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
-    assert!(!served.is_finished(), "it goes on trying, for the sake of its jobs");
+    assert!(!served.is_finished(), "it keeps retrying, because it has jobs");
 }
 
 #[tokio::test]
@@ -120,15 +120,15 @@ async fn an_expelled_node_is_out_at_once() {
     until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
     assert!(!b.nodes_up().await.contains(&"C".to_owned()));
     assert_eq!(c.nodes_up().await, ["C"]);
-    // Its key is worth nothing, whatever token it has, and its name is kept for its jobs.
+    // The expelled node's name stays reserved for its jobs, even against a valid token.
     let again = scene.refusal("C2", "C", &a, Enrolment::Token(token)).await;
-    assert!(again.contains("has a node C already"), "{again}");
+    assert!(again.contains("already has a node C"), "{again}");
     for (node, words) in [("A", "can't expel itself"), ("Z", "no node Z")] {
         let error = a.membership::<Expelled>(MembershipRequest::Expel { node: node.into() }).await.unwrap_err();
         assert!(error.to_string().contains(words), "{error}");
     }
     let error = b.membership::<Expelled>(MembershipRequest::Expel { node: "A".into() }).await.unwrap_err();
-    assert!(error.to_string().contains("serves the cluster's directory"), "{error}");
+    assert!(error.to_string().contains("serves the cluster store"), "{error}");
 }
 
 #[tokio::test]
@@ -154,7 +154,7 @@ async fn a_cluster_is_secured_while_its_jobs_run() {
     let refused = scene.refusal("C", "C", &a, Enrolment::Open).await;
     assert!(refused.contains("migd cluster token"), "{refused}");
     let _c = scene.join("C", &a, a.token(None).await).await;
-    assert_eq!(a.membership::<Secured>(request()).await.unwrap().nodes.len(), 3, "again does no harm");
+    assert_eq!(a.membership::<Secured>(request()).await.unwrap().nodes.len(), 3, "the command is idempotent");
 }
 
 #[tokio::test]
@@ -164,10 +164,10 @@ async fn a_node_that_is_down_is_not_left_behind_unasked() {
     let address = b.kill();
     let secure = |without_absent| a.membership::<Secured>(MembershipRequest::Secure { without_absent });
     let error = secure(false).await.unwrap_err().to_string();
-    assert!(error.contains("don't answer") && error.contains('B'), "{error}");
+    assert!(error.contains("don't respond") && error.contains('B'), "{error}");
     let secured = secure(true).await.unwrap();
     assert_eq!((secured.nodes.join(" "), secured.absent.join(" ")), ("A".into(), "B".into()));
-    // An operator's word brings it back.
+    // A replacement token readmits it.
     let token = a.token(Some("B")).await;
     enroll::join_with_token(a.peer, "B", &token, &scene.directory.path().join("B")).await.unwrap();
     let _b = scene.daemon("B", Some(address), Way::Join(a.peer)).await;

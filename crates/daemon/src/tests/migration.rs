@@ -11,7 +11,7 @@ async fn output_and_routes_follow_a_move() {
     let mut next = 0;
     read_output(&mut output, &mut next, 3).await;
 
-    // Asked at the node that does not have it.
+    // The request goes to the node that doesn't have the job.
     let end = b.move_job("web", "B").await;
     let MoveEvent::Done(MoveOutcome::Moved(summary)) = end else { panic!("{end:?}") };
     assert_eq!((summary.from.as_str(), summary.to.as_str(), summary.epoch), ("A", "B", 2));
@@ -28,7 +28,7 @@ async fn output_and_routes_follow_a_move() {
     assert_eq!(read_output(&mut output, &mut next, u64::MAX).await, Some(Exit::Signal(15)));
 }
 
-/// The played shims can't encrypt, like those of the first release, so the daemons do it for them.
+/// The fake shims can't encrypt, like those of release 0.1.0, so the daemons encrypt for them.
 #[tokio::test]
 async fn a_job_with_an_old_shim_moves_between_nodes_with_certificates() {
     let scene = Scene::new();

@@ -53,7 +53,7 @@ struct Daemon {
 struct Scene {
     stage: Arc<Stage>,
     directory: tempfile::TempDir,
-    /// On how many nodes the directory is to be.
+    /// The wanted number of store replicas.
     replicas: usize,
 }
 
@@ -107,7 +107,7 @@ impl Scene {
         self.start_as(name, name, listen, way, enrolment)
     }
 
-    /// Starts the daemon of a machine whose state directory is not called like its node.
+    /// Starts a daemon whose state directory is named `machine`.
     fn start_as(
         &self,
         machine: &str,
@@ -152,10 +152,10 @@ impl Scene {
 }
 
 impl Daemon {
-    /// Ends it as SIGKILL would: at once, with the socket left behind.
+    /// Stops the daemon as SIGKILL would: at once, leaving its socket behind.
     fn kill(mut self) -> SocketAddr {
         let runtime = self.runtime.0.take().unwrap();
-        // In a thread of its own: it waits until nothing of the daemon is left, its locks above all.
+        // On a separate thread, because this blocks until the daemon has released everything, including its locks.
         std::thread::spawn(move || runtime.shutdown_timeout(PATIENCE)).join().unwrap();
         self.peer
     }
@@ -214,7 +214,7 @@ impl Daemon {
     }
 }
 
-/// Ends without waiting.
+/// A runtime that shuts down without blocking when it is dropped.
 struct Running(Option<tokio::runtime::Runtime>);
 
 impl Drop for Running {
@@ -225,7 +225,7 @@ impl Drop for Running {
     }
 }
 
-/// Asks until there is an answer.
+/// Polls until `ask` returns a value.
 async fn until<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let wait = async {
         loop {

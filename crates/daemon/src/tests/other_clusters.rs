@@ -22,7 +22,7 @@ async fn a_node_keeps_its_jobs_when_a_new_cluster_replaces_its_own() {
     let (first, state) = (a.kill(), scene.directory.path().join("A"));
     std::fs::remove_dir_all(state).unwrap();
 
-    // The first node is installed anew.
+    // The first node is reinstalled.
     let a = scene.daemon("A", Some(first), Way::Create { prefixes: Vec::new() }).await;
     let refused = until(async || match b.run("more", "prog", "B").await {
         Err(ClientError::Api(error)) if error.message.contains("belongs to cluster") => Some(error),

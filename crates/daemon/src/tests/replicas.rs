@@ -1,11 +1,11 @@
-//! A directory on several nodes, whose members of an etcd are real.
+//! A replicated store, with real etcd members.
 
 use super::*;
 use crate::peer::protocol::Door;
 use crate::peer::{Peers, Trust};
 
 impl Daemon {
-    /// The nodes that keep the directory, as `migd nodes` shows them.
+    /// The nodes that hold a replica, as `migd nodes` shows them.
     async fn directory_nodes(&self) -> Vec<String> {
         let list: NodeList = self.client.ask(&DaemonRequest::Nodes).await.unwrap();
         list.nodes.into_iter().filter(|node| node.directory).map(|node| node.name).collect()
@@ -51,13 +51,13 @@ async fn a_directory_outlives_each_of_its_nodes() {
     let [a, b, c] = started;
     assert_eq!(a.jobs().await.jobs.len(), 2);
 
-    // One is gone for ever, and another takes its place.
+    // One node is permanently lost, and another replaces it.
     let d = scene.join("D", &a, token).await;
     d.sees_directory_on(&["A", "B", "C"]).await;
-    // It asks them, and what it writes is checked.
+    // D has no replica, so it can't connect to etcd, and its writes are authorized.
     let peers = || Peers::new("D", Trust::load(d.paths.root()).unwrap());
     let refused = peers().ask::<()>(a.peer, &PeerRequest::Replica { door: Door::Clients }).await.unwrap_err();
-    assert!(refused.to_string().contains("only nodes that keep the directory"), "{refused}");
+    assert!(refused.to_string().contains("only nodes with a store replica"), "{refused}");
     let write = Transaction::default().put("replicas", Vec::new());
     let write = PeerRequest::SharedDirectory(DirectoryRequest::Transact(write));
     let refused = peers().exchange::<DirectoryReply>(a.peer, &write, PATIENCE).await.unwrap().unwrap_err();
@@ -73,10 +73,10 @@ async fn a_directory_outlives_each_of_its_nodes() {
     let e = scene.join("E", &c, d.token(None).await).await;
     e.sees_directory_on(&["A", "C", "D"]).await;
 
-    // One that keeps the directory can be sent away, though it has had the authority's key.
+    // A node with a replica can be expelled, although it has the CA key.
     let request = DaemonRequest::Membership(MembershipRequest::Expel { node: "C".into() });
     let refused = e.client.ask::<Expelled>(&request).await.unwrap_err().to_string();
-    assert!(refused.contains("has the key of the cluster's authority"), "{refused}");
+    assert!(refused.contains("has the CA key"), "{refused}");
     let forged = identity::authority::Authority::load(&c.paths.root().join("identity")).unwrap().unwrap();
     let a = scene.daemon("A", Some(first), Way::Create { prefixes: Vec::new() }).await;
     until(async || d.client.ask::<Expelled>(&request).await.ok()).await;

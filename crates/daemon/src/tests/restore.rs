@@ -1,4 +1,4 @@
-//! Directories that come back from a copy, while jobs run.
+//! Restoring the store from a backup while jobs run.
 
 use super::*;
 use crate::restore;
@@ -8,7 +8,7 @@ impl Daemon {
         self.client.ask(&DaemonRequest::Backup).await.unwrap()
     }
 
-    /// Waits until this node asks that daemon for the directory. Listings don't tell: the nodes answer them without one.
+    /// Waits until this node uses the store at `place`. Listings don't show that, because they work without the store.
     async fn finds_directory_at(&self, place: SocketAddr) {
         until(async || {
             let status: DaemonStatus = self.client.ask(&DaemonRequest::Status).await.ok()?;
@@ -37,13 +37,13 @@ async fn a_directory_comes_back_on_another_node() {
     b.run("moves", "prog", "B").await.unwrap();
     b.run("ends", "prog", "B").await.unwrap();
     let copy = a.backup().await;
-    // The copy is older than all this.
+    // The backup predates these changes.
     assert!(matches!(b.move_job("moves", "C").await, MoveEvent::Done(_)));
     let later = c.run("later", "prog", "C").await.unwrap();
     b.kill_job("ends", 15).await.unwrap();
     until(async || b.jobs().await.jobs.iter().all(|job| job.name != "ends" || job.exit.is_some()).then_some(())).await;
 
-    // The node that had the directory is gone, and another takes over.
+    // The store's node is lost, and another takes over.
     let former = a.kill();
     let error = restore(b.paths.root(), &copy).await.unwrap_err();
     assert!(format!("{error:#}").contains("stop the daemon first"), "{error:#}");
@@ -53,13 +53,13 @@ async fn a_directory_comes_back_on_another_node() {
     c.finds_directory_at(place).await;
     let all = places(&[("stays", "B"), ("moves", "C"), ("later", "C")]);
     until(async || (b.running().await == all && c.running().await == all).then_some(())).await;
-    // No address is given out twice, and the names of ended jobs are free.
+    // No address is assigned twice, and the names of exited jobs are free.
     let new = c.run("ends", "prog", "C").await.unwrap();
     assert!(b.jobs().await.jobs.iter().filter(|job| job.address == new.address && job.exit.is_none()).count() == 1);
     assert_ne!(new.address, later.address);
     let _d = scene.join("D", &b, b.token(None).await).await;
 
-    // The former node comes back and gives way.
+    // The previous store's node returns and retires its store.
     let a = scene.daemon("A", Some(former), Way::Create { prefixes: Vec::new() }).await;
     a.finds_directory_at(place).await;
     until(async || (a.running().await == b.running().await).then_some(())).await;
@@ -73,8 +73,8 @@ async fn a_copy_of_another_cluster_is_refused() {
     let _ = a.kill();
     let state = scene.directory.path().join("A");
     let error = restore(&state, &copy).await.unwrap_err().to_string();
-    assert!(error.contains("the copy is of cluster"), "{error}");
+    assert!(error.contains("the backup is of cluster"), "{error}");
     let newer = Backup { format: BACKUP_FORMAT + 1, release: "9.9".into(), ..copy };
     let error = restore(&state, &newer).await.unwrap_err().to_string();
-    assert!(error.contains("release 9.9"), "{error}");
+    assert!(error.contains("migd 9.9"), "{error}");
 }

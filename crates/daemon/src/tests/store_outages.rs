@@ -24,7 +24,7 @@ async fn jobs_survive_a_rollback_of_the_store() {
     until(async || a.job("old").await.filter(|job| job.node == "A")).await;
     let next = a.run("next", "prog", "B").await.unwrap();
     assert!(next.address != started.address && next.address != old.address);
-    // Until then only its node knows it.
+    // Until its record is restored, only its own node knows the job.
     until(async || a.client.ask::<JobInspection>(&DaemonRequest::Inspect { job: "new".into() }).await.ok()).await;
     let MoveEvent::Done(MoveOutcome::Moved(_)) = a.move_job("new", "A").await else { panic!("moved") };
 }
@@ -40,7 +40,7 @@ async fn a_job_keeps_running_if_its_record_vanishes_during_a_migration() {
         let done = peers.exchange::<DirectoryReply>(a.peer, &PeerRequest::Directory(delete), STEP * 1000).await;
         assert!(matches!(done, Ok(Ok(DirectoryAnswer::Transact(Outcome::Done(_))))), "{done:?}");
     };
-    // Nobody waits for the end of the move.
+    // The migration never finishes, so don't wait for it.
     let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "A")).await;
     let shim = a.paths.job(&job.id).socket();
     until(async || shim.exists().then_some(())).await;
@@ -77,7 +77,7 @@ async fn a_stuck_migration_is_resolved_once_the_target_withdraws() {
     assert_eq!(resolve("old", Some("C")).await.unwrap(), "B");
     assert_eq!(kind(resolve("old", None).await.unwrap_err()), ErrorKind::Conflict, "it runs");
 
-    // The target's word is enough.
+    // The target's promise is enough.
     let (c, _served) = scene.start("C", Some(at), Way::Join(peer));
     until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
 
@@ -104,7 +104,7 @@ async fn a_job_that_runs_on_the_target_stays_there_after_a_store_rollback() {
         scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await
     };
     let a = restart(a, &file, &copy).await;
-    // The move needs the directory, which B finds again after a moment.
+    // The migration needs the store, to which B reconnects after a moment.
     until(async || b.run("probe", "prog", "B").await.ok()).await;
     let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "C")).await;
     until(async || c.paths.job(&job.id).begun(2).exists().then_some(())).await;

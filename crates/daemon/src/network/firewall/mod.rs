@@ -1,9 +1,8 @@
-//! Finds the rules of this machine's firewall that drop the packets of a job.
+//! Finds the rules of this machine's firewall that drop a job's packets.
 //!
-//! The rules come from `nft -j list ruleset`, which also lists those that iptables has made through nftables. They are
-//! followed for the packets that a job's connections consist of. A rule may ask for what isn't known here, such as a
-//! port: it is taken to let nothing pass and to drop nothing, so a finding means that packets are dropped unless such a
-//! rule accepts them.
+//! The rules come from `nft -j list ruleset`, which includes those that iptables-nft created. They are evaluated for
+//! the typical packets of a job's connections. A rule that matches on something unknown, such as a port, is skipped. A
+//! finding therefore means that packets are dropped unless such a rule accepts them.
 
 use std::cell::Cell;
 use std::io;
@@ -14,23 +13,23 @@ use api::Finding;
 use node_net::node_settings::Firewall;
 use serde_json::Value;
 
-/// Jumps between chains that are followed; the kernel allows 16.
+/// Maximum depth of jumps between chains, as in the kernel.
 const DEPTH_MAX: usize = 16;
 
 /// A rule that drops packets of jobs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
-    /// The rule, what doesn't work because of it, and what helps.
+    /// The rule, its effect, and the remedy.
     pub finding: Finding,
-    /// Connections of all clients break or hang, for certain: no rule before it could accept some of them.
+    /// Whether all client connections are certain to fail, because no earlier rule could accept any of them.
     pub breaks_connections: bool,
 }
 
-/// The rules of this machine that drop packets of the job with this address. `uplinks` are the devices through which its
-/// clients come. None if nftables isn't installed.
+/// The rules that drop packets of the job with this address, whose clients arrive on `uplinks`. Empty if nftables isn't
+/// installed.
 ///
 /// # Errors
-/// `nft` fails, or writes something else than rules.
+/// If `nft` fails or its output can't be parsed.
 pub fn obstacles(address: IpAddr, uplinks: &[String], firewall: Firewall) -> io::Result<Vec<Obstacle>> {
     let output = match Command::new("nft").args(["-j", "list", "ruleset"]).output() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -51,7 +50,7 @@ fn obstacles_in(ruleset: &Value, address: IpAddr, uplinks: &[String], firewall: 
         for chain in ruleset.chains_at(packet.hook, address) {
             let Some(cause) = ruleset.drops(chain, &packet) else { continue };
             let what = format!("{cause} drops packets of jobs");
-            // One rule is one finding, whatever else it drops.
+            // Report each rule once, even if it drops several kinds of packets.
             if !obstacles.iter().any(|known| known.finding.what == what) {
                 let finding = Finding::new(what, packet.what.clone(), ruleset.remedy(chain, &packet));
                 let breaks_connections = packet.is_of_clients && !ruleset.has_doubts.get();
@@ -62,23 +61,23 @@ fn obstacles_in(ruleset: &Value, address: IpAddr, uplinks: &[String], firewall: 
     obstacles
 }
 
-/// A packet of a job's connection, as far as it is known.
+/// The known properties of a packet of a job's connection.
 #[derive(Debug)]
 struct Packet {
-    /// What doesn't work without it.
+    /// The effect of dropping the packet, for messages.
     what: String,
     hook: &'static str,
     received_by: Option<String>,
     sent_by: Option<String>,
     source: Option<IpAddr>,
     destination: Option<IpAddr>,
-    /// What connection tracking says of it.
+    /// The packet's conntrack state.
     state: &'static str,
-    /// Whether no connection of clients elsewhere works without it.
+    /// Whether every connection from a remote client depends on such packets.
     is_of_clients: bool,
 }
 
-/// The packets that pass this machine's rules.
+/// The kinds of job packets that traverse this machine's firewall.
 fn packets(address: IpAddr, uplinks: &[String], firewall: Firewall) -> Vec<Packet> {
     let tun = || Some("mig0".to_owned());
     let to_job = |what: &str, hook, received_by, sent_by, state| Packet {
@@ -103,10 +102,10 @@ fn packets(address: IpAddr, uplinks: &[String], firewall: Firewall) -> Vec<Packe
             packets.extend([
                 to_job("clients can't reach", "prerouting", uplink(), None, "new"),
                 to_job("clients can't reach", "forward", uplink(), tun(), "new"),
-                from_job("clients get no answers from", "prerouting", tun(), None),
-                from_job("clients get no answers from", "forward", tun(), uplink()),
+                from_job("clients get no replies from", "prerouting", tun(), None),
+                from_job("clients get no replies from", "forward", tun(), uplink()),
                 to_job(
-                    "connections may hang whose answers take another way than through this node, to",
+                    "connections may hang if their replies bypass this node, to",
                     "forward",
                     uplink(),
                     tun(),
@@ -117,12 +116,12 @@ fn packets(address: IpAddr, uplinks: &[String], firewall: Firewall) -> Vec<Packe
     }
     packets.extend([
         to_job("programs on this node can't reach", "output", None, tun(), "new"),
-        from_job("programs on this node get no answers from", "input", tun(), None),
+        from_job("programs on this node get no replies from", "input", tun(), None),
     ]);
     packets
 }
 
-/// What is known of a rule's condition.
+/// The result of evaluating a rule's condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Truth {
     Yes,
@@ -153,18 +152,18 @@ impl Truth {
     }
 }
 
-/// How a chain ends for a packet.
+/// The result of evaluating a chain for a packet.
 enum End {
     Accepted,
-    /// By this rule.
+    /// Dropped by the described rule.
     Dropped(String),
-    /// The chain has no say.
+    /// The chain returned without a verdict.
     Returned,
 }
 
 struct Ruleset<'a> {
     objects: &'a [Value],
-    /// Whether a rule was met of which it isn't known here whether it accepts the packet.
+    /// Whether a rule that might accept the packet could not be evaluated.
     has_doubts: Cell<bool>,
 }
 
@@ -183,12 +182,12 @@ impl<'a> Ruleset<'a> {
         })
     }
 
-    /// What drops the packet in a chain at a hook, if anything does.
+    /// The rule or policy of a base chain that drops the packet, if any.
     fn drops(&self, chain: &Value, packet: &Packet) -> Option<String> {
         match self.walk(chain, packet, 0) {
             End::Accepted => None,
             End::Dropped(cause) => Some(cause),
-            // A policy for packets that connection tracking can't place is that for all.
+            // A drop policy is reported for the valid packets, so don't report it again for invalid ones.
             End::Returned if chain["policy"] == "drop" && packet.state != "invalid" => {
                 Some(format!("the policy of {}", name(chain)))
             }
@@ -221,10 +220,10 @@ impl<'a> Ruleset<'a> {
                             break;
                         }
                     },
-                    // These only note something.
+                    // These statements don't affect the verdict.
                     "counter" | "log" | "comment" | "mangle" | "notrack" => continue,
                     "accept" | "drop" | "reject" | "jump" | "goto" | "return" => statement,
-                    // A condition that isn't known here, such as a limit or a match of iptables.
+                    // An unsupported statement, such as a limit or an iptables match.
                     _ => {
                         self.has_doubts.set(true);
                         break;
@@ -239,7 +238,7 @@ impl<'a> Ruleset<'a> {
         End::Returned
     }
 
-    /// Carries a verdict out; `None` if the next rule follows.
+    /// Applies a verdict. Returns `None` if evaluation continues with the next rule.
     fn follow(&self, verdict: &Value, chain: &Value, rule: &Value, packet: &Packet, depth: usize) -> Option<End> {
         let (kind, content) = verdict.as_object()?.iter().next()?;
         let target = || {
@@ -279,7 +278,7 @@ impl<'a> Ruleset<'a> {
             .find_map(|(key, verdict)| (self.contains(key, &value, rule) == Truth::Yes).then_some(verdict))
     }
 
-    /// Whether a value is what a rule names: a value, a list, a set, a prefix or a range.
+    /// Whether `value` matches a rule's operand: a value, a list, a set, a prefix or a range.
     fn contains(&self, named: &Value, value: &str, rule: &Value) -> Truth {
         match named {
             Value::String(text) => match text.strip_prefix('@') {
@@ -320,7 +319,7 @@ impl<'a> Ruleset<'a> {
         }
     }
 
-    /// Rules that let jobs' packets pass, where the firewall's owner expects them.
+    /// Commands that accept job traffic, in the chain where the firewall's manager expects custom rules.
     fn remedy(&self, chain: &Value, packet: &Packet) -> String {
         let has_chain =
             |name: &str| self.all("chain").any(|other| other["table"] == chain["table"] && other["name"] == name);
@@ -352,7 +351,7 @@ fn name(chain: &Value) -> String {
     format!("chain {} in table {} {}", text("name"), text("family"), text("table"))
 }
 
-/// What a rule asks about the packet; `None` if that isn't known here.
+/// The packet's value for the left side of a match; `None` if it is unknown.
 fn look_up(left: &Value, packet: &Packet) -> Option<String> {
     let (kind, content) = left.as_object()?.iter().next()?;
     let key = content["key"].as_str().or_else(|| content["field"].as_str())?;

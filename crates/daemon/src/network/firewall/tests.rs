@@ -57,7 +57,7 @@ fn the_rule_that_drops_is_named() {
         ["rule 1 of chain forward in table inet t drops packets of jobs"]
     );
 
-    // By way of another chain, a set and a map.
+    // Through a jump to another chain, a set and a verdict map.
     let destination = json!({"payload": {"protocol": "ip", "field": "daddr"}});
     let jump = json!([{"jump": {"target": "more"}}]);
     let reject = json!([is(destination.clone(), json!("@jobs")), {"reject": null}]);

@@ -1,7 +1,8 @@
-//! Which volume a directory of this node is, and which of its directories are stale copies.
+//! Maps a host directory to its volume, and detects directories that are stale copies.
 //!
-//! The directory's mark names its volume. A directory without one is taken for the volume that has its path and no job, so that a job
-//! which is started on another node finds its data. If a job uses that volume, the directory becomes a volume of its own.
+//! A directory's mark names its volume. An unmarked directory is assumed to be the unused volume with the same path, so
+//! that a job started on another node finds its data. If a job uses that volume, the directory becomes a separate
+//! volume.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,13 +17,14 @@ use crate::migration::obstacles::quoted;
 use crate::node::Node;
 use crate::storage::copies;
 
-/// Held while a directory is looked up and recorded, so that two commands don't make two volumes of it.
+/// Held while a directory is looked up and recorded, so that concurrent commands don't create two volumes for it.
 static LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// The volume of a job that is to start with this directory. A new one is recorded, and its directory is created for `user` if need be.
+/// The volume for a new job's directory. If there is none, records a new one, and creates the directory for `user` if
+/// necessary.
 ///
 /// # Errors
-/// When the directory overlaps another volume, is a stale copy of none, or could be one of several volumes.
+/// If the directory overlaps another volume, is a stale copy of an unknown volume, or matches several volumes.
 pub async fn find(
     node: &Arc<Node>,
     path: &str,
@@ -71,10 +73,10 @@ pub async fn find(
 /// The volume that a directory becomes for a job that is using it already.
 ///
 /// # Errors
-/// When the directory is missing, overlaps another volume, or is a stale copy.
+/// If the directory is missing, overlaps another volume, or is a stale copy.
 pub async fn of_running_job(node: &Arc<Node>, path: &str) -> Result<VolumeRecord, ApiError> {
     if !Path::new(path).is_dir() {
-        return Err(ApiError::new(ErrorKind::Conflict, format!("{path} is no directory on node {}", node.name)));
+        return Err(ApiError::new(ErrorKind::Conflict, format!("{path} is not a directory on node {}", node.name)));
     }
     let (mut same_path, mark) = look_up(node, path).await?;
     let Some(stored) = take_own(node, &mut same_path, mark.as_ref()) else { return new(node, path) };
@@ -89,10 +91,10 @@ pub async fn of_running_job(node: &Arc<Node>, path: &str) -> Result<VolumeRecord
     Ok(stored.record.moved_to(&node.name))
 }
 
-/// The stale copies on this node, which a job that is to start must not see.
+/// The stale copies on this node, which must be hidden from a new job.
 ///
 /// # Errors
-/// When the job's working directory or one of its arguments lies in one, or in any directory that is marked as stale.
+/// If the job's working directory or one of its arguments lies in one, or in any directory that is marked as stale.
 pub async fn stale_copies(
     node: &Arc<Node>,
     request: &RunRequest,
@@ -110,7 +112,8 @@ pub async fn stale_copies(
             let root: PathBuf = path.components().take(depth + 1).collect();
             (root.is_dir() && (mark.state != CopyState::Complete || stale.contains(&root))).then_some(root)
         };
-        // An argument on a file server that doesn't respond must not hang the start. A stale volume there is hidden all the same.
+        // An argument on a file server that doesn't respond must not hang the start. A stale volume there is hidden all
+        // the same.
         let remote = volumes::remote_mounts().unwrap_or_default();
         let local = named.into_iter().filter(|path| !remote.iter().any(|mount| path.starts_with(mount)));
         let named = local.filter_map(|path| path.ancestors().find_map(|above| above.canonicalize().ok()));
@@ -155,7 +158,7 @@ fn take_own(node: &Node, volumes: &mut Vec<StoredVolume>, mark: Option<&Mark>) -
     marked.or_else(current).map(|index| volumes.swap_remove(index))
 }
 
-/// Refuses a copy that was left by a volume without a record, such as a job of release 0.2.
+/// Refuses a stale or partial copy whose volume has no record, such as one left by a job of release 0.2.
 fn refuse_orphan(node: &Node, path: &str, mark: Option<&Mark>, allow_stale_ms: Option<u64>) -> Result<(), ApiError> {
     let Some(mark) = mark.filter(|mark| mark.state != CopyState::Complete) else { return Ok(()) };
     let since_ms = mark.since.filter(|_| mark.state == CopyState::Stale).map(volumes::Time::unix_ms);

@@ -20,7 +20,7 @@ use crate::storage::send::{self, Departure};
 /// Makes this node's copy of a volume the current one, and returns the record that says so.
 ///
 /// # Errors
-/// When the current copy can't be had, and this node has no stale one of at most the allowed age.
+/// If the current copy can't be had, and this node has no stale one of at most the allowed age.
 pub async fn make_current(
     node: &Arc<Node>,
     stored: StoredVolume,
@@ -44,7 +44,7 @@ pub async fn make_current(
                 return Err(obstacles::into_error(&format!("can't copy volume {name} from node {holder}"), &obstacles));
             }
             Err(error) => {
-                format!("the current copy of volume {name} is on node {holder} and can't be had ({})", error.message)
+                format!("the current copy of volume {name} is on node {holder} and is unavailable ({})", error.message)
             }
         }
     };
@@ -84,7 +84,7 @@ pub fn allow_stale(
 ) -> Result<(), ApiError> {
     let Some(age_ms) = since_ms.map(|since_ms| unix_ms().saturating_sub(since_ms)) else {
         return Err(ApiError::new(ErrorKind::Conflict, format!("{situation}, and node {node} has no complete copy"))
-            .hint("`migd volume ls` shows which nodes have copies; `migd volume rm` gives the volume up"));
+            .hint("`migd volume ls` shows which nodes have copies; `migd volume rm` removes the volume"));
     };
     if allowed_ms.is_some_and(|allowed_ms| age_ms <= allowed_ms) {
         return Ok(());
@@ -99,7 +99,8 @@ pub fn allow_stale(
         .hint(format!("to start on that copy and lose all later changes, add: --allow-stale {enough}")))
 }
 
-/// Records which other nodes see a directory volume on shared storage, so that its job can restart there after this node is lost.
+/// Records which other nodes see a directory volume on shared storage, so that its job can restart there after this
+/// node is lost.
 pub async fn find_sharing(node: &Arc<Node>, volume: &mut VolumeRecord) {
     let Some(path) = volume.directory().map(std::path::PathBuf::from) else { return };
     for member in node.members.all().into_iter().filter(|member| member.is_alive() && member.record.name != node.name) {
@@ -127,10 +128,11 @@ async fn request(node: &Node, volume: &VolumeRecord) -> Result<Vec<Obstacle>, Ap
     Ok(node.peers.ask_patiently(holder.peer, &request).await?)
 }
 
-/// Sends this node's current copy of a volume to another node, which has it from then on. Returns why it can't go there.
+/// Sends this node's current copy of a volume to another node, whose copy then becomes the current one. Returns the
+/// obstacles, if any.
 ///
 /// # Errors
-/// When this node doesn't have the current copy.
+/// If this node doesn't have the current copy.
 pub async fn send(node: &Arc<Node>, id: &str, target: &NodeAddress) -> Result<Vec<Obstacle>, ApiError> {
     let missing = || ApiError::new(ErrorKind::NotFound, format!("node {} doesn't have it", node.name));
     let stored = list(&node.store)

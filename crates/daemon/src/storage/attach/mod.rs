@@ -1,7 +1,7 @@
 //! Gives a job its volumes.
 //!
-//! [`resolve`] finds or creates the volumes and brings their current copies to this node, before the job has a record. [`claim`] then
-//! writes the job into each volume's record, by a compare-and-swap on what `resolve` has read.
+//! [`resolve`] finds or creates the volumes and brings their current copies to this node, before the job has a record.
+//! [`claim`] then writes the job into each volume's record, by a compare-and-swap on what `resolve` has read.
 //!
 //! | module | what |
 //! | --- | --- |
@@ -29,7 +29,7 @@ use crate::jobs::restart_record::Restart;
 use crate::node::Node;
 use crate::store::handle::Store;
 
-/// Most mounts of a job: its volumes are written in one transaction.
+/// Maximum number of mounts of a job, whose volumes must fit into one transaction.
 const MOUNTS_MAX: usize = 64;
 /// The smallest and the largest file system of a managed volume. Its image is sparse.
 pub const SIZE_BYTES: std::ops::RangeInclusive<u64> = (16 << 20)..=(8 << 40);
@@ -50,7 +50,7 @@ pub struct Resolved {
 /// Finds or creates the volumes of a job that is to start as `user`, and brings them to this node.
 ///
 /// # Errors
-/// When the request is invalid, a volume is in use, or its current copy can't be had.
+/// If the request is invalid, a volume is in use, or its current copy can't be had.
 pub async fn resolve(node: &Arc<Node>, request: &StorageRequest, user: Option<&User>) -> Result<Resolved, ApiError> {
     let mut resolved = Resolved::default();
     (resolved.storage.ship, resolved.storage.close_sockets) = (request.ship, request.close_sockets.clone());
@@ -99,7 +99,7 @@ pub async fn resolve(node: &Arc<Node>, request: &StorageRequest, user: Option<&U
     Ok(resolved)
 }
 
-/// Makes a job the user of the resolved volumes.
+/// Records the job as the user of the resolved volumes.
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] when another job was faster.
@@ -130,10 +130,10 @@ pub async fn with_directories(node: &Arc<Node>, job: &LocalJob, paths: &[String]
     Ok(storage)
 }
 
-/// Makes `storage` that of a running job. It has the job's present mounts, and perhaps further volumes.
+/// Records `storage` as a running job's storage. It has the job's current mounts, and possibly additional volumes.
 ///
 /// # Errors
-/// When another job has taken one of them, or the store doesn't respond.
+/// If another job has taken one of them, or the store doesn't respond.
 pub async fn record(node: &Arc<Node>, job: &LocalJob, storage: &JobStorage) -> Result<(), ApiError> {
     let before = job.storage();
     if *storage == before {
@@ -182,7 +182,7 @@ pub async fn for_restore(
     claim(&node.store, resolved, job).await
 }
 
-/// Writes the records of a running job's volumes again, into a store that has lost the job's.
+/// Rewrites the records of a running job's volumes, after the store has lost the job's record.
 pub async fn restore_records(store: &Store, node_name: &str, job: &LocalJob) {
     let storage = job.storage();
     for volume in storage.volumes() {
@@ -199,16 +199,16 @@ pub async fn restore_records(store: &Store, node_name: &str, job: &LocalJob) {
 /// Creates a managed volume on this node.
 ///
 /// # Errors
-/// When the name is invalid or taken, or the image can't be formatted.
+/// If the name is invalid or taken, or the image can't be formatted.
 pub async fn create(node: &Arc<Node>, name: &str, size_bytes: Option<u64>) -> Result<StoredVolume, ApiError> {
     let others = list(&node.store).await?;
     if others.iter().any(|other| other.record.name() == name) {
-        return Err(ApiError::new(ErrorKind::Conflict, format!("there is a volume {name} already"))
+        return Err(ApiError::new(ErrorKind::Conflict, format!("volume {name} already exists"))
             .hint("`migd volume ls` lists the volumes"));
     }
     let size_bytes = match size_bytes {
         Some(size) if SIZE_BYTES.contains(&size) => size,
-        Some(_) => return Err(invalid("a volume has 16M to 8T")),
+        Some(_) => return Err(invalid("a volume's size must be between 16M and 8T")),
         None => blocking(node, |node| node.storage.own_space())
             .await?
             .total_bytes
@@ -246,15 +246,15 @@ pub fn volumes_mut(storage: &mut JobStorage) -> impl Iterator<Item = &mut Volume
 /// All volumes of the cluster.
 ///
 /// # Errors
-/// When the store doesn't respond.
+/// If the store doesn't respond.
 pub async fn list(store: &Store) -> Result<Vec<StoredVolume>, ApiError> {
     store.cluster()?.volumes().await.map_err(|error| store.report_error(error))
 }
 
-/// The name of the job that uses a volume.
+/// The record of the job that uses a volume, if any.
 ///
 /// # Errors
-/// When the store doesn't respond.
+/// If the store doesn't respond.
 pub async fn user_of(store: &Store, volume: &VolumeRecord) -> Result<Option<cluster_addr::JobRecord>, ApiError> {
     let Some(job) = &volume.job else { return Ok(None) };
     store.cluster()?.job(job).await.map_err(|error| store.report_error(error))
@@ -272,13 +272,13 @@ pub async fn refuse_if_used(store: &Store, volume: &VolumeRecord) -> Result<(), 
     };
     let message = format!("volume {} is in use by job {} {place}", volume.name(), job.name);
     Err(ApiError::new(ErrorKind::Conflict, message)
-        .hint(format!("a volume has one job at a time; to end that one: migd {end} {}", job.name)))
+        .hint(format!("only one job can use a volume at a time; to stop that job: migd {end} {}", job.name)))
 }
 
-/// Runs work on files on a thread that may block.
+/// Runs file operations on a blocking thread.
 ///
 /// # Errors
-/// The work's, with the node's name.
+/// The error of `work`, prefixed with the node's name.
 pub async fn blocking<T: Send + 'static>(
     node: &Arc<Node>,
     work: impl FnOnce(&Node) -> Result<T, StorageError> + Send + 'static,
@@ -306,7 +306,8 @@ async fn adopt(node: &Arc<Node>, volume: &VolumeRecord) -> Result<(), ApiError> 
     .await
 }
 
-/// The mounts with their paths as the kernel shows them, outer ones first. A directory within another that is given adds nothing.
+/// Canonicalizes the mounts' paths and sorts outer mounts first. Drops a directory that is nested in another given
+/// directory.
 fn normalize(paths: &StatePaths, mounts: &[Mount<Wanted>]) -> Result<Vec<Mount<Wanted>>, ApiError> {
     if mounts.len() > MOUNTS_MAX {
         return Err(invalid(format!(
@@ -337,7 +338,7 @@ fn normalize(paths: &StatePaths, mounts: &[Mount<Wanted>]) -> Result<Vec<Mount<W
         is_plain(inner) && is_plain(outer) && Path::new(&inner.target).starts_with(&outer.target)
     });
     match normal.windows(2).find(|pair| pair[0].target == pair[1].target) {
-        Some(pair) => Err(invalid(format!("two things are to be mounted on {}", pair[0].target))),
+        Some(pair) => Err(invalid(format!("two mounts have the same target {}", pair[0].target))),
         None => Ok(normal),
     }
 }
@@ -361,7 +362,7 @@ fn canonical(text: &str) -> Result<String, ApiError> {
     Ok(resolved)
 }
 
-/// Gives a volume that no job has used the files, the owner and the mode of the directory that it is about to cover, as Docker does.
+/// Initializes an unused volume with the files, owner and mode of the directory that it will cover, as Docker does.
 fn seed(root: &Root, covered: &Path, no_copy: bool, user: Option<(u32, u32)>) -> Result<(), StorageError> {
     if !root.is_empty()? {
         return Ok(());
@@ -387,7 +388,7 @@ fn seed(root: &Root, covered: &Path, no_copy: bool, user: Option<(u32, u32)>) ->
             }),
     };
     if let Err(source) = seeded {
-        // Part of the files must not pass for all of them at the next start.
+        // Otherwise the next start would mistake the partial copy for a complete one.
         root.clear(&volumes::Selection::all())?;
         return Err(StorageError::File { side: volumes::Side::Local, path: covered.to_owned(), source });
     }

@@ -1,4 +1,4 @@
-//! Directories that a job holds outside its volumes, and data directories that it has made no volume of.
+//! Plans the directories that a job uses outside its volumes, and detects data directories that should be volumes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -18,7 +18,8 @@ use crate::storage::paths;
 const SAMPLED_FILES: usize = 256;
 
 impl Planner {
-    /// A directory must exist at the target. If the job reads or watches it, it must have the same entries, unless it is the system's.
+    /// A directory must exist at the target. If the job reads or watches it, it must have the same entries, unless it
+    /// is the system's.
     pub(super) fn settle_directory(&mut self, Entry { path, usage, theirs, .. }: &Entry) -> Result<()> {
         match (usage, theirs.status.map(|status| status.kind)) {
             (Usage::HalfReadDirectory, _) => self.reasons.push(Reason::HalfReadDirectory(path.clone())),
@@ -52,7 +53,7 @@ impl Planner {
                 break;
             }
             let is_same = match (status.kind, theirs.get(file)) {
-                // An empty file in a working directory is no reason to stay.
+                // An empty file in the working directory is not an obstacle.
                 (FileKind::Regular, None) => *usage == Usage::WorkingDirectory && !status.holds_data(),
                 (FileKind::Regular, Some(theirs)) => theirs.size == status.size && self.transfer.is_equal(file)?,
                 (kind, theirs) => theirs.is_some_and(|theirs| theirs.kind == kind),
@@ -64,7 +65,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Refuses files that the job writes to and that stay, and copies that would leave part of the job's data behind.
+    /// Refuses written files that would not be copied, and copies that would leave part of the job's data behind.
     pub(super) fn refuse_data_directories(&mut self, copied: &[Entry], staying: &[Entry], stage: Stage) -> Result<()> {
         let is_data =
             |entry: &&Entry| entry.usage == Usage::Write || entry.usage == Usage::Append && !paths::is_log(&entry.path);
@@ -104,7 +105,8 @@ impl Planner {
         working.or(common.first()).map_or(outermost, |directory| directory).to_owned()
     }
 
-    /// A file beneath `directory` that looks like the job's data, that the job doesn't hold, and that the target doesn't have.
+    /// A file beneath `directory` that looks like the job's data, that the job doesn't hold, and that the target
+    /// doesn't have.
     fn first_left_behind(&mut self, directory: &Path, owner: u32) -> Result<Option<PathBuf>> {
         let Some(root) = self.node.open(&Location::directory(directory))? else { return Ok(None) };
         let files = root.scan(&Selection::all())?.into_iter().map(|item| (root.shown(&item.path), item.status));
@@ -127,7 +129,8 @@ impl Planner {
         status.holds_data() && is_jobs && !paths::is_runtime_file(file) && !paths::is_log(file)
     }
 
-    /// The entries of a directory that the plan says nothing about. Sockets belong to running programs, and don't count.
+    /// The entries of a directory that the plan doesn't cover. Sockets are ignored, because they belong to running
+    /// programs.
     fn unplanned(&self, directory: &Path, items: Vec<Item>) -> BTreeMap<PathBuf, Status> {
         let is_planned = |path: &PathBuf| {
             let leads_to = |held: &PathBuf| held.starts_with(path);

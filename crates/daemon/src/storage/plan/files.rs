@@ -12,7 +12,7 @@ use super::{Planner, Result, Stage};
 use crate::migration::obstacles::Reason;
 use crate::storage::paths;
 
-/// A held path that isn't on shared storage, as both nodes see it.
+/// A path that the job uses and that isn't on shared storage, with its status on both nodes.
 pub(super) struct Entry {
     pub path: PathBuf,
     pub usage: Usage,
@@ -22,16 +22,16 @@ pub(super) struct Entry {
     pub is_temporary: bool,
 }
 
-/// What happens to a regular file.
+/// The plan's decision for a regular file.
 enum Fate {
     Settled,
     Copied,
-    /// It is written, and nothing says that it may be copied.
+    /// The job writes to the file, and no option allows copying it.
     Stays,
 }
 
 impl Planner {
-    /// Settles the files that are new to the plan, or are used in a more demanding way.
+    /// Plans the files that are new to the plan, or are now used in a more demanding mode.
     pub(super) fn settle_files(&mut self, files: Vec<HeldFile>, stage: Stage) -> Result<()> {
         let entries = self.unshared(files)?;
         let (mut copied, mut staying, mut directories) = (Vec::new(), Vec::new(), Vec::new());
@@ -58,7 +58,7 @@ impl Planner {
         directories.iter().try_for_each(|entry| self.settle_directory(entry))
     }
 
-    /// Those of the files that need a decision.
+    /// The subset of `files` that needs a decision.
     fn unshared(&mut self, files: Vec<HeldFile>) -> Result<Vec<Entry>> {
         let mut usages: BTreeMap<PathBuf, Usage> = BTreeMap::new();
         let mut half_read = Vec::new();
@@ -70,7 +70,7 @@ impl Planner {
                 (Some((_, false)), Usage::HalfReadDirectory) => self.reasons.push(Reason::HalfReadDirectory(path)),
                 (Some(_), _) => {}
                 (None, _) => {
-                    // Such a directory is judged each time that it is seen.
+                    // A directory that is being read is checked again every time.
                     if usage == Usage::HalfReadDirectory {
                         half_read.push(path.clone());
                     } else {
@@ -135,7 +135,7 @@ impl Planner {
                 if may_copy && (theirs.status.is_none() || self.is_own_copy(entry)) {
                     return Ok(Fate::Copied);
                 }
-                // A log continues in the target's, which is created if need be.
+                // The job continues to append to the target's log file, which is created if necessary.
                 if theirs.status.is_some() && !is_regular {
                     self.note_conflict(path, Some(Conflict::Diverted(path.clone())));
                 } else {
@@ -144,7 +144,7 @@ impl Planner {
                 Fate::Settled
             }
             Usage::Append | Usage::Write if may_copy => Fate::Copied,
-            // The job may read this log or write at its offset, so it can't continue in the target's.
+            // The job may read this log or write at its offset, so it needs its own content on the target.
             Usage::Write if paths::is_system_log(path) => Fate::Copied,
             Usage::Append | Usage::Write => Fate::Stays,
             _ if *is_temporary => Fate::Copied,
@@ -181,7 +181,8 @@ impl Planner {
         Ok(is_alike && self.transfer.is_equal(path)?)
     }
 
-    /// Whether the target has a copy that this job has left there, or a temporary file that any job has left, and it is unchanged.
+    /// Whether the target has a copy that this job has left there, or a temporary file that any job has left, and it is
+    /// unchanged.
     fn is_own_copy(&self, Entry { path, theirs, is_temporary, .. }: &Entry) -> bool {
         own_mark(path, theirs).zip(theirs.status).is_some_and(|(mark, status)| {
             let is_left = mark.owner == self.job.id || *is_temporary && mark.state == CopyState::Stale;
@@ -189,8 +190,9 @@ impl Planner {
         })
     }
 
-    /// Plans to copy files of one directory. If another program has one of their paths, the job gets a private directory for its temporary
-    /// files: JVMs in different jobs have the same PID, for instance, and name a file after it.
+    /// Plans to copy files of one directory. If another program has one of their paths, the job gets a private
+    /// directory for its temporary files: JVMs in different jobs have the same PID, for instance, and name a file after
+    /// it.
     fn copy_files(&mut self, directory: &Path, entries: &[Entry], stage: Stage) -> Result<()> {
         let mut taken = None;
         for entry in entries.iter().filter(|_| !self.private.contains_key(directory)).collect::<Vec<_>>() {
@@ -270,7 +272,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Plans to create what the target lacks of a path.
+    /// Plans to create the components of a path that the target lacks.
     pub(super) fn ensure(&mut self, path: &Path, theirs: &Lookup) -> Result<()> {
         let conflict = self.transfer.plan_path(path, theirs)?;
         self.note_conflict(path, conflict);

@@ -1,7 +1,7 @@
 //! Decides what happens to each volume and file of a job that migrates, and carries that out.
 //!
-//! Everything that the job holds must be on proven shared storage, have equal content at the target, be copied, or be created there.
-//! Anything else is an obstacle. A dry run makes the same plan and stops there. All methods block.
+//! Everything that the job holds must be on proven shared storage, have equal content at the target, be copied, or be
+//! created there. Anything else is an obstacle. A dry run makes the same plan and stops there. All methods block.
 //!
 //! | module | what |
 //! | --- | --- |
@@ -26,34 +26,35 @@ use super::copies;
 use crate::ids;
 use crate::migration::obstacles::{Parties, Reason};
 
-/// Most rounds while the job runs.
+/// Maximum number of rounds while the job runs.
 const ROUNDS_MAX: u32 = 8;
 /// A round that reads less than this leaves little for the pause.
 const LITTLE_BYTES: u64 = 4 << 20;
-/// So does one that sends fewer files than this.
+/// A round that sends fewer files than this leaves little for the pause.
 const FEW_FILES: u64 = 100;
 /// If the rounds don't get shorter than this, the last one would outlast the target's wait for the paused job.
 const ROUND_MAX: Duration = Duration::from_secs(8);
 
 type Result<T> = std::result::Result<T, StorageError>;
 
-/// Whether the job still runs when files are settled.
+/// The stage of the migration in which files are planned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// It does.
+    /// The job is still running.
     Running,
-    /// It is paused, and the target has made its namespaces. Slow checks of files that the job doesn't hold are left out.
+    /// The job is paused, and the target has created its namespaces. Slow checks of files that the job doesn't use are
+    /// skipped.
     Paused,
 }
 
 /// The job whose files are planned.
 #[derive(Debug, Clone)]
 pub struct Subject {
-    /// Its id.
+    /// The job's full ID.
     pub id: String,
-    /// When it was started.
+    /// When the job was started.
     pub started: Time,
-    /// It and its nodes, for messages.
+    /// The names of the job and its nodes, for messages.
     pub parties: Parties,
 }
 
@@ -67,22 +68,23 @@ pub struct Planner {
     /// See [`Planner::file_plan`].
     plan: FilePlan,
     settled: BTreeSet<HeldFile>,
-    /// What the user should know.
+    /// Warnings for the user.
     pub notes: Vec<String>,
-    /// What the rounds have done before the pause, and in it.
+    /// Bytes sent before the pause, and during it.
     pub sent: [u64; 2],
     reasons: Vec<Reason>,
     /// The most demanding use of each path that has been settled.
     held: BTreeMap<PathBuf, Usage>,
     /// For each mount, whether directory offsets are valid at the target.
     keeps_offsets: BTreeMap<PathBuf, bool>,
-    /// Files with equal content, with their status before the comparison; none if that can't show a later change.
+    /// The files found equal on both nodes, with their status before the comparison; `None` if it is too recent to
+    /// reveal a later change.
     verified: HashMap<PathBuf, (Usage, Option<Status>)>,
     /// Files on shared storage that the job writes to.
     shared: Vec<PathBuf>,
-    /// Names of sockets that the job leaves behind.
+    /// The paths of bound Unix sockets, which are unlinked on the source at the commit.
     sockets: Vec<(PathBuf, Status)>,
-    /// Directories that the job gets a private one for at the target.
+    /// The directories that are replaced with private ones on the target.
     private: HashMap<PathBuf, Location>,
     /// The job's scratch directories on this node.
     scratch: Vec<Location>,
@@ -115,7 +117,7 @@ impl Planner {
         }
     }
 
-    /// Plans the job's volumes and these files of its.
+    /// Plans the job's volumes and `files`.
     pub fn plan(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
         let planned = self.plan_mounts().and_then(|()| self.settle_files(files, Stage::Running));
         self.conclude(planned)
@@ -127,7 +129,7 @@ impl Planner {
         self.conclude(planned)
     }
 
-    /// What the job's shim is told.
+    /// The plan as the job's shim needs it.
     pub fn file_plan(&self) -> FilePlan {
         let mut plan = self.plan.clone();
         plan.settled = self.settled.iter().cloned().collect();
@@ -135,12 +137,12 @@ impl Planner {
         plan
     }
 
-    /// Bytes by which the plan fills the target's disks.
+    /// The disk space that the plan needs on the target, in bytes.
     pub fn disk_bytes(&self) -> u64 {
         self.transfer.planned_bytes()
     }
 
-    /// Keeps other operations away from the volumes on this node until the plan is committed or aborted.
+    /// Locks the job's volumes on this node until the plan is committed or aborted.
     pub fn lock(&mut self) -> Vec<Obstacle> {
         let locks = self.storage.volumes().map(|volume| self.node.lock(&volume.id)).collect::<Result<_>>();
         let locked = locks.map(|locks| self.locks = locks);
@@ -205,7 +207,8 @@ impl Planner {
         let settled = self.settle_files(late, Stage::Paused);
         let mut obstacles = self.conclude(settled);
         if !obstacles.is_empty() {
-            // They weren't there when the plan was made. If they last, the next attempt is refused with their remedy.
+            // These obstacles appeared after planning. If they persist, the next attempt is refused with their
+            // remedies.
             obstacles.iter_mut().for_each(|obstacle| obstacle.transient = true);
             return obstacles;
         }
@@ -216,12 +219,12 @@ impl Planner {
         self.conclude(finished)
     }
 
-    /// The job runs at the target.
+    /// Completes the transfer, once the job runs on the target.
     pub fn commit(self) {
         for (path, before) in &self.sockets {
             let is_same = |now: Status| (now.device, now.inode) == (before.device, before.inode);
             if self.node.look_up(path).is_ok_and(|found| found.status.is_some_and(is_same)) {
-                // A name without a socket does no harm.
+                // A leftover socket file is harmless.
                 let _ = std::fs::remove_file(path);
             }
         }
@@ -231,7 +234,7 @@ impl Planner {
         }
     }
 
-    /// The job stays here.
+    /// Rolls the transfer back, because the job stays on this node.
     pub fn abort(self) {
         self.transfer.abort();
     }
@@ -262,7 +265,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Returns whether it is copied.
+    /// Plans a volume, and returns whether it is copied.
     fn plan_volume(&mut self, volume: &mut VolumeRecord) -> Result<bool> {
         let is_shared = match volume.directory().map(Path::new) {
             Some(path) => {
@@ -274,7 +277,7 @@ impl Planner {
         volume.set_shared(&self.job.parties.target, is_shared);
         if !is_shared {
             let location = copies::location(volume);
-            // Release 0.2 marked copies with the job's id.
+            // Release 0.2 marked copies with the job's ID.
             let conflict = self.transfer.plan_tree(&[&volume.id, &self.job.id], &location, &location)?;
             self.note_conflict(Path::new(volume.name()), conflict);
         }
@@ -288,7 +291,8 @@ impl Planner {
         format!("{}-{:016x}", self.job.id, u64::from_ne_bytes(random))
     }
 
-    /// A client of a network file system keeps written data until the file is closed, which happens here only after the commit.
+    /// Flushes written files on shared storage. A network file system caches writes until the file is closed, which
+    /// happens on the source only after the commit.
     fn flush_shared(&mut self) -> Result<()> {
         for path in self.shared.iter().filter(|path| !volumes::has_write_lease(path)) {
             let flushed = std::fs::File::open(path).and_then(|file| file.sync_data());

@@ -1,7 +1,7 @@
-//! This node's member of the etcd that has the directory, when the cluster's nodes run that ([`super::replicas`]).
+//! This node's etcd member, for a store that is replicated on the cluster's nodes ([`super::replicas`]).
 //!
-//! It is a process that ends with the daemon, and starts with it again. Its folder has its data, its log, the sockets on which it
-//! listens, and those behind which the other members are ([`doors`]).
+//! The member is a child process that stops and starts with the daemon. Its directory holds its data, its log, its
+//! listening sockets, and the [`proxies`] to the other members.
 
 pub mod proxies;
 
@@ -24,24 +24,24 @@ use crate::peer::protocol::Door;
 use crate::state_dir::write_json;
 use proxies::{Doors, socket};
 
-/// Debian's package `etcd-server` has it.
+/// The etcd server, from the Debian package `etcd-server`.
 const PROGRAM: &str = "etcd";
-/// The member's data.
+/// The member's data directory.
 const DATA: &str = "data";
-/// Its log, and how long that gets before it begins anew.
+/// The member's log, and the size above which it is deleted at the next start.
 const LOG: &str = "etcd.log";
 const LOG_MAX: u64 = 16 << 20;
-/// The nodes with members, as last seen: this node needs them when it starts, before it can ask for them.
+/// The cached list of nodes with members, which is needed at startup, before the store can be read.
 const KNOWN: &str = "members.json";
 
 /// Nodes by name, with the addresses of their daemons.
 pub type Daemons = BTreeMap<String, SocketAddr>;
 
-/// What this node has of the directory's etcd: nothing, or a member.
+/// Manages this node's etcd member, if it has one.
 #[derive(Debug)]
 pub struct EtcdMember {
     node: String,
-    /// This node's daemon.
+    /// This daemon's peer address.
     daemon: SocketAddr,
     folder: PathBuf,
     peers: Arc<Peers>,
@@ -59,20 +59,20 @@ struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Both fail only when it has ended by itself.
+        // These fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Whether this machine has the program.
+/// Whether etcd is in `PATH`.
 pub fn is_installed() -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|folder| folder.join(PROGRAM).is_file())
 }
 
 impl EtcdMember {
-    /// That of the node with this daemon, in this folder, if there is one.
+    /// Creates the manager for a member whose files are in `folder`. Starts nothing.
     pub fn new(node: &str, daemon: SocketAddr, folder: PathBuf, peers: Arc<Peers>) -> Self {
         Self { node: node.to_owned(), daemon, folder, peers, held: Mutex::default() }
     }
@@ -105,17 +105,17 @@ impl EtcdMember {
         self.start(&known, &[])
     }
 
-    /// Starts the member, and opens the ways to those of these nodes. `others` are the members that it joins; without any it is
-    /// the first of a new etcd. That counts only as long as it has no data.
+    /// Starts the member and the proxies to `daemons`. `others` are the members that it joins; if empty, it founds a
+    /// new etcd cluster. etcd ignores `others` once the member has data.
     ///
     /// # Errors
-    /// When the program can't be started.
+    /// If the program can't be started.
     pub fn start(&self, daemons: &Daemons, others: &[Replica]) -> anyhow::Result<()> {
         self.know(daemons)?;
         let mut held = self.held();
         held.process = None;
         kill_leftover(&self.folder);
-        // One that was killed leaves its sockets, and they would keep the next from starting.
+        // A killed member leaves its sockets behind, which would prevent the next one from binding them.
         for door in [Door::Members, Door::Clients] {
             let _ = fs::remove_file(self.folder.join(socket(&self.node, door)));
         }
@@ -139,7 +139,7 @@ impl EtcdMember {
         let clients = format!("unix://{}", socket(own, Door::Clients));
         command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
         command.args(["--auto-compaction-mode", "periodic", "--auto-compaction-retention", "1h"]);
-        // So that a busy machine doesn't look like a dead one.
+        // Generous timeouts, so that a busy machine isn't taken for a failed one.
         command.args(["--heartbeat-interval", "200", "--election-timeout", "2000"]);
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_")) {
             command.env_remove(name);
@@ -149,10 +149,10 @@ impl EtcdMember {
         Ok(command)
     }
 
-    /// Opens the ways to the members of these nodes, and closes those to others.
+    /// Updates the proxies and the cached member list to match `daemons`.
     ///
     /// # Errors
-    /// When something can't be written in the folder.
+    /// If the member's directory can't be written.
     pub fn know(&self, daemons: &Daemons) -> anyhow::Result<()> {
         let failed = || format!("can't write in {}", self.folder.display());
         fs::create_dir_all(&self.folder).with_context(failed)?;
@@ -162,10 +162,10 @@ impl EtcdMember {
         Ok(())
     }
 
-    /// Ends the member, and deletes all that it has.
+    /// Kills the member and deletes its files.
     ///
     /// # Errors
-    /// When its files can't be removed.
+    /// If its files can't be removed.
     pub fn delete(&self) -> anyhow::Result<()> {
         *self.held() = Held::default();
         match fs::remove_dir_all(&self.folder) {
@@ -177,7 +177,7 @@ impl EtcdMember {
     }
 }
 
-/// Ends a member that an earlier daemon has left behind.
+/// Kills a member that a previous daemon left running.
 pub fn kill_leftover(folder: &Path) {
     if !folder.exists() {
         return;
@@ -189,12 +189,12 @@ pub fn kill_leftover(folder: &Path) {
                 && link("exe").is_some_and(|program| program.file_name() == Some(OsStr::new(PROGRAM)))
         };
         let Some(pid) = i32::try_from(process).ok().filter(|_| is_ours()).map(sys::Pid::from_raw) else { continue };
-        // Looked at again, because the number may be another's by now.
+        // Check again after opening the pidfd, because the PID may have been reused.
         if let Ok(handle) = sys::process::pidfd_open(pid)
             && is_ours()
             && let Err(error) = sys::process::pidfd_send_signal(handle.as_fd(), nix::libc::SIGKILL)
         {
-            tracing::warn!(%error, process, "an earlier member of the directory's etcd can't be ended");
+            tracing::warn!(%error, process, "can't kill the etcd member of a previous daemon");
         }
     }
 }

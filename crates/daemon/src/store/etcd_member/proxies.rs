@@ -1,8 +1,8 @@
-//! The ways to the members of the directory's etcd, which have no ports.
+//! Proxies between the etcd members that the nodes run. The members have no TCP ports.
 //!
-//! A member listens on two Unix sockets, for the other members and for clients. Beside them are sockets of the same kind for each
-//! other member. There the daemon listens, and carries what is said to that member's daemon, over a connection like any
-//! other between nodes. So the same certificates count, and no firewall needs another rule.
+//! A member listens on two Unix sockets, one for other members and one for clients. For each remote member, the daemon
+//! listens on another Unix socket and forwards its connections to that member's daemon over an ordinary peer
+//! connection. The node certificates therefore apply, and firewalls need no additional rule.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,10 +20,10 @@ use super::{Daemons, EtcdMember};
 use crate::peer::protocol::{self, Door, PeerRequest};
 use crate::peer::{PeerStream, Peers};
 
-/// Pause after a connection that was not made.
+/// Delay after a failed connection.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The name of the socket of a node's member. What looks like a port is there because etcd wants one.
+/// The file name of a member's socket. It ends in a dummy port, because etcd requires one.
 pub(super) fn socket(node: &str, door: Door) -> String {
     match door {
         Door::Members => peer_url(node).trim_start_matches("unix://").to_owned(),
@@ -31,7 +31,7 @@ pub(super) fn socket(node: &str, door: Door) -> String {
     }
 }
 
-/// The sockets that stand for other members, by node.
+/// The proxy sockets for the other members, by node name.
 #[derive(Debug, Default)]
 pub(super) struct Doors(HashMap<String, Open>);
 
@@ -48,10 +48,10 @@ impl Drop for Open {
 }
 
 impl Doors {
-    /// Opens those that are missing and closes those that aren't needed any more. Returns whether that changed anything.
+    /// Starts missing proxies and stops obsolete ones. Returns whether anything changed.
     ///
     /// # Errors
-    /// When a socket can't be made.
+    /// If a socket can't be bound.
     pub(super) fn open(&mut self, own: &EtcdMember, daemons: &Daemons) -> io::Result<bool> {
         let before = self.0.len();
         self.0.retain(|name, open| daemons.get(name) == Some(&open.daemon));
@@ -61,7 +61,7 @@ impl Doors {
                 continue;
             }
             let path = own.folder.join(socket(name, Door::Members));
-            // One that an earlier daemon has left.
+            // A previous daemon may have left the socket behind.
             let _ = std::fs::remove_file(&path);
             let task = tokio::spawn(carry(UnixListener::bind(path)?, Arc::clone(&own.peers), daemon));
             self.0.insert(name.clone(), Open { daemon, task });
@@ -80,8 +80,8 @@ async fn carry(listener: UnixListener, peers: Arc<Peers>, daemon: SocketAddr) {
                 copy_bidirectional(&mut own, &mut theirs).await
             };
             if let Err(error) = carried.await {
-                tracing::debug!(%daemon, %error, "a connection between two members of the directory's etcd has ended");
-                // The member tries again at once.
+                tracing::debug!(%daemon, %error, "a connection between two etcd members has ended");
+                // Delay the close, because etcd reconnects immediately.
                 tokio::time::sleep(RETRY).await;
             }
         });
@@ -97,14 +97,15 @@ async fn connect(peers: &Peers, daemon: SocketAddr, door: Door) -> io::Result<Pe
 }
 
 impl EtcdMember {
-    /// Has another node speak to this node's member, if that keeps the directory too: nobody checks what is written there.
+    /// Forwards another node's connection to the local member. Only nodes with a replica may connect, because their
+    /// writes are not checked.
     ///
     /// # Errors
-    /// When the stream fails.
+    /// If the stream fails.
     pub async fn serve(&self, mut stream: PeerStream, door: Door) -> io::Result<()> {
         let refused = |kind, message: String| Reply::<()>::Error(ApiError::new(kind, message));
         if !stream.subject().is_some_and(|subject| self.held().doors.0.contains_key(&subject.node)) {
-            let message = "only nodes that keep the directory reach its etcd".to_owned();
+            let message = "only nodes with a store replica may connect to etcd".to_owned();
             return protocol::write(&mut stream, &refused(ErrorKind::Conflict, message)).await;
         }
         match UnixStream::connect(self.folder.join(socket(&self.node, door))).await {
@@ -113,7 +114,7 @@ impl EtcdMember {
                 copy_bidirectional(&mut stream, &mut member).await.map(drop)
             }
             Err(error) => {
-                let message = format!("no member of the directory's etcd runs on node {}: {error}", self.node);
+                let message = format!("no etcd member is running on node {}: {error}", self.node);
                 protocol::write(&mut stream, &refused(ErrorKind::Unavailable, message)).await
             }
         }
