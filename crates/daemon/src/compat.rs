@@ -27,6 +27,11 @@ pub fn choose(state: &Path, lines: &[String]) -> anyhow::Result<()> {
     crate::write_bootstrap_file(state, lines)
 }
 
+#[deprecated(note = "moved to `host::units::parse_size`")]
+pub fn parse_size(text: &str) -> Result<u64, String> {
+    host::units::parse_size(text).map_err(|error| error.to_string())
+}
+
 impl Configuration {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `cluster_file`")]

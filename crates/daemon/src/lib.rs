@@ -50,7 +50,7 @@ mod tests;
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::*;
-pub use configuration::args::{Args, PEER_PORT, host_name, parse_size};
+pub use configuration::args::{Args, PEER_PORT, host_name};
 pub use configuration::{Configuration, write_bootstrap_file};
 pub use membership::cluster_file::{BOOTSTRAP_FILE, ClusterFile};
 pub use network::topology::Reach;

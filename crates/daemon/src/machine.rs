@@ -12,27 +12,28 @@ use std::pin::Pin;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use api::cgroups::{self, Service};
-use api::{ApiError, EnvironmentFile, Finding, JobPaths, Limits, NodeAddress};
+use api::{ApiError, EnvironmentFile, Finding, Limits, NodeAddress};
+use host::cgroups::{self, ServiceCgroup};
+use host::paths::JobPaths;
 use ipnet::IpNet;
 use node_net::links;
 use node_net::node_settings::Firewall;
-use sys::netlink::{Monitor, Netlink};
+use sys::net::netlink::{Monitor, Netlink};
 use tokio::process::Command;
 use tracing::level_filters::LevelFilter;
 
 use crate::network::firewall::{self, Obstacle};
-use crate::network::kernel_setup::{Needs, NodeNetwork};
-use crate::network::tunnel_check::{Passage, TunnelCheck};
+use crate::network::kernel_setup::{NodeNetwork, Requirements};
+use crate::network::tunnel_check::{TunnelCheck, TunnelState};
 use crate::{doctor, systemd};
 
 /// How long a job's processes may take to disappear after its shim's final event.
-const GROUP_MAX: Duration = Duration::from_secs(60);
+const CGROUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between attempts to remove a job's cgroup.
-const GROUP_STEP: Duration = Duration::from_millis(200);
+const CGROUP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Completes when a shim has exited.
-pub type ShimEnd = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type ShimExit = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A running shim, as found in /proc.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,12 +53,12 @@ pub trait Machine: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the shim can't be executed.
-    fn start_shim(&self, job: &JobPaths, listener: UnixListener, environment: EnvironmentFile) -> io::Result<ShimEnd>;
+    fn start_shim(&self, job: &JobPaths, listener: UnixListener, environment: EnvironmentFile) -> io::Result<ShimExit>;
 
     /// Refuses limits that the machine can't set.
     ///
     /// # Errors
-    /// What is missing, with a remedy.
+    /// The missing feature, with a remedy.
     fn refuse_limits(&self, limits: &Limits) -> Result<(), ApiError>;
 
     /// Routes an address to another node; a local job's own route takes precedence. If `is_carried`, also proxies ARP
@@ -65,24 +66,24 @@ pub trait Machine: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the kernel refuses.
-    fn follow(&self, address: IpAddr, node: &NodeAddress, is_carried: bool) -> io::Result<bool>;
+    fn route_via(&self, address: IpAddr, node: &NodeAddress, is_carried: bool) -> io::Result<bool>;
 
-    /// Drops packets to the address of a checkpointed job, until [`Machine::follow`] or [`Machine::unfollow`].
+    /// Drops packets to the address of a checkpointed job, until [`Machine::route_via`] or [`Machine::unroute`].
     ///
     /// # Errors
     /// If the kernel refuses.
-    fn hush(&self, _address: IpAddr) -> io::Result<()> {
+    fn blackhole(&self, _address: IpAddr) -> io::Result<()> {
         Ok(())
     }
 
     /// Announces these addresses to the neighbours by gratuitous ARP or unsolicited NDP.
     fn announce(&self, addresses: &[IpAddr]);
 
-    /// Removes the route of [`Machine::follow`]. If the job `is_here`, the proxy entry is left to its shim.
+    /// Removes the route of [`Machine::route_via`]. If the job `is_here`, the proxy entry is left to its shim.
     ///
     /// # Errors
     /// If the kernel refuses.
-    fn unfollow(&self, address: IpAddr, is_here: bool) -> io::Result<()>;
+    fn unroute(&self, address: IpAddr, is_here: bool) -> io::Result<()>;
 
     /// The subnets of the uplinks.
     fn uplink_networks(&self) -> Vec<IpNet>;
@@ -93,23 +94,23 @@ pub trait Machine: Send + Sync + 'static {
     /// If there is no route.
     fn is_on_link(&self, address: IpAddr) -> io::Result<bool>;
 
-    /// The addresses that this or a previous daemon has routed with [`Machine::follow`].
-    fn followed(&self) -> Vec<IpAddr>;
+    /// The addresses that this or a previous daemon has routed with [`Machine::route_via`].
+    fn routed_addresses(&self) -> Vec<IpAddr>;
 
     /// Configures the kernel's network for jobs, and repairs changes that other programs have made.
     ///
     /// # Errors
     /// If a netlink request fails.
-    fn keep_network(&self, needs: &Needs) -> io::Result<()>;
+    fn configure_network(&self, needs: &Requirements) -> io::Result<()>;
 
-    /// Undoes [`Machine::keep_network`], unless there are still jobs here.
+    /// Undoes [`Machine::configure_network`], unless there are still jobs here.
     ///
     /// # Errors
     /// If a netlink request fails.
-    fn leave_network(&self) -> io::Result<()>;
+    fn restore_network(&self) -> io::Result<()>;
 
     /// The state of the tunnel to a node.
-    fn passage(&self, node: &NodeAddress) -> Passage;
+    fn tunnel_state(&self, node: &NodeAddress) -> TunnelState;
 
     /// Subscribes to netlink notifications of changes that may undo the configuration.
     ///
@@ -136,7 +137,7 @@ pub trait Machine: Send + Sync + 'static {
     fn shims(&self) -> Vec<RunningShim>;
 
     /// Removes the cgroup of a job whose shim has exited, once the cgroup is empty.
-    fn remove_group(&self, job: &str) -> ShimEnd;
+    fn remove_cgroup(&self, job: &str) -> ShimExit;
 }
 
 /// The real host.
@@ -154,7 +155,7 @@ impl Linux {
 
 impl Machine for Linux {
     /// The shim gets its listening socket as standard input, creates its own session, and outlives the daemon.
-    fn start_shim(&self, job: &JobPaths, listener: UnixListener, environment: EnvironmentFile) -> io::Result<ShimEnd> {
+    fn start_shim(&self, job: &JobPaths, listener: UnixListener, environment: EnvironmentFile) -> io::Result<ShimExit> {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(job.shim_log())?;
         // Execute the running binary even if its file was replaced: daemon and shim must speak the same protocol.
         let mut shim = Command::new("/proc/self/exe")
@@ -184,10 +185,10 @@ impl Machine for Linux {
     }
 
     fn refuse_limits(&self, limits: &Limits) -> Result<(), ApiError> {
-        cgroups::refuse(limits)
+        Ok(cgroups::check_limits(limits)?)
     }
 
-    fn follow(&self, address: IpAddr, node: &NodeAddress, is_carried: bool) -> io::Result<bool> {
+    fn route_via(&self, address: IpAddr, node: &NodeAddress, is_carried: bool) -> io::Result<bool> {
         if is_carried {
             return links::carry_to(address, node, self.network.uplinks());
         }
@@ -196,7 +197,7 @@ impl Machine for Linux {
         Ok(false)
     }
 
-    fn hush(&self, address: IpAddr) -> io::Result<()> {
+    fn blackhole(&self, address: IpAddr) -> io::Result<()> {
         links::stop_carrying(address, self.network.uplinks())?;
         links::hush(address)
     }
@@ -207,7 +208,7 @@ impl Machine for Linux {
         }
     }
 
-    fn unfollow(&self, address: IpAddr, is_here: bool) -> io::Result<()> {
+    fn unroute(&self, address: IpAddr, is_here: bool) -> io::Result<()> {
         links::unfollow(address)?;
         links::stop_carrying(address, if is_here { &[] } else { self.network.uplinks() })
     }
@@ -223,24 +224,24 @@ impl Machine for Linux {
         Netlink::open()?.is_on_link(address)
     }
 
-    fn followed(&self) -> Vec<IpAddr> {
-        followed()
+    fn routed_addresses(&self) -> Vec<IpAddr> {
+        routed_addresses()
     }
 
-    fn keep_network(&self, needs: &Needs) -> io::Result<()> {
-        let kept = self.network.keep(needs);
+    fn configure_network(&self, needs: &Requirements) -> io::Result<()> {
+        let kept = self.network.apply(needs);
         if needs.tunnel.is_some() && self.network.tunnel_failure().is_none() {
             self.tunnel.start();
         }
         kept
     }
 
-    fn passage(&self, node: &NodeAddress) -> Passage {
-        self.network.tunnel_failure().map_or_else(|| self.tunnel.passage(node), Passage::Missing)
+    fn tunnel_state(&self, node: &NodeAddress) -> TunnelState {
+        self.network.tunnel_failure().map_or_else(|| self.tunnel.tunnel_state(node), TunnelState::Missing)
     }
 
-    fn leave_network(&self) -> io::Result<()> {
-        self.network.leave()
+    fn restore_network(&self) -> io::Result<()> {
+        self.network.undo()
     }
 
     fn watch_network(&self) -> io::Result<Monitor> {
@@ -279,18 +280,18 @@ impl Machine for Linux {
         proc.processes().unwrap_or_default().into_iter().filter_map(shim).collect()
     }
 
-    fn remove_group(&self, job: &str) -> ShimEnd {
+    fn remove_cgroup(&self, job: &str) -> ShimExit {
         let job = job.to_owned();
         Box::pin(async move {
-            let Some(service) = Service::find() else { return };
+            let Some(service) = ServiceCgroup::find() else { return };
             let began = Instant::now();
             while let Err(error) = service.remove_job(&job) {
-                if began.elapsed() > GROUP_MAX {
+                if began.elapsed() > CGROUP_TIMEOUT {
                     // The job may have come back meanwhile. Otherwise the daemon's next start removes the group.
                     tracing::debug!(job, %error, "can't remove the job's cgroup");
                     return;
                 }
-                tokio::time::sleep(GROUP_STEP).await;
+                tokio::time::sleep(CGROUP_RETRY_DELAY).await;
             }
         })
     }
@@ -306,16 +307,16 @@ pub fn shim_of(line: &[u8]) -> Option<(String, PathBuf)> {
 }
 
 /// Addresses of other nodes' jobs to which this machine has a route.
-pub fn followed() -> Vec<IpAddr> {
+pub fn routed_addresses() -> Vec<IpAddr> {
     let v4 = std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
     let v6 = std::fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
-    let v4 = followed_in(&v4).map(IpAddr::V4);
-    v4.chain(followed6_in(&v6).map(IpAddr::V6)).collect()
+    let v4 = routed_in(&v4).map(IpAddr::V4);
+    v4.chain(routed6_in(&v6).map(IpAddr::V6)).collect()
 }
 
 /// Addresses with host routes at migd's metric in /proc/net/route, where numbers are hexadecimal and addresses are
 /// words in the machine's byte order.
-fn followed_in(table: &str) -> impl Iterator<Item = Ipv4Addr> {
+fn routed_in(table: &str) -> impl Iterator<Item = Ipv4Addr> {
     table.lines().skip(1).filter_map(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();
         let destination = u32::from_str_radix(fields.get(1)?, 16).ok()?;
@@ -328,7 +329,7 @@ fn followed_in(table: &str) -> impl Iterator<Item = Ipv4Addr> {
 
 /// The same for /proc/net/ipv6_route: destination and its length, source and its length, next hop, metric, all in
 /// hexadecimal.
-fn followed6_in(table: &str) -> impl Iterator<Item = Ipv6Addr> {
+fn routed6_in(table: &str) -> impl Iterator<Item = Ipv6Addr> {
     table.lines().filter_map(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();
         let destination = u128::from_str_radix(fields.first()?, 16).ok()?;
@@ -387,7 +388,7 @@ mod tests {
              mig0\t{b:08X}\t00000000\t0005\t0\t0\t0\tFFFFFFFF\t0\t0\t0\n\
              eth0\t{c:08X}\t00000000\t0001\t0\t0\t100\t0000FFFF\t0\t0\t0\nnonsense\n"
         );
-        assert_eq!(followed_in(&table).collect::<Vec<_>>(), [Ipv4Addr::new(10, 77, 0, 5)]);
+        assert_eq!(routed_in(&table).collect::<Vec<_>>(), [Ipv4Addr::new(10, 77, 0, 5)]);
     }
 
     #[test]
@@ -400,17 +401,17 @@ mod tests {
     }
 
     #[test]
-    fn the_same_of_ipv6() {
+    fn only_ipv6_host_routes_of_our_metric_are_ours() {
         let table = "\
 fd770000000000000000000000000005 80 00000000000000000000000000000000 00 fd990000000000000000000000000002 00000064 0 0 3 eth0
 fd770000000000000000000000000006 80 00000000000000000000000000000000 00 00000000000000000000000000000000 00000032 0 0 1 mig0
 fd770000000000000000000000000000 40 00000000000000000000000000000000 00 00000000000000000000000000000000 00000064 0 0 1 eth0
 nonsense";
-        assert_eq!(followed6_in(table).collect::<Vec<_>>(), ["fd77::5".parse::<Ipv6Addr>().unwrap()]);
+        assert_eq!(routed6_in(table).collect::<Vec<_>>(), ["fd77::5".parse::<Ipv6Addr>().unwrap()]);
     }
 
     #[test]
-    fn a_nodes_lasting_global_addresses_are_found() {
+    fn stable_global_addresses_are_found() {
         let table = "\
 00000000000000000000000000000001 01 80 10 80       lo
 fd990000000000000000000000000001 02 40 00 80     eth0

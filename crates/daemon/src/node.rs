@@ -5,7 +5,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use api::{ApiError, CpuBaseline, Finding, NodeAddress, Prevented, StatePaths};
+use api::{ApiError, CpuBaseline, Finding, NodeAddress, Prevented};
+use host::paths::StatePaths;
 
 use crate::doctor;
 use crate::jobs::registry::Registry;

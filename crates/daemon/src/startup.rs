@@ -8,8 +8,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use api::cgroups::Service;
-use api::{CpuBaseline, Prevented, StatePaths};
+use api::{CpuBaseline, Prevented};
+use cluster_addr::store::etcd::EtcdLocation;
+use host::cgroups::ServiceCgroup;
+use host::paths::StatePaths;
 use ipnet::IpNet;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
@@ -20,7 +22,7 @@ use crate::jobs::registry::Registry;
 use crate::jobs::{failover, supervise};
 use crate::machine::{self, Linux, Machine};
 use crate::membership::cluster_file::ClusterFile;
-use crate::membership::join::{self, Way};
+use crate::membership::join::{self, JoinMode};
 use crate::membership::view::Members;
 use crate::membership::{heartbeat, key_sync};
 use crate::migration::state::Migrations;
@@ -29,8 +31,8 @@ use crate::network::state::NetworkState;
 use crate::network::topology::Reach;
 use crate::network::{repair, routes, topology_watch};
 use crate::node::Node;
-use crate::peer::{Acceptance, Peers, Trust};
-use crate::pki::enroll::{self, Enrolment};
+use crate::peer::{Peers, TlsMode, Trust};
+use crate::pki::enroll::{self, Enrollment};
 use crate::pki::renew;
 use crate::server::{control, peer_port};
 use crate::store::handle::Store;
@@ -72,14 +74,14 @@ fn logs_to_journal() -> bool {
 
 async fn run(args: Args) -> anyhow::Result<()> {
     let name = args.name.unwrap_or_else(host_name);
-    let enrolment = match (args.token, args.secured) {
-        (Some(token), _) => Enrolment::Token(token),
-        (None, true) => Enrolment::Authority,
-        (None, false) => Enrolment::Open,
+    let enrollment = match (args.token, args.secured) {
+        (Some(token), _) => Enrollment::Token(token),
+        (None, true) => Enrollment::NewCa,
+        (None, false) => Enrollment::Open,
     };
-    let way = match (args.join, args.create) {
-        (Some(through), _) => Way::Join(through),
-        (None, true) => Way::Create { prefixes: args.prefixes },
+    let mode = match (args.join, args.create) {
+        (Some(through), _) => JoinMode::Join(through),
+        (None, true) => JoinMode::Create { prefixes: args.prefixes },
         (None, false) => bail!("either --create or --join IP:PORT is needed"),
     };
     let hops = match args.hops.as_slice() {
@@ -92,7 +94,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         }
     }
     // A manually started daemon, for example in a container, stays in its cgroup unless that was created for it.
-    if let Some(service) = Service::find().filter(|service| args.config.is_some() || service.expects_daemon())
+    if let Some(service) = ServiceCgroup::find().filter(|service| args.config.is_some() || service.expects_daemon())
         && let Err(error) = service.enter_daemon(args.memory_max)
     {
         tracing::warn!(%error, "can't separate the cgroups of the daemon and the jobs");
@@ -116,7 +118,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     };
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let _file_too_large = signal(api::output::FILE_TOO_LARGE)?;
+    let _file_too_large = signal(host::job_log::FILE_TOO_LARGE)?;
     let addresses = std::iter::once(args.listen.ip()).chain(hops.iter().copied()).collect();
     let record = paths.root().join(NETWORK_FILE);
     let machine = Linux::new(NodeNetwork::new(args.firewall, args.uplinks.clone(), addresses, record));
@@ -130,9 +132,9 @@ async fn run(args: Args) -> anyhow::Result<()> {
         cpu_baseline: args.cpu_baseline,
         reach: args.reach,
         entry: args.entry,
-        way,
+        mode,
         etcd: args.directory,
-        enrolment,
+        enrollment,
         replicas: args.replicas.into(),
     };
     let result = tokio::select! {
@@ -156,9 +158,9 @@ async fn run(args: Args) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If the kernel refuses to remove a route.
-pub fn remove_routes(remembered: &ClusterFile) -> std::io::Result<()> {
-    let is_ours = |address: &IpAddr| remembered.prefixes.iter().any(|prefix| prefix.contains(address));
-    machine::followed().into_iter().filter(is_ours).try_for_each(node_net::links::unfollow)
+pub fn remove_routes(saved: &ClusterFile) -> std::io::Result<()> {
+    let is_ours = |address: &IpAddr| saved.prefixes.iter().any(|prefix| prefix.contains(address));
+    machine::routed_addresses().into_iter().filter(is_ours).try_for_each(node_net::links::unfollow)
 }
 
 /// A daemon's configuration.
@@ -173,9 +175,9 @@ pub(crate) struct Settings {
     pub cpu_baseline: Option<CpuBaseline>,
     pub reach: Reach,
     pub entry: Option<IpNet>,
-    pub way: Way,
-    pub etcd: Option<cluster_addr::etcd::Place>,
-    pub enrolment: Enrolment,
+    pub mode: JoinMode,
+    pub etcd: Option<EtcdLocation>,
+    pub enrollment: Enrollment,
     /// The wanted number of store replicas.
     pub replicas: usize,
 }
@@ -192,9 +194,9 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
         cpu_baseline,
         reach,
         entry,
-        way,
+        mode,
         etcd,
-        enrolment,
+        enrollment,
         replicas: wanted,
     } = settings;
     state_dir::create(&paths.jobs())?;
@@ -217,9 +219,9 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
     // If the port was 0, the kernel has chosen one.
     let peer = peer_listener.local_addr()?;
     if ClusterFile::read(paths.root())?.is_none() {
-        match (&enrolment, &way) {
-            (Enrolment::Authority, Way::Create { .. }) => enroll::found(paths.root(), &name)?,
-            (Enrolment::Token(token), Way::Join(through)) => {
+        match (&enrollment, &mode) {
+            (Enrollment::NewCa, JoinMode::Create { .. }) => enroll::create_ca(paths.root(), &name)?,
+            (Enrollment::Token(token), JoinMode::Join(through)) => {
                 enroll::join_with_token(*through, &name, token, paths.root()).await?;
             }
             _ => {}
@@ -229,8 +231,8 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
     if let Some(credentials) = trust.credentials().filter(|credentials| credentials.node() != name) {
         bail!("this node's certificate is for node {}, so it can't be started as {name}", credentials.node());
     }
-    if trust.acceptance() != Acceptance::Secured {
-        tracing::warn!("{}", heartbeat::CLEAR);
+    if trust.tls_mode() != TlsMode::Secured {
+        tracing::warn!("{}", heartbeat::UNENCRYPTED_WARNING);
     }
     let peers = Arc::new(Peers::new(&name, trust));
     let store = Arc::new(Store::new(&name, peer, &peers, paths.replica(), wanted));
@@ -254,21 +256,21 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
     supervise::adopt(&node).await.context("can't read the jobs in the state directory")?;
     tokio::spawn(control::serve(Arc::clone(&node), control));
     tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
-    let is_first_or_old = matches!(way, Way::Create { .. }) || ClusterFile::read(node.paths.root())?.is_some();
-    join::join(&node, way, etcd).await?;
-    topology_watch::settle_entry(&node, entry, is_first_or_old).await;
+    let is_first_or_old = matches!(mode, JoinMode::Create { .. }) || ClusterFile::read(node.paths.root())?.is_some();
+    join::join(&node, mode, etcd).await?;
+    topology_watch::record_entry(&node, entry, is_first_or_old).await;
     topology_watch::update(&node).await;
     node.store.notify_systemd(None);
     systemd::ready();
     tokio::join!(
-        routes::follow(Arc::clone(&node)),
+        routes::watch(Arc::clone(&node)),
         repair::watch(Arc::clone(&node)),
         topology_watch::measure(Arc::clone(&node)),
-        heartbeat::heartbeat(Arc::clone(&node)),
-        key_sync::follow(Arc::clone(&node)),
+        heartbeat::run(Arc::clone(&node)),
+        key_sync::watch(Arc::clone(&node)),
         renew::watch(Arc::clone(&node)),
-        replicas::keep(Arc::clone(&node)),
-        failover::keep(Arc::clone(&node))
+        replicas::reconcile(Arc::clone(&node)),
+        failover::retry_lost_jobs(Arc::clone(&node))
     );
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use api::StatePaths;
+use host::paths::StatePaths;
 
 /// Creates a directory and its parents, accessible only to their owner.
 pub fn create(path: &Path) -> anyhow::Result<()> {

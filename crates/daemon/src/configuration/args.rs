@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use api::CpuBaseline;
+use cluster_addr::store::etcd::EtcdLocation;
+use host::units::parse_size;
 use identity::token::Token;
 use ipnet::IpNet;
 use node_net::node_settings::Firewall;
@@ -23,7 +25,7 @@ pub struct Args {
     pub name: Option<String>,
     /// State directory, which holds the node's jobs, its certificate and, on one node, the embedded cluster store. With
     /// --config the default is /var/lib/migd
-    #[arg(long, value_name = "DIR", default_value = api::DEFAULT_STATE)]
+    #[arg(long, value_name = "DIR", default_value = host::paths::DEFAULT_STATE)]
     pub state: PathBuf,
     /// Path of the control socket, to which the migd command connects [default: control.sock in the state directory;
     /// with --config: /run/migd/control.sock]
@@ -62,7 +64,7 @@ pub struct Args {
     /// Keep the cluster store in an external etcd: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEY-PREFIX]` [default:
     /// with --create, the embedded store; with --join, the store that the cluster uses]
     #[arg(long = "store", alias = "directory", value_name = "URL")]
-    pub directory: Option<cluster_addr::etcd::Place>,
+    pub directory: Option<EtcdLocation>,
     /// Number of nodes that hold a replica of the cluster store: 1, 3 or 5. More than one requires a secured cluster,
     /// and etcd (Debian package etcd-server) on those nodes. With --config the default is 3
     #[arg(long, value_name = "N", default_value = "1", value_parser = parse_replicas)]
@@ -113,21 +115,6 @@ fn parse_replicas(text: &str) -> Result<u8, String> {
         Ok(count @ (1 | 3 | 5)) => Ok(count),
         _ => Err("the store can have 1, 3 or 5 replicas".into()),
     }
-}
-
-/// A number of bytes, or of K, M, G or T of them.
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    let digits = text.trim_end_matches(|last: char| last.is_ascii_alphabetic());
-    let unit: u64 = match &text[digits.len()..] {
-        "" => 1,
-        "K" | "k" => 1 << 10,
-        "M" => 1 << 20,
-        "G" => 1 << 30,
-        "T" => 1 << 40,
-        _ => return Err(format!("{text:?} is no size such as 512M or 2G")),
-    };
-    let size = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-    size.filter(|size| *size > 0).ok_or_else(|| format!("{text:?} is no size such as 512M or 2G"))
 }
 
 /// The machine's host name, which is the default node name.

@@ -29,28 +29,28 @@ struct CommandLine {
 /// Reads the file.
 ///
 /// # Errors
-/// Names the file, the line and the key.
+/// If the file is unreadable or invalid. The error names the line number and the key.
 pub fn read(path: &Path) -> anyhow::Result<Vec<Setting>> {
     let bytes = std::fs::read(path).with_context(|| format!("can't read the configuration {}", path.display()))?;
     let Ok(text) = String::from_utf8(bytes) else {
         bail!("{} is not UTF-8: save it as plain text in UTF-8", path.display())
     };
-    parse(&text).map_err(|Wrong { line, what }| anyhow::anyhow!("{}:{line}: {what}", path.display()))
+    parse(&text).map_err(|ParseError { line, what }| anyhow::anyhow!("{}:{line}: {what}", path.display()))
 }
 
 /// An error in the file, with its line number.
 #[derive(Debug, PartialEq, Eq)]
-struct Wrong {
+struct ParseError {
     line: usize,
     what: String,
 }
 
-fn parse(text: &str) -> Result<Vec<Setting>, Wrong> {
+fn parse(text: &str) -> Result<Vec<Setting>, ParseError> {
     // Some editors begin a file with a byte order mark.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let wrong = |span: Option<Range<usize>>, what: String| {
         let before = span.and_then(|span| text.get(..span.start)).unwrap_or_default();
-        Wrong { line: before.matches('\n').count() + 1, what }
+        ParseError { line: before.matches('\n').count() + 1, what }
     };
     let table = DeTable::parse(text).map_err(|error| wrong(error.span(), error.message().to_owned()))?;
     let mut settings = Vec::new();
@@ -181,7 +181,7 @@ mod tests {
     }
 
     fn wrong(text: &str) -> (usize, String) {
-        let Wrong { line, what } = parse(text).unwrap_err();
+        let ParseError { line, what } = parse(text).unwrap_err();
         (line, what)
     }
 

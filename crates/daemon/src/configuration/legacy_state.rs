@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use api::StatePaths;
+use host::paths::StatePaths;
 
 use crate::membership::cluster_file::{ClusterFile, FILE};
 
@@ -37,10 +37,10 @@ pub fn take_over(earlier: &Path, paths: &StatePaths) -> anyhow::Result<()> {
     link_jobs(&earlier, paths).with_context(step)?;
     // Copy `cluster.json` last and remove its original first: while the original exists, the takeover may be
     // incomplete.
-    copy(&earlier.directory(), &paths.directory()).with_context(step)?;
+    copy(&earlier.store_file(), &paths.store_file()).with_context(step)?;
     copy(&earlier.root().join(FILE), &paths.root().join(FILE)).with_context(step)?;
     fs::remove_file(earlier.root().join(FILE)).with_context(step)?;
-    if let Err(error) = fs::remove_file(earlier.directory())
+    if let Err(error) = fs::remove_file(earlier.store_file())
         && error.kind() != io::ErrorKind::NotFound
     {
         return Err(error).with_context(step);
@@ -95,10 +95,10 @@ mod tests {
     }
 
     #[test]
-    fn all_is_taken_along_once() {
+    fn the_takeover_is_complete_and_idempotent() {
         let directory = tempfile::tempdir().unwrap();
         let earlier = state(&directory.path().join("run"), "c");
-        fs::write(earlier.directory(), "records").unwrap();
+        fs::write(earlier.store_file(), "records").unwrap();
         fs::create_dir(earlier.job("1").root()).unwrap();
         fs::write(earlier.job("1").spec(), "a job").unwrap();
         let paths = StatePaths::new(directory.path().join("lib"));
@@ -108,7 +108,7 @@ mod tests {
             take_over(earlier.root(), &paths).unwrap();
             assert_eq!(names(paths.root()), ["cluster.json", "directory.redb", "jobs"]);
             assert_eq!(names(earlier.root()), ["jobs"]);
-            assert_eq!(fs::read(paths.directory()).unwrap(), b"records");
+            assert_eq!(fs::read(paths.store_file()).unwrap(), b"records");
             assert_eq!(fs::read(paths.job("1").spec()).unwrap(), b"a job");
         }
     }

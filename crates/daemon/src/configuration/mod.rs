@@ -101,7 +101,7 @@ impl Configuration {
 
     /// The control socket.
     pub fn control(&self) -> PathBuf {
-        self.single("control").map_or_else(|| Path::new(api::DEFAULT_STATE).join("control.sock"), PathBuf::from)
+        self.single("control").map_or_else(|| Path::new(host::paths::DEFAULT_STATE).join("control.sock"), PathBuf::from)
     }
 
     /// This node's `cluster.json` and the directory that contains it, if the node has joined a cluster. Also looks in
@@ -112,8 +112,8 @@ impl Configuration {
     pub fn cluster_file(&self) -> anyhow::Result<Option<(PathBuf, ClusterFile)>> {
         let control = self.control();
         for directory in [self.state().as_path()].into_iter().chain(control.parent()) {
-            if let Some(remembered) = ClusterFile::read(directory)? {
-                return Ok(Some((directory.to_owned(), remembered)));
+            if let Some(saved) = ClusterFile::read(directory)? {
+                return Ok(Some((directory.to_owned(), saved)));
             }
         }
         Ok(None)
@@ -121,7 +121,7 @@ impl Configuration {
 
     /// Whether the file sets `create` or `join`.
     pub fn selects_cluster(&self) -> bool {
-        !way_in(&self.settings).is_empty()
+        !cluster_options(&self.settings).is_empty()
     }
 
     /// The node's listen address and uplinks. Unless configured, they are taken from the default route, or from the
@@ -155,7 +155,7 @@ impl Configuration {
 
     /// The options that the command line lacks.
     fn complete(&self) -> anyhow::Result<Vec<String>> {
-        let mut found = self.way()?;
+        let mut found = self.mode()?;
         let creates = self.is_given("create") || found.iter().any(|option| option == "--create");
         let (listen, uplinks) = self.listen_and_uplinks()?;
         let mut settings = vec![
@@ -184,46 +184,46 @@ impl Configuration {
     }
 
     /// The options that select the cluster to create or join.
-    fn way(&self) -> anyhow::Result<Vec<String>> {
+    fn mode(&self) -> anyhow::Result<Vec<String>> {
         if self.is_given("create") || self.is_given("join") {
             return Ok(Vec::new());
         }
-        let configured = way_in(&self.settings);
+        let configured = cluster_options(&self.settings);
         if !configured.is_empty() {
             return Ok(configured);
         }
         let choice = self.state().join(BOOTSTRAP_FILE);
         if choice.exists() {
-            return Ok(way_in(&file::read(&choice)?));
+            return Ok(cluster_options(&file::read(&choice)?));
         }
-        let Some((directory, remembered)) = self.cluster_file()? else {
+        let Some((directory, saved)) = self.cluster_file()? else {
             bail!(
                 "this node is in no cluster yet: create one with `migd cluster init`, or join one with `migd \
                  cluster join HOST`"
             );
         };
-        let is_own = device_of(remembered.directory.ip()).is_some();
+        let is_own = device_of(saved.directory.ip()).is_some();
         // With --create, a node continues with the cluster in its state directory instead of creating a new one.
-        if api::StatePaths::new(directory).directory().exists() || (is_own && remembered.etcd.is_none()) {
+        if host::paths::StatePaths::new(directory).store_file().exists() || (is_own && saved.etcd.is_none()) {
             return Ok(vec!["--create".into()]);
         }
-        let etcd = remembered.etcd.map(|place| format!("--store={place}"));
-        Ok([format!("--join={}", remembered.directory)].into_iter().chain(etcd).collect())
+        let etcd = saved.etcd.map(|place| format!("--store={place}"));
+        Ok([format!("--join={}", saved.directory)].into_iter().chain(etcd).collect())
     }
 }
 
 /// The options in `settings` that select the cluster to create or join.
-fn way_in(settings: &[Setting]) -> Vec<String> {
+fn cluster_options(settings: &[Setting]) -> Vec<String> {
     let values = |key| settings.iter().filter(move |setting| setting.key == key).flat_map(|setting| &setting.values);
-    let mut way: Vec<_> = values("join").map(|join| format!("--join={join}")).collect();
-    way.extend(values("create").map(|_| "--create".to_owned()));
-    if !way.is_empty() {
+    let mut mode: Vec<_> = values("join").map(|join| format!("--join={join}")).collect();
+    mode.extend(values("create").map(|_| "--create".to_owned()));
+    if !mode.is_empty() {
         for key in ["prefix", "store", "token"] {
-            way.extend(values(key).map(|value| format!("--{key}={value}")));
+            mode.extend(values(key).map(|value| format!("--{key}={value}")));
         }
-        way.extend(values("secured").map(|_| "--secured".to_owned()));
+        mode.extend(values("secured").map(|_| "--secured".to_owned()));
     }
-    way
+    mode
 }
 
 /// The source address of the default route.

@@ -40,34 +40,34 @@ fn without_a_configuration_nothing_changes() {
 #[test]
 fn the_cluster_is_found_in_the_state_directory() {
     let text = "listen = \"127.0.0.1\"\nuplink = []\nprefix = \"10.1.0.0/16\"";
-    let way = |prepare: &dyn Fn(&Path)| expand_with("", text, prepare).map(|options| options[0].clone());
-    let none = way(&|_| {}).unwrap_err().to_string();
+    let mode = |prepare: &dyn Fn(&Path)| expand_with("", text, prepare).map(|options| options[0].clone());
+    let none = mode(&|_| {}).unwrap_err().to_string();
     assert!(none.contains("migd cluster init"), "{none}");
     let memory =
         |directory: &str, etcd: &str| format!(r#"{{"cluster": "c", "directory": "{directory}", "etcd": {etcd}}}"#);
     let member = |state: &Path| std::fs::write(state.join("cluster.json"), memory("10.99.0.1:7070", "null")).unwrap();
-    assert_eq!(way(&member).unwrap(), "--join=10.99.0.1:7070");
+    assert_eq!(mode(&member).unwrap(), "--join=10.99.0.1:7070");
     let server = |state: &Path| {
         member(state);
         std::fs::write(state.join("directory.redb"), "").unwrap();
     };
-    assert_eq!(way(&server).unwrap(), "--create");
+    assert_eq!(mode(&server).unwrap(), "--create");
     let lost = |state: &Path| std::fs::write(state.join("cluster.json"), memory("127.0.0.1:7070", "null")).unwrap();
-    assert_eq!(way(&lost).unwrap(), "--create", "which then reports the lost store");
+    assert_eq!(mode(&lost).unwrap(), "--create", "which then reports the lost store");
     let etcd = |state: &Path| {
         std::fs::write(state.join("cluster.json"), memory("10.99.0.1:7070", r#""etcd:http://h:2379""#)).unwrap();
     };
     let options = expand_with("", text, etcd).unwrap();
     assert_eq!(options[..2], ["--join=10.99.0.1:7070", "--store=etcd:http://h:2379"]);
     let chosen = |state: &Path| write_bootstrap_file(state, &["join = \"127.0.0.3\"".into()]).unwrap();
-    assert_eq!(way(&chosen).unwrap(), "--join=127.0.0.3");
+    assert_eq!(mode(&chosen).unwrap(), "--join=127.0.0.3");
     // The state of a manually started daemon.
     let earlier = |state: &Path| {
         let run = state.with_file_name("run");
         std::fs::create_dir(&run).unwrap();
         member(&run);
     };
-    assert_eq!(way(&earlier).unwrap(), "--join=10.99.0.1:7070");
+    assert_eq!(mode(&earlier).unwrap(), "--join=10.99.0.1:7070");
 }
 
 #[test]

@@ -16,21 +16,21 @@ use crate::membership::view::Member;
 use crate::network::topology_watch;
 use crate::node::Node;
 use crate::peer::PeerError;
-use crate::peer::protocol::{DOCTOR, PeerRequest, Pong, Traits};
-use crate::store::client::Place;
+use crate::peer::protocol::{DOCTOR, NodeProperties, PeerRequest, Pong};
+use crate::store::client::Backend;
 use crate::store::handle::Store;
 
 /// Checks of this node that need its daemon and no other node. They may block.
 const CHECKS: &[fn(&Node) -> Vec<Finding>] = &[uplinks, firewall, reverse_paths, replicas];
 
-/// How long another node may take to answer.
-const ANSWER: Duration = Duration::from_secs(2);
+/// How long another node may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long another node may take to examine itself.
-const EXAMINATION: Duration = Duration::from_secs(20);
+const DOCTOR_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size of a request that is large enough to fill packets of any MTU, in bytes.
-const LONG: usize = 20_000;
+const LARGE_REQUEST_BYTES: usize = 20_000;
 /// Clock skew above this is reported.
-const CLOCKS_MS: u64 = 1000;
+const CLOCK_SKEW_MAX_MS: u64 = 1000;
 
 /// Runs the checks on the named node, or on this one.
 ///
@@ -43,12 +43,12 @@ pub async fn report(node: &Arc<Node>, name: Option<String>) -> Result<DoctorRepo
     }
     let member = node.members.find(&name).await?;
     let findings = match node.peers.revision(member.peer).await {
-        Ok(DOCTOR..) => node.peers.ask_within(member.peer, &PeerRequest::Doctor, EXAMINATION).await?,
+        Ok(DOCTOR..) => node.peers.request_within(member.peer, &PeerRequest::Doctor, DOCTOR_TIMEOUT).await?,
         Ok(_) => {
             let message = format!("node {name} runs an older release of migd, which can't examine itself");
             return Err(ApiError::new(api::ErrorKind::Unavailable, message).hint("update migd on that node"));
         }
-        Err(error) => vec![silent(&name, &member.peer.to_string(), &error).preventing(Prevented::Run)],
+        Err(error) => vec![unresponsive(&name, &member.peer.to_string(), &error).preventing(Prevented::Run)],
     };
     Ok(DoctorReport { node: Some(name), findings })
 }
@@ -59,7 +59,7 @@ pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     let machine = tokio::task::spawn_blocking(move || doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()));
     let here = Arc::clone(node);
     let own = tokio::task::spawn_blocking(move || CHECKS.iter().flat_map(|check| check(&here)).collect::<Vec<_>>());
-    let (machine, own, directory, others) = tokio::join!(machine, own, directory(&node.store), others(node));
+    let (machine, own, directory, others) = tokio::join!(machine, own, store_health(&node.store), others(node));
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
     findings.extend(directory);
@@ -71,11 +71,11 @@ pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
 /// Reports a store that is only on this node although enough nodes are up to replicate it.
 fn replicas(node: &Node) -> Vec<Finding> {
     let alive = node.members.all().iter().filter(|member| member.is_alive()).count();
-    let is_here = matches!(node.store.backend(), Some(Place::Local(_)));
-    alone(&node.name, node.store.wanted_replicas(), alive).filter(|_| is_here).into_iter().collect()
+    let is_here = matches!(node.store.backend(), Some(Backend::Local(_)));
+    unreplicated(&node.name, node.store.wanted_replicas(), alive).filter(|_| is_here).into_iter().collect()
 }
 
-fn alone(node: &str, wanted: usize, alive: usize) -> Option<Finding> {
+fn unreplicated(node: &str, wanted: usize, alive: usize) -> Option<Finding> {
     let what = format!("the cluster store is only on node {node}");
     let why = "if this machine fails, no job can be started or moved, and the cluster is lost with its disk";
     let remedy = format!("on {wanted} nodes: apt install etcd-server");
@@ -84,7 +84,9 @@ fn alone(node: &str, wanted: usize, alive: usize) -> Option<Finding> {
 
 /// Reports uplinks that are down or missing.
 fn uplinks(node: &Node) -> Vec<Finding> {
-    let Ok(links) = sys::netlink::Netlink::open().and_then(|mut netlink| netlink.links()) else { return Vec::new() };
+    let Ok(links) = sys::net::netlink::Netlink::open().and_then(|mut netlink| netlink.links()) else {
+        return Vec::new();
+    };
     let mut findings = Vec::new();
     for uplink in node.network.uplinks() {
         let (what, remedy) = match links.iter().find(|link| link.name == *uplink) {
@@ -138,7 +140,7 @@ fn reverse_paths(node: &Node) -> Vec<Finding> {
     )]
 }
 
-async fn directory(store: &Store) -> Vec<Finding> {
+async fn store_health(store: &Store) -> Vec<Finding> {
     let asked = match store.cluster() {
         Ok(cluster) => cluster.marked_nodes().await.map(drop).map_err(|error| store.report_error(error)),
         Err(error) => Err(error),
@@ -150,14 +152,14 @@ async fn directory(store: &Store) -> Vec<Finding> {
 
 /// Checks connectivity and compatibility with each other node.
 async fn others(node: &Arc<Node>) -> Vec<Finding> {
-    let own = Arc::new(traits(node, node.address(), String::new()).await);
+    let own = Arc::new(properties(node, node.address(), String::new()).await);
     let mut asked = JoinSet::new();
     for Member { record, .. } in node.members.all().into_iter().filter(|member| member.record.name != node.name) {
         let (node, own) = (Arc::clone(node), Arc::clone(&own));
         asked.spawn(async move {
             let peer = record.peer;
-            if let Err(error) = node.peers.ask_within::<Pong>(peer, &PeerRequest::Ping, ANSWER).await {
-                return vec![silent(&record.name, &peer.to_string(), &error)];
+            if let Err(error) = node.peers.request_within::<Pong>(peer, &PeerRequest::Ping, RESPONSE_TIMEOUT).await {
+                return vec![unresponsive(&record.name, &peer.to_string(), &error)];
             }
             let mut findings = Vec::from_iter(topology_watch::obstacle(&node.network, &*node.machine, &record.name));
             if !matches!(node.peers.revision(peer).await, Ok(DOCTOR..)) {
@@ -165,16 +167,21 @@ async fn others(node: &Arc<Node>) -> Vec<Finding> {
             }
             let compare = |padding| PeerRequest::Compare { from: node.address(), padding };
             let began_ms = unix_ms();
-            let Ok(theirs) = node.peers.ask_within::<Traits>(peer, &compare(String::new()), ANSWER * 2).await else {
+            let Ok(theirs) =
+                node.peers.request_within::<NodeProperties>(peer, &compare(String::new()), RESPONSE_TIMEOUT * 2).await
+            else {
                 return findings;
             };
             findings.extend(differences(&record.name, &own, &theirs, (began_ms, unix_ms())));
             if let Some(reason) = theirs.unreachable {
-                findings.push(one_way(&record.name, &node, &reason));
+                findings.push(unreachable_from(&record.name, &node, &reason));
             }
-            let long = node.peers.ask_within::<Traits>(peer, &compare("x".repeat(LONG)), ANSWER * 2).await;
+            let long = node
+                .peers
+                .request_within::<NodeProperties>(peer, &compare("x".repeat(LARGE_REQUEST_BYTES)), RESPONSE_TIMEOUT * 2)
+                .await;
             if let Err(PeerError::NoAnswer { .. }) = long {
-                findings.push(swallowed(&record.name, &peer.ip().to_string()));
+                findings.push(mtu_black_hole(&record.name, &peer.ip().to_string()));
             }
             findings
         });
@@ -184,7 +191,7 @@ async fn others(node: &Arc<Node>) -> Vec<Finding> {
     findings
 }
 
-fn silent(name: &str, peer: &str, error: &PeerError) -> Finding {
+fn unresponsive(name: &str, peer: &str, error: &PeerError) -> Finding {
     let remedy = match error {
         PeerError::NotListening { .. } => format!("on node {name}: systemctl restart migd"),
         _ => format!(
@@ -195,7 +202,7 @@ fn silent(name: &str, peer: &str, error: &PeerError) -> Finding {
     Finding::new(format!("node {name} does not respond: {error}"), "jobs can't move to or from that node", remedy)
 }
 
-fn one_way(name: &str, node: &Node, reason: &str) -> Finding {
+fn unreachable_from(name: &str, node: &Node, reason: &str) -> Finding {
     let (own, peer) = (&node.name, node.peer);
     Finding::new(
         format!("node {name} can't connect to node {own}: {reason}"),
@@ -204,7 +211,7 @@ fn one_way(name: &str, node: &Node, reason: &str) -> Finding {
     )
 }
 
-fn swallowed(name: &str, ip: &str) -> Finding {
+fn mtu_black_hole(name: &str, ip: &str) -> Finding {
     Finding::new(
         format!("large packets are lost between this node and node {name}"),
         "jobs can't move between them, and client connections hang after a migration; a device on the path \
@@ -217,23 +224,28 @@ fn swallowed(name: &str, ip: &str) -> Finding {
 }
 
 /// Reports incompatibilities between this node and another. The two times bracket the request that returned `theirs`.
-fn differences(name: &str, own: &Traits, theirs: &Traits, (asked_ms, answered_ms): (u64, u64)) -> Vec<Finding> {
+fn differences(
+    name: &str,
+    own: &NodeProperties,
+    theirs: &NodeProperties,
+    (sent_ms, received_ms): (u64, u64),
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     let lacking = [
         (theirs.machine.lacks(&own.machine), format!("from this node to node {name}")),
         (own.machine.lacks(&theirs.machine), format!("from node {name} to this node")),
     ];
-    for (why, way) in lacking {
+    for (why, mode) in lacking {
         let Some(why) = why else { continue };
         findings.push(Finding::new(
-            format!("jobs can't move {way}: {why}"),
+            format!("jobs can't move {mode}: {why}"),
             "programs detect CPU features when they start, and would crash without them",
             "set cpu-baseline = \"x86-64-v3\" in /etc/migd/migd.toml on all nodes, then: systemctl restart \
              migd; it applies to jobs started afterwards. Or give all virtual machines the same CPU model",
         ));
     }
-    let apart = theirs.clock_ms.abs_diff(theirs.clock_ms.clamp(asked_ms, answered_ms.max(asked_ms)));
-    if apart > CLOCKS_MS {
+    let apart = theirs.clock_ms.abs_diff(theirs.clock_ms.clamp(sent_ms, received_ms.max(sent_ms)));
+    if apart > CLOCK_SKEW_MAX_MS {
         findings.push(Finding::new(
             format!("the clocks of this node and node {name} are {:.1} s apart", apart as f64 / 1000.0),
             "the time jumps for a migrated program, which may expire its sessions, leases and timers",
@@ -264,19 +276,19 @@ fn differences(name: &str, own: &Traits, theirs: &Traits, (asked_ms, answered_ms
 }
 
 /// The properties of this node that must be compatible with other nodes; the response to [`PeerRequest::Compare`].
-pub async fn traits(node: &Node, from: NodeAddress, padding: String) -> Traits {
+pub async fn properties(node: &Node, from: NodeAddress, padding: String) -> NodeProperties {
     let unreachable = match from.name == node.name {
         true => None,
         false => node.peers.connect(from.peer).await.err().map(|error| error.to_string()),
     };
-    let links = sys::netlink::Netlink::open().and_then(|mut netlink| netlink.links()).unwrap_or_default();
+    let links = sys::net::netlink::Netlink::open().and_then(|mut netlink| netlink.links()).unwrap_or_default();
     let mtus = links.iter().filter(|link| node.network.uplinks().contains(&link.name)).map(|link| link.mtu);
     let pid_max = std::fs::read_to_string("/proc/sys/kernel/pid_max").unwrap_or_default();
     let mut machine = checkpoint::Machine::own();
     if let Some(baseline) = node.cpu_baseline {
         machine.limit(|feature| baseline.has(feature), baseline.xstate_features());
     }
-    Traits {
+    NodeProperties {
         machine,
         mtu: mtus.min(),
         pid_max: pid_max.trim().parse().unwrap_or(0),
@@ -291,14 +303,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_on_one_node_is_found_once_there_could_be_more() {
-        assert!(alone("a", 3, 2).is_none());
-        assert!(alone("a", 1, 5).is_none(), "one replica is configured");
-        assert!(alone("a", 3, 3).is_some_and(|finding| finding.remedy.contains("on 3 nodes")));
+    fn an_unreplicated_store_is_reported_once_enough_nodes_are_up() {
+        assert!(unreplicated("a", 3, 2).is_none());
+        assert!(unreplicated("a", 1, 5).is_none(), "one replica is configured");
+        assert!(unreplicated("a", 3, 3).is_some_and(|finding| finding.remedy.contains("on 3 nodes")));
     }
 
     #[test]
-    fn nodes_that_do_not_fit_are_named_with_a_remedy() {
+    fn incompatible_nodes_are_reported_with_a_remedy() {
         let machine = checkpoint::Machine {
             kernel: "6.12.1".into(),
             vdso: 1,
@@ -306,8 +318,14 @@ mod tests {
             hidden_cpu_features: Vec::new(),
             xstate_features: 7,
         };
-        let own =
-            Traits { machine, clock_ms: 5000, mtu: Some(1500), pid_max: 32768, unreachable: None, padding: "".into() };
+        let own = NodeProperties {
+            machine,
+            clock_ms: 5000,
+            mtu: Some(1500),
+            pid_max: 32768,
+            unreachable: None,
+            padding: "".into(),
+        };
         assert_eq!(differences("b", &own, &own, (4990, 5010)), []);
         let newer = checkpoint::Machine {
             kernel: "6.18.0".into(),
@@ -316,7 +334,8 @@ mod tests {
             hidden_cpu_features: Vec::new(),
             xstate_features: 7,
         };
-        let theirs = Traits { machine: newer, clock_ms: 95_000, mtu: Some(9000), pid_max: 4_194_304, ..own.clone() };
+        let theirs =
+            NodeProperties { machine: newer, clock_ms: 95_000, mtu: Some(9000), pid_max: 4_194_304, ..own.clone() };
         let findings = differences("b", &own, &theirs, (4990, 5000));
         let expected = [
             ("from node b to this node: ", "same CPU model"),

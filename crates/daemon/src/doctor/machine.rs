@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use sys::ebpf::SharedWords;
-use sys::pagemap;
-use sys::uffd::{self, WriteTracker};
+use sys::memory::pagemap;
+use sys::memory::uffd::{self, WriteTracker};
+use sys::net::ebpf::SharedWords;
 
 /// A machine as its files and kernel features show it. Tests point it at their own files.
 #[derive(Debug, Clone)]

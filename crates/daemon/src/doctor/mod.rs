@@ -37,7 +37,7 @@ pub const CHECKS: &[Check] = &[
     kernel::tun,
     kernel::namespaces,
     settings::ptrace,
-    settings::process_numbers,
+    settings::pid_usage,
     settings::files,
     storage::state,
     storage::access,

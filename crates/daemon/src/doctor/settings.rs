@@ -27,7 +27,7 @@ pub(super) fn ptrace(machine: &Machine) -> Vec<Finding> {
 }
 
 /// Both processes and threads use up PIDs.
-pub(super) fn process_numbers(machine: &Machine) -> Vec<Finding> {
+pub(super) fn pid_usage(machine: &Machine) -> Vec<Finding> {
     let Some(most) = machine.number("kernel/pid_max") else { return Vec::new() };
     // Format: three load averages, runnable/total threads, and the last PID.
     let load = machine.proc("loadavg").unwrap_or_default();

@@ -85,7 +85,7 @@ fn try_to_write(directory: &Path) -> std::io::Result<()> {
 
 /// Whether a directory is on tmpfs or ramfs. Lab nodes are exempt, because they don't survive a reboot anyway.
 fn is_lost_at_boot(machine: &Machine, path: &Path) -> bool {
-    if api::lab_paths::lab_around(path).is_some() {
+    if host::lab_paths::lab_root_of(path).is_some() {
         return false;
     }
     let mounts = machine.proc("self/mounts").unwrap_or_default();

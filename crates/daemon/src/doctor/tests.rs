@@ -6,7 +6,7 @@ use std::path::Path;
 use super::*;
 
 /// (file below the root, content)
-const SOUND: &[(&str, &str)] = &[
+const HEALTHY_FILES: &[(&str, &str)] = &[
     ("proc/self/status", "Name:\tmigd\nCapEff:\t000001ffffffffff\nSeccomp:\t0\nSeccomp_filters:\t0\n"),
     (
         "proc/self/limits",
@@ -48,7 +48,7 @@ impl Fake {
         let unit = Some(Unit { name: "migd.service".into(), properties });
         let (proc, dev, state) = (at("proc"), at("dev"), Some(at("state")));
         let fake = Self { machine: Machine { proc, dev, state, abilities, unit }, root };
-        SOUND.iter().for_each(|(path, content)| fake.write(path, content));
+        HEALTHY_FILES.iter().for_each(|(path, content)| fake.write(path, content));
         fake.open_state(0o700);
         fake
     }
@@ -154,12 +154,12 @@ const FAULTS: &[(Plant, &str, &str, Option<Prevented>)] = &[
 ];
 
 #[test]
-fn a_sound_machine_has_no_findings() {
+fn a_healthy_machine_has_no_findings() {
     assert_eq!(examine(&Fake::new().machine), []);
 }
 
 #[test]
-fn each_planted_fault_is_found_alone_with_its_remedy() {
+fn each_injected_fault_yields_one_finding_with_its_remedy() {
     for (plant, what, remedy, prevents) in FAULTS {
         let mut fake = Fake::new();
         plant(&mut fake);
@@ -173,7 +173,7 @@ fn each_planted_fault_is_found_alone_with_its_remedy() {
 }
 
 #[test]
-fn the_worst_comes_first_and_what_can_not_be_read_is_no_fault() {
+fn findings_are_sorted_by_severity_and_unreadable_files_are_ignored() {
     let fake = Fake::new();
     fake.write("proc/sys/fs/nr_open", "4096");
     fake.write("proc/self/status", "CapEff:\t000001ffffffffff\nSeccomp:\t2\n");

@@ -12,8 +12,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::output::{Frame, Reader, Snapshot};
 use api::{ApiError, AttachEvent, AttachInput, Connection, ErrorKind, Output, Reply, ShimRequest};
+use host::job_log::{Frame, Reader, Snapshot};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -26,14 +26,14 @@ use crate::peer::protocol::{self, PeerRequest};
 /// Capacity of the event channel. It is small, so that a slow reader applies backpressure.
 const QUEUE: usize = 16;
 /// How long to keep trying to locate a job, for example while its node's daemon restarts, before the stream fails.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the supervisor to find out why a shim closed a connection.
-const VERDICT: Duration = Duration::from_secs(10);
+const EXIT_STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the report of a job's exit waits for its name and addresses to be released, so that the next job can use
 /// them at once.
-const GIVING_BACK: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before locating the job again.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// An open stream of a job's output and input. It ends when `events` ends; dropping it detaches.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl Attachment {
     }
 }
 
-/// What to attach to.
+/// The job to attach to, and the part of its output to send.
 #[derive(Debug, Clone)]
 pub struct Request {
     /// Full job ID.
@@ -77,19 +77,19 @@ pub struct Request {
 pub fn local(job: Arc<LocalJob>, request: Request) -> Attachment {
     let (attachment, mut pump) = Attachment::new();
     tokio::spawn(async move {
-        if !request.follow && what_is_there(&job, &request, &pump).await {
+        if !request.follow && send_existing_output(&job, &request, &pump).await {
             return;
         }
         let mut next = request.from_offset;
-        if !matches!(job.standing().phase, Phase::Ended(_)) && from_shim(&job, &request, &mut next, &mut pump).await {
+        if !matches!(job.status().phase, Phase::Ended(_)) && from_shim(&job, &request, &mut next, &mut pump).await {
             return;
         }
         // The shim sent no final event; the supervisor finds out how the job exited.
         let over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::MovedAway { .. } | Phase::Failed(_));
-        let last = match job.wait(VERDICT, over).await.map(|standing| standing.phase) {
+        let last = match job.wait(EXIT_STATUS_TIMEOUT, over).await.map(|status| status.phase) {
             Some(Phase::Ended(ended)) => {
                 from_log(&job, &mut next, &pump).await;
-                job.wait_given_back(GIVING_BACK).await;
+                job.wait_released(RELEASE_TIMEOUT).await;
                 AttachEvent::Exited(ended.exit)
             }
             Some(Phase::MovedAway { to }) => AttachEvent::Moved { node: to },
@@ -107,10 +107,10 @@ pub fn local(job: Arc<LocalJob>, request: Request) -> Attachment {
 
 /// Sends the current content of a running job's log, without later output. Returns `false` if the job doesn't run on
 /// this node.
-async fn what_is_there(job: &LocalJob, request: &Request, pump: &Pump) -> bool {
+async fn send_existing_output(job: &LocalJob, request: &Request, pump: &Pump) -> bool {
     let snapshot = Snapshot::take(&job.paths.output());
     // Checked after the log was opened, because the log of a job that moves away is removed.
-    if !matches!(job.standing().phase, Phase::Running | Phase::Moving { .. }) {
+    if !matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {
         return false;
     }
     let last = match send_log(snapshot, request, pump).await {
@@ -162,7 +162,7 @@ async fn from_shim(job: &LocalJob, request: &Request, next: &mut u64, pump: &mut
             }
             let last = is_final(&event);
             if matches!(event, AttachEvent::Exited(_)) {
-                job.wait_given_back(GIVING_BACK).await;
+                job.wait_released(RELEASE_TIMEOUT).await;
             }
             if pump.events.send(event).await.is_err() || last {
                 return true;
@@ -212,22 +212,22 @@ pub fn is_final(event: &AttachEvent) -> bool {
     }
 }
 
-/// Attaches to a job on node `place` until it exits or migrates.
+/// Attaches to a job on node `node_name` until it exits or migrates.
 ///
 /// # Errors
 /// If that node does not respond or does not have the job.
-async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<Attachment, ApiError> {
-    if place == node.name {
+async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<Attachment, ApiError> {
+    if node_name == node.name {
         let job = node.jobs.get(&request.id);
         let job = job.ok_or_else(|| locate::not_found(&request.id))?;
         return Ok(local(job, request));
     }
-    let target = node.members.find(place).await?;
+    let target = node.members.find(node_name).await?;
     let mut connection = node.peers.connect(target.peer).await?;
     let Request { id, from_offset, follow, tail, input } = request;
     let ask = PeerRequest::Attach { id, from_offset, follow, tail, input };
     let broken = |error: std::io::Error| {
-        ApiError::new(ErrorKind::Unavailable, format!("the connection to node {place} broke: {error}"))
+        ApiError::new(ErrorKind::Unavailable, format!("the connection to node {node_name} broke: {error}"))
     };
     Result::from(connection.exchange::<Reply<()>>(&ask).await.map_err(broken)?)?;
     let (attachment, mut pump) = Attachment::new();
@@ -289,12 +289,12 @@ pub async fn serve_peer(stream: PeerStream, mut attachment: Attachment) -> std::
 
 /// Attaches to a job until it exits, and reattaches after each migration. [`AttachEvent::Moved`] doesn't end this
 /// stream.
-pub fn following(node: Arc<Node>, place: String, request: Request) -> Attachment {
+pub fn following(node: Arc<Node>, node_name: String, request: Request) -> Attachment {
     let (attachment, pump) = Attachment::new();
     tokio::spawn(async move {
         let follower = Follower {
             node,
-            place,
+            node_name,
             request,
             pump,
             pending: VecDeque::new(),
@@ -309,7 +309,7 @@ pub fn following(node: Arc<Node>, place: String, request: Request) -> Attachment
 
 struct Follower {
     node: Arc<Node>,
-    place: String,
+    node_name: String,
     /// `from_offset` advances with the output that was forwarded.
     request: Request,
     pump: Pump,
@@ -327,38 +327,38 @@ enum Ending {
     Moved(String),
     /// The connection broke, and the job must be located again.
     Lost(ApiError),
-    /// The job has ended, or the client has detached.
+    /// The job has exited, or the client has detached.
     Over,
 }
 
 impl Follower {
     async fn run(mut self) {
         loop {
-            let ending = match at(&self.node, &self.place, self.request.clone()).await {
+            let ending = match at(&self.node, &self.node_name, self.request.clone()).await {
                 Ok(attachment) => self.pass(attachment).await,
                 Err(error) => Ending::Lost(error),
             };
             match ending {
                 Ending::Over => return,
                 Ending::Moved(to) => {
-                    self.place.clone_from(&to);
+                    self.node_name.clone_from(&to);
                     if self.pump.events.send(AttachEvent::Moved { node: to }).await.is_err() {
                         return;
                     }
                 }
                 Ending::Lost(error) => {
                     let since = *self.lost_since.get_or_insert_with(Instant::now);
-                    if since.elapsed() > PATIENCE {
+                    if since.elapsed() > LOCATE_TIMEOUT {
                         let _ = self.pump.events.send(AttachEvent::Failed(error)).await;
                         return;
                     }
                     tracing::debug!(job = self.request.id, %error, "lost the connection to the job, locating it again");
                     tokio::select! {
-                        () = tokio::time::sleep(RETRY) => {}
+                        () = tokio::time::sleep(RETRY_DELAY) => {}
                         () = self.pump.events.closed() => return,
                     }
-                    if let Some(place) = locate::current_node(&self.node, &self.request.id).await {
-                        self.place = place;
+                    if let Some(node_name) = locate::current_node(&self.node, &self.request.id).await {
+                        self.node_name = node_name;
                     }
                 }
             }
@@ -462,13 +462,14 @@ fn unreadable(job: &LocalJob, error: &io::Error) -> ApiError {
 #[cfg(test)]
 mod tests {
     use cluster_addr::JobId;
+    use host::paths::JobPaths;
     use std::net::Ipv4Addr;
 
     use super::*;
-    use api::{Exit, ExitFile, JobFile, JobPaths, JobSpec, NodeAddress};
+    use api::{Exit, ExitFile, JobFile, JobSpec, NodeAddress};
 
     #[tokio::test]
-    async fn the_end_of_a_job_is_reported_after_its_name_and_addresses_are_free() {
+    async fn an_exit_is_reported_after_the_name_and_addresses_are_released() {
         let directory = tempfile::tempdir().unwrap();
         let file = JobFile {
             spec: JobSpec {
@@ -502,7 +503,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(attachment.events.try_recv().is_err(), "reported too early");
-        job.set_given_back();
+        job.set_released();
         assert!(matches!(attachment.events.recv().await, Some(AttachEvent::Exited(seen)) if seen == exit));
     }
 }

@@ -19,11 +19,11 @@ use crate::peer::protocol::{self, PeerRequest};
 /// drops.
 const QUEUE: usize = 4;
 /// How long to keep trying to locate a job, for example while its node's daemon restarts, before the stream fails.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the supervisor to find out why a shim closed a connection.
-const VERDICT: Duration = Duration::from_secs(10);
+const EXIT_STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before locating the job again.
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The parameters of a packet capture.
 #[derive(Debug, Clone)]
@@ -48,7 +48,7 @@ pub fn local(job: Arc<LocalJob>, request: Request) -> mpsc::Receiver<CaptureEven
             return;
         }
         let over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::MovedAway { .. } | Phase::Failed(_));
-        let last = match job.wait(VERDICT, over).await.map(|standing| standing.phase) {
+        let last = match job.wait(EXIT_STATUS_TIMEOUT, over).await.map(|status| status.phase) {
             Some(Phase::Ended(_)) => CaptureEvent::Ended,
             Some(Phase::MovedAway { to }) => CaptureEvent::Moved { node: to },
             Some(Phase::Failed(error)) => CaptureEvent::Failed(error),
@@ -91,17 +91,17 @@ async fn from_shim(job: &LocalJob, request: &Request, events: &mpsc::Sender<Capt
     }
 }
 
-/// Streams the packets of a job on node `place` until it exits or migrates.
-async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<mpsc::Receiver<CaptureEvent>, ApiError> {
-    if place == node.name {
+/// Streams the packets of a job on node `node_name` until it exits or migrates.
+async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<mpsc::Receiver<CaptureEvent>, ApiError> {
+    if node_name == node.name {
         let job = node.jobs.get(&request.id).ok_or_else(|| locate::not_found(&request.id))?;
         return Ok(local(job, request));
     }
-    let target = node.members.find(place).await?;
+    let target = node.members.find(node_name).await?;
     let mut connection = node.peers.connect(target.peer).await?;
     let Request { id, number, snap_length } = request;
     let broken = |error: std::io::Error| {
-        ApiError::new(ErrorKind::Unavailable, format!("the connection to node {place} broke: {error}"))
+        ApiError::new(ErrorKind::Unavailable, format!("the connection to node {node_name} broke: {error}"))
     };
     let ask = PeerRequest::Capture { id, number, snap_length };
     Result::from(connection.exchange::<Reply<()>>(&ask).await.map_err(broken)?)?;
@@ -127,15 +127,15 @@ async fn at(node: &Arc<Node>, place: &str, request: Request) -> Result<mpsc::Rec
 }
 
 /// Streams the packets of a job until it exits. [`CaptureEvent::Moved`] doesn't end this stream.
-pub fn following(node: Arc<Node>, mut place: String, request: Request) -> mpsc::Receiver<CaptureEvent> {
+pub fn following(node: Arc<Node>, mut node_name: String, request: Request) -> mpsc::Receiver<CaptureEvent> {
     let (sender, receiver) = mpsc::channel(QUEUE);
     tokio::spawn(async move {
         let mut lost_since: Option<Instant> = None;
         loop {
-            let lost = match at(&node, &place, request.clone()).await {
+            let lost = match at(&node, &node_name, request.clone()).await {
                 Ok(events) => match pass(events, &sender, &mut lost_since).await {
                     Some(CaptureEvent::Moved { node: to }) => {
-                        place.clone_from(&to);
+                        node_name.clone_from(&to);
                         if sender.send(CaptureEvent::Moved { node: to }).await.is_err() {
                             return;
                         }
@@ -150,14 +150,14 @@ pub fn following(node: Arc<Node>, mut place: String, request: Request) -> mpsc::
                 },
                 Err(error) => error,
             };
-            if lost_since.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
+            if lost_since.get_or_insert_with(Instant::now).elapsed() > LOCATE_TIMEOUT {
                 let _ = sender.send(CaptureEvent::Failed(lost)).await;
                 return;
             }
             tracing::debug!(job = request.id, error = %lost, "lost the connection to the job, locating it again");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             if let Some(current) = locate::current_node(&node, &request.id).await {
-                place = current;
+                node_name = current;
             }
         }
     });

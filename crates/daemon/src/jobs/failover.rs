@@ -1,7 +1,7 @@
 //! Restarts jobs that were run with `--restart` and were lost with their node.
 //!
 //! The store keeps such a job's run request. `migd node forget` starts the job on another node, with the same name and
-//! addresses. If that fails, one node keeps retrying ([`keep`]). The job can't run twice, because job names are unique.
+//! addresses. If that fails, one node keeps retrying ([`retry_lost_jobs`]). The job can't run twice, because job names are unique.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::node::Node;
 use crate::store::handle::Store;
 
 /// Interval between checks for lost jobs.
-const PAUSE: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Maximum delay before a job that failed to start is retried.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// How long lost jobs stay listed.
@@ -53,10 +53,10 @@ struct Attempt {
 }
 
 /// Retries lost jobs that failed to start. Only the first live node by name does this. Never returns.
-pub async fn keep(node: Arc<Node>) {
+pub async fn retry_lost_jobs(node: Arc<Node>) {
     let mut attempts: HashMap<JobId, Attempt> = HashMap::new();
     loop {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         let alive = node.members.all().into_iter().filter(|member| member.is_alive()).map(|member| member.record.name);
         if alive.min().is_none_or(|first| first != node.name) {
             attempts.clear();
@@ -77,7 +77,7 @@ pub async fn keep(node: Arc<Node>) {
                 continue;
             }
             if let Err(reason) = start(&node, &lost, &with).await {
-                let pause = attempts.get(id).map_or(PAUSE, |attempt| (attempt.pause * 2).min(RETRY_MAX));
+                let pause = attempts.get(id).map_or(RETRY_DELAY, |attempt| (attempt.pause * 2).min(RETRY_MAX));
                 attempts.insert(id.clone(), Attempt { next: Instant::now() + pause, pause });
                 tracing::warn!(job = %id, name = lost.job.name, reason, "can't restart the lost job yet");
             }
@@ -126,7 +126,7 @@ async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8]) -> Result<String, 
                 }
                 return Ok(target);
             }
-            Err(error) => failures.push(format!("node {target}: {}", error.in_full())),
+            Err(error) => failures.push(format!("node {target}: {}", error.full_message())),
         }
     }
     Err(if failures.is_empty() { "no node takes jobs".to_owned() } else { failures.join("; ") })

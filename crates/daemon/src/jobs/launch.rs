@@ -12,9 +12,9 @@ use api::{
     ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobStorage, JobView, Prevented, RunRequest, StorageRequest,
     unix_ms,
 };
-use cluster_addr::cluster::Anew;
-use cluster_addr::directory::VALUE_MAX;
-use cluster_addr::{JobId, JobRecord, NewJob, Wanted};
+use cluster_addr::cluster::RestartSpec;
+use cluster_addr::store::VALUE_MAX;
+use cluster_addr::{AddressChoice, JobId, JobRecord, NewJob};
 
 use super::registry::{LocalJob, Phase};
 use super::restart_record::Restart;
@@ -49,17 +49,17 @@ pub async fn run(node: &Arc<Node>, mut request: RunRequest, storage: StorageRequ
                 return Err(too_old(&name, "doesn't support --restart"));
             }
             if storage == StorageRequest::default() {
-                return Ok(node.peers.ask_within(target.peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await?);
+                return Ok(node.peers.request_within(target.peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await?);
             }
             if node.peers.revision(target.peer).await? < STORAGE {
                 return Err(too_old(&name, "doesn't support volumes or private directories"));
             }
             node.peers
-                .ask_patiently(target.peer, &PeerRequest::RunWithStorage(Box::new(request), storage))
+                .request_without_timeout(target.peer, &PeerRequest::RunWithStorage(Box::new(request), storage))
                 .await
                 .map_err(Into::into)
         }
-        _ => run_here(node, request, &storage).await,
+        _ => run_locally(node, request, &storage).await,
     }
 }
 
@@ -69,7 +69,11 @@ pub fn too_old(node: &str, lack: &str) -> ApiError {
         .hint("update migd on that node")
 }
 
-async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &StorageRequest) -> Result<JobView, ApiError> {
+async fn run_locally(
+    node: &Arc<Node>,
+    request: RunRequest,
+    wanted_storage: &StorageRequest,
+) -> Result<JobView, ApiError> {
     let Some(program) = request.argv.first().filter(|program| !program.is_empty()) else {
         return Err(ApiError::new(ErrorKind::Invalid, "there is no program to run"));
     };
@@ -110,14 +114,14 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
         }
     }
     let restart = Restart { request: request.clone(), storage: wanted_storage.clone() }.with(&resolved.storage);
-    let anew = anew(&node.store, restart, &name).await?;
+    let restart = restart_spec(&node.store, restart, &name).await?;
     let started_ms = unix_ms();
     let wanted = wanted(request.address);
     let new =
         NewJob { id, name, command: truncate::command(&request.argv, truncate::COMMAND_BYTES), started_ms, wanted };
     node.store.last_restore().settle().await;
     let record =
-        node.store.cluster()?.create_job_anew(new, anew).await.map_err(|error| node.store.report_error(error))?;
+        node.store.cluster()?.recreate_job(new, restart).await.map_err(|error| node.store.report_error(error))?;
     // Check after creating the record: a drain lists the records after it marks the node, so it either finds this job
     // or the job is refused here.
     if let Err(error) = node.members.refuse_if_drained().await {
@@ -152,7 +156,7 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
         }
     };
     let decided = job.wait(START_TIMEOUT, |phase| *phase != Phase::Starting).await;
-    match decided.map(|standing| standing.phase) {
+    match decided.map(|status| status.phase) {
         Some(Phase::Failed(error)) => Err(error),
         Some(_) => job.view().await.ok_or_else(|| {
             ApiError::new(
@@ -170,8 +174,12 @@ async fn run_here(node: &Arc<Node>, request: RunRequest, wanted_storage: &Storag
 }
 
 /// The data that the store needs to restart the job if its node is lost (see [`super::failover`]).
-async fn anew(store: &Store, Restart { request, storage }: Restart, name: &str) -> Result<Anew, ApiError> {
-    let mut anew = Anew::default();
+async fn restart_spec(
+    store: &Store,
+    Restart { request, storage }: Restart,
+    name: &str,
+) -> Result<RestartSpec, ApiError> {
+    let mut restart = RestartSpec::default();
     if request.restart {
         let name = Some(name.to_owned());
         let with = Restart { request: RunRequest { name, node: None, in_place_of: None, ..request.clone() }, storage };
@@ -186,24 +194,24 @@ async fn anew(store: &Store, Restart { request, storage }: Restart, name: &str) 
                 ApiError::new(ErrorKind::Invalid, message).hint("pass fewer variables: env -i PATH=$PATH migd run ...")
             );
         }
-        anew.with = Some(with);
+        restart.with = Some(with);
     }
     if let Some(id) = &request.in_place_of {
         let id: JobId = id.parse().map_err(|error| ApiError::new(ErrorKind::Invalid, error))?;
         let lost = store.cluster()?.lost_jobs().await.map_err(|error| store.report_error(error))?;
         let lost = lost.into_iter().find(|lost| lost.job.id == id);
-        anew.of = Some(lost.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("no job {id} was lost")))?);
+        restart.of = Some(lost.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("no job {id} was lost")))?);
     }
-    Ok(anew)
+    Ok(restart)
 }
 
 /// Parses `--address`: an IP address or the name of a reservation.
-fn wanted(address: Option<String>) -> Wanted {
+fn wanted(address: Option<String>) -> AddressChoice {
     match address {
-        None => Wanted::Any,
+        None => AddressChoice::Any,
         Some(text) => match text.parse() {
-            Ok(address) => Wanted::Address(address),
-            Err(_) => Wanted::Reservation(text),
+            Ok(address) => AddressChoice::Address(address),
+            Err(_) => AddressChoice::Reservation(text),
         },
     }
 }
@@ -269,7 +277,7 @@ pub fn start(
             format!("job {} is on node {} already", job.label(), node.name),
         ));
     }
-    reconcile::settle(node);
+    reconcile::apply(node);
     let started = prepare(&job).and_then(|listener| {
         give_mounts(&job, mounts)?;
         let environment = EnvironmentFile::create(&job.file.spec.env)?;

@@ -44,7 +44,7 @@ impl Located {
             id: file.spec.id.clone(),
             name: file.spec.name.clone(),
             node: file.node.name.clone(),
-            ended: matches!(job.standing().phase, Phase::Ended(_)),
+            ended: matches!(job.status().phase, Phase::Ended(_)),
         }
     }
 
@@ -72,7 +72,7 @@ pub async fn record(store: &Store, id: &str) -> Result<JobRecord, ApiError> {
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`].
-pub fn here(jobs: &Registry, id: &str) -> Result<Arc<LocalJob>, ApiError> {
+pub fn local(jobs: &Registry, id: &str) -> Result<Arc<LocalJob>, ApiError> {
     jobs.get(id).ok_or_else(|| not_found(id))
 }
 
@@ -86,7 +86,7 @@ pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError>
     let mut running: Vec<Located> = records(&node.store, &node.job_cache).await.0.iter().map(from_record).collect();
     for job in node.jobs.all() {
         let known = running.iter().any(|found| found.id == job.id());
-        let phase = job.standing().phase;
+        let phase = job.status().phase;
         if !known
             && !matches!(
                 phase,
@@ -104,7 +104,7 @@ pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError>
     if let Some(found) = pick(&running, selector)? {
         return Ok(found);
     }
-    let ((mut views, warnings), lost) = tokio::join!(everywhere(node), lost_views(&node.store));
+    let ((mut views, warnings), lost) = tokio::join!(query_all_nodes(node), lost_views(&node.store));
     views.extend(lost);
     views.retain(|view| view.state == JobState::Exited);
     views.sort_by_key(|view| std::cmp::Reverse(view.finished_ms));
@@ -175,13 +175,13 @@ pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
     match record {
         Ok(Some(record)) => Some(record.owner.node),
         // The job has exited; its last node has its log.
-        Ok(None) => everywhere(node).await.0.into_iter().find(|view| view.id == id).map(|view| view.node),
+        Ok(None) => query_all_nodes(node).await.0.into_iter().find(|view| view.id == id).map(|view| view.node),
         Err(_) => None,
     }
 }
 
 /// Queries all nodes for their running and exited jobs. Also returns a warning for each node that did not respond.
-pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
+pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
     let mut asked = JoinSet::new();
     let mut warnings = Vec::new();
     for member in node.members.all() {
@@ -197,14 +197,14 @@ pub async fn everywhere(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
         let (name, peer) = (name.clone(), *peer);
         let node = Arc::clone(node);
         asked.spawn(async move {
-            let answer = node.peers.ask_within::<Vec<JobView>>(peer, &PeerRequest::LocalJobs, LIST_TIMEOUT).await;
-            (name, answer)
+            let response = node.peers.request_within::<Vec<JobView>>(peer, &PeerRequest::LocalJobs, LIST_TIMEOUT).await;
+            (name, response)
         });
     }
     let mut views = local_views(&node.jobs).await;
     while let Some(joined) = asked.join_next().await {
-        let Ok((name, answer)) = joined else { continue };
-        match answer {
+        let Ok((name, response)) = joined else { continue };
+        match response {
             Ok(more) => {
                 node.members.mark_seen(&name);
                 views.extend(more);
@@ -228,7 +228,7 @@ pub async fn local_views(jobs: &Registry) -> Vec<JobView> {
 /// The listing of the cluster's jobs.
 pub async fn list(node: &Arc<Node>, all: bool) -> JobList {
     let ((records, stale), (views, mut warnings)) =
-        tokio::join!(records(&node.store, &node.job_cache), everywhere(node));
+        tokio::join!(records(&node.store, &node.job_cache), query_all_nodes(node));
     warnings.extend(stale);
     let mut jobs: Vec<JobView> = Vec::new();
     for record in &records {
@@ -287,7 +287,7 @@ async fn lost_views(store: &Store) -> Vec<JobView> {
 }
 
 /// The job's record. Retries until the store responds.
-pub async fn ask_record(store: &Store, id: &str) -> Option<JobRecord> {
+pub async fn record_with_retry(store: &Store, id: &str) -> Option<JobRecord> {
     let id = id.parse().ok()?;
     let mut pause = RETRY;
     loop {

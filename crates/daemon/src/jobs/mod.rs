@@ -1,4 +1,20 @@
-//! Jobs.
+//! The jobs on this node, and operations on jobs anywhere in the cluster.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`registry`] | the local jobs and their phases |
+//! | [`launch`] | starts a job |
+//! | [`supervise`] | follows a job's shim, and cleans up after it |
+//! | [`locate`] | finds and lists jobs on any node |
+//! | [`query`] | `migd inspect`, and queries to a job's shim |
+//! | [`signals`] | `migd kill` |
+//! | [`attach`] | a job's output and input, across migrations |
+//! | [`capture`] | a job's packets, across migrations |
+//! | [`failover`], [`restart_record`] | restarts `--restart` jobs whose node was lost |
+//! | [`reassigned_addresses`] | handles jobs whose addresses the cluster has reassigned |
+//! | [`upgrade_shim`] | replaces an old shim by migrating the job away and back |
+//! | [`users`] | resolves `--user` |
+//! | [`truncate`] | shortens command lines for records and listings |
 
 pub mod attach;
 pub mod capture;

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, JobAnswer, JobInspection, JobStorage, MigrationOptions, Prevented, ShimRequest};
+use api::{ApiError, ErrorKind, JobInspection, JobResponse, JobStorage, MigrationOptions, Prevented, ShimRequest};
 use serde_json::Value;
 
-use super::locate::{self, Located, here};
+use super::locate::{self, Located, local};
 use super::registry::Phase;
 use crate::membership::heartbeat;
 use crate::migration::{obstacles, preflight};
@@ -18,32 +18,32 @@ use crate::peer::protocol::{ASK, PeerRequest};
 ///
 /// # Errors
 /// If there is no such job, its node or shim doesn't respond, or the shim refuses the query.
-pub async fn ask(node: &Arc<Node>, selector: &str, question: Value) -> Result<JobAnswer, ApiError> {
+pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<JobResponse, ApiError> {
     let found = locate::find(node, selector).await?;
-    let answer = if found.node == node.name {
-        here(&node.jobs, &found.id)?.ask(&question).await?
+    let response = if found.node == node.name {
+        local(&node.jobs, &found.id)?.request(&query).await?
     } else {
         let owner = node.members.find(&found.node).await?;
         let request = match node.peers.revision(owner.peer).await? {
-            ASK.. => PeerRequest::Ask { id: found.id.clone(), question },
+            ASK.. => PeerRequest::Ask { id: found.id.clone(), question: query },
             // Release 0.1.0 has a separate request for each query.
-            _ if question == serde_json::json!(ShimRequest::Sockets) => PeerRequest::Sockets { id: found.id.clone() },
+            _ if query == serde_json::json!(ShimRequest::Sockets) => PeerRequest::Sockets { id: found.id.clone() },
             _ => {
                 let message =
                     format!("node {} runs an older release of migd, which doesn't support this request", owner.name);
                 return Err(ApiError::new(ErrorKind::Unavailable, message).hint("update migd on that node"));
             }
         };
-        node.peers.ask(owner.peer, &request).await?
+        node.peers.request(owner.peer, &request).await?
     };
-    Ok(JobAnswer { job: found.label(), node: found.node, answer })
+    Ok(JobResponse { job: found.label(), node: found.node, answer: response })
 }
 
 /// A job's details, from its daemon and its shim, with the node that `migd drain` would choose or why none takes the
 /// job.
 ///
 /// # Errors
-/// As [`ask`].
+/// As [`forward`].
 pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobInspection, ApiError> {
     let found = locate::find(node, selector).await?;
     let mut inspection = inspect_located(node, &found).await?;
@@ -66,13 +66,13 @@ pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobInspection, 
 /// A job's details, without asking other nodes whether they would take it.
 ///
 /// # Errors
-/// As [`ask`].
+/// As [`forward`].
 pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspection, ApiError> {
     if job.node == node.name {
         return inspect_here(node, &job.id).await;
     }
     let owner = node.members.find(&job.node).await?;
-    Ok(node.peers.ask(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?)
+    Ok(node.peers.request(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?)
 }
 
 /// [`inspect`] for a job of this node.
@@ -80,11 +80,11 @@ pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspe
 /// # Errors
 /// [`ErrorKind::NotFound`].
 pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobInspection, ApiError> {
-    let job = here(&node.jobs, id)?;
+    let job = local(&node.jobs, id)?;
     let view = job.view().await.ok_or_else(|| locate::not_found(id))?;
-    let alive = !matches!(job.standing().phase, Phase::Ended(_) | Phase::Unclear);
+    let alive = !matches!(job.status().phase, Phase::Ended(_) | Phase::Unclear);
     let detail = match alive {
-        true => match job.ask::<Value>(&ShimRequest::Inspect).await {
+        true => match job.request::<Value>(&ShimRequest::Inspect).await {
             Ok(detail) => Some(detail),
             Err(error) => Some(serde_json::json!({ "error": error.to_string() })),
         },

@@ -20,7 +20,7 @@ const JOBS_MAX: usize = 4000;
 ///
 /// # Errors
 /// If the store is unreachable.
-pub async fn answer(store: &Store, key: &str, mut jobs: Vec<String>) -> Result<Vec<String>, ApiError> {
+pub async fn released_jobs(store: &Store, key: &str, mut jobs: Vec<String>) -> Result<Vec<String>, ApiError> {
     let cluster = store.cluster()?;
     let (membership, _) = cluster.membership().await.map_err(|error| store.report_error(error))?;
     if !membership.expelled.contains_key(key) {
@@ -32,17 +32,18 @@ pub async fn answer(store: &Store, key: &str, mut jobs: Vec<String>) -> Result<V
 }
 
 /// Asks `peers`, none of which accepts this node's heartbeats, which local jobs have lost their addresses.
-pub async fn ask(node: &Node, peers: Vec<SocketAddr>) {
+pub async fn query_peers(node: &Node, peers: Vec<SocketAddr>) {
     let Some(credentials) = node.peers.trust.credentials() else { return };
-    let running = node.jobs.all().into_iter().filter(|job| job.standing().phase == Phase::Running && !job.is_cut_off());
+    let running = node.jobs.all().into_iter().filter(|job| job.status().phase == Phase::Running && !job.is_cut_off());
     let running: Vec<_> = running.take(JOBS_MAX).collect();
     if running.is_empty() {
         return;
     }
     let jobs = running.iter().map(|job| job.id().to_owned()).collect();
-    let question = PeerRequest::Released { key: credentials.key().to_string(), jobs };
+    let request = PeerRequest::Released { key: credentials.key().to_string(), jobs };
     for peer in peers {
-        let released: Result<Vec<String>, _> = enroll::ask(peer, credentials.authority(), &node.name, &question).await;
+        let released: Result<Vec<String>, _> =
+            enroll::request_anonymously(peer, credentials.ca_fingerprint(), &node.name, &request).await;
         if let Ok(released) = released {
             for job in running.iter().filter(|job| released.iter().any(|id| id == job.id())) {
                 cut_off(job, "the cluster declared this node lost").await;
@@ -58,7 +59,7 @@ pub async fn cut_off(job: &LocalJob, reason: &str) {
         return;
     }
     let id = job.id();
-    match job.ask::<()>(&ShimRequest::GiveUpAddresses).await {
+    match job.request::<()>(&ShimRequest::GiveUpAddresses).await {
         Ok(()) => tracing::error!(
             job = job.label(),
             reason,

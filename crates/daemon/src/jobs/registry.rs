@@ -10,9 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, Exit, ExitFile, JobFile, JobPaths, JobState, JobStorage, JobView, Reply, ShimRequest,
-    ShimStatus, StorageFile, StorageSnapshot, TransferReply, frame,
+    ApiError, ErrorKind, Exit, ExitFile, JobFile, JobState, JobStorage, JobView, Reply, ShimRequest, ShimStatus,
+    StorageFile, StorageSnapshot, TransferReply, frame,
 };
+use host::paths::JobPaths;
 use tokio::sync::watch;
 
 use crate::state_dir::write_json;
@@ -22,7 +23,7 @@ const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request for which the shim scans all processes and file descriptors of its job.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a job is doing, as seen from this node.
+/// A job's lifecycle phase, as seen from this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Phase {
     /// The shim was started and has not reported anything yet.
@@ -58,7 +59,7 @@ pub enum Phase {
 
 /// Phase and epoch, which change together.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct JobStatus {
     /// The job's phase.
     pub phase: Phase,
     /// The epoch under which this node owns or owned the job.
@@ -72,11 +73,11 @@ pub struct LocalJob {
     pub file: JobFile,
     /// The paths in the job's directory.
     pub paths: JobPaths,
-    standing: watch::Sender<Standing>,
+    status: watch::Sender<JobStatus>,
     /// Whether the job's name and addresses have been released in the store.
-    given_back: watch::Sender<bool>,
+    released: watch::Sender<bool>,
     /// The target of the migration in progress. A shim performs only one migration at a time.
-    wanted_at: Mutex<Option<String>>,
+    migration_target: Mutex<Option<String>>,
     /// The outcome of the migration that began at this epoch, if it was decided while the store was unreachable.
     decision: Mutex<Option<(u64, TransferReply)>>,
     /// Whether the cluster has reassigned the job's addresses.
@@ -93,16 +94,16 @@ pub struct Departure(Arc<LocalJob>);
 
 impl Drop for Departure {
     fn drop(&mut self) {
-        *self.0.wanted_at() = None;
+        *self.0.migration_target() = None;
     }
 }
 
 impl LocalJob {
     /// Creates the entry for a job whose shim is being started or is already running.
     pub fn new(file: JobFile, paths: JobPaths) -> Arc<Self> {
-        let standing = Standing { phase: Phase::Starting, epoch: file.epoch };
-        let (standing, given_back) = (watch::Sender::new(standing), watch::Sender::new(false));
-        let (wanted_at, decision, cut_off) = (Mutex::default(), Mutex::default(), AtomicBool::new(false));
+        let status = JobStatus { phase: Phase::Starting, epoch: file.epoch };
+        let (status, released) = (watch::Sender::new(status), watch::Sender::new(false));
+        let (migration_target, decision, cut_off) = (Mutex::default(), Mutex::default(), AtomicBool::new(false));
         let storage = Mutex::new(StorageFile::read(&paths).unwrap_or_else(|error| {
             tracing::error!(path = %paths.storage().display(), %error, "can't read the list of a job's volumes");
             StorageFile::default()
@@ -110,9 +111,9 @@ impl LocalJob {
         Arc::new(Self {
             file,
             paths,
-            standing,
-            given_back,
-            wanted_at,
+            status,
+            released,
+            migration_target,
             decision,
             cut_off,
             storage,
@@ -153,8 +154,8 @@ impl LocalJob {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wanted_at(&self) -> MutexGuard<'_, Option<String>> {
-        self.wanted_at.lock().unwrap_or_else(PoisonError::into_inner)
+    fn migration_target(&self) -> MutexGuard<'_, Option<String>> {
+        self.migration_target.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reserves the job for a migration to node `to`.
@@ -162,11 +163,11 @@ impl LocalJob {
     /// # Errors
     /// The target of the migration that is already in progress.
     pub fn depart(self: &Arc<Self>, to: &str) -> Result<Departure, String> {
-        let mut wanted_at = self.wanted_at();
-        match &*wanted_at {
+        let mut migration_target = self.migration_target();
+        match &*migration_target {
             Some(node) => Err(node.clone()),
             None => {
-                *wanted_at = Some(to.to_owned());
+                *migration_target = Some(to.to_owned());
                 Ok(Departure(Arc::clone(self)))
             }
         }
@@ -195,12 +196,12 @@ impl LocalJob {
 
     /// Whether this daemon is migrating the job to another node.
     pub fn is_departing(&self) -> bool {
-        self.wanted_at().is_some()
+        self.migration_target().is_some()
     }
 
     /// The target of the migration in progress, even if a previous daemon process began it.
     pub fn destination(&self) -> Option<String> {
-        self.wanted_at().clone().or(match self.standing().phase {
+        self.migration_target().clone().or(match self.status().phase {
             Phase::Moving { to } => Some(to),
             _ => None,
         })
@@ -217,53 +218,56 @@ impl LocalJob {
     }
 
     /// The job's phase and epoch now.
-    pub fn standing(&self) -> Standing {
-        self.standing.borrow().clone()
+    pub fn status(&self) -> JobStatus {
+        self.status.borrow().clone()
     }
 
     /// Sets the phase, and the epoch if there is a new one.
     pub fn set(&self, phase: Phase, epoch: Option<u64>) {
-        self.standing.send_modify(|standing| {
-            standing.phase = phase;
-            standing.epoch = epoch.unwrap_or(standing.epoch);
+        self.status.send_modify(|status| {
+            status.phase = phase;
+            status.epoch = epoch.unwrap_or(status.epoch);
         });
     }
 
     /// Records that the job's name and addresses have been released.
-    pub fn set_given_back(&self) {
-        self.given_back.send_replace(true);
+    pub fn set_released(&self) {
+        self.released.send_replace(true);
     }
 
     /// Waits up to `limit` for the job's name and addresses to be released.
-    pub async fn wait_given_back(&self, limit: Duration) {
-        let mut receiver = self.given_back.subscribe();
+    pub async fn wait_released(&self, limit: Duration) {
+        let mut receiver = self.released.subscribe();
         // The job's exit must be reported even if the store is unreachable.
         let _ = tokio::time::timeout(limit, receiver.wait_for(|given| *given)).await;
     }
 
     /// Waits until the phase satisfies a condition; `None` when that takes longer than `limit`.
-    pub async fn wait(&self, limit: Duration, mut until: impl FnMut(&Phase) -> bool) -> Option<Standing> {
-        let mut receiver = self.standing.subscribe();
-        let found = tokio::time::timeout(limit, receiver.wait_for(|standing| until(&standing.phase))).await;
+    pub async fn wait(&self, limit: Duration, mut until: impl FnMut(&Phase) -> bool) -> Option<JobStatus> {
+        let mut receiver = self.status.subscribe();
+        let found = tokio::time::timeout(limit, receiver.wait_for(|status| until(&status.phase))).await;
         // The sender lives as long as `self`, so only the timeout can fail.
-        found.ok()?.ok().map(|standing| standing.clone())
+        found.ok()?.ok().map(|status| status.clone())
     }
 
     /// Sends a request to the job's shim and reads one response.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] if the shim doesn't respond, or the error in its response.
-    pub async fn ask<R: serde::de::DeserializeOwned>(&self, request: &impl serde::Serialize) -> Result<R, ApiError> {
+    pub async fn request<R: serde::de::DeserializeOwned>(
+        &self,
+        request: &impl serde::Serialize,
+    ) -> Result<R, ApiError> {
         let body = self.exchange(frame::encode(request)).await?;
         frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
     }
 
-    /// As [`LocalJob::ask`], with a timeout that suits large jobs. Returns `None` if the shim closes the connection,
+    /// As [`LocalJob::request`], with a timeout that suits large jobs. Returns `None` if the shim closes the connection,
     /// which an older shim does for an unknown request.
     ///
     /// # Errors
-    /// As [`LocalJob::ask`].
-    pub async fn ask_if_known<R: serde::de::DeserializeOwned>(
+    /// As [`LocalJob::request`].
+    pub async fn request_if_supported<R: serde::de::DeserializeOwned>(
         &self,
         request: &impl serde::Serialize,
     ) -> Result<Option<R>, ApiError> {
@@ -282,7 +286,7 @@ impl LocalJob {
     async fn exchange(&self, request: io::Result<Vec<u8>>) -> Result<impl AsRef<[u8]>, ApiError> {
         let exchange = async { api::Connection::connect(&self.paths.socket()).await?.exchange(&request?).await };
         match tokio::time::timeout(SHIM_TIMEOUT, exchange).await {
-            Ok(answer) => answer.map_err(|error| self.unavailable(&error.to_string())),
+            Ok(response) => response.map_err(|error| self.unavailable(&error.to_string())),
             Err(_) => Err(self.unavailable(&format!("no response within {} s", SHIM_TIMEOUT.as_secs()))),
         }
     }
@@ -294,7 +298,7 @@ impl LocalJob {
 
     /// The job as listings show it; `None` if it is not, or no longer, a job of this node.
     pub async fn view(&self) -> Option<JobView> {
-        let Standing { phase, epoch } = self.standing();
+        let JobStatus { phase, epoch } = self.status();
         let (state, moving_to, ended) = match phase {
             Phase::Starting => (JobState::Starting, None, None),
             Phase::Running => (JobState::Running, None, None),
@@ -306,7 +310,7 @@ impl LocalJob {
             }
         };
         let status = match state {
-            JobState::Running => self.ask::<ShimStatus>(&ShimRequest::Status).await.ok(),
+            JobState::Running => self.request::<ShimStatus>(&ShimRequest::Status).await.ok(),
             _ => None,
         };
         // Shims of release 0.1.0 don't report their release.
@@ -359,12 +363,12 @@ impl Registry {
     }
 
     /// Records a running job whose files are missing or unreadable.
-    pub fn note_stray(&self, id: &str) {
+    pub fn add_stray(&self, id: &str) {
         self.strays().insert(id.to_owned());
     }
 
-    /// Records that a job passed to [`Registry::note_stray`] has exited.
-    pub fn forget_stray(&self, id: &str) {
+    /// Records that a job passed to [`Registry::add_stray`] has exited.
+    pub fn remove_stray(&self, id: &str) {
         self.strays().remove(id);
     }
 
@@ -375,7 +379,7 @@ impl Registry {
 
     /// Whether any job has not exited.
     pub fn any_runs(&self) -> bool {
-        !self.strays().is_empty() || self.all().iter().any(|job| !matches!(job.standing().phase, Phase::Ended(_)))
+        !self.strays().is_empty() || self.all().iter().any(|job| !matches!(job.status().phase, Phase::Ended(_)))
     }
 
     /// Adds a job. Returns `false` if its ID is already registered.

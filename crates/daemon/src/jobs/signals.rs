@@ -13,9 +13,9 @@ use crate::peer::PeerError;
 use crate::peer::protocol::PeerRequest;
 
 /// How long to retry a signal while the job is migrating.
-const KILL_PATIENCE: Duration = Duration::from_secs(20);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long SIGKILL may take to interrupt a migration.
-const MOVE_PATIENCE: Duration = Duration::from_secs(2);
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between tries.
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -24,7 +24,7 @@ const RETRY: Duration = Duration::from_millis(50);
 /// # Errors
 /// [`ErrorKind::NotFound`], [`ErrorKind::Invalid`] when the job has exited, [`ErrorKind::Unavailable`].
 pub async fn kill(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiError> {
-    let deadline = tokio::time::Instant::now() + KILL_PATIENCE;
+    let deadline = tokio::time::Instant::now() + RETRY_TIMEOUT;
     loop {
         let error = match kill_once(node, id, signal).await {
             Err(error) if error.kind == ErrorKind::Conflict => error,
@@ -39,7 +39,7 @@ pub async fn kill(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErro
 
 async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiError> {
     if let Some(job) = node.jobs.get(id) {
-        match kill_here(node, &job, signal).await {
+        match kill_local(node, &job, signal).await {
             Err(error) if error.kind == ErrorKind::NotFound => {}
             other => return other,
         }
@@ -50,7 +50,7 @@ async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErr
         return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is moving", place.label())));
     }
     let owner = node.members.find(&place.node).await?;
-    match node.peers.ask(owner.peer, &PeerRequest::Kill { id: id.to_owned(), signal }).await {
+    match node.peers.request(owner.peer, &PeerRequest::Kill { id: id.to_owned(), signal }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {
             Err(ApiError::new(ErrorKind::Conflict, error.message))
         }
@@ -63,8 +63,8 @@ async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErr
 /// # Errors
 /// [`ErrorKind::NotFound`] when the job is not, or no longer, here; [`ErrorKind::Conflict`] when it is moving or
 /// starting.
-pub async fn kill_here(node: &Node, job: &LocalJob, signal: i32) -> Result<(), ApiError> {
-    match job.standing().phase {
+pub async fn kill_local(node: &Node, job: &LocalJob, signal: i32) -> Result<(), ApiError> {
+    match job.status().phase {
         Phase::MovedAway { .. } | Phase::Failed(_) | Phase::Receiving | Phase::Home { .. } => {
             Err(locate::not_found(job.id()))
         }
@@ -84,17 +84,17 @@ pub async fn kill_here(node: &Node, job: &LocalJob, signal: i32) -> Result<(), A
         Phase::Starting => Err(ApiError::new(ErrorKind::Conflict, format!("job {} is being started", job.label()))),
         Phase::Moving { .. } if signal == nix::libc::SIGKILL => {
             let kill = ShimRequest::Kill { signal };
-            if let Ok(ended) = tokio::time::timeout(MOVE_PATIENCE, job.ask(&kill)).await {
+            if let Ok(ended) = tokio::time::timeout(INTERRUPT_TIMEOUT, job.request(&kill)).await {
                 return ended;
             }
             // The migration is stuck because the store is unreachable.
             if resolve::resolve_here(node, job, None).await? == node.name {
-                return job.ask(&kill).await;
+                return job.request(&kill).await;
             }
             // The caller retries on the job's new node.
             Err(ApiError::new(ErrorKind::Conflict, format!("job {} has just moved", job.label())))
         }
-        Phase::Running | Phase::Moving { .. } => match job.ask(&ShimRequest::Kill { signal }).await {
+        Phase::Running | Phase::Moving { .. } => match job.request(&ShimRequest::Kill { signal }).await {
             // The shim may have just exited, and the phase may be about to change.
             Err(error) if error.kind == ErrorKind::Unavailable => {
                 let over = |phase: &Phase| !matches!(phase, Phase::Running | Phase::Moving { .. });

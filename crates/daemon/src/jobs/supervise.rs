@@ -9,15 +9,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{
-    ApiError, Connection, ErrorKind, ExitFile, HIDDEN_VALUE, JobFile, JobPaths, Reply, ShimEvent, ShimRequest, output,
-};
+use api::{ApiError, Connection, ErrorKind, ExitFile, HIDDEN_VALUE, JobFile, Reply, ShimEvent, ShimRequest};
 use cluster_addr::JobRecord;
+use host::job_log;
+use host::paths::JobPaths;
 
 use super::locate;
 use super::registry::{LocalJob, Phase, Registry, lost_now, read_exit};
 use crate::ids;
-use crate::machine::ShimEnd;
+use crate::machine::ShimExit;
 use crate::migration::rollback;
 use crate::node::Node;
 use crate::state_dir::write_json;
@@ -28,7 +28,7 @@ use crate::store::job_cache::JobCache;
 /// Initial delay before a request to a shim or the store is retried.
 const RETRY: Duration = Duration::from_millis(100);
 /// How long a shim may take to send the job's file.
-const ANSWER: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum delay between retries of a store request.
 const RETRY_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of exited jobs that a node keeps. The oldest are removed first.
@@ -37,7 +37,7 @@ const ENDED_MAX: usize = 200;
 const ENDED_LOG_BYTES: u64 = 512 << 20;
 
 /// Supervises a job whose shim was just started (`shim`), or which was found in the state directory (`None`).
-pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimEnd>) {
+pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimExit>) {
     tokio::spawn(async move {
         let fresh = shim.is_some();
         let last = watch(&node, &job).await;
@@ -45,18 +45,18 @@ pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimEnd>) {
         if moved {
             // The shim has removed the job's routes and no longer uses its files. Its process can take a while to exit,
             // and the job may return with a new shim before that.
-            node.migrations.transfers().note_remains(job.id());
+            node.migrations.transfers().add_leftover(job.id());
             forget(&node.jobs, &job);
         }
         if let Some(shim) = shim {
             shim.await;
         }
         if moved {
-            node.migrations.transfers().forget_remains(job.id());
+            node.migrations.transfers().remove_leftover(job.id());
         } else {
             conclude(&node, &job, last, fresh).await;
         }
-        node.machine.remove_group(job.id()).await;
+        node.machine.remove_cgroup(job.id()).await;
     });
 }
 
@@ -82,7 +82,7 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
                     tracing::warn!(path = %paths.spec().display(), %error, "the job's file is unusable, and is restored from its shim");
                     *file
                 }
-                Recovered::Nobody => {
+                Recovered::Absent => {
                     tracing::warn!(path = %paths.root().display(), %error, "not the directory of a job, ignored");
                     continue;
                 }
@@ -92,7 +92,7 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
                         "the job's file is unusable and its shim doesn't respond, so the job can't be listed \
                          or moved; restart the daemon once the shim responds, or kill the shim"
                     );
-                    node.jobs.note_stray(&name);
+                    node.jobs.add_stray(&name);
                     continue;
                 }
             },
@@ -119,7 +119,7 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
 enum Recovered {
     File(Box<JobFile>),
     /// There is no shim.
-    Nobody,
+    Absent,
     /// The shim does not respond.
     Silent,
 }
@@ -128,12 +128,12 @@ enum Recovered {
 /// another job.
 async fn recover(paths: &JobPaths, id: &str) -> Recovered {
     if !ids::is_job(id) {
-        return Recovered::Nobody;
+        return Recovered::Absent;
     }
     let mut connection = match Connection::connect(&paths.socket()).await {
         Ok(connection) => connection,
         Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => {
-            return Recovered::Nobody;
+            return Recovered::Absent;
         }
         Err(_) => return Recovered::Silent,
     };
@@ -141,7 +141,7 @@ async fn recover(paths: &JobPaths, id: &str) -> Recovered {
         connection.send(&ShimRequest::File).await?;
         connection.receive::<Reply<JobFile>>().await
     };
-    match tokio::time::timeout(ANSWER, exchange).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
         Ok(Ok(Some(Reply::Ok(file)))) if file.spec.id == id => {
             if let Err(error) = write_json(&paths.spec(), &file) {
                 tracing::error!(path = %paths.spec().display(), %error, "can't write the job's file");
@@ -222,8 +222,8 @@ async fn conclude(node: &Arc<Node>, job: &Arc<LocalJob>, last: Option<ShimEvent>
             keep_exit(job, &ended);
             conclude_ended(node, job, ended).await;
         }
-        (None, _) if fresh && job.standing().phase == Phase::Starting => {
-            let error = format!("the shim of job {} died while it started the job{}", job.label(), last_words(job));
+        (None, _) if fresh && job.status().phase == Phase::Starting => {
+            let error = format!("the shim of job {} died while it started the job{}", job.label(), shim_log_tail(job));
             fail(node, job, ApiError::new(ErrorKind::Internal, error)).await;
         }
         (None, _) => conclude_death(node, job).await,
@@ -233,7 +233,7 @@ async fn conclude(node: &Arc<Node>, job: &Arc<LocalJob>, last: Option<ShimEvent>
 /// Removes what the shim may have left in the kernel, unless another job has the address by now.
 fn clean_up(node: &Arc<Node>, job: &LocalJob) {
     let taken = |other: &Arc<LocalJob>| {
-        let over = matches!(other.standing().phase, Phase::Ended(_) | Phase::Failed(_) | Phase::MovedAway { .. });
+        let over = matches!(other.status().phase, Phase::Ended(_) | Phase::Failed(_) | Phase::MovedAway { .. });
         other.file.address == job.file.address && other.id() != job.id() && !over && read_exit(&other.paths).is_none()
     };
     if node.jobs.all().iter().any(taken) {
@@ -246,9 +246,9 @@ fn clean_up(node: &Arc<Node>, job: &LocalJob) {
 
 /// The shim died without a final event. If this node owns the job, the job is lost; otherwise it runs elsewhere.
 async fn conclude_death(node: &Arc<Node>, job: &Arc<LocalJob>) {
-    let before = job.standing().phase;
+    let before = job.status().phase;
     job.set(Phase::Unclear, None);
-    let record = locate::ask_record(&node.store, job.id()).await;
+    let record = locate::record_with_retry(&node.store, job.id()).await;
     match record {
         Some(record) if record.owner.node != node.name => {
             tracing::info!(job = job.label(), owner = record.owner.node, "the shim exited; another node owns the job");
@@ -256,13 +256,13 @@ async fn conclude_death(node: &Arc<Node>, job: &Arc<LocalJob>) {
             forget(&node.jobs, job);
         }
         None if matches!(before, Phase::Receiving | Phase::Unstarted) => {
-            // The job ended at its source before it could move.
+            // The job exited on its source before it could migrate.
             let message = format!("job {} exited before it arrived", job.label());
             job.set(Phase::Failed(ApiError::new(ErrorKind::NotFound, message)), None);
             forget(&node.jobs, job);
         }
         _ => {
-            tracing::error!(job = job.label(), "the shim died, which killed the job{}", last_words(job));
+            tracing::error!(job = job.label(), "the shim died, which killed the job{}", shim_log_tail(job));
             let ended = lost_now();
             keep_exit(job, &ended);
             conclude_ended(node, job, ended).await;
@@ -280,17 +280,17 @@ async fn conclude_ended(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) 
 }
 
 fn end(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
-    if matches!(job.standing().phase, Phase::Ended(_)) {
+    if matches!(job.status().phase, Phase::Ended(_)) {
         return;
     }
-    tracing::info!(job = job.label(), exit = %ended.exit, "ended");
+    tracing::info!(job = job.label(), exit = %ended.exit, "exited");
     job.set(Phase::Ended(ended), None);
     // The name must be free as soon as any client can see the end of the job; the shim may still serve attached clients
     // for a while.
     let (node, job) = (Arc::clone(node), Arc::clone(job));
     tokio::spawn(async move {
         release_if_owned(&node, job.id()).await;
-        job.set_given_back();
+        job.set_released();
     });
 }
 
@@ -317,7 +317,7 @@ fn forget(jobs: &Registry, job: &LocalJob) {
 
 /// Removes an exited job, so that it can be restored from a checkpoint. Returns `false` if it has not exited.
 pub fn forget_ended(jobs: &Registry, job: &LocalJob) -> bool {
-    let has_ended = matches!(job.standing().phase, Phase::Ended(_));
+    let has_ended = matches!(job.status().phase, Phase::Ended(_));
     if has_ended {
         forget(jobs, job);
     }
@@ -329,8 +329,8 @@ pub fn forget_ended(jobs: &Registry, job: &LocalJob) -> bool {
 /// # Errors
 /// [`ErrorKind::NotFound`]; [`ErrorKind::Conflict`] if the job has not exited.
 pub fn remove_ended(jobs: &Registry, id: &str) -> Result<(), ApiError> {
-    let job = locate::here(jobs, id)?;
-    match job.standing().phase {
+    let job = locate::local(jobs, id)?;
+    match job.status().phase {
         Phase::Ended(_) => {
             jobs.remove(id);
             remove_directory(&job);
@@ -366,7 +366,7 @@ fn keep_exit(job: &LocalJob, ended: &ExitFile) {
 }
 
 /// The last lines of the shim's log, to append to a message.
-fn last_words(job: &LocalJob) -> String {
+fn shim_log_tail(job: &LocalJob) -> String {
     let text = std::fs::read_to_string(job.paths.shim_log()).unwrap_or_default();
     let lines: Vec<_> = text.lines().filter(|line| !line.trim().is_empty()).collect();
     match &lines[lines.len().saturating_sub(3)..] {
@@ -377,7 +377,7 @@ fn last_words(job: &LocalJob) -> String {
 
 /// Releases the name and addresses of an exited job, if the store names this node as its owner.
 async fn release_if_owned(node: &Arc<Node>, id: &str) {
-    match locate::ask_record(&node.store, id).await {
+    match locate::record_with_retry(&node.store, id).await {
         Some(record) if record.owner.node == node.name => release(&node.store, &node.job_cache, &record).await,
         Some(record) => {
             tracing::warn!(job = id, owner = record.owner.node, "the job exited on this node but belongs to another")
@@ -406,7 +406,7 @@ pub async fn release(store: &Store, job_cache: &JobCache, record: &JobRecord) {
 }
 
 fn prune(node: &Arc<Node>) {
-    let ended = |job: &Arc<LocalJob>| match job.standing().phase {
+    let ended = |job: &Arc<LocalJob>| match job.status().phase {
         Phase::Ended(ended) => Some((ended.finished_ms, Arc::clone(job))),
         _ => None,
     };
@@ -414,7 +414,7 @@ fn prune(node: &Arc<Node>) {
     jobs.sort_by_key(|(finished_ms, _)| std::cmp::Reverse(*finished_ms));
     let mut bytes = 0;
     for (newer, (_, job)) in jobs.iter().enumerate() {
-        bytes += output::stored_bytes(&job.paths.output());
+        bytes += job_log::stored_bytes(&job.paths.output());
         // Always keep the newest job, however large its log is.
         if newer >= ENDED_MAX || (newer > 0 && bytes > ENDED_LOG_BYTES) {
             forget(&node.jobs, job);

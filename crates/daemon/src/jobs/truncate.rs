@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_commands_are_cut() {
+    fn long_commands_are_truncated() {
         let argv = |argument: &str, times| vec![argument.to_owned(); times];
         let brief = |argv: &[String]| command(argv, COMMAND_BYTES);
         assert_eq!(brief(&argv("-x", 3)), argv("-x", 3));

@@ -11,7 +11,7 @@ use crate::membership::heartbeat;
 use crate::migration::{placement, source};
 use crate::node::Node;
 
-/// As [`source::begin`](super::super::migration::source::begin), but if the job is already on node `to` and has an old
+/// As [`source::begin`], but if the job is already on node `to` and has an old
 /// shim, upgrades the shim.
 ///
 /// # Errors
@@ -37,7 +37,7 @@ async fn renew(
     job: &Located,
     options: &MigrationOptions,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let view = locate::here(&node.jobs, &job.id)?.view().await;
+    let view = locate::local(&node.jobs, &job.id)?.view().await;
     let Some(JobView { shim_release: Some(release), .. }) = view else {
         return Err(ApiError::new(ErrorKind::Invalid, format!("job {} is on node {} already", job.label(), node.name)));
     };

@@ -42,7 +42,7 @@ pub fn find(text: &str, node: &str) -> Result<(User, Vec<(String, String)>), Api
         None => Vec::new(),
     };
     let (name, home, shell) = match account {
-        Some(account) => (account.name, in_words(account.dir), in_words(account.shell)),
+        Some(account) => (account.name, path_to_string(account.dir), path_to_string(account.shell)),
         None => (uid.to_string(), "/".to_owned(), "/bin/sh".to_owned()),
     };
     let variables = [("HOME", home), ("USER", name.clone()), ("LOGNAME", name), ("SHELL", shell)];
@@ -65,7 +65,7 @@ fn find_group(text: &str, node: &str) -> Result<u32, ApiError> {
     }
 }
 
-fn in_words(path: std::path::PathBuf) -> String {
+fn path_to_string(path: std::path::PathBuf) -> String {
     path.to_string_lossy().into_owned()
 }
 
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_with_a_remedy() {
+    fn a_missing_user_or_group_is_reported_with_a_remedy() {
         for (text, message, hint) in [
             ("nosuchuser", "node a has no user \"nosuchuser\"", "useradd --system nosuchuser"),
             ("nobody:nosuchgroup", "node a has no group \"nosuchgroup\"", "groupadd --system nosuchgroup"),

@@ -5,13 +5,14 @@ use std::path::Path;
 
 use anyhow::Context;
 use cluster_addr::ClusterRecord;
+use cluster_addr::store::etcd::EtcdLocation;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::node::Node;
 use crate::state_dir::write_json;
-use crate::store::client::Place;
-use crate::store::restore_record::Restoration;
+use crate::store::client::Backend;
+use crate::store::restore_record::RestoreRecord;
 
 /// The file's name in the state directory.
 pub const FILE: &str = "cluster.json";
@@ -27,7 +28,7 @@ pub struct ClusterFile {
     /// The address of the daemon that serves the embedded store, or this node's own address if the backend is etcd.
     pub directory: SocketAddr,
     /// The etcd cluster that holds the store, if any.
-    pub etcd: Option<cluster_addr::etcd::Place>,
+    pub etcd: Option<EtcdLocation>,
     /// Prefixes of the jobs' addresses, to which this node may have routes.
     #[serde(default)]
     pub prefixes: Vec<IpNet>,
@@ -36,7 +37,7 @@ pub struct ClusterFile {
     pub nodes: Vec<SocketAddr>,
     /// The latest restore of the store from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restored: Option<Restoration>,
+    pub restored: Option<RestoreRecord>,
 }
 
 impl ClusterFile {
@@ -64,10 +65,10 @@ impl ClusterFile {
 ///
 /// # Errors
 /// If the file can't be written.
-pub fn remember(node: &Node, cluster: &ClusterRecord) -> std::io::Result<()> {
+pub fn save_cluster_file(node: &Node, cluster: &ClusterRecord) -> std::io::Result<()> {
     let memory = node.paths.root().join(FILE);
     let etcd = match node.store.backend() {
-        Some(Place::Etcd(etcd)) => Some(etcd.place().clone()),
+        Some(Backend::Etcd(etcd)) => Some(etcd.location().clone()),
         _ => None,
     };
     let directory = node.store.server_address().unwrap_or(node.peer);

@@ -14,13 +14,13 @@ use crate::pki::{secure, tokens};
 ///
 /// # Errors
 /// Why the request failed.
-pub async fn answer(node: &Arc<Node>, request: MembershipRequest) -> Result<serde_json::Value, ApiError> {
+pub async fn handle(node: &Arc<Node>, request: MembershipRequest) -> Result<serde_json::Value, ApiError> {
     match request {
         MembershipRequest::MakeToken { valid_s, replaces } => {
-            json(tokens::make(node, Duration::from_secs(valid_s), replaces).await?)
+            json(tokens::create(node, Duration::from_secs(valid_s), replaces).await?)
         }
         MembershipRequest::Tokens => json(tokens::list(node).await?),
-        MembershipRequest::WithdrawToken { id } => json(tokens::withdraw(node, &id).await?),
+        MembershipRequest::WithdrawToken { id } => json(tokens::revoke(node, &id).await?),
         MembershipRequest::Expel { node: name } => json(expel::expel(node, &name).await?),
         MembershipRequest::Secure { without_absent } => json(secure::secure(node, without_absent).await?),
     }

@@ -14,7 +14,7 @@ use crate::migration::shim_link;
 use crate::node::Node;
 use crate::peer::Peers;
 use crate::pki::tokens;
-use crate::store::client::Place;
+use crate::store::client::Backend;
 use crate::store::replicas;
 
 /// Expels a node.
@@ -33,12 +33,12 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
         return refuse(message, "secure it first: migd cluster secure".into());
     }
     let record = node.members.find(name).await?;
-    if matches!(node.store.backend(), Some(Place::Remote(server)) if server == record.peer) {
+    if matches!(node.store.backend(), Some(Backend::Remote(server)) if server == record.peer) {
         let message = format!("node {name} serves the cluster store, without which no job can be started or moved");
         return refuse(message, "migrate the store first: migd cluster migrate-store etcd:http://HOST:2379".into());
     }
-    let has_authority = membership.authorities.contains(name);
-    if has_authority && !membership.authorities.contains(&node.name) {
+    let has_ca_key = membership.authorities.contains(name);
+    if has_ca_key && !membership.authorities.contains(&node.name) {
         let message = format!("node {name} has the CA key, and node {} doesn't", node.name);
         return match membership.authorities.iter().find(|other| *other != name) {
             Some(other) => refuse(message, format!("run the command on node {other}, which has it too")),
@@ -47,19 +47,19 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
                 format!(
                     "copy identity/{} from its state directory (/var/lib/migd), or from a backup, to another \
                      node, restart that node's daemon, and run the command on that node",
-                    identity::authority::FILE
+                    identity::ca::FILE
                 ),
             ),
         };
     }
-    replicas::dismiss(&node.store, name).await?;
+    replicas::remove(&node.store, name).await?;
     if !cluster.expel(name, unix_ms()).await.map_err(|error| node.store.report_error(error))? {
         let message = format!("node {name} has no certificate, so it is not in the cluster any more");
         return Err(ApiError::new(ErrorKind::NotFound, message));
     }
     tracing::warn!(node = name, "expelled from the cluster");
-    if has_authority {
-        shut_out_unknown(node).await?;
+    if has_ca_key {
+        revoke_unused_credentials(node).await?;
     }
     let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
     end_connections(&node.jobs, &node.peers, &membership).await.map_err(ApiError::internal)?;
@@ -70,8 +70,8 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
 
 /// Revokes all join tokens, and expels keys that have a certificate but never joined: the expelled holder of the CA key
 /// may have issued them covertly.
-async fn shut_out_unknown(node: &Node) -> Result<(), ApiError> {
-    tokens::withdraw_all(node).await?;
+async fn revoke_unused_credentials(node: &Node) -> Result<(), ApiError> {
+    tokens::revoke_all(node).await?;
     let cluster = node.store.cluster()?;
     let explain = |error| node.store.report_error(error);
     let (membership, _) = cluster.membership().await.map_err(explain)?;
@@ -97,5 +97,5 @@ pub async fn end_connections(jobs: &Registry, peers: &Peers, membership: &Member
         shim_link::end_links(jobs, new).await;
         stored?;
     }
-    peers.trust.learn_names(&membership.keys)
+    peers.trust.add_keys(&membership.keys)
 }

@@ -26,7 +26,7 @@ pub fn is_refusal(error: &PeerError) -> bool {
 pub async fn report(node: &Node, stranger: SocketAddr) {
     let jobs = node.jobs.all();
     // After a daemon restart, a job's phase shows its exit only after a moment.
-    let has_ended = |job: &LocalJob| matches!(job.standing().phase, Phase::Ended(_)) || read_exit(&job.paths).is_some();
+    let has_ended = |job: &LocalJob| matches!(job.status().phase, Phase::Ended(_)) || read_exit(&job.paths).is_some();
     let running = jobs.iter().filter(|job| !has_ended(job));
     let jobs: Vec<_> =
         running.map(|job| ForeignJob { name: job.file.spec.name.clone(), addresses: job.file.addresses() }).collect();
@@ -50,7 +50,7 @@ pub async fn reserve(store: &Store, network: &NetworkState, hello: &Hello) {
             continue;
         }
         let name: String = format!("{}.{}", hello.node, job.name).chars().take(NAME_MAX).collect();
-        match cluster.survey().await {
+        match cluster.snapshot().await {
             // Already reserved before this daemon restarted.
             Ok(survey) if survey.reservations.contains_key(&name) => {}
             Ok(_) => match cluster.reserve(&name, &addresses).await {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use api::{ApiError, ErrorKind, NodeList, NodeView, NodeWay};
+use api::{ApiError, ErrorKind, NodeList, NodeRoute, NodeView};
 use tokio::task::JoinSet;
 
-use super::cluster_file::remember;
+use super::cluster_file::save_cluster_file;
 use super::foreign_jobs;
 use super::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member, Members};
 use crate::jobs::reassigned_addresses;
@@ -15,8 +15,8 @@ use crate::migration::placement::Candidate;
 use crate::network::topology_watch;
 use crate::node::Node;
 use crate::peer::protocol::{Load, PeerRequest, Pong};
-use crate::peer::{Acceptance, PeerError};
-use crate::store::client::Place;
+use crate::peer::{PeerError, TlsMode};
+use crate::store::client::Backend;
 use crate::store::handle::Store;
 use crate::store::{etcd_member, lost_records, restore};
 
@@ -24,23 +24,23 @@ use crate::store::{etcd_member, lost_records, restore};
 const MAINTENANCE: u32 = 5;
 
 /// The warning of a node that accepts unencrypted connections.
-pub const CLEAR: &str = "traffic between nodes is unencrypted, and any host that reaches their ports can control them; to fix \
+pub const UNENCRYPTED_WARNING: &str = "traffic between nodes is unencrypted, and any host that reaches their ports can control them; to fix \
      this: migd cluster secure";
 
 /// Refreshes the node list and pings each node periodically. Never returns.
-pub async fn heartbeat(node: Arc<Node>) {
+pub async fn run(node: Arc<Node>) {
     let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for beat in 1u32.. {
         ticks.tick().await;
         let ask = async {
-            let answers = ask_all(&node).await;
+            let responses = ping_all(&node).await;
             topology_watch::update(&node).await;
-            answers
+            responses
         };
         // Concurrently, so that an unreachable store doesn't delay choosing a new carrier for its node's link.
-        let (_, answers) = tokio::join!(refresh(&node.store, &node.members), ask);
-        restore::follow(&node, &answers).await;
+        let (_, responses) = tokio::join!(refresh(&node.store, &node.members), ask);
+        restore::follow(&node, &responses).await;
         // There may be new nodes.
         topology_watch::update(&node).await;
         if beat.is_multiple_of(MAINTENANCE)
@@ -48,21 +48,21 @@ pub async fn heartbeat(node: Arc<Node>) {
         {
             match cluster.maintain().await {
                 // The cluster may have new prefixes.
-                Ok(()) => drop(remember(&node, &cluster.record())),
+                Ok(()) => drop(save_cluster_file(&node, &cluster.record())),
                 Err(error) => drop(node.store.report_error(error)),
             }
             topology_watch::read_entry(&node.store, &node.network).await;
             lost_records::restore_all(&node, &node.job_cache.all());
-            let others = answers.iter().filter(|(member, _)| member.record.name != node.name);
+            let others = responses.iter().filter(|(member, _)| member.record.name != node.name);
             let (silent, others): (Vec<_>, Vec<_>) =
-                others.map(|(member, answer)| (answer.is_err(), member.record.peer)).unzip();
+                others.map(|(member, response)| (response.is_err(), member.record.peer)).unzip();
             // If no node responds, this node may have been expelled.
             if silent.into_iter().all(|is_silent| is_silent) {
-                reassigned_addresses::ask(&node, others).await;
+                reassigned_addresses::query_peers(&node, others).await;
             }
         }
-        for (member, answer) in answers {
-            if answer.is_err_and(|error| foreign_jobs::is_refusal(&error)) {
+        for (member, response) in responses {
+            if response.is_err_and(|error| foreign_jobs::is_refusal(&error)) {
                 foreign_jobs::report(&node, member.record.peer).await;
             }
         }
@@ -90,8 +90,9 @@ pub async fn refresh(store: &Store, members: &Members) -> Option<String> {
 
 /// This node's response to a ping.
 pub fn pong(node: &Node) -> Pong {
-    let present = node.jobs.all().iter().filter(|job| !matches!(job.standing().phase, Phase::Ended(_))).count();
-    let load = Load { memory_free_bytes: sys::proc::free_memory(), jobs_present: present + node.migrations.arrivals() };
+    let present = node.jobs.all().iter().filter(|job| !matches!(job.status().phase, Phase::Ended(_))).count();
+    let load =
+        Load { memory_free_bytes: sys::proc::available_memory(), jobs_present: present + node.migrations.arrivals() };
     let links = Some(topology_watch::own_links(node));
     let version = env!("CARGO_PKG_VERSION").into();
     let has_etcd = Some(etcd_member::is_installed());
@@ -111,49 +112,49 @@ pub async fn load(node: &Arc<Node>, name: &str) -> Option<Load> {
         return pong(node).load;
     }
     let peer = node.members.get(name)?.peer;
-    node.peers.ask_within::<Pong>(peer, &PeerRequest::Ping, HEARTBEAT_TIMEOUT).await.ok()?.load
+    node.peers.request_within::<Pong>(peer, &PeerRequest::Ping, HEARTBEAT_TIMEOUT).await.ok()?.load
 }
 
 /// The nodes that can take a job now: they respond and are not drained.
 pub async fn candidates(node: &Arc<Node>) -> Vec<Candidate> {
     let jobs = node.job_cache.all();
     let able = node.members.all().into_iter().filter(|member| !member.drained && member.is_alive()).collect();
-    let answers = ask(node, able).await;
-    let candidate = |(member, answer): (Member, Result<Pong, PeerError>)| {
+    let responses = ping(node, able).await;
+    let candidate = |(member, response): (Member, Result<Pong, PeerError>)| {
         let name = member.record.name;
         let jobs = jobs.iter().filter(|record| record.owner.node == name).count();
-        Some(Candidate { jobs, free_bytes: answer.ok()?.load.map(|load| load.memory_free_bytes), name })
+        Some(Candidate { jobs, free_bytes: response.ok()?.load.map(|load| load.memory_free_bytes), name })
     };
-    answers.into_iter().filter_map(candidate).collect()
+    responses.into_iter().filter_map(candidate).collect()
 }
 
 /// Pings all nodes.
-pub async fn ask_all(node: &Arc<Node>) -> Vec<(Member, Result<Pong, PeerError>)> {
-    ask(node, node.members.all()).await
+pub async fn ping_all(node: &Arc<Node>) -> Vec<(Member, Result<Pong, PeerError>)> {
+    ping(node, node.members.all()).await
 }
 
-async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong, PeerError>)> {
+async fn ping(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong, PeerError>)> {
     let mut asked = JoinSet::new();
     for member in members {
         let node = Arc::clone(node);
         asked.spawn(async move {
             let itself = member.record.name == node.name;
-            let answer = if itself {
+            let response = if itself {
                 Ok(pong(&node))
             } else {
-                let answer =
-                    node.peers.ask_within::<Pong>(member.record.peer, &PeerRequest::Ping, HEARTBEAT_TIMEOUT).await;
+                let response =
+                    node.peers.request_within::<Pong>(member.record.peer, &PeerRequest::Ping, HEARTBEAT_TIMEOUT).await;
                 // Another node may have taken over the address of a removed node.
-                answer.and_then(
-                    |pong| if pong.node == member.record.name { Ok(pong) } else { Err(stranger(&member, &pong)) },
-                )
+                response.and_then(|pong| {
+                    if pong.node == member.record.name { Ok(pong) } else { Err(wrong_node_error(&member, &pong)) }
+                })
             };
-            (member, answer)
+            (member, response)
         });
     }
-    let answers = asked.join_all().await;
-    for (member, answer) in &answers {
-        match answer {
+    let responses = asked.join_all().await;
+    for (member, response) in &responses {
+        match response {
             Ok(pong) => {
                 node.members.mark_seen(&member.record.name);
                 node.members.set_links(&member.record.name, pong.links.clone());
@@ -164,10 +165,10 @@ async fn ask(node: &Arc<Node>, members: Vec<Member>) -> Vec<(Member, Result<Pong
             Err(_) => {}
         }
     }
-    answers
+    responses
 }
 
-fn stranger(member: &Member, pong: &Pong) -> PeerError {
+fn wrong_node_error(member: &Member, pong: &Pong) -> PeerError {
     let message = format!("node {} responded at {}", pong.node, member.record.peer);
     PeerError::Api(ApiError::new(ErrorKind::Unavailable, message))
 }
@@ -177,32 +178,32 @@ pub async fn list(node: &Arc<Node>) -> NodeList {
     let stale = refresh(&node.store, &node.members).await;
     topology_watch::update(node).await;
     let directory = match node.store.backend() {
-        Some(Place::Etcd(etcd)) => etcd.place().nodes().unwrap_or_default(),
+        Some(Backend::Etcd(etcd)) => etcd.location().nodes().unwrap_or_default(),
         _ => node.store.server_address().into_iter().collect(),
     };
     let jobs = node.job_cache.all();
-    let ways = node.network.topology();
-    let view = |(member, answer): (Member, Result<Pong, PeerError>)| {
-        let alive = answer.is_ok();
+    let topology = node.network.topology();
+    let view = |(member, response): (Member, Result<Pong, PeerError>)| {
+        let alive = response.is_ok();
         let heard = if alive { Some(Instant::now()) } else { member.last_seen };
         NodeView {
             jobs: jobs.iter().filter(|record| record.owner.node == member.record.name).count(),
             directory: directory.contains(&member.record.peer),
             alive,
             last_seen_ms: heard.map(|heard| u64::try_from(heard.elapsed().as_millis()).unwrap_or(u64::MAX)),
-            version: answer.ok().map(|pong| pong.version),
+            version: response.ok().map(|pong| pong.version),
             drained: member.drained,
-            way: (member.record.name != node.name).then(|| match ways.is_tunnelled(&member.record.name) {
-                true => NodeWay::Tunnel,
-                false => NodeWay::Link,
+            way: (member.record.name != node.name).then(|| match topology.is_tunnelled(&member.record.name) {
+                true => NodeRoute::Tunnel,
+                false => NodeRoute::Link,
             }),
             mtu: member.path_mtu,
             peer: member.record.peer,
             name: member.record.name,
         }
     };
-    let mut nodes: Vec<_> = ask_all(node).await.into_iter().map(view).collect();
+    let mut nodes: Vec<_> = ping_all(node).await.into_iter().map(view).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    let clear = (node.peers.trust.acceptance() != Acceptance::Secured).then(|| CLEAR.to_owned());
+    let clear = (node.peers.trust.tls_mode() != TlsMode::Secured).then(|| UNENCRYPTED_WARNING.to_owned());
     NodeList { nodes, warnings: stale.into_iter().chain(clear).collect() }
 }

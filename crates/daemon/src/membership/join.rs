@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use api::StatePaths;
 use cluster_addr::records::CLUSTER_KEY;
-use cluster_addr::{Cluster, ClusterRecord, Directory, Embedded, JobRecord, NodeRecord};
+use cluster_addr::store::etcd::EtcdLocation;
+use cluster_addr::{Cluster, ClusterRecord, ClusterStore, Embedded, JobRecord, NodeRecord};
+use host::paths::StatePaths;
 use ipnet::{IpNet, Ipv6Net};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::cluster_file::{BOOTSTRAP_FILE, ClusterFile, FILE, remember};
+use super::cluster_file::{BOOTSTRAP_FILE, ClusterFile, FILE, save_cluster_file};
 use super::{foreign_jobs, key_sync};
 use crate::ids::random;
 use crate::jobs::{reassigned_addresses, supervise};
@@ -21,7 +22,7 @@ use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::{PeerRequest, Pong, Welcome};
 use crate::pki::renew;
-use crate::store::client::Place;
+use crate::store::client::Backend;
 use crate::store::handle::Store;
 use crate::store::migrate::{finish, refuse_unfinished};
 use crate::store::{replicas, restore};
@@ -30,7 +31,7 @@ use crate::systemd;
 /// IPv4 prefix of a new cluster if `--prefix` names none.
 const DEFAULT_PREFIX: &str = "10.77.0.0/16";
 /// How long a node that has never been in a cluster tries to join one.
-const FIRST_JOIN: Duration = Duration::from_secs(30);
+const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// First pause between attempts; it doubles each time.
 const RETRY: Duration = Duration::from_millis(200);
 /// Longest pause between attempts.
@@ -38,7 +39,7 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 
 /// How this node joins its cluster.
 #[derive(Debug, Clone)]
-pub enum Way {
+pub enum JoinMode {
     /// Create the cluster, or continue to serve its store.
     Create {
         /// The prefixes of `--prefix`; empty for the defaults.
@@ -52,37 +53,37 @@ pub enum Way {
 ///
 /// # Errors
 /// If the cluster refuses this node, or a node that has never been in a cluster finds none.
-pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::Place>) -> anyhow::Result<()> {
-    let remembered = ClusterFile::read(node.paths.root())?;
-    if let Some(remembered) = &remembered {
-        node.peers.set_cluster(&remembered.cluster);
-        node.store.last_restore().set(remembered.restored.clone(), None);
+pub async fn join(node: &Arc<Node>, mode: JoinMode, etcd: Option<EtcdLocation>) -> anyhow::Result<()> {
+    let saved = ClusterFile::read(node.paths.root())?;
+    if let Some(saved) = &saved {
+        node.peers.set_cluster(&saved.cluster);
+        node.store.last_restore().set(saved.restored.clone(), None);
     }
     tokio::spawn(replicas::supervise(Arc::clone(node)));
-    let replicated = remembered.as_ref().and_then(|remembered| remembered.etcd.as_ref()?.nodes());
-    let cluster = match way {
+    let replicated = saved.as_ref().and_then(|saved| saved.etcd.as_ref()?.nodes());
+    let cluster = match mode {
         // All replicas may be starting at once, and the store is unavailable until they have a quorum.
-        Way::Create { .. } if replicated.is_some() => {
-            let place = remembered.as_ref().and_then(|remembered| remembered.etcd.clone());
-            join_until(node, node.peer, remembered.as_ref(), place.as_ref()).await?
+        JoinMode::Create { .. } if replicated.is_some() => {
+            let place = saved.as_ref().and_then(|saved| saved.etcd.clone());
+            join_until(node, node.peer, saved.as_ref(), place.as_ref()).await?
         }
-        Way::Create { prefixes } => 'create: {
-            if let Some(known) = &remembered
-                && let Some(at) = restore::look_around(node, known).await?
+        JoinMode::Create { prefixes } => 'create: {
+            if let Some(known) = &saved
+                && let Some(at) = restore::find_restored_store(node, known).await?
             {
-                break 'create join_until(node, at, remembered.as_ref(), None).await?;
+                break 'create join_until(node, at, saved.as_ref(), None).await?;
             }
-            if let Some(remembered) = &remembered
-                && !node.paths.directory().exists()
+            if let Some(saved) = &saved
+                && !node.paths.store_file().exists()
                 && etcd.is_none()
-                && remembered.etcd.is_none()
+                && saved.etcd.is_none()
             {
-                bail!(no_longer(remembered, node));
+                bail!(missing_store_error(saved, node));
             }
-            let etcd = etcd.or_else(|| remembered.as_ref().and_then(|known| known.etcd.clone()));
-            create(node, &prefixes, etcd, remembered.as_ref()).await?
+            let etcd = etcd.or_else(|| saved.as_ref().and_then(|known| known.etcd.clone()));
+            create(node, &prefixes, etcd, saved.as_ref()).await?
         }
-        Way::Join(through) => join_until(node, through, remembered.as_ref(), etcd.as_ref()).await?,
+        JoinMode::Join(through) => join_until(node, through, saved.as_ref(), etcd.as_ref()).await?,
     };
     let id = cluster.record().id;
     if let Some(credentials) = node.peers.trust.credentials().filter(|credentials| credentials.cluster() != id) {
@@ -91,31 +92,31 @@ pub async fn join(node: &Arc<Node>, way: Way, etcd: Option<cluster_addr::etcd::P
             credentials.cluster()
         );
     }
-    let is_restored = restore::learn(node).await?;
-    key_sync::enter(node, &cluster, is_restored).await?;
+    let is_restored = restore::read_record(node).await?;
+    key_sync::register(node, &cluster, is_restored).await?;
     let (records, _) = cluster.jobs().await?;
-    if remembered.is_none() {
+    if saved.is_none() {
         refuse_orphans(node, &records)?;
     }
-    remember(node, &cluster.record())
+    save_cluster_file(node, &cluster.record())
         .with_context(|| format!("can't write {FILE} in {}", node.paths.root().display()))?;
     // Remove the bootstrap file, so that the daemon doesn't create a second cluster if the rest of its state is lost.
     let _ = std::fs::remove_file(node.paths.root().join(BOOTSTRAP_FILE));
     release_leaks(node, &cluster, &records).await?;
-    lift_mark(node, &cluster).await?;
+    clear_boot_drain_mark(node, &cluster).await?;
     let nodes = cluster.marked_nodes().await?;
-    tracing::info!(cluster = id, prefixes = cluster.record().prefixes_in_words(), place = ?node.store.backend(), "joined");
+    tracing::info!(cluster = id, prefixes = cluster.record().format_prefixes(), place = ?node.store.backend(), "joined");
     node.store.set_cluster(cluster);
     // After `set_cluster`: a client that sees the node list may start jobs on this node at once.
     node.members.replace_all(nodes);
     // Save again, now with the other nodes' addresses.
-    drop(remember(node, &node.store.cluster()?.record()));
+    drop(save_cluster_file(node, &node.store.cluster()?.record()));
     node.store.set_failure(None);
     Ok(())
 }
 
 /// Removes a drain mark that was set only until the next boot, if the machine has rebooted since.
-async fn lift_mark(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
+async fn clear_boot_drain_mark(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
     let boot = cluster.drain_mark(&node.name).await?.and_then(|mark| mark.until_boot);
     if boot.is_some() && boot != machine::boot_id() {
         cluster.set_drain_mark(&node.name, None).await?;
@@ -129,48 +130,44 @@ fn own_record(node: &Node) -> NodeRecord {
 }
 
 /// Opens the store for a daemon that creates or has created the cluster.
-async fn own_place(
-    store: &Store,
-    paths: &StatePaths,
-    etcd: Option<cluster_addr::etcd::Place>,
-) -> anyhow::Result<Place> {
-    let path = paths.directory();
+async fn open_store(store: &Store, paths: &StatePaths, etcd: Option<EtcdLocation>) -> anyhow::Result<Backend> {
+    let path = paths.store_file();
     // The embedded store's file takes precedence, because it records whether the store was migrated to etcd.
     if path.exists() || etcd.is_none() {
-        let engine = Embedded::open(&path).with_context(|| {
+        let backend = Embedded::open(&path).with_context(|| {
             let path = path.display();
             format!(
                 "can't open the cluster store {path}; running jobs are not affected: restore a complete copy \
                  of the file and start again"
             )
         })?;
-        let Some(to) = engine.moved() else {
+        let Some(to) = backend.moved() else {
             if let Some(etcd) = etcd {
                 bail!(
                     "this node serves the embedded cluster store; to switch to etcd: migd cluster migrate-store \
                  {etcd}"
                 );
             }
-            return Ok(Place::Local(Arc::new(engine)));
+            return Ok(Backend::Local(Arc::new(backend)));
         };
         let to = to.parse().map_err(|error: String| anyhow::anyhow!(error))?;
         let etcd = store.connect_etcd(to).await?;
         finish(&etcd).await?;
-        return Ok(Place::Etcd(Arc::new(etcd)));
+        return Ok(Backend::Etcd(Arc::new(etcd)));
     }
     let Some(etcd) = etcd else { bail!("there is no cluster store") };
-    Ok(Place::Etcd(Arc::new(store.connect_etcd(etcd).await?)))
+    Ok(Backend::Etcd(Arc::new(store.connect_etcd(etcd).await?)))
 }
 
 /// The error for a node that is started with --create and already belongs to a cluster, but has no store.
-fn no_longer(remembered: &ClusterFile, node: &Node) -> String {
-    let ClusterFile { cluster, directory, etcd, .. } = remembered;
+fn missing_store_error(saved: &ClusterFile, node: &Node) -> String {
+    let ClusterFile { cluster, directory, etcd, .. } = saved;
     if let Some(etcd) = etcd {
         format!(
             "the etcd {etcd} holds no records of cluster {cluster}, to which this node belongs; for a new cluster use an empty --state"
         )
     } else if *directory == node.peer {
-        let path = node.paths.directory();
+        let path = node.paths.store_file();
         format!(
             "this node served the store of cluster {cluster}, but {} is missing or empty: restore a copy of \
              the file; without one the cluster is lost, and every node needs an empty --state for a new one",
@@ -186,21 +183,21 @@ fn no_longer(remembered: &ClusterFile, node: &Node) -> String {
 async fn create(
     node: &Arc<Node>,
     prefixes: &[IpNet],
-    etcd: Option<cluster_addr::etcd::Place>,
-    remembered: Option<&ClusterFile>,
+    etcd: Option<EtcdLocation>,
+    saved: Option<&ClusterFile>,
 ) -> anyhow::Result<Cluster> {
-    node.store.location().set(own_place(&node.store, &node.paths, etcd).await?);
-    let engine = node.store.client();
-    refuse_unfinished(engine.as_ref()).await?;
-    let exists = refuse_other(engine.as_ref(), remembered).await?;
-    if !exists && let Some(remembered) = remembered {
-        bail!(no_longer(remembered, node));
+    node.store.location().set(open_store(&node.store, &node.paths, etcd).await?);
+    let backend = node.store.client();
+    refuse_unfinished(backend.as_ref()).await?;
+    let exists = refuse_other(backend.as_ref(), saved).await?;
+    if !exists && let Some(saved) = saved {
+        bail!(missing_store_error(saved, node));
     }
     if !exists {
         refuse_orphans(node, &[])?;
     }
     if exists && prefixes.is_empty() {
-        return Ok(Cluster::open(engine, own_record(node)).await?);
+        return Ok(Cluster::open(backend, own_record(node)).await?);
     }
     let mut bytes = [0; 8];
     random(&mut bytes)?;
@@ -215,7 +212,7 @@ async fn create(
     if !exists && !prefixes.iter().any(|net| net.addr().is_ipv6()) {
         prefixes.push(local_prefix(bytes));
     }
-    Ok(Cluster::create(engine, id, &prefixes, own_record(node)).await?)
+    Ok(Cluster::create(backend, id, &prefixes, own_record(node)).await?)
 }
 
 /// A prefix of unique local addresses (RFC 4193 section 3.1): 40 random bits after fd00::/8, and subnet 0.
@@ -229,31 +226,31 @@ fn local_prefix(random: [u8; 8]) -> IpNet {
 async fn join_until(
     node: &Arc<Node>,
     through: SocketAddr,
-    remembered: Option<&ClusterFile>,
-    etcd: Option<&cluster_addr::etcd::Place>,
+    saved: Option<&ClusterFile>,
+    etcd: Option<&EtcdLocation>,
 ) -> anyhow::Result<Cluster> {
     let began = Instant::now();
     let mut pause = RETRY;
     let mut reported = false;
     loop {
-        let failure = match join_once(node, through, remembered, etcd).await {
+        let failure = match join_once(node, through, saved, etcd).await {
             Ok(cluster) => return Ok(cluster),
             Err(failure) => failure,
         };
         let error = match failure {
             Failure::Final(error) => return Err(error),
-            Failure::Passing(error) => error,
+            Failure::Transient(error) => error,
         };
         node.store.set_failure(Some(format!("{error:#}")));
-        if let Some(remembered) = remembered {
-            let others = std::iter::once(through).chain(remembered.nodes.iter().copied());
+        if let Some(saved) = saved {
+            let others = std::iter::once(through).chain(saved.nodes.iter().copied());
             let others = others.filter(|peer| *peer != node.peer).collect();
-            reassigned_addresses::ask(node, others).await;
+            reassigned_addresses::query_peers(node, others).await;
         }
-        if remembered.is_none() && began.elapsed() > FIRST_JOIN {
+        if saved.is_none() && began.elapsed() > FIRST_JOIN_TIMEOUT {
             return Err(error.context(format!("no cluster at {through}; is its daemon running?")));
         }
-        if !reported && began.elapsed() > FIRST_JOIN {
+        if !reported && began.elapsed() > FIRST_JOIN_TIMEOUT {
             // This node knows its cluster and serves its jobs, so systemd must not time it out because another node is
             // down.
             systemd::ready();
@@ -266,68 +263,65 @@ async fn join_until(
 
 enum Failure {
     Final(anyhow::Error),
-    Passing(anyhow::Error),
+    Transient(anyhow::Error),
 }
 
 async fn join_once(
     node: &Arc<Node>,
     through: SocketAddr,
-    remembered: Option<&ClusterFile>,
-    etcd: Option<&cluster_addr::etcd::Place>,
+    saved: Option<&ClusterFile>,
+    etcd: Option<&EtcdLocation>,
 ) -> Result<Cluster, Failure> {
-    let passing = |error: anyhow::Error| Failure::Passing(error);
-    let known: Vec<_> = std::iter::once(through).chain(remembered.map(|remembered| remembered.directory)).collect();
-    renew::revive(&node.peers, &known).await.map_err(passing)?;
-    let (server, etcd) = match (node.peers.connect(through).await, remembered) {
+    let transient = |error: anyhow::Error| Failure::Transient(error);
+    let known: Vec<_> = std::iter::once(through).chain(saved.map(|saved| saved.directory)).collect();
+    renew::renew_expired(&node.peers, &known).await.map_err(transient)?;
+    let (server, etcd) = match (node.peers.connect(through).await, saved) {
         _ if etcd.is_some() => (None, etcd.cloned()),
         (Ok(connection), _) => (connection.welcome.directory, connection.welcome.etcd),
         // For example, the store's node was reinstalled with a new cluster. Keep retrying: local jobs need their
         // daemon.
         (Err(error), Some(_)) if foreign_jobs::is_refusal(&error) && node.jobs.any_runs() => {
             foreign_jobs::report(node, through).await;
-            return Err(Failure::Passing(error.into()));
+            return Err(Failure::Transient(error.into()));
         }
         (Err(PeerError::Api(error)), _) => return Err(Failure::Final(error.into())),
         // The node that --join names may be down while others are up.
-        (Err(_), Some(remembered)) => match ask_around(node, remembered).await {
+        (Err(_), Some(saved)) => match find_store(node, saved).await {
             Some(found) => found,
-            None => (Some(remembered.directory), remembered.etcd.clone()),
+            None => (Some(saved.directory), saved.etcd.clone()),
         },
-        (Err(error), None) => return Err(Failure::Passing(error.into())),
+        (Err(error), None) => return Err(Failure::Transient(error.into())),
     };
     node.store.location().set(match (server, etcd) {
         (_, Some(etcd)) => {
             let etcd = node.store.connect_etcd(etcd).await.map_err(|error| Failure::Final(error.into()))?;
-            Place::Etcd(Arc::new(etcd))
+            Backend::Etcd(Arc::new(etcd))
         }
-        (Some(server), None) => Place::Remote(server),
+        (Some(server), None) => Backend::Remote(server),
         (None, None) => {
-            return Err(passing(anyhow::anyhow!("the node at {through} has not joined a cluster itself yet")));
+            return Err(transient(anyhow::anyhow!("the node at {through} has not joined a cluster itself yet")));
         }
     });
     let directory = node.store.client();
-    refuse_unfinished(directory.as_ref()).await.map_err(passing)?;
-    refuse_other(directory.as_ref(), remembered).await.map_err(passing)?;
-    refuse_twin(node, directory.as_ref()).await?;
+    refuse_unfinished(directory.as_ref()).await.map_err(transient)?;
+    refuse_other(directory.as_ref(), saved).await.map_err(transient)?;
+    refuse_duplicate_name(node, directory.as_ref()).await?;
     let cluster = Cluster::open(directory, own_record(node)).await.map_err(|error| match error {
         cluster_addr::ClusterError::BadName(_) => Failure::Final(error.into()),
-        error => passing(error.into()),
+        error => transient(error.into()),
     })?;
     Ok(cluster)
 }
 
 /// Asks all previously known nodes where the store is, and returns the first response.
-async fn ask_around(
-    node: &Arc<Node>,
-    remembered: &ClusterFile,
-) -> Option<(Option<SocketAddr>, Option<cluster_addr::etcd::Place>)> {
+async fn find_store(node: &Arc<Node>, saved: &ClusterFile) -> Option<(Option<SocketAddr>, Option<EtcdLocation>)> {
     let mut asked = JoinSet::new();
-    for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
+    for peer in saved.nodes.iter().copied().filter(|peer| *peer != node.peer) {
         let node = Arc::clone(node);
         asked.spawn(async move { node.peers.connect(peer).await.ok().map(|connection| connection.welcome) });
     }
-    while let Some(answer) = asked.join_next().await {
-        if let Ok(Some(Welcome { cluster: Some(_), directory, etcd, .. })) = answer {
+    while let Some(response) = asked.join_next().await {
+        if let Ok(Some(Welcome { cluster: Some(_), directory, etcd, .. })) = response {
             return Some((directory, etcd));
         }
     }
@@ -336,24 +330,24 @@ async fn ask_around(
 
 /// Refuses a store that belongs to a different cluster, such as an etcd that was emptied and reused. Returns whether
 /// the store holds a cluster at all.
-async fn refuse_other(directory: &dyn Directory, remembered: Option<&ClusterFile>) -> anyhow::Result<bool> {
+async fn refuse_other(directory: &dyn ClusterStore, saved: Option<&ClusterFile>) -> anyhow::Result<bool> {
     let Some(found) = directory.get(CLUSTER_KEY).await? else { return Ok(false) };
     let there: ClusterRecord = cluster_addr::records::decode(CLUSTER_KEY, &found.value)?;
-    match remembered {
-        Some(remembered) if remembered.cluster != there.id => bail!(
+    match saved {
+        Some(saved) if saved.cluster != there.id => bail!(
             "the store belongs to cluster {}, but this node belongs to cluster {}; to join another cluster, \
              kill this node's jobs and start its daemon with an empty state directory",
             there.id,
-            remembered.cluster
+            saved.cluster
         ),
         _ => Ok(true),
     }
 }
 
 /// Refuses to join while another node with this name responds, because that node would lose its jobs to this one.
-async fn refuse_twin(node: &Arc<Node>, directory: &dyn Directory) -> Result<(), Failure> {
+async fn refuse_duplicate_name(node: &Arc<Node>, directory: &dyn ClusterStore) -> Result<(), Failure> {
     let key = cluster_addr::records::node_key(&node.name);
-    let found = directory.get(&key).await.map_err(|error| Failure::Passing(error.into()))?;
+    let found = directory.get(&key).await.map_err(|error| Failure::Transient(error.into()))?;
     let Some(found) = found else { return Ok(()) };
     let record: NodeRecord = match cluster_addr::records::decode(&key, &found.value) {
         Ok(record) => record,
@@ -362,7 +356,7 @@ async fn refuse_twin(node: &Arc<Node>, directory: &dyn Directory) -> Result<(), 
     if record.peer == node.peer {
         return Ok(());
     }
-    match node.peers.ask::<Pong>(record.peer, &PeerRequest::Ping).await {
+    match node.peers.request::<Pong>(record.peer, &PeerRequest::Ping).await {
         Ok(pong) if pong.node == node.name => Err(Failure::Final(anyhow::anyhow!(
             "the cluster already has a running node {} at {}; choose another --name",
             node.name,
@@ -382,7 +376,7 @@ async fn release_leaks(node: &Arc<Node>, cluster: &Cluster, records: &[JobRecord
             continue;
         }
         match shims.iter().find(|shim| shim.job == record.id.as_str()) {
-            Some(shim) => keep_until_end(node, record.clone(), shim),
+            Some(shim) => hold_until_exit(node, record.clone(), shim),
             None => {
                 tracing::warn!(job = %record.id, name = record.name, "the job is gone from this node; releasing its address and name");
                 cluster.release(record).await?;
@@ -395,21 +389,21 @@ async fn release_leaks(node: &Arc<Node>, cluster: &Cluster, records: &[JobRecord
 
 /// Keeps the addresses of a running job whose files are gone, for example because the state directory was emptied,
 /// until the job exits. Its shim's socket is gone too.
-fn keep_until_end(node: &Arc<Node>, record: JobRecord, shim: &RunningShim) {
+fn hold_until_exit(node: &Arc<Node>, record: JobRecord, shim: &RunningShim) {
     tracing::error!(
         job = %record.id, name = record.name, process = shim.process,
         "the job is still running, but its files in {} are gone, so it can't be controlled or migrated; to \
          stop it, kill this process",
         shim.directory.display()
     );
-    node.jobs.note_stray(record.id.as_str());
+    node.jobs.add_stray(record.id.as_str());
     let node = Arc::clone(node);
     tokio::spawn(async move {
         while node.machine.shims().iter().any(|shim| shim.job == record.id.as_str()) {
             tokio::time::sleep(RETRY_MAX).await;
         }
         supervise::release(&node.store, &node.job_cache, &record).await;
-        node.jobs.forget_stray(record.id.as_str());
+        node.jobs.remove_stray(record.id.as_str());
     });
 }
 

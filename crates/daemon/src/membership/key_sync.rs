@@ -12,7 +12,7 @@ use identity::Subject;
 
 use super::expel;
 use crate::node::Node;
-use crate::peer::{Acceptance, Peers};
+use crate::peer::{Peers, TlsMode};
 use crate::pki::{renew, tokens};
 use crate::store::handle::Store;
 
@@ -20,10 +20,10 @@ use crate::store::handle::Store;
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Watches the membership records and applies their changes. Never returns.
-pub async fn follow(node: Arc<Node>) {
+pub async fn watch(node: Arc<Node>) {
     loop {
         if let Ok(cluster) = node.store.cluster()
-            && let Err(error) = follow_once(&node, cluster).await
+            && let Err(error) = watch_once(&node, cluster).await
         {
             tracing::debug!(error = format!("{error:#}"), "can't watch the cluster's membership");
         }
@@ -31,7 +31,7 @@ pub async fn follow(node: Arc<Node>) {
     }
 }
 
-async fn follow_once(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
+async fn watch_once(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
     let mut moves = node.store.location().changes();
     let (mut membership, revision) = cluster.membership().await?;
     let mut changes = cluster.watch_membership(revision).await?;
@@ -53,7 +53,7 @@ async fn follow_once(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If this node was expelled, its name belongs to another key, or the store is unreachable.
-pub async fn enter(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Result<()> {
+pub async fn register(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Result<()> {
     let Some(credentials) = node.peers.trust.credentials() else { return Ok(()) };
     let key = credentials.key().to_string();
     match cluster.claim_name(&node.name, &key, replaces.then(unix_ms)).await? {
@@ -71,11 +71,11 @@ pub async fn enter(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Re
         ),
     }
     if node.store.has_direct_access() {
-        cluster.set_authority(tokens::usable_authority(&node.store, &node.peers)?.is_some()).await?;
+        cluster.set_has_ca_key(tokens::usable_ca(&node.store, &node.peers)?.is_some()).await?;
     }
     let (membership, _) = cluster.membership().await?;
-    let has_authority = membership.authorities.contains(&node.name);
-    if membership.security == Security::Open && has_authority && node.peers.trust.acceptance() == Acceptance::Secured {
+    let has_ca_key = membership.authorities.contains(&node.name);
+    if membership.security == Security::Open && has_ca_key && node.peers.trust.tls_mode() == TlsMode::Secured {
         // The cluster was created with certificates.
         cluster.set_security(Security::Secured).await?;
     }
@@ -84,7 +84,7 @@ pub async fn enter(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow::Re
 
 /// Whether the certificate's key is registered under its node's name. Once a node that held the CA key has been
 /// expelled, a valid certificate alone is not enough.
-pub async fn knows(store: &Store, peers: &Peers, subject: &Subject) -> bool {
+pub async fn is_registered(store: &Store, peers: &Peers, subject: &Subject) -> bool {
     match (peers.trust.knows(subject), store.cluster()) {
         (Some(true) | None, _) => true,
         // The node may have joined since the keys were cached.
@@ -101,9 +101,9 @@ pub async fn knows(store: &Store, peers: &Peers, subject: &Subject) -> bool {
 async fn apply(node: &Node, membership: &Membership) -> anyhow::Result<()> {
     expel::end_connections(&node.jobs, &node.peers, membership).await?;
     let trust = &node.peers.trust;
-    match (membership.security, trust.acceptance()) {
-        (Security::Closing, Acceptance::Open) => renew::obtain_first(node, membership).await?,
-        (Security::Secured, Acceptance::Both) => {
+    match (membership.security, trust.tls_mode()) {
+        (Security::Closing, TlsMode::Open) => renew::obtain_first(node, membership).await?,
+        (Security::Secured, TlsMode::Both) => {
             trust.close()?;
             tracing::info!("this node now accepts only peers that have a certificate");
         }

@@ -1,4 +1,15 @@
-//! Membership.
+//! Cluster membership: which nodes belong to the cluster, and which of them are up.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`view`] | the cached list of nodes |
+//! | [`heartbeat`] | pings the nodes and refreshes that list |
+//! | [`join`] | creates or joins a cluster at startup |
+//! | [`cluster_file`] | `cluster.json`, from which a node finds its cluster again |
+//! | [`key_sync`] | follows the admitted and expelled keys |
+//! | [`expel`] | revokes a node's key |
+//! | [`commands`] | the membership requests of `migd cluster` |
+//! | [`foreign_jobs`] | reserves addresses that another cluster's jobs use |
 
 pub mod cluster_file;
 pub mod commands;

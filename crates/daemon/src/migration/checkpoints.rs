@@ -11,7 +11,7 @@ use api::{
     ApiError, ErrorKind, HeldFile, JobStorage, MigrationEvent, NodeAddress, Obstacle, RestoreBegun, RestoreRequest,
     StorageSnapshot, unix_ms,
 };
-use cluster_addr::cluster::Restored;
+use cluster_addr::cluster::RestoreOutcome;
 use cluster_addr::records::IN_FILE;
 use cluster_addr::{JobRecord, Owner};
 use tokio::sync::mpsc;
@@ -31,7 +31,7 @@ use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
 
 /// How long the job's node may take to connect to the node that writes the file.
-const ARRIVAL: Duration = Duration::from_secs(20);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A checkpoint that has begun.
 pub struct Begun {
@@ -55,21 +55,21 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
     if node.peers.revision(owner.peer).await? < CHECKPOINT {
         return Err(launch::too_old(&job.node, "can't checkpoint jobs"));
     }
-    refuse_old_directory(node).await?;
+    refuse_old_store_server(node).await?;
     let record =
         node.store.cluster()?.job(&source::parse(&job.id)?).await.map_err(|error| node.store.report_error(error))?;
     let record = record.ok_or_else(|| locate::not_found(&job.id))?;
     let (ticket, mut arrival) = node.migrations.waiting_clients().expect()?;
     let mut events = if job.node == node.name {
         let to = Destination::File { at: node.address(), ticket };
-        source::depart(node, &locate::here(&node.jobs, &job.id)?, to).await?
+        source::depart(node, &locate::local(&node.jobs, &job.id)?, to).await?
     } else {
         let request = PeerRequest::Checkpoint { id: job.id.clone(), to: node.address(), ticket };
         source::relay_request(&node.members, &node.peers, job, &request).await?
     };
     let (sender, receiver) = mpsc::unbounded_channel();
     let link = tokio::select! {
-        link = tokio::time::timeout(ARRIVAL, &mut arrival) => {
+        link = tokio::time::timeout(ARRIVAL_TIMEOUT, &mut arrival) => {
             let late = || ApiError::new(ErrorKind::Unavailable, format!("node {} did not connect", job.node));
             Some(link.ok().and_then(Result::ok).ok_or_else(late)?)
         }
@@ -86,7 +86,7 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
 }
 
 /// Refuses if the store's node runs an earlier release, which rejects a file as a job's owner.
-async fn refuse_old_directory(node: &Node) -> Result<(), ApiError> {
+async fn refuse_old_store_server(node: &Node) -> Result<(), ApiError> {
     match node.store.server_address().filter(|server| *server != node.peer) {
         Some(server) if node.peers.revision(server).await? < CHECKPOINT => Err(launch::too_old(
             &format!("at {server}, which serves the cluster store,"),
@@ -121,12 +121,12 @@ pub async fn restore(
     if node.peers.revision(target.peer).await? < CHECKPOINT {
         return Err(launch::too_old(&target.name, "can't restore checkpoints"));
     }
-    refuse_old_directory(node).await?;
-    let (record, is_new) = settle(node, &record).await?;
+    refuse_old_store_server(node).await?;
+    let (record, is_new) = ensure_record(node, &record).await?;
     let target = NodeAddress { name: target.name, peer: target.peer, hops: target.hops };
     let offered = async {
         let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
-        let offer = MoveOffer { spec, record: record.clone(), source: node.address(), line_to: None, storage };
+        let offer = MoveOffer { spec, record: record.clone(), source: node.address(), relay_to: None, storage };
         let refused = |found: Vec<Obstacle>| {
             obstacles::into_error(&format!("node {} refuses job {}", target.name, record.name), &found)
         };
@@ -158,7 +158,10 @@ async fn prepare_files(
         return Err(launch::too_old(&target.name, "can't check the job's files"));
     }
     Ok(peers
-        .ask_patiently(target.peer, &PeerRequest::PrepareRestore { id: record.id.clone(), snapshot, allow_stale_ms })
+        .request_without_timeout(
+            target.peer,
+            &PeerRequest::PrepareRestore { id: record.id.clone(), snapshot, allow_stale_ms },
+        )
         .await?)
 }
 
@@ -187,7 +190,7 @@ pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSna
     if node.peers.revision(owner.peer).await? < STORAGE {
         return Ok(None);
     }
-    Ok(node.peers.ask(owner.peer, &PeerRequest::CheckpointStorage { id: found.id }).await?)
+    Ok(node.peers.request(owner.peer, &PeerRequest::CheckpointStorage { id: found.id }).await?)
 }
 
 /// [`snapshot_of`] a job of this node.
@@ -195,7 +198,7 @@ pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSna
 /// # Errors
 /// As [`snapshot_of`].
 pub fn snapshot_here(jobs: &Registry, node_name: &str, id: &str) -> Result<Option<StorageSnapshot>, ApiError> {
-    let job = locate::here(jobs, id)?;
+    let job = locate::local(jobs, id)?;
     let snapshot = job.snapshot().clone();
     if snapshot.is_none() && !job.storage().mounts.is_empty() {
         let message = format!("the shim of job {} is too old to record its volumes", job.label());
@@ -206,7 +209,7 @@ pub fn snapshot_here(jobs: &Registry, node_name: &str, id: &str) -> Result<Optio
 }
 
 /// Ensures that the store lists the job as checkpointed. Returns the job's record, and whether it had to be created.
-async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool), ApiError> {
+async fn ensure_record(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool), ApiError> {
     let cluster = node.store.cluster()?;
     let label = format!("{} ({})", filed.name, filed.id.short());
     let conflict = |message: String| ApiError::new(ErrorKind::Conflict, message);
@@ -243,14 +246,14 @@ async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool)
         let owner = Owner { node: IN_FILE.to_owned(), epoch: unix_ms() / 1000 };
         let wanted = JobRecord { owner, home: None, reservation: None, ..filed.clone() };
         match cluster.restore_job(&wanted).await.map_err(|error| node.store.report_error(error))? {
-            Restored::Recorded(record) if record.name == filed.name => {
+            RestoreOutcome::Recorded(record) if record.name == filed.name => {
                 cluster.forget_lost(&record.id).await.map_err(|error| node.store.report_error(error))?;
                 return Ok((record, true));
             }
             // Since the jobs were listed, another job took the name or another restore took the job.
-            Restored::Recorded(record) => supervise::release(&node.store, &node.job_cache, &record).await,
-            Restored::Known(_) => {}
-            Restored::Taken { address, job } => {
+            RestoreOutcome::Recorded(record) => supervise::release(&node.store, &node.job_cache, &record).await,
+            RestoreOutcome::Known(_) => {}
+            RestoreOutcome::Taken { address, job } => {
                 let message =
                     format!("job {label} can't be restored: job {} now has its address {address}", job.short());
                 return Err(conflict(message).hint(format!("kill that job first: migd kill {}", job.short())));
@@ -263,7 +266,7 @@ async fn settle(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord, bool)
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] if the job is not checkpointed.
-pub async fn give_up(store: &Store, job_cache: &JobCache, id: &str) -> Result<(), ApiError> {
+pub async fn release(store: &Store, job_cache: &JobCache, id: &str) -> Result<(), ApiError> {
     let record = store.cluster()?.job(&source::parse(id)?).await.map_err(|error| store.report_error(error))?;
     match record {
         Some(record) if record.is_in_file() => {

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::{
-    ApiError, DirectoryHealth, DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest,
-    DrainState, ErrorKind, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, unix_ms,
+    ApiError, DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
+    MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, StoreHealth, unix_ms,
 };
 use cluster_addr::{DrainMark, JobRecord};
 use tokio::sync::{Semaphore, mpsc};
@@ -30,13 +30,13 @@ use crate::node::Node;
 use crate::store::handle::Store;
 
 /// Maximum number of jobs that are inspected concurrently.
-const ASKED_AT_ONCE: usize = 8;
+const INSPECT_CONCURRENCY: usize = 8;
 /// Delay before a retry after a transient failure.
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Maximum number of retries of a job after transient failures.
-const AGAIN_MAX: u32 = 20;
+const RETRIES_MAX: u32 = 20;
 /// How long to wait for the cleanup of the last migrations.
-const CLEARING: Duration = Duration::from_secs(15);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A job on the list, with the memory that it needs.
 #[derive(Debug, Clone)]
@@ -46,7 +46,7 @@ struct Listed {
 }
 
 /// The target of a migration in progress, and the memory that the job needs there.
-struct UnderWay {
+struct InProgress {
     target: String,
     bytes: u64,
 }
@@ -59,7 +59,7 @@ struct Drain {
     options: MigrationOptions,
     events: mpsc::UnboundedSender<DrainEvent>,
     /// The migrations in progress, by job ID.
-    under_way: Mutex<HashMap<String, UnderWay>>,
+    in_progress: Mutex<HashMap<String, InProgress>>,
 }
 
 /// Marks a node, lists its jobs, and begins to migrate them. The event stream ends with [`DrainEvent::Done`]; there is
@@ -107,7 +107,7 @@ pub async fn begin(
     }
     tracing::info!(node = name, jobs = listed.len(), "draining");
     let (events, receiver) = mpsc::unbounded_channel();
-    let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events, under_way: Mutex::default() });
+    let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events, in_progress: Mutex::default() });
     tokio::spawn(async move {
         let outcome = tokio::select! {
             outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)) => outcome,
@@ -166,7 +166,7 @@ async fn mark(store: &Store, members: &Members, name: &str, until_boot: bool) ->
 /// Warnings for the operator who drains this node.
 fn notes(node: &Node, name: &str) -> Vec<String> {
     let serves = match node.store.health() {
-        DirectoryHealth::Local => name == node.name,
+        StoreHealth::Local => name == node.name,
         _ => node.members.get(name).is_some_and(|member| node.store.server_address() == Some(member.peer)),
     };
     let warning = format!(
@@ -191,7 +191,7 @@ fn is_at(record: &JobRecord, name: &str) -> bool {
 /// The jobs to migrate, each with a planned target or its obstacles. The smallest come first, so that a timeout leaves
 /// few behind.
 async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Result<Vec<Listed>, ApiError> {
-    let gate = Arc::new(Semaphore::new(ASKED_AT_ONCE));
+    let gate = Arc::new(Semaphore::new(INSPECT_CONCURRENCY));
     let mut asked = JoinSet::new();
     for record in records(&node.store, name).await? {
         let (node, gate) = (Arc::clone(node), Arc::clone(&gate));
@@ -221,7 +221,7 @@ async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Resul
                 candidates.iter_mut().filter(|node| node.name == target).for_each(|node| node.add(*bytes));
                 job.to = Some(target);
             }
-            Err(obstacles) => stays(job, obstacles),
+            Err(obstacles) => block(job, obstacles),
         }
     }
     Ok(listed)
@@ -241,7 +241,7 @@ fn no_target(candidates: &[Candidate], bytes: u64) -> Obstacle {
     }
 }
 
-fn stays(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
+fn block(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
     let describe = |Obstacle { message, remedy, transient, .. }| {
         let remedy = match (remedy, transient) {
             (_, true) => "repeat the command".to_owned(),
@@ -273,7 +273,7 @@ async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
         Err(error) if error.kind == ErrorKind::Unavailable => {
             let obstacle =
                 Obstacle::new("node_unavailable", format!("node {owner} does not respond: {}", error.message));
-            stays(
+            block(
                 &mut job,
                 vec![obstacle.remedy("start `migd daemon` on that node; its jobs keep running without it".to_owned())],
             );
@@ -325,7 +325,7 @@ impl Drain {
             let found = match list(&self.node, &self.name, &self.options).await {
                 Ok(found) => found,
                 Err(_) => {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -343,13 +343,13 @@ impl Drain {
             }
             let since = *clearing.get_or_insert_with(Instant::now);
             let present = heartbeat::load(&self.node, &self.name).await.map_or(0, |load| load.jobs_present);
-            if present > staying && since.elapsed() > CLEARING {
+            if present > staying && since.elapsed() > CLEANUP_TIMEOUT {
                 tracing::warn!(node = self.name, present, "the state of migrated jobs has not been cleaned up");
             }
-            if present <= staying || since.elapsed() > CLEARING {
+            if present <= staying || since.elapsed() > CLEANUP_TIMEOUT {
                 return if staying == 0 { DrainOutcome::Empty } else { DrainOutcome::Remaining };
             }
-            tokio::time::sleep(PAUSE / 3).await;
+            tokio::time::sleep(RETRY_DELAY / 3).await;
         }
     }
 
@@ -358,8 +358,8 @@ impl Drain {
         let _ = self.events.send(DrainEvent::Job(job.clone()));
     }
 
-    fn under_way(&self) -> MutexGuard<'_, HashMap<String, UnderWay>> {
-        self.under_way.lock().unwrap_or_else(PoisonError::into_inner)
+    fn in_progress(&self) -> MutexGuard<'_, HashMap<String, InProgress>> {
+        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the drain mark was removed in the meantime.
@@ -393,7 +393,7 @@ impl Drain {
             };
             let Some(target) = self.choose(&record, &failed, bytes).await else {
                 let obstacles: Vec<_> = failed.into_iter().flat_map(|(_, obstacles)| obstacles).collect();
-                stays(&mut job, if obstacles.is_empty() { vec![no_target(&[], bytes)] } else { obstacles });
+                block(&mut job, if obstacles.is_empty() { vec![no_target(&[], bytes)] } else { obstacles });
                 break;
             };
             job.from = record.owner.node.clone();
@@ -407,13 +407,13 @@ impl Drain {
             }
             // Only after the cache is updated, so that placement always counts the job either as migrating or by its
             // record.
-            self.under_way().remove(&job.id);
+            self.in_progress().remove(&job.id);
             match attempt {
                 Attempt::Moved { downtime_us } => {
                     job.downtime_us = Some(job.downtime_us.unwrap_or(0) + downtime_us);
                 }
                 Attempt::Busy(reason) => self.wait(&mut job, &reason).await,
-                Attempt::Failed(obstacles) if api::are_transient(&obstacles) && again < AGAIN_MAX => {
+                Attempt::Failed(obstacles) if api::are_transient(&obstacles) && again < RETRIES_MAX => {
                     again += 1;
                     self.wait(&mut job, &obstacles[0].message).await;
                 }
@@ -421,7 +421,7 @@ impl Drain {
                 Attempt::Failed(obstacles)
                     if obstacles.iter().any(|obstacle| obstacle.target.is_none() && !obstacle.transient) =>
                 {
-                    stays(&mut job, obstacles);
+                    block(&mut job, obstacles);
                     break;
                 }
                 Attempt::Failed(obstacles) => {
@@ -440,7 +440,7 @@ impl Drain {
     async fn wait(&self, job: &mut DrainJob, reason: &str) {
         job.phase = Some(format!("waiting: {reason}"));
         self.report(job);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 
     async fn record(&self, id: &str) -> Result<Option<JobRecord>, ApiError> {
@@ -456,13 +456,13 @@ impl Drain {
         let is_out = |name: &str| name == record.owner.node || failed.iter().any(|(node, _)| node == name);
         candidates.retain(|candidate| candidate.name != self.name && !is_out(&candidate.name));
         // Read the cache under the lock, so that a job that arrives meanwhile is counted exactly once.
-        let mut under_way = self.under_way();
+        let mut in_progress = self.in_progress();
         let known: HashMap<_, _> =
             self.node.job_cache.all().into_iter().map(|known| (known.id.to_string(), known.owner.node)).collect();
         for candidate in &mut candidates {
             let name = candidate.name.clone();
-            candidate.jobs = known.iter().filter(|(id, node)| **node == name && !under_way.contains_key(*id)).count();
-            for (id, UnderWay { bytes, .. }) in under_way.iter().filter(|(_, going)| going.target == name) {
+            candidate.jobs = known.iter().filter(|(id, node)| **node == name && !in_progress.contains_key(*id)).count();
+            for (id, InProgress { bytes, .. }) in in_progress.iter().filter(|(_, going)| going.target == name) {
                 let has_arrived = known.get(id) == Some(&name);
                 candidate.add(if has_arrived { 0 } else { *bytes });
             }
@@ -471,7 +471,7 @@ impl Drain {
             Some(best) => best.name.clone(),
             None => Some(self.name.clone()).filter(|name| !is_out(name))?,
         };
-        under_way.insert(record.id.to_string(), UnderWay { target: target.clone(), bytes });
+        in_progress.insert(record.id.to_string(), InProgress { target: target.clone(), bytes });
         Some(target)
     }
 

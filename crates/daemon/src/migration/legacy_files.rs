@@ -59,7 +59,7 @@ impl Uses {
                 self.output.insert(inode);
             }
         }
-        let mappings = sys::vm::maps(Pid::from_raw(process)).unwrap_or_default();
+        let mappings = sys::memory::vm::maps(Pid::from_raw(process)).unwrap_or_default();
         for mapping in mappings.iter().filter(|mapping| mapping.shared) {
             let link = PathBuf::from(format!("/proc/{process}/map_files/{:x}-{:x}", mapping.start, mapping.end));
             let Some(mapped) = self.add_link(&link) else { continue };

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sentences_get_their_remedies_and_flags() {
+    fn legacy_messages_get_remedies_and_flags() {
         for (reason, words) in [
             ("process 3: fd 7: unix socket connected to /run/db.sock outside the job", "one job"),
             ("process 3: fd 1: pipe:[7] whose reading end is outside the job", "one job"),

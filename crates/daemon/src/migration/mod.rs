@@ -1,4 +1,19 @@
-//! Migration.
+//! Live migration. The daemons check a migration, connect the two shims, and commit the change of owner; the shims
+//! transfer the job.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`state`] | the migrations in progress on this node |
+//! | [`preflight`], [`obstacles`] | the checks before a migration, and their results |
+//! | [`source`], [`target`] | the two daemons' sides of a migration |
+//! | [`shim_link`] | hands a connection between nodes to a shim |
+//! | [`relay`] | connects a job to the sockets on its home node |
+//! | [`ownership`] | commits or fences a change of owner in the store |
+//! | [`rollback`] | returns a job that the target could not start |
+//! | [`resolve`] | ends a migration that is stuck on an unreachable store |
+//! | [`checkpoints`], [`checkpoint_link`], [`waiting_clients`] | migration to and from a file |
+//! | [`drain`], [`placement`] | migrates all jobs off a node, and chooses their targets |
+//! | [`legacy_files`], [`legacy_obstacles`] | compatibility with shims and daemons of earlier releases |
 
 pub mod checkpoint_link;
 pub mod checkpoints;

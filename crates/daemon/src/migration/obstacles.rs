@@ -10,7 +10,7 @@ use volumes::{Side, StorageError};
 
 /// The job and the nodes that an obstacle is about.
 #[derive(Debug, Clone)]
-pub struct Parties {
+pub struct Participants {
     /// The job's name.
     pub job: String,
     /// The source.
@@ -86,10 +86,10 @@ pub enum Reason {
 /// The code of [`Reason::HalfReadDirectory`], for which a migration waits.
 pub const HALF_READ: &str = "half_read_directory";
 
-impl Parties {
+impl Participants {
     /// Builds the obstacle, with its message and remedy.
     pub fn obstacle(&self, reason: Reason) -> Obstacle {
-        let Parties { job, source, target } = self;
+        let Participants { job, source, target } = self;
         let migrate = |option: &str| format!("migd move {job} {target} {option}");
         let volume = |directory: &Path| migrate(&format!("--volume {}", quoted(directory)));
         let lasting = |code, message: String, remedy: String| Obstacle::new(code, message).remedy(remedy);

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, JobOwner, TransferReply};
-use cluster_addr::directory::DirectoryError;
 use cluster_addr::records::IN_FILE;
+use cluster_addr::store::StoreError;
 use cluster_addr::{Cluster, ClusterError, JobId, Owner, Transfer};
 
 use super::rollback::{self, Begun};
@@ -19,10 +19,10 @@ use crate::store::handle::Store;
 use crate::store::lost_records::{self, Found};
 
 /// How long to spend checking whether an unacknowledged transfer was committed, before the shim has to retry.
-const VERIFY: Duration = Duration::from_secs(1);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a fence waits for the target to withdraw. It is short, because the job is paused, and the store alone
 /// suffices unless it was restored from a backup.
-const WORD: Duration = Duration::from_secs(1);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Makes `to` the owner of a job, if `from` still is.
 ///
@@ -53,7 +53,7 @@ async fn change(
     from: Owner,
     to: &str,
     home: Option<&str>,
-    word: Option<Begun>,
+    begun: Option<Begun>,
 ) -> Result<TransferReply, ApiError> {
     let id = parse(job)?;
     let cluster = match node.store.cluster() {
@@ -63,7 +63,7 @@ async fn change(
     let change = Change { node, cluster, id, from, to, home };
     let reply = match node.jobs.get(job) {
         _ if change.from.node == IN_FILE && to == IN_FILE => change.keep_in_file().await,
-        Some(local) if change.from.node == to => change.fence(&local, word).await,
+        Some(local) if change.from.node == to => change.fence(&local, begun).await,
         _ => change.claim().await,
     };
     tracing::info!(job, from = ?change.from, to, ?reply, "transfer");
@@ -108,14 +108,14 @@ impl Change<'_> {
         self.conclude(self.swap(&self.from).await).await
     }
 
-    /// Transfers the job to its source. `word` is whether the target has started the job, if that is already known.
-    async fn fence(&self, local: &LocalJob, mut word: Option<Begun>) -> TransferReply {
+    /// Transfers the job to its source. `begun` is whether the target has started the job, if that is already known.
+    async fn fence(&self, local: &LocalJob, mut begun: Option<Begun>) -> TransferReply {
         if let Some(decision) = local.decision(self.from.epoch) {
             return decision;
         }
         // Ask the target first: a store restored from an older backup may not know that the job runs there.
         let target = local.destination().filter(|target| *target != self.node.name);
-        if let (Some(target), None) = (&target, word) {
+        if let (Some(target), None) = (&target, begun) {
             let asked = rollback::withdraw_at(
                 &self.node.members,
                 &self.node.peers,
@@ -123,8 +123,8 @@ impl Change<'_> {
                 self.id.as_str(),
                 self.next_epoch(),
             );
-            word = tokio::time::timeout(WORD, asked).await.ok().and_then(Result::ok);
-            if word == Some(Begun::Yes) {
+            begun = tokio::time::timeout(WITHDRAW_TIMEOUT, asked).await.ok().and_then(Result::ok);
+            if begun == Some(Begun::Yes) {
                 return lost(Some(Owner { node: target.clone(), epoch: self.next_epoch() }));
             }
         }
@@ -133,7 +133,7 @@ impl Change<'_> {
                 self.find_without_record(local).await
             }
             Ok(Transfer::Lost(Some(owner))) if owner.epoch == self.next_epoch() && owner.node != self.to => {
-                self.take_back(&owner, word).await
+                self.take_back(&owner, begun).await
             }
             // An earlier request, whose response was lost, took the job back. While this node still has the paused job,
             // no other node can have made it the owner.
@@ -143,7 +143,9 @@ impl Change<'_> {
             change => match self.conclude(change).await {
                 // The target will never run the job. When the store returns, `lost_records` writes this owner, whose
                 // epoch exceeds that of any transfer still in flight.
-                TransferReply::NotMade { reason } | TransferReply::Unknown { reason } if word == Some(Begun::Never) => {
+                TransferReply::NotMade { reason } | TransferReply::Unknown { reason }
+                    if begun == Some(Begun::Never) =>
+                {
                     tracing::warn!(job = %self.id, reason, "resuming the job without confirmation from the store, because the target has withdrawn");
                     let decision = TransferReply::Won { epoch: self.from.epoch + 2 };
                     local.decide(self.from.epoch, decision.clone());
@@ -178,12 +180,12 @@ impl Change<'_> {
     }
 
     /// Handles a fence after the target has won the job. The job returns only if the target could not start it.
-    async fn take_back(&self, target: &Owner, word: Option<Begun>) -> TransferReply {
-        let word = match word {
+    async fn take_back(&self, target: &Owner, begun: Option<Begun>) -> TransferReply {
+        let begun = match begun {
             Some(Begun::Never) => Begun::Never,
-            _ => rollback::ask(&self.node.members, &self.node.peers, self.id.as_str(), target).await,
+            _ => rollback::query_target(&self.node.members, &self.node.peers, self.id.as_str(), target).await,
         };
-        match word {
+        match begun {
             Begun::Yes | Begun::Unknown => lost(Some(target.clone())),
             Begun::NotYet => TransferReply::Unknown { reason: format!("node {} is about to start it", target.node) },
             Begun::Never => {
@@ -205,12 +207,12 @@ impl Change<'_> {
             // An earlier request, whose response was lost, made the change.
             Ok(Transfer::Lost(Some(owner))) if owner == wanted => TransferReply::Won { epoch: owner.epoch },
             Ok(Transfer::Lost(owner)) => lost(owner),
-            Err(ClusterError::Directory(error @ (DirectoryError::Storage(_) | DirectoryError::Unreachable(_)))) => {
+            Err(ClusterError::Directory(error @ (StoreError::Storage(_) | StoreError::Unreachable(_)))) => {
                 TransferReply::NotMade { reason: error.to_string() }
             }
             Err(ClusterError::Directory(error)) => {
                 tracing::warn!(job = %self.id, %error, "the store did not acknowledge a transfer");
-                let asked = tokio::time::timeout(VERIFY, self.cluster.job(&self.id)).await;
+                let asked = tokio::time::timeout(VERIFY_TIMEOUT, self.cluster.job(&self.id)).await;
                 match asked {
                     Ok(Ok(Some(record))) if record.owner == wanted => TransferReply::Won { epoch: wanted.epoch },
                     // The request may still be in flight.

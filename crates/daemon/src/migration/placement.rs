@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_say_what_it_has_gets_its_part() {
+    fn a_node_with_unknown_memory_gets_its_share() {
         assert_eq!(spread(vec![node("a", 0, None), node("b", 0, Some(16))], 4, GB), [2, 2]);
         assert_eq!(spread(vec![node("a", 0, None), node("b", 0, None)], 4, GB), [2, 2]);
     }

@@ -16,7 +16,7 @@ use checkpoint::Mismatch;
 use cluster_addr::JobRecord;
 use volumes::Time;
 
-use super::obstacles::{self, Parties, Reason};
+use super::obstacles::{self, Participants, Reason};
 use super::placement::{self, Candidate};
 use super::{legacy_files, legacy_obstacles, relay};
 use crate::jobs::locate;
@@ -82,21 +82,21 @@ pub async fn dry_run(
     options: &MigrationOptions,
 ) -> Result<MigrationCheck, ApiError> {
     if job.node == node.name {
-        let job = locate::here(&node.jobs, &job.id)?;
+        let job = locate::local(&node.jobs, &job.id)?;
         let target = find_target(node, to).await?;
         return Ok(check(node, &job, &target, options).await?.report);
     }
     let owner = node.members.find(&job.node).await?;
     if node.peers.revision(owner.peer).await? < STORAGE {
         let inspection: JobInspection =
-            node.peers.ask(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?;
+            node.peers.request(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?;
         let mut report =
             report(&job.name, &job.node, to, &survey_of_inspection(&inspection.detail.unwrap_or_default(), to));
         report.notes.push(format!("node {} runs an older release of migd, which can't check the target", job.node));
         return Ok(report);
     }
     let request = PeerRequest::CheckMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
-    Ok(node.peers.ask_patiently(owner.peer, &request).await?)
+    Ok(node.peers.request_without_timeout(owner.peer, &request).await?)
 }
 
 /// Checks the migration of a job of this node.
@@ -110,7 +110,8 @@ pub async fn check(
     options: &MigrationOptions,
 ) -> Result<Checked, ApiError> {
     let record = locate::record(&node.store, job.id()).await?;
-    let parties = Parties { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
+    let participants =
+        Participants { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
     let (mut storage, invalid) = match attach::with_directories(node, job, &options.volumes).await {
         Ok(storage) => (storage, None),
         Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
@@ -121,7 +122,7 @@ pub async fn check(
     storage.close_sockets.sort();
     storage.close_sockets.dedup();
     let (survey, shim) = survey(job, &storage, &target.name).await?;
-    let mut report = report(&parties.job, &parties.source, &parties.target, &survey);
+    let mut report = report(&participants.job, &participants.source, &participants.target, &survey);
     report.obstacles.extend(invalid);
     let mut checked = Checked { report, record, storage, shim, departure: None };
     let unreachable = |error| {
@@ -133,21 +134,21 @@ pub async fn check(
     };
     let revision = node.peers.revision(target.peer).await.map_err(unreachable)?;
     if revision < STORAGE {
-        let reason = judge_earlier_target(&node.peers, job, target, revision, &checked.storage, &survey).await?;
-        checked.report.obstacles.extend(reason.map(|reason| parties.obstacle(reason)));
+        let reason = check_legacy_target(&node.peers, job, target, revision, &checked.storage, &survey).await?;
+        checked.report.obstacles.extend(reason.map(|reason| participants.obstacle(reason)));
         return Ok(checked);
     }
-    let line_to = relay::line_to(node, &checked.record, options.sockets).await?;
+    let relay_to = relay::relay_to(node, &checked.record, options.sockets).await?;
     let offer = MoveOffer {
         spec: job.file.spec.clone(),
         record: checked.record.clone(),
         source: node.address(),
-        line_to,
+        relay_to,
         storage: checked.storage.clone(),
     };
     let request = PeerRequest::Admit(Box::new(offer), survey.offer.into());
     let Admission { obstacles, mut mismatches } =
-        node.peers.ask_within(target.peer, &request, LAUNCH_TIMEOUT).await.map_err(unreachable)?;
+        node.peers.request_within(target.peer, &request, LAUNCH_TIMEOUT).await.map_err(unreachable)?;
     checked.report.obstacles.extend(obstacles);
     if !checked.storage.mounts.is_empty() || !survey.files.is_empty() || shim == Shim::Current {
         let needs_files_closed = checked.storage.volumes().next().is_some()
@@ -159,7 +160,7 @@ pub async fn check(
         let subject = Subject {
             id: job.id().to_owned(),
             started: Time::from_unix_ms(job.file.spec.created_ms),
-            parties: parties.clone(),
+            participants: participants.clone(),
         };
         let departure = Departure::connect(node, target, arriving, subject, checked.storage.clone()).await?;
         let files = survey.files;
@@ -168,7 +169,7 @@ pub async fn check(
         });
         let (mut obstacles, disk_bytes, notes, copied) = planned.await?;
         if is_half_read(&obstacles) {
-            obstacles = look_again(job, &departure, &checked.storage, &target.name).await?;
+            obstacles = resurvey(job, &departure, &checked.storage, &target.name).await?;
         }
         let is_copied =
             |program: &str| copied.iter().any(|copied| std::path::Path::new(program).starts_with(&**copied));
@@ -179,7 +180,7 @@ pub async fn check(
     checked
         .report
         .obstacles
-        .extend(mismatches.into_iter().map(|mismatch| parties.obstacle(Reason::Mismatch(mismatch))));
+        .extend(mismatches.into_iter().map(|mismatch| participants.obstacle(Reason::Mismatch(mismatch))));
     Ok(checked)
 }
 
@@ -187,7 +188,7 @@ pub async fn check(
 ///
 /// # Errors
 /// If the shim doesn't respond.
-pub async fn look_again(
+pub async fn resurvey(
     job: &LocalJob,
     departure: &Departure,
     storage: &JobStorage,
@@ -251,8 +252,8 @@ pub async fn best_target(
 /// # Errors
 /// If the shim doesn't respond.
 pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Result<(Survey, Shim), ApiError> {
-    let survey = job.ask_if_known(&DepartureRequest::Survey(covering(storage))).await;
-    if !matches!(survey, Ok(Some(_))) && job.standing().phase != Phase::Running {
+    let survey = job.request_if_supported(&DepartureRequest::Survey(covering(storage))).await;
+    if !matches!(survey, Ok(Some(_))) && job.status().phase != Phase::Running {
         return Err(ApiError::new(
             ErrorKind::Conflict,
             format!("job {} is starting, is migrating or has exited", job.label()),
@@ -261,13 +262,13 @@ pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Resul
     if let Some(survey) = survey? {
         return Ok((survey, Shim::Current));
     }
-    let status = job.ask::<ShimStatus>(&ShimRequest::Status).await;
+    let status = job.request::<ShimStatus>(&ShimRequest::Status).await;
     if status.as_ref().is_ok_and(is_current) {
         return Err(ApiError::internal(format!("the shim of job {} closed the connection", job.label())));
     }
-    let mut survey = survey_of_inspection(&job.ask(&ShimRequest::Inspect).await.unwrap_or_default(), target);
+    let mut survey = survey_of_inspection(&job.request(&ShimRequest::Inspect).await.unwrap_or_default(), target);
     // A shim of release 0.1.0 lists no files, and can't wait for their last round.
-    if let Some(listed) = job.ask_if_known::<Vec<OpenFile>>(&ShimRequest::OpenFiles).await? {
+    if let Some(listed) = job.request_if_supported::<Vec<OpenFile>>(&ShimRequest::OpenFiles).await? {
         let shim = status?.shim_pid;
         let held = tokio::task::spawn_blocking(move || legacy_files::held(shim, listed)).await;
         survey.files = held.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
@@ -307,7 +308,7 @@ fn report(job: &str, from: &str, to: &str, survey: &Survey) -> MigrationCheck {
 
 /// Checks a target of an earlier release. It doesn't support volumes, and assumes that equal inode numbers mean the
 /// same file. A job that writes to files may migrate to it only if they are proven to be on shared storage.
-async fn judge_earlier_target(
+async fn check_legacy_target(
     peers: &Peers,
     job: &LocalJob,
     target: &NodeAddress,

@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, NodeAddress, Reply, ShimRequest, SocketPlace};
+use api::{ApiError, ErrorKind, NodeAddress, Reply, ShimRequest, SocketPlacement};
 use cluster_addr::JobRecord;
 
 use super::shim_link::{self, Link};
@@ -19,14 +19,14 @@ use crate::peer::{PeerStream, Peers};
 ///
 /// # Errors
 /// If the home node is not in the cluster.
-pub async fn line_to(
+pub async fn relay_to(
     node: &Arc<Node>,
     record: &JobRecord,
-    sockets: SocketPlace,
+    sockets: SocketPlacement,
 ) -> Result<Option<NodeAddress>, ApiError> {
     match (&record.home, sockets) {
-        (None, SocketPlace::Along) => Ok(None),
-        (None, SocketPlace::Home) => Ok(Some(node.address())),
+        (None, SocketPlacement::Along) => Ok(None),
+        (None, SocketPlacement::Home) => Ok(Some(node.address())),
         (Some(home), _) => {
             let home = node.members.find(home).await?;
             Ok(Some(NodeAddress { name: home.name, peer: home.peer, hops: home.hops }))
@@ -50,7 +50,7 @@ pub async fn connect(
         ApiError::new(ErrorKind::Unavailable, message)
     };
     let mut connection = node.peers.connect(home.peer).await?;
-    let request = PeerRequest::Line { id: id.to_owned(), from: node.address(), epoch };
+    let request = PeerRequest::Relay { id: id.to_owned(), from: node.address(), epoch };
     Result::from(connection.exchange::<Reply<()>>(&request).await.map_err(failed)?)?;
     Link::of(&connection.stream).map(Some).map_err(failed)
 }
@@ -59,7 +59,7 @@ pub async fn connect(
 ///
 /// # Errors
 /// If the stream fails.
-pub async fn serve_line(
+pub async fn serve_relay(
     jobs: &Registry,
     peers: &Peers,
     mut stream: PeerStream,
@@ -68,7 +68,7 @@ pub async fn serve_line(
     epoch: u64,
 ) -> io::Result<()> {
     let handed = async {
-        let job = locate::here(jobs, id)?;
+        let job = locate::local(jobs, id)?;
         let link = Link::of(&stream).map_err(ApiError::internal)?;
         let request = ShimRequest::Line { from, epoch };
         let shim = shim_link::request(&job.paths.socket(), request, vec![link], peers.trust.expelled()).await;
@@ -77,6 +77,6 @@ pub async fn serve_line(
         reply.map_or_else(|| Err(ApiError::internal("the job's shim has exited")), Result::from)
     };
     // Neither shim uses the relay connection before this response has arrived.
-    let answer = handed.await;
-    protocol::write(&mut stream, &Reply::from(answer)).await
+    let response = handed.await;
+    protocol::write(&mut stream, &Reply::from(response)).await
 }

@@ -11,15 +11,15 @@ use api::{ApiError, ErrorKind, TransferReply};
 
 use super::rollback::{self, Begun};
 use crate::jobs::locate::{self, Located};
-use crate::jobs::registry::{LocalJob, Phase, Standing};
+use crate::jobs::registry::{JobStatus, LocalJob, Phase};
 use crate::node::Node;
 use crate::peer::protocol::{BEGUN, PeerRequest};
 use crate::store::handle::Store;
 
 /// How long the store may take to respond before it counts as unreachable.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the job's shim may take to learn the decision. Its previous transfer request may still be pending.
-const DECISION: Duration = Duration::from_secs(15);
+const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Resolves the migration of a job on any node, and returns the node on which the job then runs. `gone` names the
 /// target if it is permanently down.
@@ -34,7 +34,7 @@ pub async fn resolve(node: &Arc<Node>, job: &Located, gone: Option<String>) -> R
     let owner = node.members.find(&job.node).await?;
     let request = PeerRequest::ResolveMove { id: job.id.clone(), gone };
     match node.peers.revision(owner.peer).await? {
-        BEGUN.. => Ok(node.peers.ask(owner.peer, &request).await?),
+        BEGUN.. => Ok(node.peers.request(owner.peer, &request).await?),
         _ => Err(ApiError::new(
             ErrorKind::Invalid,
             format!("node {} runs a release that can't resolve migrations", job.node),
@@ -49,7 +49,7 @@ pub async fn resolve(node: &Arc<Node>, job: &Located, gone: Option<String>) -> R
 /// As [`resolve`].
 pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Result<String, ApiError> {
     let conflict = |message: String| ApiError::new(ErrorKind::Conflict, message);
-    let Standing { phase: Phase::Moving { to }, epoch } = job.standing() else {
+    let JobStatus { phase: Phase::Moving { to }, epoch } = job.status() else {
         return Err(conflict(format!("job {} isn't moving", job.label())));
     };
     if let Some(gone) = gone
@@ -57,9 +57,9 @@ pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Re
     {
         return Err(conflict(format!("job {} is moving to node {to}, not to {gone}", job.label())));
     }
-    if directory_answers(&node.store, job).await {
-        return match job.wait(DECISION, |phase| !matches!(phase, Phase::Moving { .. })).await {
-            Some(standing) => Ok(place(&standing, &node.name)),
+    if is_store_reachable(&node.store, job).await {
+        return match job.wait(DECISION_TIMEOUT, |phase| !matches!(phase, Phase::Moving { .. })).await {
+            Some(status) => Ok(place(&status, &node.name)),
             None => Err(conflict(format!(
                 "the migration of job {} to node {to} is still in progress, and the cluster store is reachable",
                 job.label()
@@ -71,38 +71,38 @@ pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Re
         Some(_) => Begun::Never,
         None => rollback::withdraw_at(&node.members, &node.peers, &to, job.id(), epoch + 1)
             .await
-            .map_err(|error| silent(job, &to, &error.message))?,
+            .map_err(|error| undecidable(job, &to, &error.message))?,
     };
     let decision = match begun {
         // This epoch exceeds that of any transfer still in flight.
         Begun::Never => TransferReply::Won { epoch: epoch + 2 },
         // The job may have run there and migrated again.
-        Begun::Unknown => return Err(silent(job, &to, "it has no trace of the job")),
+        Begun::Unknown => return Err(undecidable(job, &to, "it has no trace of the job")),
         Begun::Yes | Begun::NotYet => TransferReply::Lost { owner: Some(to.clone()), epoch: epoch + 1 },
     };
     tracing::warn!(job = job.label(), to, ?decision, "resolved a migration on request while the store is unreachable");
     job.decide(epoch, decision);
-    match job.wait(DECISION, |phase| !matches!(phase, Phase::Moving { .. })).await {
-        Some(standing) => Ok(place(&standing, &node.name)),
+    match job.wait(DECISION_TIMEOUT, |phase| !matches!(phase, Phase::Moving { .. })).await {
+        Some(status) => Ok(place(&status, &node.name)),
         None => Err(ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not respond", job.label()))
             .hint(format!("see {}", job.paths.shim_log().display()))),
     }
 }
 
-async fn directory_answers(store: &Store, job: &LocalJob) -> bool {
+async fn is_store_reachable(store: &Store, job: &LocalJob) -> bool {
     let (Ok(cluster), Ok(id)) = (store.cluster(), job.id().parse()) else { return false };
-    matches!(tokio::time::timeout(ANSWER, cluster.job(&id)).await, Ok(Ok(_)))
+    matches!(tokio::time::timeout(RESPONSE_TIMEOUT, cluster.job(&id)).await, Ok(Ok(_)))
 }
 
-fn silent(job: &LocalJob, to: &str, reason: &str) -> ApiError {
+fn undecidable(job: &LocalJob, to: &str, reason: &str) -> ApiError {
     let message = format!("neither the cluster store nor node {to} can tell where job {} runs: {reason}", job.label());
     let remedy = format!("migd move {} --resolve --gone {to}", job.file.spec.name);
     ApiError::new(ErrorKind::Unavailable, message)
         .hint(format!("bring one of them back; or, if node {to} is permanently down: {remedy}"))
 }
 
-fn place(standing: &Standing, here: &str) -> String {
-    match &standing.phase {
+fn place(status: &JobStatus, here: &str) -> String {
+    match &status.phase {
         Phase::MovedAway { to } | Phase::Home { to } => to.clone(),
         _ => here.to_owned(),
     }

@@ -18,11 +18,11 @@ use crate::peer::Peers;
 use crate::peer::protocol::{BEGUN, PeerRequest};
 
 /// How long the source has to take the job back. It does so within seconds, unless its machine is down.
-const HOLD: Duration = Duration::from_secs(30);
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 /// The content of `begun-EPOCH` if the daemon created it. Otherwise the shim creates the file before it runs the job.
 const WITHDRAWN: &[u8] = b"withdrawn";
 /// Polling interval for the job's record.
-const STEP: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whether a migrated job has started running on its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,15 +41,15 @@ pub enum Begun {
 /// Whether a job that migrates to this node, which would own it at `epoch`, has started running.
 pub fn has_begun(jobs: &Registry, id: &str, epoch: u64) -> Begun {
     let Some(job) = jobs.get(id) else { return Begun::Unknown };
-    let standing = job.standing();
+    let status = job.status();
     match std::fs::read(job.paths.begun(epoch)) {
-        Ok(word) if word == WITHDRAWN => Begun::Never,
+        Ok(marker) if marker == WITHDRAWN => Begun::Never,
         Ok(_) => Begun::Yes,
         Err(error) if error.kind() != io::ErrorKind::NotFound => Begun::Unknown,
-        Err(_) => match standing.phase {
+        Err(_) => match status.phase {
             Phase::Starting | Phase::Receiving | Phase::Home { .. } => Begun::NotYet,
             Phase::Unstarted => Begun::Never,
-            _ if standing.epoch >= epoch => Begun::Yes,
+            _ if status.epoch >= epoch => Begun::Yes,
             _ => Begun::Unknown,
         },
     }
@@ -64,9 +64,9 @@ pub fn withdraw(jobs: &Registry, id: &str, epoch: u64) -> io::Result<Begun> {
         && let Some(job) = jobs.get(id)
     {
         // The shim and the daemon race to create the file. If the shim wins, it runs the job.
-        let word = job.paths.begun(epoch).with_extension("withdrawn");
-        std::fs::write(&word, WITHDRAWN)?;
-        match std::fs::hard_link(&word, job.paths.begun(epoch)) {
+        let marker = job.paths.begun(epoch).with_extension("withdrawn");
+        std::fs::write(&marker, WITHDRAWN)?;
+        match std::fs::hard_link(&marker, job.paths.begun(epoch)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
@@ -84,13 +84,13 @@ pub async fn withdraw_at(members: &Members, peers: &Peers, at: &str, id: &str, e
         let message = format!("node {at} runs a release that can't roll back a migration");
         return Err(ApiError::new(ErrorKind::Invalid, message).hint("upgrade it; its jobs keep running meanwhile"));
     }
-    Ok(peers.ask(peer, &PeerRequest::Withdraw { id: id.to_owned(), epoch }).await?)
+    Ok(peers.request(peer, &PeerRequest::Withdraw { id: id.to_owned(), epoch }).await?)
 }
 
 /// Whether a job whose shim has exited was migrating to this node and never ran.
 pub fn never_ran(job: &LocalJob) -> bool {
     match std::fs::read(job.paths.begun(job.file.epoch.saturating_add(1))) {
-        Ok(word) => word == WITHDRAWN,
+        Ok(marker) => marker == WITHDRAWN,
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }
@@ -100,8 +100,8 @@ pub async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
     job.set(Phase::Unstarted, None);
     let here = Owner { node: node.name.clone(), epoch: job.file.epoch.saturating_add(1) };
     let is_here = |record: Option<JobRecord>| record.is_some_and(|record| record.owner == here);
-    let until = Instant::now() + HOLD;
-    while is_here(locate::ask_record(&node.store, job.id()).await) {
+    let until = Instant::now() + RECLAIM_TIMEOUT;
+    while is_here(locate::record_with_retry(&node.store, job.id()).await) {
         if Instant::now() >= until {
             tracing::error!(
                 job = job.label(),
@@ -109,17 +109,17 @@ pub async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
             );
             return true;
         }
-        tokio::time::sleep(STEP).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     false
 }
 
 /// Asks a job's new owner whether it has run there.
-pub async fn ask(members: &Members, peers: &Peers, id: &str, owner: &Owner) -> Begun {
+pub async fn query_target(members: &Members, peers: &Peers, id: &str, owner: &Owner) -> Begun {
     let request = PeerRequest::Begun { id: id.to_owned(), epoch: owner.epoch };
     let Ok(found) = members.find(&owner.node).await else { return Begun::Unknown };
     match peers.revision(found.peer).await {
-        Ok(BEGUN..) => peers.ask(found.peer, &request).await.unwrap_or(Begun::Unknown),
+        Ok(BEGUN..) => peers.request(found.peer, &request).await.unwrap_or(Begun::Unknown),
         _ => Begun::Unknown,
     }
 }

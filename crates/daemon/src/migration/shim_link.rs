@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 use api::{Connection, DepartureRequest, Reply, ShimRequest, ShimStatus};
-use identity::link::nobody;
+use identity::link::placeholder_server_name;
 use identity::{Expelled, Fingerprint, LinkKey};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -119,7 +119,8 @@ async fn relay(
     tokio::spawn(async move {
         let copy = async {
             if is_client {
-                let mut link = TlsConnector::from(key.client_config()).connect(nobody(), socket).await?;
+                let mut link =
+                    TlsConnector::from(key.client_config()).connect(placeholder_server_name(), socket).await?;
                 copy_bidirectional(&mut ours, &mut link).await
             } else {
                 let mut link = TlsAcceptor::from(key.server_config()).accept(socket).await?;

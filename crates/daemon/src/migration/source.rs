@@ -2,7 +2,7 @@
 //!
 //! The daemon [checks](preflight) the migration and copies the job's files. Then it only connects the two shims: the
 //! target's daemon starts a shim that waits, and both daemons hand the connection between them to their shims, which
-//! migrate the job. The shims ask their daemons for two things more: the last round of the files, and the transfer of
+//! migrate the job. The shims ask their daemons for two more things: the last round of the files, and the transfer of
 //! ownership (`ownership`), which only the store can decide.
 
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use api::{
     ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, MigrationEvent, MigrationOptions, MigrationOutcome,
-    MovePhase, MoveSummary, NodeAddress, Obstacle, Reply, ShimRequest, SocketPlace, Usage,
+    MovePhase, MoveSummary, NodeAddress, Obstacle, Reply, ShimRequest, SocketPlacement, Usage,
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::preflight::{self, Checked, Shim};
 use super::shim_link::{self, Link};
-use super::target::CLEARING;
+use super::target::CLEANUP_TIMEOUT;
 use super::{checkpoint_link, legacy_obstacles, relay};
 use crate::jobs::launch;
 use crate::jobs::locate::{self, Located};
@@ -29,7 +29,7 @@ use crate::membership::view::Members;
 use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::client::PeerConnection;
-use crate::peer::protocol::{self, MoveAnswer, MoveOffer, PeerRequest, STORAGE};
+use crate::peer::protocol::{self, MoveOffer, OfferResponse, PeerRequest, STORAGE};
 use crate::storage::plan::Planner;
 use crate::storage::send::Departure;
 use crate::storage::{attach, snapshot};
@@ -54,7 +54,7 @@ pub async fn begin(
         return relay(&node.members, &node.peers, job, to, options).await;
     }
     let target = preflight::find_target(node, to).await?;
-    depart(node, &locate::here(&node.jobs, &job.id)?, Destination::Node(target, options.clone())).await
+    depart(node, &locate::local(&node.jobs, &job.id)?, Destination::Node(target, options.clone())).await
 }
 
 /// Refuses to migrate a job that has exited or is already on node `to`.
@@ -116,8 +116,8 @@ pub async fn depart(
     let runs = |phase: &Phase| {
         !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Home { .. } | Phase::Moving { .. })
     };
-    let standing = local.wait(CLEARING, runs).await.unwrap_or_else(|| local.standing());
-    match standing.phase {
+    let status = local.wait(CLEANUP_TIMEOUT, runs).await.unwrap_or_else(|| local.status());
+    match status.phase {
         Phase::Running => {}
         Phase::Moving { to } => return Err(moving(&to)),
         Phase::Ended(_) => return Err(has_ended(&local.label())),
@@ -128,7 +128,7 @@ pub async fn depart(
     tokio::spawn(async move {
         tracing::info!(job = local.label(), to = to.address().name, "migration started");
         let migration =
-            Migration { node: &node, job: &local, target: to.address(), epoch: standing.epoch, events: &events };
+            Migration { node: &node, job: &local, target: to.address(), epoch: status.epoch, events: &events };
         let outcome = match to {
             Destination::Node(_, options) => migration.to_node(&options).await,
             Destination::File { at, ticket } => migration.to_file(&at, ticket).await,
@@ -172,9 +172,9 @@ impl Migration<'_> {
             let (phase, notes) = ("check".to_owned(), report.notes);
             self.report(MigrationEvent::Progress { phase, round: None, bytes: 0, total_bytes: None, notes });
         }
-        let line_to = relay::line_to(self.node, &record, options.sockets).await?;
+        let relay_to = relay::relay_to(self.node, &record, options.sockets).await?;
         let offer =
-            MoveOffer { spec: self.job.file.spec.clone(), record, source: self.node.address(), line_to, storage };
+            MoveOffer { spec: self.job.file.spec.clone(), record, source: self.node.address(), relay_to, storage };
         let Some(mut departure) = departure else {
             return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
         };
@@ -198,7 +198,7 @@ impl Migration<'_> {
         &self,
         departure: &Departure,
         offer: MoveOffer,
-        sockets: SocketPlace,
+        sockets: SocketPlacement,
         shim: Shim,
         total_bytes: u64,
     ) -> Result<MigrationOutcome, ApiError> {
@@ -215,7 +215,7 @@ impl Migration<'_> {
         let mut is_outdated = begun.elapsed() > LONG_COPY;
         loop {
             if obstacles.is_empty() && is_outdated {
-                obstacles = preflight::look_again(self.job, departure, &offer.storage, &self.target.name).await?;
+                obstacles = preflight::resurvey(self.job, departure, &offer.storage, &self.target.name).await?;
             }
             if obstacles.is_empty() {
                 obstacles = departure.with(Planner::copy_added).await?;
@@ -228,7 +228,7 @@ impl Migration<'_> {
             if !preflight::is_half_read(outcome.obstacles()) || Instant::now() > deadline {
                 return Ok(outcome);
             }
-            self.job.wait(CLEARING, |phase| *phase == Phase::Running).await;
+            self.job.wait(CLEANUP_TIMEOUT, |phase| *phase == Phase::Running).await;
             is_outdated = true;
         }
     }
@@ -236,7 +236,7 @@ impl Migration<'_> {
     async fn hand_over(
         &self,
         offer: MoveOffer,
-        sockets: SocketPlace,
+        sockets: SocketPlacement,
         shim: Shim,
         plan: FilePlan,
     ) -> Result<MigrationOutcome, ApiError> {
@@ -256,11 +256,11 @@ impl Migration<'_> {
         (plan.checker, plan.copied) = (Checker::Restore, plan.covered.clone());
         *self.job.snapshot() = None;
         attach::blocking(self.node, move |node| snapshot::sync(&node.storage, &storage)).await?;
-        let status = self.job.ask::<api::ShimStatus>(&ShimRequest::Status).await;
+        let status = self.job.request::<api::ShimStatus>(&ShimRequest::Status).await;
         let shim =
             if status.is_ok_and(|status| preflight::is_current(&status)) { Shim::Current } else { Shim::Earlier };
         let plan = if shim == Shim::Current { plan } else { FilePlan::default() };
-        self.run_shim(checkpoint_link::connect(&self.node.peers, at, ticket).await?, SocketPlace::Along, shim, plan)
+        self.run_shim(checkpoint_link::connect(&self.node.peers, at, ticket).await?, SocketPlacement::Along, shim, plan)
             .await
     }
 
@@ -268,7 +268,7 @@ impl Migration<'_> {
     async fn run_shim(
         &self,
         link: Link,
-        sockets: SocketPlace,
+        sockets: SocketPlacement,
         shim: Shim,
         plan: FilePlan,
     ) -> Result<MigrationOutcome, ApiError> {
@@ -286,7 +286,7 @@ impl Migration<'_> {
                     .await
             }
             Shim::Earlier => {
-                let request = match plan.has_last_round && sockets == SocketPlace::Along {
+                let request = match plan.has_last_round && sockets == SocketPlacement::Along {
                     true => {
                         let settled =
                             plan.settled.iter().filter(|file| file.usage != Usage::Library).map(|file| &file.path);
@@ -358,16 +358,16 @@ pub async fn offer(
     let label = format!("{} ({})", offer.record.name, offer.record.id.short());
     let mut connection = connect(peers, &label, &target.name, target.peer).await?;
     let offer = PeerRequest::MoveOffer(Box::new(offer));
-    let answer = connection.exchange_with_patience::<Reply<MoveAnswer>>(&offer);
+    let response = connection.exchange_without_timeout::<Reply<OfferResponse>>(&offer);
     let silent = |reason: String| {
         ApiError::new(ErrorKind::Unavailable, format!("node {} did not accept job {label}: {reason}", target.name))
     };
-    let answer = match tokio::time::timeout(OFFER_TIMEOUT, answer).await {
-        Ok(Ok(answer)) => Result::from(answer)?,
+    let response = match tokio::time::timeout(OFFER_TIMEOUT, response).await {
+        Ok(Ok(response)) => Result::from(response)?,
         Ok(Err(error)) => return Err(silent(error.to_string())),
         Err(_) => return Err(silent(format!("no response within {} s", OFFER_TIMEOUT.as_secs()))),
     };
-    if let MoveAnswer::Refused { reasons, obstacles } = answer {
+    if let OfferResponse::Refused { reasons, obstacles } = response {
         let mut refusal = MigrationOutcome::Refused { reasons, obstacles };
         legacy_obstacles::complete(&mut refusal, &target.name);
         return Ok(Err(refusal.obstacles().to_vec()));

@@ -6,22 +6,22 @@ use std::time::Duration;
 use api::{ApiError, ErrorKind, Obstacle, Prevented, Reply, ShimRequest};
 use cluster_addr::JobRecord;
 
-use super::obstacles::{Parties, Reason};
+use super::obstacles::{Participants, Reason};
 use super::relay;
 use super::shim_link::{self, Link};
 use crate::ids;
-use crate::jobs::registry::{LocalJob, Phase, Standing};
+use crate::jobs::registry::{JobStatus, LocalJob, Phase};
 use crate::jobs::{launch, supervise};
 use crate::network::topology_watch;
 use crate::node::Node;
 use crate::peer::PeerStream;
-use crate::peer::protocol::{self, Admission, MoveAnswer, MoveOffer};
+use crate::peer::protocol::{self, Admission, MoveOffer, OfferResponse};
 use crate::storage::attach;
 
 /// How long to wait for the cleanup of the job's previous migration.
-pub const CLEARING: Duration = Duration::from_secs(5);
+pub const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Polling interval of that wait.
-const CLEARING_STEP: Duration = Duration::from_millis(10);
+const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Checks whether this node would accept a job. `needs` is its encoded `checkpoint::Offer`.
 ///
@@ -47,7 +47,7 @@ pub async fn admit(node: &Arc<Node>, offer: &MoveOffer, needs: Vec<u8>) -> Resul
 pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) -> std::io::Result<()> {
     let _arrival = node.migrations.begin_arrival();
     let epoch = offer.record.owner.epoch;
-    let line = relay::connect(node, offer.line_to.as_ref(), &offer.spec.id, epoch).await;
+    let line = relay::connect(node, offer.relay_to.as_ref(), &offer.spec.id, epoch).await;
     let prepared = match line {
         Ok(line) => prepare(node, &offer).await.map(|job| (job, line)),
         Err(error) => Err(Reason::Failed(error)),
@@ -57,12 +57,12 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
         Err(reason) => {
             let obstacle = obstacle(node, &offer, reason);
             tracing::warn!(job = offer.spec.id, source = offer.source.name, %obstacle, "refused to receive a job");
-            let answer = MoveAnswer::Refused { reasons: vec![obstacle.to_string()], obstacles: vec![obstacle] };
-            return protocol::write(&mut stream, &Reply::Ok(answer)).await;
+            let response = OfferResponse::Refused { reasons: vec![obstacle.to_string()], obstacles: vec![obstacle] };
+            return protocol::write(&mut stream, &Reply::Ok(response)).await;
         }
     };
     tracing::info!(job = job.label(), source = offer.source.name, "receiving a job");
-    protocol::write(&mut stream, &Reply::Ok(MoveAnswer::Accepted)).await?;
+    protocol::write(&mut stream, &Reply::Ok(OfferResponse::Accepted)).await?;
     let links = std::iter::once(Link::of(&stream)?).chain(line).collect();
     drop(stream);
     let request = ShimRequest::Receive { source: offer.source };
@@ -83,18 +83,18 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, R
     }
     let mut storage = offer.storage.clone();
     attach::volumes_mut(&mut storage).for_each(|volume| *volume = volume.moved_to(&node.name));
-    let deadline = tokio::time::Instant::now() + CLEARING;
+    let deadline = tokio::time::Instant::now() + CLEANUP_TIMEOUT;
     while let Some(former) = node.jobs.get(&offer.spec.id) {
         if offer.record.is_in_file() && supervise::forget_ended(&node.jobs, &former) {
             continue;
         }
-        match leftover(&former.standing(), &offer.record, &node.name) {
+        match leftover(&former.status(), &offer.record, &node.name) {
             Leftover::Home => {
                 let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
                 launch::give_mounts(&former, mounts).map_err(|error| Reason::Failed(ApiError::internal(error)))?;
                 return Ok(former);
             }
-            Leftover::Over if tokio::time::Instant::now() < deadline => tokio::time::sleep(CLEARING_STEP).await,
+            Leftover::Over if tokio::time::Instant::now() < deadline => tokio::time::sleep(CLEANUP_POLL_INTERVAL).await,
             Leftover::Over | Leftover::Present => return Err(Reason::Leftovers),
         }
     }
@@ -120,7 +120,7 @@ async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
     {
         return Err(Reason::Fault(finding));
     }
-    if offer.line_to.is_none() && node.machine.respects_firewall() {
+    if offer.relay_to.is_none() && node.machine.respects_firewall() {
         let machine = Arc::clone(&node.machine);
         let addresses: Vec<_> = offer.record.addresses().collect();
         let obstacles = move || addresses.into_iter().flat_map(|job| machine.obstacles(job)).collect::<Vec<_>>();
@@ -133,7 +133,7 @@ async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
 }
 
 fn obstacle(node: &Node, offer: &MoveOffer, reason: Reason) -> Obstacle {
-    Parties { job: offer.spec.name.clone(), source: offer.source.name.clone(), target: node.name.clone() }
+    Participants { job: offer.spec.name.clone(), source: offer.source.name.clone(), target: node.name.clone() }
         .obstacle(reason)
 }
 
@@ -150,8 +150,8 @@ enum Leftover {
 
 /// Classifies existing state. Only a job's owner offers it, in one migration at a time, so any state that the record
 /// doesn't mention is left over from an earlier migration.
-fn leftover(standing: &Standing, record: &JobRecord, node: &str) -> Leftover {
-    match standing.phase {
+fn leftover(status: &JobStatus, record: &JobRecord, node: &str) -> Leftover {
+    match status.phase {
         Phase::Home { .. } if record.home.as_deref() == Some(node) => Leftover::Home,
         Phase::Home { .. }
         | Phase::Starting
@@ -161,7 +161,7 @@ fn leftover(standing: &Standing, record: &JobRecord, node: &str) -> Leftover {
         | Phase::Unstarted
         | Phase::Unclear => Leftover::Over,
         // The shim may not have reported yet that another node has won the job.
-        _ if record.owner.epoch > standing.epoch => Leftover::Over,
+        _ if record.owner.epoch > status.epoch => Leftover::Over,
         _ => Leftover::Present,
     }
 }
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_decides_what_the_remains_of_an_offered_job_are() {
+    fn leftover_state_is_classified_by_the_job_record() {
         let found = |phase: Phase, epoch, home: Option<&str>| {
             let record = JobRecord {
                 id: JobId::from_entropy([7; 12]),
@@ -188,7 +188,7 @@ mod tests {
                 command: Vec::new(),
                 started_ms: 0,
             };
-            leftover(&Standing { phase, epoch }, &record, "A")
+            leftover(&JobStatus { phase, epoch }, &record, "A")
         };
         let home = || Phase::Home { to: "B".into() };
         assert_eq!(found(home(), 5, Some("A")), Leftover::Home);

@@ -9,7 +9,7 @@ use api::{
     ReservationView, unix_ms,
 };
 use cluster_addr::ClusterRecord;
-use cluster_addr::cluster::Survey;
+use cluster_addr::cluster::Snapshot;
 use cluster_addr::records::{AddressRecord, ReservationRecord};
 use ipnet::IpNet;
 use serde::Serialize;
@@ -19,17 +19,17 @@ use crate::node::Node;
 use crate::store::handle::Store;
 
 /// A node that responded within this time counts as alive.
-const LATELY: Duration = Duration::from_secs(6);
+const ALIVE_WITHIN: Duration = Duration::from_secs(6);
 
 /// Handles a request. The response has the type that the request's documentation names.
 ///
 /// # Errors
 /// Why the request failed.
-pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_json::Value, ApiError> {
+pub async fn handle(node: &Arc<Node>, request: AddressRequest) -> Result<serde_json::Value, ApiError> {
     let cluster = node.store.cluster()?;
     match request {
-        AddressRequest::List => json(list(&survey(&node.store).await?)),
-        AddressRequest::Blocks => json(blocks(node, &survey(&node.store).await?)),
+        AddressRequest::List => json(list(&snapshot(&node.store).await?)),
+        AddressRequest::Blocks => json(blocks(node, &snapshot(&node.store).await?)),
         AddressRequest::Reserve { name, addresses } => {
             let reserved = cluster.reserve(&name, &addresses).await.map_err(|error| node.store.report_error(error))?;
             json(reservation(&reserved, None))
@@ -39,9 +39,9 @@ pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
             json(reservation(&released, None))
         }
         AddressRequest::ReleaseBlock { block } => {
-            let survey = survey(&node.store).await?;
+            let snapshot = snapshot(&node.store).await?;
             cluster.release_block(block).await.map_err(|error| node.store.report_error(error))?;
-            let before = blocks(node, &survey).blocks.into_iter().find(|view| view.net == block);
+            let before = blocks(node, &snapshot).blocks.into_iter().find(|view| view.net == block);
             json(
                 before.ok_or_else(|| {
                     ApiError::internal("the block was released; it had been leased only a moment before")
@@ -50,7 +50,7 @@ pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
         }
         AddressRequest::ForgetNode { node: name, gone } => {
             let forgotten = match gone {
-                true => cluster.lose_node(&name, unix_ms()).await,
+                true => cluster.mark_node_lost(&name, unix_ms()).await,
                 false => cluster.forget_node(&name, false).await,
             };
             let forgotten = forgotten.map_err(|error| node.store.report_error(error))?;
@@ -64,7 +64,7 @@ pub async fn answer(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
         }
         AddressRequest::AddPrefix { net } => {
             cluster.add_prefix(net).await.map_err(|error| node.store.report_error(error))?;
-            json(prefixes(&survey(&node.store).await?))
+            json(prefixes(&snapshot(&node.store).await?))
         }
         AddressRequest::Check { repair } => json(check(&node.store, repair).await?),
     }
@@ -74,26 +74,26 @@ fn json(value: impl Serialize) -> Result<serde_json::Value, ApiError> {
     serde_json::to_value(value).map_err(ApiError::internal)
 }
 
-async fn survey(store: &Store) -> Result<Survey, ApiError> {
-    store.cluster()?.survey().await.map_err(|error| store.report_error(error))
+async fn snapshot(store: &Store) -> Result<Snapshot, ApiError> {
+    store.cluster()?.snapshot().await.map_err(|error| store.report_error(error))
 }
 
-fn list(survey: &Survey) -> AddressList {
-    let reservations = survey.reservations.values().map(|record| {
-        let job = survey.jobs.values().find(|job| job.reservation.as_ref() == Some(&record.name));
+fn list(snapshot: &Snapshot) -> AddressList {
+    let reservations = snapshot.reservations.values().map(|record| {
+        let job = snapshot.jobs.values().find(|job| job.reservation.as_ref() == Some(&record.name));
         reservation(record, job.map(|job| job.name.clone()))
     });
-    AddressList { prefixes: prefixes(survey), addresses: survey.used(), reservations: reservations.collect() }
+    AddressList { prefixes: prefixes(snapshot), addresses: snapshot.used(), reservations: reservations.collect() }
 }
 
 fn reservation(record: &ReservationRecord, job: Option<String>) -> ReservationView {
     ReservationView { name: record.name.clone(), addresses: record.addresses.clone(), job }
 }
 
-fn prefixes(survey: &Survey) -> Vec<PrefixView> {
+fn prefixes(snapshot: &Snapshot) -> Vec<PrefixView> {
     let view = |prefix: &cluster_addr::Prefix| {
         let count = |wanted: fn(&AddressRecord) -> bool| {
-            survey
+            snapshot
                 .addresses
                 .iter()
                 .filter(|(address, (record, _))| prefix.net.contains(*address) && wanted(record))
@@ -102,14 +102,14 @@ fn prefixes(survey: &Survey) -> Vec<PrefixView> {
         PrefixView {
             net: prefix.net,
             block_length: prefix.block_length,
-            size: size(prefix.net).saturating_sub(special_in(&survey.cluster, prefix.net)),
+            size: size(prefix.net).saturating_sub(special_in(&snapshot.cluster, prefix.net)),
             held: count(|record| matches!(record, AddressRecord::Held { .. })),
             reserved: count(|record| matches!(record, AddressRecord::Reserved { .. })),
             resting: count(|record| matches!(record, AddressRecord::Resting { .. })),
-            leased_blocks: survey.blocks.iter().filter(|block| prefix.net.contains(&block.net)).count(),
+            leased_blocks: snapshot.blocks.iter().filter(|block| prefix.net.contains(&block.net)).count(),
         }
     };
-    survey.cluster.prefixes.iter().map(view).collect()
+    snapshot.cluster.prefixes.iter().map(view).collect()
 }
 
 fn size(net: IpNet) -> u64 {
@@ -120,40 +120,46 @@ fn special_in(cluster: &ClusterRecord, net: IpNet) -> u64 {
     u64::try_from(cluster.special().iter().filter(|address| net.contains(*address)).count()).unwrap_or(0)
 }
 
-fn blocks(node: &Node, survey: &Survey) -> BlockList {
+fn blocks(node: &Node, snapshot: &Snapshot) -> BlockList {
     let alive: BTreeMap<_, _> = node
         .members
         .all()
         .into_iter()
-        .map(|member| (member.record.name, member.last_seen.is_some_and(|heard| heard.elapsed() < LATELY)))
+        .map(|member| (member.record.name, member.last_seen.is_some_and(|heard| heard.elapsed() < ALIVE_WITHIN)))
         .collect();
     let view = |block: &cluster_addr::BlockRecord| {
-        let of_block = survey.addresses.iter().filter(|(address, _)| block.net.contains(*address));
-        let (resting, held): (Vec<_>, Vec<_>) =
+        let of_block = snapshot.addresses.iter().filter(|(address, _)| block.net.contains(*address));
+        let (quarantined, held): (Vec<_>, Vec<_>) =
             of_block.partition(|(_, (record, _))| matches!(record, AddressRecord::Resting { .. }));
-        let all = usize::try_from(size(block.net).saturating_sub(special_in(&survey.cluster, block.net)));
+        let all = usize::try_from(size(block.net).saturating_sub(special_in(&snapshot.cluster, block.net)));
         BlockView {
             net: block.net,
             node: block.node.clone(),
             alive: block.node == node.name || alive.get(&block.node).copied().unwrap_or(false),
             held: held.len(),
-            resting: resting.len(),
-            free: all.unwrap_or(usize::MAX).saturating_sub(held.len() + resting.len()),
+            resting: quarantined.len(),
+            free: all.unwrap_or(usize::MAX).saturating_sub(held.len() + quarantined.len()),
         }
     };
-    BlockList { prefixes: prefixes(survey), blocks: survey.blocks.iter().map(view).collect() }
+    BlockList { prefixes: prefixes(snapshot), blocks: snapshot.blocks.iter().map(view).collect() }
 }
 
 async fn check(store: &Store, repair: bool) -> Result<CheckReport, ApiError> {
     let cluster = store.cluster()?;
-    let survey = survey(store).await?;
+    let snapshot = snapshot(store).await?;
     let mut findings = Vec::new();
-    for finding in survey.check() {
-        let repaired = repair && cluster.repair(&survey, &finding).await.map_err(|error| store.report_error(error))?;
+    for finding in snapshot.check() {
+        let repaired =
+            repair && cluster.repair(&snapshot, &finding).await.map_err(|error| store.report_error(error))?;
         findings.push(CheckFinding { text: finding.to_string(), finding, repaired });
     }
     if repair {
         cluster.reconcile().await.map_err(|error| store.report_error(error))?;
     }
-    Ok(CheckReport { revision: survey.revision, jobs: survey.jobs.len(), addresses: survey.addresses.len(), findings })
+    Ok(CheckReport {
+        revision: snapshot.revision,
+        jobs: snapshot.jobs.len(),
+        addresses: snapshot.addresses.len(),
+        findings,
+    })
 }

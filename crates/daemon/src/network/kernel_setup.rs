@@ -14,8 +14,8 @@ use node_net::links::is_of_job;
 use node_net::node_settings::{self, Change, Firewall};
 use node_net::tunnel::{self, Tunnel};
 use serde::{Deserialize, Serialize};
-use sys::netlink::{Detour, Guard, Link, Netfilter, Netlink, SourceNat};
-use sys::receive_offload;
+use sys::net::netlink::{ForwardingFilter, Link, Netfilter, Netlink, PolicyRoute, SourceNat};
+use sys::net::receive_offload;
 
 use crate::state_dir::write_json;
 
@@ -23,16 +23,16 @@ use crate::state_dir::write_json;
 const TABLE: &str = "migd";
 
 /// Priority of the routing rules that restrict forwarding. They follow the local table's rule and precede all others.
-const GUARD_PRIORITY: u32 = 7070;
+const FILTER_PRIORITY: u32 = 7070;
 
 /// The routing table for packets from jobs to clients outside this machine's subnets.
-const DETOUR_TABLE: u32 = 7070;
+const EXIT_TABLE: u32 = 7070;
 /// Priority of the rules that select that table, ahead of the forwarding restrictions. Also the metric of its routes.
-pub const DETOUR_PRIORITY: u32 = GUARD_PRIORITY - 1;
+pub const EXIT_PRIORITY: u32 = FILTER_PRIORITY - 1;
 
 /// The network configuration that jobs require.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Needs {
+pub struct Requirements {
     /// The prefixes of the jobs' addresses.
     pub networks: Vec<Network>,
     /// The tunnel, if nodes are reached through it.
@@ -66,7 +66,7 @@ pub struct NodeNetwork {
 struct State {
     /// The configured mode, or `Respect` if the kernel has refused the eBPF programs.
     firewall: Firewall,
-    before: Before,
+    before: UndoLog,
     /// The interfaces to which this daemon has attached programs, with the prefixes that each was built for.
     attached: Vec<(Link, Vec<Network>)>,
     /// The uplink indexes that the programs on the jobs' interfaces were built for.
@@ -82,7 +82,7 @@ struct State {
 /// The changes to undo. Saved as JSON.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct Before {
+struct UndoLog {
     /// The boot ID. A reboot undoes all changes, so a record from another boot is ignored.
     boot: String,
     settings: Vec<Change>,
@@ -93,21 +93,21 @@ struct Before {
     /// The interfaces on which large receive offload was disabled, because merged packets can't be forwarded.
     receive_offload: Vec<String>,
     /// The rules that restrict forwarding on interfaces that didn't forward before.
-    guards: Vec<Guard>,
+    guards: Vec<ForwardingFilter>,
     /// Whether source NAT rules for clients in local containers are installed.
     translations: bool,
     /// Whether there is a tunnel to other nodes.
     tunnel: bool,
     /// The policy route to the exit node.
-    detour: Option<Detour>,
+    detour: Option<PolicyRoute>,
 }
 
 impl NodeNetwork {
     /// Loads the saved state from `file`, if there is one from the current boot.
     pub fn new(firewall: Firewall, uplinks: Vec<String>, addresses: Vec<IpAddr>, file: PathBuf) -> NodeNetwork {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
-        let saved = fs::read(&file).ok().and_then(|text| serde_json::from_slice::<Before>(&text).ok());
-        let before = saved.filter(|before| before.boot == boot).unwrap_or(Before { boot, ..Before::default() });
+        let saved = fs::read(&file).ok().and_then(|text| serde_json::from_slice::<UndoLog>(&text).ok());
+        let before = saved.filter(|before| before.boot == boot).unwrap_or(UndoLog { boot, ..UndoLog::default() });
         NodeNetwork {
             file,
             uplinks,
@@ -155,7 +155,7 @@ impl NodeNetwork {
     /// If a netlink request fails.
     pub fn uplink_networks(&self) -> io::Result<Vec<IpNet>> {
         let mut netlink = Netlink::open()?;
-        let mut devices = self.entrances(&mut netlink)?;
+        let mut devices = self.ingress_links(&mut netlink)?;
         devices.retain(|link| self.uplinks.is_empty() || self.uplinks.contains(&link.name));
         let of_uplink = |(device, _): &(u32, Network)| devices.iter().any(|link| link.index == *device);
         let networks = netlink.networks()?.into_iter().filter(of_uplink);
@@ -170,15 +170,15 @@ impl NodeNetwork {
     ///
     /// # Errors
     /// If a netlink request fails.
-    pub fn keep(&self, needs: &Needs) -> io::Result<()> {
+    pub fn apply(&self, needs: &Requirements) -> io::Result<()> {
         let state = &mut *self.state();
         let known = state.before.clone();
         let networks = &needs.networks;
-        let result = self.keep_tunnel(state, needs);
+        let result = self.apply_tunnel(state, needs);
         state.tunnel_failure = result.as_ref().err().map(ToString::to_string);
         let result = result.and(self.prepare(state, networks));
         let result = result.and(self.translate(state, networks));
-        let result = result.and(self.keep_detour(state, needs));
+        let result = result.and(self.apply_exit_route(state, needs));
         if state.before != known {
             self.save(&state.before);
         }
@@ -186,7 +186,7 @@ impl NodeNetwork {
     }
 
     /// Creates or removes the tunnel to other nodes. It has the MTU of the uplinks.
-    fn keep_tunnel(&self, state: &mut State, needs: &Needs) -> io::Result<()> {
+    fn apply_tunnel(&self, state: &mut State, needs: &Requirements) -> io::Result<()> {
         let mut netlink = Netlink::open()?;
         let Some(tunnel) = &needs.tunnel else {
             if std::mem::take(&mut state.before.tunnel) {
@@ -195,26 +195,26 @@ impl NodeNetwork {
             state.packet_max = None;
             return Ok(());
         };
-        let mtu = self.entrances(&mut netlink)?.iter().map(|link| link.mtu).min().unwrap_or(1500);
+        let mtu = self.ingress_links(&mut netlink)?.iter().map(|link| link.mtu).min().unwrap_or(1500);
         state.before.tunnel = true;
         state.packet_max = needs.packet_max.into_iter().chain([tunnel::packet_max(mtu, tunnel.local.ip())]).min();
         tunnel::keep(&mut netlink, tunnel, mtu).map(drop)
     }
 
     /// Installs or removes the policy route that sends jobs' packets through the exit node.
-    fn keep_detour(&self, state: &mut State, needs: &Needs) -> io::Result<()> {
+    fn apply_exit_route(&self, state: &mut State, needs: &Requirements) -> io::Result<()> {
         let mut netlink = Netlink::open()?;
         let former = state.before.detour.take();
         let Some(exit) = &needs.exit else {
-            return former.map_or(Ok(()), |former| netlink.delete_detour(&former));
+            return former.map_or(Ok(()), |former| netlink.delete_policy_route(&former));
         };
         let mut except = needs.networks.clone();
         if exit.even_to_neighbours {
-            except.extend(netlink.inner_networks()?);
+            except.extend(netlink.host_only_networks()?);
         } else {
             except.extend(netlink.networks()?.into_iter().map(|(_, network)| network));
         }
-        let mut except: Vec<_> = except.into_iter().filter_map(in_short).collect();
+        let mut except: Vec<_> = except.into_iter().filter_map(network_address).collect();
         except.sort();
         except.dedup();
         let mut hop_for = |any: IpAddr| {
@@ -223,37 +223,37 @@ impl NodeNetwork {
         };
         let hops = [hop_for([0; 4].into())?, hop_for([0; 16].into())?];
         let detour =
-            Detour { from: needs.networks.clone(), except, hops, table: DETOUR_TABLE, priority: DETOUR_PRIORITY };
+            PolicyRoute { from: needs.networks.clone(), except, hops, table: EXIT_TABLE, priority: EXIT_PRIORITY };
         // Record it first, so that a partial failure is undone too.
         state.before.detour = Some(detour.clone());
-        netlink.set_detour(&detour, former.as_ref())
+        netlink.set_policy_route(&detour, former.as_ref())
     }
 
     fn prepare(&self, state: &mut State, networks: &[Network]) -> io::Result<()> {
         let mut netlink = Netlink::open()?;
-        let mut entrances = self.entrances(&mut netlink)?;
-        let uplinks: Vec<_> = entrances.iter().map(|link| link.index).collect();
-        entrances.extend(netlink.links()?.into_iter().filter(|link| link.name == tunnel::DEVICE));
+        let mut ingress_links = self.ingress_links(&mut netlink)?;
+        let uplinks: Vec<_> = ingress_links.iter().map(|link| link.index).collect();
+        ingress_links.extend(netlink.links()?.into_iter().filter(|link| link.name == tunnel::DEVICE));
         if state.firewall == Firewall::Bypass {
-            make_settings(state, &entrances);
-            if self.attach(state, &mut netlink, &entrances, &uplinks, networks)? {
-                attach_to_jobs(state, &mut netlink, &entrances)?;
-                undo_outdated_settings(state, &entrances);
-                return set_guards(state, &mut netlink, &[], &[], networks);
+            make_settings(state, &ingress_links);
+            if self.attach(state, &mut netlink, &ingress_links, &uplinks, networks)? {
+                attach_to_jobs(state, &mut netlink, &ingress_links)?;
+                undo_outdated_settings(state, &ingress_links);
+                return restrict_forwarding(state, &mut netlink, &[], &[], networks);
             }
             state.firewall = Firewall::Respect;
         }
         detach(state, &mut netlink)?;
         // Restrict forwarding before enabling it, so that only job traffic is ever forwarded.
         let links = netlink.links()?;
-        set_guards(state, &mut netlink, &links, &entrances, networks)?;
-        make_settings(state, &entrances);
-        undo_outdated_settings(state, &entrances);
+        restrict_forwarding(state, &mut netlink, &links, &ingress_links, networks)?;
+        make_settings(state, &ingress_links);
+        undo_outdated_settings(state, &ingress_links);
         Ok(())
     }
 
     /// The ingress interfaces: the uplinks, and the interface that has the peer address.
-    fn entrances(&self, netlink: &mut Netlink) -> io::Result<Vec<Link>> {
+    fn ingress_links(&self, netlink: &mut Netlink) -> io::Result<Vec<Link>> {
         let own = match self.addresses.first() {
             Some(address) => netlink.device_of(*address)?,
             None => None,
@@ -269,16 +269,16 @@ impl NodeNetwork {
         &self,
         state: &mut State,
         netlink: &mut Netlink,
-        entrances: &[Link],
+        ingress_links: &[Link],
         uplinks: &[u32],
         networks: &[Network],
     ) -> io::Result<bool> {
-        for link in entrances {
+        for link in ingress_links {
             let is_current = state.attached.iter().any(|(known, of)| is_same(known, link) && of == networks);
             if is_current && bypass::is_attached(netlink, link)? {
                 continue;
             }
-            if netlink.add_hooks(link.index)? {
+            if netlink.add_clsact(link.index)? {
                 note(&mut state.before.hooks, link);
             }
             note(&mut state.before.programs, link);
@@ -310,7 +310,7 @@ impl NodeNetwork {
     /// Container engines do the same with MASQUERADE. That drops a connection's state when its packets leave through
     /// another interface, as they do after the job migrates, and the client's connection is reset.
     fn translate(&self, state: &mut State, networks: &[Network]) -> io::Result<()> {
-        let inner = Netlink::open()?.inner_networks()?;
+        let inner = Netlink::open()?.host_only_networks()?;
         let mut wanted = Vec::new();
         for &to in networks {
             let is_alike = |address: &IpAddr| address.is_ipv4() == to.0.is_ipv4();
@@ -334,14 +334,14 @@ impl NodeNetwork {
     ///
     /// # Errors
     /// If a netlink request fails.
-    pub fn leave(&self) -> io::Result<()> {
+    pub fn undo(&self) -> io::Result<()> {
         let state = &mut *self.state();
         let mut netlink = Netlink::open()?;
         if state.before.is_empty() || netlink.links()?.iter().any(|link| is_of_job(&link.name)) {
             return Ok(());
         }
         if let Some(detour) = state.before.detour.take() {
-            netlink.delete_detour(&detour)?;
+            netlink.delete_policy_route(&detour)?;
         }
         detach(state, &mut netlink)?;
         if std::mem::take(&mut state.before.tunnel) {
@@ -354,13 +354,13 @@ impl NodeNetwork {
         }
         node_settings::undo(&state.before.settings);
         state.before.settings.clear();
-        set_guards(state, &mut netlink, &[], &[], &[])?;
+        restrict_forwarding(state, &mut netlink, &[], &[], &[])?;
         self.save(&state.before);
         tracing::info!("no jobs are left; restored the previous network configuration");
         Ok(())
     }
 
-    fn save(&self, before: &Before) {
+    fn save(&self, before: &UndoLog) {
         let path: &Path = &self.file;
         let saved = if before.is_empty() {
             fs::remove_file(path)
@@ -374,9 +374,9 @@ impl NodeNetwork {
     }
 }
 
-fn make_settings(state: &mut State, entrances: &[Link]) {
-    let entrances: Vec<_> = entrances.iter().map(|link| link.name.clone()).collect();
-    for change in node_settings::make(state.firewall, &entrances) {
+fn make_settings(state: &mut State, ingress_links: &[Link]) {
+    let ingress_links: Vec<_> = ingress_links.iter().map(|link| link.name.clone()).collect();
+    for change in node_settings::make(state.firewall, &ingress_links) {
         // Keep the earliest saved value, which is the one to restore.
         if !state.before.settings.iter().any(|known| known.name == change.name) {
             state.before.settings.push(change);
@@ -385,21 +385,21 @@ fn make_settings(state: &mut State, entrances: &[Link]) {
 }
 
 /// Undoes the sysctls that a previous daemon set for a different `--firewall` mode.
-fn undo_outdated_settings(state: &mut State, entrances: &[Link]) {
-    let names: Vec<_> = entrances.iter().map(|link| link.name.clone()).collect();
+fn undo_outdated_settings(state: &mut State, ingress_links: &[Link]) {
+    let names: Vec<_> = ingress_links.iter().map(|link| link.name.clone()).collect();
     let outdated = node_settings::take_outdated(&mut state.before.settings, state.firewall, &names);
     if !outdated.is_empty() {
         node_settings::undo(&outdated);
         // Disabling forwarding globally also disables it on each interface, so apply the settings again.
-        make_settings(state, entrances);
+        make_settings(state, ingress_links);
     }
 }
 
 /// Attaches programs to the jobs' interfaces. Each shim does this too, but it may be of an older release, or have
 /// started with a different `--firewall` mode.
-fn attach_to_jobs(state: &mut State, netlink: &mut Netlink, entrances: &[Link]) -> io::Result<()> {
+fn attach_to_jobs(state: &mut State, netlink: &mut Netlink, ingress_links: &[Link]) -> io::Result<()> {
     let links = netlink.links()?;
-    let uplinks: Vec<_> = entrances.iter().map(|link| link.index).collect();
+    let uplinks: Vec<_> = ingress_links.iter().map(|link| link.index).collect();
     let has_changed = std::mem::replace(&mut state.job_uplinks, uplinks.clone()) != uplinks;
     state
         .attached
@@ -421,33 +421,33 @@ fn attach_to_jobs(state: &mut State, netlink: &mut Netlink, entrances: &[Link]) 
 
 /// Restricts forwarding to job traffic, unless the machine already forwarded before. This applies to the ingress
 /// interfaces for IPv4, and to all interfaces for IPv6.
-fn set_guards(
+fn restrict_forwarding(
     state: &mut State,
     netlink: &mut Netlink,
     links: &[Link],
-    entrances: &[Link],
+    ingress_links: &[Link],
     networks: &[Network],
 ) -> io::Result<()> {
     let mut wanted = Vec::new();
     for v4 in [true, false] {
         let of_version: Vec<_> = networks.iter().copied().filter(|(address, _)| address.is_ipv4() == v4).collect();
         if !of_version.is_empty() && !node_settings::forwards_for_all(v4, &state.before.settings) {
-            let guard = |link: &Link| Guard {
+            let guard = |link: &Link| ForwardingFilter {
                 device: link.name.clone(),
                 networks: of_version.clone(),
                 both_ways: link.name == tunnel::DEVICE,
-                priority: GUARD_PRIORITY,
+                priority: FILTER_PRIORITY,
             };
             let is_outside = |link: &&Link| link.name != "lo" && !is_of_job(&link.name);
-            let forwarding = if v4 { entrances } else { links };
+            let forwarding = if v4 { ingress_links } else { links };
             wanted.extend(forwarding.iter().filter(is_outside).map(guard));
         }
     }
     for guard in state.before.guards.iter().filter(|guard| !wanted.contains(guard)) {
-        netlink.delete_guard(guard)?;
+        netlink.delete_forwarding_filter(guard)?;
     }
     for guard in &wanted {
-        netlink.add_guard(guard)?;
+        netlink.add_forwarding_filter(guard)?;
     }
     state.before.guards = wanted;
     Ok(())
@@ -457,7 +457,7 @@ fn detach(state: &mut State, netlink: &mut Netlink) -> io::Result<()> {
     for link in netlink.links()? {
         bypass::detach(netlink, &link)?;
         if state.before.hooks.contains(&link.name) && netlink.classifiers(link.index)?.is_empty() {
-            netlink.remove_hooks(link.index)?;
+            netlink.remove_clsact(link.index)?;
         }
     }
     for device in state.before.receive_offload.drain(..) {
@@ -471,14 +471,14 @@ fn detach(state: &mut State, netlink: &mut Netlink) -> io::Result<()> {
     Ok(())
 }
 
-impl Before {
+impl UndoLog {
     fn is_empty(&self) -> bool {
-        *self == Before { boot: self.boot.clone(), ..Before::default() }
+        *self == UndoLog { boot: self.boot.clone(), ..UndoLog::default() }
     }
 }
 
 /// Clears the host bits of a network's address.
-fn in_short((address, length): Network) -> Option<Network> {
+fn network_address((address, length): Network) -> Option<Network> {
     let network = IpNet::new(address, length).ok()?.trunc();
     Some((network.addr(), length))
 }

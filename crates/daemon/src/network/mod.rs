@@ -1,4 +1,15 @@
-//! Network.
+//! The node's part in delivering packets to jobs.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`state`] | the network options and the current topology |
+//! | [`topology`], [`topology_watch`] | computes tunnels, carriers and the exit node, and keeps them up to date |
+//! | [`path_mtu`], [`tunnel_check`] | probes the paths to other nodes |
+//! | [`routes`] | routes to the jobs on other nodes |
+//! | [`reconcile`], [`kernel_setup`] | derives the node-wide kernel configuration, and applies it |
+//! | [`repair`] | repairs what other programs have changed |
+//! | [`firewall`] | finds firewall rules that drop job traffic |
+//! | [`addresses`] | `migd addr` |
 
 pub mod addresses;
 pub mod firewall;

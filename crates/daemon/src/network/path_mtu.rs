@@ -8,11 +8,11 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use sys::fds::sockets::{int_option, set_int_option};
 use sys::libc;
+use sys::socket::{int_option, set_int_option};
 
 /// How long to wait for an ICMP error.
-const PATIENCE: Duration = Duration::from_millis(300);
+const ICMP_TIMEOUT: Duration = Duration::from_millis(300);
 /// Size of the IP and UDP headers, for IPv4 and IPv6.
 const HEADERS_LEN: (usize, usize) = (28, 48);
 
@@ -35,7 +35,7 @@ pub async fn measure(own: IpAddr, node: SocketAddr) -> io::Result<u32> {
     loop {
         // `send` reports pending ICMP errors, which are expected here.
         let _ = socket.send(&vec![0; (before as usize).saturating_sub(headers).min(usize::from(u16::MAX) - headers)]);
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(ICMP_TIMEOUT).await;
         let now = known()?;
         if now >= before {
             return Ok(now);

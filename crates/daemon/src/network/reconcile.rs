@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use node_net::tunnel::Tunnel;
 
-use super::kernel_setup::{Exit, Needs};
+use super::kernel_setup::{Exit, Requirements};
 use super::topology::Reach;
 use crate::jobs::registry::Phase;
 use crate::node::Node;
@@ -12,16 +12,16 @@ use crate::store::handle::Store;
 
 /// Configures the kernel's network if the cluster has any jobs, which may migrate to this node or route through it, and
 /// undoes the configuration otherwise. Calling it again repairs changes by other programs.
-pub fn settle(node: &Node) {
+pub fn apply(node: &Node) {
     // A starting job is registered before it calls this, so it is either seen below or configures the network
     // afterwards.
     let _one_at_a_time = node.network.lock_setup();
     let is_over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::Failed(_) | Phase::MovedAway { .. });
-    let own = node.jobs.all().into_iter().filter(|job| !is_over(&job.standing().phase));
+    let own = node.jobs.all().into_iter().filter(|job| !is_over(&job.status().phase));
     let mut addresses: Vec<IpAddr> = own.flat_map(|job| job.file.addresses()).collect();
     addresses.extend(node.job_cache.all().iter().flat_map(|record| record.addresses()));
     let done = if addresses.is_empty() {
-        node.machine.leave_network()
+        node.machine.restore_network()
     } else {
         let prefixes = node.store.cluster().map(|cluster| cluster.record().prefixes).unwrap_or_default();
         let mut networks: Vec<_> =
@@ -32,7 +32,7 @@ pub fn settle(node: &Node) {
         networks.extend(addresses.into_iter().filter(|address| !is_known(address)).map(own));
         networks.sort();
         networks.dedup();
-        node.machine.keep_network(&Needs { networks, ..between_nodes(node) })
+        node.machine.configure_network(&Requirements { networks, ..between_nodes(node) })
     };
     if let Err(error) = done {
         tracing::warn!(%error, "can't configure the network for jobs");
@@ -40,15 +40,15 @@ pub fn settle(node: &Node) {
 }
 
 /// The tunnel and exit node that the topology requires.
-fn between_nodes(node: &Node) -> Needs {
-    let ways = node.network.topology();
-    let is_needed = !ways.tunnelled.is_empty();
-    let tunnel = || Tunnel { id: tunnel_id(&node.store), local: node.peer, nodes: ways.tunnelled.clone() };
-    let exit = ways
+fn between_nodes(node: &Node) -> Requirements {
+    let topology = node.network.topology();
+    let is_needed = !topology.tunnelled.is_empty();
+    let tunnel = || Tunnel { id: tunnel_id(&node.store), local: node.peer, nodes: topology.tunnelled.clone() };
+    let exit = topology
         .exit
         .clone()
         .map(|node_there| Exit { node: node_there, even_to_neighbours: node.network.reach() == Reach::Tunnel });
-    Needs { networks: Vec::new(), tunnel: is_needed.then(tunnel), packet_max: ways.packet_max, exit }
+    Requirements { networks: Vec::new(), tunnel: is_needed.then(tunnel), packet_max: topology.packet_max, exit }
 }
 
 /// The VXLAN network identifier: 24 bits of the cluster's random ID.

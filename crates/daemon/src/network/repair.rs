@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use api::ShimRequest;
 use node_net::links::{ANNOUNCED_METRIC, CARRIED_METRIC, FOLLOW_METRIC, OWN_METRIC};
-use sys::netlink::Notice;
+use sys::net::netlink::Notice;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::kernel_setup::DETOUR_PRIORITY;
+use super::kernel_setup::EXIT_PRIORITY;
 use super::state::NetworkState;
 use super::{reconcile, routes};
 use crate::jobs::registry::{Phase, Registry};
@@ -45,7 +45,7 @@ pub async fn watch(node: Arc<Node>) {
             Err(_) => Damage { to_node: true, to_jobs: true, to_neighbours: false },
         };
         if damage.to_node {
-            reconcile::settle(&node);
+            reconcile::apply(&node);
             routes::repair(&node).await;
         }
         if damage.to_jobs {
@@ -97,7 +97,7 @@ impl Damage {
                 self.to_neighbours |= is_uplink;
             }
             Notice::Lost => *self = Damage { to_node: true, to_jobs: true, to_neighbours: true },
-            Notice::RouteRemoved { metric: FOLLOW_METRIC | CARRIED_METRIC | DETOUR_PRIORITY }
+            Notice::RouteRemoved { metric: FOLLOW_METRIC | CARRIED_METRIC | EXIT_PRIORITY }
             | Notice::RuleRemoved
             | Notice::Address
             | Notice::ProgramRemoved
@@ -112,10 +112,10 @@ impl Damage {
 /// Tells the shims to restore their jobs' routes and announcements.
 fn repair_jobs(jobs: &Registry, announce: bool) {
     let has_links = |phase: &Phase| matches!(phase, Phase::Running | Phase::Home { .. });
-    for job in jobs.all().into_iter().filter(|job| has_links(&job.standing().phase)) {
+    for job in jobs.all().into_iter().filter(|job| has_links(&job.status().phase)) {
         tokio::spawn(async move {
             // A shim of an earlier release doesn't know the request.
-            if let Err(error) = job.ask::<()>(&ShimRequest::RepairLinks { announce }).await {
+            if let Err(error) = job.request::<()>(&ShimRequest::RepairLinks { announce }).await {
                 tracing::debug!(job = job.label(), %error, "can't check the job's routes");
             }
         });

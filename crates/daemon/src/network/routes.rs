@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::NodeAddress;
-use cluster_addr::directory::{Change, DirectoryError};
+use cluster_addr::store::{Change, StoreError};
 use cluster_addr::{Cluster, ClusterError, JobRecord};
 
 use super::reconcile;
@@ -23,13 +23,13 @@ const RETRY: Duration = Duration::from_millis(500);
 const ANNOUNCEMENTS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(30), Duration::from_millis(300)];
 
 /// Watches the job records and updates the routes. Never returns.
-pub async fn follow(node: Arc<Node>) {
+pub async fn watch(node: Arc<Node>) {
     loop {
         if let Ok(cluster) = node.store.cluster()
-            && let Err(error) = follow_once(&node, cluster).await
+            && let Err(error) = watch_once(&node, cluster).await
         {
             match error {
-                ClusterError::Directory(DirectoryError::Compacted(_)) => continue,
+                ClusterError::Directory(StoreError::Compacted(_)) => continue,
                 error => drop(node.store.report_error(error)),
             }
         }
@@ -38,7 +38,7 @@ pub async fn follow(node: Arc<Node>) {
 }
 
 /// Lists the jobs, then applies changes until the watch ends.
-async fn follow_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterError> {
+async fn watch_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterError> {
     let mut changes = node.store.location().changes();
     migrate::after_change(node).await;
     let (records, mut revision) = cluster.jobs().await?;
@@ -54,7 +54,7 @@ async fn follow_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterE
     // Addresses may have been released while no watch was running.
     cluster.reconcile().await?;
     // Before the routes, which may lead through the tunnel.
-    reconcile::settle(node);
+    reconcile::apply(node);
     for record in &records {
         apply(node, record).await;
     }
@@ -81,7 +81,7 @@ async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change) {
             unroute(node, &gone);
         }
         if node.job_cache.all().is_empty() {
-            reconcile::settle(node);
+            reconcile::apply(node);
         }
         return;
     };
@@ -90,7 +90,7 @@ async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change) {
             let is_first = node.job_cache.all().is_empty();
             node.job_cache.update(&id, Some(record.clone()));
             if is_first {
-                reconcile::settle(node);
+                reconcile::apply(node);
             }
             apply(node, &record).await;
         }
@@ -107,14 +107,14 @@ async fn apply(node: &Arc<Node>, record: &JobRecord) {
 /// Routes a job's addresses via the node that has its sockets, and returns the errors. If that node is on another link
 /// and this node is its own link's carrier, also announces the addresses.
 async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
-    let at = record.addressed_at();
+    let at = record.address_node();
     if at == node.name {
         unroute(node, record);
         return Vec::new();
     }
     if record.is_in_file() {
-        let hush = |address| node.machine.hush(address).err().map(|error| format!("{address}: {error}"));
-        return record.addresses().filter_map(hush).collect();
+        let blackhole = |address| node.machine.blackhole(address).err().map(|error| format!("{address}: {error}"));
+        return record.addresses().filter_map(blackhole).collect();
     }
     let owner = match node.members.find(at).await {
         Ok(owner) => owner,
@@ -126,7 +126,7 @@ async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
     let is_carried = node.network.topology().carried.contains(at);
     let (mut problems, mut new) = (Vec::new(), Vec::new());
     for address in reachable {
-        match node.machine.follow(address, &owner, is_carried) {
+        match node.machine.route_via(address, &owner, is_carried) {
             Ok(true) => new.push(address),
             Ok(false) => {}
             Err(error) => problems.push(format!("{address} at node {at}: {error}")),
@@ -142,7 +142,7 @@ async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
 async fn announce(node: Arc<Node>, record: JobRecord, addresses: Vec<IpAddr>) {
     for pause in ANNOUNCEMENTS {
         tokio::time::sleep(pause).await;
-        if node.job_cache.get(record.id.as_str()).is_none_or(|now| now.addressed_at() != record.addressed_at()) {
+        if node.job_cache.get(record.id.as_str()).is_none_or(|now| now.address_node() != record.address_node()) {
             return;
         }
         node.machine.announce(&addresses);
@@ -151,18 +151,18 @@ async fn announce(node: Arc<Node>, record: JobRecord, addresses: Vec<IpAddr>) {
 
 fn unroute(node: &Node, record: &JobRecord) {
     for address in record.addresses() {
-        unroute_address(&*node.machine, address, record.addressed_at() == node.name);
+        unroute_address(&*node.machine, address, record.address_node() == node.name);
     }
 }
 
 fn unroute_address(machine: &dyn Machine, address: IpAddr, is_here: bool) {
-    if let Err(error) = machine.unfollow(address, is_here) {
+    if let Err(error) = machine.unroute(address, is_here) {
         tracing::warn!(%address, %error, "can't remove a route");
     }
 }
 
 /// Recomputes the routes to all remote jobs, after the topology has changed.
-pub async fn renew(node: &Arc<Node>) {
+pub async fn refresh(node: &Arc<Node>) {
     for record in node.job_cache.all() {
         apply(node, &record).await;
     }
@@ -170,11 +170,11 @@ pub async fn renew(node: &Arc<Node>) {
 
 /// Restores routes that another program has removed.
 pub async fn repair(node: &Arc<Node>) {
-    let there: BTreeSet<IpAddr> = node.machine.followed().into_iter().collect();
+    let there: BTreeSet<IpAddr> = node.machine.routed_addresses().into_iter().collect();
     for record in node.job_cache.all() {
-        let is_here = record.addressed_at() == node.name;
+        let is_here = record.address_node() == node.name;
         // An uplink that was down has lost its proxy entries, so always restore those.
-        let is_carried = node.network.topology().carried.contains(record.addressed_at());
+        let is_carried = node.network.topology().carried.contains(record.address_node());
         if !is_here && (is_carried || !record.addresses().all(|address| there.contains(&address))) {
             // Debug level: the first attempt has logged the problem, unless an uplink is merely down.
             for problem in route(node, &record).await {
@@ -187,7 +187,7 @@ pub async fn repair(node: &Arc<Node>) {
 /// Removes routes that an earlier daemon made for jobs that are gone.
 fn remove_strays(machine: &dyn Machine, cluster: &Cluster, records: &[JobRecord]) {
     let wanted: BTreeSet<IpAddr> = records.iter().flat_map(JobRecord::addresses).collect();
-    for address in machine.followed() {
+    for address in machine.routed_addresses() {
         if cluster.prefix_of(address).is_some() && !wanted.contains(&address) {
             tracing::info!(%address, "removing the route of a job that is gone");
             unroute_address(machine, address, false);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ipnet::IpNet;
 
-use super::topology::{Reach, Ways};
+use super::topology::{Reach, Topology};
 
 /// The network state that a daemon's tasks share.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct NetworkState {
 
 #[derive(Debug, Default)]
 struct View {
-    topology: Arc<Ways>,
+    topology: Arc<Topology>,
     entry: Vec<IpNet>,
     /// Addresses in this cluster's prefixes that jobs of another cluster use.
     foreign_addresses: BTreeSet<IpAddr>,
@@ -45,12 +45,12 @@ impl NetworkState {
         self.setup_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn topology(&self) -> Arc<Ways> {
+    pub fn topology(&self) -> Arc<Topology> {
         Arc::clone(&self.view().topology)
     }
 
     /// Replaces the topology, and returns whether it has changed.
-    pub fn set_topology(&self, topology: Ways) -> bool {
+    pub fn set_topology(&self, topology: Topology) -> bool {
         let mut view = self.view();
         let changed = *view.topology != topology;
         if changed {

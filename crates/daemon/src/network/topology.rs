@@ -1,4 +1,4 @@
-//! Computes how packets travel between nodes, from the links that each node reports.
+//! Computes how packets are routed between nodes, from the links that each node reports.
 //!
 //! Nodes share a link if their uplinks have a subnet in common. On that link, a job's own node responds to ARP and NDP
 //! for its address. On every other link one node, the *carrier*, responds and forwards the packets to the job's node.
@@ -90,7 +90,7 @@ pub struct OtherNode {
 
 /// The cluster's topology as seen from one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ways {
+pub struct Topology {
     /// The nodes that are reached through the tunnel.
     pub tunnelled: Vec<NodeAddress>,
     /// The nodes for whose jobs this node proxies ARP and NDP on its link.
@@ -101,9 +101,9 @@ pub struct Ways {
     pub packet_max: Option<u32>,
 }
 
-impl Ways {
+impl Topology {
     /// Computes the topology for node `name`, which is on the links `own`. `entry` lists the entry link's subnets.
-    pub fn find(reach: Reach, name: &str, own: &NodeLinks, others: &[OtherNode], entry: &[IpNet]) -> Ways {
+    pub fn find(reach: Reach, name: &str, own: &NodeLinks, others: &[OtherNode], entry: &[IpNet]) -> Topology {
         let mut others: Vec<_> = others.iter().collect();
         others.sort_by(|a, b| a.address.name.cmp(&b.address.name));
         let shares_link = |other: &OtherNode| match &other.links {
@@ -130,7 +130,7 @@ impl Ways {
             Reach::Routed => true,
         };
         let packet_max = |other: &&OtherNode| Some(tunnel::packet_max(other.path_mtu?, other.address.peer.ip()));
-        Ways {
+        Topology {
             packet_max: tunnelled.clone().copied().filter_map(|other| packet_max(&other)).min(),
             tunnelled: tunnelled.map(|other| other.address.clone()).collect(),
             carried: carried.map(|other| other.address.name.clone()).collect(),
@@ -144,7 +144,7 @@ impl Ways {
     }
 }
 
-impl fmt::Display for Ways {
+impl fmt::Display for Topology {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = |names: Vec<&str>| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         let tunnelled = names(self.tunnelled.iter().map(|node| node.name.as_str()).collect());
@@ -176,17 +176,17 @@ mod tests {
     }
 
     #[test]
-    fn one_link_needs_nothing() {
+    fn a_single_link_needs_no_tunnel_or_carrier() {
         let others = [node("b", HERE, true), node("c", HERE, true)];
-        let ways = Ways::find(Reach::Auto, "a", &at(HERE), &others, &[HERE.parse().unwrap()]);
-        assert_eq!(ways, Ways::default());
+        let topology = Topology::find(Reach::Auto, "a", &at(HERE), &others, &[HERE.parse().unwrap()]);
+        assert_eq!(topology, Topology::default());
     }
 
     #[test]
     fn the_first_node_of_a_link_carries_until_it_is_gone() {
         let entry = [HERE.parse().unwrap()];
         let mut others = vec![node("a", HERE, true), node("b", THERE, false), node("d", THERE, false)];
-        let find = |others: &[OtherNode]| Ways::find(Reach::Auto, "c", &at(HERE), others, &entry);
+        let find = |others: &[OtherNode]| Topology::find(Reach::Auto, "c", &at(HERE), others, &entry);
         assert_eq!((names(&find(&others).tunnelled), find(&others).carried.len()), (vec!["b", "d"], 0));
         others[0].alive = false;
         assert_eq!(find(&others).carried, ["b", "d"].map(String::from).into());
@@ -197,8 +197,9 @@ mod tests {
     fn packets_leave_at_the_entry_unless_the_network_has_routes() {
         let entry = [HERE.parse().unwrap()];
         let mut others = vec![node("c", HERE, false), node("a", HERE, false), node("d", THERE, true)];
-        let exit =
-            |reach, others: &[OtherNode]| Ways::find(reach, "b", &at(THERE), others, &entry).exit.map(|node| node.name);
+        let exit = |reach, others: &[OtherNode]| {
+            Topology::find(reach, "b", &at(THERE), others, &entry).exit.map(|node| node.name)
+        };
         assert_eq!(exit(Reach::Auto, &others).as_deref(), Some("a"));
         assert_eq!(exit(Reach::Routed, &others), None);
         others[1].alive = false;
@@ -210,7 +211,7 @@ mod tests {
     #[test]
     fn without_common_links_packets_leave_at_one_node() {
         let exit = |name: &str, own: &str, others: &[OtherNode]| {
-            Ways::find(Reach::Tunnel, name, &at(own), others, &[HERE.parse().unwrap()]).exit.map(|node| node.name)
+            Topology::find(Reach::Tunnel, name, &at(own), others, &[HERE.parse().unwrap()]).exit.map(|node| node.name)
         };
         let [a, b] = [node("a", "10.99.0.1/32", true), node("b", "10.99.0.2/32", true)];
         assert_eq!(exit("a", "10.99.0.1/32", &[b]), None);
@@ -218,10 +219,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_says_nothing_is_where_packets_to_it_go() {
+    fn a_node_without_reported_links_is_placed_by_its_route() {
         let others =
             [OtherNode { links: None, ..node("b", HERE, true) }, OtherNode { links: None, ..node("d", THERE, false) }];
-        let ways = Ways::find(Reach::Auto, "a", &at(HERE), &others, &[]);
-        assert_eq!((names(&ways.tunnelled), ways.carried), (vec!["d"], BTreeSet::from(["d".to_owned()])));
+        let topology = Topology::find(Reach::Auto, "a", &at(HERE), &others, &[]);
+        assert_eq!((names(&topology.tunnelled), topology.carried), (vec!["d"], BTreeSet::from(["d".to_owned()])));
     }
 }

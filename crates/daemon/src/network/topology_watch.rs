@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use tokio::task::JoinSet;
 
 use super::state::NetworkState;
-use super::topology::{NodeLinks, OtherNode, Reach, Ways};
+use super::topology::{NodeLinks, OtherNode, Reach, Topology};
 use super::{path_mtu, reconcile, routes, tunnel_check};
 use crate::machine::Machine;
 use crate::membership::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member};
@@ -32,16 +32,16 @@ pub fn own_links(node: &Node) -> NodeLinks {
 /// Recomputes the topology. If it has changed, updates the kernel's network configuration and the routes to jobs.
 pub async fn update(node: &Arc<Node>) {
     let others = node.members.all().into_iter().filter(|member| member.record.name != node.name);
-    let others: Vec<_> = others.map(|member| look_at(&node.network, &*node.machine, member)).collect();
-    let ways = Ways::find(node.network.reach(), &node.name, &own_links(node), &others, &node.network.entry());
-    if node.network.set_topology(ways) {
-        tracing::info!(ways = %node.network.topology(), "the network topology has changed");
-        reconcile::settle(node);
-        routes::renew(node).await;
+    let others: Vec<_> = others.map(|member| describe(&node.network, &*node.machine, member)).collect();
+    let topology = Topology::find(node.network.reach(), &node.name, &own_links(node), &others, &node.network.entry());
+    if node.network.set_topology(topology) {
+        tracing::info!(topology = %node.network.topology(), "the network topology has changed");
+        reconcile::apply(node);
+        routes::refresh(node).await;
     }
 }
 
-fn look_at(network: &NetworkState, machine: &dyn Machine, member: Member) -> OtherNode {
+fn describe(network: &NetworkState, machine: &dyn Machine, member: Member) -> OtherNode {
     // One missed heartbeat counts as down. If the node is in fact up, the only effect is two carriers instead of one.
     let alive = member.last_seen.is_some_and(|heard| heard.elapsed() < HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT);
     let Member { record, links, path_mtu, .. } = member;
@@ -53,9 +53,9 @@ fn look_at(network: &NetworkState, machine: &dyn Machine, member: Member) -> Oth
 
 /// The problem with the tunnel to node `to`, if that node is reached through the tunnel and the tunnel drops packets.
 pub fn obstacle(network: &NetworkState, machine: &dyn Machine, to: &str) -> Option<Finding> {
-    let ways = network.topology();
-    let there = ways.tunnelled.iter().find(|other| other.name == to)?;
-    tunnel_check::finding(there, machine.passage(there))
+    let topology = network.topology();
+    let there = topology.tunnelled.iter().find(|other| other.name == to)?;
+    tunnel_check::finding(there, machine.tunnel_state(there))
 }
 
 /// Measures the path MTU to each other node periodically. Never returns.
@@ -92,7 +92,7 @@ pub async fn read_entry(store: &Store, network: &NetworkState) {
 /// Records the cluster's entry subnets. A configured subnet always wins. Otherwise this node's subnets are recorded, if
 /// there is no record yet and the node created the cluster or was already a member (`is_first_or_old`): no node on
 /// another link can have joined before the record existed.
-pub async fn settle_entry(node: &Arc<Node>, configured: Option<IpNet>, is_first_or_old: bool) {
+pub async fn record_entry(node: &Arc<Node>, configured: Option<IpNet>, is_first_or_old: bool) {
     let networks = match configured {
         Some(network) => vec![network.trunc()],
         None if is_first_or_old => own_links(node).networks,

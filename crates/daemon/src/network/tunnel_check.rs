@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use api::{Finding, NodeAddress};
 use node_net::tunnel::{DEVICE, ethernet_of};
-use sys::netlink::{Link, Netlink};
-use sys::packet::FrameSocket;
+use sys::net::netlink::{Link, Netlink};
+use sys::net::packet::FrameSocket;
 
 /// Interval between probes.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive lost probes after which the tunnel counts as broken.
-const UNANSWERED_MAX: u32 = 4;
+const LOST_PROBES_MAX: u32 = 4;
 /// IEEE 802 "Local Experimental EtherType 1".
 const ETHERTYPE: u16 = 0x88b5;
 /// Length of an Ethernet header, and of the shortest frame.
@@ -25,12 +25,12 @@ const HEADER_LEN: usize = 14;
 const SHORT_LEN: usize = 60;
 /// Offset of the byte that distinguishes a probe from its echo.
 const KIND: usize = HEADER_LEN;
-const QUESTION: u8 = 1;
-const ANSWER: u8 = 2;
+const PROBE: u8 = 1;
+const ECHO: u8 = 2;
 
 /// The state of the tunnel to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Passage {
+pub enum TunnelState {
     /// No failure is known.
     Open,
     /// Only small packets pass.
@@ -43,18 +43,18 @@ pub enum Passage {
 
 /// Checks the tunnel for as long as there is one.
 #[derive(Debug, Default)]
-pub struct TunnelCheck(Arc<Mutex<Board>>);
+pub struct TunnelCheck(Arc<Mutex<ProbeState>>);
 
 #[derive(Debug, Default)]
-struct Board {
+struct ProbeState {
     runs: bool,
     /// The number of small and of large probes since the last echo, by the node's MAC address.
-    unanswered: BTreeMap<[u8; 6], [u32; 2]>,
+    lost_probes: BTreeMap<[u8; 6], [u32; 2]>,
 }
 
-fn lock(board: &Mutex<Board>) -> MutexGuard<'_, Board> {
+fn lock(state: &Mutex<ProbeState>) -> MutexGuard<'_, ProbeState> {
     // The state is only counters, which are usable after a panic.
-    board.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl TunnelCheck {
@@ -63,11 +63,11 @@ impl TunnelCheck {
         if std::mem::replace(&mut lock(&self.0).runs, true) {
             return;
         }
-        let board = Arc::clone(&self.0);
+        let state = Arc::clone(&self.0);
         let check = move || {
-            let ended = run(&board);
+            let ended = run(&state);
             tracing::debug!(?ended, "the checks of the tunnel have ended");
-            *lock(&board) = Board::default();
+            *lock(&state) = ProbeState::default();
         };
         if let Err(error) = std::thread::Builder::new().name("tunnel".into()).spawn(check) {
             tracing::warn!(%error, "can't check the tunnel");
@@ -76,17 +76,17 @@ impl TunnelCheck {
     }
 
     /// The state of the tunnel to a node.
-    pub fn passage(&self, node: &NodeAddress) -> Passage {
-        match lock(&self.0).unanswered.get(&ethernet_of(node.peer.ip())) {
-            Some([short, _]) if *short >= UNANSWERED_MAX => Passage::Closed,
-            Some([_, long]) if *long >= UNANSWERED_MAX => Passage::ShortOnly,
-            _ => Passage::Open,
+    pub fn tunnel_state(&self, node: &NodeAddress) -> TunnelState {
+        match lock(&self.0).lost_probes.get(&ethernet_of(node.peer.ip())) {
+            Some([short, _]) if *short >= LOST_PROBES_MAX => TunnelState::Closed,
+            Some([_, long]) if *long >= LOST_PROBES_MAX => TunnelState::ShortOnly,
+            _ => TunnelState::Open,
         }
     }
 }
 
 /// Sends and echoes probes until the tunnel device is gone.
-fn run(board: &Mutex<Board>) -> io::Result<()> {
+fn run(state: &Mutex<ProbeState>) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
     let link = netlink.link(DEVICE)?;
     let socket = FrameSocket::open(link.index, ETHERTYPE, INTERVAL / 4)?;
@@ -95,32 +95,32 @@ fn run(board: &Mutex<Board>) -> io::Result<()> {
     loop {
         if next <= Instant::now() {
             next = Instant::now() + INTERVAL;
-            ask(&mut netlink, &link, &socket, board)?;
+            send_probes(&mut netlink, &link, &socket, state)?;
         }
         match socket.receive(&mut buffer) {
-            Ok(frame) => take(frame.len(), &mut buffer, &socket, board),
+            Ok(frame) => handle_frame(frame.len(), &mut buffer, &socket, state),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
             Err(error) => return Err(error),
         }
     }
 }
 
-fn ask(netlink: &mut Netlink, link: &Link, socket: &FrameSocket, board: &Mutex<Board>) -> io::Result<()> {
+fn send_probes(netlink: &mut Netlink, link: &Link, socket: &FrameSocket, state: &Mutex<ProbeState>) -> io::Result<()> {
     // The device may have been recreated, or its MTU changed.
     let now = netlink.link(DEVICE)?;
     if (now.index, now.mtu) != (link.index, link.mtu) {
         return Err(ErrorKind::NotFound.into());
     }
     let nodes: BTreeSet<_> = netlink.neighbours(link.index)?.into_iter().map(|(_, ethernet)| ethernet).collect();
-    lock(board).unanswered.retain(|node, _| nodes.contains(node));
+    lock(state).lost_probes.retain(|node, _| nodes.contains(node));
     for node in nodes {
-        lock(board).unanswered.entry(node).or_default().iter_mut().for_each(|count| *count = count.saturating_add(1));
+        lock(state).lost_probes.entry(node).or_default().iter_mut().for_each(|count| *count = count.saturating_add(1));
         for len in [SHORT_LEN, HEADER_LEN + link.mtu as usize] {
             let mut frame = vec![0; len];
             frame[..6].copy_from_slice(&node);
             frame[6..12].copy_from_slice(&link.ethernet.unwrap_or_default());
             frame[12..14].copy_from_slice(&ETHERTYPE.to_be_bytes());
-            frame[KIND] = QUESTION;
+            frame[KIND] = PROBE;
             // A failed send shows up as a missing echo.
             let _ = socket.send(&frame);
         }
@@ -129,20 +129,20 @@ fn ask(netlink: &mut Netlink, link: &Link, socket: &FrameSocket, board: &Mutex<B
 }
 
 /// Echoes a probe with a frame of the same length, or records an echo.
-fn take(len: usize, frame: &mut [u8], socket: &FrameSocket, board: &Mutex<Board>) {
+fn handle_frame(len: usize, frame: &mut [u8], socket: &FrameSocket, state: &Mutex<ProbeState>) {
     let Some(frame) = frame.get_mut(..len).filter(|frame| frame.len() > KIND) else { return };
     let mut sender = [0; 6];
     sender.copy_from_slice(&frame[6..12]);
     match frame[KIND] {
-        QUESTION => {
+        PROBE => {
             frame.copy_within(..6, 6);
             frame[..6].copy_from_slice(&sender);
-            frame[KIND] = ANSWER;
+            frame[KIND] = ECHO;
             let _ = socket.send(frame);
         }
-        ANSWER => {
-            if let Some(unanswered) = lock(board).unanswered.get_mut(&sender) {
-                unanswered[usize::from(len > SHORT_LEN)] = 0;
+        ECHO => {
+            if let Some(lost_probes) = lock(state).lost_probes.get_mut(&sender) {
+                lost_probes[usize::from(len > SHORT_LEN)] = 0;
             }
         }
         _ => {}
@@ -150,12 +150,12 @@ fn take(len: usize, frame: &mut [u8], socket: &FrameSocket, board: &Mutex<Board>
 }
 
 /// The finding for a tunnel state, unless the tunnel works.
-pub fn finding(node: &NodeAddress, passage: Passage) -> Option<Finding> {
+pub fn finding(node: &NodeAddress, tunnel_state: TunnelState) -> Option<Finding> {
     let NodeAddress { name, peer, .. } = node;
     let port = peer.port();
-    match passage {
-        Passage::Open => None,
-        Passage::Missing(reason) => Some(Finding::new(
+    match tunnel_state {
+        TunnelState::Open => None,
+        TunnelState::Missing(reason) => Some(Finding::new(
             format!("this node has no tunnel to node {name}: {reason}"),
             "clients on each of the two nodes' links can't reach the jobs on the other node",
             format!(
@@ -163,7 +163,7 @@ pub fn finding(node: &NodeAddress, passage: Passage) -> Option<Finding> {
                  port {port}, give all daemons another one: --listen IP:PORT"
             ),
         )),
-        Passage::Closed => Some(Finding::new(
+        TunnelState::Closed => Some(Finding::new(
             format!("the tunnel to node {name} is blocked: UDP datagrams to or from {peer} are lost"),
             "clients on each of the two nodes' links can't reach the jobs on the other node",
             format!(
@@ -171,7 +171,7 @@ pub fn finding(node: &NodeAddress, passage: Passage) -> Option<Finding> {
                  security groups): nft list ruleset | grep -n drop; iptables -S INPUT"
             ),
         )),
-        Passage::ShortOnly => Some(Finding::new(
+        TunnelState::ShortOnly => Some(Finding::new(
             format!("the tunnel to node {name} drops large packets: fragments of UDP datagrams to {peer} are lost"),
             "connections that were opened before the cluster had a tunnel hang when their job moves to that node",
             format!(

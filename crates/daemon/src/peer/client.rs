@@ -8,28 +8,28 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, Reply, frame};
-use identity::credentials::explain;
+use identity::credentials::describe_handshake_error;
 use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
-use sys::fds::sockets;
+use sys::socket;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::protocol::{self, ForeignJob, Hello, MAGIC, PROTOCOL, PeerRequest, Welcome};
 use super::stream::PeerStream;
-use super::trust::{Acceptance, Trust};
+use super::trust::{TlsMode, Trust};
 
 /// Timeout of the TCP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of the whole connection setup. It is generous, because retries would only add load to a busy daemon.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// A peer that is silent for this long is considered dead. TCP keepalive probes it every two seconds ([`set_options`]).
-const GONE: Duration = Duration::from_secs(5);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks of a peer's idle time.
-const STEP: Duration = Duration::from_millis(500);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of an ordinary request.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request that starts a job.
 pub const LAUNCH_TIMEOUT: Duration = Duration::from_secs(40);
 /// Most idle connections that are kept for each peer.
@@ -149,7 +149,7 @@ impl Peers {
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 return Err(PeerError::NotListening { peer, reason: error.to_string() });
             }
-            Ok(Err(error)) => return Err(unreachable(in_words(&error))),
+            Ok(Err(error)) => return Err(unreachable(describe_error(&error))),
             Err(_) => return Err(unreachable(format!("no response within {} s", GREETING_TIMEOUT.as_secs()))),
         };
         let welcome: Welcome = Result::from(reply)?;
@@ -174,7 +174,7 @@ impl Peers {
         match connector.connect(ServerName::from(peer.ip()), connect(peer).await?).await {
             Ok(stream) => Ok(PeerStream::Client(Box::new(stream))),
             // A node without a certificate closes a TLS connection. Fall back only while the cluster is being secured.
-            Err(error) if self.trust.acceptance() == Acceptance::Both && tls_error(&error).is_none() => {
+            Err(error) if self.trust.tls_mode() == TlsMode::Both && tls_error(&error).is_none() => {
                 connect(peer).await.map(PeerStream::Plain)
             }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -189,7 +189,7 @@ impl Peers {
     ///
     /// # Errors
     /// As [`Peers::connect`].
-    pub async fn connect_to_directory(&self, peer: SocketAddr) -> Result<PeerConnection, PeerError> {
+    pub async fn connect_to_store(&self, peer: SocketAddr) -> Result<PeerConnection, PeerError> {
         let connection = self.connect(peer).await?;
         if self.cluster.get().is_some() && connection.welcome.cluster.is_none() {
             let reason = format!("node {} has not joined its cluster yet", connection.welcome.node);
@@ -212,23 +212,23 @@ impl Peers {
         Ok(revision)
     }
 
-    /// Sends a request and waits up to [`ANSWER_TIMEOUT`] for the response.
+    /// Sends a request and waits up to [`REQUEST_TIMEOUT`] for the response.
     ///
     /// # Errors
     /// See [`PeerError`].
-    pub fn ask<R: DeserializeOwned>(
+    pub fn request<R: DeserializeOwned>(
         &self,
         peer: SocketAddr,
         request: &PeerRequest,
     ) -> impl Future<Output = Result<R, PeerError>> {
-        self.ask_within(peer, request, ANSWER_TIMEOUT)
+        self.request_within(peer, request, REQUEST_TIMEOUT)
     }
 
     /// Sends a request and waits up to `limit` for the response.
     ///
     /// # Errors
     /// See [`PeerError`].
-    pub async fn ask_within<R: DeserializeOwned>(
+    pub async fn request_within<R: DeserializeOwned>(
         &self,
         peer: SocketAddr,
         request: &PeerRequest,
@@ -242,12 +242,12 @@ impl Peers {
     ///
     /// # Errors
     /// See [`PeerError`].
-    pub async fn ask_patiently<R: DeserializeOwned>(
+    pub async fn request_without_timeout<R: DeserializeOwned>(
         &self,
         peer: SocketAddr,
         request: &PeerRequest,
     ) -> Result<R, PeerError> {
-        let reply = self.connect(peer).await?.exchange_with_patience::<Reply<R>>(request).await;
+        let reply = self.connect(peer).await?.exchange_without_timeout::<Reply<R>>(request).await;
         Ok(Result::from(reply.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?)?)
     }
 
@@ -273,19 +273,17 @@ impl Peers {
     ) -> Result<Vec<u8>, PeerError> {
         let mut connection = match (self.take_idle(peer), request) {
             (Some(connection), _) => connection,
-            (None, PeerRequest::Directory(_) | PeerRequest::SharedDirectory(_)) => {
-                self.connect_to_directory(peer).await?
-            }
+            (None, PeerRequest::Store(_) | PeerRequest::ReplicatedStore(_)) => self.connect_to_store(peer).await?,
             (None, _) => self.connect(peer).await?,
         };
-        let answer = match timeout(limit, connection.exchange_frames(request)).await {
-            Ok(answer) => answer.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?,
+        let response = match timeout(limit, connection.exchange_frames(request)).await {
+            Ok(response) => response.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?,
             Err(_) => {
                 return Err(PeerError::NoAnswer { peer, reason: format!("no response within {} s", limit.as_secs()) });
             }
         };
         self.put_idle(connection);
-        Ok(answer)
+        Ok(response)
     }
 
     fn take_idle(&self, peer: SocketAddr) -> Option<PeerConnection> {
@@ -295,7 +293,7 @@ impl Peers {
             // The cluster may have been secured meanwhile, or the node expelled.
             let fits = match connection.stream.subject() {
                 Some(subject) => !self.trust.expelled().contains(&subject.key),
-                None => self.trust.acceptance() == Acceptance::Open,
+                None => self.trust.tls_mode() == TlsMode::Open,
             };
             // An idle connection is readable only if it was closed.
             if fits && connection.stream.is_quiet() {
@@ -336,21 +334,21 @@ impl PeerConnection {
     ///
     /// # Errors
     /// As [`PeerConnection::exchange`]; [`io::ErrorKind::TimedOut`].
-    pub async fn exchange_with_patience<A: DeserializeOwned>(&mut self, request: &PeerRequest) -> io::Result<A> {
+    pub async fn exchange_without_timeout<A: DeserializeOwned>(&mut self, request: &PeerRequest) -> io::Result<A> {
         protocol::write(&mut self.stream, request).await?;
         let socket = self.stream.socket().as_fd().try_clone_to_owned()?;
         let body = tokio::select! {
             body = frame::read_body(&mut self.stream) => body?,
-            () = gone(&socket) => return Err(io::Error::new(io::ErrorKind::TimedOut, "its machine has stopped responding")),
+            () = wait_until_dead(&socket) => return Err(io::Error::new(io::ErrorKind::TimedOut, "its machine has stopped responding")),
         };
         protocol::decode(&body.ok_or(io::ErrorKind::UnexpectedEof)?)
     }
 }
 
-/// Completes when the peer has been silent for [`GONE`].
-pub async fn gone(socket: &OwnedFd) {
-    while sockets::silence(socket.as_fd()).is_ok_and(|silence| silence < GONE) {
-        tokio::time::sleep(STEP).await;
+/// Completes when the peer has been silent for [`DEAD_PEER_TIMEOUT`].
+pub async fn wait_until_dead(socket: &OwnedFd) {
+    while socket::peer_idle_time(socket.as_fd()).is_ok_and(|silence| silence < DEAD_PEER_TIMEOUT) {
+        tokio::time::sleep(IDLE_POLL_INTERVAL).await;
     }
 }
 
@@ -367,8 +365,8 @@ fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
 }
 
 /// Describes a connection error, with an explanation if it is a TLS error.
-pub fn in_words(error: &io::Error) -> String {
-    tls_error(error).map_or_else(|| error.to_string(), explain)
+pub fn describe_error(error: &io::Error) -> String {
+    tls_error(error).map_or_else(|| error.to_string(), describe_handshake_error)
 }
 
 /// The error for two nodes that belong to different clusters.

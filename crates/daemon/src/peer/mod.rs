@@ -12,4 +12,4 @@ pub mod trust;
 
 pub use client::{PeerError, Peers};
 pub use stream::PeerStream;
-pub use trust::{Acceptance, Trust};
+pub use trust::{TlsMode, Trust};

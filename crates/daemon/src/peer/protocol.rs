@@ -4,10 +4,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use api::{
-    JobSpec, JobStorage, MigrationOptions, NodeAddress, Obstacle, RunRequest, SocketPlace, StorageRequest,
+    JobSpec, JobStorage, MigrationOptions, NodeAddress, Obstacle, RunRequest, SocketPlacement, StorageRequest,
     StorageSnapshot, frame,
 };
-use cluster_addr::directory::{DirectoryError, Listing, Outcome, Revision, Transaction, Versioned};
+use cluster_addr::store::etcd::EtcdLocation;
+use cluster_addr::store::{Listing, Outcome, Revision, StoreError, Transaction, Versioned};
 use cluster_addr::{JobId, JobRecord, VolumeRecord};
 use identity::request::CertificateRequest;
 use serde::de::DeserializeOwned;
@@ -16,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::network::topology::NodeLinks;
 use crate::storage::copies::Deletion;
-use crate::store::restore_record::Restoration;
+use crate::store::restore_record::RestoreRecord;
 
 /// Version of this protocol. Daemons of different versions refuse each other.
 pub const PROTOCOL: u32 = 1;
@@ -91,19 +92,20 @@ pub struct Welcome {
     /// The address of the daemon that serves the embedded store, if any and if known.
     pub directory: Option<SocketAddr>,
     /// The etcd cluster that holds the store, if any.
-    pub etcd: Option<cluster_addr::etcd::Place>,
+    pub etcd: Option<EtcdLocation>,
 }
 
 /// Requests between daemons. Each variant's documentation begins with its response type, which is wrapped in a `Reply`
-/// unless stated otherwise. Variant and field names are part of the wire format.
+/// unless stated otherwise. The serialized names are part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerRequest {
     /// `Pong`.
     Ping,
     /// `Result<DirectoryAnswer, DirectoryError>`, without `Reply`.
-    Directory(DirectoryRequest),
-    /// `Result<(), DirectoryError>`, without `Reply`; then a stream of `cluster_addr::directory::Change`. Ends the
+    #[serde(rename = "directory")]
+    Store(StoreRequest),
+    /// `Result<(), DirectoryError>`, without `Reply`; then a stream of `cluster_addr::store::Change`. Ends the
     /// connection.
     Watch {
         /// Prefix of the keys.
@@ -111,18 +113,21 @@ pub enum PeerRequest {
         /// Only changes after this revision are sent.
         after: Revision,
     },
-    /// As [`PeerRequest::Directory`], for a replicated store, whose revisions are unrelated to those of the embedded
+    /// As [`PeerRequest::Store`], for a replicated store, whose revisions are unrelated to those of the embedded
     /// store.
-    SharedDirectory(DirectoryRequest),
+    #[serde(rename = "shared_directory")]
+    ReplicatedStore(StoreRequest),
     /// As [`PeerRequest::Watch`], for a replicated store.
-    SharedWatch {
+    #[serde(rename = "shared_watch")]
+    ReplicatedWatch {
         /// Prefix of the keys.
         prefix: String,
         /// Only changes after this revision are sent.
         after: Revision,
     },
     /// `StoreMigrationReport`. Sent to the node that serves the embedded store.
-    MigrateDirectory {
+    #[serde(rename = "migrate_directory")]
+    MigrateStore {
         /// The etcd URL, as for `--store`.
         to: String,
     },
@@ -158,7 +163,7 @@ pub enum PeerRequest {
     },
     /// `Vec<Finding>`: the results of `migd doctor` on that node.
     Doctor,
-    /// `Traits`.
+    /// `NodeProperties`.
     Compare {
         /// The requesting node. The receiver connects back to it, to test reachability.
         from: NodeAddress,
@@ -206,7 +211,7 @@ pub enum PeerRequest {
         /// Target node.
         node: String,
         /// Whether the job's sockets migrate or stay on their home node.
-        sockets: SocketPlace,
+        sockets: SocketPlacement,
     },
     /// `identity::request::Admission`: a certificate, or the nodes that can issue one. Allowed without a client
     /// certificate.
@@ -220,7 +225,8 @@ pub enum PeerRequest {
         jobs: Vec<String>,
     },
     /// `String`: the content of the CA key file. Only for nodes with a store replica.
-    Authority,
+    #[serde(rename = "authority")]
+    CaKey,
     /// `Begun`: whether a job that migrated to that node has started running there.
     Begun {
         /// Full job ID.
@@ -245,11 +251,13 @@ pub enum PeerRequest {
     /// `()`. The connection is then forwarded to that node's etcd member.
     Replica {
         /// The member's socket to connect to.
-        door: Door,
+        #[serde(rename = "door")]
+        endpoint: EtcdEndpoint,
     },
     /// `()`. The shims then use the connection as the relay connection between the requesting node and the job's home
     /// node.
-    Line {
+    #[serde(rename = "line")]
+    Relay {
         /// Full job ID.
         id: String,
         /// The requesting node.
@@ -283,7 +291,7 @@ pub enum PeerRequest {
         /// Identifies the client.
         ticket: u64,
     },
-    /// `MoveAnswer`. After `Accepted` the shims use the connection.
+    /// `OfferResponse`. After `Accepted` the shims use the connection.
     MoveOffer(Box<MoveOffer>),
     /// As [`PeerRequest::Move`] with any options.
     Migrate {
@@ -378,7 +386,7 @@ pub struct Pong {
     pub has_etcd: Option<bool>,
     /// The latest restore of the store from a backup that the node knows of.
     #[serde(default)]
-    pub restored: Option<Restoration>,
+    pub restored: Option<RestoreRecord>,
 }
 
 /// The inputs to job placement.
@@ -393,7 +401,7 @@ pub struct Load {
 
 /// The properties of a node that must be compatible with other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Traits {
+pub struct NodeProperties {
     /// The kernel and the CPU.
     pub machine: checkpoint::Machine,
     /// The node's clock, in milliseconds since the Unix epoch.
@@ -418,7 +426,8 @@ pub struct MoveOffer {
     /// The source.
     pub source: NodeAddress,
     /// The job's home node, if the target needs a relay connection to it.
-    pub line_to: Option<NodeAddress>,
+    #[serde(rename = "line_to")]
+    pub relay_to: Option<NodeAddress>,
     /// The job's volumes and private directories, which the target has by now.
     #[serde(default)]
     pub storage: JobStorage,
@@ -427,7 +436,7 @@ pub struct MoveOffer {
 /// Response to a [`MoveOffer`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum MoveAnswer {
+pub enum OfferResponse {
     /// The target's shim waits at the other end of this connection.
     Accepted,
     /// The target can't receive the job.
@@ -443,7 +452,7 @@ pub enum MoveAnswer {
 /// One of the two sockets on which an etcd member listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Door {
+pub enum EtcdEndpoint {
     /// The socket for other members.
     Members,
     /// The socket for clients.
@@ -453,7 +462,7 @@ pub enum Door {
 /// An operation on the cluster store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum DirectoryRequest {
+pub enum StoreRequest {
     /// See `ClusterStore::get`.
     Get(String),
     /// See `ClusterStore::list`.
@@ -462,10 +471,10 @@ pub enum DirectoryRequest {
     Transact(Transaction),
 }
 
-/// The response to the [`DirectoryRequest`] of the same name.
+/// The response to the [`StoreRequest`] of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum DirectoryAnswer {
+pub enum StoreResponse {
     /// See `ClusterStore::get`.
     Get(Option<Versioned>),
     /// See `ClusterStore::list`.
@@ -475,7 +484,7 @@ pub enum DirectoryAnswer {
 }
 
 /// The result of a store request.
-pub type DirectoryReply = Result<DirectoryAnswer, DirectoryError>;
+pub type StoreReply = Result<StoreResponse, StoreError>;
 
 /// Reads one message and not a byte more; `None` at a clean end. Not cancel-safe.
 ///
@@ -562,10 +571,10 @@ mod tests {
         let event = AttachEvent::Output(output);
         assert_eq!(round_trip(&event).await, event);
         let transaction = Transaction::default().put("job/1", vec![1, 2, 3]).delete("name/x");
-        let request = PeerRequest::Directory(DirectoryRequest::Transact(transaction));
+        let request = PeerRequest::Store(StoreRequest::Transact(transaction));
         assert_eq!(round_trip(&request).await, request);
-        let answer: DirectoryReply = Err(DirectoryError::Compacted(7));
-        assert_eq!(round_trip(&answer).await, answer);
+        let reply: StoreReply = Err(StoreError::Compacted(7));
+        assert_eq!(round_trip(&reply).await, reply);
         let job = JobView {
             out_of_memory: false,
             id: "ab".repeat(12),
@@ -588,14 +597,14 @@ mod tests {
         let inspection = JobInspection { job, spec: None, detail: Some(serde_json::json!({"sockets": [1, null]})) };
         assert_eq!(round_trip(&inspection).await, inspection);
         assert_eq!(round_trip(&Reply::Ok(())).await, Reply::Ok(()));
-        assert_eq!(round_trip(&MoveAnswer::Accepted).await, MoveAnswer::Accepted);
+        assert_eq!(round_trip(&OfferResponse::Accepted).await, OfferResponse::Accepted);
     }
 
     async fn next<T: DeserializeOwned>(stream: &mut &[u8]) -> T {
         read(stream).await.expect("it decodes").expect("something more")
     }
 
-    async fn answer<T: DeserializeOwned>(stream: &mut &[u8]) -> T {
+    async fn response<T: DeserializeOwned>(stream: &mut &[u8]) -> T {
         Result::from(next::<Reply<T>>(stream).await).expect("nothing was refused")
     }
 
@@ -609,47 +618,47 @@ mod tests {
 
     /// Decodes every request and response that was captured between daemons of release 0.1.0 (`tests/fixtures/make`).
     #[tokio::test]
-    async fn what_the_first_release_said_is_understood() {
+    async fn messages_of_the_first_release_are_decoded() {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/peers");
         let mut files: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
         files.retain(|path| path.extension().is_some_and(|extension| extension == "asked"));
         files.sort();
         let mut seen = std::collections::BTreeSet::new();
         for file in files {
-            let (asked, answered) =
+            let (asked, responded) =
                 (std::fs::read(&file).unwrap(), std::fs::read(file.with_extension("answered")).unwrap());
-            let (mut asked, mut answered) = (&asked[..], &answered[..]);
+            let (mut asked, mut responded) = (&asked[..], &responded[..]);
             let hello: Hello = next(&mut asked).await;
             assert_eq!((hello.magic.as_str(), hello.protocol), (MAGIC, PROTOCOL));
-            let welcome: Welcome = answer(&mut answered).await;
+            let welcome: Welcome = response(&mut responded).await;
             assert!(welcome.node != hello.node && welcome.etcd.is_none());
             while !asked.is_empty() {
                 let request: PeerRequest = next(&mut asked).await;
                 let words = format!("{request:?}");
                 seen.insert(words.split([' ', '(']).next().unwrap().to_owned());
                 match request {
-                    PeerRequest::Ping => assert_eq!(answer::<Pong>(&mut answered).await.node, welcome.node),
-                    PeerRequest::Directory(_) => drop(next::<DirectoryReply>(&mut answered).await.unwrap()),
+                    PeerRequest::Ping => assert_eq!(response::<Pong>(&mut responded).await.node, welcome.node),
+                    PeerRequest::Store(_) => drop(next::<StoreReply>(&mut responded).await.unwrap()),
                     PeerRequest::Run(request) => {
                         assert_eq!(
                             (request.name.as_deref(), &request.argv[..]),
                             (Some("remote"), &["cat".to_owned()][..])
                         );
-                        assert_eq!(answer::<JobView>(&mut answered).await.state, JobState::Running);
+                        assert_eq!(response::<JobView>(&mut responded).await.state, JobState::Running);
                     }
-                    PeerRequest::LocalJobs => drop(answer::<Vec<JobView>>(&mut answered).await),
+                    PeerRequest::LocalJobs => drop(response::<Vec<JobView>>(&mut responded).await),
                     PeerRequest::Inspect { id } => {
-                        let inspection: JobInspection = answer(&mut answered).await;
+                        let inspection: JobInspection = response(&mut responded).await;
                         assert_eq!((&inspection.job.id, inspection.spec.map(|spec| spec.id)), (&id, Some(id.clone())));
                     }
                     PeerRequest::Sockets { .. } => {
-                        let sockets: Vec<api::sockets::SocketDescription> = answer(&mut answered).await;
+                        let sockets: Vec<api::sockets::SocketDescription> = response(&mut responded).await;
                         let states: Vec<_> = sockets.iter().map(|socket| socket.state.as_str()).collect();
                         assert_eq!(states, ["LISTEN", "ESTAB", "ESTAB", "UNCONN"]);
                     }
                     PeerRequest::Ask { .. }
-                    | PeerRequest::SharedDirectory(_)
-                    | PeerRequest::SharedWatch { .. }
+                    | PeerRequest::ReplicatedStore(_)
+                    | PeerRequest::ReplicatedWatch { .. }
                     | PeerRequest::Doctor
                     | PeerRequest::Compare { .. }
                     | PeerRequest::Begun { .. }
@@ -668,21 +677,21 @@ mod tests {
                     | PeerRequest::Certify(_) => {
                         panic!("release 0.1.0 doesn't send this request")
                     }
-                    PeerRequest::Kill { signal, .. } => assert_eq!((signal, answer(&mut answered).await), (15, ())),
-                    PeerRequest::Remove { .. } => answer(&mut answered).await,
+                    PeerRequest::Kill { signal, .. } => assert_eq!((signal, response(&mut responded).await), (15, ())),
+                    PeerRequest::Remove { .. } => response(&mut responded).await,
                     PeerRequest::TailOffset { lines, .. } => {
-                        assert_eq!((lines, answer::<u64>(&mut answered).await), (1, 0));
+                        assert_eq!((lines, response::<u64>(&mut responded).await), (1, 0));
                     }
                     PeerRequest::Watch { prefix, .. } => {
-                        next::<Result<(), DirectoryError>>(&mut answered).await.unwrap();
-                        let changes: Vec<cluster_addr::directory::Change> = rest(answered).await;
+                        next::<Result<(), StoreError>>(&mut responded).await.unwrap();
+                        let changes: Vec<cluster_addr::store::Change> = rest(responded).await;
                         assert!(changes.len() > 10 && changes.iter().all(|change| change.key.starts_with(&prefix)));
                         break;
                     }
                     PeerRequest::Attach { follow, tail, input, .. } => {
                         assert_eq!((follow, tail), (input, None));
-                        answer::<()>(&mut answered).await;
-                        let events: Vec<AttachEvent> = rest(answered).await;
+                        response::<()>(&mut responded).await;
+                        let events: Vec<AttachEvent> = rest(responded).await;
                         let last = if follow { AttachEvent::Exited(Exit::Code(0)) } else { AttachEvent::CaughtUp };
                         assert_eq!(events.last(), Some(&last));
                         let typed = AttachInput::Stdin { offset: 0, bytes: b"typed".to_vec() };
@@ -692,21 +701,21 @@ mod tests {
                     }
                     PeerRequest::Capture { snap_length, .. } => {
                         assert_eq!(snap_length, 262_144);
-                        answer::<()>(&mut answered).await;
-                        let events: Vec<CaptureEvent> = rest(answered).await;
+                        response::<()>(&mut responded).await;
+                        let events: Vec<CaptureEvent> = rest(responded).await;
                         assert!(events.iter().all(|event| matches!(event, CaptureEvent::Packets { .. })));
                         break;
                     }
                     PeerRequest::Move { sockets, .. } => {
-                        assert_eq!(sockets, SocketPlace::Along);
-                        answer::<()>(&mut answered).await;
-                        let last = rest::<MoveEvent>(answered).await.pop();
+                        assert_eq!(sockets, SocketPlacement::Along);
+                        response::<()>(&mut responded).await;
+                        let last = rest::<MoveEvent>(responded).await.pop();
                         assert!(matches!(last, Some(MoveEvent::Done(MoveOutcome::Moved(_)))), "{last:?}");
                         break;
                     }
                     // The rest of the stream belongs to the shims.
-                    PeerRequest::Line { from, .. } => {
-                        assert_eq!((from.name, from.hops.len(), answer(&mut answered).await), (hello.node, 1, ()));
+                    PeerRequest::Relay { from, .. } => {
+                        assert_eq!((from.name, from.hops.len(), response(&mut responded).await), (hello.node, 1, ()));
                         break;
                     }
                     PeerRequest::MoveOffer(offer) => {
@@ -714,12 +723,12 @@ mod tests {
                             (&offer.source.name, offer.record.id.as_str()),
                             (&hello.node, offer.spec.id.as_str())
                         );
-                        assert_eq!(answer::<MoveAnswer>(&mut answered).await, MoveAnswer::Accepted);
+                        assert_eq!(response::<OfferResponse>(&mut responded).await, OfferResponse::Accepted);
                         break;
                     }
-                    PeerRequest::MigrateDirectory { .. }
+                    PeerRequest::MigrateStore { .. }
                     | PeerRequest::Replica { .. }
-                    | PeerRequest::Authority
+                    | PeerRequest::CaKey
                     | PeerRequest::Checkpoint { .. }
                     | PeerRequest::MoveWithFiles { .. }
                     | PeerRequest::Files
@@ -734,7 +743,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_arrives_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let framed = frame::enclose(&bytes).unwrap();
             let _ = runtime.block_on(read::<PeerRequest>(&mut &framed[..]));

@@ -2,14 +2,14 @@
 //!
 //! | | outgoing connections | incoming connections |
 //! | --- | --- | --- |
-//! | [`Acceptance::Open`] | unencrypted | unencrypted, from any host |
-//! | [`Acceptance::Both`] | encrypted, or unencrypted to a node without a certificate | either |
-//! | [`Acceptance::Secured`] | encrypted | encrypted |
+//! | [`TlsMode::Open`] | unencrypted | unencrypted, from any host |
+//! | [`TlsMode::Both`] | encrypted, or unencrypted to a node without a certificate | either |
+//! | [`TlsMode::Secured`] | encrypted | encrypted |
 //!
 //! A cluster is in the middle state only while `migd cluster secure` issues certificates to its nodes.
 //!
 //! A valid certificate is sufficient only while no expelled node has the CA key: see
-//! [`crate::membership::key_sync::knows`].
+//! [`crate::membership::key_sync::is_registered`].
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 /// The subdirectory of the state directory that holds the node's keys and certificates.
-pub const FOLDER: &str = "identity";
+pub const IDENTITY_DIR: &str = "identity";
 /// Caches the keys of expelled nodes, for a start while the store is unreachable.
 const EXPELLED: &str = "expelled.json";
 /// Caches each node's key by name, for a start while the store is unreachable.
@@ -33,7 +33,7 @@ const BOTH: &str = "accepts-clear";
 
 /// Which connections a node accepts and makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Acceptance {
+pub enum TlsMode {
     /// Only unencrypted: the cluster has no certificates.
     Open,
     /// Encrypted and unencrypted, while the cluster is being secured.
@@ -45,7 +45,7 @@ pub enum Acceptance {
 /// The node's credentials and the peers that it accepts. Both can change while the daemon runs.
 #[derive(Debug)]
 pub struct Trust {
-    folder: PathBuf,
+    dir: PathBuf,
     expelled: Expelled,
     /// Each node's key by name, as last read; `None` if the store was never read.
     names: RwLock<Option<BTreeMap<String, String>>>,
@@ -58,7 +58,7 @@ pub struct Trust {
 struct State {
     credentials: Option<Arc<Credentials>>,
     /// Whether unencrypted connections are accepted although the node has a certificate.
-    clear_too: bool,
+    allow_unencrypted: bool,
 }
 
 impl Trust {
@@ -67,20 +67,21 @@ impl Trust {
     /// # Errors
     /// If the credentials are damaged.
     pub fn load(state: &Path) -> anyhow::Result<Self> {
-        let folder = state.join(FOLDER);
+        let dir = state.join(IDENTITY_DIR);
         let expelled = Expelled::default();
-        if let Some(keys) = read(&folder, EXPELLED).context("the list of expelled nodes")? {
+        if let Some(keys) = read(&dir, EXPELLED).context("the list of expelled nodes")? {
             expelled.replace(keys);
         }
-        let names = RwLock::new(read(&folder, NAMES).context("the keys of the other nodes")?);
-        let credentials = Credentials::load(&folder).context("this node's certificate")?;
-        let credentials = credentials.map(|found| found.sharing(expelled.clone())).transpose()?.map(Arc::new);
-        let clear_too = folder.join(BOTH).exists();
+        let names = RwLock::new(read(&dir, NAMES).context("the keys of the other nodes")?);
+        let credentials = Credentials::load(&dir).context("this node's certificate")?;
+        let credentials =
+            credentials.map(|found| found.with_expelled_keys(expelled.clone())).transpose()?.map(Arc::new);
+        let allow_unencrypted = dir.join(BOTH).exists();
         Ok(Self {
-            folder,
+            dir,
             expelled,
             names,
-            state: RwLock::new(State { credentials, clear_too }),
+            state: RwLock::new(State { credentials, allow_unencrypted }),
             closed: Notify::new(),
         })
     }
@@ -91,12 +92,12 @@ impl Trust {
     }
 
     /// Which connections are accepted.
-    pub fn acceptance(&self) -> Acceptance {
+    pub fn tls_mode(&self) -> TlsMode {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        match (&state.credentials, state.clear_too) {
-            (None, _) => Acceptance::Open,
-            (Some(_), true) => Acceptance::Both,
-            (Some(_), false) => Acceptance::Secured,
+        match (&state.credentials, state.allow_unencrypted) {
+            (None, _) => TlsMode::Open,
+            (Some(_), true) => TlsMode::Both,
+            (Some(_), false) => TlsMode::Secured,
         }
     }
 
@@ -114,7 +115,7 @@ impl Trust {
         // The expel command and the store watch may write the file concurrently.
         let _alone = self.state.write().unwrap_or_else(PoisonError::into_inner);
         self.expelled.replace(keys);
-        write_private(&self.folder, EXPELLED, &text)
+        write_private(&self.dir, EXPELLED, &text)
     }
 
     /// Adds node keys by name. Existing keys are kept unless they were expelled, because a store restored from a backup
@@ -122,7 +123,7 @@ impl Trust {
     ///
     /// # Errors
     /// If the list can't be saved. It then applies only until the daemon restarts.
-    pub fn learn_names(&self, fresh: &BTreeMap<String, String>) -> Result<(), CredentialsError> {
+    pub fn add_keys(&self, fresh: &BTreeMap<String, String>) -> Result<(), CredentialsError> {
         let mut names = self.names.write().unwrap_or_else(PoisonError::into_inner);
         let mut all = names.clone().unwrap_or_default();
         all.extend(fresh.iter().map(|(name, key)| (name.clone(), key.clone())));
@@ -132,7 +133,7 @@ impl Trust {
         }
         let text = serde_json::to_vec(&all).expect("names are text");
         *names = Some(all);
-        write_private(&self.folder, NAMES, &text)
+        write_private(&self.dir, NAMES, &text)
     }
 
     /// Whether the certificate's key is registered under its node's name; `None` if the store was never read.
@@ -142,27 +143,27 @@ impl Trust {
     }
 
     /// The subdirectory of the state directory that holds the node's keys and certificates.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
-    /// Saves new credentials and uses them for future connections. With `clear_too`, unencrypted connections are
+    /// Saves new credentials and uses them for future connections. With `allow_unencrypted`, unencrypted connections are
     /// accepted as well.
     ///
     /// # Errors
     /// If they can't be written; nothing changes then.
-    pub fn replace(&self, credentials: Credentials, clear_too: bool) -> Result<(), CredentialsError> {
-        let credentials = credentials.sharing(self.expelled.clone())?;
+    pub fn replace(&self, credentials: Credentials, allow_unencrypted: bool) -> Result<(), CredentialsError> {
+        let credentials = credentials.with_expelled_keys(self.expelled.clone())?;
         // Written first, so that a crash in between leaves the node reachable.
-        if clear_too {
-            write_private(&self.folder, BOTH, b"")?;
+        if allow_unencrypted {
+            write_private(&self.dir, BOTH, b"")?;
         }
-        credentials.save(&self.folder)?;
-        if !clear_too {
+        credentials.save(&self.dir)?;
+        if !allow_unencrypted {
             self.remove_mark()?;
         }
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        *state = State { credentials: Some(Arc::new(credentials)), clear_too };
+        *state = State { credentials: Some(Arc::new(credentials)), allow_unencrypted };
         Ok(())
     }
 
@@ -172,16 +173,16 @@ impl Trust {
     /// If that can't be stored; nothing changes then.
     pub fn close(&self) -> Result<(), CredentialsError> {
         self.remove_mark()?;
-        self.state.write().unwrap_or_else(PoisonError::into_inner).clear_too = false;
+        self.state.write().unwrap_or_else(PoisonError::into_inner).allow_unencrypted = false;
         self.closed.notify_waiters();
         Ok(())
     }
 
     /// Waits until only encrypted connections are accepted.
-    pub async fn wait_until_closed(&self) {
+    pub async fn wait_until_secured(&self) {
         loop {
             let closed = self.closed.notified();
-            if self.acceptance() == Acceptance::Secured {
+            if self.tls_mode() == TlsMode::Secured {
                 return;
             }
             closed.await;
@@ -189,7 +190,7 @@ impl Trust {
     }
 
     fn remove_mark(&self) -> Result<(), CredentialsError> {
-        let path = self.folder.join(BOTH);
+        let path = self.dir.join(BOTH);
         match fs::remove_file(&path) {
             Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
                 Err(CredentialsError::File { path: path.display().to_string(), source })
@@ -200,8 +201,8 @@ impl Trust {
 }
 
 /// Reads a JSON file; `None` if it doesn't exist.
-fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> anyhow::Result<Option<T>> {
-    match fs::read(folder.join(name)) {
+fn read<T: DeserializeOwned>(dir: &Path, name: &str) -> anyhow::Result<Option<T>> {
+    match fs::read(dir.join(name)) {
         Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error.into()),
@@ -213,15 +214,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_at_once_can_expel_nodes() {
-        let folder = tempfile::tempdir().unwrap();
-        let trust = Trust::load(folder.path()).unwrap();
+    fn concurrent_expulsions_are_safe() {
+        let dir = tempfile::tempdir().unwrap();
+        let trust = Trust::load(dir.path()).unwrap();
         let keys = HashSet::from([Fingerprint::of(b"key")]);
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| (0..50).for_each(|_| trust.expel(keys.clone()).unwrap()));
             }
         });
-        assert!(Trust::load(folder.path()).unwrap().expelled().contains(&Fingerprint::of(b"key")));
+        assert!(Trust::load(dir.path()).unwrap().expelled().contains(&Fingerprint::of(b"key")));
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use api::{ApiError, ErrorKind, Reply};
-use identity::authority::{Authority, NodeKey};
+use identity::ca::{CertificateAuthority, NodeKey};
 use identity::request::{Admission, CertificateRequest, Granted};
 use identity::token::Token;
 use identity::{Credentials, Fingerprint, joining};
@@ -20,22 +20,22 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::ids::random;
-use crate::peer::client::{in_words, set_options};
+use crate::peer::client::{describe_error, set_options};
 use crate::peer::protocol::{self, Hello, MAGIC, PROTOCOL, PeerRequest, Welcome};
-use crate::peer::trust::FOLDER;
+use crate::peer::trust::IDENTITY_DIR;
 use crate::peer::{PeerError, Peers, Trust};
 
 /// Timeout of a whole exchange with one node, including the connection setup.
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How a machine gets its first certificate.
 #[derive(Debug, Clone, Default)]
-pub enum Enrolment {
+pub enum Enrollment {
     /// No certificate is requested: the cluster is unsecured, or the machine already has one.
     #[default]
     Open,
     /// The machine creates the CA of a new cluster.
-    Authority,
+    NewCa,
     /// The machine presents a join token.
     Token(Token),
 }
@@ -44,22 +44,22 @@ pub enum Enrolment {
 ///
 /// # Errors
 /// If the state directory can't be read or written.
-pub fn found(state: &Path, node: &str) -> anyhow::Result<()> {
-    let folder = &state.join(FOLDER);
-    if Credentials::load(folder)?.is_some() {
+pub fn create_ca(state: &Path, node: &str) -> anyhow::Result<()> {
+    let dir = &state.join(IDENTITY_DIR);
+    if Credentials::load(dir)?.is_some() {
         return Ok(());
     }
-    let authority = match Authority::load(folder)? {
-        Some(authority) => authority,
+    let ca = match CertificateAuthority::load(dir)? {
+        Some(ca) => ca,
         None => {
             let mut id = [0; 8];
             random(&mut id)?;
-            let authority = Authority::create(&format!("{:016x}", u64::from_be_bytes(id)))?;
-            authority.save(folder)?;
-            authority
+            let ca = CertificateAuthority::create(&format!("{:016x}", u64::from_be_bytes(id)))?;
+            ca.save(dir)?;
+            ca
         }
     };
-    Ok(authority.issue(node)?.save(folder)?)
+    Ok(ca.issue(node)?.save(dir)?)
 }
 
 /// Uses a join token to obtain a certificate from the node at `through`, and saves it in the state directory.
@@ -67,9 +67,9 @@ pub fn found(state: &Path, node: &str) -> anyhow::Result<()> {
 /// # Errors
 /// Why the cluster refuses this machine.
 pub async fn join_with_token(through: SocketAddr, node: &str, token: &Token, state: &Path) -> anyhow::Result<()> {
-    let folder = &state.join(FOLDER);
-    if let Some(there) = Credentials::load(folder)? {
-        if there.node() == node && there.authority() == token.authority() {
+    let dir = &state.join(IDENTITY_DIR);
+    if let Some(there) = Credentials::load(dir)? {
+        if there.node() == node && there.ca_fingerprint() == token.ca_fingerprint() {
             return Ok(());
         }
         bail!(
@@ -77,14 +77,14 @@ pub async fn join_with_token(through: SocketAddr, node: &str, token: &Token, sta
              remove {}",
             there.node(),
             there.cluster(),
-            folder.display()
+            dir.display()
         );
     }
     // Save the key first: if the response is lost, the name is already registered to this key.
-    let key = NodeKey::keep(folder)?;
+    let key = NodeKey::load_or_generate(dir)?;
     let asked = CertificateRequest::new(node, &key, Some(token));
-    request(through, token.authority(), &asked).await?.into_credentials(key)?.save(folder)?;
-    NodeKey::forget(folder);
+    request(through, token.ca_fingerprint(), &asked).await?.into_credentials(key)?.save(dir)?;
+    NodeKey::remove(dir);
     Ok(())
 }
 
@@ -93,7 +93,7 @@ pub async fn join_with_token(through: SocketAddr, node: &str, token: &Token, sta
 /// # Errors
 /// If the certificate is corrupt.
 pub fn has_certificate(state: &Path) -> anyhow::Result<bool> {
-    Ok(Credentials::load(&state.join(FOLDER))?.is_some())
+    Ok(Credentials::load(&state.join(IDENTITY_DIR))?.is_some())
 }
 
 /// Checks whether the node at `through` admits this machine without a join token.
@@ -115,19 +115,19 @@ pub async fn check_admission(through: SocketAddr, node: &str, state: &Path) -> a
 pub async fn renew(through: SocketAddr, credentials: &Credentials) -> anyhow::Result<Credentials> {
     let key = NodeKey::of(credentials)?;
     let asked = CertificateRequest::new(credentials.node(), &key, None);
-    Ok(request(through, credentials.authority(), &asked).await?.into_credentials(key)?)
+    Ok(request(through, credentials.ca_fingerprint(), &asked).await?.into_credentials(key)?)
 }
 
 /// Requests a certificate from the node at `through`, and follows its redirection to the holders of the CA key.
-async fn request(through: SocketAddr, authority: Fingerprint, asked: &CertificateRequest) -> anyhow::Result<Granted> {
-    let question = PeerRequest::Certify(asked.clone());
-    let others = match ask::<Admission>(through, authority, &asked.node, &question).await? {
+async fn request(through: SocketAddr, ca: Fingerprint, asked: &CertificateRequest) -> anyhow::Result<Granted> {
+    let request = PeerRequest::Certify(asked.clone());
+    let others = match request_anonymously::<Admission>(through, ca, &asked.node, &request).await? {
         Admission::Granted(granted) => return Ok(granted),
         Admission::Elsewhere(others) => others,
     };
     let mut failure = anyhow::anyhow!("the node at {through} knows no node that has the CA key");
     for other in others {
-        match ask::<Admission>(other, authority, &asked.node, &question).await {
+        match request_anonymously::<Admission>(other, ca, &asked.node, &request).await {
             Ok(Admission::Granted(granted)) => return Ok(granted),
             Ok(Admission::Elsewhere(_)) => {}
             Err(error) => failure = error,
@@ -137,20 +137,20 @@ async fn request(through: SocketAddr, authority: Fingerprint, asked: &Certificat
 }
 
 /// Sends a request without a client certificate. The peer's certificate must come from the CA with fingerprint
-/// `authority`.
+/// `ca`.
 ///
 /// # Errors
 /// If the peer doesn't respond, or refuses.
-pub async fn ask<T: DeserializeOwned>(
+pub async fn request_anonymously<T: DeserializeOwned>(
     peer: SocketAddr,
-    authority: Fingerprint,
+    ca: Fingerprint,
     node: &str,
-    question: &PeerRequest,
+    request: &PeerRequest,
 ) -> anyhow::Result<T> {
     let conversation = async {
         let socket = TcpStream::connect(peer).await?;
         set_options(&socket)?;
-        let connector = TlsConnector::from(joining::client_config(authority));
+        let connector = TlsConnector::from(joining::client_config(ca));
         let mut stream = connector.connect(ServerName::from(peer.ip()), socket).await?;
         let (magic, node) = (MAGIC.to_owned(), node.to_owned());
         let hello = Hello { magic, protocol: PROTOCOL, cluster: None, node, jobs: Vec::new() };
@@ -159,10 +159,10 @@ pub async fn ask<T: DeserializeOwned>(
         if let Reply::Error(error) = protocol::read::<Reply<Welcome>>(&mut stream).await?.ok_or_else(closed)? {
             return Ok(Reply::Error(error));
         }
-        protocol::write(&mut stream, question).await?;
+        protocol::write(&mut stream, request).await?;
         protocol::read::<Reply<T>>(&mut stream).await?.ok_or_else(closed)
     };
-    match timeout(LIMIT, conversation).await {
+    match timeout(TIMEOUT, conversation).await {
         Ok(Ok(reply)) => Ok(Result::from(reply)?),
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
             let message = format!("the node at {peer} closed the connection");
@@ -170,8 +170,8 @@ pub async fn ask<T: DeserializeOwned>(
                 .hint("if its cluster is unsecured (`migd nodes` on that node shows a warning), join without --token")
                 .into())
         }
-        Ok(Err(error)) => bail!("can't request a certificate from the node at {peer}: {}", in_words(&error)),
-        Err(_) => Err(anyhow::anyhow!("no response within {} s", LIMIT.as_secs()))
+        Ok(Err(error)) => bail!("can't request a certificate from the node at {peer}: {}", describe_error(&error)),
+        Err(_) => Err(anyhow::anyhow!("no response within {} s", TIMEOUT.as_secs()))
             .with_context(|| format!("the node at {peer} does not respond")),
     }
 }

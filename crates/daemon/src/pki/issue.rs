@@ -20,16 +20,16 @@ use crate::store::handle::Store;
 ///
 /// # Errors
 /// Why the request is refused, with a remedy.
-pub async fn answer(node: &Node, request: &CertificateRequest) -> Result<Admission, ApiError> {
+pub async fn handle(node: &Node, request: &CertificateRequest) -> Result<Admission, ApiError> {
     let cluster = node.store.cluster()?;
     let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
-    let Some(authority) = tokens::usable_authority(&node.store, &node.peers)? else {
-        return elsewhere(node, &membership).await;
+    let Some(ca) = tokens::usable_ca(&node.store, &node.peers)? else {
+        return redirect(node, &membership).await;
     };
-    let certificate = authority.certify(&request.node, &request.key);
+    let certificate = ca.certify(&request.node, &request.key);
     let certificate = certificate.map_err(|error| ApiError::new(ErrorKind::Invalid, error.to_string()))?;
-    let granted = Granted { certificate: certificate.to_vec(), authority: authority.certificate().to_vec() };
-    drop(authority);
+    let granted = Granted { certificate: certificate.to_vec(), authority: ca.certificate().to_vec() };
+    drop(ca);
     let key = request.fingerprint().to_string();
     if membership.keys.get(&request.node) != Some(&key) {
         admit(node, &membership, request, &key).await?;
@@ -80,8 +80,8 @@ async fn admit(node: &Node, membership: &Membership, request: &CertificateReques
     tracing::info!(node = name, token = request.token.as_ref().map(|token| &*token.id), "admitted to the cluster");
     match &request.token {
         Some(token) => {
-            tokens.issued.note_joined(&token.id, name).map_err(ApiError::internal)?;
-            tokens.keep().await
+            tokens.issued.record_join(&token.id, name).map_err(ApiError::internal)?;
+            tokens.save().await
         }
         None => Ok(()),
     }
@@ -109,7 +109,7 @@ fn taken(node: &Node, name: &str) -> ApiError {
 }
 
 /// Redirects the requester to the nodes that hold the CA key.
-async fn elsewhere(node: &Node, membership: &Membership) -> Result<Admission, ApiError> {
+async fn redirect(node: &Node, membership: &Membership) -> Result<Admission, ApiError> {
     let mut peers = Vec::new();
     for name in membership.authorities.iter().filter(|name| **name != node.name) {
         // Skip nodes that were removed from the cluster but are still listed as holders of the key.
@@ -117,7 +117,7 @@ async fn elsewhere(node: &Node, membership: &Membership) -> Result<Admission, Ap
     }
     if peers.is_empty() {
         let message = "the cluster can't admit machines, because no node has the CA key";
-        return Err(ApiError::new(ErrorKind::Unavailable, message).hint(tokens::no_authority()));
+        return Err(ApiError::new(ErrorKind::Unavailable, message).hint(tokens::missing_ca_hint()));
     }
     Ok(Admission::Elsewhere(peers))
 }

@@ -8,13 +8,13 @@ use anyhow::Context;
 use api::ApiError;
 use cluster_addr::membership::Membership;
 use identity::Credentials;
-use identity::authority::{NodeKey, VALID};
+use identity::ca::{CERTIFICATE_LIFETIME, NodeKey};
 use identity::request::{Admission, CertificateRequest, Granted};
 
 use super::{enroll, issue};
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
-use crate::peer::{Acceptance, Peers};
+use crate::peer::{Peers, TlsMode};
 
 /// Interval between checks of the certificate's expiry.
 const INTERVAL: Duration = Duration::from_hours(1);
@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_hours(1);
 /// Whether less than two thirds of a certificate's lifetime is left. Renewing this early tolerates months without the
 /// CA.
 pub fn is_due(credentials: &Credentials) -> bool {
-    left(credentials) < VALID / 3 * 2
+    left(credentials) < CERTIFICATE_LIFETIME / 3 * 2
 }
 
 fn left(credentials: &Credentials) -> Duration {
@@ -54,12 +54,12 @@ pub async fn watch(node: Arc<Node>) {
 async fn renew(node: &Node, credentials: &Credentials) -> anyhow::Result<()> {
     let key = NodeKey::of(credentials)?;
     let request = CertificateRequest::new(&node.name, &key, None);
-    let renewed = match issue::answer(node, &request).await? {
+    let renewed = match issue::handle(node, &request).await? {
         Admission::Granted(granted) => granted.into_credentials(key)?,
         Admission::Elsewhere(peers) => renew_at(&peers, credentials).await?,
     };
-    let clear_too = node.peers.trust.acceptance() == Acceptance::Both;
-    Ok(node.peers.trust.replace(renewed, clear_too)?)
+    let allow_unencrypted = node.peers.trust.tls_mode() == TlsMode::Both;
+    Ok(node.peers.trust.replace(renewed, allow_unencrypted)?)
 }
 
 /// Renews a certificate that has already expired, for example after a long shutdown. Until then, other nodes refuse all
@@ -67,12 +67,12 @@ async fn renew(node: &Node, credentials: &Credentials) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If none of the nodes in `through` provides a certificate.
-pub async fn revive(peers: &Peers, through: &[SocketAddr]) -> anyhow::Result<()> {
+pub async fn renew_expired(peers: &Peers, through: &[SocketAddr]) -> anyhow::Result<()> {
     let Some(expired) = peers.trust.credentials().filter(|credentials| left(credentials).is_zero()) else {
         return Ok(());
     };
     let renewed = renew_at(through, &expired).await.context("this node's certificate has expired")?;
-    Ok(peers.trust.replace(renewed, peers.trust.acceptance() == Acceptance::Both)?)
+    Ok(peers.trust.replace(renewed, peers.trust.tls_mode() == TlsMode::Both)?)
 }
 
 /// Requests the renewal from each of these nodes in turn.
@@ -92,15 +92,15 @@ async fn renew_at(peers: &[SocketAddr], credentials: &Credentials) -> anyhow::Re
 /// # Errors
 /// If no holder of the CA key issues one.
 pub async fn obtain_first(node: &Node, membership: &Membership) -> anyhow::Result<()> {
-    let folder = node.peers.trust.folder();
-    let key = NodeKey::keep(folder)?;
+    let dir = node.peers.trust.dir();
+    let key = NodeKey::load_or_generate(dir)?;
     let request = CertificateRequest::new(&node.name, &key, None);
     let mut failure = anyhow::anyhow!("no node has the CA key");
     for name in membership.authorities.iter().filter(|name| **name != node.name) {
         match ask(&node.peers, node.members.find(name).await?.peer, &request).await {
             Ok(granted) => {
                 node.peers.trust.replace(granted.into_credentials(key)?, true)?;
-                NodeKey::forget(folder);
+                NodeKey::remove(dir);
                 tracing::info!("this node has a certificate now");
                 return Ok(());
             }
@@ -111,7 +111,7 @@ pub async fn obtain_first(node: &Node, membership: &Membership) -> anyhow::Resul
 }
 
 async fn ask(peers: &Peers, peer: SocketAddr, request: &CertificateRequest) -> Result<Granted, ApiError> {
-    match peers.ask::<Admission>(peer, &PeerRequest::Certify(request.clone())).await? {
+    match peers.request::<Admission>(peer, &PeerRequest::Certify(request.clone())).await? {
         Admission::Granted(granted) => Ok(granted),
         Admission::Elsewhere(_) => Err(ApiError::internal("that node no longer has the CA key")),
     }

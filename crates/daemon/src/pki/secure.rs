@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 
 use api::{ApiError, ErrorKind, Secured};
 use cluster_addr::membership::{Membership, Security};
-use identity::authority::Authority;
+use identity::ca::CertificateAuthority;
 
 use crate::membership::view::Member;
 use crate::node::Node;
-use crate::peer::Acceptance;
+use crate::peer::TlsMode;
 use crate::peer::protocol::MEMBERSHIP;
-use crate::store::client::Place;
+use crate::store::client::Backend;
 
 /// How long the nodes may take to get their certificates.
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(200);
 
 /// Secures the cluster.
@@ -30,7 +30,7 @@ const POLL: Duration = Duration::from_millis(200);
 /// # Errors
 /// If a node doesn't respond or can't get a certificate. The cluster then stays unsecured.
 pub async fn secure(node: &Arc<Node>, without_absent: bool) -> Result<Secured, ApiError> {
-    if let Some(Place::Remote(server)) = node.store.backend() {
+    if let Some(Backend::Remote(server)) = node.store.backend() {
         let message = "the CA key must be on the node that serves the cluster store";
         return Err(
             ApiError::new(ErrorKind::Conflict, message).hint(format!("run the command on the node at {server}"))
@@ -38,11 +38,11 @@ pub async fn secure(node: &Arc<Node>, without_absent: bool) -> Result<Secured, A
     }
     let cluster = node.store.cluster()?;
     let (membership, _) = cluster.membership().await.map_err(|error| node.store.report_error(error))?;
-    let (present, absent) = roll_call(node, &membership, without_absent).await?;
+    let (present, absent) = partition_by_reachability(node, &membership, without_absent).await?;
     if membership.security != Security::Secured {
-        found(node, &membership).await?;
+        create_ca(node, &membership).await?;
         cluster.set_security(Security::Closing).await.map_err(|error| node.store.report_error(error))?;
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         for member in &present {
             wait_until_encrypted(node, member, deadline).await?;
         }
@@ -54,7 +54,7 @@ pub async fn secure(node: &Arc<Node>, without_absent: bool) -> Result<Secured, A
 }
 
 /// The nodes that respond, and the names of those that don't.
-async fn roll_call(
+async fn partition_by_reachability(
     node: &Node,
     membership: &Membership,
     without_absent: bool,
@@ -90,28 +90,28 @@ async fn roll_call(
 }
 
 /// Creates the CA and this node's certificate, unless an earlier attempt has.
-async fn found(node: &Node, membership: &Membership) -> Result<(), ApiError> {
+async fn create_ca(node: &Node, membership: &Membership) -> Result<(), ApiError> {
     let cluster = node.store.cluster()?;
     let trust = &node.peers.trust;
     if let Some(other) = membership.authorities.iter().find(|name| **name != node.name) {
         let message = format!("node {other} has begun to secure the cluster, and has the CA key");
         return Err(ApiError::new(ErrorKind::Conflict, message).hint("run the command on that node"));
     }
-    let authority = match Authority::load(trust.folder()).map_err(ApiError::internal)? {
-        Some(authority) => authority,
+    let ca = match CertificateAuthority::load(trust.dir()).map_err(ApiError::internal)? {
+        Some(ca) => ca,
         None => {
-            let authority = Authority::create(&cluster.record().id).map_err(ApiError::internal)?;
-            authority.save(trust.folder()).map_err(ApiError::internal)?;
-            authority
+            let ca = CertificateAuthority::create(&cluster.record().id).map_err(ApiError::internal)?;
+            ca.save(trust.dir()).map_err(ApiError::internal)?;
+            ca
         }
     };
-    if trust.acceptance() == Acceptance::Open {
-        let credentials = authority.issue(&node.name).map_err(ApiError::internal)?;
+    if trust.tls_mode() == TlsMode::Open {
+        let credentials = ca.issue(&node.name).map_err(ApiError::internal)?;
         trust.replace(credentials, true).map_err(ApiError::internal)?;
     }
     let key = trust.credentials().map(|credentials| credentials.key().to_string()).unwrap_or_default();
     cluster.claim_name(&node.name, &key, None).await.map_err(|error| node.store.report_error(error))?;
-    cluster.set_authority(true).await.map_err(|error| node.store.report_error(error))
+    cluster.set_has_ca_key(true).await.map_err(|error| node.store.report_error(error))
 }
 
 async fn wait_until_encrypted(node: &Node, member: &Member, deadline: Instant) -> Result<(), ApiError> {
@@ -123,7 +123,7 @@ async fn wait_until_encrypted(node: &Node, member: &Member, deadline: Instant) -
         match node.peers.connect(record.peer).await {
             Ok(connection) if connection.stream.is_encrypted() => return Ok(()),
             _ if Instant::now() > deadline => {
-                let message = format!("node {} got no certificate within {} s", record.name, LIMIT.as_secs());
+                let message = format!("node {} got no certificate within {} s", record.name, TIMEOUT.as_secs());
                 return Err(ApiError::new(ErrorKind::Unavailable, message)
                     .hint("see its log (journalctl -u migd), fix the cause, and run this command again"));
             }

@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, NewToken, TokenView, unix_ms};
-use cluster_addr::directory::{Directory, Expect, Outcome, Transaction};
-use identity::authority::Authority;
+use cluster_addr::store::{ClusterStore, Expect, Outcome, Transaction};
+use identity::ca::CertificateAuthority;
 use identity::issued_tokens::{IssuedToken, IssuedTokens};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::ids::random;
 use crate::node::Node;
 use crate::peer::Peers;
-use crate::store::client::Place;
+use crate::store::client::Backend;
 use crate::store::handle::Store;
 use crate::store::keys::TOKENS;
 
@@ -36,7 +36,7 @@ pub struct Tokens<'a> {
 pub async fn open(node: &Node) -> Result<Tokens<'_>, ApiError> {
     let lock = LOCK.lock().await;
     let found = match node.store.backend() {
-        Some(Place::Etcd(etcd)) if etcd.place().nodes().is_some() => Some(etcd.get(TOKENS).await),
+        Some(Backend::Etcd(etcd)) if etcd.location().nodes().is_some() => Some(etcd.get(TOKENS).await),
         _ => None,
     };
     let (issued, there) = match found.transpose().map_err(|error| node.store.report_error(error.into()))? {
@@ -45,7 +45,7 @@ pub async fn open(node: &Node) -> Result<Tokens<'_>, ApiError> {
             (issued, Some(Expect::Revision(found.revision)))
         }
         other => {
-            let issued = IssuedTokens::load(node.peers.trust.folder()).map_err(ApiError::internal)?;
+            let issued = IssuedTokens::load(node.peers.trust.dir()).map_err(ApiError::internal)?;
             (issued, other.map(|_| Expect::Absent))
         }
     };
@@ -57,7 +57,7 @@ impl Tokens<'_> {
     ///
     /// # Errors
     /// If the store is unreachable, or another node has changed them meanwhile.
-    pub async fn keep(self) -> Result<(), ApiError> {
+    pub async fn save(self) -> Result<(), ApiError> {
         let Some(expect) = self.there else { return Ok(()) };
         let write = Transaction::default().expect(TOKENS, expect).put(TOKENS, self.issued.to_text());
         match self
@@ -81,8 +81,8 @@ impl Tokens<'_> {
 ///
 /// # Errors
 /// If this node doesn't have the CA key, or the node to replace doesn't exist.
-pub async fn make(node: &Node, valid: Duration, replaces: Option<String>) -> Result<NewToken, ApiError> {
-    let authority = authority(node).await?;
+pub async fn create(node: &Node, valid: Duration, replaces: Option<String>) -> Result<NewToken, ApiError> {
+    let ca = require_ca(node).await?;
     if let Some(name) = &replaces {
         let (membership, _) =
             node.store.cluster()?.membership().await.map_err(|error| node.store.report_error(error))?;
@@ -93,11 +93,11 @@ pub async fn make(node: &Node, valid: Duration, replaces: Option<String>) -> Res
     }
     let mut seed = [0; 32];
     random(&mut seed).map_err(ApiError::internal)?;
-    let fingerprint = identity::Fingerprint::of(authority.certificate());
+    let fingerprint = identity::Fingerprint::of(ca.certificate());
     let mut tokens = open(node).await?;
     let issued = tokens.issued.issue(seed, fingerprint, valid, replaces, unix_ms());
     let (token, issued) = issued.map_err(ApiError::internal)?;
-    tokens.keep().await?;
+    tokens.save().await?;
     Ok(NewToken { token: token.to_string(), peer: node.peer, view: view(&issued) })
 }
 
@@ -106,7 +106,7 @@ pub async fn make(node: &Node, valid: Duration, replaces: Option<String>) -> Res
 /// # Errors
 /// If this node doesn't have the CA key.
 pub async fn list(node: &Node) -> Result<Vec<TokenView>, ApiError> {
-    authority(node).await?;
+    require_ca(node).await?;
     Ok(open(node).await?.issued.valid(unix_ms()).map(view).collect())
 }
 
@@ -114,11 +114,11 @@ pub async fn list(node: &Node) -> Result<Vec<TokenView>, ApiError> {
 ///
 /// # Errors
 /// If this node doesn't have the CA key, or no such token.
-pub async fn withdraw(node: &Node, id: &str) -> Result<(), ApiError> {
-    authority(node).await?;
+pub async fn revoke(node: &Node, id: &str) -> Result<(), ApiError> {
+    require_ca(node).await?;
     let mut tokens = open(node).await?;
-    if tokens.issued.withdraw(id, unix_ms()).map_err(ApiError::internal)? {
-        return tokens.keep().await;
+    if tokens.issued.revoke(id, unix_ms()).map_err(ApiError::internal)? {
+        return tokens.save().await;
     }
     let message = format!("there is no valid token {id}");
     Err(ApiError::new(ErrorKind::NotFound, message).hint("`migd cluster token ls` lists them"))
@@ -128,19 +128,19 @@ pub async fn withdraw(node: &Node, id: &str) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// If the tokens can't be read or written.
-pub async fn withdraw_all(node: &Node) -> Result<(), ApiError> {
+pub async fn revoke_all(node: &Node) -> Result<(), ApiError> {
     let mut tokens = open(node).await?;
     let now = unix_ms();
     for id in tokens.issued.valid(now).map(|token| token.id.clone()).collect::<Vec<_>>() {
-        tokens.issued.withdraw(&id, now).map_err(ApiError::internal)?;
+        tokens.issued.revoke(&id, now).map_err(ApiError::internal)?;
     }
-    tokens.keep().await
+    tokens.save().await
 }
 
 /// The CA, or an error with a remedy if this node can't use its key.
-async fn authority(node: &Node) -> Result<Authority, ApiError> {
-    if let Some(authority) = usable_authority(&node.store, &node.peers)? {
-        return Ok(authority);
+async fn require_ca(node: &Node) -> Result<CertificateAuthority, ApiError> {
+    if let Some(ca) = usable_ca(&node.store, &node.peers)? {
+        return Ok(ca);
     }
     let (membership, _) = node.store.cluster()?.membership().await.map_err(|error| node.store.report_error(error))?;
     let message = format!("node {} doesn't have the CA key, so it can't manage join tokens", node.name);
@@ -153,7 +153,7 @@ async fn authority(node: &Node) -> Result<Authority, ApiError> {
                 node.peer
             ))
         }
-        None => ApiError::new(ErrorKind::Conflict, message).hint(no_authority()),
+        None => ApiError::new(ErrorKind::Conflict, message).hint(missing_ca_hint()),
     })
 }
 
@@ -161,19 +161,19 @@ async fn authority(node: &Node) -> Result<Authority, ApiError> {
 ///
 /// # Errors
 /// If the key's file is corrupt.
-pub fn usable_authority(store: &Store, peers: &Peers) -> Result<Option<Authority>, ApiError> {
+pub fn usable_ca(store: &Store, peers: &Peers) -> Result<Option<CertificateAuthority>, ApiError> {
     if !store.has_direct_access() {
         return Ok(None);
     }
-    Authority::load(peers.trust.folder()).map_err(ApiError::internal)
+    CertificateAuthority::load(peers.trust.dir()).map_err(ApiError::internal)
 }
 
 /// The remedy for a cluster that has lost its CA key.
-pub fn no_authority() -> String {
+pub fn missing_ca_hint() -> String {
     format!(
         "copy the backup of identity/{} into the state directory (/var/lib/migd) of the node that serves the \
          cluster store (any node, with an external etcd), and restart its daemon",
-        identity::authority::FILE
+        identity::ca::FILE
     )
 }
 

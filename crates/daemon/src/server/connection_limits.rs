@@ -9,22 +9,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Limits on all connections: in total, and per source address.
-const OPEN: Share = Share { all: 4096, each: 1024 };
+const OPEN: Limit = Limit { all: 4096, each: 1024 };
 /// Limits on connections that have not identified themselves yet.
-const UNKNOWN: Share = Share { all: 128, each: 32 };
+const UNIDENTIFIED: Limit = Limit { all: 128, each: 32 };
 /// Minimum interval between log entries for the same address and reason.
-const QUIET: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of refusals tracked for rate limiting.
 const REFUSALS_MAX: usize = 256;
 
-struct Share {
+struct Limit {
     all: usize,
     each: usize,
 }
 
 /// Counts the connections on the peer port.
 #[derive(Debug, Default)]
-pub struct Admission(Mutex<State>);
+pub struct ConnectionLimits(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -40,8 +40,8 @@ struct Count {
 }
 
 impl Count {
-    fn has_room(&self, share: &Share, address: &IpAddr) -> bool {
-        self.all < share.all && self.of.get(address).is_none_or(|count| *count < share.each)
+    fn has_room(&self, limit: &Limit, address: &IpAddr) -> bool {
+        self.all < limit.all && self.of.get(address).is_none_or(|count| *count < limit.each)
     }
 
     fn add(&mut self, address: IpAddr) {
@@ -62,12 +62,12 @@ impl Count {
 /// Holds one connection slot until it is dropped.
 #[derive(Debug)]
 pub struct Ticket {
-    admission: Arc<Admission>,
+    limits: Arc<ConnectionLimits>,
     address: IpAddr,
     unknown: bool,
 }
 
-impl Admission {
+impl ConnectionLimits {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -75,19 +75,19 @@ impl Admission {
     /// Takes a slot for a connection from this address; `None` if a limit is reached.
     pub fn enter(self: &Arc<Self>, address: IpAddr) -> Option<Ticket> {
         let mut state = self.state();
-        if !state.open.has_room(&OPEN, &address) || !state.unknown.has_room(&UNKNOWN, &address) {
+        if !state.open.has_room(&OPEN, &address) || !state.unknown.has_room(&UNIDENTIFIED, &address) {
             return None;
         }
         state.open.add(address);
         state.unknown.add(address);
-        Some(Ticket { admission: Arc::clone(self), address, unknown: true })
+        Some(Ticket { limits: Arc::clone(self), address, unknown: true })
     }
 
     /// Logs why a connection was refused, once a minute for each address and reason.
-    pub fn note_refusal(&self, address: IpAddr, reason: &str) {
+    pub fn log_refusal(&self, address: IpAddr, reason: &str) {
         let now = Instant::now();
         let mut state = self.state();
-        state.refusals.retain(|_, logged| now - *logged < QUIET);
+        state.refusals.retain(|_, logged| now - *logged < LOG_INTERVAL);
         let key = (address, reason.to_owned());
         if state.refusals.len() >= REFUSALS_MAX || state.refusals.contains_key(&key) {
             return;
@@ -100,17 +100,17 @@ impl Admission {
 
 impl Ticket {
     /// Records that the peer has identified itself.
-    pub fn note_known(&mut self) {
+    pub fn mark_identified(&mut self) {
         if std::mem::take(&mut self.unknown) {
-            self.admission.state().unknown.remove(self.address);
+            self.limits.state().unknown.remove(self.address);
         }
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.note_known();
-        self.admission.state().open.remove(self.address);
+        self.mark_identified();
+        self.limits.state().open.remove(self.address);
     }
 }
 
@@ -120,20 +120,20 @@ mod tests {
 
     #[test]
     fn one_address_leaves_room_for_others() {
-        let admission = Arc::new(Admission::default());
+        let limits = Arc::new(ConnectionLimits::default());
         let (one, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
-        let mut tickets: Vec<_> = std::iter::from_fn(|| admission.enter(one)).collect();
-        assert_eq!(tickets.len(), UNKNOWN.each);
-        assert!(admission.enter(other).is_some());
-        tickets[0].note_known();
-        assert!(admission.enter(one).is_some());
+        let mut tickets: Vec<_> = std::iter::from_fn(|| limits.enter(one)).collect();
+        assert_eq!(tickets.len(), UNIDENTIFIED.each);
+        assert!(limits.enter(other).is_some());
+        tickets[0].mark_identified();
+        assert!(limits.enter(one).is_some());
         drop(tickets);
         let known = || {
-            let mut ticket = admission.enter(one)?;
-            ticket.note_known();
+            let mut ticket = limits.enter(one)?;
+            ticket.mark_identified();
             Some(ticket)
         };
         assert_eq!(std::iter::from_fn(known).collect::<Vec<_>>().len(), OPEN.each);
-        assert!(admission.state().open.of.is_empty() && admission.state().unknown.all == 0);
+        assert!(limits.state().open.of.is_empty() && limits.state().unknown.all == 0);
     }
 }

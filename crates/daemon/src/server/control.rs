@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use api::{
     ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DaemonRequest, DaemonStatus, DrainReport,
-    DrainRequest, ErrorKind, JobAnswer, JobInspection, JobView, MigrationEvent, MigrationOptions, Reply, RestoreBegun,
-    ShimRequest, SocketListing, StorageRequest,
+    DrainRequest, ErrorKind, JobInspection, JobResponse, JobView, MigrationEvent, MigrationOptions, Reply,
+    RestoreBegun, ShimRequest, SocketListing, StorageRequest,
 };
 use cluster_addr::Owner;
 use cluster_addr::records::IN_FILE;
@@ -35,13 +35,13 @@ use crate::storage::{commands, send};
 use crate::store::{backup, migrate};
 
 /// Delay after accept(2) fails, for example because no file descriptors are left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of concurrent connections. Each foreground `migd run` and each `migd logs -f` keeps one open.
 const CONNECTIONS_MAX: usize = 4096;
 /// Maximum number of requests that are being read at once. Further clients wait.
 const ARRIVING_MAX: usize = 32;
 /// How long a request may take to arrive.
-const ARRIVAL: Duration = Duration::from_secs(30);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a request, in bytes. The largest requests start jobs: the kernel allows 6 MB of arguments and
 /// environment.
 const REQUEST_BYTES: usize = 16 << 20;
@@ -59,41 +59,41 @@ pub async fn serve(node: Arc<Node>, listener: UnixListener) {
                 let node = Arc::clone(&node);
                 let connection = Arc::clone(&connections).try_acquire_owned().ok();
                 tokio::spawn(async move {
-                    if let Err(error) = answer(&node, stream, connection, arriving).await {
+                    if let Err(error) = handle(&node, stream, connection, arriving).await {
                         tracing::debug!(%error, "a control connection broke");
                     }
                 });
             }
             Err(error) => {
                 tracing::warn!(%error, "can't accept a control connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// Handles one request. `place` is `None` if the connection limit is reached. `arriving` is released once the request
+/// Handles one request. `slot` is `None` if the connection limit is reached. `arriving` is released once the request
 /// has been read.
-async fn answer(
+async fn handle(
     node: &Arc<Node>,
     stream: UnixStream,
-    place: Option<OwnedSemaphorePermit>,
+    slot: Option<OwnedSemaphorePermit>,
     arriving: OwnedSemaphorePermit,
 ) -> io::Result<()> {
-    let refused = match place {
+    let refused = match slot {
         Some(_) => control_access::refuse(&stream),
         None => Err(ApiError::new(ErrorKind::Unavailable, format!("the daemon has {CONNECTIONS_MAX} clients already"))
             .hint("stop some of them: pgrep -af 'migd (run|logs)'")),
     };
     let mut connection = Connection::from(stream);
     connection.accept_up_to(REQUEST_BYTES);
-    let request = tokio::time::timeout(ARRIVAL, connection.receive::<DaemonRequest>()).await;
+    let request = tokio::time::timeout(ARRIVAL_TIMEOUT, connection.receive::<DaemonRequest>()).await;
     drop(arriving);
     let request = match request.unwrap_or_else(|late| Err(late.into())) {
         Ok(Some(request)) => request,
         Ok(None) => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-            let message = format!("the request did not arrive within {} s", ARRIVAL.as_secs());
+            let message = format!("the request did not arrive within {} s", ARRIVAL_TIMEOUT.as_secs());
             return connection.send(&Reply::<()>::Error(ApiError::new(ErrorKind::Unavailable, message))).await;
         }
         Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
@@ -123,12 +123,14 @@ async fn answer(
         DaemonRequest::RunWithStorage(request, storage) => {
             reply(&mut connection, launch::run(node, *request, storage).await).await
         }
-        DaemonRequest::Volumes(request) => reply(&mut connection, commands::answer(node, request).await).await,
+        DaemonRequest::Volumes(request) => reply(&mut connection, commands::handle(node, request).await).await,
         DaemonRequest::Jobs { all } => reply(&mut connection, Ok(locate::list(node, all).await)).await,
         DaemonRequest::Nodes => reply(&mut connection, Ok(heartbeat::list(node).await)).await,
         DaemonRequest::Inspect { job } => reply(&mut connection, query::inspect(node, &job).await).await,
         DaemonRequest::Sockets { job } => reply(&mut connection, sockets(node, &job).await).await,
-        DaemonRequest::Ask { job, question } => reply(&mut connection, query::ask(node, &job, question).await).await,
+        DaemonRequest::Ask { job, question: query } => {
+            reply(&mut connection, query::forward(node, &job, query).await).await
+        }
         DaemonRequest::Capture { job, number, snap_length } => {
             let begin = async {
                 let found = locate::find(node, &job).await?;
@@ -189,7 +191,7 @@ async fn answer(
             send_restore(connection, checkpoints::restore(node, *request, snapshot, allow_stale_ms).await).await
         }
         DaemonRequest::GiveUpRestore { job } => {
-            reply(&mut connection, checkpoints::give_up(&node.store, &node.job_cache, &job).await).await
+            reply(&mut connection, checkpoints::release(&node.store, &node.job_cache, &job).await).await
         }
         DaemonRequest::ResolveMove { job, gone } => {
             reply(&mut connection, resolve::find_and_resolve(node, &job, gone).await).await
@@ -206,14 +208,14 @@ async fn answer(
         DaemonRequest::Reclaim { job, from_epoch, home } => {
             reply(&mut connection, ownership::reclaim(node, &job, from_epoch, home.as_deref()).await).await
         }
-        DaemonRequest::Addresses(request) => reply(&mut connection, addresses::answer(node, request).await).await,
+        DaemonRequest::Addresses(request) => reply(&mut connection, addresses::handle(node, request).await).await,
         DaemonRequest::Membership(request) => {
-            reply(&mut connection, membership::commands::answer(node, request).await).await
+            reply(&mut connection, membership::commands::handle(node, request).await).await
         }
         DaemonRequest::MigrateDirectory { to } => reply(&mut connection, migrate::migrate(node, &to).await).await,
-        DaemonRequest::Backup => reply(&mut connection, backup::make(&node.store, &node.peers).await).await,
+        DaemonRequest::Backup => reply(&mut connection, backup::create(&node.store, &node.peers).await).await,
         DaemonRequest::JobExited { job, exit } => {
-            tracing::debug!(job, %exit, "a shim reports that its job ended");
+            tracing::debug!(job, %exit, "a shim reports that its job exited");
             reply(&mut connection, Ok(())).await
         }
     }
@@ -227,7 +229,7 @@ fn reply<T: Serialize>(
 }
 
 fn status(node: &Node) -> Result<DaemonStatus, ApiError> {
-    let prefix = node.store.cluster().map(|cluster| cluster.record().prefixes_in_words());
+    let prefix = node.store.cluster().map(|cluster| cluster.record().format_prefixes());
     Ok(DaemonStatus {
         node: node.name.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
@@ -241,15 +243,15 @@ fn status(node: &Node) -> Result<DaemonStatus, ApiError> {
 
 /// Handles [`DaemonRequest::Sockets`], which clients of release 0.1.0 send.
 async fn sockets(node: &Arc<Node>, selector: &str) -> Result<SocketListing, ApiError> {
-    let question = serde_json::to_value(ShimRequest::Sockets).map_err(ApiError::internal)?;
-    let JobAnswer { job, node, answer } = query::ask(node, selector, question).await?;
-    Ok(SocketListing { job, node, sockets: serde_json::from_value(answer).map_err(ApiError::internal)? })
+    let query = serde_json::to_value(ShimRequest::Sockets).map_err(ApiError::internal)?;
+    let JobResponse { job, node, answer: response } = query::forward(node, selector, query).await?;
+    Ok(SocketListing { job, node, sockets: serde_json::from_value(response).map_err(ApiError::internal)? })
 }
 
 async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
     let found = locate::find(node, selector).await?;
     if found.node == IN_FILE {
-        return checkpoints::give_up(&node.store, &node.job_cache, &found.id).await;
+        return checkpoints::release(&node.store, &node.job_cache, &found.id).await;
     }
     if found.ended
         && let (Ok(cluster), Ok(id)) = (node.store.cluster(), found.id.parse())
@@ -261,7 +263,7 @@ async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
         return supervise::remove_ended(&node.jobs, &found.id);
     }
     let owner = node.members.find(&found.node).await?;
-    Ok(node.peers.ask(owner.peer, &PeerRequest::Remove { id: found.id }).await?)
+    Ok(node.peers.request(owner.peer, &PeerRequest::Remove { id: found.id }).await?)
 }
 
 async fn logs(
@@ -273,10 +275,10 @@ async fn logs(
     let found = locate::find(node, selector).await?;
     let from_offset = match tail {
         None => 0,
-        Some(lines) if found.node == node.name => attach::tail_offset(&*locate::here(&node.jobs, &found.id)?, lines)?,
+        Some(lines) if found.node == node.name => attach::tail_offset(&*locate::local(&node.jobs, &found.id)?, lines)?,
         Some(lines) => {
             let owner = node.members.find(&found.node).await?;
-            node.peers.ask(owner.peer, &PeerRequest::TailOffset { id: found.id.clone(), lines }).await?
+            node.peers.request(owner.peer, &PeerRequest::TailOffset { id: found.id.clone(), lines }).await?
         }
     };
     let id = found.id.clone();
@@ -290,7 +292,8 @@ async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError
         inspect_view(&node.jobs, &found.id).await
     } else {
         let owner = node.members.find(&found.node).await?;
-        let asked = node.peers.ask::<JobInspection>(owner.peer, &PeerRequest::Inspect { id: found.id.clone() }).await;
+        let asked =
+            node.peers.request::<JobInspection>(owner.peer, &PeerRequest::Inspect { id: found.id.clone() }).await;
         asked.map(|inspection| inspection.job).map_err(ApiError::from)
     };
     match (view, known) {
@@ -302,7 +305,7 @@ async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError
 }
 
 async fn inspect_view(jobs: &Registry, id: &str) -> Result<JobView, ApiError> {
-    locate::here(jobs, id)?.view().await.ok_or_else(|| locate::not_found(id))
+    locate::local(jobs, id)?.view().await.ok_or_else(|| locate::not_found(id))
 }
 
 /// Responds with the job's description, then streams its output until the job exits or the client disconnects.

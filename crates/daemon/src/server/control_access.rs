@@ -3,7 +3,7 @@
 use std::io;
 
 use api::{ApiError, ErrorKind};
-use sys::proc::{Place, Proc};
+use sys::proc::{Proc, Task};
 use tokio::net::UnixStream;
 
 use crate::machine::shim_of;
@@ -28,12 +28,12 @@ pub fn refuse(stream: &UnixStream) -> Result<(), ApiError> {
 
 /// Whether a process descends from a shim. A shim itself doesn't: its parent is a daemon or init.
 fn is_of_a_job(proc: &Proc, process: u32) -> io::Result<bool> {
-    let mut parent = proc.stat(Place::Process(process))?.parent;
+    let mut parent = proc.stat(Task::Process(process))?.parent;
     while parent > 1 {
-        if shim_of(&proc.read(Place::Process(parent), "cmdline")?).is_some() {
+        if shim_of(&proc.read(Task::Process(parent), "cmdline")?).is_some() {
             return Ok(true);
         }
-        parent = proc.stat(Place::Process(parent))?.parent;
+        parent = proc.stat(Task::Process(parent))?.parent;
     }
     Ok(false)
 }

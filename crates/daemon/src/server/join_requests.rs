@@ -26,14 +26,17 @@ pub async fn serve(node: &Arc<Node>, mut stream: PeerStream) -> io::Result<Optio
     match protocol::read_within::<PeerRequest>(&mut stream, HELLO_MAX).await? {
         None => Ok(None),
         Some(PeerRequest::Certify(request)) => {
-            let answer = issue::answer(node, &request).await;
-            let refusal = answer.as_ref().err().map(|error| format!("node {}: {}", request.node, error.message));
-            protocol::write(&mut stream, &Reply::from(answer)).await?;
+            let response = issue::handle(node, &request).await;
+            let refusal = response.as_ref().err().map(|error| format!("node {}: {}", request.node, error.message));
+            protocol::write(&mut stream, &Reply::from(response)).await?;
             Ok(refusal)
         }
         Some(PeerRequest::Released { key, jobs }) => {
-            protocol::write(&mut stream, &Reply::from(reassigned_addresses::answer(&node.store, &key, jobs).await))
-                .await?;
+            protocol::write(
+                &mut stream,
+                &Reply::from(reassigned_addresses::released_jobs(&node.store, &key, jobs).await),
+            )
+            .await?;
             Ok(None)
         }
         Some(_) => refuse(&node.store, &mut stream, &hello).await.map(Some),

@@ -1,4 +1,12 @@
-//! Server.
+//! The daemon's two listening sockets.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`control`] | the control socket, for the `migd` command and the shims |
+//! | [`control_access`] | restricts the control socket to root outside jobs |
+//! | [`peer_port`] | the TCP port for other daemons |
+//! | [`connection_limits`] | limits the connections on the peer port |
+//! | [`join_requests`] | serves machines that have no certificate yet |
 
 pub mod connection_limits;
 pub mod control;

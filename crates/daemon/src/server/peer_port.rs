@@ -8,14 +8,14 @@ use std::time::Duration;
 use api::{
     ApiError, ErrorKind, MigrationEvent, MigrationOptions, NodeAddress, Reply, RunRequest, ShimRequest, StorageRequest,
 };
-use cluster_addr::directory::DirectoryError;
+use cluster_addr::store::StoreError;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::connection_limits::{Admission, Ticket};
+use super::connection_limits::{ConnectionLimits, Ticket};
 use super::join_requests;
 use crate::doctor::cluster;
 use crate::jobs::registry::Registry;
@@ -24,24 +24,24 @@ use crate::membership::{foreign_jobs, heartbeat, key_sync};
 use crate::migration::source::{self, Destination};
 use crate::migration::{checkpoint_link, checkpoints, preflight, relay, resolve, rollback, target};
 use crate::node::Node;
-use crate::peer::client::{in_words, other_cluster, set_options};
+use crate::peer::client::{describe_error, other_cluster, set_options};
 use crate::peer::protocol::{
-    self, DirectoryRequest, Door, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest, REQUEST_MAX, REVISION, Welcome,
+    self, EtcdEndpoint, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest, REQUEST_MAX, REVISION, StoreRequest, Welcome,
 };
-use crate::peer::{Acceptance, PeerStream};
+use crate::peer::{PeerStream, TlsMode};
 use crate::pki::issue;
 use crate::storage::attach::{fetch, for_restore};
 use crate::storage::{commands, receive};
-use crate::store::client::{self, Place};
+use crate::store::client::{self, Backend};
 use crate::store::handle::Store;
 use crate::store::{migrate, replicas};
 
 /// How long a peer may take to identify itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a watcher of the store may stall before it is disconnected.
-const WATCHER_PAUSE: Duration = Duration::from_secs(30);
+const WATCHER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after accept(2) fails, for example because no file descriptors are left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The first byte of a TLS connection (a handshake record). An unencrypted hello begins with 0, the high byte of its
 /// length.
 const TLS_HANDSHAKE: u8 = 22;
@@ -67,37 +67,37 @@ enum Caller {
     /// A machine that has no certificate, over an encrypted connection.
     Newcomer(PeerStream),
     /// The peer closed the connection without identifying itself.
-    Nobody,
+    Absent,
 }
 
 /// Accepts and serves connections. Never returns.
 pub async fn serve(node: Arc<Node>, listener: TcpListener) {
-    let admission = Arc::new(Admission::default());
+    let limits = Arc::new(ConnectionLimits::default());
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
-                let Some(ticket) = admission.enter(from.ip()) else {
-                    admission.note_refusal(from.ip(), "a connection limit is reached");
+                let Some(ticket) = limits.enter(from.ip()) else {
+                    limits.log_refusal(from.ip(), "a connection limit is reached");
                     continue;
                 };
-                let (node, admission) = (Arc::clone(&node), Arc::clone(&admission));
+                let (node, limits) = (Arc::clone(&node), Arc::clone(&limits));
                 tokio::spawn(async move {
-                    match converse(&node, stream, ticket).await {
+                    match serve_connection(&node, stream, ticket).await {
                         Ok(()) => {}
-                        Err(Ended::Refused(reason)) => admission.note_refusal(from.ip(), &reason),
+                        Err(Ended::Refused(reason)) => limits.log_refusal(from.ip(), &reason),
                         Err(Ended::Broken(error)) => tracing::debug!(%from, %error, "a peer connection broke"),
                     }
                 });
             }
             Err(error) => {
                 tracing::warn!(%error, "can't accept a peer connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-async fn converse(node: &Arc<Node>, socket: TcpStream, mut ticket: Ticket) -> Result<(), Ended> {
+async fn serve_connection(node: &Arc<Node>, socket: TcpStream, mut ticket: Ticket) -> Result<(), Ended> {
     set_options(&socket)?;
     let late = |_| Ended::Refused(format!("it did not identify itself within {} s", HELLO_TIMEOUT.as_secs()));
     let (stream, hello) = match timeout(HELLO_TIMEOUT, identify(node, socket)).await.map_err(late)?? {
@@ -105,9 +105,9 @@ async fn converse(node: &Arc<Node>, socket: TcpStream, mut ticket: Ticket) -> Re
         Caller::Newcomer(stream) => {
             return join_requests::serve(node, stream).await?.map_or(Ok(()), |reason| Err(Ended::Refused(reason)));
         }
-        Caller::Nobody => return Ok(()),
+        Caller::Absent => return Ok(()),
     };
-    ticket.note_known();
+    ticket.mark_identified();
     let Some(subject) = stream.subject() else { return Ok(serve_requests(node, stream, &hello).await?) };
     // An expelled node must lose its connections, whatever they are used for at that moment.
     let socket = stream.socket().as_fd().try_clone_to_owned()?;
@@ -128,7 +128,7 @@ async fn converse(node: &Arc<Node>, socket: TcpStream, mut ticket: Ticket) -> Re
 async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> {
     let mut first = [0];
     if socket.peek(&mut first).await? == 0 {
-        return Ok(Caller::Nobody);
+        return Ok(Caller::Absent);
     }
     let trust = &node.peers.trust;
     let mut stream = match (first == [TLS_HANDSHAKE], trust.credentials()) {
@@ -136,7 +136,7 @@ async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> 
         (true, None) => return Err(Ended::Refused("it has a certificate, and this node has none".into())),
         (true, Some(credentials)) => {
             let accepted = TlsAcceptor::from(credentials.server_config()).accept(socket).await;
-            let stream = accepted.map_err(|error| Ended::Refused(in_words(&error)))?;
+            let stream = accepted.map_err(|error| Ended::Refused(describe_error(&error)))?;
             PeerStream::Server(Box::new(stream))
         }
     };
@@ -145,12 +145,12 @@ async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> 
         return Ok(Caller::Newcomer(stream));
     }
     if let Some(subject) = &subject
-        && !key_sync::knows(&node.store, &node.peers, subject).await
+        && !key_sync::is_registered(&node.store, &node.peers, subject).await
     {
         return Err(Ended::Refused(format!("this key is not registered for node {}", subject.node)));
     }
-    let Some(hello) = protocol::read_within::<Hello>(&mut stream, HELLO_MAX).await? else { return Ok(Caller::Nobody) };
-    if !stream.is_encrypted() && trust.acceptance() == Acceptance::Secured {
+    let Some(hello) = protocol::read_within::<Hello>(&mut stream, HELLO_MAX).await? else { return Ok(Caller::Absent) };
+    if !stream.is_encrypted() && trust.tls_mode() == TlsMode::Secured {
         return Err(Ended::Refused(join_requests::refuse(&node.store, &mut stream, &hello).await?));
     }
     let welcome = match &subject {
@@ -176,19 +176,19 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
     let certified = stream.subject().map(|subject| subject.node);
     while let Some(request) = protocol::read_within::<PeerRequest>(&mut stream, REQUEST_MAX).await? {
         tracing::trace!(from = hello.node, ?request, "peer");
-        if !stream.is_encrypted() && node.peers.trust.acceptance() == Acceptance::Secured {
+        if !stream.is_encrypted() && node.peers.trust.tls_mode() == TlsMode::Secured {
             // The cluster was secured since the hello.
             return Ok(());
         }
         // At the hello this node may not have known its cluster.
-        let is_directory = matches!(
+        let is_store_request = matches!(
             request,
-            PeerRequest::Directory(_)
-                | PeerRequest::SharedDirectory(_)
+            PeerRequest::Store(_)
+                | PeerRequest::ReplicatedStore(_)
                 | PeerRequest::Watch { .. }
-                | PeerRequest::SharedWatch { .. }
+                | PeerRequest::ReplicatedWatch { .. }
         );
-        if is_directory && let Err(error) = refuse_other(&node.store, &node.name, hello) {
+        if is_store_request && let Err(error) = refuse_other(&node.store, &node.name, hello) {
             protocol::write(&mut stream, &Err::<(), _>(error)).await?;
             continue;
         }
@@ -200,7 +200,7 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             continue;
         }
         // The etcd members must reach each other before any node can join.
-        let is_early = matches!(request, PeerRequest::Ping | PeerRequest::Replica { door: Door::Members });
+        let is_early = matches!(request, PeerRequest::Ping | PeerRequest::Replica { endpoint: EtcdEndpoint::Members });
         if certified.is_some() && node.store.cluster_id().is_none() && !is_early {
             // This node doesn't know yet which nodes were expelled while it was down.
             let message = format!("node {} has not joined its cluster yet", node.name);
@@ -208,9 +208,9 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             continue;
         }
         match request {
-            PeerRequest::Replica { door } => return node.store.etcd_member().serve(stream, door).await,
+            PeerRequest::Replica { endpoint } => return node.store.etcd_member().serve(stream, endpoint).await,
             PeerRequest::Watch { prefix, after } => return watch(node, stream, false, &prefix, after).await,
-            PeerRequest::SharedWatch { prefix, after } => return watch(node, stream, true, &prefix, after).await,
+            PeerRequest::ReplicatedWatch { prefix, after } => return watch(node, stream, true, &prefix, after).await,
             PeerRequest::Attach { id, from_offset, follow, tail, input } => {
                 let request = attach::Request { id, from_offset, follow, tail, input };
                 return serve_attach(&node.jobs, stream, request).await;
@@ -225,8 +225,8 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             PeerRequest::Migrate { id, node: to, options } => {
                 return serve_move(node, stream, &id, &to, &options).await;
             }
-            PeerRequest::Line { id, from, epoch } => {
-                return relay::serve_line(&node.jobs, &node.peers, stream, &id, from, epoch).await;
+            PeerRequest::Relay { id, from, epoch } => {
+                return relay::serve_relay(&node.jobs, &node.peers, stream, &id, from, epoch).await;
             }
             PeerRequest::Checkpoint { id, to, ticket } => {
                 return serve_checkpoint(node, stream, &id, to, ticket).await;
@@ -238,7 +238,7 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             PeerRequest::Storage(arriving) => return receive::take(node, stream, arriving).await,
             PeerRequest::File { ticket } => return checkpoint_link::take(&node.migrations, stream, ticket).await,
             PeerRequest::MoveOffer(offer) => return target::take(node, stream, *offer).await,
-            other => answer(node, &mut stream, other).await?,
+            other => handle(node, &mut stream, other).await?,
         }
     }
     Ok(())
@@ -251,7 +251,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         PeerRequest::MoveOffer(offer) if offer.source.name == certified && offer.record.is_in_file() => return Ok(()),
         PeerRequest::MoveOffer(offer) if offer.source.name == certified => &offer.record.owner.node,
         PeerRequest::MoveOffer(offer) => &offer.source.name,
-        PeerRequest::Line { from, .. }
+        PeerRequest::Relay { from, .. }
         | PeerRequest::SendVolume { to: from, .. }
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
@@ -265,11 +265,11 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
 }
 
 /// Refuses to serve the store to a node of another cluster, for example after this node was reinstalled.
-fn refuse_other(store: &Store, node_name: &str, hello: &Hello) -> Result<(), DirectoryError> {
+fn refuse_other(store: &Store, node_name: &str, hello: &Hello) -> Result<(), StoreError> {
     match (store.cluster_id(), &hello.cluster) {
-        (None, _) => Err(DirectoryError::Unreachable(format!("node {} has not joined its cluster yet", node_name))),
+        (None, _) => Err(StoreError::Unreachable(format!("node {} has not joined its cluster yet", node_name))),
         (Some(own), Some(theirs)) if own != *theirs => {
-            Err(DirectoryError::Unreachable(other_cluster(node_name, &own, &hello.node, theirs).to_string()))
+            Err(StoreError::Unreachable(other_cluster(node_name, &own, &hello.node, theirs).to_string()))
         }
         _ => Ok(()),
     }
@@ -297,7 +297,7 @@ fn greet(node: &Node, hello: &Hello) -> Result<Welcome, ApiError> {
         node: node.name.clone(),
         directory: node.store.server_address(),
         etcd: match node.store.backend() {
-            Some(Place::Etcd(etcd)) => Some(etcd.place().clone()),
+            Some(Backend::Etcd(etcd)) => Some(etcd.location().clone()),
             _ => None,
         },
     })
@@ -308,20 +308,20 @@ fn reply<T: Serialize>(stream: &mut PeerStream, result: Result<T, ApiError>) -> 
 }
 
 /// Forwards a request to the shim of a local job.
-async fn ask(jobs: &Registry, id: &str, question: &impl Serialize) -> Result<serde_json::Value, ApiError> {
-    locate::here(jobs, id)?.ask(question).await
+async fn query_shim(jobs: &Registry, id: &str, query: &impl Serialize) -> Result<serde_json::Value, ApiError> {
+    locate::local(jobs, id)?.request(query).await
 }
 
 /// Handles a request that leaves the connection reusable.
-async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
+async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
     match request {
         PeerRequest::Ping => reply(stream, Ok(heartbeat::pong(node))).await,
-        PeerRequest::Directory(request) => answer_for_directory(&node.store, &node.name, stream, false, request).await,
-        PeerRequest::SharedDirectory(request) => {
-            answer_for_directory(&node.store, &node.name, stream, true, request).await
+        PeerRequest::Store(request) => handle_store_request(&node.store, &node.name, stream, false, request).await,
+        PeerRequest::ReplicatedStore(request) => {
+            handle_store_request(&node.store, &node.name, stream, true, request).await
         }
-        PeerRequest::Certify(request) => reply(stream, issue::answer(node, &request).await).await,
-        PeerRequest::MigrateDirectory { to } => reply(stream, migrate::migrate_here(node, &to).await).await,
+        PeerRequest::Certify(request) => reply(stream, issue::handle(node, &request).await).await,
+        PeerRequest::MigrateStore { to } => reply(stream, migrate::migrate_here(node, &to).await).await,
         PeerRequest::Run(mut request) => {
             // Another node has chosen this one.
             request.node = None;
@@ -332,7 +332,7 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         }
         PeerRequest::CheckMigration { id, node: to, options } => {
             let checked = async {
-                preflight::dry_run(node, &locate::Located::of_local(&*locate::here(&node.jobs, &id)?), &to, &options)
+                preflight::dry_run(node, &locate::Located::of_local(&*locate::local(&node.jobs, &id)?), &to, &options)
                     .await
             };
             reply(stream, checked.await).await
@@ -340,7 +340,7 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         PeerRequest::Admit(offer, needs) => reply(stream, target::admit(node, &offer, needs.into_vec()).await).await,
         PeerRequest::SendVolume { id, to } => reply(stream, fetch::send(node, &id, &to).await).await,
         PeerRequest::Copies { volumes, deletion } => {
-            reply(stream, commands::answer_here(node, volumes, deletion).await).await
+            reply(stream, commands::handle_locally(node, volumes, deletion).await).await
         }
         PeerRequest::CheckpointStorage { id } => {
             reply(stream, checkpoints::snapshot_here(&node.jobs, &node.name, &id)).await
@@ -350,46 +350,48 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         }
         PeerRequest::LocalJobs => reply(stream, Ok(locate::local_views(&node.jobs).await)).await,
         PeerRequest::Inspect { id } => reply(stream, query::inspect_here(node, &id).await).await,
-        PeerRequest::Sockets { id } => reply(stream, ask(&node.jobs, &id, &ShimRequest::Sockets).await).await,
-        PeerRequest::Ask { id, question } => reply(stream, ask(&node.jobs, &id, &question).await).await,
+        PeerRequest::Sockets { id } => reply(stream, query_shim(&node.jobs, &id, &ShimRequest::Sockets).await).await,
+        PeerRequest::Ask { id, question: query } => reply(stream, query_shim(&node.jobs, &id, &query).await).await,
         PeerRequest::Begun { id, epoch } => reply(stream, Ok(rollback::has_begun(&node.jobs, &id, epoch))).await,
         PeerRequest::Withdraw { id, epoch } => {
             reply(stream, rollback::withdraw(&node.jobs, &id, epoch).map_err(ApiError::internal)).await
         }
         PeerRequest::ResolveMove { id, gone } => {
-            let result = match locate::here(&node.jobs, &id) {
+            let result = match locate::local(&node.jobs, &id) {
                 Ok(job) => resolve::resolve_here(node, &job, gone.as_deref()).await,
                 Err(error) => Err(error),
             };
             reply(stream, result).await
         }
-        PeerRequest::Authority => {
-            let asker = stream.subject();
-            reply(stream, replicas::authority(&node.store, &node.peers, asker).await).await
+        PeerRequest::CaKey => {
+            let requester = stream.subject();
+            reply(stream, replicas::ca_key_file(&node.store, &node.peers, requester).await).await
         }
         PeerRequest::Released { key, jobs } => {
-            reply(stream, reassigned_addresses::answer(&node.store, &key, jobs).await).await
+            reply(stream, reassigned_addresses::released_jobs(&node.store, &key, jobs).await).await
         }
         PeerRequest::Doctor => reply(stream, Ok(cluster::examine(node).await)).await,
-        PeerRequest::Compare { from, padding } => reply(stream, Ok(cluster::traits(node, from, padding).await)).await,
+        PeerRequest::Compare { from, padding } => {
+            reply(stream, Ok(cluster::properties(node, from, padding).await)).await
+        }
         PeerRequest::Kill { id, signal } => {
-            let result = match locate::here(&node.jobs, &id) {
-                Ok(job) => signals::kill_here(node, &job, signal).await,
+            let result = match locate::local(&node.jobs, &id) {
+                Ok(job) => signals::kill_local(node, &job, signal).await,
                 Err(error) => Err(error),
             };
             reply(stream, result).await
         }
         PeerRequest::Remove { id } => reply(stream, supervise::remove_ended(&node.jobs, &id)).await,
         PeerRequest::TailOffset { id, lines } => {
-            let result = locate::here(&node.jobs, &id).and_then(|job| attach::tail_offset(&job, lines));
+            let result = locate::local(&node.jobs, &id).and_then(|job| attach::tail_offset(&job, lines));
             reply(stream, result).await
         }
         PeerRequest::Watch { .. }
-        | PeerRequest::SharedWatch { .. }
+        | PeerRequest::ReplicatedWatch { .. }
         | PeerRequest::Attach { .. }
         | PeerRequest::Capture { .. }
         | PeerRequest::Move { .. }
-        | PeerRequest::Line { .. }
+        | PeerRequest::Relay { .. }
         | PeerRequest::Replica { .. }
         | PeerRequest::Checkpoint { .. }
         | PeerRequest::MoveWithFiles { .. }
@@ -401,45 +403,45 @@ async fn answer(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
     }
 }
 
-async fn answer_for_directory(
+async fn handle_store_request(
     store: &Store,
     node_name: &str,
     stream: &mut PeerStream,
-    is_shared: bool,
-    request: DirectoryRequest,
+    is_replicated: bool,
+    request: StoreRequest,
 ) -> io::Result<()> {
-    let answer = match store.served_backend(is_shared) {
-        Some(engine) => client::serve(&*engine, stream.subject(), request).await,
+    let response = match store.served_backend(is_replicated) {
+        Some(backend) => client::serve(&*backend, stream.subject(), request).await,
         None => Err(not_served(store, node_name)),
     };
-    protocol::write(stream, &answer).await
+    protocol::write(stream, &response).await
 }
 
-fn not_served(store: &Store, node_name: &str) -> DirectoryError {
+fn not_served(store: &Store, node_name: &str) -> StoreError {
     match store.backend() {
-        Some(Place::Etcd(etcd)) => DirectoryError::Moved(etcd.place().to_string()),
-        _ => DirectoryError::Unreachable(format!("node {} doesn't serve the cluster store", node_name)),
+        Some(Backend::Etcd(etcd)) => StoreError::Moved(etcd.location().to_string()),
+        _ => StoreError::Unreachable(format!("node {} doesn't serve the cluster store", node_name)),
     }
 }
 
-async fn watch(node: &Node, mut stream: PeerStream, is_shared: bool, prefix: &str, after: u64) -> io::Result<()> {
-    let watch = match node.store.served_backend(is_shared) {
-        Some(engine) => engine.watch(prefix, after).await,
+async fn watch(node: &Node, mut stream: PeerStream, is_replicated: bool, prefix: &str, after: u64) -> io::Result<()> {
+    let watch = match node.store.served_backend(is_replicated) {
+        Some(backend) => backend.watch(prefix, after).await,
         None => Err(not_served(&node.store, &node.name)),
     };
     let mut watch = match watch {
         Ok(watch) => watch,
         Err(error) => return protocol::write(&mut stream, &Err::<(), _>(error)).await,
     };
-    protocol::write(&mut stream, &Ok::<(), DirectoryError>(())).await?;
-    let is_clear = !stream.is_encrypted();
+    protocol::write(&mut stream, &Ok::<(), StoreError>(())).await?;
+    let is_unencrypted = !stream.is_encrypted();
     let (mut read_half, mut write_half) = tokio::io::split(stream);
     loop {
         tokio::select! {
-            () = node.peers.trust.wait_until_closed(), if is_clear => return Ok(()),
+            () = node.peers.trust.wait_until_secured(), if is_unencrypted => return Ok(()),
             change = watch.next() => match change {
                 // Changes queue up for a stalled watcher. After the timeout it has to start a new watch.
-                Some(change) => timeout(WATCHER_PAUSE, protocol::write(&mut write_half, &change)).await??,
+                Some(change) => timeout(WATCHER_TIMEOUT, protocol::write(&mut write_half, &change)).await??,
                 None => return Ok(()),
             },
             // The other side sends nothing more; this notices when it disconnects.
@@ -449,7 +451,7 @@ async fn watch(node: &Node, mut stream: PeerStream, is_shared: bool, prefix: &st
 }
 
 async fn serve_attach(jobs: &Registry, mut stream: PeerStream, request: attach::Request) -> io::Result<()> {
-    match locate::here(jobs, &request.id) {
+    match locate::local(jobs, &request.id) {
         Ok(job) => {
             reply(&mut stream, Ok(())).await?;
             attach::serve_peer(stream, attach::local(job, request)).await
@@ -459,7 +461,7 @@ async fn serve_attach(jobs: &Registry, mut stream: PeerStream, request: attach::
 }
 
 async fn serve_capture(jobs: &Registry, mut stream: PeerStream, request: capture::Request) -> io::Result<()> {
-    let job = match locate::here(jobs, &request.id) {
+    let job = match locate::local(jobs, &request.id) {
         Ok(job) => job,
         Err(error) => return reply::<()>(&mut stream, Err(error)).await,
     };
@@ -479,7 +481,7 @@ async fn serve_move(
     options: &MigrationOptions,
 ) -> io::Result<()> {
     let begin = async {
-        let job = locate::here(&node.jobs, id)?;
+        let job = locate::local(&node.jobs, id)?;
         let found = locate::Located::of_local(&job);
         upgrade_shim::begin(node, &found, to, options).await
     };
@@ -493,7 +495,7 @@ async fn serve_checkpoint(
     to: NodeAddress,
     ticket: u64,
 ) -> io::Result<()> {
-    let begun = match locate::here(&node.jobs, id) {
+    let begun = match locate::local(&node.jobs, id) {
         Ok(job) => source::depart(node, &job, Destination::File { at: to, ticket }).await,
         Err(error) => Err(error),
     };

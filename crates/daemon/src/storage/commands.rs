@@ -21,7 +21,7 @@ const PREFIX_MIN: usize = 4;
 ///
 /// # Errors
 /// If the store doesn't respond, or as the request says.
-pub async fn answer(node: &Arc<Node>, request: VolumeRequest) -> Result<VolumeList, ApiError> {
+pub async fn handle(node: &Arc<Node>, request: VolumeRequest) -> Result<VolumeList, ApiError> {
     match request {
         VolumeRequest::List { volume } => survey(node, select(&node.store, volume.as_deref()).await?, None).await,
         VolumeRequest::Create { name, size_bytes } => {
@@ -40,7 +40,7 @@ pub async fn answer(node: &Arc<Node>, request: VolumeRequest) -> Result<VolumeLi
 ///
 /// # Errors
 /// If the store doesn't respond before a deletion.
-pub async fn answer_here(
+pub async fn handle_locally(
     node: &Arc<Node>,
     volumes: Vec<VolumeRecord>,
     deletion: Option<Deletion>,
@@ -135,7 +135,7 @@ async fn survey(
         let (node, volumes) = (Arc::clone(node), records.clone());
         asked.spawn(async move {
             let copies = match member.record.name == node.name {
-                true => answer_here(&node, volumes, deletion).await,
+                true => handle_locally(&node, volumes, deletion).await,
                 false => ask(&node.peers, member.record.peer, PeerRequest::Copies { volumes, deletion }).await,
             };
             (member.record.name, copies)
@@ -167,7 +167,7 @@ async fn ask(
     if peers.revision(peer).await? < STORAGE {
         return Ok(Vec::new());
     }
-    Ok(peers.ask_patiently(peer, &request).await?)
+    Ok(peers.request_without_timeout(peer, &request).await?)
 }
 
 fn view(record: &VolumeRecord, job: Option<String>) -> VolumeView {

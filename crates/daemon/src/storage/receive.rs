@@ -31,7 +31,7 @@ pub async fn take(node: &Arc<Node>, stream: PeerStream, arriving: Arriving) -> i
     if let Some(job) = arriving.job.as_deref().filter(|_| arriving.needs_files_closed) {
         let deadline = Instant::now() + REMAINS_TIMEOUT;
         let is_leaving = || {
-            node.jobs.get(job).is_some_and(|job| !matches!(job.standing().phase, Phase::Home { .. } | Phase::Ended(_)))
+            node.jobs.get(job).is_some_and(|job| !matches!(job.status().phase, Phase::Home { .. } | Phase::Ended(_)))
         };
         while (is_leaving() || node.migrations.transfers().is_busy_with(job)) && Instant::now() < deadline {
             tokio::time::sleep(REMAINS_STEP).await;
@@ -75,8 +75,8 @@ async fn has_stayed_at_source(node: &Node, arriving: &Arriving) -> bool {
     if let Some(job) = node.jobs.get(id) {
         let is_decided =
             |phase: &Phase| !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Unstarted | Phase::Unclear);
-        let standing = job.wait(OUTCOME_TIMEOUT, is_decided).await;
-        if !standing.is_some_and(|standing| matches!(standing.phase, Phase::Failed(_))) {
+        let status = job.wait(OUTCOME_TIMEOUT, is_decided).await;
+        if !status.is_some_and(|status| matches!(status.phase, Phase::Failed(_))) {
             return false;
         }
     }

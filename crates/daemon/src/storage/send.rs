@@ -19,7 +19,7 @@ use crate::migration::shim_link::Link;
 use crate::migration::state::Migrations;
 use crate::node::Node;
 use crate::peer::Peers;
-use crate::peer::client::gone;
+use crate::peer::client::wait_until_dead;
 use crate::peer::protocol::{Arriving, PeerRequest};
 
 /// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
@@ -48,7 +48,7 @@ impl Departure {
         let (link, socket) = open(&node.peers, target, &PeerRequest::Storage(arriving)).await?;
         let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
         let watchdog = tokio::spawn(async move {
-            gone(&watched).await;
+            wait_until_dead(&watched).await;
             let _ = TcpStream::from(watched).shutdown(Shutdown::Both);
         });
         let planner = Planner::new(Transfer::new(link, &node.storage), &node.storage, job, storage);
@@ -121,7 +121,7 @@ pub async fn open(
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", target.name))
     };
     let mut connection = peers.connect(target.peer).await?;
-    Result::from(connection.exchange_with_patience::<Reply<()>>(request).await.map_err(broken)?)?;
+    Result::from(connection.exchange_without_timeout::<Reply<()>>(request).await.map_err(broken)?)?;
     let (socket, key) = Link::of(&connection.stream).map_err(broken)?.into_parts();
     drop(connection);
     socket.set_nonblocking(false).map_err(broken)?;

@@ -22,13 +22,13 @@ impl Transfers {
         self.planners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that a job has left, until [`Transfers::forget_remains`].
-    pub fn note_remains(&self, job: &str) {
+    /// Records that a job has left, until [`Transfers::remove_leftover`].
+    pub fn add_leftover(&self, job: &str) {
         self.remains().push(job.to_owned());
     }
 
     /// Records that the shim of a job that has left has exited.
-    pub fn forget_remains(&self, job: &str) {
+    pub fn remove_leftover(&self, job: &str) {
         let mut remains = self.remains();
         if let Some(index) = remains.iter().position(|id| id == job) {
             remains.swap_remove(index);

@@ -7,31 +7,33 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use api::{ApiError, BACKUP_FORMAT, Backup, BackupRecord, StatePaths, unix_ms};
-use cluster_addr::directory::Directory;
+use api::{ApiError, BACKUP_FORMAT, Backup, BackupRecord, unix_ms};
 use cluster_addr::records::{CLUSTER_KEY, decode};
+use cluster_addr::store::ClusterStore;
 use cluster_addr::{ClusterRecord, Embedded};
-use identity::authority::{self, Authority};
+use host::paths::StatePaths;
+use identity::ca::{self, CertificateAuthority};
 use identity::credentials::write_private;
 use identity::issued_tokens::{self, IssuedTokens};
 
-use super::client::Place;
+use super::client::Backend;
 use super::handle::Store;
 use super::{keys, migrate, restore, restore_record};
 use crate::membership::cluster_file::{self, ClusterFile};
 use crate::peer::Peers;
-use crate::peer::trust::FOLDER;
+use crate::peer::trust::IDENTITY_DIR;
 use crate::{configuration, state_dir};
 
 /// Makes a backup of the store.
 ///
 /// # Errors
 /// If the store is unreachable and this node has no replica.
-pub async fn make(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
+pub async fn create(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
     let (listing, is_outdated) = match (store.client().list("").await, store.backend()) {
         (Ok(listing), _) => (listing, false),
         // The quorum is lost, perhaps permanently: read the local replica.
-        (Err(error), Some(Place::Etcd(etcd))) if store.etcd_member().runs() => match etcd.list_of_one("").await {
+        (Err(error), Some(Backend::Etcd(etcd))) if store.etcd_member().runs() => match etcd.list_serializable("").await
+        {
             Ok(listing) => (listing, true),
             Err(_) => return Err(store.report_error(error.into())),
         },
@@ -51,7 +53,7 @@ pub async fn make(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
         cluster: cluster.id,
         made_ms: unix_ms(),
         is_outdated,
-        authority: fs::read_to_string(peers.trust.folder().join(authority::FILE)).ok(),
+        authority: fs::read_to_string(peers.trust.dir().join(ca::FILE)).ok(),
         records,
     })
 }
@@ -85,27 +87,27 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
     migrate::write_all(&directory, &records).await?;
     drop(directory);
 
-    let folder = state.join(FOLDER);
+    let dir = state.join(IDENTITY_DIR);
     if let Some(text) = &backup.authority
-        && Authority::load(&folder)?.is_none()
+        && CertificateAuthority::load(&dir)?.is_none()
     {
-        write_private(&folder, authority::FILE, text.as_bytes())?;
+        write_private(&dir, ca::FILE, text.as_bytes())?;
     }
     let tokens = backup.records.iter().find(|record| record.key == keys::TOKENS);
     if let Some(tokens) = tokens.and_then(|record| IssuedTokens::from_text(&record.value).ok()) {
-        write_private(&folder, issued_tokens::FILE, &tokens.to_text())?;
+        write_private(&dir, issued_tokens::FILE, &tokens.to_text())?;
     }
     let mut choice = vec!["create = true".to_owned()];
-    if Authority::load(&folder)?.is_some() {
+    if CertificateAuthority::load(&dir)?.is_some() {
         choice.push("secured = true".into());
     }
     configuration::write_bootstrap_file(state, &choice)?;
-    if paths.directory().exists() {
+    if paths.store_file().exists() {
         let former = restore::former(&paths);
         let _ = fs::remove_file(&former);
-        fs::hard_link(paths.directory(), former)?;
+        fs::hard_link(paths.store_file(), former)?;
     }
-    fs::rename(&new, paths.directory())?;
+    fs::rename(&new, paths.store_file())?;
     for left in [state.join(cluster_file::FILE), paths.replica()] {
         let removed = if left.is_dir() { fs::remove_dir_all(&left) } else { fs::remove_file(&left) };
         match removed {

@@ -1,5 +1,5 @@
 //! Clients of the cluster store. The store is served by this daemon, by another daemon over a peer connection, or by
-//! etcd. Its backend can change while the daemon runs ([`super::migrate`]), and [`Current`] follows the change.
+//! etcd. Its backend can change while the daemon runs ([`super::migrate`]), and [`StoreClient`] follows the change.
 //!
 //! If the cluster's nodes run etcd themselves ([`super::replicas`]), only those nodes connect to it. Other nodes send
 //! their requests to them, so that their writes are authorized ([`access`]).
@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use cluster_addr::directory::{
-    Change, Directory, DirectoryError, Expect, Listing, Outcome, Reply, Revision, Transaction, Versioned, Watch,
+use cluster_addr::store::etcd::EtcdLocation;
+use cluster_addr::store::{
+    Change, ClusterStore, Expect, Listing, Outcome, Reply, Revision, StoreError, Transaction, Versioned, Watch,
 };
 use cluster_addr::{Embedded, Etcd};
 use identity::Subject;
@@ -18,18 +19,18 @@ use tokio::sync::{mpsc, watch};
 
 use super::etcd_member::EtcdMember;
 use super::{access, membership_access};
-use crate::peer::protocol::{self, DirectoryAnswer, DirectoryReply, DirectoryRequest, PeerRequest};
+use crate::peer::protocol::{self, PeerRequest, StoreReply, StoreRequest, StoreResponse};
 use crate::peer::{PeerError, Peers};
 
 /// How long the store may take to respond before it counts as unreachable.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a read from one replica, after which the next replica is tried.
-const ATTEMPT: Duration = Duration::from_millis(1500);
+const REPLICA_READ_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout of a write to a replica. It is longer, because a write can't be retried on another replica.
-const CHANGE: Duration = Duration::from_secs(4);
+const REPLICA_WRITE_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone)]
-pub enum Place {
+pub enum Backend {
     /// The embedded store of this daemon.
     Local(Arc<Embedded>),
     /// The embedded store of the daemon at this address.
@@ -41,7 +42,7 @@ pub enum Place {
 /// The store's current backend, shared by all tasks of this daemon.
 #[derive(Debug, Default)]
 pub struct Location {
-    place: RwLock<Option<Place>>,
+    place: RwLock<Option<Backend>>,
     /// Whether the backend has changed since the last call of [`Location::take_changed`].
     changed: AtomicBool,
     /// Counts the changes of the backend.
@@ -50,17 +51,17 @@ pub struct Location {
 
 impl Location {
     /// The backend, once it is known.
-    pub fn get(&self) -> Option<Place> {
+    pub fn get(&self) -> Option<Backend> {
         self.place.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Sets the backend without signalling a change, as when this node joins.
-    pub fn set(&self, place: Place) {
+    pub fn set(&self, place: Backend) {
         *self.place.write().unwrap_or_else(PoisonError::into_inner) = Some(place);
     }
 
     /// Sets the backend to which the store was migrated, and signals the change.
-    pub fn change(&self, place: Place) {
+    pub fn change(&self, place: Backend) {
         self.set(place);
         self.changed.store(true, Ordering::SeqCst);
         self.changes.send_modify(|changes| *changes += 1);
@@ -83,51 +84,51 @@ impl Location {
     }
 }
 
-/// A client of the store's current backend. A request that fails with [`DirectoryError::Moved`] is retried at the new
+/// A client of the store's current backend. A request that fails with [`StoreError::Moved`] is retried at the new
 /// backend.
 #[derive(Debug)]
-pub struct Current {
+pub struct StoreClient {
     pub location: Arc<Location>,
     pub peers: Arc<Peers>,
     /// Provides the connections to an etcd cluster that the nodes run.
     pub etcd_member: Arc<EtcdMember>,
 }
 
-impl Current {
-    fn engine(&self) -> Result<Arc<dyn Directory>, DirectoryError> {
+impl StoreClient {
+    fn backend(&self) -> Result<Arc<dyn ClusterStore>, StoreError> {
         match self.location.get() {
-            Some(Place::Local(engine)) => Ok(engine),
-            Some(Place::Remote(server)) => Ok(Arc::new(Remote::new(vec![server], false, &self.peers))),
-            Some(Place::Etcd(etcd)) => match etcd.place().nodes() {
+            Some(Backend::Local(backend)) => Ok(backend),
+            Some(Backend::Remote(server)) => Ok(Arc::new(Remote::new(vec![server], false, &self.peers))),
+            Some(Backend::Etcd(etcd)) => match etcd.location().nodes() {
                 Some(nodes) if !self.etcd_member.runs() => Ok(Arc::new(Remote::new(nodes, true, &self.peers))),
                 _ => Ok(etcd),
             },
-            None => Err(DirectoryError::Unreachable("this node has not joined a cluster yet".into())),
+            None => Err(StoreError::Unreachable("this node has not joined a cluster yet".into())),
         }
     }
 
     /// Connects to the etcd cluster to which the store was migrated.
-    async fn go(&self, to: &str) -> Result<(), DirectoryError> {
-        let place: cluster_addr::etcd::Place = to.parse().map_err(DirectoryError::Invalid)?;
-        if let Some(Place::Etcd(etcd)) = self.location.get()
-            && *etcd.place() == place
+    async fn switch_to(&self, to: &str) -> Result<(), StoreError> {
+        let place: EtcdLocation = to.parse().map_err(StoreError::Invalid)?;
+        if let Some(Backend::Etcd(etcd)) = self.location.get()
+            && *etcd.location() == place
         {
             return Ok(());
         }
         let etcd = Etcd::connect_through(place, Arc::clone(&self.etcd_member) as _).await?;
         tracing::info!(to, "the cluster store was migrated");
-        self.location.change(Place::Etcd(Arc::new(etcd)));
+        self.location.change(Backend::Etcd(Arc::new(etcd)));
         Ok(())
     }
 }
 
-impl Directory for Current {
+impl ClusterStore for StoreClient {
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>> {
         Box::pin(async move {
-            match self.engine()?.get(key).await {
-                Err(DirectoryError::Moved(to)) => {
-                    self.go(&to).await?;
-                    self.engine()?.get(key).await
+            match self.backend()?.get(key).await {
+                Err(StoreError::Moved(to)) => {
+                    self.switch_to(&to).await?;
+                    self.backend()?.get(key).await
                 }
                 other => other,
             }
@@ -136,10 +137,10 @@ impl Directory for Current {
 
     fn list<'a>(&'a self, prefix: &'a str) -> Reply<'a, Listing> {
         Box::pin(async move {
-            match self.engine()?.list(prefix).await {
-                Err(DirectoryError::Moved(to)) => {
-                    self.go(&to).await?;
-                    self.engine()?.list(prefix).await
+            match self.backend()?.list(prefix).await {
+                Err(StoreError::Moved(to)) => {
+                    self.switch_to(&to).await?;
+                    self.backend()?.list(prefix).await
                 }
                 other => other,
             }
@@ -148,17 +149,15 @@ impl Directory for Current {
 
     fn transact<'a>(&'a self, transaction: &'a Transaction) -> Reply<'a, Outcome> {
         Box::pin(async move {
-            match self.engine()?.transact(transaction).await {
-                Err(DirectoryError::Moved(to)) => {
-                    self.go(&to).await?;
+            match self.backend()?.transact(transaction).await {
+                Err(StoreError::Moved(to)) => {
+                    self.switch_to(&to).await?;
                     // The new backend has unrelated revisions, so a condition on an old revision would hold or fail by
                     // chance.
                     if transaction.conditions.iter().any(|(_, expect)| matches!(expect, Expect::Revision(_))) {
-                        return Err(DirectoryError::Unreachable(format!(
-                            "the store was just migrated to {to}; try again"
-                        )));
+                        return Err(StoreError::Unreachable(format!("the store was just migrated to {to}; try again")));
                     }
-                    self.engine()?.transact(transaction).await
+                    self.backend()?.transact(transaction).await
                 }
                 other => other,
             }
@@ -167,12 +166,12 @@ impl Directory for Current {
 
     fn watch<'a>(&'a self, prefix: &'a str, after: Revision) -> Reply<'a, Watch> {
         Box::pin(async move {
-            match self.engine()?.watch(prefix, after).await {
-                Err(DirectoryError::Moved(to)) => {
-                    self.go(&to).await?;
+            match self.backend()?.watch(prefix, after).await {
+                Err(StoreError::Moved(to)) => {
+                    self.switch_to(&to).await?;
                     // A watch can't continue from a revision of the old backend: the caller must list the records
                     // again.
-                    Err(DirectoryError::Compacted(after))
+                    Err(StoreError::Compacted(after))
                 }
                 other => other,
             }
@@ -184,60 +183,60 @@ impl Directory for Current {
 #[derive(Debug)]
 pub struct Remote {
     servers: Vec<SocketAddr>,
-    is_shared: bool,
+    is_replicated: bool,
     peers: Arc<Peers>,
 }
 
 /// Index of the server that the next request tries first. It advances past servers that don't respond.
-static FIRST: AtomicUsize = AtomicUsize::new(0);
+static FIRST_SERVER: AtomicUsize = AtomicUsize::new(0);
 
 impl Remote {
-    /// A client of one daemon's embedded store or, if `is_shared`, of a store that is replicated on `servers`.
-    pub fn new(servers: Vec<SocketAddr>, is_shared: bool, peers: &Arc<Peers>) -> Self {
-        Self { servers, is_shared, peers: Arc::clone(peers) }
+    /// A client of one daemon's embedded store or, if `is_replicated`, of a store that is replicated on `servers`.
+    pub fn new(servers: Vec<SocketAddr>, is_replicated: bool, peers: &Arc<Peers>) -> Self {
+        Self { servers, is_replicated, peers: Arc::clone(peers) }
     }
 
     /// The servers in the order in which they are tried, with their indexes.
     fn in_turn(&self) -> impl Iterator<Item = (usize, SocketAddr)> {
-        let (first, count) = (FIRST.load(Ordering::Relaxed), self.servers.len());
+        let (first, count) = (FIRST_SERVER.load(Ordering::Relaxed), self.servers.len());
         (0..count).map(move |turn| (first + turn) % count).map(|index| (index, self.servers[index]))
     }
 
-    async fn ask(&self, request: DirectoryRequest) -> Result<DirectoryAnswer, DirectoryError> {
-        let once = matches!(request, DirectoryRequest::Transact(_));
-        let (request, limit) = match self.is_shared {
-            true if once => (PeerRequest::SharedDirectory(request), CHANGE),
-            true => (PeerRequest::SharedDirectory(request), ATTEMPT),
-            false => (PeerRequest::Directory(request), TIMEOUT),
+    async fn request(&self, request: StoreRequest) -> Result<StoreResponse, StoreError> {
+        let once = matches!(request, StoreRequest::Transact(_));
+        let (request, limit) = match self.is_replicated {
+            true if once => (PeerRequest::ReplicatedStore(request), REPLICA_WRITE_TIMEOUT),
+            true => (PeerRequest::ReplicatedStore(request), REPLICA_READ_TIMEOUT),
+            false => (PeerRequest::Store(request), TIMEOUT),
         };
-        let mut last = DirectoryError::Unreachable("no node serves it".into());
+        let mut last = StoreError::Unreachable("no node serves it".into());
         for (index, server) in self.in_turn() {
-            let answer = self.peers.exchange::<DirectoryReply>(server, &request, limit).await;
-            last = match answer.map_err(convert).and_then(|reply| reply) {
-                Err(error @ DirectoryError::Unreachable(_)) => error,
-                Err(error @ DirectoryError::Unknown(_)) if !once => error,
-                answer => {
-                    let lost = matches!(answer, Err(DirectoryError::Unknown(_)));
-                    FIRST.store(index + usize::from(lost), Ordering::Relaxed);
-                    return answer;
+            let response = self.peers.exchange::<StoreReply>(server, &request, limit).await;
+            last = match response.map_err(convert).and_then(|reply| reply) {
+                Err(error @ StoreError::Unreachable(_)) => error,
+                Err(error @ StoreError::Unknown(_)) if !once => error,
+                response => {
+                    let lost = matches!(response, Err(StoreError::Unknown(_)));
+                    FIRST_SERVER.store(index + usize::from(lost), Ordering::Relaxed);
+                    return response;
                 }
             };
         }
         Err(last)
     }
 
-    async fn watch_at(&self, server: SocketAddr, prefix: &str, after: Revision) -> Result<Watch, DirectoryError> {
-        let mut connection = self.peers.connect_to_directory(server).await.map_err(convert)?;
+    async fn watch_at(&self, server: SocketAddr, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
+        let mut connection = self.peers.connect_to_store(server).await.map_err(convert)?;
         let prefix = prefix.to_owned();
-        let request = match self.is_shared {
-            true => PeerRequest::SharedWatch { prefix, after },
+        let request = match self.is_replicated {
+            true => PeerRequest::ReplicatedWatch { prefix, after },
             false => PeerRequest::Watch { prefix, after },
         };
-        let accepted = connection.exchange::<Result<(), DirectoryError>>(&request);
+        let accepted = connection.exchange::<Result<(), StoreError>>(&request);
         match tokio::time::timeout(TIMEOUT, accepted).await {
             Ok(Ok(accepted)) => accepted?,
-            Ok(Err(error)) => return Err(DirectoryError::Unreachable(error.to_string())),
-            Err(_) => return Err(DirectoryError::Unreachable("no response".into())),
+            Ok(Err(error)) => return Err(StoreError::Unreachable(error.to_string())),
+            Err(_) => return Err(StoreError::Unreachable("no response".into())),
         }
         let (sender, receiver) = mpsc::unbounded_channel();
         tokio::spawn(async move {
@@ -258,53 +257,53 @@ impl Remote {
     }
 }
 
-fn convert(error: PeerError) -> DirectoryError {
+fn convert(error: PeerError) -> StoreError {
     match error {
-        PeerError::NoAnswer { .. } => DirectoryError::Unknown(error.to_string()),
+        PeerError::NoAnswer { .. } => StoreError::Unknown(error.to_string()),
         PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::Api(_) => {
-            DirectoryError::Unreachable(error.to_string())
+            StoreError::Unreachable(error.to_string())
         }
     }
 }
 
-fn mixed_up<T>() -> Result<T, DirectoryError> {
-    Err(DirectoryError::Unknown("the store's response doesn't match the request".into()))
+fn mismatched_response<T>() -> Result<T, StoreError> {
+    Err(StoreError::Unknown("the store's response doesn't match the request".into()))
 }
 
-impl Directory for Remote {
+impl ClusterStore for Remote {
     fn get<'a>(&'a self, key: &'a str) -> Reply<'a, Option<Versioned>> {
         Box::pin(async move {
-            match self.ask(DirectoryRequest::Get(key.to_owned())).await? {
-                DirectoryAnswer::Get(found) => Ok(found),
-                _ => mixed_up(),
+            match self.request(StoreRequest::Get(key.to_owned())).await? {
+                StoreResponse::Get(found) => Ok(found),
+                _ => mismatched_response(),
             }
         })
     }
 
     fn list<'a>(&'a self, prefix: &'a str) -> Reply<'a, Listing> {
         Box::pin(async move {
-            match self.ask(DirectoryRequest::List(prefix.to_owned())).await? {
-                DirectoryAnswer::List(listing) => Ok(listing),
-                _ => mixed_up(),
+            match self.request(StoreRequest::List(prefix.to_owned())).await? {
+                StoreResponse::List(listing) => Ok(listing),
+                _ => mismatched_response(),
             }
         })
     }
 
     fn transact<'a>(&'a self, transaction: &'a Transaction) -> Reply<'a, Outcome> {
         Box::pin(async move {
-            match self.ask(DirectoryRequest::Transact(transaction.clone())).await? {
-                DirectoryAnswer::Transact(outcome) => Ok(outcome),
-                _ => mixed_up(),
+            match self.request(StoreRequest::Transact(transaction.clone())).await? {
+                StoreResponse::Transact(outcome) => Ok(outcome),
+                _ => mismatched_response(),
             }
         })
     }
 
     fn watch<'a>(&'a self, prefix: &'a str, after: Revision) -> Reply<'a, Watch> {
         Box::pin(async move {
-            let mut last = DirectoryError::Unreachable("no node serves it".into());
+            let mut last = StoreError::Unreachable("no node serves it".into());
             for (_, server) in self.in_turn() {
                 last = match self.watch_at(server, prefix, after).await {
-                    Err(error @ DirectoryError::Unreachable(_)) => error,
+                    Err(error @ StoreError::Unreachable(_)) => error,
                     watch => return watch,
                 };
             }
@@ -314,14 +313,14 @@ impl Directory for Remote {
 }
 
 /// Executes another daemon's request. If that daemon has a certificate, its writes are authorized first.
-pub async fn serve(engine: &dyn Directory, writer: Option<Subject>, request: DirectoryRequest) -> DirectoryReply {
-    if let (Some(writer), DirectoryRequest::Transact(transaction)) = (&writer, &request) {
-        membership_access::check(engine, writer, transaction).await?;
-        access::check(engine, &writer.node, transaction).await?;
+pub async fn serve(backend: &dyn ClusterStore, writer: Option<Subject>, request: StoreRequest) -> StoreReply {
+    if let (Some(writer), StoreRequest::Transact(transaction)) = (&writer, &request) {
+        membership_access::check(backend, writer, transaction).await?;
+        access::check(backend, &writer.node, transaction).await?;
     }
     match request {
-        DirectoryRequest::Get(key) => engine.get(&key).await.map(DirectoryAnswer::Get),
-        DirectoryRequest::List(prefix) => engine.list(&prefix).await.map(DirectoryAnswer::List),
-        DirectoryRequest::Transact(transaction) => engine.transact(&transaction).await.map(DirectoryAnswer::Transact),
+        StoreRequest::Get(key) => backend.get(&key).await.map(StoreResponse::Get),
+        StoreRequest::List(prefix) => backend.list(&prefix).await.map(StoreResponse::List),
+        StoreRequest::Transact(transaction) => backend.transact(&transaction).await.map(StoreResponse::Transact),
     }
 }

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use api::{ApiError, DirectoryHealth, ErrorKind};
-use cluster_addr::directory::Directory;
-use cluster_addr::{Cluster, ClusterError, DirectoryError, Etcd};
+use api::{ApiError, ErrorKind, StoreHealth};
+use cluster_addr::store::ClusterStore;
+use cluster_addr::store::etcd::EtcdLocation;
+use cluster_addr::{Cluster, ClusterError, Etcd, StoreError};
 
-use super::client::{Current, Location, Place};
+use super::client::{Backend, Location, StoreClient};
 use super::etcd_member::EtcdMember;
 use super::restore_record::LastRestore;
 use crate::peer::Peers;
@@ -62,7 +63,7 @@ impl Store {
     }
 
     /// The backend that currently holds the store; `None` until this node has found it.
-    pub fn backend(&self) -> Option<Place> {
+    pub fn backend(&self) -> Option<Backend> {
         self.location.get()
     }
 
@@ -77,8 +78,8 @@ impl Store {
     }
 
     /// A client that sends each request to the store's current backend.
-    pub fn client(&self) -> Arc<Current> {
-        Arc::new(Current {
+    pub fn client(&self) -> Arc<StoreClient> {
+        Arc::new(StoreClient {
             location: Arc::clone(&self.location),
             peers: Arc::clone(&self.peers),
             etcd_member: Arc::clone(&self.etcd_member),
@@ -87,10 +88,10 @@ impl Store {
 
     /// The backend that this daemon serves to other nodes, if any: its etcd replica if `is_replicated`, otherwise the
     /// embedded store.
-    pub fn served_backend(&self, is_replicated: bool) -> Option<Arc<dyn Directory>> {
+    pub fn served_backend(&self, is_replicated: bool) -> Option<Arc<dyn ClusterStore>> {
         match self.backend()? {
-            Place::Local(backend) if !is_replicated => Some(backend),
-            Place::Etcd(etcd) if is_replicated && etcd.place().nodes().is_some() && self.etcd_member.runs() => {
+            Backend::Local(backend) if !is_replicated => Some(backend),
+            Backend::Etcd(etcd) if is_replicated && etcd.location().nodes().is_some() && self.etcd_member.runs() => {
                 Some(etcd)
             }
             _ => None,
@@ -100,9 +101,9 @@ impl Store {
     /// Whether this node writes to the store directly, without another daemon checking its permissions.
     pub fn has_direct_access(&self) -> bool {
         match self.backend() {
-            Some(Place::Local(_)) => true,
-            Some(Place::Etcd(etcd)) => etcd.place().nodes().is_none() || self.etcd_member.has_data(),
-            Some(Place::Remote(_)) | None => false,
+            Some(Backend::Local(_)) => true,
+            Some(Backend::Etcd(etcd)) => etcd.location().nodes().is_none() || self.etcd_member.has_data(),
+            Some(Backend::Remote(_)) | None => false,
         }
     }
 
@@ -110,16 +111,16 @@ impl Store {
     ///
     /// # Errors
     /// As [`Etcd::connect`].
-    pub async fn connect_etcd(&self, place: cluster_addr::etcd::Place) -> Result<Etcd, DirectoryError> {
+    pub async fn connect_etcd(&self, place: EtcdLocation) -> Result<Etcd, StoreError> {
         Etcd::connect_through(place, Arc::clone(&self.etcd_member) as _).await
     }
 
     /// The address of the daemon that serves the embedded store; `None` if the backend is etcd.
     pub fn server_address(&self) -> Option<SocketAddr> {
         match self.backend()? {
-            Place::Local(_) => Some(self.peer),
-            Place::Remote(server) => Some(server),
-            Place::Etcd(_) => None,
+            Backend::Local(_) => Some(self.peer),
+            Backend::Remote(server) => Some(server),
+            Backend::Etcd(_) => None,
         }
     }
 
@@ -149,7 +150,7 @@ impl Store {
     /// Converts a cluster error into an error for the user. If the store is unreachable, also records that.
     pub fn report_error(&self, error: ClusterError) -> ApiError {
         let kind = match &error {
-            ClusterError::Directory(DirectoryError::Unreachable(_) | DirectoryError::Unknown(_)) => {
+            ClusterError::Directory(StoreError::Unreachable(_) | StoreError::Unknown(_)) => {
                 self.set_failure(Some(error.to_string()));
                 return ApiError::new(ErrorKind::Unavailable, error.to_string()).hint(self.outage_hint());
             }
@@ -192,19 +193,19 @@ impl Store {
     }
 
     /// Where the store is, and whether it is reachable.
-    pub fn health(&self) -> DirectoryHealth {
+    pub fn health(&self) -> StoreHealth {
         let failure = self.failure().clone();
         match (self.backend(), failure) {
-            (Some(Place::Local(_)), _) => DirectoryHealth::Local,
-            (Some(Place::Remote(peer)), None) => DirectoryHealth::Remote { peer },
-            (Some(Place::Remote(peer)), Some(reason)) => DirectoryHealth::Unreachable { peer, reason },
-            (Some(Place::Etcd(etcd)), None) => DirectoryHealth::Etcd { place: etcd.place().to_string() },
-            (Some(Place::Etcd(etcd)), Some(reason)) => {
-                DirectoryHealth::EtcdUnreachable { place: etcd.place().to_string(), reason }
+            (Some(Backend::Local(_)), _) => StoreHealth::Local,
+            (Some(Backend::Remote(peer)), None) => StoreHealth::Remote { peer },
+            (Some(Backend::Remote(peer)), Some(reason)) => StoreHealth::Unreachable { peer, reason },
+            (Some(Backend::Etcd(etcd)), None) => StoreHealth::Etcd { place: etcd.location().to_string() },
+            (Some(Backend::Etcd(etcd)), Some(reason)) => {
+                StoreHealth::EtcdUnreachable { place: etcd.location().to_string(), reason }
             }
             (None, reason) => {
                 let reason = reason.unwrap_or_else(|| "not joined yet".into());
-                DirectoryHealth::Unreachable { peer: self.peer, reason }
+                StoreHealth::Unreachable { peer: self.peer, reason }
             }
         }
     }
@@ -214,8 +215,8 @@ impl Store {
     }
 
     fn outage_hint(&self) -> String {
-        if let Some(Place::Etcd(etcd)) = self.backend() {
-            return format!("check the members of {}; running jobs are not affected", etcd.place());
+        if let Some(Backend::Etcd(etcd)) = self.backend() {
+            return format!("check the members of {}; running jobs are not affected", etcd.location());
         }
         let server = self.server_address();
         let server = server.map_or_else(|| "the node".into(), |server| format!("the node at {server}"));

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use api::{ErrorKind, JobInspection, ShimRequest, ShimStatus};
-use cluster_addr::cluster::Restored;
+use cluster_addr::cluster::RestoreOutcome;
 use cluster_addr::{JobRecord, Owner};
 
 use crate::jobs::registry::{LocalJob, Phase};
@@ -20,34 +20,34 @@ use crate::storage::attach;
 pub fn restore_all(node: &Arc<Node>, known: &[JobRecord]) {
     for job in node.jobs.all() {
         let known = known.iter().find(|record| record.id.as_str() == job.id());
-        if known.is_none_or(|record| record.owner.epoch < job.standing().epoch) {
+        if known.is_none_or(|record| record.owner.epoch < job.status().epoch) {
             restore(node, job);
         }
     }
 }
 
 fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
-    let standing = job.standing();
+    let status = job.status();
     // A migrating job may already run on its target, or have exited there.
-    if standing.phase != Phase::Running || job.is_departing() {
+    if status.phase != Phase::Running || job.is_departing() {
         return;
     }
     let node = Arc::clone(node);
     tokio::spawn(async move {
-        let Some(record) = record(&node, &job, standing.epoch).await else { return };
+        let Some(record) = record(&node, &job, status.epoch).await else { return };
         let Ok(cluster) = node.store.cluster() else { return };
         match cluster.restore_job(&record).await {
-            Ok(Restored::Recorded(record)) => {
+            Ok(RestoreOutcome::Recorded(record)) => {
                 let name = &record.name;
                 tracing::warn!(job = job.label(), name, "restored the job's record, which the store had lost");
                 attach::restore_records(&node.store, &node.name, &job).await;
                 // The job may have exited meanwhile, when there was no record to remove.
-                if matches!(job.standing().phase, Phase::Ended(_)) {
+                if matches!(job.status().phase, Phase::Ended(_)) {
                     supervise::release(&node.store, &node.job_cache, &record).await;
                 }
             }
-            Ok(Restored::Known(_)) => {}
-            Ok(Restored::Taken { address, job: other }) => {
+            Ok(RestoreOutcome::Known(_)) => {}
+            Ok(RestoreOutcome::Taken { address, job: other }) => {
                 reassigned_addresses::cut_off(&job, &format!("job {} has {address}", other.short())).await;
             }
             Err(error) => drop(node.store.report_error(error)),
@@ -57,7 +57,7 @@ fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
 
 /// The record that a job of this node should have.
 async fn record(node: &Node, job: &LocalJob, epoch: u64) -> Option<JobRecord> {
-    let home = job.ask::<ShimStatus>(&ShimRequest::Status).await.ok().and_then(|status| status.home);
+    let home = job.request::<ShimStatus>(&ShimRequest::Status).await.ok().and_then(|status| status.home);
     Some(JobRecord {
         id: job.id().parse().ok()?,
         name: job.file.spec.name.clone(),
@@ -89,14 +89,14 @@ pub enum Found {
 /// # Errors
 /// Why the location is not certain yet.
 pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, String> {
-    let in_words = |error: &dyn std::fmt::Display| error.to_string();
+    let describe = |error: &dyn std::fmt::Display| error.to_string();
     let Some(record) = record(node, job, epoch).await else { return Ok(Found::Ended) };
-    let cluster = node.store.cluster().map_err(|error| in_words(&error))?;
-    if cluster.has_ended(&record).await.map_err(|error| in_words(&error))? {
+    let cluster = node.store.cluster().map_err(|error| describe(&error))?;
+    if cluster.has_ended(&record).await.map_err(|error| describe(&error))? {
         return Ok(Found::Ended);
     }
     if let Some(target) = job.destination()
-        && let Some(owner) = look_at(&node.members, &node.peers, &target, job.id()).await?
+        && let Some(owner) = owner_according_to(&node.members, &node.peers, &target, job.id()).await?
     {
         return if owner.epoch > epoch {
             Ok(Found::At(owner))
@@ -104,24 +104,26 @@ pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, Stri
             Err(format!("node {target} is still receiving it"))
         };
     }
-    match cluster.restore_job(&record).await.map_err(|error| in_words(&error))? {
-        Restored::Recorded(_) | Restored::Known(_) => Ok(Found::Here),
-        Restored::Taken { address, job } => Err(format!("its address {address} now belongs to job {}", job.short())),
+    match cluster.restore_job(&record).await.map_err(|error| describe(&error))? {
+        RestoreOutcome::Recorded(_) | RestoreOutcome::Known(_) => Ok(Found::Here),
+        RestoreOutcome::Taken { address, job } => {
+            Err(format!("its address {address} now belongs to job {}", job.short()))
+        }
     }
 }
 
 /// The job's owner according to node `name`, if that node has the job. The epoch is 0 if it has only a shim for it.
-async fn look_at(members: &Members, peers: &Peers, name: &str, id: &str) -> Result<Option<Owner>, String> {
+async fn owner_according_to(members: &Members, peers: &Peers, name: &str, id: &str) -> Result<Option<Owner>, String> {
     let peer = members.find(name).await.map_err(|error| error.to_string())?.peer;
     let owner = |epoch| Some(Owner { node: name.to_owned(), epoch });
     let inspect = PeerRequest::Inspect { id: id.to_owned() };
-    match peers.ask::<JobInspection>(peer, &inspect).await {
+    match peers.request::<JobInspection>(peer, &inspect).await {
         Ok(found) => return Ok(owner(found.job.epoch)),
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {}
         Err(error) => return Err(error.to_string()),
     }
     // A job that is being received can't be inspected yet, but has a shim. Every release supports this request.
-    match peers.ask::<serde_json::Value>(peer, &PeerRequest::Sockets { id: id.to_owned() }).await {
+    match peers.request::<serde_json::Value>(peer, &PeerRequest::Sockets { id: id.to_owned() }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => Ok(None),
         Err(error @ (PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::NoAnswer { .. })) => {
             Err(error.to_string())

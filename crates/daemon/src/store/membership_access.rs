@@ -4,20 +4,16 @@
 //! expel a node, which is irreversible, and register their own key if their name has none. An external etcd doesn't
 //! enforce this.
 
-use cluster_addr::directory::{Directory, DirectoryError, Transaction};
 use cluster_addr::membership::MEMBERSHIP;
 use cluster_addr::records::decode;
+use cluster_addr::store::{ClusterStore, StoreError, Transaction};
 use identity::Subject;
 
 /// Refuses a transaction by which `writer` would admit another key or evade being expelled.
 ///
 /// # Errors
-/// [`DirectoryError::Invalid`] when it would, or as [`ClusterStore::get`].
-pub async fn check(
-    directory: &dyn Directory,
-    writer: &Subject,
-    transaction: &Transaction,
-) -> Result<(), DirectoryError> {
+/// [`StoreError::Invalid`] when it would, or as [`ClusterStore::get`].
+pub async fn check(store: &dyn ClusterStore, writer: &Subject, transaction: &Transaction) -> Result<(), StoreError> {
     for (key, value) in &transaction.writes {
         let Some(what) = key.strip_prefix(MEMBERSHIP) else { continue };
         let allowed = match (what.split_once('/'), value) {
@@ -25,9 +21,9 @@ pub async fn check(
             (Some(("authority", _)), value) => value.is_none(),
             (Some(("key", node)), Some(value)) => {
                 let own = node == writer.node && decode::<String>(key, value)? == writer.key.to_string();
-                own && directory.get(key).await?.is_none()
+                own && store.get(key).await?.is_none()
             }
-            (Some(("key", _)), None) => match directory.get(key).await? {
+            (Some(("key", _)), None) => match store.get(key).await? {
                 Some(there) => {
                     let expelled = format!("{MEMBERSHIP}expelled/{}", decode::<String>(key, &there.value)?);
                     transaction.writes.iter().any(|(key, value)| *key == expelled && value.is_some())
@@ -37,7 +33,7 @@ pub async fn check(
             _ => false,
         };
         if !allowed {
-            return Err(DirectoryError::Invalid(format!("node {} can't write {key}", writer.node)));
+            return Err(StoreError::Invalid(format!("node {} can't write {key}", writer.node)));
         }
     }
     Ok(())
@@ -59,14 +55,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_directorys_node_lets_others_in() {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = Arc::new(Embedded::open(&folder.path().join("directory")).unwrap());
+    async fn only_the_store_server_can_admit_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Arc::new(Embedded::open(&dir.path().join("directory")).unwrap());
         let node = NodeRecord { name: "a".into(), peer: ([10, 0, 0, 1], 1).into(), hops: Vec::new() };
         let prefix = ["10.77.0.0/16".parse().unwrap()];
-        let cluster = Cluster::create(directory.clone(), "c".into(), &prefix, node).await.unwrap();
+        let cluster = Cluster::create(store.clone(), "c".into(), &prefix, node).await.unwrap();
         let (b, other) = (subject("b", b"b"), Fingerprint::of(b"other").to_string());
-        let may = async |write: Transaction| check(&*directory, &b, &write).await.is_ok();
+        let may = async |write: Transaction| check(&*store, &b, &write).await.is_ok();
         let put = |key: &str, value: &str| Transaction::default().put(format!("{MEMBERSHIP}{key}"), encode(&value));
         assert!(!may(put("key/c", &other)).await, "registers another name");
         assert!(!may(put("key/b", &other)).await, "registers another key under its own name");

@@ -7,20 +7,21 @@
 //! 4. The embedded store is sealed: from then on it redirects every request to etcd. This is the commit point. After a
 //!    crash before it, the embedded store continues unchanged.
 //!
-//! The other nodes learn the new location from the responses to their next requests ([`super::client::Current`]), and
+//! The other nodes learn the new location from the responses to their next requests ([`super::client::StoreClient`]), and
 //! renew their leases there.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use api::{ApiError, ErrorKind, Migrated};
-use cluster_addr::directory::{Directory, DirectoryError, Entry, Expect, Outcome, Transaction};
+use api::{ApiError, ErrorKind, StoreMigrationReport};
+use cluster_addr::store::etcd::EtcdLocation;
+use cluster_addr::store::{ClusterStore, Entry, Expect, Outcome, StoreError, Transaction};
 use cluster_addr::{Embedded, Etcd};
 
-use super::client::Place;
+use super::client::Backend;
 use super::keys::MIGRATING;
-use crate::membership::cluster_file::remember;
+use crate::membership::cluster_file::save_cluster_file;
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
 
@@ -35,11 +36,11 @@ const TRIES: usize = 10;
 ///
 /// # Errors
 /// Why the migration failed. The embedded store stays in use, unless the message says otherwise.
-pub async fn migrate(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiError> {
+pub async fn migrate(node: &Arc<Node>, to: &str) -> Result<StoreMigrationReport, ApiError> {
     match node.store.backend() {
-        Some(Place::Remote(server)) => {
-            let request = PeerRequest::MigrateDirectory { to: to.to_owned() };
-            Ok(node.peers.ask_within(server, &request, TIMEOUT).await?)
+        Some(Backend::Remote(server)) => {
+            let request = PeerRequest::MigrateStore { to: to.to_owned() };
+            Ok(node.peers.request_within(server, &request, TIMEOUT).await?)
         }
         _ => migrate_here(node, to).await,
     }
@@ -49,12 +50,12 @@ pub async fn migrate(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiError> {
 ///
 /// # Errors
 /// As [`migrate`].
-pub async fn migrate_here(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiError> {
-    let place: cluster_addr::etcd::Place = to.parse().map_err(|error| ApiError::new(ErrorKind::Invalid, error))?;
-    let engine = match node.store.backend() {
-        Some(Place::Local(engine)) => engine,
-        Some(Place::Etcd(etcd)) => {
-            let message = format!("the cluster store is already in {}", etcd.place());
+pub async fn migrate_here(node: &Arc<Node>, to: &str) -> Result<StoreMigrationReport, ApiError> {
+    let place: EtcdLocation = to.parse().map_err(|error| ApiError::new(ErrorKind::Invalid, error))?;
+    let backend = match node.store.backend() {
+        Some(Backend::Local(backend)) => backend,
+        Some(Backend::Etcd(etcd)) => {
+            let message = format!("the cluster store is already in {}", etcd.location());
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }
         _ => {
@@ -73,26 +74,26 @@ pub async fn migrate_here(node: &Arc<Node>, to: &str) -> Result<Migrated, ApiErr
     let etcd = node.store.connect_etcd(place).await.map_err(|error| failed(error.into()))?;
     prepare(&etcd, &id).await.map_err(failed)?;
     let began = Instant::now();
-    let copied = copy(&engine, &etcd).await;
+    let copied = copy(&backend, &etcd).await;
     let records = copied.map_err(|error| {
-        engine.resume();
+        backend.resume_writes();
         failed(error)
     })?;
-    if let Err(error) = engine.seal(&etcd.place().to_string()) {
+    if let Err(error) = backend.seal(&etcd.location().to_string()) {
         // Neither backend may be used until the file is reopened and shows whether the seal was written.
         let message = format!("it is unknown whether the cluster store was migrated: {error}");
         return Err(ApiError::new(ErrorKind::Internal, message)
             .hint(format!("restart the daemon on node {} to resolve this", node.name)));
     }
     let held_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let to = etcd.place().to_string();
+    let to = etcd.location().to_string();
     tracing::info!(to, records, held_ms, "the cluster store was migrated");
     if let Err(error) = finish(&etcd).await {
         tracing::warn!(error = format!("{error:#}"), "the migration mark stays in etcd until this daemon is restarted");
     }
-    node.store.location().change(Place::Etcd(Arc::new(etcd)));
+    node.store.location().change(Backend::Etcd(Arc::new(etcd)));
     after_change(node).await;
-    Ok(Migrated { to, records, held_ms })
+    Ok(StoreMigrationReport { to, records, held_ms })
 }
 
 /// If the store's backend has changed, renews this node's leases in it and saves its location.
@@ -106,7 +107,7 @@ pub async fn after_change(node: &Node) {
         node.store.location().put_changed();
         return;
     }
-    if let Err(error) = remember(node, &cluster.record()) {
+    if let Err(error) = save_cluster_file(node, &cluster.record()) {
         tracing::warn!(%error, "can't save the store's new location");
     }
 }
@@ -115,8 +116,8 @@ pub async fn after_change(node: &Node) {
 ///
 /// # Errors
 /// If it is, or if it doesn't respond.
-pub async fn refuse_unfinished(directory: &dyn Directory) -> anyhow::Result<()> {
-    if directory.get(MIGRATING).await?.is_some() {
+pub async fn refuse_unfinished(store: &dyn ClusterStore) -> anyhow::Result<()> {
+    if store.get(MIGRATING).await?.is_some() {
         bail!(
             "a cluster store is being migrated to this etcd; if that was interrupted, repeat `migd cluster \
              migrate-store`"
@@ -134,7 +135,7 @@ pub async fn finish(etcd: &Etcd) -> anyhow::Result<()> {
         // Deleting the mark twice is harmless.
         match etcd.transact(&Transaction::default().delete(MIGRATING)).await {
             Ok(_) => return Ok(()),
-            Err(DirectoryError::Unknown(_)) => {}
+            Err(StoreError::Unknown(_)) => {}
             Err(error) => return Err(error).context("can't remove the migration mark"),
         }
     }
@@ -151,7 +152,7 @@ async fn prepare(etcd: &Etcd, cluster: &str) -> anyhow::Result<()> {
         _ => {
             bail!(
                 "{} holds {} unrelated records; append /KEY-PREFIX to the URL to use a separate key prefix",
-                etcd.place(),
+                etcd.location(),
                 there.len()
             )
         }
@@ -166,15 +167,15 @@ async fn prepare(etcd: &Etcd, cluster: &str) -> anyhow::Result<()> {
 }
 
 /// Copies all records and returns their number. The embedded store still refuses writes afterwards.
-async fn copy(engine: &Embedded, etcd: &Etcd) -> anyhow::Result<usize> {
-    let listing = engine.hold("it is being migrated to another backend; try again")?;
+async fn copy(backend: &Embedded, etcd: &Etcd) -> anyhow::Result<usize> {
+    let listing = backend.suspend_writes("it is being migrated to another backend; try again")?;
     let records: Vec<_> = listing.entries.iter().map(|entry| (&*entry.key, &*entry.versioned.value)).collect();
     write_all(etcd, &records).await?;
     let mut copy = etcd.list("").await?.entries;
     copy.retain(|entry| entry.key != MIGRATING);
     let same = |(one, other): (&Entry, &Entry)| one.key == other.key && one.versioned.value == other.versioned.value;
     if copy.len() != listing.entries.len() || !copy.iter().zip(&listing.entries).all(same) {
-        bail!("the copy in {} differs from the original: another client writes there", etcd.place());
+        bail!("the copy in {} differs from the original: another client writes there", etcd.location());
     }
     Ok(copy.len())
 }
@@ -183,7 +184,7 @@ async fn copy(engine: &Embedded, etcd: &Etcd) -> anyhow::Result<usize> {
 ///
 /// # Errors
 /// If a write fails.
-pub async fn write_all(to: &dyn Directory, mut records: &[(&str, &[u8])]) -> anyhow::Result<()> {
+pub async fn write_all(to: &dyn ClusterStore, mut records: &[(&str, &[u8])]) -> anyhow::Result<()> {
     while !records.is_empty() {
         let mut bytes = 0;
         let fits = |(key, value): &&(&str, &[u8])| {
@@ -200,7 +201,7 @@ pub async fn write_all(to: &dyn Directory, mut records: &[(&str, &[u8])]) -> any
 }
 
 /// Writes unconditionally and retries if the outcome is unknown, which is safe because there is no other writer.
-async fn write(to: &dyn Directory, transaction: &Transaction) -> anyhow::Result<()> {
+async fn write(to: &dyn ClusterStore, transaction: &Transaction) -> anyhow::Result<()> {
     debug_assert!(!transaction.conditions.iter().any(|(_, expect)| matches!(expect, Expect::Revision(_))));
     if transaction.writes.is_empty() {
         return Ok(());
@@ -209,7 +210,7 @@ async fn write(to: &dyn Directory, transaction: &Transaction) -> anyhow::Result<
         match to.transact(transaction).await {
             Ok(Outcome::Done(_)) => return Ok(()),
             Ok(Outcome::Conflict { key, .. }) => bail!("{key} is in use"),
-            Err(DirectoryError::Unknown(_)) => {}
+            Err(StoreError::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }

@@ -1,4 +1,17 @@
-//! Store.
+//! The daemon's side of the cluster store, the database that records nodes, jobs, addresses and volumes.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`handle`] | this daemon's handle: the store's location and health |
+//! | [`client`] | sends requests to the current backend, and serves those of other nodes |
+//! | [`job_cache`] | the job records as last read |
+//! | [`access`], [`membership_access`] | authorizes other nodes' writes |
+//! | [`keys`] | the keys of records about the store itself |
+//! | [`replicas`], [`etcd_member`] | replicates the store on an etcd cluster that the nodes run |
+//! | [`migrate`] | migrates the store from the embedded backend to etcd |
+//! | [`backup`] | backs up the store and restores it |
+//! | [`restore`], [`restore_record`] | discovers a restored store and reconciles it |
+//! | [`lost_records`] | recreates the missing records of running jobs |
 
 pub mod access;
 pub mod backup;

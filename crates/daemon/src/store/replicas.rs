@@ -1,7 +1,7 @@
 //! Replicates the cluster store on several nodes, so that it survives the loss of any one.
 //!
 //! The store is then an etcd cluster with one member on each of those nodes, which the record [`REPLICAS`] lists. Every
-//! node periodically reconciles itself with that record ([`keep`]): a listed node without a member joins, and an
+//! node periodically reconciles itself with that record ([`reconcile`]): a listed node without a member joins, and an
 //! unlisted node deletes its member. A new member is a learner, and counts for the quorum only once it has caught up.
 //!
 //! The members have no ports or certificates: see [`super::etcd_member`]. Only the listed nodes can connect to them,
@@ -15,40 +15,40 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use api::{ApiError, ErrorKind};
-use cluster_addr::directory::{Directory, DirectoryError, Expect, Outcome, Transaction};
-use cluster_addr::etcd::{self, Etcd, Place as EtcdPlace};
 use cluster_addr::records::{decode, encode};
+use cluster_addr::store::etcd::{self, Etcd, EtcdLocation};
+use cluster_addr::store::{ClusterStore, Expect, Outcome, StoreError, Transaction};
 use identity::Subject;
-use identity::authority::{self, Authority};
+use identity::ca::{self, CertificateAuthority};
 use identity::credentials::write_private;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::client::Place;
+use super::client::Backend;
 use super::etcd_member::{self, Daemons};
 use super::handle::Store;
 use super::keys::REPLICAS;
 use super::migrate;
-use crate::membership::cluster_file::remember;
+use crate::membership::cluster_file::save_cluster_file;
 use crate::membership::heartbeat;
 use crate::membership::view::Member;
 use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, Pong};
-use crate::peer::{Acceptance, PeerError, Peers};
+use crate::peer::{PeerError, Peers, TlsMode};
 use crate::pki::tokens;
 
 /// Interval between reconciliations.
-const PAUSE: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
 /// How long a new etcd may take to start.
-const START: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The trial of a new etcd before it gets the store: the number of requests, their concurrency, and the time limit.
 /// Real machines need a twentieth of the limit. Emulated machines exceed it, and their etcd members would keep losing
 /// contact.
-const QUESTIONS: usize = 400;
-const ASKERS: usize = 8;
-const TRIAL: Duration = Duration::from_secs(2);
+const TRIAL_REQUESTS: usize = 400;
+const TRIAL_CLIENTS: usize = 8;
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before the trial is repeated on a machine that was too slow.
-const AGAIN: Duration = Duration::from_secs(60);
+const TRIAL_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The nodes that hold a replica, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,8 +76,8 @@ impl Replicas {
     }
 
     /// The addresses of the voting replicas.
-    fn place(&self) -> EtcdPlace {
-        EtcdPlace::of_nodes(self.nodes.values().filter(|replica| replica.votes).map(|replica| replica.daemon))
+    fn location(&self) -> EtcdLocation {
+        EtcdLocation::of_nodes(self.nodes.values().filter(|replica| replica.votes).map(|replica| replica.daemon))
     }
 }
 
@@ -85,22 +85,22 @@ impl Replicas {
 /// cluster, because joining needs a quorum.
 pub async fn supervise(node: Arc<Node>) {
     loop {
-        if let Err(error) = node.store.etcd_member().revive() {
+        if let Err(error) = node.store.etcd_member().restart_if_stopped() {
             tracing::warn!(error = format!("{error:#}"), "can't start this node's etcd member");
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 
 /// Maintains the configured number of replicas. Never returns.
-pub async fn keep(node: Arc<Node>) {
+pub async fn reconcile(node: Arc<Node>) {
     let wanted = node.store.wanted_replicas();
     let mut last = String::new();
     loop {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(INTERVAL).await;
         let kept = match node.store.backend() {
-            Some(Place::Local(_)) if wanted > 1 => found(&node, wanted).await,
-            Some(Place::Etcd(etcd)) if etcd.place().nodes().is_some() => maintain(&node, &etcd, wanted).await,
+            Some(Backend::Local(_)) if wanted > 1 => migrate_to_etcd(&node, wanted).await,
+            Some(Backend::Etcd(etcd)) if etcd.location().nodes().is_some() => maintain(&node, &etcd, wanted).await,
             _ => Ok(()),
         };
         let is_slow = kept.as_ref().is_err_and(|error| error.is::<TooSlow>());
@@ -110,7 +110,7 @@ pub async fn keep(node: Arc<Node>) {
         }
         last = reason;
         if is_slow {
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(TRIAL_RETRY_DELAY).await;
         }
     }
 }
@@ -121,38 +121,38 @@ pub async fn keep(node: Arc<Node>) {
 struct TooSlow;
 
 /// Checks that a new etcd serves requests fast enough.
-async fn try_out(etcd: Etcd) -> anyhow::Result<()> {
+async fn benchmark(etcd: Etcd) -> anyhow::Result<()> {
     let etcd = Arc::new(etcd);
-    let mut askers = JoinSet::new();
-    for _ in 0..ASKERS {
+    let mut clients = JoinSet::new();
+    for _ in 0..TRIAL_CLIENTS {
         let etcd = Arc::clone(&etcd);
-        askers.spawn(async move {
-            for _ in 0..QUESTIONS / ASKERS {
+        clients.spawn(async move {
+            for _ in 0..TRIAL_REQUESTS / TRIAL_CLIENTS {
                 etcd.get(REPLICAS).await?;
             }
-            Ok::<_, DirectoryError>(())
+            Ok::<_, StoreError>(())
         });
     }
-    let answered = async {
-        while let Some(asked) = askers.join_next().await {
+    let responded = async {
+        while let Some(asked) = clients.join_next().await {
             asked??;
         }
         anyhow::Ok(())
     };
-    tokio::time::timeout(TRIAL, answered).await.map_err(|_| TooSlow)?
+    tokio::time::timeout(TRIAL_TIMEOUT, responded).await.map_err(|_| TooSlow)?
 }
 
 /// The nodes that could hold a replica and are not in `but`.
 async fn candidates(node: &Arc<Node>, but: &Replicas) -> Vec<(String, Replica)> {
-    choose(heartbeat::ask_all(node).await, but)
+    choose(heartbeat::ping_all(node).await, but)
 }
 
-fn choose(mut answers: Vec<(Member, Result<Pong, PeerError>)>, but: &Replicas) -> Vec<(String, Replica)> {
-    answers.retain(|(member, answer)| {
-        let can = answer.as_ref().is_ok_and(|pong| pong.has_etcd == Some(true));
+fn choose(mut responses: Vec<(Member, Result<Pong, PeerError>)>, but: &Replicas) -> Vec<(String, Replica)> {
+    responses.retain(|(member, response)| {
+        let can = response.as_ref().is_ok_and(|pong| pong.has_etcd == Some(true));
         can && !member.drained && !but.nodes.contains_key(&member.record.name)
     });
-    let mut found: Vec<_> = answers
+    let mut found: Vec<_> = responses
         .into_iter()
         .map(|(member, _)| (member.record.name, Replica { daemon: member.record.peer, votes: false }))
         .collect();
@@ -161,41 +161,41 @@ fn choose(mut answers: Vec<(Member, Result<Pong, PeerError>)>, but: &Replicas) -
 }
 
 /// Migrates the embedded store to an etcd cluster whose first member runs on this node. The other members join later.
-async fn found(node: &Arc<Node>, wanted: usize) -> anyhow::Result<()> {
-    if node.peers.trust.acceptance() != Acceptance::Secured || !etcd_member::is_installed() {
+async fn migrate_to_etcd(node: &Arc<Node>, wanted: usize) -> anyhow::Result<()> {
+    if node.peers.trust.tls_mode() != TlsMode::Secured || !etcd_member::is_installed() {
         return Ok(());
     }
     let own = Replicas::of(node);
-    let answers = heartbeat::ask_all(node).await;
+    let responses = heartbeat::ping_all(node).await;
     // A node of an earlier release could not find a replicated store.
-    let knows = |answer: &Result<Pong, PeerError>| answer.as_ref().is_ok_and(|pong| pong.has_etcd.is_some());
-    if !answers.iter().all(|(_, answer)| knows(answer)) || choose(answers, &own).len() + 1 < wanted {
+    let knows = |response: &Result<Pong, PeerError>| response.as_ref().is_ok_and(|pong| pong.has_etcd.is_some());
+    if !responses.iter().all(|(_, response)| knows(response)) || choose(responses, &own).len() + 1 < wanted {
         return Ok(());
     }
     tracing::info!(nodes = wanted, "replicating the cluster store");
-    let place = own.place();
+    let place = own.location();
     let moved = async {
         // Remove the leftovers of an interrupted attempt.
         node.store.etcd_member().delete()?;
         node.store.etcd_member().start(&own.daemons(), &[])?;
         let etcd = node.store.connect_etcd(place.clone()).await?;
-        let answers = async { while etcd.get(REPLICAS).await.is_err() {} };
-        tokio::time::timeout(START, answers).await.context("its etcd does not respond")?;
-        try_out(etcd).await?;
+        let responses = async { while etcd.get(REPLICAS).await.is_err() {} };
+        tokio::time::timeout(START_TIMEOUT, responses).await.context("its etcd does not respond")?;
+        benchmark(etcd).await?;
         migrate::migrate_here(node, &place.to_string()).await?;
         // Copy the join tokens into the store, so that the other replicas know them.
-        Ok(tokens::open(node).await?.keep().await?)
+        Ok(tokens::open(node).await?.save().await?)
     };
     let result = moved.await;
-    if matches!(node.store.backend(), Some(Place::Local(_))) {
+    if matches!(node.store.backend(), Some(Backend::Local(_))) {
         node.store.etcd_member().delete()?;
     }
     result
 }
 
-async fn write(directory: &Etcd, replicas: &Replicas, expect: Expect) -> anyhow::Result<()> {
+async fn write(store: &Etcd, replicas: &Replicas, expect: Expect) -> anyhow::Result<()> {
     let transaction = Transaction::default().expect(REPLICAS, expect).put(REPLICAS, encode(replicas));
-    match directory.transact(&transaction).await? {
+    match store.transact(&transaction).await? {
         Outcome::Done(_) => Ok(()),
         Outcome::Conflict { .. } => bail!("another node has just changed the list of replicas"),
     }
@@ -206,21 +206,21 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
     let Some(found) = node.store.client().get(REPLICAS).await? else {
         // The first node has migrated the store but not written the record yet.
         let first = Replicas::of(node);
-        return if first.place() == *etcd.place() { write(etcd, &first, Expect::Absent).await } else { Ok(()) };
+        return if first.location() == *etcd.location() { write(etcd, &first, Expect::Absent).await } else { Ok(()) };
     };
     let replicas: Replicas = decode(REPLICAS, &found.value)?;
-    if replicas.place() != *etcd.place() {
-        node.store.location().set(Place::Etcd(Arc::new(node.store.connect_etcd(replicas.place()).await?)));
-        remember(node, &node.store.cluster()?.record())?;
+    if replicas.location() != *etcd.location() {
+        node.store.location().set(Backend::Etcd(Arc::new(node.store.connect_etcd(replicas.location()).await?)));
+        save_cluster_file(node, &node.store.cluster()?.record())?;
     }
     if !replicas.nodes.contains_key(&node.name) {
         if node.store.etcd_member().has_data() {
             node.store.etcd_member().delete()?;
-            return give_up_authority(node).await;
+            return delete_ca_key(node).await;
         }
         return Ok(());
     }
-    node.store.etcd_member().know(&replicas.daemons())?;
+    node.store.etcd_member().set_members(&replicas.daemons())?;
     let there = etcd.replicas().await?;
     let mut next = replicas.clone();
     match there.iter().find(|replica| replica.node == node.name) {
@@ -229,7 +229,7 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
             if !own.votes {
                 etcd.promote_replica(own).await.context("this node's etcd member has not caught up yet")?;
             }
-            take_authority(node).await.context("the CA key is not on this node yet")?;
+            fetch_ca_key(node).await.context("the CA key is not on this node yet")?;
             next.nodes.entry(own.node.clone()).and_modify(|replica| replica.votes = true);
         }
         Some(own) if node.store.etcd_member().has_data() || !own.has_run => {
@@ -275,29 +275,29 @@ async fn join(
 }
 
 /// Fetches the CA key from another node, so that machines can still join after the cluster's first node is lost.
-async fn take_authority(node: &Node) -> anyhow::Result<()> {
-    let folder = node.peers.trust.folder();
+async fn fetch_ca_key(node: &Node) -> anyhow::Result<()> {
+    let dir = node.peers.trust.dir();
     let cluster = node.store.cluster()?;
-    if Authority::load(folder)?.is_some() {
-        return Ok(cluster.set_authority(true).await?);
+    if CertificateAuthority::load(dir)?.is_some() {
+        return Ok(cluster.set_has_ca_key(true).await?);
     }
     for name in cluster.membership().await?.0.authorities {
         let Some(peer) = node.members.get(&name).map(|other| other.peer) else { continue };
-        if let Ok(text) = node.peers.ask::<String>(peer, &PeerRequest::Authority).await {
-            write_private(folder, authority::FILE, text.as_bytes())?;
-            return Ok(cluster.set_authority(true).await?);
+        if let Ok(text) = node.peers.request::<String>(peer, &PeerRequest::CaKey).await {
+            write_private(dir, ca::FILE, text.as_bytes())?;
+            return Ok(cluster.set_has_ca_key(true).await?);
         }
     }
-    bail!("none of the nodes that have it answers")
+    bail!("none of the nodes that have it responds")
 }
 
 /// Deletes this node's copy of the CA key, unless it is the only one.
-async fn give_up_authority(node: &Node) -> anyhow::Result<()> {
+async fn delete_ca_key(node: &Node) -> anyhow::Result<()> {
     let cluster = node.store.cluster()?;
     let authorities = cluster.membership().await?.0.authorities;
     if authorities.contains(&node.name) && authorities.len() > 1 {
-        cluster.set_authority(false).await?;
-        std::fs::remove_file(node.peers.trust.folder().join(authority::FILE))?;
+        cluster.set_has_ca_key(false).await?;
+        std::fs::remove_file(node.peers.trust.dir().join(ca::FILE))?;
     }
     Ok(())
 }
@@ -306,8 +306,8 @@ async fn give_up_authority(node: &Node) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If the store is unreachable.
-pub async fn dismiss(store: &Store, name: &str) -> Result<(), ApiError> {
-    let Some(Place::Etcd(etcd)) = store.backend().filter(|_| store.etcd_member().runs()) else {
+pub async fn remove(store: &Store, name: &str) -> Result<(), ApiError> {
+    let Some(Backend::Etcd(etcd)) = store.backend().filter(|_| store.etcd_member().runs()) else {
         return Ok(());
     };
     let dismissed = async {
@@ -332,14 +332,14 @@ pub async fn dismiss(store: &Store, name: &str) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// If the requester holds no replica, or this node doesn't have the file.
-pub async fn authority(store: &Store, peers: &Peers, asker: Option<Subject>) -> Result<String, ApiError> {
+pub async fn ca_key_file(store: &Store, peers: &Peers, requester: Option<Subject>) -> Result<String, ApiError> {
     let found = store.client().get(REPLICAS).await.map_err(|error| store.report_error(error.into()))?;
     let replicas: Replicas = match found {
         Some(found) => decode(REPLICAS, &found.value).map_err(|error| store.report_error(error.into()))?,
         None => Replicas::default(),
     };
-    if !asker.is_some_and(|asker| replicas.nodes.contains_key(&asker.node)) {
+    if !requester.is_some_and(|requester| replicas.nodes.contains_key(&requester.node)) {
         return Err(ApiError::new(ErrorKind::Conflict, "only nodes with a store replica may get the CA key"));
     }
-    std::fs::read_to_string(peers.trust.folder().join(authority::FILE)).map_err(ApiError::internal)
+    std::fs::read_to_string(peers.trust.dir().join(ca::FILE)).map_err(ApiError::internal)
 }

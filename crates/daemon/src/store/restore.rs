@@ -13,31 +13,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use api::StatePaths;
-use cluster_addr::directory::{Directory, Transaction};
 use cluster_addr::records::{decode, encode};
+use cluster_addr::store::{ClusterStore, Transaction};
 use cluster_addr::{Cluster, ClusterError, JobRecord};
-use identity::authority::{self, Authority};
+use host::paths::StatePaths;
+use identity::ca::{self, CertificateAuthority};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::client::Place;
+use super::client::Backend;
 use super::handle::Store;
 use super::keys::RESTORED;
-use super::restore_record::{Restoration, SETTLING};
+use super::restore_record::{RestoreRecord, SETTLE_TIME};
 use crate::jobs::supervise;
-use crate::membership::cluster_file::{ClusterFile, remember};
+use crate::membership::cluster_file::{ClusterFile, save_cluster_file};
 use crate::membership::view::Member;
 use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, Pong};
 use crate::peer::{PeerError, Peers};
 
 /// How long to wait for other nodes' reports of a restore before serving the store.
-const LOOK: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The path to which a superseded store file is moved.
 pub fn former(paths: &StatePaths) -> PathBuf {
-    paths.directory().with_extension("former")
+    paths.store_file().with_extension("former")
 }
 
 /// Reads the store's restore record, and signs it if it is new. Returns whether the store was restored on this node
@@ -45,41 +45,41 @@ pub fn former(paths: &StatePaths) -> PathBuf {
 ///
 /// # Errors
 /// If the store is unreachable, or the CA key is missing.
-pub async fn learn(node: &Arc<Node>) -> anyhow::Result<bool> {
+pub async fn read_record(node: &Arc<Node>) -> anyhow::Result<bool> {
     let directory = node.store.client();
     let Some(found) = directory.get(RESTORED).await? else { return Ok(false) };
-    let mut restoration: Restoration = decode(RESTORED, &found.value)?;
-    let is_new = restoration.directory.is_none();
+    let mut restore: RestoreRecord = decode(RESTORED, &found.value)?;
+    let is_new = restore.directory.is_none();
     if is_new {
-        restoration.directory = Some(node.peer);
+        restore.directory = Some(node.peer);
         if let Some(credentials) = node.peers.trust.credentials() {
-            let authority = Authority::load(node.peers.trust.folder())?.with_context(|| {
+            let ca = CertificateAuthority::load(node.peers.trust.dir())?.with_context(|| {
                 format!(
                     "the backup doesn't contain the CA key: copy identity/{} from another node's state directory \
                  to this one",
-                    authority::FILE
+                    ca::FILE
                 )
             })?;
-            restoration.signature = authority.sign(&restoration.message(credentials.cluster()))?;
+            restore.signature = ca.sign(&restore.message(credentials.cluster()))?;
         }
-        directory.transact(&Transaction::default().put(RESTORED, encode(&restoration))).await?;
+        directory.transact(&Transaction::default().put(RESTORED, encode(&restore))).await?;
     }
-    let heard = (is_new || restoration.at_ms > node.store.last_restore().at_ms()).then(Instant::now);
-    node.store.last_restore().set(Some(restoration), heard);
+    let heard = (is_new || restore.at_ms > node.store.last_restore().at_ms()).then(Instant::now);
+    node.store.last_restore().set(Some(restore), heard);
     Ok(is_new)
 }
 
 /// Whether the cluster's CA has signed the restore. An unsecured cluster trusts its nodes.
-fn is_genuine(peers: &Peers, restoration: &Restoration) -> bool {
+fn is_genuine(peers: &Peers, restore: &RestoreRecord) -> bool {
     peers.trust.credentials().is_none_or(|credentials| {
-        let message = restoration.message(credentials.cluster());
-        authority::has_signed(credentials.authority_certificate(), &message, &restoration.signature)
+        let message = restore.message(credentials.cluster());
+        ca::verify_signature(credentials.ca_certificate(), &message, &restore.signature)
     })
 }
 
 /// The store's new location, if one of these responses reports a newer restore on another node.
-fn elsewhere<'a>(node: &Node, answers: impl Iterator<Item = &'a Pong>) -> Option<(SocketAddr, Restoration)> {
-    let newer = answers
+fn elsewhere<'a>(node: &Node, responses: impl Iterator<Item = &'a Pong>) -> Option<(SocketAddr, RestoreRecord)> {
+    let newer = responses
         .filter_map(|pong| pong.restored.clone())
         .filter(|other| other.at_ms > node.store.last_restore().at_ms());
     let newest = newer.filter(|other| is_genuine(&node.peers, other)).max_by_key(|other| other.at_ms)?;
@@ -87,10 +87,10 @@ fn elsewhere<'a>(node: &Node, answers: impl Iterator<Item = &'a Pong>) -> Option
 }
 
 /// Retires this node's embedded store or etcd member, if it has one.
-fn step_back(store: &Store, paths: &StatePaths, at: SocketAddr) -> anyhow::Result<()> {
+fn retire_local_store(store: &Store, paths: &StatePaths, at: SocketAddr) -> anyhow::Result<()> {
     tracing::warn!(%at, "the cluster store was restored from a backup on another node");
     store.etcd_member().delete()?;
-    match std::fs::rename(paths.directory(), former(paths)) {
+    match std::fs::rename(paths.store_file(), former(paths)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
         _ => Ok(()),
     }
@@ -101,31 +101,34 @@ fn step_back(store: &Store, paths: &StatePaths, at: SocketAddr) -> anyhow::Resul
 ///
 /// # Errors
 /// If the previous store can't be moved aside.
-pub async fn look_around(node: &Arc<Node>, remembered: &ClusterFile) -> anyhow::Result<Option<SocketAddr>> {
+pub async fn find_restored_store(node: &Arc<Node>, saved: &ClusterFile) -> anyhow::Result<Option<SocketAddr>> {
     let mut asked = JoinSet::new();
-    for peer in remembered.nodes.iter().copied().filter(|peer| *peer != node.peer) {
+    for peer in saved.nodes.iter().copied().filter(|peer| *peer != node.peer) {
         let node = Arc::clone(node);
-        asked.spawn(async move { tokio::time::timeout(LOOK, node.peers.ask::<Pong>(peer, &PeerRequest::Ping)).await });
+        asked.spawn(async move {
+            tokio::time::timeout(QUERY_TIMEOUT, node.peers.request::<Pong>(peer, &PeerRequest::Ping)).await
+        });
     }
-    let answers: Vec<Pong> = asked.join_all().await.into_iter().flatten().flatten().collect();
-    let Some((at, _)) = elsewhere(node, answers.iter()) else { return Ok(None) };
-    step_back(&node.store, &node.paths, at)?;
+    let responses: Vec<Pong> = asked.join_all().await.into_iter().flatten().flatten().collect();
+    let Some((at, _)) = elsewhere(node, responses.iter()) else { return Ok(None) };
+    retire_local_store(&node.store, &node.paths, at)?;
     Ok(Some(at))
 }
 
 /// Switches to a store that was restored elsewhere, if one of these heartbeat responses reports one.
-pub async fn follow(node: &Arc<Node>, answers: &[(Member, Result<Pong, PeerError>)]) {
-    let Some((at, restoration)) = elsewhere(node, answers.iter().filter_map(|(_, answer)| answer.as_ref().ok())) else {
+pub async fn follow(node: &Arc<Node>, responses: &[(Member, Result<Pong, PeerError>)]) {
+    let Some((at, restore)) = elsewhere(node, responses.iter().filter_map(|(_, response)| response.as_ref().ok()))
+    else {
         return;
     };
-    if let Err(error) = step_back(&node.store, &node.paths, at) {
+    if let Err(error) = retire_local_store(&node.store, &node.paths, at) {
         tracing::error!(error = format!("{error:#}"), "can't retire the previous store");
         return;
     }
-    node.store.last_restore().set(Some(restoration), Some(Instant::now()));
-    node.store.location().change(Place::Remote(at));
+    node.store.last_restore().set(Some(restore), Some(Instant::now()));
+    node.store.location().change(Backend::Remote(at));
     if let Ok(cluster) = node.store.cluster() {
-        drop(remember(node, &cluster.record()));
+        drop(save_cluster_file(node, &cluster.record()));
         tokio::spawn(release_missing(Arc::clone(node)));
     }
 }
@@ -136,7 +139,7 @@ async fn release_missing(node: Arc<Node>) {
     let Ok(known) = node.store.cluster() else { return };
     // Check twice, because a starting job has a record before it is registered locally.
     let first = missing(&node, known).await;
-    tokio::time::sleep(SETTLING).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     if let (Ok(first), Ok(second)) = (first, missing(&node, known).await) {
         for record in second.iter().filter(|record| first.contains(record)) {
             tracing::warn!(job = %record.id, name = record.name, "the job exited after the backup was made; releasing its address and name");

@@ -12,21 +12,21 @@ use tokio::time::Instant;
 use super::keys::RESTORED;
 
 /// How long nodes get to re-register their jobs after a restore. They learn of it within two heartbeats.
-pub const SETTLING: Duration = Duration::from_secs(8);
+pub const SETTLE_TIME: Duration = Duration::from_secs(8);
 
 /// Describes a restore of the store from a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restoration {
+pub struct RestoreRecord {
     /// The time of the restore, in milliseconds since the Unix epoch. The latest restore wins.
     pub at_ms: u64,
     /// The daemon that serves the restored store; `None` until it has started.
     pub directory: Option<SocketAddr>,
-    /// The CA's signature of [`Restoration::message`]; empty in an unsecured cluster.
+    /// The CA's signature of [`RestoreRecord::message`]; empty in an unsecured cluster.
     #[serde(with = "serde_bytes")]
     pub signature: Vec<u8>,
 }
 
-impl Restoration {
+impl RestoreRecord {
     /// The signed message. Its wording is part of the protocol.
     pub fn message(&self, cluster: &str) -> Vec<u8> {
         format!("the directory of migd cluster {cluster} was restored at {} on {:?}", self.at_ms, self.directory)
@@ -36,17 +36,17 @@ impl Restoration {
 
 /// The latest restore that this node knows of, and when it learned of it.
 #[derive(Debug, Default)]
-pub struct LastRestore(Mutex<(Option<Restoration>, Option<Instant>)>);
+pub struct LastRestore(Mutex<(Option<RestoreRecord>, Option<Instant>)>);
 
 impl LastRestore {
-    pub fn get(&self) -> Option<Restoration> {
+    pub fn get(&self) -> Option<RestoreRecord> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
     }
 
     /// Sets the restore. `heard` is when this node learned of it, or `None` if there is no need to wait for other
     /// nodes.
-    pub fn set(&self, restoration: Option<Restoration>, heard: Option<Instant>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (restoration, heard);
+    pub fn set(&self, restore: Option<RestoreRecord>, heard: Option<Instant>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (restore, heard);
     }
 
     /// The time of the restore; 0 if there was none.
@@ -58,7 +58,7 @@ impl LastRestore {
     pub async fn settle(&self) {
         let heard = self.0.lock().unwrap_or_else(PoisonError::into_inner).1;
         if let Some(heard) = heard {
-            tokio::time::sleep_until(heard + SETTLING).await;
+            tokio::time::sleep_until(heard + SETTLE_TIME).await;
         }
     }
 }
@@ -66,8 +66,8 @@ impl LastRestore {
 /// Encodes the restore record for a store that is being restored from `records`.
 pub fn mark(records: &[BackupRecord]) -> Vec<u8> {
     let former = records.iter().find(|record| record.key == RESTORED);
-    let former: Option<Restoration> = former.and_then(|record| decode(RESTORED, &record.value).ok());
+    let former: Option<RestoreRecord> = former.and_then(|record| decode(RESTORED, &record.value).ok());
     // Later than the previous restore, even if the clock is wrong.
     let at_ms = unix_ms().max(former.unwrap_or_default().at_ms + 1);
-    encode(&Restoration { at_ms, ..Restoration::default() })
+    encode(&RestoreRecord { at_ms, ..RestoreRecord::default() })
 }

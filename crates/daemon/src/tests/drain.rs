@@ -6,7 +6,7 @@ impl Daemon {
     async fn drain(&self, request: DrainRequest) -> Result<DrainReport, ClientError> {
         let (mut report, mut connection) = self.client.open::<DrainReport>(&DaemonRequest::Drain(request)).await?;
         while report.outcome.is_none() {
-            let event = tokio::time::timeout(PATIENCE, connection.receive::<DrainEvent>()).await.expect("in time");
+            let event = tokio::time::timeout(TIMEOUT, connection.receive::<DrainEvent>()).await.expect("in time");
             match event.unwrap().expect("an end") {
                 DrainEvent::Job(job) => match report.jobs.iter_mut().find(|known| known.id == job.id) {
                     Some(known) => *known = job,
@@ -19,16 +19,16 @@ impl Daemon {
     }
 
     async fn drained(&self) -> Vec<bool> {
-        let nodes: NodeList = self.client.ask(&DaemonRequest::Nodes).await.unwrap();
+        let nodes: NodeList = self.client.request(&DaemonRequest::Nodes).await.unwrap();
         nodes.nodes.iter().map(|node| node.drained).collect()
     }
 }
 
 #[tokio::test]
 async fn a_drained_node_stays_empty_until_it_is_undrained() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
-    let c = scene.daemon("C", None, Way::Join(a.peer)).await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
+    let c = cluster.daemon("C", None, JoinMode::Join(a.peer)).await;
     until(async || (a.drained().await.len() == 3).then_some(())).await;
     for name in ["one", "two", "three", "four"] {
         a.run(name, "prog", "B").await.unwrap();
@@ -47,7 +47,7 @@ async fn a_drained_node_stays_empty_until_it_is_undrained() {
 
     // The mark survives a restart of the daemon.
     let peer = b.kill();
-    let b = scene.daemon("B", Some(peer), Way::Join(a.peer)).await;
+    let b = cluster.daemon("B", Some(peer), JoinMode::Join(a.peer)).await;
     assert_eq!(a.drained().await, [false, true, false]);
     let refused = a.run("five", "prog", "B").await.unwrap_err().to_string();
     assert_eq!(refused, "node B is drained and takes no jobs");
@@ -55,16 +55,16 @@ async fn a_drained_node_stays_empty_until_it_is_undrained() {
     assert!(reasons[0].contains("migd undrain B"), "{reasons:?}");
     assert_eq!(c.drain(drain_request("B")).await.unwrap().outcome, Some(DrainOutcome::Empty), "it may be asked again");
 
-    assert!(a.client.ask::<bool>(&DaemonRequest::Undrain { node: Some("B".into()) }).await.unwrap());
-    assert!(!b.client.ask::<bool>(&DaemonRequest::Undrain { node: None }).await.unwrap());
+    assert!(a.client.request::<bool>(&DaemonRequest::Undrain { node: Some("B".into()) }).await.unwrap());
+    assert!(!b.client.request::<bool>(&DaemonRequest::Undrain { node: None }).await.unwrap());
     b.run("five", "prog", "B").await.unwrap();
     assert_eq!(kind(a.drain(drain_request("D")).await.unwrap_err()), ErrorKind::NotFound);
 }
 
 #[tokio::test]
 async fn blocked_jobs_are_reported_before_any_job_migrates() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     until(async || (a.drained().await.len() == 2).then_some(())).await;
     a.run("web", "prog", "A").await.unwrap();
     a.run("stubborn", "refuses", "A").await.unwrap();
@@ -75,7 +75,7 @@ async fn blocked_jobs_are_reported_before_any_job_migrates() {
     assert!(report.jobs[0].obstacles[0].remedy.contains("migd undrain"), "{report:?}");
     assert_eq!(a.drained().await, [false, true], "the node is as it was");
 
-    a.client.ask::<bool>(&DaemonRequest::Undrain { node: Some("B".into()) }).await.unwrap();
+    a.client.request::<bool>(&DaemonRequest::Undrain { node: Some("B".into()) }).await.unwrap();
     let report = a.drain(DrainRequest { keep_going: true, ..drain_request("A") }).await.unwrap();
     assert_eq!(report.outcome, Some(DrainOutcome::Remaining), "{report:?}");
     let state = |name: &str| report.jobs.iter().find(|job| job.name == name).map(|job| job.state);
@@ -86,33 +86,33 @@ async fn blocked_jobs_are_reported_before_any_job_migrates() {
 #[tokio::test]
 async fn a_node_drained_at_shutdown_takes_jobs_after_the_next_boot() {
     use cluster_addr::{Cluster, DrainMark, Embedded, NodeRecord};
-    let scene = Scene::new();
-    let a = scene.daemon("A", None, Way::Create { prefixes: Vec::new() }).await;
+    let cluster = TestCluster::new();
+    let a = cluster.daemon("A", None, JoinMode::Create { prefixes: Vec::new() }).await;
     let at_shutdown = DrainRequest { until_boot: true, ..DrainRequest::default() };
     assert_eq!(a.drain(at_shutdown.clone()).await.unwrap().outcome, Some(DrainOutcome::Empty));
     assert_eq!(
         kind(a.drain(DrainRequest { node: Some("B".into()), ..at_shutdown }).await.unwrap_err()),
         ErrorKind::Invalid
     );
-    let file = a.paths.directory();
+    let file = a.paths.store_file();
     let peer = a.kill();
-    let a = scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await;
+    let a = cluster.daemon("A", Some(peer), JoinMode::Create { prefixes: Vec::new() }).await;
     assert_eq!(a.drained().await, [true], "only the daemon was restarted");
     a.kill();
     {
-        let engine = Arc::new(Embedded::open(&file).unwrap());
-        let cluster = Cluster::open(engine, NodeRecord { name: "A".into(), peer, hops: Vec::new() }).await.unwrap();
+        let backend = Arc::new(Embedded::open(&file).unwrap());
+        let cluster = Cluster::open(backend, NodeRecord { name: "A".into(), peer, hops: Vec::new() }).await.unwrap();
         let mark = DrainMark { since_ms: 0, until_boot: Some("an earlier boot".into()) };
         cluster.set_drain_mark("A", Some(mark)).await.unwrap();
     }
-    let a = scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await;
+    let a = cluster.daemon("A", Some(peer), JoinMode::Create { prefixes: Vec::new() }).await;
     assert_eq!(a.drained().await, [false]);
 }
 
 #[tokio::test]
 async fn no_job_slips_onto_a_node_while_it_is_drained() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     until(async || (a.drained().await.len() == 2).then_some(())).await;
     for round in 0..5 {
         // Jobs start on B and move there until B refuses them.
@@ -146,8 +146,8 @@ async fn no_job_slips_onto_a_node_while_it_is_drained() {
         assert!(started + sent > 0 && left.is_empty(), "{left:?}");
         for job in a.jobs().await.jobs {
             a.kill_job(&job.id, 15).await.unwrap();
-            until(async || a.client.ask::<()>(&DaemonRequest::Remove { job: job.id.clone() }).await.ok()).await;
+            until(async || a.client.request::<()>(&DaemonRequest::Remove { job: job.id.clone() }).await.ok()).await;
         }
-        a.client.ask::<bool>(&DaemonRequest::Undrain { node: Some("B".into()) }).await.unwrap();
+        a.client.request::<bool>(&DaemonRequest::Undrain { node: Some("B".into()) }).await.unwrap();
     }
 }

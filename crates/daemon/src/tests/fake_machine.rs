@@ -6,7 +6,7 @@
 use super::*;
 
 /// One machine for all daemons of a test. Shims run on its runtime, so that they survive daemons.
-pub struct Stage {
+pub struct FakeHost {
     pub runtime: Option<tokio::runtime::Runtime>,
     pub routes: Mutex<BTreeMap<(String, IpAddr), IpAddr>>,
     /// The injected doctor finding of each node.
@@ -15,7 +15,7 @@ pub struct Stage {
     pub shims: Arc<Mutex<Vec<(String, RunningShim)>>>,
 }
 
-impl Drop for Stage {
+impl Drop for FakeHost {
     fn drop(&mut self) {
         // The last reference may be dropped in a task, where blocking is not allowed.
         if let Some(runtime) = self.runtime.take() {
@@ -24,26 +24,26 @@ impl Drop for Stage {
     }
 }
 
-pub struct PlayedMachine {
+pub struct FakeMachine {
     pub name: String,
-    pub stage: Arc<Stage>,
+    pub host: Arc<FakeHost>,
 }
 
-impl Machine for PlayedMachine {
+impl Machine for FakeMachine {
     fn refuse_limits(&self, _: &Limits) -> Result<(), ApiError> {
         Ok(())
     }
 
-    fn start_shim(&self, job: &JobPaths, listener: StdListener, _: EnvironmentFile) -> io::Result<ShimEnd> {
+    fn start_shim(&self, job: &JobPaths, listener: StdListener, _: EnvironmentFile) -> io::Result<ShimExit> {
         listener.set_nonblocking(true)?;
         let job = job.clone();
         let id = job.root().file_name().unwrap().to_string_lossy().into_owned();
         let running = RunningShim { job: id, directory: job.root().to_owned(), process: 1 };
         let entry = (self.name.clone(), running);
-        let shims = Arc::clone(&self.stage.shims);
+        let shims = Arc::clone(&self.host.shims);
         shims.lock().unwrap().push(entry.clone());
-        let shim = self.stage.runtime.as_ref().unwrap().spawn(async move {
-            let slowly = Shim::play(job, UnixListener::from_std(listener).unwrap()).await;
+        let shim = self.host.runtime.as_ref().unwrap().spawn(async move {
+            let slowly = Shim::run(job, UnixListener::from_std(listener).unwrap()).await;
             shims.lock().unwrap().retain(|shim| *shim != entry);
             slowly
         });
@@ -55,9 +55,9 @@ impl Machine for PlayedMachine {
         }))
     }
 
-    fn follow(&self, address: IpAddr, node: &NodeAddress, _: bool) -> io::Result<bool> {
+    fn route_via(&self, address: IpAddr, node: &NodeAddress, _: bool) -> io::Result<bool> {
         let via = node.hop_for(address).ok_or(io::ErrorKind::AddrNotAvailable)?;
-        self.stage.routes.lock().unwrap().insert((self.name.clone(), address), via);
+        self.host.routes.lock().unwrap().insert((self.name.clone(), address), via);
         Ok(false)
     }
 
@@ -71,25 +71,25 @@ impl Machine for PlayedMachine {
         Ok(true)
     }
 
-    fn unfollow(&self, address: IpAddr, _: bool) -> io::Result<()> {
-        self.stage.routes.lock().unwrap().remove(&(self.name.clone(), address));
+    fn unroute(&self, address: IpAddr, _: bool) -> io::Result<()> {
+        self.host.routes.lock().unwrap().remove(&(self.name.clone(), address));
         Ok(())
     }
 
-    fn followed(&self) -> Vec<IpAddr> {
-        let routes = self.stage.routes.lock().unwrap();
+    fn routed_addresses(&self) -> Vec<IpAddr> {
+        let routes = self.host.routes.lock().unwrap();
         routes.keys().filter(|(name, _)| *name == self.name).map(|(_, address)| *address).collect()
     }
 
-    fn keep_network(&self, _: &Needs) -> io::Result<()> {
+    fn configure_network(&self, _: &Requirements) -> io::Result<()> {
         Ok(())
     }
 
-    fn passage(&self, _: &NodeAddress) -> Passage {
-        Passage::Open
+    fn tunnel_state(&self, _: &NodeAddress) -> TunnelState {
+        TunnelState::Open
     }
 
-    fn leave_network(&self) -> io::Result<()> {
+    fn restore_network(&self) -> io::Result<()> {
         Ok(())
     }
 
@@ -102,7 +102,7 @@ impl Machine for PlayedMachine {
     }
 
     fn faults(&self, _: &std::path::Path) -> Vec<Finding> {
-        self.stage.faults.lock().unwrap().get(&self.name).cloned().into_iter().collect()
+        self.host.faults.lock().unwrap().get(&self.name).cloned().into_iter().collect()
     }
 
     fn respects_firewall(&self) -> bool {
@@ -114,11 +114,11 @@ impl Machine for PlayedMachine {
     }
 
     fn shims(&self) -> Vec<RunningShim> {
-        let shims = self.stage.shims.lock().unwrap();
+        let shims = self.host.shims.lock().unwrap();
         shims.iter().filter(|(name, _)| *name == self.name).map(|(_, shim)| shim.clone()).collect()
     }
 
-    fn remove_group(&self, _: &str) -> ShimEnd {
+    fn remove_cgroup(&self, _: &str) -> ShimExit {
         Box::pin(async {})
     }
 }
@@ -140,7 +140,7 @@ pub fn text(offset: u64, end: u64) -> Vec<u8> {
 
 impl Shim {
     /// Runs until the job has exited or migrated. Returns whether the shim's process should then never exit.
-    async fn play(paths: JobPaths, listener: UnixListener) -> bool {
+    async fn run(paths: JobPaths, listener: UnixListener) -> bool {
         let file: JobFile = serde_json::from_slice(&std::fs::read(paths.spec()).unwrap()).unwrap();
         let first = match file.spec.argv[0].as_str() {
             "missing" => ShimEvent::Failed(ApiError::new(ErrorKind::NoSuchProgram, "no such program")),
@@ -161,7 +161,7 @@ impl Shim {
             tokio::select! {
                 accepted = listener.accept() => {
                     let shim = Arc::clone(&shim);
-                    tasks.spawn(async move { shim.answer(accepted.unwrap().0.into()).await });
+                    tasks.spawn(async move { shim.handle(accepted.unwrap().0.into()).await });
                 }
                 _ = dead.wait_for(|dead| *dead) => return false,
                 () = tokio::time::sleep(STEP) => {
@@ -179,14 +179,14 @@ impl Shim {
         let farewell = async {
             while let Ok((stream, _)) = listener.accept().await {
                 let shim = Arc::clone(&shim);
-                tasks.spawn(async move { shim.answer(stream.into()).await });
+                tasks.spawn(async move { shim.handle(stream.into()).await });
             }
         };
         let _ = tokio::time::timeout(Duration::from_millis(200), farewell).await;
         shim.file.spec.argv[0] == "ends slowly" && matches!(last, ShimEvent::Moved { .. })
     }
 
-    async fn answer(self: Arc<Self>, mut connection: Connection) {
+    async fn handle(self: Arc<Self>, mut connection: Connection) {
         let Ok(Some(request)) = connection.receive::<ShimRequest>().await else { return };
         match request {
             ShimRequest::Status | ShimRequest::Inspect | ShimRequest::Sockets | ShimRequest::Capture { .. } => {
@@ -299,7 +299,7 @@ impl Shim {
         loop {
             // The test kills the store's node meanwhile.
             tokio::time::sleep(STEP * 40).await;
-            if let Ok(TransferReply::Won { epoch }) = Client::new(self.file.control.clone()).ask(&fence).await {
+            if let Ok(TransferReply::Won { epoch }) = Client::new(self.file.control.clone()).request(&fence).await {
                 return epoch;
             }
         }
@@ -327,7 +327,7 @@ impl Shim {
         };
         let client = Client::new(control.clone());
         let won = loop {
-            match client.ask::<TransferReply>(&transfer).await {
+            match client.request::<TransferReply>(&transfer).await {
                 Ok(TransferReply::Won { epoch }) => break epoch,
                 Ok(TransferReply::Lost { .. }) => panic!("no other node competes for the job"),
                 Ok(TransferReply::Unknown { .. } | TransferReply::NotMade { .. }) | Err(_) => {

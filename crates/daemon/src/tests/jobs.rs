@@ -4,8 +4,8 @@ use super::*;
 
 #[tokio::test]
 async fn an_oversized_request_is_refused_and_a_long_command_is_truncated() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     // The length alone is enough.
     let mut stream = tokio::net::UnixStream::connect(a.paths.control()).await.unwrap();
     stream.write_all(&(17u32 << 20).to_be_bytes()).await.unwrap();
@@ -22,19 +22,19 @@ async fn an_oversized_request_is_refused_and_a_long_command_is_truncated() {
 
 #[tokio::test]
 async fn a_job_can_be_listed_and_killed_from_any_node() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = b.run("web", "prog", "A").await.unwrap();
     assert_eq!((job.node.as_str(), job.state, job.epoch), ("A", JobState::Running, 1));
     assert_eq!(kind(b.run("web", "prog", "B").await.unwrap_err()), ErrorKind::Conflict, "names are unique");
     let seen = b.job("web").await.unwrap();
     assert_eq!((seen.id.as_str(), seen.state), (job.id.as_str(), JobState::Running));
-    until(async || scene.route("B", job.address)).await;
-    assert_eq!(scene.route("B", job.address), Some(a.peer.ip()));
+    until(async || cluster.route("B", job.address)).await;
+    assert_eq!(cluster.route("B", job.address), Some(a.peer.ip()));
     let address6 = job.address6.unwrap();
-    until(async || scene.route("B", address6)).await;
-    assert_eq!(scene.route("B", address6), "::1".parse().ok());
-    assert_eq!(scene.route("A", job.address), None);
+    until(async || cluster.route("B", address6)).await;
+    assert_eq!(cluster.route("B", address6), "::1".parse().ok());
+    assert_eq!(cluster.route("A", job.address), None);
 
     let mut output = b.attach(&job.id[..8]).await;
     let mut next = 0;
@@ -43,25 +43,25 @@ async fn a_job_can_be_listed_and_killed_from_any_node() {
     assert_eq!(read_output(&mut output, &mut next, u64::MAX).await, Some(Exit::Signal(15)));
 
     until(async || a.job("web").await.filter(|job| job.exit == Some(Exit::Signal(15)))).await;
-    until(async || scene.route("B", job.address).is_none().then_some(())).await;
-    until(async || scene.route("B", job.address6.unwrap()).is_none().then_some(())).await;
+    until(async || cluster.route("B", job.address).is_none().then_some(())).await;
+    until(async || cluster.route("B", job.address6.unwrap()).is_none().then_some(())).await;
     let again = until(async || b.run("web", "prog", "B").await.ok()).await;
     assert_ne!(again.address, job.address, "the address is quarantined");
     assert_eq!(
-        kind(a.client.ask::<()>(&DaemonRequest::Remove { job: "web".into() }).await.unwrap_err()),
+        kind(a.client.request::<()>(&DaemonRequest::Remove { job: "web".into() }).await.unwrap_err()),
         ErrorKind::Conflict
     );
     a.kill_job("web", 15).await.unwrap();
-    until(async || a.client.ask::<()>(&DaemonRequest::Remove { job: again.id.clone() }).await.ok()).await;
-    b.client.ask::<()>(&DaemonRequest::Remove { job: job.id.clone() }).await.unwrap();
+    until(async || a.client.request::<()>(&DaemonRequest::Remove { job: again.id.clone() }).await.ok()).await;
+    b.client.request::<()>(&DaemonRequest::Remove { job: job.id.clone() }).await.unwrap();
     assert_eq!(a.jobs().await.jobs, []);
     assert_eq!(kind(a.kill_job("web", 15).await.unwrap_err()), ErrorKind::NotFound);
 }
 
 #[tokio::test]
 async fn a_program_that_can_not_be_started_leaves_nothing() {
-    let scene = Scene::new();
-    let (a, _b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, _b) = cluster.pair().await;
     assert_eq!(kind(a.run("web", "missing", "A").await.unwrap_err()), ErrorKind::NoSuchProgram);
     assert_eq!(a.jobs().await, JobList::default());
     assert_eq!(std::fs::read_dir(a.paths.jobs()).unwrap().count(), 0);
@@ -72,8 +72,8 @@ async fn a_program_that_can_not_be_started_leaves_nothing() {
 
 #[tokio::test]
 async fn jobs_outlive_their_daemon() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = b.run("web", "prog", "B").await.unwrap();
     let brief = b.run("brief", "prog", "B").await.unwrap();
     let mut output = a.attach("web").await;
@@ -85,10 +85,10 @@ async fn jobs_outlive_their_daemon() {
     assert_eq!(gone.state, JobState::Unreachable);
     assert!(!a.jobs().await.warnings.is_empty(), "a warning gives the reason");
     // The job ends while its daemon is down.
-    let shim = Client::new(scene.directory.path().join("B/jobs").join(&brief.id).join("shim.sock"));
-    shim.ask_with::<_, ()>(&ShimRequest::Kill { signal: 1 }).await.unwrap();
+    let shim = Client::new(cluster.dir.path().join("B/jobs").join(&brief.id).join("shim.sock"));
+    shim.request_with::<_, ()>(&ShimRequest::Kill { signal: 1 }).await.unwrap();
 
-    let b = scene.daemon("B", Some(peer), Way::Join(a.peer)).await;
+    let b = cluster.daemon("B", Some(peer), JoinMode::Join(a.peer)).await;
     let found = until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
     assert_eq!((found.id, found.epoch), (job.id, 1));
     let goal = next + 10;
@@ -99,15 +99,15 @@ async fn jobs_outlive_their_daemon() {
 
 #[tokio::test]
 async fn a_corrupt_job_file_is_recovered_from_the_shim() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = b.run("web", "prog", "B").await.unwrap();
-    let path = scene.directory.path().join("B/jobs").join(&job.id).join("job.json");
+    let path = cluster.dir.path().join("B/jobs").join(&job.id).join("job.json");
     let whole = std::fs::read(&path).unwrap();
     let peer = b.kill();
     std::fs::write(&path, &whole[..whole.len() / 2]).unwrap();
 
-    let b = scene.daemon("B", Some(peer), Way::Join(a.peer)).await;
+    let b = cluster.daemon("B", Some(peer), JoinMode::Join(a.peer)).await;
     let found = until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
     assert_eq!((found.id, found.address), (job.id, job.address));
     assert_eq!(kind(a.run("web", "prog", "A").await.unwrap_err()), ErrorKind::Conflict, "the name is taken");
@@ -116,8 +116,8 @@ async fn a_corrupt_job_file_is_recovered_from_the_shim() {
 
 #[tokio::test]
 async fn a_job_whose_shim_dies_is_lost_and_its_name_free() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     a.run("web", "prog", "A").await.unwrap();
     let mut output = b.attach("web").await;
     b.kill_job("web", 9).await.unwrap();
@@ -129,31 +129,31 @@ async fn a_job_whose_shim_dies_is_lost_and_its_name_free() {
 
 #[tokio::test]
 async fn a_job_without_files_keeps_its_address_until_it_ends() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = b.run("web", "prog", "B").await.unwrap();
     let peer = b.kill();
-    let state = scene.directory.path().join("B");
+    let state = cluster.dir.path().join("B");
     std::fs::remove_dir_all(&state).unwrap();
 
-    let b = scene.daemon("B", Some(peer), Way::Join(a.peer)).await;
+    let b = cluster.daemon("B", Some(peer), JoinMode::Join(a.peer)).await;
     assert_eq!(kind(b.run("web", "prog", "B").await.unwrap_err()), ErrorKind::Conflict);
     assert!(a.job("web").await.is_some_and(|found| found.address == job.address));
-    scene.stage.shims.lock().unwrap().clear();
+    cluster.host.shims.lock().unwrap().clear();
     until(async || b.run("web", "prog", "B").await.ok()).await;
 }
 
 #[tokio::test]
 async fn a_refusal_quotes_the_doctor_finding() {
-    let scene = Scene::new();
-    let (a, _b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, _b) = cluster.pair().await;
     a.run("web", "prog", "A").await.unwrap();
     let fault = Finding::new("there are no wheels", "nothing rolls", "buy wheels");
     let plant = |node: &str, prevented| {
-        scene.stage.faults.lock().unwrap().insert(node.into(), fault.clone().preventing(prevented));
+        cluster.host.faults.lock().unwrap().insert(node.into(), fault.clone().preventing(prevented));
     };
     plant("A", Prevented::Move);
-    let request = DaemonRequest::Move { job: "web".into(), node: "B".into(), sockets: SocketPlace::Along };
+    let request = DaemonRequest::Move { job: "web".into(), node: "B".into(), sockets: SocketPlacement::Along };
     let Err(ClientError::Api(error)) = a.client.open::<JobView>(&request).await else { panic!("it can't move") };
     assert_eq!(
         (error.message.as_str(), error.hint.as_deref()),

@@ -3,25 +3,25 @@
 use std::time::SystemTime;
 
 use identity::Credentials;
-use identity::authority::{Authority, NodeKey, VALID};
+use identity::ca::{CERTIFICATE_LIFETIME, CertificateAuthority, NodeKey};
 use identity::token::Token;
 
 use super::*;
 
-impl Scene {
+impl TestCluster {
     /// Starts the first node of a secured cluster.
     pub(super) async fn secured(&self) -> Daemon {
-        self.daemon_with("A", None, Way::Create { prefixes: Vec::new() }, Enrolment::Authority).await
+        self.daemon_with("A", None, JoinMode::Create { prefixes: Vec::new() }, Enrollment::NewCa).await
     }
 
     pub(super) async fn join(&self, name: &str, through: &Daemon, token: Token) -> Daemon {
-        self.daemon_with(name, None, Way::Join(through.peer), Enrolment::Token(token)).await
+        self.daemon_with(name, None, JoinMode::Join(through.peer), Enrollment::Token(token)).await
     }
 
     /// The error with which a daemon fails to join. `state` names its state directory.
-    async fn refusal(&self, state: &str, name: &str, through: &Daemon, entry: Enrolment) -> String {
-        let (_daemon, served) = self.start_as(state, name, None, Way::Join(through.peer), entry);
-        let ended = tokio::time::timeout(PATIENCE, served).await.expect("in time");
+    async fn refusal(&self, state: &str, name: &str, through: &Daemon, entry: Enrollment) -> String {
+        let (_daemon, served) = self.start_as(state, name, None, JoinMode::Join(through.peer), entry);
+        let ended = tokio::time::timeout(TIMEOUT, served).await.expect("in time");
         let error = ended.unwrap().unwrap_err();
         let hint =
             error.chain().find_map(|cause| cause.downcast_ref::<ApiError>()).and_then(|error| error.hint.clone());
@@ -31,7 +31,7 @@ impl Scene {
 
 impl Daemon {
     async fn membership<T: serde::de::DeserializeOwned>(&self, request: MembershipRequest) -> Result<T, ClientError> {
-        self.client.ask(&DaemonRequest::Membership(request)).await
+        self.client.request(&DaemonRequest::Membership(request)).await
     }
 
     pub(super) async fn token(&self, replaces: Option<&str>) -> Token {
@@ -40,7 +40,7 @@ impl Daemon {
     }
 
     async fn nodes_up(&self) -> Vec<String> {
-        let list: NodeList = self.client.ask(&DaemonRequest::Nodes).await.unwrap();
+        let list: NodeList = self.client.request(&DaemonRequest::Nodes).await.unwrap();
         list.nodes.into_iter().filter(|node| node.alive).map(|node| node.name).collect()
     }
 
@@ -51,64 +51,64 @@ impl Daemon {
 
 #[tokio::test]
 async fn a_machine_joins_with_a_token_and_returns_without() {
-    let scene = Scene::new();
-    let a = scene.secured().await;
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
     let token = a.token(None).await;
-    let b = scene.join("B", &a, token.clone()).await;
+    let b = cluster.join("B", &a, token.clone()).await;
     until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
     assert_eq!(b.credentials().cluster(), a.credentials().cluster());
     // Any node redirects to the holder of the CA key.
-    let c = scene.join("C", &b, token.clone()).await;
+    let c = cluster.join("C", &b, token.clone()).await;
     let tokens: Vec<TokenView> = a.membership(MembershipRequest::Tokens).await.unwrap();
     assert_eq!(tokens.iter().map(|token| token.joined.join(" ")).collect::<Vec<_>>(), ["B C"]);
 
     a.membership::<()>(MembershipRequest::WithdrawToken { id: token.id() }).await.unwrap();
-    let withdrawn = scene.refusal("D", "D", &a, Enrolment::Token(token)).await;
+    let withdrawn = cluster.refusal("D", "D", &a, Enrollment::Token(token)).await;
     assert!(withdrawn.contains("withdrawn") && withdrawn.contains("migd cluster token"), "{withdrawn}");
-    let without = scene.refusal("D", "D", &a, Enrolment::Open).await;
+    let without = cluster.refusal("D", "D", &a, Enrollment::Open).await;
     assert!(without.contains("run `migd cluster token` on node A"), "{without}");
     let elsewhere = c.membership::<Vec<TokenView>>(MembershipRequest::Tokens).await.unwrap_err().to_string();
     assert!(elsewhere.contains("doesn't have the CA key"), "{elsewhere}");
 
     let address = b.kill();
-    let _b = scene.daemon("B", Some(address), Way::Join(a.peer)).await;
+    let _b = cluster.daemon("B", Some(address), JoinMode::Join(a.peer)).await;
     until(async || (a.nodes_up().await == ["A", "B", "C"]).then_some(())).await;
 }
 
 #[tokio::test]
 async fn a_second_machine_gets_no_name_that_is_taken() {
-    let scene = Scene::new();
-    let a = scene.secured().await;
-    let b = scene.join("B", &a, a.token(None).await).await;
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
+    let b = cluster.join("B", &a, a.token(None).await).await;
     b.run("web", "prog", "B").await.unwrap();
-    let twin = Enrolment::Token(a.token(None).await);
-    let refused = scene.refusal("B2", "B", &a, twin).await;
+    let twin = Enrollment::Token(a.token(None).await);
+    let refused = cluster.refusal("B2", "B", &a, twin).await;
     assert!(refused.contains("migd cluster token --replace B"), "{refused}");
     // The name stays taken while the first machine is down.
     let _ = b.kill();
-    let twin = Enrolment::Token(a.token(None).await);
-    let refused = scene.refusal("B3", "B", &a, twin).await;
+    let twin = Enrollment::Token(a.token(None).await);
+    let refused = cluster.refusal("B3", "B", &a, twin).await;
     assert!(refused.contains("already has a node B"), "{refused}");
     assert!(a.job("web").await.is_some(), "its record is still there");
 
     let replacing = a.token(Some("B")).await;
-    let wrong = scene.refusal("C", "C", &a, Enrolment::Token(replacing.clone())).await;
+    let wrong = cluster.refusal("C", "C", &a, Enrollment::Token(replacing.clone())).await;
     assert!(wrong.contains("replaces node B"), "{wrong}");
-    let way = Way::Join(a.peer);
-    let (second, _served) = scene.start_as("B4", "B", None, way.clone(), Enrolment::Token(replacing));
-    until(async || second.client.ask::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
+    let mode = JoinMode::Join(a.peer);
+    let (second, _served) = cluster.start_as("B4", "B", None, mode.clone(), Enrollment::Token(replacing));
+    until(async || second.client.request::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
     // The first machine has been replaced.
-    let (_first, served) = scene.start("B", None, way);
+    let (_first, served) = cluster.start("B", None, mode);
     until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
     assert!(!served.is_finished(), "it keeps retrying, because it has jobs");
 }
 
 #[tokio::test]
-async fn an_expelled_node_is_out_at_once() {
-    let scene = Scene::new();
-    let a = scene.secured().await;
+async fn an_expelled_node_is_disconnected_at_once() {
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
     let token = a.token(None).await;
-    let (b, c) = (scene.join("B", &a, token.clone()).await, scene.join("C", &a, token.clone()).await);
+    let (b, c) = (cluster.join("B", &a, token.clone()).await, cluster.join("C", &a, token.clone()).await);
     c.run("web", "prog", "C").await.unwrap();
     until(async || (b.nodes_up().await == ["A", "B", "C"]).then_some(())).await;
     // One node is down meanwhile.
@@ -116,12 +116,12 @@ async fn an_expelled_node_is_out_at_once() {
     let expelled: Expelled = a.membership(MembershipRequest::Expel { node: "C".into() }).await.unwrap();
     assert_eq!(expelled, Expelled { node: "C".into(), jobs: vec!["web".into()] });
     until(async || (a.nodes_up().await == ["A"]).then_some(())).await;
-    let b = scene.daemon("B", Some(address), Way::Join(a.peer)).await;
+    let b = cluster.daemon("B", Some(address), JoinMode::Join(a.peer)).await;
     until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
     assert!(!b.nodes_up().await.contains(&"C".to_owned()));
     assert_eq!(c.nodes_up().await, ["C"]);
     // The expelled node's name stays reserved for its jobs, even against a valid token.
-    let again = scene.refusal("C2", "C", &a, Enrolment::Token(token)).await;
+    let again = cluster.refusal("C2", "C", &a, Enrollment::Token(token)).await;
     assert!(again.contains("already has a node C"), "{again}");
     for (node, words) in [("A", "can't expel itself"), ("Z", "no node Z")] {
         let error = a.membership::<Expelled>(MembershipRequest::Expel { node: node.into() }).await.unwrap_err();
@@ -133,13 +133,13 @@ async fn an_expelled_node_is_out_at_once() {
 
 #[tokio::test]
 async fn a_cluster_is_secured_while_its_jobs_run() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = a.run("web", "prog", "A").await.unwrap();
     let mut output = b.attach("web").await;
     let mut next = 0;
     read_output(&mut output, &mut next, 3).await;
-    let warnings = async || a.client.ask::<NodeList>(&DaemonRequest::Nodes).await.unwrap().warnings.join(" ");
+    let warnings = async || a.client.request::<NodeList>(&DaemonRequest::Nodes).await.unwrap().warnings.join(" ");
     assert!(warnings().await.contains("migd cluster secure"));
 
     let request = || MembershipRequest::Secure { without_absent: false };
@@ -151,16 +151,16 @@ async fn a_cluster_is_secured_while_its_jobs_run() {
     assert_eq!(read_output(&mut output, &mut next, goal).await, None, "the job goes on, and so does its output");
     assert!(matches!(a.move_job("web", "B").await, MoveEvent::Done(MoveOutcome::Moved(_))));
     until(async || b.job("web").await.filter(|seen| seen.node == "B" && seen.id == job.id)).await;
-    let refused = scene.refusal("C", "C", &a, Enrolment::Open).await;
+    let refused = cluster.refusal("C", "C", &a, Enrollment::Open).await;
     assert!(refused.contains("migd cluster token"), "{refused}");
-    let _c = scene.join("C", &a, a.token(None).await).await;
+    let _c = cluster.join("C", &a, a.token(None).await).await;
     assert_eq!(a.membership::<Secured>(request()).await.unwrap().nodes.len(), 3, "the command is idempotent");
 }
 
 #[tokio::test]
-async fn a_node_that_is_down_is_not_left_behind_unasked() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+async fn securing_skips_an_unreachable_node_only_on_request() {
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let address = b.kill();
     let secure = |without_absent| a.membership::<Secured>(MembershipRequest::Secure { without_absent });
     let error = secure(false).await.unwrap_err().to_string();
@@ -169,26 +169,27 @@ async fn a_node_that_is_down_is_not_left_behind_unasked() {
     assert_eq!((secured.nodes.join(" "), secured.absent.join(" ")), ("A".into(), "B".into()));
     // A replacement token readmits it.
     let token = a.token(Some("B")).await;
-    enroll::join_with_token(a.peer, "B", &token, &scene.directory.path().join("B")).await.unwrap();
-    let _b = scene.daemon("B", Some(address), Way::Join(a.peer)).await;
+    enroll::join_with_token(a.peer, "B", &token, &cluster.dir.path().join("B")).await.unwrap();
+    let _b = cluster.daemon("B", Some(address), JoinMode::Join(a.peer)).await;
     until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
 }
 
 #[tokio::test]
-async fn certificates_renew_themselves_even_after_their_end() {
-    let scene = Scene::new();
-    let a = scene.secured().await;
-    let b = scene.join("B", &a, a.token(None).await).await;
+async fn certificates_are_renewed_even_after_they_expire() {
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
+    let b = cluster.join("B", &a, a.token(None).await).await;
     let (before, state) = (b.credentials(), b.paths.root().join("identity"));
-    let authority = Authority::load(&a.paths.root().join("identity")).unwrap().unwrap();
+    let ca = CertificateAuthority::load(&a.paths.root().join("identity")).unwrap().unwrap();
     let mut place = b.kill();
     let hour = Duration::from_secs(3600);
     for not_after in [SystemTime::now() + hour, SystemTime::now() - hour] {
         let key = NodeKey::of(&before).unwrap();
-        let certificate = authority.certify_until("B", &key.public(), not_after).unwrap();
-        key.with(certificate, authority.certificate().clone()).unwrap().save(&state).unwrap();
-        let b = scene.daemon("B", Some(place), Way::Join(a.peer)).await;
-        until(async || (b.credentials().not_after() > SystemTime::now() + VALID / 2).then_some(())).await;
+        let certificate = ca.certify_until("B", &key.public(), not_after).unwrap();
+        key.into_credentials(certificate, ca.certificate().clone()).unwrap().save(&state).unwrap();
+        let b = cluster.daemon("B", Some(place), JoinMode::Join(a.peer)).await;
+        until(async || (b.credentials().not_after() > SystemTime::now() + CERTIFICATE_LIFETIME / 2).then_some(()))
+            .await;
         assert_eq!(b.credentials().key(), before.key());
         until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
         place = b.kill();

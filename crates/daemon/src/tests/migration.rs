@@ -4,8 +4,8 @@ use super::*;
 
 #[tokio::test]
 async fn output_and_routes_follow_a_move() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = a.run("web", "prog", "A").await.unwrap();
     let mut output = a.attach("web").await;
     let mut next = 0;
@@ -17,9 +17,9 @@ async fn output_and_routes_follow_a_move() {
     assert_eq!((summary.from.as_str(), summary.to.as_str(), summary.epoch), ("A", "B", 2));
     let seen = until(async || a.job("web").await.filter(|job| job.node == "B")).await;
     assert_eq!((seen.address, seen.epoch, seen.state), (job.address, 2, JobState::Running));
-    until(async || scene.route("A", job.address)).await;
-    until(async || scene.route("B", job.address).is_none().then_some(())).await;
-    until(async || scene.route("B", job.address6.unwrap()).is_none().then_some(())).await;
+    until(async || cluster.route("A", job.address)).await;
+    until(async || cluster.route("B", job.address).is_none().then_some(())).await;
+    until(async || cluster.route("B", job.address6.unwrap()).is_none().then_some(())).await;
     let goal = next + 10;
     assert_eq!(read_output(&mut output, &mut next, goal).await, None, "the stream goes on");
     until(async || (!a.paths.job(&job.id).root().exists()).then_some(())).await;
@@ -31,9 +31,9 @@ async fn output_and_routes_follow_a_move() {
 /// The fake shims can't encrypt, like those of release 0.1.0, so the daemons encrypt for them.
 #[tokio::test]
 async fn a_job_with_an_old_shim_moves_between_nodes_with_certificates() {
-    let scene = Scene::new();
-    let a = scene.secured().await;
-    let b = scene.join("B", &a, a.token(None).await).await;
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
+    let b = cluster.join("B", &a, a.token(None).await).await;
     a.run("web", "prog", "A").await.unwrap();
     let mut output = a.attach("web").await;
     let mut next = 0;
@@ -46,8 +46,8 @@ async fn a_job_with_an_old_shim_moves_between_nodes_with_certificates() {
 
 #[tokio::test]
 async fn a_job_can_return_while_its_previous_shim_is_still_exiting() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = a.run("web", "ends slowly", "A").await.unwrap();
     for (epoch, name, node, other) in [(2, "B", &b, &a), (3, "A", &a, &b), (4, "B", &b, &a), (5, "A", &a, &b)] {
         let end = a.move_job("web", name).await;
@@ -61,8 +61,8 @@ async fn a_job_can_return_while_its_previous_shim_is_still_exiting() {
 
 #[tokio::test]
 async fn a_move_that_fails_leaves_the_job_where_it_was() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = a.run("web", "refuses", "A").await.unwrap();
     let end = a.move_job("web", "B").await;
     assert!(matches!(end, MoveEvent::Done(MoveOutcome::Aborted { .. })), "{end:?}");
@@ -72,19 +72,19 @@ async fn a_move_that_fails_leaves_the_job_where_it_was() {
     let seen = until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
     assert_eq!((seen.node.as_str(), seen.epoch), ("A", 1));
     until(async || (!b.paths.job(&job.id).root().exists()).then_some(())).await;
-    let to_itself = DaemonRequest::Move { job: "web".into(), node: "A".into(), sockets: SocketPlace::Along };
+    let to_itself = DaemonRequest::Move { job: "web".into(), node: "A".into(), sockets: SocketPlacement::Along };
     assert_eq!(kind(a.client.open::<JobView>(&to_itself).await.unwrap_err()), ErrorKind::Invalid);
 }
 
 #[tokio::test]
 async fn a_job_rolls_back_if_the_target_can_not_start_it() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = b.run("web", "wins and dies", "B").await.unwrap();
     let MoveEvent::Done(MoveOutcome::Aborted { .. }) = b.move_job("web", "A").await else { panic!("not moved") };
     let back = until(async || match b.transfer(&job, 1, "B", "B").await {
         TransferReply::Unknown { .. } => None,
-        answer => Some(answer),
+        response => Some(response),
     });
     assert_eq!(back.await, TransferReply::Won { epoch: 3 });
     assert_eq!(b.transfer(&job, 1, "B", "B").await, TransferReply::Won { epoch: 3 }, "asked again");
@@ -95,8 +95,8 @@ async fn a_job_rolls_back_if_the_target_can_not_start_it() {
 
 #[tokio::test]
 async fn an_owner_changes_once_per_epoch() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = a.run("web", "prog", "A").await.unwrap();
     assert_eq!(b.transfer(&job, 1, "A", "B").await, TransferReply::Won { epoch: 2 });
     assert_eq!(b.transfer(&job, 1, "A", "B").await, TransferReply::Won { epoch: 2 }, "asked again");

@@ -20,26 +20,27 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::*;
-use cluster_addr::directory::{Outcome, Transaction};
+use cluster_addr::store::{Outcome, Transaction};
+use host::paths::{JobPaths, StatePaths};
 use ipnet::IpNet;
-use sys::netlink::Monitor;
+use sys::net::netlink::Monitor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 
-use crate::machine::{Machine, RunningShim, ShimEnd};
-use crate::membership::join::Way;
+use crate::machine::{Machine, RunningShim, ShimExit};
+use crate::membership::join::JoinMode;
 use crate::network::firewall::Obstacle;
-use crate::network::kernel_setup::Needs;
+use crate::network::kernel_setup::Requirements;
 use crate::network::topology::Reach;
-use crate::network::tunnel_check::Passage;
-use crate::peer::protocol::{DirectoryAnswer, DirectoryReply, DirectoryRequest, PeerRequest};
-use crate::pki::enroll::{self, Enrolment};
+use crate::network::tunnel_check::TunnelState;
+use crate::peer::protocol::{PeerRequest, StoreReply, StoreRequest, StoreResponse};
+use crate::pki::enroll::{self, Enrollment};
 use crate::startup::{Settings, serve};
 use crate::state_dir::write_json;
-use fake_machine::{PlayedMachine, Stage, text};
+use fake_machine::{FakeHost, FakeMachine, text};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(5);
 
 /// A daemon on a runtime of its own; dropping it is like killing it.
@@ -50,37 +51,43 @@ struct Daemon {
     client: Client,
 }
 
-struct Scene {
-    stage: Arc<Stage>,
-    directory: tempfile::TempDir,
+struct TestCluster {
+    host: Arc<FakeHost>,
+    dir: tempfile::TempDir,
     /// The wanted number of store replicas.
     replicas: usize,
 }
 
-impl Scene {
+impl TestCluster {
     fn new() -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let stage = Arc::new(Stage {
+        let host = Arc::new(FakeHost {
             runtime: Some(runtime),
             routes: Mutex::default(),
             faults: Mutex::default(),
             shims: Arc::default(),
         });
-        Self { stage, directory: tempfile::tempdir().unwrap(), replicas: 1 }
+        Self { host, dir: tempfile::tempdir().unwrap(), replicas: 1 }
     }
 
     /// Starts a daemon and waits until it has joined.
-    async fn daemon(&self, name: &str, listen: Option<SocketAddr>, way: Way) -> Daemon {
-        self.daemon_with(name, listen, way, Enrolment::Open).await
+    async fn daemon(&self, name: &str, listen: Option<SocketAddr>, mode: JoinMode) -> Daemon {
+        self.daemon_with(name, listen, mode, Enrollment::Open).await
     }
 
-    async fn daemon_with(&self, name: &str, listen: Option<SocketAddr>, way: Way, enrolment: Enrolment) -> Daemon {
-        let (daemon, mut served) = self.start_with(name, listen, way, enrolment);
+    async fn daemon_with(
+        &self,
+        name: &str,
+        listen: Option<SocketAddr>,
+        mode: JoinMode,
+        enrollment: Enrollment,
+    ) -> Daemon {
+        let (daemon, mut served) = self.start_with(name, listen, mode, enrollment);
         let status = until(async || {
             if served.is_finished() {
                 panic!("the daemon of {name} ended: {:#}", (&mut served).await.unwrap().unwrap_err());
             }
-            let status = daemon.client.ask::<DaemonStatus>(&DaemonRequest::Status).await;
+            let status = daemon.client.request::<DaemonStatus>(&DaemonRequest::Status).await;
             status.ok().filter(|status| status.cluster.is_some())
         })
         .await;
@@ -92,19 +99,19 @@ impl Scene {
         &self,
         name: &str,
         listen: Option<SocketAddr>,
-        way: Way,
+        mode: JoinMode,
     ) -> (Daemon, tokio::task::JoinHandle<anyhow::Result<()>>) {
-        self.start_with(name, listen, way, Enrolment::Open)
+        self.start_with(name, listen, mode, Enrollment::Open)
     }
 
     fn start_with(
         &self,
         name: &str,
         listen: Option<SocketAddr>,
-        way: Way,
-        enrolment: Enrolment,
+        mode: JoinMode,
+        enrollment: Enrollment,
     ) -> (Daemon, tokio::task::JoinHandle<anyhow::Result<()>>) {
-        self.start_as(name, name, listen, way, enrolment)
+        self.start_as(name, name, listen, mode, enrollment)
     }
 
     /// Starts a daemon whose state directory is named `machine`.
@@ -113,11 +120,11 @@ impl Scene {
         machine: &str,
         name: &str,
         listen: Option<SocketAddr>,
-        way: Way,
-        enrolment: Enrolment,
+        mode: JoinMode,
+        enrollment: Enrollment,
     ) -> (Daemon, tokio::task::JoinHandle<anyhow::Result<()>>) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let paths = StatePaths::new(self.directory.path().join(machine));
+        let paths = StatePaths::new(self.dir.path().join(machine));
         let listen = listen.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap());
         let settings = Settings {
             name: name.into(),
@@ -129,25 +136,25 @@ impl Scene {
             cpu_baseline: None,
             reach: Reach::Auto,
             entry: None,
-            way,
+            mode,
             etcd: None,
-            enrolment,
+            enrollment,
             replicas: self.replicas,
         };
-        let machine = PlayedMachine { name: name.into(), stage: Arc::clone(&self.stage) };
+        let machine = FakeMachine { name: name.into(), host: Arc::clone(&self.host) };
         let served = runtime.spawn(serve(settings, Arc::new(machine)));
         let client = Client::new(paths.control());
         (Daemon { runtime: Running(Some(runtime)), peer: listen, paths, client }, served)
     }
 
     async fn pair(&self) -> (Daemon, Daemon) {
-        let a = self.daemon("A", None, Way::Create { prefixes: Vec::new() }).await;
-        let b = self.daemon("B", None, Way::Join(a.peer)).await;
+        let a = self.daemon("A", None, JoinMode::Create { prefixes: Vec::new() }).await;
+        let b = self.daemon("B", None, JoinMode::Join(a.peer)).await;
         (a, b)
     }
 
     fn route(&self, node: &str, address: impl Into<IpAddr>) -> Option<IpAddr> {
-        self.stage.routes.lock().unwrap().get(&(node.to_owned(), address.into())).copied()
+        self.host.routes.lock().unwrap().get(&(node.to_owned(), address.into())).copied()
     }
 }
 
@@ -156,7 +163,7 @@ impl Daemon {
     fn kill(mut self) -> SocketAddr {
         let runtime = self.runtime.0.take().unwrap();
         // On a separate thread, because this blocks until the daemon has released everything, including its locks.
-        std::thread::spawn(move || runtime.shutdown_timeout(PATIENCE)).join().unwrap();
+        std::thread::spawn(move || runtime.shutdown_timeout(TIMEOUT)).join().unwrap();
         self.peer
     }
 
@@ -177,11 +184,11 @@ impl Daemon {
             restart,
             in_place_of: None,
         };
-        self.client.ask(&DaemonRequest::Run(request)).await
+        self.client.request(&DaemonRequest::Run(request)).await
     }
 
     async fn jobs(&self) -> JobList {
-        self.client.ask(&DaemonRequest::Jobs { all: true }).await.unwrap()
+        self.client.request(&DaemonRequest::Jobs { all: true }).await.unwrap()
     }
 
     async fn job(&self, name: &str) -> Option<JobView> {
@@ -189,11 +196,11 @@ impl Daemon {
     }
 
     async fn kill_job(&self, job: &str, signal: i32) -> Result<(), ClientError> {
-        self.client.ask(&DaemonRequest::Kill { job: job.into(), signal }).await
+        self.client.request(&DaemonRequest::Kill { job: job.into(), signal }).await
     }
 
     async fn move_job(&self, job: &str, node: &str) -> MoveEvent {
-        let request = DaemonRequest::Move { job: job.into(), node: node.into(), sockets: SocketPlace::Along };
+        let request = DaemonRequest::Move { job: job.into(), node: node.into(), sockets: SocketPlacement::Along };
         let (_, mut connection) = self.client.open::<JobView>(&request).await.unwrap();
         loop {
             match connection.receive::<MoveEvent>().await.unwrap().expect("an end") {
@@ -210,7 +217,7 @@ impl Daemon {
 
     async fn transfer(&self, job: &JobView, from_epoch: u64, from: &str, to: &str) -> TransferReply {
         let (job, from_node, to_node) = (job.id.clone(), from.to_owned(), to.to_owned());
-        self.client.ask(&DaemonRequest::Transfer { job, from_epoch, from_node, to_node, home: None }).await.unwrap()
+        self.client.request(&DaemonRequest::Transfer { job, from_epoch, from_node, to_node, home: None }).await.unwrap()
     }
 }
 
@@ -229,19 +236,19 @@ impl Drop for Running {
 async fn until<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let wait = async {
         loop {
-            if let Some(answer) = ask().await {
-                return answer;
+            if let Some(response) = ask().await {
+                return response;
             }
             tokio::time::sleep(STEP).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.expect("in time")
+    tokio::time::timeout(TIMEOUT, wait).await.expect("in time")
 }
 
 /// Reads a stream until at least `bytes` of output came, or to its end; checks that nothing is lost or doubled.
 async fn read_output(connection: &mut Connection, next: &mut u64, bytes: u64) -> Option<Exit> {
     while *next < bytes {
-        let event = tokio::time::timeout(PATIENCE, connection.receive::<AttachEvent>()).await.expect("in time");
+        let event = tokio::time::timeout(TIMEOUT, connection.receive::<AttachEvent>()).await.expect("in time");
         match event.unwrap().expect("an end is reported") {
             AttachEvent::Output(output) => {
                 assert_eq!(output.offset, *next, "nothing lost, nothing doubled");

@@ -4,10 +4,10 @@ use super::*;
 
 #[tokio::test]
 async fn nodes_of_different_clusters_refuse_each_other() {
-    let scene = Scene::new();
-    let (a, _b) = scene.pair().await;
-    let c = scene.daemon("C", None, Way::Create { prefixes: Vec::new() }).await;
-    let peers = crate::peer::Peers::new("B", crate::peer::Trust::load(&a.paths.root().join("nobody")).unwrap());
+    let cluster = TestCluster::new();
+    let (a, _b) = cluster.pair().await;
+    let c = cluster.daemon("C", None, JoinMode::Create { prefixes: Vec::new() }).await;
+    let peers = crate::peer::Peers::new("B", crate::peer::Trust::load(&a.paths.root().join("no-identity")).unwrap());
     peers.set_cluster("another");
     let refused = peers.connect(a.peer).await.unwrap_err();
     assert!(refused.to_string().contains("belongs to cluster"), "{refused}");
@@ -16,14 +16,14 @@ async fn nodes_of_different_clusters_refuse_each_other() {
 
 #[tokio::test]
 async fn a_node_keeps_its_jobs_when_a_new_cluster_replaces_its_own() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = b.run("web", "prog", "B").await.unwrap();
-    let (first, state) = (a.kill(), scene.directory.path().join("A"));
+    let (first, state) = (a.kill(), cluster.dir.path().join("A"));
     std::fs::remove_dir_all(state).unwrap();
 
     // The first node is reinstalled.
-    let a = scene.daemon("A", Some(first), Way::Create { prefixes: Vec::new() }).await;
+    let a = cluster.daemon("A", Some(first), JoinMode::Create { prefixes: Vec::new() }).await;
     let refused = until(async || match b.run("more", "prog", "B").await {
         Err(ClientError::Api(error)) if error.message.contains("belongs to cluster") => Some(error),
         _ => None,
@@ -32,36 +32,36 @@ async fn a_node_keeps_its_jobs_when_a_new_cluster_replaces_its_own() {
     assert_eq!(a.jobs().await.jobs, []);
     // The new cluster learns which of its addresses are in use.
     until(async || {
-        let list: AddressList = a.client.ask(&DaemonRequest::Addresses(AddressRequest::List)).await.ok()?;
+        let list: AddressList = a.client.request(&DaemonRequest::Addresses(AddressRequest::List)).await.ok()?;
         list.reservations.iter().any(|reserved| reserved.addresses.contains(&job.address.into())).then_some(())
     })
     .await;
     assert_ne!(a.run("first", "prog", "A").await.unwrap().address, job.address);
     let second = b.kill();
-    let (b, served) = scene.start("B", Some(second), Way::Join(first));
+    let (b, served) = cluster.start("B", Some(second), JoinMode::Join(first));
     let runs = |job: &JobView| job.state == JobState::Running;
     until(async || {
-        let list = b.client.ask::<JobList>(&DaemonRequest::Jobs { all: true }).await.ok()?;
+        let list = b.client.request::<JobList>(&DaemonRequest::Jobs { all: true }).await.ok()?;
         list.jobs.into_iter().find(|found| found.id == job.id && runs(found))
     })
     .await;
     assert!(!served.is_finished());
     b.kill_job("web", 15).await.unwrap();
-    let error = tokio::time::timeout(PATIENCE, served).await.expect("in time").unwrap().unwrap_err().to_string();
+    let error = tokio::time::timeout(TIMEOUT, served).await.expect("in time").unwrap().unwrap_err().to_string();
     assert!(error.contains("belongs to cluster"), "without jobs there is nothing to stay for: {error}");
 }
 
 #[tokio::test]
 async fn jobs_without_files_keep_their_node_out_of_other_clusters() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     a.run("web", "prog", "A").await.unwrap();
     let peer = a.kill();
-    std::fs::remove_dir_all(scene.directory.path().join("A")).unwrap();
-    let other = scene.daemon("C", None, Way::Create { prefixes: Vec::new() }).await;
-    for way in [Way::Create { prefixes: Vec::new() }, Way::Join(other.peer)] {
-        let (daemon, served) = scene.start("A", Some(peer), way);
-        let error = tokio::time::timeout(PATIENCE, served).await.expect("in time").unwrap().unwrap_err().to_string();
+    std::fs::remove_dir_all(cluster.dir.path().join("A")).unwrap();
+    let other = cluster.daemon("C", None, JoinMode::Create { prefixes: Vec::new() }).await;
+    for mode in [JoinMode::Create { prefixes: Vec::new() }, JoinMode::Join(other.peer)] {
+        let (daemon, served) = cluster.start("A", Some(peer), mode);
+        let error = tokio::time::timeout(TIMEOUT, served).await.expect("in time").unwrap().unwrap_err().to_string();
         assert!(error.contains("still running here"), "{error}");
         // The next one needs its port.
         daemon.kill();
@@ -71,14 +71,14 @@ async fn jobs_without_files_keep_their_node_out_of_other_clusters() {
 
 #[tokio::test]
 async fn the_store_file_of_another_cluster_is_refused() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
-    let other = scene.daemon("C", None, Way::Create { prefixes: Vec::new() }).await;
-    let (first, copied) = (a.kill(), scene.directory.path().join("C/directory.redb"));
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
+    let other = cluster.daemon("C", None, JoinMode::Create { prefixes: Vec::new() }).await;
+    let (first, copied) = (a.kill(), cluster.dir.path().join("C/directory.redb"));
     other.kill();
-    std::fs::copy(copied, scene.directory.path().join("A/directory.redb")).unwrap();
-    let (_a, served) = scene.start("A", Some(first), Way::Create { prefixes: Vec::new() });
-    let error = tokio::time::timeout(PATIENCE, served).await.expect("in time").unwrap().unwrap_err().to_string();
+    std::fs::copy(copied, cluster.dir.path().join("A/directory.redb")).unwrap();
+    let (_a, served) = cluster.start("A", Some(first), JoinMode::Create { prefixes: Vec::new() });
+    let error = tokio::time::timeout(TIMEOUT, served).await.expect("in time").unwrap().unwrap_err().to_string();
     assert!(error.contains("this node belongs to cluster"), "{error}");
     drop(b);
 }

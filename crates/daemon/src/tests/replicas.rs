@@ -1,88 +1,90 @@
 //! A replicated store, with real etcd members.
 
 use super::*;
-use crate::peer::protocol::Door;
+use crate::peer::protocol::EtcdEndpoint;
 use crate::peer::{Peers, Trust};
 
 impl Daemon {
     /// The nodes that hold a replica, as `migd nodes` shows them.
-    async fn directory_nodes(&self) -> Vec<String> {
-        let list: NodeList = self.client.ask(&DaemonRequest::Nodes).await.unwrap();
+    async fn replica_nodes(&self) -> Vec<String> {
+        let list: NodeList = self.client.request(&DaemonRequest::Nodes).await.unwrap();
         list.nodes.into_iter().filter(|node| node.directory).map(|node| node.name).collect()
     }
 
-    async fn sees_directory_on(&self, nodes: &[&str]) {
+    async fn wait_for_replicas(&self, nodes: &[&str]) {
         // An etcd takes a new member only after the others have been connected for a while.
         let seen = async {
-            while self.directory_nodes().await != nodes {
+            while self.replica_nodes().await != nodes {
                 tokio::time::sleep(STEP).await
             }
         };
-        tokio::time::timeout(6 * PATIENCE, seen).await.expect("in time");
+        tokio::time::timeout(6 * TIMEOUT, seen).await.expect("in time");
     }
 }
 
 #[tokio::test]
-async fn a_directory_outlives_each_of_its_nodes() {
-    let scene = Scene { replicas: 3, ..Scene::new() };
-    let a = scene.secured().await;
+async fn a_replicated_store_survives_the_loss_of_any_node() {
+    let cluster = TestCluster { replicas: 3, ..TestCluster::new() };
+    let a = cluster.secured().await;
     let token = a.token(None).await;
-    let b = scene.join("B", &a, token.clone()).await;
+    let b = cluster.join("B", &a, token.clone()).await;
     b.run("web", "prog", "B").await.unwrap();
-    assert_eq!(a.directory_nodes().await, ["A"], "two nodes would be worse than one");
-    let c = scene.join("C", &a, token.clone()).await;
-    c.sees_directory_on(&["A", "B", "C"]).await;
+    assert_eq!(a.replica_nodes().await, ["A"], "two nodes would be worse than one");
+    let c = cluster.join("C", &a, token.clone()).await;
+    c.wait_for_replicas(&["A", "B", "C"]).await;
 
     // The first node dies. Jobs start and move as before.
     let first = a.kill();
     until(async || c.run("later", "prog", "C").await.ok()).await;
     assert!(matches!(b.move_job("web", "C").await, MoveEvent::Done(_)));
-    let a = scene.daemon("A", Some(first), Way::Create { prefixes: Vec::new() }).await;
+    let a = cluster.daemon("A", Some(first), JoinMode::Create { prefixes: Vec::new() }).await;
     assert!(matches!(a.move_job("web", "A").await, MoveEvent::Done(_)));
 
     // All are off at once, as after a power cut.
     let addresses = [a, b, c].map(Daemon::kill);
-    let ways = [Way::Create { prefixes: Vec::new() }, Way::Join(first), Way::Join(first)];
-    let started =
-        std::array::from_fn::<_, 3, _>(|n| scene.start(["A", "B", "C"][n], Some(addresses[n]), ways[n].clone()).0);
+    let topology = [JoinMode::Create { prefixes: Vec::new() }, JoinMode::Join(first), JoinMode::Join(first)];
+    let started = std::array::from_fn::<_, 3, _>(|n| {
+        cluster.start(["A", "B", "C"][n], Some(addresses[n]), topology[n].clone()).0
+    });
     for daemon in &started {
-        until(async || daemon.client.ask::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
+        until(async || daemon.client.request::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
     }
     let [a, b, c] = started;
     assert_eq!(a.jobs().await.jobs.len(), 2);
 
     // One node is permanently lost, and another replaces it.
-    let d = scene.join("D", &a, token).await;
-    d.sees_directory_on(&["A", "B", "C"]).await;
+    let d = cluster.join("D", &a, token).await;
+    d.wait_for_replicas(&["A", "B", "C"]).await;
     // D has no replica, so it can't connect to etcd, and its writes are authorized.
     let peers = || Peers::new("D", Trust::load(d.paths.root()).unwrap());
-    let refused = peers().ask::<()>(a.peer, &PeerRequest::Replica { door: Door::Clients }).await.unwrap_err();
+    let refused =
+        peers().request::<()>(a.peer, &PeerRequest::Replica { endpoint: EtcdEndpoint::Clients }).await.unwrap_err();
     assert!(refused.to_string().contains("only nodes with a store replica"), "{refused}");
     let write = Transaction::default().put("replicas", Vec::new());
-    let write = PeerRequest::SharedDirectory(DirectoryRequest::Transact(write));
-    let refused = peers().exchange::<DirectoryReply>(a.peer, &write, PATIENCE).await.unwrap().unwrap_err();
+    let write = PeerRequest::ReplicatedStore(StoreRequest::Transact(write));
+    let refused = peers().exchange::<StoreReply>(a.peer, &write, TIMEOUT).await.unwrap().unwrap_err();
     assert!(refused.to_string().contains("node D can't write replicas"), "{refused}");
     let _ = b.kill();
     let gone = DaemonRequest::Addresses(AddressRequest::ForgetNode { node: "B".into(), gone: true });
-    until(async || c.client.ask::<serde_json::Value>(&gone).await.ok()).await;
-    a.sees_directory_on(&["A", "C", "D"]).await;
+    until(async || c.client.request::<serde_json::Value>(&gone).await.ok()).await;
+    a.wait_for_replicas(&["A", "C", "D"]).await;
     let _ = a.kill();
     // The others elect a leader. A round of that takes 2 to 4 s and may end in a tie; a request waits for 4 s.
     until(async || d.run("last", "prog", "D").await.ok()).await;
     // The machine that made the cluster is gone, and others can still join.
-    let e = scene.join("E", &c, d.token(None).await).await;
-    e.sees_directory_on(&["A", "C", "D"]).await;
+    let e = cluster.join("E", &c, d.token(None).await).await;
+    e.wait_for_replicas(&["A", "C", "D"]).await;
 
     // A node with a replica can be expelled, although it has the CA key.
     let request = DaemonRequest::Membership(MembershipRequest::Expel { node: "C".into() });
-    let refused = e.client.ask::<Expelled>(&request).await.unwrap_err().to_string();
+    let refused = e.client.request::<Expelled>(&request).await.unwrap_err().to_string();
     assert!(refused.contains("has the CA key"), "{refused}");
-    let forged = identity::authority::Authority::load(&c.paths.root().join("identity")).unwrap().unwrap();
-    let a = scene.daemon("A", Some(first), Way::Create { prefixes: Vec::new() }).await;
-    until(async || d.client.ask::<Expelled>(&request).await.ok()).await;
-    e.sees_directory_on(&["A", "D", "E"]).await;
-    forged.issue("Z").unwrap().save(&scene.directory.path().join("Z/identity")).unwrap();
-    let (_z, served) = scene.start("Z", None, Way::Join(a.peer));
-    let ended = tokio::time::timeout(2 * PATIENCE, served).await.expect("in time").unwrap().unwrap_err();
-    assert!(!a.directory_nodes().await.contains(&"Z".to_owned()), "{ended:#}");
+    let forged = identity::ca::CertificateAuthority::load(&c.paths.root().join("identity")).unwrap().unwrap();
+    let a = cluster.daemon("A", Some(first), JoinMode::Create { prefixes: Vec::new() }).await;
+    until(async || d.client.request::<Expelled>(&request).await.ok()).await;
+    e.wait_for_replicas(&["A", "D", "E"]).await;
+    forged.issue("Z").unwrap().save(&cluster.dir.path().join("Z/identity")).unwrap();
+    let (_z, served) = cluster.start("Z", None, JoinMode::Join(a.peer));
+    let ended = tokio::time::timeout(2 * TIMEOUT, served).await.expect("in time").unwrap().unwrap_err();
+    assert!(!a.replica_nodes().await.contains(&"Z".to_owned()), "{ended:#}");
 }

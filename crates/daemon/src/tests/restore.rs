@@ -5,14 +5,14 @@ use crate::restore;
 
 impl Daemon {
     async fn backup(&self) -> Backup {
-        self.client.ask(&DaemonRequest::Backup).await.unwrap()
+        self.client.request(&DaemonRequest::Backup).await.unwrap()
     }
 
     /// Waits until this node uses the store at `place`. Listings don't show that, because they work without the store.
-    async fn finds_directory_at(&self, place: SocketAddr) {
+    async fn wait_for_store_at(&self, place: SocketAddr) {
         until(async || {
-            let status: DaemonStatus = self.client.ask(&DaemonRequest::Status).await.ok()?;
-            matches!(status.directory, DirectoryHealth::Remote { peer } if peer == place).then_some(())
+            let status: DaemonStatus = self.client.request(&DaemonRequest::Status).await.ok()?;
+            matches!(status.directory, StoreHealth::Remote { peer } if peer == place).then_some(())
         })
         .await;
     }
@@ -28,11 +28,11 @@ fn places(all: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn a_directory_comes_back_on_another_node() {
-    let scene = Scene::new();
-    let a = scene.secured().await;
+async fn a_backup_is_restored_on_another_node() {
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
     let token = a.token(None).await;
-    let (b, c) = (scene.join("B", &a, token.clone()).await, scene.join("C", &a, token).await);
+    let (b, c) = (cluster.join("B", &a, token.clone()).await, cluster.join("C", &a, token).await);
     b.run("stays", "prog", "B").await.unwrap();
     b.run("moves", "prog", "B").await.unwrap();
     b.run("ends", "prog", "B").await.unwrap();
@@ -48,30 +48,30 @@ async fn a_directory_comes_back_on_another_node() {
     let error = restore(b.paths.root(), &copy).await.unwrap_err();
     assert!(format!("{error:#}").contains("stop the daemon first"), "{error:#}");
     let place = b.kill();
-    restore(&scene.directory.path().join("B"), &copy).await.unwrap();
-    let b = scene.daemon_with("B", Some(place), Way::Create { prefixes: Vec::new() }, Enrolment::Authority).await;
-    c.finds_directory_at(place).await;
+    restore(&cluster.dir.path().join("B"), &copy).await.unwrap();
+    let b = cluster.daemon_with("B", Some(place), JoinMode::Create { prefixes: Vec::new() }, Enrollment::NewCa).await;
+    c.wait_for_store_at(place).await;
     let all = places(&[("stays", "B"), ("moves", "C"), ("later", "C")]);
     until(async || (b.running().await == all && c.running().await == all).then_some(())).await;
     // No address is assigned twice, and the names of exited jobs are free.
     let new = c.run("ends", "prog", "C").await.unwrap();
     assert!(b.jobs().await.jobs.iter().filter(|job| job.address == new.address && job.exit.is_none()).count() == 1);
     assert_ne!(new.address, later.address);
-    let _d = scene.join("D", &b, b.token(None).await).await;
+    let _d = cluster.join("D", &b, b.token(None).await).await;
 
     // The previous store's node returns and retires its store.
-    let a = scene.daemon("A", Some(former), Way::Create { prefixes: Vec::new() }).await;
-    a.finds_directory_at(place).await;
+    let a = cluster.daemon("A", Some(former), JoinMode::Create { prefixes: Vec::new() }).await;
+    a.wait_for_store_at(place).await;
     until(async || (a.running().await == b.running().await).then_some(())).await;
 }
 
 #[tokio::test]
-async fn a_copy_of_another_cluster_is_refused() {
-    let scene = Scene::new();
-    let (a, other) = (scene.secured().await, Scene::new());
+async fn a_backup_of_another_cluster_is_refused() {
+    let cluster = TestCluster::new();
+    let (a, other) = (cluster.secured().await, TestCluster::new());
     let copy = other.secured().await.backup().await;
     let _ = a.kill();
-    let state = scene.directory.path().join("A");
+    let state = cluster.dir.path().join("A");
     let error = restore(&state, &copy).await.unwrap_err().to_string();
     assert!(error.contains("the backup is of cluster"), "{error}");
     let newer = Backup { format: BACKUP_FORMAT + 1, release: "9.9".into(), ..copy };

@@ -4,16 +4,16 @@ use super::*;
 
 #[tokio::test]
 async fn jobs_survive_a_rollback_of_the_store() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let old = a.run("old", "prog", "B").await.unwrap();
-    let file = a.paths.directory();
+    let file = a.paths.store_file();
     let restart = async |a: Daemon, change: &dyn Fn()| {
         let peer = a.kill();
         change();
-        scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await
+        cluster.daemon("A", Some(peer), JoinMode::Create { prefixes: Vec::new() }).await
     };
-    let copy = scene.directory.path().join("copy");
+    let copy = cluster.dir.path().join("copy");
     let a = restart(a, &|| assert!(std::fs::copy(&file, &copy).is_ok())).await;
     let started = b.run("new", "prog", "B").await.unwrap();
     let MoveEvent::Done(MoveOutcome::Moved(_)) = b.move_job("old", "A").await else { panic!("moved") };
@@ -25,20 +25,21 @@ async fn jobs_survive_a_rollback_of_the_store() {
     let next = a.run("next", "prog", "B").await.unwrap();
     assert!(next.address != started.address && next.address != old.address);
     // Until its record is restored, only its own node knows the job.
-    until(async || a.client.ask::<JobInspection>(&DaemonRequest::Inspect { job: "new".into() }).await.ok()).await;
+    until(async || a.client.request::<JobInspection>(&DaemonRequest::Inspect { job: "new".into() }).await.ok()).await;
     let MoveEvent::Done(MoveOutcome::Moved(_)) = a.move_job("new", "A").await else { panic!("moved") };
 }
 
 #[tokio::test]
 async fn a_job_keeps_running_if_its_record_vanishes_during_a_migration() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = b.run("web", "never arrives", "B").await.unwrap();
     let forget = async || {
-        let delete = DirectoryRequest::Transact(Transaction::default().delete(format!("job/{}", job.id)));
-        let peers = crate::peer::Peers::new("B", crate::peer::Trust::load(&a.paths.root().join("nobody")).unwrap());
-        let done = peers.exchange::<DirectoryReply>(a.peer, &PeerRequest::Directory(delete), STEP * 1000).await;
-        assert!(matches!(done, Ok(Ok(DirectoryAnswer::Transact(Outcome::Done(_))))), "{done:?}");
+        let delete = StoreRequest::Transact(Transaction::default().delete(format!("job/{}", job.id)));
+        let peers =
+            crate::peer::Peers::new("B", crate::peer::Trust::load(&a.paths.root().join("no-identity")).unwrap());
+        let done = peers.exchange::<StoreReply>(a.peer, &PeerRequest::Store(delete), STEP * 1000).await;
+        assert!(matches!(done, Ok(Ok(StoreResponse::Transact(Outcome::Done(_))))), "{done:?}");
     };
     // The migration never finishes, so don't wait for it.
     let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "A")).await;
@@ -53,14 +54,14 @@ async fn a_job_keeps_running_if_its_record_vanishes_during_a_migration() {
     b.kill_job("web", 15).await.unwrap();
     until(async || a.run("web", "prog", "A").await.ok()).await;
     let lost = TransferReply::Lost { owner: None, epoch: 0 };
-    assert_eq!(b.transfer(&job, 2, "B", "B").await, lost, "it has ended");
+    assert_eq!(b.transfer(&job, 2, "B", "B").await, lost, "it has exited");
 }
 
 #[tokio::test]
 async fn a_stuck_migration_is_resolved_once_the_target_withdraws() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
-    let c = scene.daemon("C", None, Way::Join(a.peer)).await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
+    let c = cluster.daemon("C", None, JoinMode::Join(a.peer)).await;
     let jobs =
         [b.run("web", "stays undecided", "B").await.unwrap(), b.run("old", "stays undecided", "B").await.unwrap()];
     for job in &jobs {
@@ -70,7 +71,7 @@ async fn a_stuck_migration_is_resolved_once_the_target_withdraws() {
     let (at, peer) = (c.kill(), a.kill());
     let resolve = async |job: &str, gone: Option<&str>| {
         let request = DaemonRequest::ResolveMove { job: job.into(), gone: gone.map(Into::into) };
-        b.client.ask::<ResolvedMove>(&request).await.map(|resolved| resolved.node)
+        b.client.request::<ResolvedMove>(&request).await.map(|resolved| resolved.node)
     };
     assert_eq!(kind(resolve("old", Some("A")).await.unwrap_err()), ErrorKind::Conflict, "it doesn't move to A");
     assert_eq!(kind(resolve("old", None).await.unwrap_err()), ErrorKind::Unavailable, "C may run it");
@@ -78,30 +79,30 @@ async fn a_stuck_migration_is_resolved_once_the_target_withdraws() {
     assert_eq!(kind(resolve("old", None).await.unwrap_err()), ErrorKind::Conflict, "it runs");
 
     // The target's promise is enough.
-    let (c, _served) = scene.start("C", Some(at), Way::Join(peer));
+    let (c, _served) = cluster.start("C", Some(at), JoinMode::Join(peer));
     until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
 
-    let a = scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await;
+    let a = cluster.daemon("A", Some(peer), JoinMode::Create { prefixes: Vec::new() }).await;
     for job in ["web", "old"] {
         let known = until(async || a.job(job).await.filter(|job| job.epoch == 3)).await;
         assert_eq!((known.node.as_str(), known.state), ("B", JobState::Running));
     }
     let lost = TransferReply::Lost { owner: Some("B".into()), epoch: 1 };
-    until(async || c.client.ask::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
+    until(async || c.client.request::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
     assert_eq!(c.transfer(&jobs[0], 1, "B", "C").await, lost, "C never runs it");
 }
 
 #[tokio::test]
 async fn a_job_that_runs_on_the_target_stays_there_after_a_store_rollback() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
-    let c = scene.daemon("C", None, Way::Join(a.peer)).await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
+    let c = cluster.daemon("C", None, JoinMode::Join(a.peer)).await;
     let job = b.run("web", "is not heard", "B").await.unwrap();
-    let (file, copy) = (a.paths.directory(), scene.directory.path().join("copy"));
+    let (file, copy) = (a.paths.store_file(), cluster.dir.path().join("copy"));
     let restart = async |a: Daemon, from: &std::path::Path, to: &std::path::Path| {
         let peer = a.kill();
         std::fs::copy(from, to).unwrap();
-        scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await
+        cluster.daemon("A", Some(peer), JoinMode::Create { prefixes: Vec::new() }).await
     };
     let a = restart(a, &file, &copy).await;
     // The migration needs the store, to which B reconnects after a moment.
@@ -109,18 +110,18 @@ async fn a_job_that_runs_on_the_target_stays_there_after_a_store_rollback() {
     let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "C")).await;
     until(async || c.paths.job(&job.id).begun(2).exists().then_some(())).await;
     let _a = restart(a, &copy, &file).await;
-    let answer = until(async || match b.transfer(&job, 1, "B", "B").await {
+    let response = until(async || match b.transfer(&job, 1, "B", "B").await {
         TransferReply::Unknown { .. } | TransferReply::NotMade { .. } => None,
-        answer => Some(answer),
+        response => Some(response),
     });
-    assert_eq!(answer.await, TransferReply::Lost { owner: Some("C".into()), epoch: 2 });
+    assert_eq!(response.await, TransferReply::Lost { owner: Some("C".into()), epoch: 2 });
 }
 
 #[tokio::test]
 async fn resolving_does_not_resume_a_job_that_has_migrated_again() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
-    let c = scene.daemon("C", None, Way::Join(a.peer)).await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
+    let c = cluster.daemon("C", None, JoinMode::Join(a.peer)).await;
     let job = b.run("web", "is not heard", "B").await.unwrap();
     let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "C")).await;
     until(async || c.job("web").await.filter(|job| job.node == "C" && job.state == JobState::Running)).await;
@@ -128,24 +129,24 @@ async fn resolving_does_not_resume_a_job_that_has_migrated_again() {
     until(async || (!c.paths.job(&job.id).root().exists()).then_some(())).await;
     a.kill();
     let request = DaemonRequest::ResolveMove { job: "web".into(), gone: None };
-    let refused = b.client.ask::<ResolvedMove>(&request).await.unwrap_err();
+    let refused = b.client.request::<ResolvedMove>(&request).await.unwrap_err();
     assert_eq!(kind(refused), ErrorKind::Unavailable, "it runs on A");
-    let answer = b.transfer(&job, 1, "B", "B").await;
-    assert!(!matches!(answer, TransferReply::Won { .. }), "B would run it too: {answer:?}");
+    let response = b.transfer(&job, 1, "B", "B").await;
+    assert!(!matches!(response, TransferReply::Won { .. }), "B would run it too: {response:?}");
 }
 
 #[tokio::test]
 async fn without_the_store_local_jobs_work_and_transfers_stay_undecided() {
-    let scene = Scene::new();
-    let (a, b) = scene.pair().await;
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
     let job = b.run("web", "prog", "B").await.unwrap();
     until(async || b.job("web").await).await;
     let peer = a.kill();
 
     let list = b.jobs().await;
     assert_eq!(list.jobs.iter().map(|job| job.state).collect::<Vec<_>>(), [JobState::Running]);
-    assert!(list.warnings.iter().any(|warning| warning.contains("directory")), "{:?}", list.warnings);
-    let nodes: NodeList = b.client.ask(&DaemonRequest::Nodes).await.unwrap();
+    assert!(list.warnings.iter().any(|warning| warning.contains("may be outdated")), "{:?}", list.warnings);
+    let nodes: NodeList = b.client.request(&DaemonRequest::Nodes).await.unwrap();
     assert_eq!(nodes.nodes.iter().map(|node| node.alive).collect::<Vec<_>>(), [false, true]);
     let reply = b.transfer(&job, 1, "B", "A").await;
     assert!(matches!(reply, TransferReply::Unknown { .. } | TransferReply::NotMade { .. }), "{reply:?}");
@@ -153,6 +154,6 @@ async fn without_the_store_local_jobs_work_and_transfers_stay_undecided() {
     b.kill_job("web", 15).await.unwrap();
     until(async || b.job("web").await.filter(|job| job.exit.is_some())).await;
 
-    let a = scene.daemon("A", Some(peer), Way::Create { prefixes: Vec::new() }).await;
+    let a = cluster.daemon("A", Some(peer), JoinMode::Create { prefixes: Vec::new() }).await;
     until(async || a.run("web", "prog", "A").await.ok()).await;
 }

@@ -46,14 +46,14 @@ fn obstacles_in(ruleset: &Value, address: IpAddr, uplinks: &[String], firewall: 
     let objects = ruleset["nftables"].as_array().map_or(&[][..], Vec::as_slice);
     let mut obstacles: Vec<Obstacle> = Vec::new();
     for packet in packets(address, uplinks, firewall) {
-        let ruleset = Ruleset { objects, has_doubts: Cell::new(false) };
+        let ruleset = Ruleset { objects, is_uncertain: Cell::new(false) };
         for chain in ruleset.chains_at(packet.hook, address) {
             let Some(cause) = ruleset.drops(chain, &packet) else { continue };
             let what = format!("{cause} drops packets of jobs");
             // Report each rule once, even if it drops several kinds of packets.
             if !obstacles.iter().any(|known| known.finding.what == what) {
                 let finding = Finding::new(what, packet.what.clone(), ruleset.remedy(chain, &packet));
-                let breaks_connections = packet.is_of_clients && !ruleset.has_doubts.get();
+                let breaks_connections = packet.is_of_clients && !ruleset.is_uncertain.get();
                 obstacles.push(Obstacle { finding, breaks_connections });
             }
         }
@@ -164,7 +164,7 @@ enum End {
 struct Ruleset<'a> {
     objects: &'a [Value],
     /// Whether a rule that might accept the packet could not be evaluated.
-    has_doubts: Cell<bool>,
+    is_uncertain: Cell<bool>,
 }
 
 impl<'a> Ruleset<'a> {
@@ -209,14 +209,14 @@ impl<'a> Ruleset<'a> {
                         Truth::Yes => continue,
                         Truth::No => break,
                         Truth::Unknown => {
-                            self.has_doubts.set(true);
+                            self.is_uncertain.set(true);
                             break;
                         }
                     },
                     "vmap" => match self.choose(content, packet, rule) {
                         Some(verdict) => verdict,
                         None => {
-                            self.has_doubts.set(true);
+                            self.is_uncertain.set(true);
                             break;
                         }
                     },
@@ -225,7 +225,7 @@ impl<'a> Ruleset<'a> {
                     "accept" | "drop" | "reject" | "jump" | "goto" | "return" => statement,
                     // An unsupported statement, such as a limit or an iptables match.
                     _ => {
-                        self.has_doubts.set(true);
+                        self.is_uncertain.set(true);
                         break;
                     }
                 };

@@ -10,7 +10,7 @@ use volumes::Time;
 use volumes::transfer::Conflict;
 
 use super::{adopt, blocking, list, put, user_of};
-use crate::migration::obstacles::{self, Parties, Reason};
+use crate::migration::obstacles::{self, Participants, Reason};
 use crate::node::Node;
 use crate::peer::protocol::{Arriving, PeerRequest, STORAGE};
 use crate::storage::copies;
@@ -125,7 +125,7 @@ pub async fn find_sharing(node: &Arc<Node>, volume: &mut VolumeRecord) {
 async fn request(node: &Node, volume: &VolumeRecord) -> Result<Vec<Obstacle>, ApiError> {
     let holder = node.members.find(&volume.node).await?;
     let request = PeerRequest::SendVolume { id: volume.id.clone(), to: node.address() };
-    Ok(node.peers.ask_patiently(holder.peer, &request).await?)
+    Ok(node.peers.request_without_timeout(holder.peer, &request).await?)
 }
 
 /// Sends this node's current copy of a volume to another node, whose copy then becomes the current one. Returns the
@@ -151,16 +151,17 @@ pub async fn send(node: &Arc<Node>, id: &str, target: &NodeAddress) -> Result<Ve
     })
     .await?;
     copy.filter(|copy| copy.state == CopyStatus::Current).ok_or_else(missing)?;
-    let parties = |target: &str| Parties { job: String::new(), source: node.name.clone(), target: target.to_owned() };
+    let participants =
+        |target: &str| Participants { job: String::new(), source: node.name.clone(), target: target.to_owned() };
     if let Some((path, user)) = user {
         return Ok(vec![
-            parties(&node.name)
+            participants(&node.name)
                 .obstacle(Reason::Conflict { volume: name.into(), conflict: Conflict::InUse(path, Some(user)) }),
         ]);
     }
     let mut storage = JobStorage::default();
     storage.mounts.push(Mount::new(Source::Volume(stored.record.clone()), name));
-    let subject = Subject { id: id.to_owned(), started: Time::now(), parties: parties(&target.name) };
+    let subject = Subject { id: id.to_owned(), started: Time::now(), participants: participants(&target.name) };
     let departure = Departure::connect(node, target, Arriving::default(), subject, storage).await?;
     let (obstacles, storage) = departure
         .with(|planner| {

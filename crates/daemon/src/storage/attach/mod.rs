@@ -17,9 +17,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use api::{
-    ApiError, ErrorKind, JobStorage, Mount, Source, StatePaths, StorageRequest, StorageSnapshot, User, Wanted, unix_ms,
+    ApiError, ErrorKind, JobStorage, Mount, RequestedSource, Source, StorageRequest, StorageSnapshot, User, unix_ms,
 };
 use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
+use host::paths::StatePaths;
 use volumes::{Root, StorageError};
 
 use super::{copies, snapshot};
@@ -57,14 +58,14 @@ pub async fn resolve(node: &Arc<Node>, request: &StorageRequest, user: Option<&U
     let mounts = normalize(&node.paths, &request.mounts)?;
     for mount in &mounts {
         let stored = match &mount.source {
-            Wanted::Directory(path) => directory::find(node, path, request.allow_stale_ms, user).await?,
-            Wanted::Managed { name, .. } => {
+            RequestedSource::Directory(path) => directory::find(node, path, request.allow_stale_ms, user).await?,
+            RequestedSource::Managed { name, .. } => {
                 match list(&node.store).await?.into_iter().find(|stored| stored.record.name() == name) {
                     Some(stored) => stored,
                     None => create(node, name, None).await?,
                 }
             }
-            Wanted::Volume(id) => {
+            RequestedSource::Volume(id) => {
                 list(&node.store).await?.into_iter().find(|stored| stored.record.id == *id).ok_or_else(|| {
                     ApiError::new(
                         ErrorKind::Conflict,
@@ -82,7 +83,7 @@ pub async fn resolve(node: &Arc<Node>, request: &StorageRequest, user: Option<&U
         }
         refuse_if_used(&node.store, &stored.record).await?;
         let stored = fetch::make_current(node, stored, request.allow_stale_ms).await?;
-        if let (Wanted::Managed { no_copy, .. }, None) = (&mount.source, &stored.record.job) {
+        if let (RequestedSource::Managed { no_copy, .. }, None) = (&mount.source, &stored.record.job) {
             let (volume, covered, owner) =
                 (stored.record.clone(), PathBuf::from(&mount.target), user.map(|user| (user.uid, user.gid)));
             let no_copy = *no_copy;
@@ -118,7 +119,7 @@ pub async fn claim(store: &Store, resolved: Resolved, job: &JobId) -> Result<Job
 /// As [`resolve`]. A directory of which this node has only a stale copy is refused.
 pub async fn with_directories(node: &Arc<Node>, job: &LocalJob, paths: &[String]) -> Result<JobStorage, ApiError> {
     let mut storage = job.storage();
-    let wanted: Vec<_> = paths.iter().map(|path| Mount::new(Wanted::Directory(path.clone()), path)).collect();
+    let wanted: Vec<_> = paths.iter().map(|path| Mount::new(RequestedSource::Directory(path.clone()), path)).collect();
     for Mount { target, .. } in normalize(&node.paths, &wanted)? {
         if storage.mounts.iter().any(|mount| Path::new(&target).starts_with(&mount.target)) {
             continue;
@@ -308,7 +309,7 @@ async fn adopt(node: &Arc<Node>, volume: &VolumeRecord) -> Result<(), ApiError> 
 
 /// Canonicalizes the mounts' paths and sorts outer mounts first. Drops a directory that is nested in another given
 /// directory.
-fn normalize(paths: &StatePaths, mounts: &[Mount<Wanted>]) -> Result<Vec<Mount<Wanted>>, ApiError> {
+fn normalize(paths: &StatePaths, mounts: &[Mount<RequestedSource>]) -> Result<Vec<Mount<RequestedSource>>, ApiError> {
     if mounts.len() > MOUNTS_MAX {
         return Err(invalid(format!(
             "a job can have {MOUNTS_MAX} volumes and private directories, not {}",
@@ -316,11 +317,11 @@ fn normalize(paths: &StatePaths, mounts: &[Mount<Wanted>]) -> Result<Vec<Mount<W
         )));
     }
     let own = [paths.root().to_owned(), paths.volumes()].map(|path| path.canonicalize().unwrap_or(path));
-    let mut normal: Vec<Mount<Wanted>> = Vec::new();
+    let mut normal: Vec<Mount<RequestedSource>> = Vec::new();
     for mount in mounts {
         let mut mount = mount.clone();
         mount.target = canonical(&mount.target)?;
-        if let Wanted::Directory(path) = &mut mount.source {
+        if let RequestedSource::Directory(path) = &mut mount.source {
             *path = canonical(path)?;
             if let Some(own) = own.iter().find(|own| own.starts_with(&path) || Path::new(path).starts_with(own)) {
                 return Err(invalid(format!(
@@ -333,7 +334,9 @@ fn normalize(paths: &StatePaths, mounts: &[Mount<Wanted>]) -> Result<Vec<Mount<W
     }
     normal.sort_by(|one, other| Path::new(&one.target).cmp(Path::new(&other.target)));
     normal.dedup();
-    let is_plain = |mount: &Mount<Wanted>| mount.source == Wanted::Directory(mount.target.clone()) && !mount.read_only;
+    let is_plain = |mount: &Mount<RequestedSource>| {
+        mount.source == RequestedSource::Directory(mount.target.clone()) && !mount.read_only
+    };
     normal.dedup_by(|inner, outer| {
         is_plain(inner) && is_plain(outer) && Path::new(&inner.target).starts_with(&outer.target)
     });

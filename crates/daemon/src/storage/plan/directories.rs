@@ -36,10 +36,10 @@ impl Planner {
         let ours = self.unplanned(path, self.node.children(path)?);
         if *usage == Usage::WorkingDirectory && is_there {
             if let Some((file, _)) = ours.iter().find(|(file, status)| self.is_jobs_data(file, status, 0)) {
-                let (file, parties) = (file.display(), &self.job.parties);
+                let (file, participants) = (file.display(), &self.job.participants);
                 self.notes.push(format!(
                     "{file} in the job's working directory has changed since the job started, and stays on node {}; --volume {} copies it",
-                    parties.source,
+                    participants.source,
                     quoted(path)
                 ));
             }

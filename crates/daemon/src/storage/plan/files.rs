@@ -23,7 +23,7 @@ pub(super) struct Entry {
 }
 
 /// The plan's decision for a regular file.
-enum Fate {
+enum Decision {
     Settled,
     Copied,
     /// The job writes to the file, and no option allows copying it.
@@ -38,10 +38,10 @@ impl Planner {
         for entry in entries {
             match entry.ours.kind {
                 FileKind::Directory => directories.push(entry),
-                FileKind::Regular => match self.judge_file(&entry, stage)? {
-                    Fate::Settled => {}
-                    Fate::Copied => copied.push(entry),
-                    Fate::Stays => staying.push(entry),
+                FileKind::Regular => match self.decide_file(&entry, stage)? {
+                    Decision::Settled => {}
+                    Decision::Copied => copied.push(entry),
+                    Decision::Stays => staying.push(entry),
                 },
                 FileKind::Socket if entry.usage == Usage::Socket => self.settle_socket(&entry)?,
                 _ => self.settle_special(&entry)?,
@@ -125,7 +125,7 @@ impl Planner {
         Ok(entries)
     }
 
-    fn judge_file(&mut self, entry: &Entry, stage: Stage) -> Result<Fate> {
+    fn decide_file(&mut self, entry: &Entry, stage: Stage) -> Result<Decision> {
         let Entry { path, usage, theirs, is_temporary, .. } = entry;
         let may_copy = *is_temporary || self.storage.ship;
         let is_regular = theirs.status.is_some_and(|status| status.kind == FileKind::Regular);
@@ -133,7 +133,7 @@ impl Planner {
         Ok(match usage {
             Usage::Output | Usage::Append if *usage == Usage::Output || paths::is_log(path) => {
                 if may_copy && (theirs.status.is_none() || self.is_own_copy(entry)) {
-                    return Ok(Fate::Copied);
+                    return Ok(Decision::Copied);
                 }
                 // The job continues to append to the target's log file, which is created if necessary.
                 if theirs.status.is_some() && !is_regular {
@@ -141,27 +141,27 @@ impl Planner {
                 } else {
                     self.ensure(path, theirs)?;
                 }
-                Fate::Settled
+                Decision::Settled
             }
-            Usage::Append | Usage::Write if may_copy => Fate::Copied,
+            Usage::Append | Usage::Write if may_copy => Decision::Copied,
             // The job may read this log or write at its offset, so it needs its own content on the target.
-            Usage::Write if paths::is_system_log(path) => Fate::Copied,
-            Usage::Append | Usage::Write => Fate::Stays,
-            _ if *is_temporary => Fate::Copied,
-            Usage::Library => Fate::Settled,
-            _ if self.verify(entry, stage)? => Fate::Settled,
+            Usage::Write if paths::is_system_log(path) => Decision::Copied,
+            Usage::Append | Usage::Write => Decision::Stays,
+            _ if *is_temporary => Decision::Copied,
+            Usage::Library => Decision::Settled,
+            _ if self.verify(entry, stage)? => Decision::Settled,
             Usage::Mapped if stage == Stage::Running => {
                 self.plan.differing.push(path.clone().into());
-                Fate::Settled
+                Decision::Settled
             }
-            _ if may_copy => Fate::Copied,
+            _ if may_copy => Decision::Copied,
             _ => {
                 self.reasons.push(if is_regular {
                     Reason::FileDiffers(path.clone())
                 } else {
                     Reason::FileMissing(path.clone())
                 });
-                Fate::Settled
+                Decision::Settled
             }
         })
     }

@@ -24,7 +24,7 @@ use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 
 use super::copies;
 use crate::ids;
-use crate::migration::obstacles::{Parties, Reason};
+use crate::migration::obstacles::{Participants, Reason};
 
 /// Maximum number of rounds while the job runs.
 const ROUNDS_MAX: u32 = 8;
@@ -55,7 +55,7 @@ pub struct Subject {
     /// When the job was started.
     pub started: Time,
     /// The names of the job and its nodes, for messages.
-    pub parties: Parties,
+    pub participants: Participants,
 }
 
 /// The plan and the transfer of one migration.
@@ -274,7 +274,7 @@ impl Planner {
             }
             None => false,
         };
-        volume.set_shared(&self.job.parties.target, is_shared);
+        volume.set_shared(&self.job.participants.target, is_shared);
         if !is_shared {
             let location = copies::location(volume);
             // Release 0.2 marked copies with the job's ID.
@@ -315,6 +315,6 @@ impl Planner {
                 self.note_conflict(Path::new(""), Some(conflict));
             }
         }
-        std::mem::take(&mut self.reasons).into_iter().map(|reason| self.job.parties.obstacle(reason)).collect()
+        std::mem::take(&mut self.reasons).into_iter().map(|reason| self.job.participants.obstacle(reason)).collect()
     }
 }

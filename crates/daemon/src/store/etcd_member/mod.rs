@@ -17,12 +17,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
-use cluster_addr::etcd::{Replica, peer_url};
+use cluster_addr::store::etcd::{Replica, peer_url};
 
 use crate::peer::Peers;
-use crate::peer::protocol::Door;
+use crate::peer::protocol::EtcdEndpoint;
 use crate::state_dir::write_json;
-use proxies::{Doors, socket};
+use proxies::{PeerProxies, socket};
 
 /// The etcd server, from the Debian package `etcd-server`.
 const PROGRAM: &str = "etcd";
@@ -43,7 +43,7 @@ pub struct EtcdMember {
     node: String,
     /// This daemon's peer address.
     daemon: SocketAddr,
-    folder: PathBuf,
+    dir: PathBuf,
     peers: Arc<Peers>,
     held: Mutex<Held>,
 }
@@ -51,7 +51,7 @@ pub struct EtcdMember {
 #[derive(Debug, Default)]
 struct Held {
     process: Option<Process>,
-    doors: Doors,
+    proxies: PeerProxies,
 }
 
 #[derive(Debug)]
@@ -68,13 +68,13 @@ impl Drop for Process {
 /// Whether etcd is in `PATH`.
 pub fn is_installed() -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| folder.join(PROGRAM).is_file())
+    std::env::split_paths(&path).any(|dir| dir.join(PROGRAM).is_file())
 }
 
 impl EtcdMember {
-    /// Creates the manager for a member whose files are in `folder`. Starts nothing.
-    pub fn new(node: &str, daemon: SocketAddr, folder: PathBuf, peers: Arc<Peers>) -> Self {
-        Self { node: node.to_owned(), daemon, folder, peers, held: Mutex::default() }
+    /// Creates the manager for a member whose files are in `dir`. Starts nothing.
+    pub fn new(node: &str, daemon: SocketAddr, dir: PathBuf, peers: Arc<Peers>) -> Self {
+        Self { node: node.to_owned(), daemon, dir, peers, held: Mutex::default() }
     }
 
     fn held(&self) -> MutexGuard<'_, Held> {
@@ -88,18 +88,18 @@ impl EtcdMember {
 
     /// Whether this node has a member's data.
     pub fn has_data(&self) -> bool {
-        self.folder.join(DATA).exists()
+        self.dir.join(DATA).exists()
     }
 
     /// Starts the member again if it should run and doesn't.
     ///
     /// # Errors
     /// As [`EtcdMember::start`].
-    pub fn revive(&self) -> anyhow::Result<()> {
+    pub fn restart_if_stopped(&self) -> anyhow::Result<()> {
         if self.runs() || !self.has_data() {
             return Ok(());
         }
-        let path = self.folder.join(KNOWN);
+        let path = self.dir.join(KNOWN);
         let known = fs::read(&path).with_context(|| format!("can't read {}", path.display()))?;
         let known = serde_json::from_slice(&known).with_context(|| format!("{} is damaged", path.display()))?;
         self.start(&known, &[])
@@ -111,13 +111,13 @@ impl EtcdMember {
     /// # Errors
     /// If the program can't be started.
     pub fn start(&self, daemons: &Daemons, others: &[Replica]) -> anyhow::Result<()> {
-        self.know(daemons)?;
+        self.set_members(daemons)?;
         let mut held = self.held();
         held.process = None;
-        kill_leftover(&self.folder);
+        kill_leftover(&self.dir);
         // A killed member leaves its sockets behind, which would prevent the next one from binding them.
-        for door in [Door::Members, Door::Clients] {
-            let _ = fs::remove_file(self.folder.join(socket(&self.node, door)));
+        for endpoint in [EtcdEndpoint::Members, EtcdEndpoint::Clients] {
+            let _ = fs::remove_file(self.dir.join(socket(&self.node, endpoint)));
         }
         held.process = Some(Process(self.command(others)?.spawn().context("can't start etcd")?));
         Ok(())
@@ -127,7 +127,7 @@ impl EtcdMember {
         let own = &self.node;
         let names = others.iter().map(|replica| &replica.node).filter(|name| *name != own).chain([own]);
         let all: Vec<_> = names.map(|name| format!("{name}={}", peer_url(name))).collect();
-        let log = self.folder.join(LOG);
+        let log = self.dir.join(LOG);
         if fs::metadata(&log).is_ok_and(|log| log.len() > LOG_MAX) {
             fs::remove_file(&log)?;
         }
@@ -136,7 +136,7 @@ impl EtcdMember {
         command.args(["--name", own, "--data-dir", DATA, "--initial-cluster", &all.join(",")]);
         command.args(["--initial-cluster-state", if others.is_empty() { "new" } else { "existing" }]);
         command.args(["--listen-peer-urls", &peer_url(own), "--initial-advertise-peer-urls", &peer_url(own)]);
-        let clients = format!("unix://{}", socket(own, Door::Clients));
+        let clients = format!("unix://{}", socket(own, EtcdEndpoint::Clients));
         command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
         command.args(["--auto-compaction-mode", "periodic", "--auto-compaction-retention", "1h"]);
         // Generous timeouts, so that a busy machine isn't taken for a failed one.
@@ -144,7 +144,7 @@ impl EtcdMember {
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_")) {
             command.env_remove(name);
         }
-        command.current_dir(&self.folder).process_group(0);
+        command.current_dir(&self.dir).process_group(0);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         Ok(command)
     }
@@ -153,11 +153,11 @@ impl EtcdMember {
     ///
     /// # Errors
     /// If the member's directory can't be written.
-    pub fn know(&self, daemons: &Daemons) -> anyhow::Result<()> {
-        let failed = || format!("can't write in {}", self.folder.display());
-        fs::create_dir_all(&self.folder).with_context(failed)?;
-        if self.held().doors.open(self, daemons).with_context(failed)? || !self.folder.join(KNOWN).exists() {
-            write_json(&self.folder.join(KNOWN), daemons).with_context(failed)?;
+    pub fn set_members(&self, daemons: &Daemons) -> anyhow::Result<()> {
+        let failed = || format!("can't write in {}", self.dir.display());
+        fs::create_dir_all(&self.dir).with_context(failed)?;
+        if self.held().proxies.open(self, daemons).with_context(failed)? || !self.dir.join(KNOWN).exists() {
+            write_json(&self.dir.join(KNOWN), daemons).with_context(failed)?;
         }
         Ok(())
     }
@@ -168,9 +168,9 @@ impl EtcdMember {
     /// If its files can't be removed.
     pub fn delete(&self) -> anyhow::Result<()> {
         *self.held() = Held::default();
-        match fs::remove_dir_all(&self.folder) {
+        match fs::remove_dir_all(&self.dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(error).with_context(|| format!("can't remove {}", self.folder.display()))
+                Err(error).with_context(|| format!("can't remove {}", self.dir.display()))
             }
             _ => Ok(()),
         }
@@ -178,14 +178,14 @@ impl EtcdMember {
 }
 
 /// Kills a member that a previous daemon left running.
-pub fn kill_leftover(folder: &Path) {
-    if !folder.exists() {
+pub fn kill_leftover(dir: &Path) {
+    if !dir.exists() {
         return;
     }
     for process in sys::proc::Proc::own().processes().unwrap_or_default() {
         let is_ours = || {
             let link = |name| fs::read_link(format!("/proc/{process}/{name}")).ok();
-            link("cwd").is_some_and(|at| at == folder)
+            link("cwd").is_some_and(|at| at == dir)
                 && link("exe").is_some_and(|program| program.file_name() == Some(OsStr::new(PROGRAM)))
         };
         let Some(pid) = i32::try_from(process).ok().filter(|_| is_ours()).map(sys::Pid::from_raw) else { continue };

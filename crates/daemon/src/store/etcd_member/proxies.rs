@@ -11,43 +11,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, Reply};
-use cluster_addr::etcd::{Dial, Dialling, Link, peer_url};
+use cluster_addr::store::etcd::{Dial, Dialling, Link, peer_url};
 use tokio::io::copy_bidirectional;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinHandle;
 
 use super::{Daemons, EtcdMember};
-use crate::peer::protocol::{self, Door, PeerRequest};
+use crate::peer::protocol::{self, EtcdEndpoint, PeerRequest};
 use crate::peer::{PeerStream, Peers};
 
 /// Delay after a failed connection.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The file name of a member's socket. It ends in a dummy port, because etcd requires one.
-pub(super) fn socket(node: &str, door: Door) -> String {
-    match door {
-        Door::Members => peer_url(node).trim_start_matches("unix://").to_owned(),
-        Door::Clients => format!("{node}:2"),
+pub(super) fn socket(node: &str, endpoint: EtcdEndpoint) -> String {
+    match endpoint {
+        EtcdEndpoint::Members => peer_url(node).trim_start_matches("unix://").to_owned(),
+        EtcdEndpoint::Clients => format!("{node}:2"),
     }
 }
 
 /// The proxy sockets for the other members, by node name.
 #[derive(Debug, Default)]
-pub(super) struct Doors(HashMap<String, Open>);
+pub(super) struct PeerProxies(HashMap<String, Proxy>);
 
 #[derive(Debug)]
-struct Open {
+struct Proxy {
     daemon: SocketAddr,
     task: JoinHandle<()>,
 }
 
-impl Drop for Open {
+impl Drop for Proxy {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Doors {
+impl PeerProxies {
     /// Starts missing proxies and stops obsolete ones. Returns whether anything changed.
     ///
     /// # Errors
@@ -60,11 +60,11 @@ impl Doors {
             if self.0.contains_key(name) {
                 continue;
             }
-            let path = own.folder.join(socket(name, Door::Members));
+            let path = own.dir.join(socket(name, EtcdEndpoint::Members));
             // A previous daemon may have left the socket behind.
             let _ = std::fs::remove_file(&path);
             let task = tokio::spawn(carry(UnixListener::bind(path)?, Arc::clone(&own.peers), daemon));
-            self.0.insert(name.clone(), Open { daemon, task });
+            self.0.insert(name.clone(), Proxy { daemon, task });
             changed = true;
         }
         Ok(changed)
@@ -76,7 +76,7 @@ async fn carry(listener: UnixListener, peers: Arc<Peers>, daemon: SocketAddr) {
         let peers = Arc::clone(&peers);
         tokio::spawn(async move {
             let carried = async {
-                let mut theirs = connect(&peers, daemon, Door::Members).await?;
+                let mut theirs = connect(&peers, daemon, EtcdEndpoint::Members).await?;
                 copy_bidirectional(&mut own, &mut theirs).await
             };
             if let Err(error) = carried.await {
@@ -89,9 +89,9 @@ async fn carry(listener: UnixListener, peers: Arc<Peers>, daemon: SocketAddr) {
 }
 
 /// Connects to the member of another node.
-async fn connect(peers: &Peers, daemon: SocketAddr, door: Door) -> io::Result<PeerStream> {
+async fn connect(peers: &Peers, daemon: SocketAddr, endpoint: EtcdEndpoint) -> io::Result<PeerStream> {
     let mut connection = peers.connect(daemon).await.map_err(io::Error::other)?;
-    let reply: Reply<()> = connection.exchange(&PeerRequest::Replica { door }).await?;
+    let reply: Reply<()> = connection.exchange(&PeerRequest::Replica { endpoint }).await?;
     Result::from(reply).map_err(io::Error::other)?;
     Ok(connection.stream)
 }
@@ -102,13 +102,13 @@ impl EtcdMember {
     ///
     /// # Errors
     /// If the stream fails.
-    pub async fn serve(&self, mut stream: PeerStream, door: Door) -> io::Result<()> {
+    pub async fn serve(&self, mut stream: PeerStream, endpoint: EtcdEndpoint) -> io::Result<()> {
         let refused = |kind, message: String| Reply::<()>::Error(ApiError::new(kind, message));
-        if !stream.subject().is_some_and(|subject| self.held().doors.0.contains_key(&subject.node)) {
+        if !stream.subject().is_some_and(|subject| self.held().proxies.0.contains_key(&subject.node)) {
             let message = "only nodes with a store replica may connect to etcd".to_owned();
             return protocol::write(&mut stream, &refused(ErrorKind::Conflict, message)).await;
         }
-        match UnixStream::connect(self.folder.join(socket(&self.node, door))).await {
+        match UnixStream::connect(self.dir.join(socket(&self.node, endpoint))).await {
             Ok(mut member) => {
                 protocol::write(&mut stream, &Reply::Ok(())).await?;
                 copy_bidirectional(&mut stream, &mut member).await.map(drop)
@@ -125,9 +125,9 @@ impl Dial for EtcdMember {
     fn dial(&self, node: SocketAddr) -> Dialling<'_> {
         Box::pin(async move {
             if node != self.daemon {
-                return Ok(Box::new(connect(&self.peers, node, Door::Clients).await?) as Box<dyn Link>);
+                return Ok(Box::new(connect(&self.peers, node, EtcdEndpoint::Clients).await?) as Box<dyn Link>);
             }
-            let own = self.folder.join(socket(&self.node, Door::Clients));
+            let own = self.dir.join(socket(&self.node, EtcdEndpoint::Clients));
             Ok(Box::new(UnixStream::connect(own).await?) as Box<dyn Link>)
         })
     }
