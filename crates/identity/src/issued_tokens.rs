@@ -260,6 +260,6 @@ mod tests {
         let text = std::fs::read_to_string(fixture.folder.path().join(FILE)).unwrap();
         assert!(text.contains(&token.id()) && !text.contains(&token.to_string()[..40]), "{text}");
         std::fs::write(fixture.folder.path().join(FILE), "[{").unwrap();
-        assert!(IssuedTokens::load(fixture.folder.path()).unwrap_err().to_string().contains("new tokens"));
+        assert!(IssuedTokens::load(fixture.folder.path()).unwrap_err().to_string().contains("become invalid"));
     }
 }

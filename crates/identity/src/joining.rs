@@ -87,6 +87,6 @@ mod tests {
         let (ours, other) = (CertificateAuthority::create("c1").unwrap(), CertificateAuthority::create("c1").unwrap());
         assert_eq!(handshake(&ours, &ours), Ok(()));
         let refusal = crate::credentials::describe_handshake_error(&handshake(&other, &ours).unwrap_err());
-        assert!(refusal.contains("another cluster"), "{refusal}");
+        assert!(refusal.contains("different cluster"), "{refusal}");
     }
 }

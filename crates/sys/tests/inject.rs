@@ -62,7 +62,7 @@ fn results_and_data_are_returned_and_results_can_be_arguments() {
     let pid = batch.syscall(libc::SYS_getpid, &[]);
     let name = batch.string(b"batch-test");
     let memfd = batch.require(libc::SYS_memfd_create, &[name.into(), 0.into()]);
-    let words = batch.data(b"hello, batch");
+    let words = batch.data(b"hello, pipe");
     batch.require(libc::SYS_pwrite64, &[memfd.into(), words.into(), 11.into(), 0.into()]);
     let back = batch.reserve(32);
     let count = batch.require(libc::SYS_pread64, &[memfd.into(), back.into(), 32.into(), 0.into()]);
@@ -71,7 +71,7 @@ fn results_and_data_are_returned_and_results_can_be_arguments() {
     let results = batch.run(&mut stopped, region).expect("it runs");
     assert_eq!(results.raw(pid), i64::from(tracee.pid().as_raw()));
     assert_eq!(results.raw(count), 11);
-    assert_eq!(results.data(back, 11), b"hello, batch");
+    assert_eq!(results.data(back, 11), b"hello, pipe");
     assert_eq!(results.raw(closed), 0);
     assert_eq!(results.get(again).expect_err("it is closed").raw_os_error(), Some(libc::EBADF));
 
