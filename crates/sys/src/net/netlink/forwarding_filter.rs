@@ -2,18 +2,11 @@
 
 use std::io;
 
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use serde::{Deserialize, Serialize};
 
-use super::messages::{Request, family, octets, terminated};
+use super::messages::Request;
 use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, Netlink, Network, ignore_absent};
-
-// linux/fib_rules.h
-const FRA_DST: u16 = 1;
-const FRA_SRC: u16 = 2;
-const FRA_IIFNAME: u16 = 3;
-const FRA_PRIORITY: u16 = 6;
-const FR_ACT_TO_TBL: u8 = 1;
-const FR_ACT_BLACKHOLE: u8 = 6;
 
 /// Restricts where packets received on a device may be forwarded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,26 +52,22 @@ impl Netlink {
 }
 
 fn requests(filter: &ForwardingFilter, kind: u16, flags: u16) -> Vec<Request> {
-    let Some((first, _)) = filter.networks.first() else { return Vec::new() };
-    let request = |selector: Option<(u16, Network)>, table, action, priority: u32| {
-        // `struct fib_rule_hdr`
-        let mut body = [0; 12];
-        body[0] = family(*first);
-        if let Some((kind, (_, length))) = selector {
-            body[if kind == FRA_DST { 1 } else { 2 }] = length;
-        }
-        body[4] = table;
-        body[7] = action;
-        let mut request = Request::new(kind, flags, &body);
-        request.attribute(FRA_IIFNAME, &terminated(&filter.device));
-        request.attribute(FRA_PRIORITY, &priority.to_ne_bytes());
-        if let Some((kind, (address, _))) = selector {
-            request.attribute(kind, &octets(address));
-        }
-        request
+    let Some(&(first, _)) = filter.networks.first() else { return Vec::new() };
+    let request = |from: Option<&Network>, to: Option<&Network>, table, action, priority| {
+        let mut message = RuleMessage::default();
+        message.header.family = first.into();
+        message.header.src_len = from.map_or(0, |(_, length)| *length);
+        message.header.dst_len = to.map_or(0, |(_, length)| *length);
+        message.header.table = table;
+        message.header.action = action;
+        message.attributes = vec![RuleAttribute::Iifname(filter.device.clone()), RuleAttribute::Priority(priority)];
+        message.attributes.extend(from.map(|(address, _)| RuleAttribute::Source(*address)));
+        message.attributes.extend(to.map(|(address, _)| RuleAttribute::Destination(*address)));
+        Request::typed(kind, flags, &message)
     };
-    let selectors: &[u16] = if filter.both_ways { &[FRA_DST, FRA_SRC] } else { &[FRA_DST] };
-    let allowed = selectors.iter().flat_map(|kind| filter.networks.iter().map(|network| (*kind, *network)));
-    let allowed = allowed.map(|selector| request(Some(selector), libc::RT_TABLE_MAIN, FR_ACT_TO_TBL, filter.priority));
-    allowed.chain([request(None, libc::RT_TABLE_UNSPEC, FR_ACT_BLACKHOLE, filter.priority + 1)]).collect()
+    let allow = |from, to| request(from, to, libc::RT_TABLE_MAIN, RuleAction::ToTable, filter.priority);
+    let to = filter.networks.iter().map(|network| allow(None, Some(network)));
+    let from = filter.networks.iter().filter(|_| filter.both_ways).map(|network| allow(Some(network), None));
+    let drop = request(None, None, libc::RT_TABLE_UNSPEC, RuleAction::Blackhole, filter.priority + 1);
+    to.chain(from).chain([drop]).collect()
 }

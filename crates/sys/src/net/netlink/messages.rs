@@ -1,13 +1,18 @@
 //! Encoding and parsing of netlink messages and attributes.
+//!
+//! Requests for links, addresses, routes, rules and neighbours are built with `netlink_packet_route`. Responses are
+//! parsed here: that crate rejects a whole message if it can't decode one attribute, even one that migd doesn't use.
 
 use std::net::IpAddr;
 
 use super::{Counters, Hop, Link, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, Route};
+use netlink_packet_core::Emitable;
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
+use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteScope, RouteType};
 
 const NLM_F_REQUEST: u16 = 0x1;
-const NTF_PROXY: u8 = 0x08;
-const NUD_PERMANENT: u16 = 0x80;
-const NDA_DST: u16 = 1;
 /// linux/rtnetlink.h: a next hop of the other address family.
 pub(super) const RTA_VIA: u16 = 18;
 /// Length of `struct nlmsghdr`.
@@ -94,12 +99,21 @@ pub(super) fn parse_counters(value: &[u8]) -> Option<Counters> {
     })
 }
 
-/// A request to create a device of the kind that `info` (the content of IFLA_LINKINFO) names.
-pub(super) fn new_link(name: &str, info: &[u8]) -> Request {
-    let mut request = Request::new(libc::RTM_NEWLINK, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL, &[0; 16]);
-    request.attribute(libc::IFLA_IFNAME, &terminated(name));
-    request.attribute(libc::IFLA_LINKINFO, info);
-    request
+/// A message that sets `flags` and `attributes` on the device with this index.
+pub(super) fn link_message(index: u32, flags: LinkFlags, attributes: Vec<LinkAttribute>) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.header.index = index;
+    message.header.flags = flags;
+    message.header.change_mask = flags;
+    message.attributes = attributes;
+    message
+}
+
+/// A request to create a device of the kind that `info` names.
+pub(super) fn new_link(name: &str, info: Vec<LinkInfo>, mut attributes: Vec<LinkAttribute>) -> Request {
+    attributes.extend([LinkAttribute::IfName(name.into()), LinkAttribute::LinkInfo(info)]);
+    let message = link_message(0, LinkFlags::empty(), attributes);
+    Request::typed(libc::RTM_NEWLINK, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL, &message)
 }
 
 pub(super) fn terminated(name: &str) -> Vec<u8> {
@@ -139,6 +153,13 @@ impl Request {
         Request(bytes)
     }
 
+    /// A request whose body is a message of `netlink_packet_route`.
+    pub(super) fn typed(kind: u16, flags: u16, message: &impl Emitable) -> Request {
+        let mut body = vec![0; message.buffer_len()];
+        message.emit(&mut body);
+        Request::new(kind, flags, &body)
+    }
+
     pub(super) fn attribute(&mut self, kind: u16, value: &[u8]) {
         let length = u16::try_from(value.len() + 4).expect("attributes here are a few bytes");
         self.0.extend_from_slice(&length.to_ne_bytes());
@@ -156,63 +177,63 @@ impl Request {
 }
 
 pub(super) fn route_request(kind: u16, flags: u16, route: Route, hop: Option<Hop>) -> Request {
-    let mut body = [0; 12];
-    body[0] = family(route.destination);
-    body[1] = route.prefix_length;
-    body[4] = libc::RT_TABLE_MAIN;
-    // A deletion must match any scope, protocol and type.
-    body[6] = libc::RT_SCOPE_NOWHERE;
-    if let Some(hop) = hop {
-        body[5] = libc::RTPROT_STATIC;
-        body[6] = match hop {
-            Hop::Device(_) => libc::RT_SCOPE_LINK,
-            Hop::Gateway(_) | Hop::Neighbour { .. } | Hop::Nowhere => libc::RT_SCOPE_UNIVERSE,
-        };
-        body[7] = if hop == Hop::Nowhere { libc::RTN_BLACKHOLE } else { libc::RTN_UNICAST };
-    }
-    let mut request = Request::new(kind, flags, &body);
-    request.attribute(libc::RTA_DST, &octets(route.destination));
+    let mut message = RouteMessage::default();
+    message.header.address_family = route.destination.into();
+    message.header.destination_prefix_length = route.prefix_length;
+    message.header.table = libc::RT_TABLE_MAIN;
+    message.attributes.push(RouteAttribute::Destination(route.destination.into()));
     // In IPv4 a deletion without this attribute removes the route with the first metric that matches. A metric of zero
     // is expressed by leaving the attribute out.
-    if route.metric != 0 {
-        request.attribute(libc::RTA_PRIORITY, &route.metric.to_ne_bytes());
+    message.attributes.extend((route.metric != 0).then_some(RouteAttribute::Priority(route.metric)));
+    set_hop(&mut message, hop);
+    match hop {
+        Some(Hop::Device(_)) => message.header.scope = RouteScope::Link,
+        Some(Hop::Nowhere) => message.header.kind = RouteType::BlackHole,
+        _ => {}
     }
-    request
+    Request::typed(kind, flags, &message)
 }
 
-/// Adds the next hop to a request for a route to `destination`.
-pub(super) fn add_hop(request: &mut Request, destination: IpAddr, hop: Hop) {
-    /// linux/rtnetlink.h: treat the gateway as directly reachable, whatever the device's prefixes are.
-    const RTNH_F_ONLINK: u32 = 4;
+/// Sets a new route's next hop. With `None`, for a deletion, the message matches any scope, protocol and type.
+pub(super) fn set_hop(message: &mut RouteMessage, hop: Option<Hop>) {
+    let Some(hop) = hop else {
+        message.header.scope = RouteScope::NoWhere;
+        return;
+    };
+    message.header.protocol = RouteProtocol::Static;
+    message.header.kind = RouteType::Unicast;
     match hop {
-        Hop::Device(index) => request.attribute(libc::RTA_OIF, &index.to_ne_bytes()),
-        Hop::Gateway(gateway) => request.attribute(libc::RTA_GATEWAY, &octets(gateway)),
+        Hop::Device(index) => message.attributes.push(RouteAttribute::Oif(index)),
+        Hop::Gateway(gateway) => message.attributes.push(RouteAttribute::Gateway(gateway.into())),
         Hop::Nowhere => {}
         Hop::Neighbour { device, address } => {
-            // The last field of `struct rtmsg`.
-            request.0[HEADER + 8..HEADER + 12].copy_from_slice(&RTNH_F_ONLINK.to_ne_bytes());
-            request.attribute(libc::RTA_OIF, &device.to_ne_bytes());
-            if address.is_ipv4() == destination.is_ipv4() {
-                request.attribute(libc::RTA_GATEWAY, &octets(address));
-            } else {
-                // `struct rtvia`
-                let mut via = u16::from(family(address)).to_ne_bytes().to_vec();
-                via.extend(octets(address));
-                request.attribute(RTA_VIA, &via);
-            }
+            message.header.flags = RouteFlags::Onlink;
+            let same_family = message.header.address_family == address.into();
+            let gateway =
+                if same_family { RouteAttribute::Gateway(address.into()) } else { RouteAttribute::Via(address.into()) };
+            message.attributes.extend([RouteAttribute::Oif(device), gateway]);
         }
     }
 }
 
 pub(super) fn proxy_request(kind: u16, flags: u16, index: u32, address: IpAddr) -> Request {
-    let mut body = [0; 12];
-    body[0] = family(address);
-    body[4..8].copy_from_slice(&index.to_ne_bytes());
-    body[8..10].copy_from_slice(&NUD_PERMANENT.to_ne_bytes());
-    body[10] = NTF_PROXY;
-    let mut request = Request::new(kind, flags, &body);
-    request.attribute(NDA_DST, &octets(address));
-    request
+    let mut message = neighbour(address.into(), index, NeighbourState::Permanent, NeighbourFlags::Proxy);
+    message.attributes.push(NeighbourAttribute::Destination(address.into()));
+    Request::typed(kind, flags, &message)
+}
+
+pub(super) fn neighbour(
+    family: AddressFamily,
+    device: u32,
+    state: NeighbourState,
+    flags: NeighbourFlags,
+) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = family;
+    message.header.ifindex = device;
+    message.header.state = state;
+    message.header.flags = flags;
+    message
 }
 
 pub(super) fn family(address: IpAddr) -> u8 {

@@ -19,6 +19,8 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
+use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send, setsockopt, socket,
     sockopt::ReceiveTimeout,
@@ -27,8 +29,8 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use serde::{Deserialize, Serialize};
 
 use messages::{
-    Attributes, Request, add_hop, encode_attribute, family, new_link, octets, parse_link, parse_master_and_kind,
-    parse_network, proxy_request, route_request, split_message, terminated, word,
+    Attributes, Request, family, link_message, new_link, octets, parse_link, parse_master_and_kind, parse_network,
+    proxy_request, route_request, split_message, word,
 };
 
 pub use forwarding_filter::ForwardingFilter;
@@ -48,8 +50,6 @@ const NLMSG_DONE: u16 = 3;
 
 /// linux/if_addr.h
 const IFA_F_NODAD: u8 = 0x02;
-/// linux/veth.h
-const VETH_INFO_PEER: u16 = 1;
 /// The receive timeout in seconds. The kernel normally responds immediately.
 const RESPONSE_TIMEOUT_S: i64 = 5;
 
@@ -175,8 +175,7 @@ impl Netlink {
     /// # Errors
     /// [`io::ErrorKind::AlreadyExists`] when the name is taken; otherwise the kernel's error.
     pub fn add_bridge(&mut self, name: &str) -> io::Result<()> {
-        let kind = encode_attribute(libc::IFLA_INFO_KIND, b"bridge\0");
-        self.exchange(new_link(name, &kind), |_, _| {})
+        self.exchange(new_link(name, vec![LinkInfo::Kind(InfoKind::Bridge)], Vec::new()), |_, _| {})
     }
 
     /// Creates a veth pair: `name` in this namespace, `peer_name` in `peer_namespace`.
@@ -184,12 +183,9 @@ impl Netlink {
     /// # Errors
     /// [`io::ErrorKind::AlreadyExists`] when a name is taken; otherwise the kernel's error.
     pub fn add_veth(&mut self, name: &str, peer_name: &str, peer_namespace: BorrowedFd<'_>) -> io::Result<()> {
-        let mut peer = vec![0; 16];
-        peer.extend(encode_attribute(libc::IFLA_IFNAME, &terminated(peer_name)));
-        peer.extend(encode_attribute(libc::IFLA_NET_NS_FD, &peer_namespace.as_raw_fd().to_ne_bytes()));
-        let mut info = encode_attribute(libc::IFLA_INFO_KIND, b"veth\0");
-        info.extend(encode_attribute(libc::IFLA_INFO_DATA, &encode_attribute(VETH_INFO_PEER, &peer)));
-        self.exchange(new_link(name, &info), |_, _| {})
+        let peer = vec![LinkAttribute::IfName(peer_name.into()), LinkAttribute::NetNsFd(peer_namespace.as_raw_fd())];
+        let data = InfoData::Veth(InfoVeth::Peer(link_message(0, LinkFlags::empty(), peer)));
+        self.exchange(new_link(name, vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(data)], Vec::new()), |_, _| {})
     }
 
     /// Deletes a device. For a veth device this also deletes its peer.
@@ -197,9 +193,8 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_link(&mut self, index: u32) -> io::Result<()> {
-        let mut body = [0; 16];
-        body[4..8].copy_from_slice(&index.to_ne_bytes());
-        self.exchange(Request::new(libc::RTM_DELLINK, NLM_F_ACK, &body), |_, _| {})
+        let message = link_message(index, LinkFlags::empty(), Vec::new());
+        self.exchange(Request::typed(libc::RTM_DELLINK, NLM_F_ACK, &message), |_, _| {})
     }
 
     /// Makes the device a port of a bridge.
@@ -207,11 +202,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn set_master(&mut self, index: u32, bridge: u32) -> io::Result<()> {
-        let mut body = [0; 16];
-        body[4..8].copy_from_slice(&index.to_ne_bytes());
-        let mut request = Request::new(libc::RTM_NEWLINK, NLM_F_ACK, &body);
-        request.attribute(libc::IFLA_MASTER, &bridge.to_ne_bytes());
-        self.exchange(request, |_, _| {})
+        self.set_link(index, LinkFlags::empty(), vec![LinkAttribute::Controller(bridge)])
     }
 
     /// Brings the device up; also sets its MTU in bytes and the length of its transmit queue in packets, if given.
@@ -219,19 +210,8 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn set_up(&mut self, index: u32, mtu: Option<u32>, queue_packets: Option<u32>) -> io::Result<()> {
-        let up = (libc::IFF_UP as u32).to_ne_bytes();
-        let mut body = [0; 16];
-        body[4..8].copy_from_slice(&index.to_ne_bytes());
-        body[8..12].copy_from_slice(&up);
-        body[12..16].copy_from_slice(&up);
-        let mut request = Request::new(libc::RTM_NEWLINK, NLM_F_ACK, &body);
-        if let Some(mtu) = mtu {
-            request.attribute(libc::IFLA_MTU, &mtu.to_ne_bytes());
-        }
-        if let Some(packets) = queue_packets {
-            request.attribute(libc::IFLA_TXQLEN, &packets.to_ne_bytes());
-        }
-        self.exchange(request, |_, _| {})
+        let attributes = [mtu.map(LinkAttribute::Mtu), queue_packets.map(LinkAttribute::TxQueueLen)];
+        self.set_link(index, LinkFlags::Up, attributes.into_iter().flatten().collect())
     }
 
     /// Sets the hardware address of an Ethernet device.
@@ -239,11 +219,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn set_ethernet(&mut self, index: u32, address: [u8; 6]) -> io::Result<()> {
-        let mut body = [0; 16];
-        body[4..8].copy_from_slice(&index.to_ne_bytes());
-        let mut request = Request::new(libc::RTM_NEWLINK, NLM_F_ACK, &body);
-        request.attribute(libc::IFLA_ADDRESS, &address);
-        self.exchange(request, |_, _| {})
+        self.set_link(index, LinkFlags::empty(), vec![LinkAttribute::Address(address.into())])
     }
 
     /// Disables ARP and neighbour discovery on the device (IFF_NOARP), as for a point-to-point link.
@@ -251,12 +227,12 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn set_noarp(&mut self, index: u32) -> io::Result<()> {
-        let flag = (libc::IFF_NOARP as u32).to_ne_bytes();
-        let mut body = [0; 16];
-        body[4..8].copy_from_slice(&index.to_ne_bytes());
-        body[8..12].copy_from_slice(&flag);
-        body[12..16].copy_from_slice(&flag);
-        self.exchange(Request::new(libc::RTM_NEWLINK, NLM_F_ACK, &body), |_, _| {})
+        self.set_link(index, LinkFlags::Noarp, Vec::new())
+    }
+
+    /// Sets these flags and attributes of a device.
+    fn set_link(&mut self, index: u32, flags: LinkFlags, attributes: Vec<LinkAttribute>) -> io::Result<()> {
+        self.exchange(Request::typed(libc::RTM_NEWLINK, NLM_F_ACK, &link_message(index, flags, attributes)), |_, _| {})
     }
 
     /// Adds an address to the device; an address that is there already is not an error. An IPv6 address gets no
@@ -266,21 +242,15 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn add_address(&mut self, index: u32, address: IpAddr, prefix_length: u8) -> io::Result<()> {
-        let mut body = [0; 8];
-        body[0] = family(address);
-        body[1] = prefix_length;
+        let mut message = address_message(index, address, prefix_length);
         match address {
-            IpAddr::V6(_) => body[2] = IFA_F_NODAD,
+            IpAddr::V6(_) => message.header.flags = AddressHeaderFlags::Nodad,
             // Link scope keeps the kernel from choosing it as the source address for off-link packets.
-            IpAddr::V4(address) if address.is_link_local() => body[3] = libc::RT_SCOPE_LINK,
+            IpAddr::V4(address) if address.is_link_local() => message.header.scope = AddressScope::Link,
             IpAddr::V4(_) => {}
         }
-        body[4..8].copy_from_slice(&index.to_ne_bytes());
-        let mut request = Request::new(libc::RTM_NEWADDR, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, &body);
-        let octets = octets(address);
-        request.attribute(libc::IFA_LOCAL, &octets);
-        request.attribute(libc::IFA_ADDRESS, &octets);
-        self.exchange(request, |_, _| {})
+        message.attributes.push(AddressAttribute::Address(address));
+        self.exchange(Request::typed(libc::RTM_NEWADDR, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, &message), |_, _| {})
     }
 
     /// The prefixes of bridges whose ports are only veth and TUN/TAP devices. These serve local containers and virtual
@@ -340,12 +310,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_address(&mut self, index: u32, address: IpAddr, prefix_length: u8) -> io::Result<()> {
-        let mut body = [0; 8];
-        body[0] = family(address);
-        body[1] = prefix_length;
-        body[4..8].copy_from_slice(&index.to_ne_bytes());
-        let mut request = Request::new(libc::RTM_DELADDR, NLM_F_ACK, &body);
-        request.attribute(libc::IFA_LOCAL, &octets(address));
+        let request = Request::typed(libc::RTM_DELADDR, NLM_F_ACK, &address_message(index, address, prefix_length));
         match self.exchange(request, |_, _| {}) {
             Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => Ok(()),
             other => other,
@@ -357,8 +322,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn replace_route(&mut self, route: Route, hop: Hop) -> io::Result<()> {
-        let mut request = route_request(libc::RTM_NEWROUTE, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, route, Some(hop));
-        add_hop(&mut request, route.destination, hop);
+        let request = route_request(libc::RTM_NEWROUTE, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, route, Some(hop));
         self.exchange(request, |_, _| {})
     }
 
@@ -368,8 +332,7 @@ impl Netlink {
     /// The kernel's netlink error.
     pub fn add_route(&mut self, route: Route, hop: Hop) -> io::Result<bool> {
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-        let mut request = route_request(libc::RTM_NEWROUTE, flags, route, Some(hop));
-        add_hop(&mut request, route.destination, hop);
+        let request = route_request(libc::RTM_NEWROUTE, flags, route, Some(hop));
         match self.exchange(request, |_, _| {}) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
             other => other.map(|()| true),
@@ -432,6 +395,15 @@ impl Netlink {
             }
         }
     }
+}
+
+fn address_message(index: u32, address: IpAddr, prefix_length: u8) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = address.into();
+    message.header.prefix_len = prefix_length;
+    message.header.index = index;
+    message.attributes.push(AddressAttribute::Local(address));
+    message
 }
 
 fn ignore_absent(result: io::Result<()>) -> io::Result<()> {
@@ -618,6 +590,75 @@ mod tests {
                 let sent = here.link("eth0").unwrap().counters;
                 assert!(sent.sent_packets >= 1 && sent.sent_bytes >= 28, "{sent:?}");
             });
+        });
+    }
+
+    #[test]
+    fn policy_routes_and_forwarding_filters_become_rules() {
+        in_new_namespace(|| {
+            let mut netlink = Netlink::open().unwrap();
+            ip("link add eth0 type veth peer name end");
+            ip("link set end up");
+            let device = netlink.link("eth0").unwrap().index;
+            netlink.set_up(device, None, None).unwrap();
+            let state = || ip("rule") + &ip("-4 route show table all");
+            let before = state();
+            let network = |text: &str, length| (text.parse().unwrap(), length);
+            let policy = PolicyRoute {
+                from: vec![network("10.1.0.0", 16)],
+                except: vec![network("10.2.3.0", 24)],
+                hops: [Some(Hop::Neighbour { device, address: "fe80::1".parse().unwrap() }), None],
+                table: 1000,
+                priority: 50,
+            };
+            let networks = vec![network("10.4.0.0", 20)];
+            let filter = ForwardingFilter { device: "eth0".into(), networks, both_ways: true, priority: 70 };
+            netlink.set_policy_route(&policy, None).unwrap();
+            netlink.add_forwarding_filter(&filter).unwrap();
+            let installed = state();
+            for line in [
+                "49:\tfrom 10.1.0.0/16 to 10.2.3.0/24 lookup main",
+                "50:\tfrom 10.1.0.0/16 lookup 1000",
+                "70:\tfrom all to 10.4.0.0/20 iif eth0 lookup main",
+                "70:\tfrom 10.4.0.0/20 iif eth0 lookup main",
+                "71:\tfrom all iif eth0 blackhole",
+                "default via inet6 fe80::1 dev eth0 table 1000 proto static metric 50 onlink",
+            ] {
+                assert!(installed.contains(line), "{line:?} is missing from\n{installed}");
+            }
+            netlink.delete_policy_route(&policy).unwrap();
+            netlink.delete_forwarding_filter(&filter).unwrap();
+            assert_eq!(state(), before);
+        });
+    }
+
+    #[test]
+    fn a_vxlan_device_gets_its_settings_and_entries() {
+        in_new_namespace(|| {
+            let mut netlink = Netlink::open().unwrap();
+            let vxlan =
+                Vxlan { id: 77, local: "10.1.0.1:4790".parse().unwrap(), ethernet: [2, 0, 0, 0, 0, 1], mtu: 1400 };
+            netlink.add_vxlan("vx", &vxlan).unwrap();
+            let link = netlink.link("vx").unwrap();
+            assert_eq!((link.ethernet, link.mtu), (Some(vxlan.ethernet), 1400));
+            let details = ip("-d link show vx");
+            for setting in ["id 77", "local 10.1.0.1", "dstport 4790", "nolearning"] {
+                assert!(details.contains(setting), "{setting:?} is missing from {details}");
+            }
+
+            let fdb = || {
+                let output = std::process::Command::new("bridge").args(["fdb", "show", "dev", "vx"]).output().unwrap();
+                String::from_utf8(output.stdout).unwrap()
+            };
+            let (peer, ethernet) = ("10.9.0.2".parse().unwrap(), [2, 0, 0, 0, 0, 2]);
+            netlink.set_fdb_entry(link.index, ethernet, "10.1.0.2:4791".parse().unwrap()).unwrap();
+            netlink.set_neighbour(link.index, peer, ethernet).unwrap();
+            assert_eq!(fdb().trim(), "02:00:00:00:00:02 dst 10.1.0.2 port 4791 self permanent");
+            assert_eq!(netlink.neighbours(link.index).unwrap(), [(peer, ethernet)]);
+            netlink.delete_fdb_entry(link.index, ethernet).unwrap();
+            netlink.delete_neighbour(link.index, peer).unwrap();
+            assert_eq!(fdb(), "");
+            assert_eq!(netlink.neighbours(link.index).unwrap(), []);
         });
     }
 

@@ -5,17 +5,12 @@
 
 use std::io;
 
+use netlink_packet_route::route::{RouteAttribute, RouteMessage};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use serde::{Deserialize, Serialize};
 
-use super::messages::{Request, add_hop, family, octets};
+use super::messages::{Request, set_hop};
 use super::{Hop, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Netlink, Network, ignore_absent};
-
-// linux/fib_rules.h
-const FRA_DST: u16 = 1;
-const FRA_SRC: u16 = 2;
-const FRA_PRIORITY: u16 = 6;
-const FRA_TABLE: u16 = 15;
-const FR_ACT_TO_TBL: u8 = 1;
 
 /// Routes packets from certain networks via a different next hop. Applies to each address family that has a hop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,44 +90,28 @@ impl PolicyRoute {
     }
 
     fn route(&self, kind: u16, to: Network, hop: Option<Hop>) -> Request {
-        // `struct rtmsg`
-        let mut body = [0; 12];
-        body[0] = family(to.0);
-        let mut flags = NLM_F_ACK;
-        if hop.is_some() {
-            flags |= NLM_F_CREATE | NLM_F_REPLACE;
-            (body[5], body[7]) = (libc::RTPROT_STATIC, libc::RTN_UNICAST);
-        } else {
-            body[6] = libc::RT_SCOPE_NOWHERE;
-        }
-        let mut request = Request::new(kind, flags, &body);
-        request.attribute(libc::RTA_TABLE, &self.table.to_ne_bytes());
-        request.attribute(libc::RTA_PRIORITY, &self.priority.to_ne_bytes());
-        if let Some(hop) = hop {
-            add_hop(&mut request, to.0, hop);
-        }
-        request
+        let mut message = RouteMessage::default();
+        message.header.address_family = to.0.into();
+        message.attributes = vec![RouteAttribute::Table(self.table), RouteAttribute::Priority(self.priority)];
+        set_hop(&mut message, hop);
+        let flags = if hop.is_some() { NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE } else { NLM_F_ACK };
+        Request::typed(kind, flags, &message)
     }
 
     fn rule(&self, kind: u16, (from, to): Selector) -> Request {
-        // `struct fib_rule_hdr`
-        let mut body = [0; 12];
-        body[0] = family(from.0);
-        body[1] = to.map_or(0, |(_, length)| length);
-        body[2] = from.1;
-        body[7] = FR_ACT_TO_TBL;
-        let flags = if kind == libc::RTM_NEWRULE { NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL } else { NLM_F_ACK };
         let (table, priority) = match to {
             Some(_) => (libc::RT_TABLE_MAIN.into(), self.priority.saturating_sub(1)),
             None => (self.table, self.priority),
         };
-        let mut request = Request::new(kind, flags, &body);
-        request.attribute(FRA_SRC, &octets(from.0));
-        if let Some((address, _)) = to {
-            request.attribute(FRA_DST, &octets(address));
-        }
-        request.attribute(FRA_PRIORITY, &priority.to_ne_bytes());
-        request.attribute(FRA_TABLE, &table.to_ne_bytes());
-        request
+        let mut message = RuleMessage::default();
+        message.header.family = from.0.into();
+        message.header.dst_len = to.map_or(0, |(_, length)| length);
+        message.header.src_len = from.1;
+        message.header.action = RuleAction::ToTable;
+        message.attributes =
+            vec![RuleAttribute::Source(from.0), RuleAttribute::Priority(priority), RuleAttribute::Table(table)];
+        message.attributes.extend(to.map(|(address, _)| RuleAttribute::Destination(address)));
+        let flags = if kind == libc::RTM_NEWRULE { NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL } else { NLM_F_ACK };
+        Request::typed(kind, flags, &message)
     }
 }

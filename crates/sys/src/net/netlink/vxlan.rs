@@ -5,24 +5,19 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use super::messages::{Attributes, RTA_VIA, Request, encode_attribute, family, new_link, octets, word};
+use super::messages::{Attributes, RTA_VIA, Request, family, neighbour, new_link, octets, word};
 use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, Netlink, ignore_absent};
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo};
+use netlink_packet_route::neighbour::NeighbourAttribute::{Destination, LinkLayerAddress, Port};
+use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
 
-// linux/if_link.h
-const IFLA_VXLAN_ID: u16 = 1;
-const IFLA_VXLAN_LOCAL: u16 = 4;
-const IFLA_VXLAN_LEARNING: u16 = 7;
-const IFLA_VXLAN_PORT: u16 = 15;
-const IFLA_VXLAN_LOCAL6: u16 = 17;
 // linux/neighbour.h
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
-const NDA_PORT: u16 = 6;
-const NTF_SELF: u8 = 0x02;
 const NTF_PROXY: u8 = 0x08;
 const NUD_NOARP: u16 = 0x40;
 const NUD_PERMANENT: u16 = 0x80;
-const AF_BRIDGE: u8 = 7;
 
 /// A VXLAN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,17 +39,15 @@ impl Netlink {
     /// [`io::ErrorKind::AlreadyExists`] if the name, or the pair of port and VNI, is taken; EOPNOTSUPP if the kernel
     /// lacks VXLAN.
     pub fn add_vxlan(&mut self, name: &str, vxlan: &Vxlan) -> io::Result<()> {
-        let ip = vxlan.local.ip();
-        let mut data = encode_attribute(IFLA_VXLAN_ID, &vxlan.id.to_ne_bytes());
-        data.extend(encode_attribute(if ip.is_ipv4() { IFLA_VXLAN_LOCAL } else { IFLA_VXLAN_LOCAL6 }, &octets(ip)));
-        data.extend(encode_attribute(IFLA_VXLAN_LEARNING, &[0]));
-        data.extend(encode_attribute(IFLA_VXLAN_PORT, &vxlan.local.port().to_be_bytes()));
-        let mut info = encode_attribute(libc::IFLA_INFO_KIND, b"vxlan\0");
-        info.extend(encode_attribute(libc::IFLA_INFO_DATA, &data));
-        let mut request = new_link(name, &info);
-        request.attribute(libc::IFLA_ADDRESS, &vxlan.ethernet);
-        request.attribute(libc::IFLA_MTU, &vxlan.mtu.to_ne_bytes());
-        self.exchange(request, |_, _| {})
+        let local = match vxlan.local.ip() {
+            IpAddr::V4(ip) => InfoVxlan::Local(ip),
+            IpAddr::V6(ip) => InfoVxlan::Local6(ip),
+        };
+        let data =
+            vec![InfoVxlan::Id(vxlan.id), local, InfoVxlan::Learning(false), InfoVxlan::Port(vxlan.local.port())];
+        let info = vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(data))];
+        let attributes = vec![LinkAttribute::Address(vxlan.ethernet.into()), LinkAttribute::Mtu(vxlan.mtu)];
+        self.exchange(new_link(name, info, attributes), |_, _| {})
     }
 
     /// Sends frames for a hardware address to the machine at `remote`.
@@ -62,13 +55,12 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn set_fdb_entry(&mut self, device: u32, ethernet: [u8; 6], remote: SocketAddr) -> io::Result<()> {
+        let state = NeighbourState::Other(NUD_NOARP | NUD_PERMANENT);
+        let mut message = neighbour(AddressFamily::Bridge, device, state, NeighbourFlags::Own);
+        message.attributes =
+            vec![LinkLayerAddress(ethernet.into()), Destination(remote.ip().into()), Port(remote.port())];
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        let body = neighbour(AF_BRIDGE, device, NUD_NOARP | NUD_PERMANENT, NTF_SELF);
-        let mut request = Request::new(libc::RTM_NEWNEIGH, flags, &body);
-        request.attribute(NDA_LLADDR, &ethernet);
-        request.attribute(NDA_DST, &octets(remote.ip()));
-        request.attribute(NDA_PORT, &remote.port().to_be_bytes());
-        self.exchange(request, |_, _| {})
+        self.exchange(Request::typed(libc::RTM_NEWNEIGH, flags, &message), |_, _| {})
     }
 
     /// Removes the FDB entry of a hardware address; a missing entry is not an error.
@@ -76,10 +68,9 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_fdb_entry(&mut self, device: u32, ethernet: [u8; 6]) -> io::Result<()> {
-        let body = neighbour(AF_BRIDGE, device, 0, NTF_SELF);
-        let mut request = Request::new(libc::RTM_DELNEIGH, NLM_F_ACK, &body);
-        request.attribute(NDA_LLADDR, &ethernet);
-        ignore_absent(self.exchange(request, |_, _| {}))
+        let mut message = neighbour(AddressFamily::Bridge, device, NeighbourState::None, NeighbourFlags::Own);
+        message.attributes.push(LinkLayerAddress(ethernet.into()));
+        ignore_absent(self.exchange(Request::typed(libc::RTM_DELNEIGH, NLM_F_ACK, &message), |_, _| {}))
     }
 
     /// Adds a permanent neighbour entry, so that the address needs no ARP or neighbour discovery.
@@ -87,12 +78,10 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn set_neighbour(&mut self, device: u32, address: IpAddr, ethernet: [u8; 6]) -> io::Result<()> {
+        let mut message = neighbour(address.into(), device, NeighbourState::Permanent, NeighbourFlags::empty());
+        message.attributes = vec![Destination(address.into()), LinkLayerAddress(ethernet.into())];
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        let mut request =
-            Request::new(libc::RTM_NEWNEIGH, flags, &neighbour(family(address), device, NUD_PERMANENT, 0));
-        request.attribute(NDA_DST, &octets(address));
-        request.attribute(NDA_LLADDR, &ethernet);
-        self.exchange(request, |_, _| {})
+        self.exchange(Request::typed(libc::RTM_NEWNEIGH, flags, &message), |_, _| {})
     }
 
     /// Removes a neighbour entry; a missing entry is not an error.
@@ -100,10 +89,9 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_neighbour(&mut self, device: u32, address: IpAddr) -> io::Result<()> {
-        let body = neighbour(family(address), device, 0, 0);
-        let mut request = Request::new(libc::RTM_DELNEIGH, NLM_F_ACK, &body);
-        request.attribute(NDA_DST, &octets(address));
-        ignore_absent(self.exchange(request, |_, _| {}))
+        let mut message = neighbour(address.into(), device, NeighbourState::None, NeighbourFlags::empty());
+        message.attributes.push(Destination(address.into()));
+        ignore_absent(self.exchange(Request::typed(libc::RTM_DELNEIGH, NLM_F_ACK, &message), |_, _| {}))
     }
 
     /// The permanent neighbour entries of a device: IP and hardware address.
@@ -112,7 +100,8 @@ impl Netlink {
     /// The kernel's netlink error.
     pub fn neighbours(&mut self, device: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
         let mut found = Vec::new();
-        let request = Request::new(libc::RTM_GETNEIGH, NLM_F_DUMP, &neighbour(0, device, 0, 0));
+        let message = neighbour(AddressFamily::Unspec, device, NeighbourState::None, NeighbourFlags::empty());
+        let request = Request::typed(libc::RTM_GETNEIGH, NLM_F_DUMP, &message);
         self.exchange(request, |_, body| found.extend(parse(body, device)))?;
         Ok(found)
     }
@@ -136,16 +125,6 @@ impl Netlink {
         })?;
         Ok(on_link)
     }
-}
-
-/// `struct ndmsg`
-fn neighbour(family: u8, device: u32, state: u16, flags: u8) -> [u8; 12] {
-    let mut body = [0; 12];
-    body[0] = family;
-    body[4..8].copy_from_slice(&device.to_ne_bytes());
-    body[8..10].copy_from_slice(&state.to_ne_bytes());
-    body[10] = flags;
-    body
 }
 
 fn parse(body: &[u8], device: u32) -> Option<(IpAddr, [u8; 6])> {
