@@ -1,7 +1,7 @@
 //! A lab for one test.
 //!
-//! Its nodes have separate disks, unless the test asks for others. The fixture's directory, the checkout and the `migd` under test are
-//! shared storage: all nodes and the test see them under the same path.
+//! Its nodes have separate disks, unless the test asks for others. The fixture's directory, the checkout and the `migd`
+//! under test are shared storage: all nodes and the test see them under the same path.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};

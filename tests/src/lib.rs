@@ -1,6 +1,7 @@
 //! Support for the system tests: temporary labs, load generators that verify responses, and programs to migrate.
 //!
-//! The tests need root, and a `migd` to test: `MIGD_BINARY` names it, otherwise the one built beside the tests is taken.
+//! The tests need root, and a `migd` to test: `MIGD_BINARY` names it, otherwise the one built beside the tests is
+//! taken.
 
 pub mod counter;
 pub mod datagrams;

@@ -240,7 +240,8 @@ fn expect_line(reader: &mut impl BufRead, expected: &str) -> io::Result<()> {
     }
 }
 
-/// Downloads a file again and again, each time over a new connection, and compares every byte with the pattern of `seed`.
+/// Downloads a file again and again, each time over a new connection, and compares every byte with the pattern of
+/// `seed`.
 ///
 /// # Errors
 /// When a connection broke or a byte was wrong.

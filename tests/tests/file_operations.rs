@@ -1,5 +1,6 @@
-//! A job does seeded file operations without a break while it is moved and drained, and while migrations are aborted. Everything that it
-//! reads, and its final tree, must be as in a run on one disk. `FILES_SEED` and `FILES_SECONDS` choose other and longer runs.
+//! A job does seeded file operations without a break while it is moved and drained, and while migrations are aborted.
+//! Everything that it reads, and its final tree, must be as in a run on one disk. `FILES_SEED` and `FILES_SECONDS`
+//! choose other and longer runs.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -70,7 +70,7 @@ fn a_capture_has_every_packet_across_migrations_and_sockets_are_listed() {
     interrupt(pcap.id());
     assert!(pcap.wait().expect("our child").success());
 
-    // Every word passed in both directions, before, between and after the moves.
+    // Every word passed in both directions, before, between and after the migrations.
     let missing: Vec<u32> = (0..sent).filter(|number| times(*number) < 2).collect();
     assert!(missing.is_empty(), "of {sent} words, these were not recorded in both directions: {missing:?}");
     let capture = read(&file);

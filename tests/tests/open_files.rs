@@ -1,4 +1,5 @@
-//! Files outside a job's volumes: each is shared, equal, copied or created, or the migration is refused before the pause.
+//! Files outside a job's volumes: each is shared, equal, copied or created, or the migration is refused before the
+//! pause.
 
 use lab::Disks;
 use serde_json::Value;

@@ -93,7 +93,8 @@ const LIKE_A_JOB: &str = "mount -t tmpfs tmpfs /dev/shm; mount -t devpts -o newi
 const UNSHARE: [&str; 9] =
     ["unshare", "--fork", "--kill-child", "--pid", "--mount-proc", "--uts", "--ipc", "--net", "--cgroup"];
 
-/// Lets the kernel allocate huge pages on demand until it is dropped. Without them the states that use huge pages check nothing.
+/// Lets the kernel allocate huge pages on demand until it is dropped. Without them the states that use huge pages check
+/// nothing.
 struct HugePagePool(Option<String>);
 
 impl HugePagePool {
@@ -184,7 +185,7 @@ impl Run {
     }
 }
 
-/// What a state prints without migd.
+/// The output of a state without migd.
 fn natively(fixture: &Fixture, name: &str, command: &[String]) -> Result<String, String> {
     let run = Run::new(fixture, &format!("{name}.native"));
     let log = run.0.join("output");

@@ -1,4 +1,5 @@
-//! Programs with Debian's configuration migrate between nodes with their own disks, and need no options but their volumes.
+//! Programs with Debian's configuration migrate between nodes with their own disks, and need no options but their
+//! volumes.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

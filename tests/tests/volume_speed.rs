@@ -1,6 +1,8 @@
-//! The benchmark of `make bench-volumes`: a volume of 2 GB in 100,000 files is migrated, and copied by `rsync -a` and `sync`.
+//! The benchmark of `make bench-volumes`: a volume of 2 GB in 100,000 files is migrated, and copied by `rsync -a` and
+//! `sync`.
 //!
-//! Both read from the page cache of node A and write to the disk of node B. rsync runs locally, without network and encryption.
+//! Both read from the page cache of node A and write to the disk of node B. rsync runs locally, without network and
+//! encryption.
 
 use std::process::Command;
 use std::time::Instant;

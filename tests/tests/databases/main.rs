@@ -1,4 +1,5 @@
-//! Databases lose no acknowledged write when they migrate between nodes with their own disks, or when the target then loses power.
+//! Databases lose no acknowledged write when they migrate between nodes with their own disks, or when the target then
+//! loses power.
 //!
 //! `MIGRATIONS` sets how often each one migrates by `move`, and again by `drain`.
 

@@ -15,7 +15,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(2);
 /// Writes between two calls of [`Client::reorganize`].
 const REORGANIZE_INTERVAL: u64 = 100;
 
-/// What a database must contain.
+/// The expected content of a database.
 #[derive(Default)]
 pub struct Ledger {
     /// For each key, the number of its latest acknowledged write.
