@@ -10,7 +10,7 @@ use anyhow::Context;
 use cluster_addr::JobRecord;
 use identity::LinkEnd;
 use serde::{Deserialize, Serialize};
-use shim::job_file::{self, FileError, Played, Reader, Recorded, Recording, Writer, play};
+use shim::job_file::{self, FileError, Reader, RestoreOutcome, SaveOptions, SavedCheckpoint, Writer};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Target;
@@ -44,7 +44,7 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
     let mut terminate = signal(SignalKind::terminate())?;
     let (begun, mut connection) = client.open::<CheckpointBegun>(&DaemonRequest::Checkpoint { job: args.job }).await?;
     let CheckpointBegun { job, record, cluster, key } = begun;
-    let recorded = match connection.take_descriptor() {
+    let saved = match connection.take_descriptor() {
         // The checkpoint failed before it started; the events give the reason.
         None => Err("it did not start".to_owned()),
         Some(socket) => {
@@ -52,13 +52,13 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
             let about = serde_json::to_vec(&Metadata { cluster, record, storage: None })?;
             let (id, control, leave_running) = (job.id.clone(), client.path().to_owned(), args.leave_running);
             let stream = LinkEnd::new(socket, key);
-            let mut recorder = tokio::task::spawn_blocking(move || {
-                let recording = Recording { job: &id, control: &control, leave_running, about };
-                job_file::record_amended(stream, file, recording, |about| add_storage(&control, &id, &about))
+            let mut saving = tokio::task::spawn_blocking(move || {
+                let options = SaveOptions { job: &id, control: &control, leave_running, about };
+                job_file::save_amended(stream, file, options, |about| add_storage(&control, &id, &about))
             });
             loop {
                 tokio::select! {
-                    recorded = &mut recorder => break recorded?,
+                    saved = &mut saving => break saved?,
                     // The job keeps running, unless the checkpoint is already committed.
                     _ = interrupt.recv() => abort(&stop)?,
                     _ = terminate.recv() => abort(&stop)?,
@@ -67,8 +67,8 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
         }
     };
     let outcome = outcome(&mut connection).await;
-    match (recorded, outcome) {
-        (Ok(Recorded { path, bytes, stood_still }), _) => {
+    match (saved, outcome) {
+        (Ok(SavedCheckpoint { path, bytes, stood_still }), _) => {
             let summary = CheckpointSummary {
                 id: job.id,
                 name: job.name,
@@ -182,10 +182,11 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     let socket = connection.take_descriptor().context("the daemon did not pass a connection to the job's shim")?;
     let stream = LinkEnd::new(socket, key);
     let (job, to, control) = (record.clone(), node.clone(), client.path().to_owned());
-    let played =
-        tokio::task::spawn_blocking(move || play(file, stream, job.id.as_str(), job.owner.epoch, &to, &control));
-    let (status, reason) = match played.await?? {
-        Played::Running { epoch } => {
+    let restoring = tokio::task::spawn_blocking(move || {
+        job_file::restore(file, stream, job.id.as_str(), job.owner.epoch, &to, &control)
+    });
+    let (status, reason) = match restoring.await?? {
+        RestoreOutcome::Running { epoch } => {
             let total_us = elapsed_us(start);
             let summary = RestoreSummary { id: record.id.to_string(), name: record.name, node, epoch, total_us };
             if args.json {
@@ -195,7 +196,7 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
             }
             return Ok(ExitCode::SUCCESS);
         }
-        Played::Unheard { .. } => {
+        RestoreOutcome::Unheard { .. } => {
             let message = format!("node {node} received job {} but has not confirmed that it is running", record.name);
             return Err(ApiError::new(ErrorKind::Unavailable, message)
                 .hint(format!(
@@ -204,8 +205,8 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
                 ))
                 .into());
         }
-        Played::Refused { reason } => (failure::REFUSED, reason),
-        Played::Aborted { reason } => (failure::ABORTED, reason),
+        RestoreOutcome::Refused { reason } => (failure::REFUSED, reason),
+        RestoreOutcome::Aborted { reason } => (failure::ABORTED, reason),
     };
     if is_new {
         release_claim(&client, &record).await;
