@@ -132,10 +132,3 @@ pub trait SyscallInjector {
     /// The process isn't a stub, or can't receive the fd.
     fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<RawFd>;
 }
-
-// TEMPORARY
-pub(crate) use held_paths as held;
-// TEMPORARY
-pub(crate) use pending_accept as calm;
-// TEMPORARY
-pub(crate) use self::adjust_timer_clocks as tell_timers;

@@ -41,13 +41,3 @@ impl PendingAcceptCheck {
         Ok(unaccepted != Some(true))
     }
 }
-
-// TEMPORARY
-pub(crate) type Calm = PendingAcceptCheck;
-
-// TEMPORARY
-impl PendingAcceptCheck {
-    pub fn is_calm(&self) -> io::Result<bool> {
-        self.is_clear()
-    }
-}
