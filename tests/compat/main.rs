@@ -9,6 +9,7 @@ mod codec_program;
 mod handoff_program;
 mod migd_program;
 mod names;
+mod names_0_2;
 mod netstack_program;
 mod sys_program;
 
