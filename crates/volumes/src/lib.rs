@@ -17,6 +17,8 @@
 //! current.
 
 mod baseline;
+#[doc(hidden)]
+mod compat;
 mod content;
 mod error;
 mod image;

@@ -17,6 +17,10 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::Folder;
+
 /// The extended attribute that identifies a copy ([`crate::Mark`]). It is never copied.
 pub const MARK: &str = "trusted.migd.copy";
 /// Longest list of extended attributes, and longest value (xattr(7)).
