@@ -76,7 +76,7 @@ pub enum Command {
     /// List nodes (same as `migd node ls`)
     Nodes(NodesArgs),
     /// Manage nodes
-    Node(super::node::NodeArgs),
+    Node(NodeArgs),
     /// Manage volumes
     Volume(super::volumes::VolumeArgs),
     /// Manage the IP addresses of jobs
@@ -352,6 +352,34 @@ pub struct NodesArgs {
     /// Print as JSON
     #[arg(long)]
     pub json: bool,
+}
+
+/// Arguments of `migd node`.
+#[derive(Debug, clap::Args)]
+pub struct NodeArgs {
+    #[command(subcommand)]
+    pub(super) command: NodeCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum NodeCommand {
+    /// List nodes
+    Ls(NodesArgs),
+    /// Remove a permanently lost node from the cluster, and list its jobs
+    #[command(
+        after_help = "Releases the node's name and the addresses of its jobs. Jobs started with --restart are restarted \
+        on other nodes; `migd ps -a` lists the others as lost. A node that still responds cannot be removed: migrate \
+        its jobs with `migd drain NODE`, then run `migd cluster expel NODE`."
+    )]
+    Forget {
+        /// Lost node
+        // The ID `node` is taken by the global option.
+        #[arg(value_name = "NODE", id = "to_forget")]
+        to_forget: String,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
+    },
 }
 
 fn parse_parallel(text: &str) -> Result<usize, String> {
