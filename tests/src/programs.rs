@@ -40,7 +40,7 @@ pub fn static_rust_echo(fixture: &Fixture) -> String {
 /// # Panics
 /// When Go is not installed or the compiler fails.
 #[must_use]
-pub fn static_go_echo(fixture: &Fixture) -> String {
+pub fn go_echo(fixture: &Fixture) -> String {
     static_go(fixture, "echo", ECHO_GO)
 }
 
@@ -49,8 +49,20 @@ pub fn static_go_echo(fixture: &Fixture) -> String {
 /// # Panics
 /// When Go is not installed or the compiler fails.
 #[must_use]
-pub fn static_go_udp(fixture: &Fixture) -> String {
+pub fn go_udp(fixture: &Fixture) -> String {
     static_go(fixture, "udp", UDP_GO)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `go_echo`")]
+pub fn static_go_echo(fixture: &Fixture) -> Option<String> {
+    Some(go_echo(fixture))
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `go_udp`")]
+pub fn static_go_udp(fixture: &Fixture) -> Option<String> {
+    Some(go_udp(fixture))
 }
 
 fn static_go(fixture: &Fixture, name: &str, text: &str) -> String {

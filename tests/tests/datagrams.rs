@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use tests::programs::{python_udp, static_go_udp};
+use tests::programs::{go_udp, python_udp};
 use tests::signals::uninterrupted;
 use tests::{Fixture, Load, datagrams};
 
@@ -53,7 +53,7 @@ fn an_asyncio_echo_server() {
 #[test]
 fn a_static_echo_server_in_go() {
     let fixture = Fixture::new();
-    let program = static_go_udp(&fixture);
+    let program = go_udp(&fixture);
     echo_survives(&fixture, "go", &[&program, &format!(":{PORT}")]);
 }
 

@@ -10,7 +10,7 @@ use tests::fixture::text;
 use tests::iperf::must_have_flowed;
 use tests::load::{echo, http, memcached, redis};
 use tests::programs::{
-    nginx_configuration, python_echo, python_https, shells, static_go_echo, static_rust_echo, write_pattern,
+    go_echo, nginx_configuration, python_echo, python_https, shells, static_rust_echo, write_pattern,
 };
 use tests::signals::uninterrupted;
 use tests::{Fixture, Load};
@@ -134,7 +134,7 @@ fn static_threaded_rust_echo() {
 #[test]
 fn static_go_echo_server() {
     let fixture = Fixture::new();
-    let program = static_go_echo(&fixture);
+    let program = go_echo(&fixture);
     echo_survives(&fixture, "go", &[&program, &PORT.to_string()]);
 }
 
