@@ -212,7 +212,7 @@ impl Pump {
         Ok((pump, programs_ends))
     }
 
-    /// Runs until [`Command::Stop`].
+    /// Runs until [`commands::Command::Stop`].
     pub(crate) fn run(mut self) {
         let mut events = Events::with_capacity(EVENTS_PER_ROUND);
         loop {
