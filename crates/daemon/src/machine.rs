@@ -190,16 +190,16 @@ impl Machine for Linux {
 
     fn route_via(&self, address: IpAddr, node: &NodeAddress, is_carried: bool) -> io::Result<bool> {
         if is_carried {
-            return links::carry_to(address, node, self.network.uplinks());
+            return links::start_proxying(address, node, self.network.uplinks());
         }
-        links::follow_to(address, node)?;
-        links::stop_carrying(address, self.network.uplinks())?;
+        links::route_to_node(address, node)?;
+        links::stop_proxying(address, self.network.uplinks())?;
         Ok(false)
     }
 
     fn blackhole(&self, address: IpAddr) -> io::Result<()> {
-        links::stop_carrying(address, self.network.uplinks())?;
-        links::hush(address)
+        links::stop_proxying(address, self.network.uplinks())?;
+        links::blackhole(address)
     }
 
     fn announce(&self, addresses: &[IpAddr]) {
@@ -209,8 +209,8 @@ impl Machine for Linux {
     }
 
     fn unroute(&self, address: IpAddr, is_here: bool) -> io::Result<()> {
-        links::unfollow(address)?;
-        links::stop_carrying(address, if is_here { &[] } else { self.network.uplinks() })
+        links::remove_remote_route(address)?;
+        links::stop_proxying(address, if is_here { &[] } else { self.network.uplinks() })
     }
 
     fn uplink_networks(&self) -> Vec<IpNet> {
@@ -322,7 +322,7 @@ fn routed_in(table: &str) -> impl Iterator<Item = Ipv4Addr> {
         let destination = u32::from_str_radix(fields.get(1)?, 16).ok()?;
         let metric: u32 = fields.get(6)?.parse().ok()?;
         let mask = *fields.get(7)?;
-        let ours = mask.eq_ignore_ascii_case("FFFFFFFF") && metric == links::FOLLOW_METRIC;
+        let ours = mask.eq_ignore_ascii_case("FFFFFFFF") && metric == links::REMOTE_METRIC;
         ours.then(|| Ipv4Addr::from(destination.to_ne_bytes()))
     })
 }
@@ -335,7 +335,7 @@ fn routed6_in(table: &str) -> impl Iterator<Item = Ipv6Addr> {
         let destination = u128::from_str_radix(fields.first()?, 16).ok()?;
         let length = u8::from_str_radix(fields.get(1)?, 16).ok()?;
         let metric = u32::from_str_radix(fields.get(5)?, 16).ok()?;
-        (length == 128 && metric == links::FOLLOW_METRIC).then(|| Ipv6Addr::from(destination))
+        (length == 128 && metric == links::REMOTE_METRIC).then(|| Ipv6Addr::from(destination))
     })
 }
 

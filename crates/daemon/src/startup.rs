@@ -160,7 +160,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
 /// If the kernel refuses to remove a route.
 pub fn remove_routes(saved: &ClusterFile) -> std::io::Result<()> {
     let is_ours = |address: &IpAddr| saved.prefixes.iter().any(|prefix| prefix.contains(address));
-    machine::routed_addresses().into_iter().filter(is_ours).try_for_each(node_net::links::unfollow)
+    machine::routed_addresses().into_iter().filter(is_ours).try_for_each(node_net::links::remove_remote_route)
 }
 
 /// A daemon's configuration.

@@ -1,7 +1,8 @@
 //! Restarts jobs that were run with `--restart` and were lost with their node.
 //!
 //! The store keeps such a job's run request. `migd node forget` starts the job on another node, with the same name and
-//! addresses. If that fails, one node keeps retrying ([`retry_lost_jobs`]). The job can't run twice, because job names are unique.
+//! addresses. If that fails, one node keeps retrying ([`retry_lost_jobs`]). The job can't run twice, because job names
+//! are unique.
 
 use std::collections::HashMap;
 use std::sync::Arc;

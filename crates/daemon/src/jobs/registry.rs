@@ -262,8 +262,8 @@ impl LocalJob {
         frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
     }
 
-    /// As [`LocalJob::request`], with a timeout that suits large jobs. Returns `None` if the shim closes the connection,
-    /// which an older shim does for an unknown request.
+    /// As [`LocalJob::request`], with a timeout that suits large jobs. Returns `None` if the shim closes the
+    /// connection, which an older shim does for an unknown request.
     ///
     /// # Errors
     /// As [`LocalJob::request`].

@@ -10,7 +10,7 @@ use std::{fs, io};
 use api::NodeAddress;
 use ipnet::IpNet;
 use node_net::bypass::{self, Network};
-use node_net::links::is_of_job;
+use node_net::links::is_job_device;
 use node_net::node_settings::{self, Change, Firewall};
 use node_net::tunnel::{self, Tunnel};
 use serde::{Deserialize, Serialize};
@@ -197,8 +197,8 @@ impl NodeNetwork {
         };
         let mtu = self.ingress_links(&mut netlink)?.iter().map(|link| link.mtu).min().unwrap_or(1500);
         state.before.tunnel = true;
-        state.packet_max = needs.packet_max.into_iter().chain([tunnel::packet_max(mtu, tunnel.local.ip())]).min();
-        tunnel::keep(&mut netlink, tunnel, mtu).map(drop)
+        state.packet_max = needs.packet_max.into_iter().chain([tunnel::inner_mtu(mtu, tunnel.local.ip())]).min();
+        tunnel::ensure(&mut netlink, tunnel, mtu).map(drop)
     }
 
     /// Installs or removes the policy route that sends jobs' packets through the exit node.
@@ -337,7 +337,7 @@ impl NodeNetwork {
     pub fn undo(&self) -> io::Result<()> {
         let state = &mut *self.state();
         let mut netlink = Netlink::open()?;
-        if state.before.is_empty() || netlink.links()?.iter().any(|link| is_of_job(&link.name)) {
+        if state.before.is_empty() || netlink.links()?.iter().any(|link| is_job_device(&link.name)) {
             return Ok(());
         }
         if let Some(detour) = state.before.detour.take() {
@@ -376,7 +376,7 @@ impl NodeNetwork {
 
 fn make_settings(state: &mut State, ingress_links: &[Link]) {
     let ingress_links: Vec<_> = ingress_links.iter().map(|link| link.name.clone()).collect();
-    for change in node_settings::make(state.firewall, &ingress_links) {
+    for change in node_settings::apply(state.firewall, &ingress_links) {
         // Keep the earliest saved value, which is the one to restore.
         if !state.before.settings.iter().any(|known| known.name == change.name) {
             state.before.settings.push(change);
@@ -401,10 +401,10 @@ fn attach_to_jobs(state: &mut State, netlink: &mut Netlink, ingress_links: &[Lin
     let links = netlink.links()?;
     let uplinks: Vec<_> = ingress_links.iter().map(|link| link.index).collect();
     let has_changed = std::mem::replace(&mut state.job_uplinks, uplinks.clone()) != uplinks;
-    state
-        .attached
-        .retain(|(known, _)| links.iter().any(|link| is_same(known, link)) && !(has_changed && is_of_job(&known.name)));
-    for link in links.into_iter().filter(|link| is_of_job(&link.name)) {
+    state.attached.retain(|(known, _)| {
+        links.iter().any(|link| is_same(known, link)) && !(has_changed && is_job_device(&known.name))
+    });
+    for link in links.into_iter().filter(|link| is_job_device(&link.name)) {
         let is_current = state.attached.iter().any(|(known, _)| is_same(known, &link));
         if is_current && bypass::is_attached(netlink, &link)? {
             continue;
@@ -438,7 +438,7 @@ fn restrict_forwarding(
                 both_ways: link.name == tunnel::DEVICE,
                 priority: FILTER_PRIORITY,
             };
-            let is_outside = |link: &&Link| link.name != "lo" && !is_of_job(&link.name);
+            let is_outside = |link: &&Link| link.name != "lo" && !is_job_device(&link.name);
             let forwarding = if v4 { ingress_links } else { links };
             wanted.extend(forwarding.iter().filter(is_outside).map(guard));
         }

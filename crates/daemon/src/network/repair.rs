@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ShimRequest;
-use node_net::links::{ANNOUNCED_METRIC, CARRIED_METRIC, FOLLOW_METRIC, OWN_METRIC};
+use node_net::links::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METRIC};
 use sys::net::netlink::Notice;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
@@ -97,7 +97,7 @@ impl Damage {
                 self.to_neighbours |= is_uplink;
             }
             Notice::Lost => *self = Damage { to_node: true, to_jobs: true, to_neighbours: true },
-            Notice::RouteRemoved { metric: FOLLOW_METRIC | CARRIED_METRIC | EXIT_PRIORITY }
+            Notice::RouteRemoved { metric: REMOTE_METRIC | PROXY_METRIC | EXIT_PRIORITY }
             | Notice::RuleRemoved
             | Notice::Address
             | Notice::ProgramRemoved

@@ -1,7 +1,7 @@
 //! Watches the job records in the store, and maintains routes to the jobs on other nodes.
 //!
 //! A remote job's addresses are routed via the node that has its sockets. A local shim's route to its TUN device has a
-//! better metric than [`node_net::links::FOLLOW_METRIC`], so these routes need no coordination with local shims.
+//! better metric than [`node_net::links::REMOTE_METRIC`], so these routes need no coordination with local shims.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -129,7 +129,7 @@ impl Topology {
             Reach::Tunnel => own.is_in(entry) && exit.is_none_or(|exit| name < exit.name.as_str()),
             Reach::Routed => true,
         };
-        let packet_max = |other: &&OtherNode| Some(tunnel::packet_max(other.path_mtu?, other.address.peer.ip()));
+        let packet_max = |other: &&OtherNode| Some(tunnel::inner_mtu(other.path_mtu?, other.address.peer.ip()));
         Topology {
             packet_max: tunnelled.clone().copied().filter_map(|other| packet_max(&other)).min(),
             tunnelled: tunnelled.map(|other| other.address.clone()).collect(),

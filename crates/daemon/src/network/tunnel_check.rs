@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::{Finding, NodeAddress};
-use node_net::tunnel::{DEVICE, ethernet_of};
+use node_net::tunnel::{DEVICE, mac_address};
 use sys::net::netlink::{Link, Netlink};
 use sys::net::packet::FrameSocket;
 
@@ -77,7 +77,7 @@ impl TunnelCheck {
 
     /// The state of the tunnel to a node.
     pub fn tunnel_state(&self, node: &NodeAddress) -> TunnelState {
-        match lock(&self.0).lost_probes.get(&ethernet_of(node.peer.ip())) {
+        match lock(&self.0).lost_probes.get(&mac_address(node.peer.ip())) {
             Some([short, _]) if *short >= LOST_PROBES_MAX => TunnelState::Closed,
             Some([_, long]) if *long >= LOST_PROBES_MAX => TunnelState::ShortOnly,
             _ => TunnelState::Open,

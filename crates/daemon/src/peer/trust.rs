@@ -147,8 +147,8 @@ impl Trust {
         &self.dir
     }
 
-    /// Saves new credentials and uses them for future connections. With `allow_unencrypted`, unencrypted connections are
-    /// accepted as well.
+    /// Saves new credentials and uses them for future connections. With `allow_unencrypted`, unencrypted connections
+    /// are accepted as well.
     ///
     /// # Errors
     /// If they can't be written; nothing changes then.

@@ -7,8 +7,8 @@
 //! 4. The embedded store is sealed: from then on it redirects every request to etcd. This is the commit point. After a
 //!    crash before it, the embedded store continues unchanged.
 //!
-//! The other nodes learn the new location from the responses to their next requests ([`super::client::StoreClient`]), and
-//! renew their leases there.
+//! The other nodes learn the new location from the responses to their next requests ([`super::client::StoreClient`]),
+//! and renew their leases there.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

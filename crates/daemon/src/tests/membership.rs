@@ -63,8 +63,8 @@ async fn a_machine_joins_with_a_token_and_returns_without() {
     assert_eq!(tokens.iter().map(|token| token.joined.join(" ")).collect::<Vec<_>>(), ["B C"]);
 
     a.membership::<()>(MembershipRequest::WithdrawToken { id: token.id() }).await.unwrap();
-    let withdrawn = cluster.refusal("D", "D", &a, Enrollment::Token(token)).await;
-    assert!(withdrawn.contains("withdrawn") && withdrawn.contains("migd cluster token"), "{withdrawn}");
+    let revoked = cluster.refusal("D", "D", &a, Enrollment::Token(token)).await;
+    assert!(revoked.contains("revoked") && revoked.contains("migd cluster token"), "{revoked}");
     let without = cluster.refusal("D", "D", &a, Enrollment::Open).await;
     assert!(without.contains("run `migd cluster token` on node A"), "{without}");
     let elsewhere = c.membership::<Vec<TokenView>>(MembershipRequest::Tokens).await.unwrap_err().to_string();

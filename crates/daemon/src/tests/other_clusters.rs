@@ -62,7 +62,7 @@ async fn jobs_without_files_keep_their_node_out_of_other_clusters() {
     for mode in [JoinMode::Create { prefixes: Vec::new() }, JoinMode::Join(other.peer)] {
         let (daemon, served) = cluster.start("A", Some(peer), mode);
         let error = tokio::time::timeout(TIMEOUT, served).await.expect("in time").unwrap().unwrap_err().to_string();
-        assert!(error.contains("still running here"), "{error}");
+        assert!(error.contains("still running on this machine"), "{error}");
         // The next one needs its port.
         daemon.kill();
     }
