@@ -1,12 +1,14 @@
 //! The description of a job, and the files in which the daemon and the shim record its start and exit.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use host::CpuBaseline;
 use serde::{Deserialize, Serialize};
 
 use crate::isolation::{Isolation, User, names_only};
+
+pub use host::NodeAddress;
 
 /// The parameters that a job was started with. They never change, and migrate with the job.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,26 +51,6 @@ impl fmt::Debug for JobSpec {
             .field("user", user)
             .field("isolation", isolation)
             .finish()
-    }
-}
-
-/// A node's name and addresses.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeAddress {
-    /// The node's name.
-    pub name: String,
-    /// Address where its daemon listens for peers. The IP address is also the next hop of routes to the node's jobs.
-    pub peer: SocketAddr,
-    /// Additional addresses of the node, used as next hops for job addresses of the other family.
-    #[serde(default)]
-    pub hops: Vec<IpAddr>,
-}
-
-impl NodeAddress {
-    /// The next hop to a job's address on this node: the node's address of the same family.
-    pub fn hop_for(&self, address: IpAddr) -> Option<IpAddr> {
-        let mut all = std::iter::once(self.peer.ip()).chain(self.hops.iter().copied());
-        all.find(|hop| hop.is_ipv4() == address.is_ipv4())
     }
 }
 

@@ -4,6 +4,7 @@
 //! - [`paths`] and [`lab_paths`]: the layout of a daemon's state directory and of a lab's.
 //! - [`job_log`]: the log file of a job's output.
 //! - [`CpuBaseline`]: restricts the CPU features that a job uses.
+//! - [`NodeAddress`]: a node's name and network addresses.
 //! - [`stdout`]: prints a command's results.
 //! - [`units`]: parses sizes.
 
@@ -14,9 +15,11 @@ mod cpu_baseline;
 pub mod job_log;
 pub mod lab_paths;
 mod limits;
+mod node_address;
 pub mod paths;
 pub mod stdout;
 pub mod units;
 
 pub use cpu_baseline::CpuBaseline;
 pub use limits::Limits;
+pub use node_address::NodeAddress;

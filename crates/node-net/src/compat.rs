@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
-use api::NodeAddress;
+use host::NodeAddress;
 use sys::net::netlink::{Link, Netlink};
 
 use crate::links::{LinkError, Links};

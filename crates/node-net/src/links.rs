@@ -25,7 +25,7 @@ use sys::net::netlink::{Hop, Link, Netfilter, Netlink, Route};
 use sys::net::packet::PacketSocket;
 use sys::net::tun::Tun;
 
-use api::NodeAddress;
+use host::NodeAddress;
 
 use crate::bypass;
 pub use crate::bypass::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METRIC};

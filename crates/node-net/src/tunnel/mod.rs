@@ -13,7 +13,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use api::NodeAddress;
+use host::NodeAddress;
 use sys::net::netlink::{Hop, Link, Netlink, Vxlan};
 
 use crate::node_settings::set;
