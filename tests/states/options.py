@@ -156,7 +156,7 @@ def descriptors_that_wait_where_no_more_are_wanted():
     print(len(socket.recv_fds(other, 1, 1)[1]), attempt(socket.send_fds, one, [b"x"], [1]))
 
 
-# A job's TCP is migd's, so these states also compare the values with those of Linux. Left out, as docs/limits.md says: the buffer sizes,
+# A job's TCP is migd's, so these states also compare the values with those of Linux. Left out, as docs/reference/limits.md says: the buffer sizes,
 # which Linux tunes; SO_INCOMING_CPU, which Linux updates; SO_ZEROCOPY; SO_RESERVE_MEM, which depends on the cgroup.
 NOT_OF_TCP = {(SOL_SOCKET, name) for name in (7, 8, 49, 60, 73)}
 

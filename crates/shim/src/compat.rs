@@ -36,7 +36,3 @@ pub fn play(
 pub fn record(stream: LinkEnd, file: Writer, options: SaveOptions<'_>) -> Result<SavedCheckpoint, String> {
     crate::job_file::save(stream, file, options)
 }
-
-// TEMPORARY
-#[doc(hidden)]
-pub use crate::job_file::save_amended as record_amended;

@@ -19,7 +19,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("is deleted", "restart the program, so that it uses the file that is there now"),
     ("not there any more", "restart the program, so that it opens the file that is there now"),
     ("another file by now", "restart the program, so that it opens the file that is there now"),
-    ("in a file without a name", "restart the program; docs/limits.md says how large such files may be"),
+    ("in a file without a name", "restart the program; docs/reference/limits.md says how large such files may be"),
     ("namespace", "switch off the program's own sandbox in its settings"),
     ("lease", "make the program release its lease, or restart it"),
     ("ipcrm removes it", "remove the segment from within the job: ipcrm -m ID"),

@@ -15,4 +15,4 @@ pub use save::{SaveOptions, SavedCheckpoint, save, save_amended};
 
 #[doc(hidden)]
 #[allow(deprecated)]
-pub use crate::compat::{Played, Recorded, Recording, play, record, record_amended};
+pub use crate::compat::{Played, Recorded, Recording, play, record};
