@@ -6,13 +6,13 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lab::{Disks, Names, down};
+use lab::{Disks, LabNames, down};
 use tests::Fixture;
 use tests::fixture::{binary, text};
 use tests::processes::{kill, with_argument, with_variable};
 
 /// A lab's resources on the host: namespaces, files, mounts, loop devices, images, and processes with its `MIGD_LAB`.
-fn traces(names: &Names) -> Vec<String> {
+fn traces(names: &LabNames) -> Vec<String> {
     let mut found: Vec<String> = sys::namespaces::netns::named_with_prefix(&names.namespace("")).expect("/run/netns");
     for path in [names.root(), names.lock()] {
         if path.exists() {
@@ -102,7 +102,7 @@ fn commands_create_use_and_remove_a_lab() {
     let (code, nodes, errors) = run(&["--node", &format!("{lab}/B"), "nodes", "--json"]);
     assert_eq!(code, Some(0), "{errors}");
     assert!(nodes.contains("\"C\""), "{nodes}");
-    let names = Names::new(&lab).expect("a name");
+    let names = LabNames::new(&lab).expect("a name");
     assert!(Path::new("/run/netns").join(names.namespace("A")).exists());
     assert_eq!(run(&["lab", "down", "--lab", &lab]).0, Some(0));
     assert_eq!(traces(&names), Vec::<String>::new());
@@ -303,7 +303,7 @@ fn commands_use_a_lab_with_disks_and_no_other_lab_keeps_its_disks() {
     assert!(run("lab exec --lab LAB A -- MIGD lab down --lab LAB").is_err_and(|error| error.contains("inside node A")));
     assert!(run("lab reboot --lab LAB client1").is_err_and(|error| error.contains("has no node client1")));
     run("lab down --lab LAB").expect("nothing is left");
-    assert_eq!(traces(&Names::new(&lab).expect("a name")), Vec::<String>::new());
+    assert_eq!(traces(&LabNames::new(&lab).expect("a name")), Vec::<String>::new());
 }
 
 #[test]
