@@ -36,12 +36,6 @@ pub mod clone {
     pub use crate::process::clone::*;
 }
 
-// TEMPORARY
-#[deprecated(note = "renamed to `sys::fs::loop_device`")]
-pub mod disks {
-    pub use crate::fs::loop_device::*;
-}
-
 #[deprecated(note = "renamed to `sys::net::ebpf`")]
 pub mod ebpf {
     #[deprecated(note = "renamed to `sys::net::ebpf::Helper`")]
@@ -54,12 +48,6 @@ pub mod ebpf {
 #[deprecated(note = "renamed to `sys::fd::epoll`")]
 pub mod epoll {
     pub use crate::fd::epoll::*;
-}
-
-// TEMPORARY
-#[deprecated(note = "renamed to `sys::fs::extents`")]
-pub mod extents {
-    pub use crate::fs::extents::*;
 }
 
 #[deprecated(note = "renamed to `sys::fd`")]
@@ -130,12 +118,6 @@ pub mod identity {
 #[deprecated(note = "renamed to `sys::net::intercept`")]
 pub mod intercept {
     pub use crate::net::intercept::*;
-}
-
-// TEMPORARY
-#[deprecated(note = "renamed to `sys::fs::leases`")]
-pub mod leases {
-    pub use crate::fs::leases::*;
 }
 
 #[deprecated(note = "renamed to `sys::memory::zero_copy`")]
