@@ -11,8 +11,6 @@ pub use crate::job::SocketPlacement as SocketPlace;
 pub use crate::status::NodeRoute as NodeWay;
 #[deprecated(note = "renamed to `StoreHealth`")]
 pub use crate::status::StoreHealth as DirectoryHealth;
-// TEMPORARY
-pub use crate::storage::RequestedSource as Wanted;
 use crate::{ApiError, Client, ClientError, DaemonRequest};
 
 #[deprecated(note = "renamed to `StoreMigrationReport`")]

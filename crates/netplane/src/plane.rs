@@ -47,7 +47,7 @@ impl PendingFreeze {
 }
 
 impl NetPlane {
-    /// Starts a plane without sockets. `tun` is the job's TUN device (`sys::tun::Tun`), which must be up. `listener` is
+    /// Starts a plane without sockets. `tun` is the job's TUN device (`sys::net::tun::Tun`), which must be up. `listener` is
     /// the seccomp listener of the job's init.
     pub fn start(config: NetConfig, tun: OwnedFd, listener: OwnedFd) -> io::Result<NetPlane> {
         let (plane, programs_ends) = NetPlane::launch(config, Start::Fresh, tun, listener).map_err(io::Error::other)?;

@@ -2,7 +2,7 @@
 //! net thread sends.
 //!
 //! During a write to the TUN device, the kernel routes and filters the packet and passes it to the next device. That is
-//! most of a packet's cost for the job's single net thread. RPS ([`sys::steering`]) moves this work to other CPUs, per
+//! most of a packet's cost for the job's single net thread. RPS ([`sys::net::steering`]) moves this work to other CPUs, per
 //! flow, at the cost of an inter-processor interrupt. Bulk transfers and high connection rates gain from that, while
 //! request/response traffic only gets more latency, so steering is on only for the former. Received bulk data counts if
 //! it arrives on several connections, because their ACKs make local senders transmit within the write.
