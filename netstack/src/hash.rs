@@ -133,7 +133,7 @@ impl Keys {
         //# F() MUST NOT be computable from the outside (MUST-9), or an attacker could still guess at sequence numbers
         //# from the ISN used for some other connection.
         //= https://www.rfc-editor.org/rfc/rfc6528#section-3
-        //# Initial sequence numbers are a clock plus a keyed hash of the connection's ends.
+        //# The initial sequence number is a clock value plus a keyed hash of the connection's 4-tuple.
         let clock = now.as_nanos() >> 6;
         (self.isn.of_tuple(tuple, 0).wrapping_add(clock) & 0xffff_ffff) as u32
     }

@@ -353,7 +353,7 @@ fn keepalive_finds_a_dead_peer() {
 fn user_timeout_ends_a_stalled_connection() {
     //= https://www.rfc-editor.org/rfc/rfc5482#section-3
     //= type=test
-    //# A program can set how long data may stay unacknowledged before the connection is given up.
+    //# A program can set how long data may stay unacknowledged before the connection is aborted.
     for mut pair in Pair::both(17, Link::default()) {
         let (client, _server, _) = pair.establish();
         let now = pair.now;
@@ -397,7 +397,7 @@ fn nagle_cork_and_nodelay() {
     //# (MUST-17).
     //= https://www.rfc-editor.org/rfc/rfc1122#section-4.2.3.4
     //= type=test
-    //# A partial segment leaves once nothing unacknowledged is outstanding.
+    //# A partial segment is sent once all outstanding data is acknowledged.
     let sizes = |options: &[TcpOption]| {
         let mut pair = family(19, Link::default());
         let (client, server, _) = pair.establish();

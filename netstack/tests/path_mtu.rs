@@ -42,16 +42,16 @@ fn probing_finds_the_path_mtu_after_a_black_hole() {
     //# The value of R1 SHOULD correspond to at least 3 retransmissions, at the current RTO (SHLD-10).
     //= https://www.rfc-editor.org/rfc/rfc4821#section-7.7
     //= type=test
-    //# Repeated loss of full-sized segments without an ICMP message lowers the size to one that passes nearly anywhere.
+    //# Repeated loss of full-sized segments without an ICMP message lowers the segment size to a safe base value.
     //= https://www.rfc-editor.org/rfc/rfc4821#section-7.2
     //= type=test
-    //# The largest size that passes is searched between the bounds, upwards from the one that works.
+    //# The path MTU is searched for between two bounds, upwards from the size that is known to work.
     //= https://www.rfc-editor.org/rfc/rfc4821#section-7.3
     //= type=test
-    //# After ten minutes the search looks for a path that has become wider.
+    //# After ten minutes the search restarts, to detect a larger path MTU.
     //= https://www.rfc-editor.org/rfc/rfc1191#section-6.3
     //= type=test
-    //# After ten minutes a larger size is tried.
+    //# After ten minutes a larger path MTU is tried.
     for v6 in [false, true] {
         let (mut pair, widest) = pair(v6);
         let (client, server, _) = pair.establish();
@@ -79,10 +79,10 @@ fn probing_finds_the_path_mtu_after_a_black_hole() {
 fn a_lost_probe_does_not_reduce_cwnd() {
     //= https://www.rfc-editor.org/rfc/rfc4821#section-7.5
     //= type=test
-    //# The loss of a probe alone is no sign of congestion.
+    //# The loss of only an MTU probe is not treated as congestion.
     //= https://www.rfc-editor.org/rfc/rfc4821#section-7.4
     //= type=test
-    //# A probe leaves only if enough follows it to show its loss without a time-out.
+    //# An MTU probe is sent only if enough data follows it to detect its loss without a timeout.
     let (mut pair, widest) = pair(false);
     let (client, server, _) = pair.establish();
     transfer(&mut pair, client, server, 100_000);
@@ -126,16 +126,16 @@ fn the_path_mtu_is_restored_after_an_outage() {
 fn packet_too_big_messages_are_validated() {
     //= https://www.rfc-editor.org/rfc/rfc1191#section-3
     //= type=test
-    //# What an ICMP message claims is checked against what is in flight, and never raises the size.
+    //# An ICMP message is validated against the data in flight, and never raises the path MTU.
     //= https://www.rfc-editor.org/rfc/rfc1191#section-3
     //= type=test
-    //# Sizes below a least one are not believed.
+    //# A reported MTU below the minimum is not trusted.
     //= https://www.rfc-editor.org/rfc/rfc8201#section-4
     //= type=test
-    //# The size never falls below 1280 bytes.
+    //# The path MTU never falls below 1280 bytes.
     //= https://www.rfc-editor.org/rfc/rfc8201#section-4
     //= type=test
-    //# The packet that a message quotes must have been sent.
+    //# The packet that an ICMPv6 message quotes must have been sent.
     //= https://www.rfc-editor.org/rfc/rfc5927#section-4.1
     //= type=test
     //# The sequence number an ICMP error quotes must be in flight.

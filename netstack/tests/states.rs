@@ -36,7 +36,7 @@ fn closed_ports_reset() {
 fn half_open_connections() {
     //= https://www.rfc-editor.org/rfc/rfc4987#section-3.4
     //= type=test
-    //# Half-open connections end after five repeated SYN-ACKs.
+    //# A half-open connection is dropped after five SYN-ACK retransmissions.
     for mut wire in Wire::both() {
         let listener = wire.listen(5);
         wire.syn(&MSS);
@@ -82,7 +82,7 @@ fn data_with_the_final_ack_is_taken() {
 fn syn_ack_mirrors_the_options() {
     //= https://www.rfc-editor.org/rfc/rfc2018#section-2
     //= type=test
-    //# SACK-permitted is sent only in SYNs, and blocks only if it was received.
+    //# SACK-permitted is sent only in SYNs, and SACK blocks only if the peer sent that option.
     for mut wire in Wire::both() {
         wire.listen(5);
         let low = wire.family.pick(180, 160);
@@ -100,10 +100,10 @@ fn syn_ack_mirrors_the_options() {
 fn ecn_is_negotiated_on_request() {
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.1
     //= type=test
-    //# An opener asks by ECE and CWR; the peer agrees by ECE alone, and only if it was asked.
+    //# A SYN requests ECN with ECE and CWR; the SYN-ACK accepts with ECE alone, and only if ECN was requested.
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.3
     //= type=test
-    //# A mark that arrives is echoed in every acknowledgment until the peer confirms its reduction.
+    //# After a CE mark, every ACK carries ECE until the peer sends CWR.
     for mut wire in Wire::both() {
         let listener = wire.listen(5);
         wire.iss = 0;
@@ -129,10 +129,10 @@ fn ecn_is_negotiated_on_request() {
 fn resets_must_be_exact() {
     //= https://www.rfc-editor.org/rfc/rfc5961#section-3.2
     //= type=test
-    //# An RST ends the connection only at exactly RCV.NXT; elsewhere in the window it is challenged, outside ignored.
+    //# An RST is accepted only at RCV.NXT; elsewhere in the window it gets a challenge ACK, and outside it is ignored.
     //= https://www.rfc-editor.org/rfc/rfc5961#section-7
     //= type=test
-    //# Challenges are limited.
+    //# Challenge ACKs are rate-limited.
     for mut wire in Wire::both() {
         let id = wire.established();
         assert!(wire.send(raw(RST, 100_000, 0)).is_empty(), "outside the window: nothing");
@@ -149,7 +149,7 @@ fn resets_must_be_exact() {
 fn syns_of_an_established_connection_are_challenged() {
     //= https://www.rfc-editor.org/rfc/rfc5961#section-4.2
     //= type=test
-    //# A SYN of a synchronized connection is challenged, whatever its number.
+    //# A SYN on a synchronized connection gets a challenge ACK, regardless of its sequence number.
     for mut wire in Wire::both() {
         let id = wire.established();
         assert_eq!(short(&wire.send(raw(SYN, 1, 0))), [(ACK, 1, 1, 0)]);
@@ -167,7 +167,7 @@ fn segments_with_unacceptable_acks_are_dropped() {
     //# MAY choose to include (MAY-12).
     //= https://www.rfc-editor.org/rfc/rfc5961#section-5.2
     //= type=test
-    //# An acknowledgment of what was not sent, or older than the largest window, is challenged and its data dropped.
+    //# A segment that acknowledges unsent data, or data older than the largest window, is dropped with a challenge ACK.
     for mut wire in Wire::both() {
         let id = wire.established();
         assert_eq!(short(&wire.send(raw(ACK, 1, 5000).data(b"evil"))), [(ACK, 1, 1, 0)], "of what was never sent");
@@ -185,7 +185,7 @@ fn paws_rejects_old_segments() {
     //# A segment with a timestamp older than TS.Recent is acknowledged and dropped.
     //= https://www.rfc-editor.org/rfc/rfc7323#section-5.2
     //= type=test
-    //# An RST isn't subject to the test.
+    //# An RST isn't subject to the PAWS check.
     for mut wire in Wire::both() {
         wire.timestamps = true;
         let id = wire.established_with(&MSS, raw(ACK, 1, 1));
@@ -202,7 +202,7 @@ fn paws_rejects_old_segments() {
 fn out_of_order_data_is_reported() {
     //= https://www.rfc-editor.org/rfc/rfc5681#section-4.2
     //= type=test
-    //# A segment out of order, or one that fills a gap, is acknowledged at once.
+    //# An out-of-order segment, or one that fills a gap, is acknowledged immediately.
     for mut wire in Wire::both() {
         let id = wire.established();
         let seen = wire.send(raw(ACK, 101, 1).data(&[2; 100]));
@@ -274,10 +274,10 @@ fn the_window_closes_and_opens() {
 fn the_rto_backs_off_exponentially() {
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.4
     //= type=test
-    //# When it expires the earliest segment is sent again.
+    //# When the timer expires, the earliest unacknowledged segment is retransmitted.
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.5
     //= type=test
-    //# Each time it expires the time-out doubles.
+    //# Each time the timer expires, the RTO doubles.
     for mut wire in Wire::both() {
         let id = wire.established();
         wire.write(id, &[1; 100]);
@@ -342,7 +342,7 @@ fn this_side_closes_first() {
     //# An RST doesn't end TIME-WAIT.
     //= https://www.rfc-editor.org/rfc/rfc6191#section-2
     //= type=test
-    //# A SYN with a newer timestamp or a higher number replaces a connection in TIME-WAIT.
+    //# A SYN with a newer timestamp or a higher sequence number replaces a connection in TIME-WAIT.
     for mut wire in Wire::both() {
         let id = wire.established();
         wire.stack.tcp_shutdown(wire.now, id, Shutdown::Write).unwrap();
@@ -443,10 +443,10 @@ fn defer_accept_waits_for_data() {
 fn a_smaller_path_is_learned_from_icmp() {
     //= https://www.rfc-editor.org/rfc/rfc1191#section-3
     //= type=test
-    //# A next-hop MTU told by ICMP lowers the size of segments, and what was too big is sent again at once.
+    //# A next-hop MTU reported by ICMP lowers the segment size, and oversized segments are retransmitted at once.
     //= https://www.rfc-editor.org/rfc/rfc8201#section-4
     //= type=test
-    //# A packet-too-big message lowers the size of segments.
+    //# A Packet Too Big message lowers the segment size.
     for mut wire in Wire::both() {
         let id = wire.established();
         wire.send(raw(ACK, 1, 1).window(60_000));
@@ -471,13 +471,13 @@ fn a_smaller_path_is_learned_from_icmp() {
 fn a_syn_flood_triggers_syn_cookies() {
     //= https://www.rfc-editor.org/rfc/rfc4987#section-3.3
     //= type=test
-    //# The half-open connections of a listener are bounded.
+    //# The number of half-open connections per listener is limited.
     //= https://www.rfc-editor.org/rfc/rfc4987#section-3.6
     //= type=test
-    //# Beyond the bound a SYN is answered with a cookie that keeps no state.
+    //# Above the limit, a SYN gets a stateless SYN cookie.
     //= https://www.rfc-editor.org/rfc/rfc4987#section-3.6
     //= type=test
-    //# The options agreed on travel in the timestamp of the cookie.
+    //# The negotiated options are encoded in the SYN cookie's timestamp.
     for (mut wire, timestamps) in Wire::both().zip([false; 2]).chain(Wire::both().zip([true; 2])) {
         let listener = wire.listen(3);
         wire.timestamps = timestamps;

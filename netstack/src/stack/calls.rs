@@ -296,8 +296,7 @@ impl Stack {
             Some(Flow::TimeWait(index)) => {
                 let entry = self.time_wait.get(index).ok_or(SocketError::AddressNotAvailable)?;
                 //= https://www.rfc-editor.org/rfc/rfc6191#section-2
-                //# An active opener takes a place in TIME-WAIT again once a timestamp can tell the two connections
-                //# apart.
+                //# An active open reuses a 4-tuple in TIME-WAIT once timestamps can distinguish the two connections.
                 // RFC 6191: timestamps distinguish old segments from new ones once the clock has ticked.
                 if !entry.timestamps || now.since(entry.timestamp_recent_at).as_secs() < 1 {
                     return Err(SocketError::AddressNotAvailable);

@@ -372,7 +372,7 @@ impl Stack {
         let mss = segment.options.mss.unwrap_or(default_mss(tuple.local));
         let iss = match isn {
             //= https://www.rfc-editor.org/rfc/rfc4987#section-3.6
-            //# Beyond the bound a SYN is answered with a cookie that keeps no state.
+            //# Above the limit, a SYN gets a stateless SYN cookie.
             _ if full => cookie::make(&self.keys, tuple, segment.seq, mss, now),
             Some(isn) => isn,
             None => self.keys.initial_sequence(tuple, now),
@@ -381,14 +381,14 @@ impl Stack {
         // RFC 3168 (6.1.1): accept a request for ECN, unless the SYN is marked CE, which indicates a broken path.
         let ecn = segment.has(Flags::ECE.with(Flags::CWR)) && !segment.congestion_experienced;
         //= https://www.rfc-editor.org/rfc/rfc7413#section-4.2
-        //# Data in a SYN without a valid cookie isn't acknowledged by the SYN-ACK, and comes again.
+        //# Data in a SYN without a valid cookie isn't acknowledged by the SYN-ACK, so the client retransmits it.
         let mut entry = HalfOpen::new(*tuple, listener, now, segment, offer, ecn);
         if full {
             queue.overflows += 1;
             queue.cookie_sent_at = Some(now);
             if !entry.agreed.timestamps {
                 //= https://www.rfc-editor.org/rfc/rfc4987#section-3.6
-                //# The options agreed on travel in the timestamp of the cookie.
+                //# The negotiated options are encoded in the SYN cookie's timestamp.
                 entry.agreed = Agreed::default();
             }
             let mut header = entry.syn_ack(now);

@@ -15,7 +15,7 @@ use crate::Instant;
 
 /// The number of SYN-ACK retransmissions before an entry is dropped (Linux: `tcp_synack_retries`).
 //= https://www.rfc-editor.org/rfc/rfc4987#section-3.4
-//# Half-open connections end after five repeated SYN-ACKs.
+//# A half-open connection is dropped after five SYN-ACK retransmissions.
 pub(crate) const RETRIES_MAX: u8 = 5;
 
 /// The minimum interval between replies to unacceptable segments (Linux: `tcp_invalid_ratelimit`).
@@ -113,7 +113,7 @@ impl HalfOpen {
             peer_mss: options.mss.unwrap_or(default_mss(tuple.local)).max(MSS_MIN),
             own_mss: offer.mss,
             //= https://www.rfc-editor.org/rfc/rfc7323#section-2.3
-            //# A shift above 14 counts as 14.
+            //# A window scale above 14 is treated as 14.
             snd_scale: options.window_scale.unwrap_or(0).min(super::receive::SCALE_MAX),
             rcv_scale: if scaling { offer.scale } else { 0 },
             offered: u16::try_from(offer.window).unwrap_or(u16::MAX),
@@ -178,7 +178,7 @@ impl HalfOpen {
             mss: Some(self.own_mss),
             window_scale: self.agreed.scaling.then_some(self.rcv_scale),
             //= https://www.rfc-editor.org/rfc/rfc2018#section-2
-            //# SACK-permitted is sent only in SYNs, and blocks only if it was received.
+            //# SACK-permitted is sent only in SYNs, and SACK blocks only if the peer sent that option.
             sack_permitted: self.agreed.sack,
             timestamps: self.timestamps(now),
             ..Header::default()

@@ -436,7 +436,7 @@ impl Receiver {
         }
         // RFC 2883 (4.2.3): report the first contiguous duplicate part with a D-SACK.
         //= https://www.rfc-editor.org/rfc/rfc2883#section-4.2.3
-        //# A partial duplicate is reported by the part that was there already.
+        //# For a partial duplicate, only the part that was already received is reported.
         let overlap = self.ranges[first..last].iter().find(|range| range.start < end && start < range.end);
         if let Some(range) = overlap {
             self.dsack = Some((start.max(range.start), end.min(range.end)));
@@ -455,16 +455,16 @@ impl Receiver {
     pub(crate) fn sack_blocks(&self, most: usize) -> SackBlocks {
         let mut blocks = SackBlocks::default();
         //= https://www.rfc-editor.org/rfc/rfc2883#section-4
-        //# The first block reports a duplicate, below the acknowledgment or inside the block that follows.
+        //# The first SACK block reports a duplicate, below the cumulative ACK or inside the second block.
         if let Some((start, end)) = self.dsack {
             blocks.push(start.wire(), end.wire());
         }
         let mut below = u64::MAX;
         //= https://www.rfc-editor.org/rfc/rfc2018#section-3
-        //# As many blocks are sent as fit.
+        //# An ACK carries as many SACK blocks as fit.
         while blocks.len() < most {
             //= https://www.rfc-editor.org/rfc/rfc2018#section-4
-            //# The first block holds the segment that triggered the acknowledgment.
+            //# The first SACK block contains the segment that triggered the ACK.
             let freshest = self.ranges.iter().filter(|range| range.stamp < below).max_by_key(|range| range.stamp);
             let Some(range) = freshest else { break };
             // An out-of-order FIN occupies one sequence number, so the block includes it.
@@ -486,7 +486,7 @@ impl Receiver {
     /// Whether there are SACK blocks to report.
     pub(crate) fn has_sack(&self) -> bool {
         //= https://www.rfc-editor.org/rfc/rfc2018#section-4
-        //# Every acknowledgment reports what is out of order while there is any.
+        //# While out-of-order data is queued, every ACK reports it.
         self.dsack.is_some() || !self.ranges.is_empty() || self.lone_fin().is_some()
     }
 

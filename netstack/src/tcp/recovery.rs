@@ -61,7 +61,7 @@ impl Reduction {
         self.delivered += delivered;
         let quota = if pipe > ssthresh {
             //= https://www.rfc-editor.org/rfc/rfc6937#section-3
-            //# During recovery the window shrinks in proportion to what is delivered, and ends at the threshold.
+            //# During recovery the congestion window shrinks in proportion to the delivered data, and ends at ssthresh.
             let due = (self.delivered as u128 * ssthresh as u128).div_ceil(self.prior as u128);
             usize::try_from(due).unwrap_or(usize::MAX).saturating_sub(self.sent)
         } else {
@@ -301,7 +301,7 @@ mod tests {
     fn rate_is_reduced_in_proportion() {
         //= https://www.rfc-editor.org/rfc/rfc6937#section-3
         //= type=test
-        //# During recovery the window shrinks in proportion to what is delivered, and ends at the threshold.
+        //# During recovery the congestion window shrinks in proportion to the delivered data, and ends at ssthresh.
         let mut reduction = Reduction::new(100_000);
         let mut pipe = 100_000;
         let mut sent = 0;

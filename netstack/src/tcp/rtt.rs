@@ -11,15 +11,15 @@ use crate::time::is_measurable;
 pub(crate) const RTO_MIN: Duration = Duration::from_millis(200);
 /// `TCP_RTO_MAX`; RFC 6298 allows any ceiling of 60 s or more.
 //= https://www.rfc-editor.org/rfc/rfc6298#section-2.5
-//# There is a ceiling of 60 seconds or more.
+//# The RTO has an upper bound of at least 60 seconds.
 pub(crate) const RTO_MAX: Duration = Duration::from_secs(120);
 /// RFC 6298 (2.1): before any measurement.
 //= https://www.rfc-editor.org/rfc/rfc6298#section-2.1
-//# Before any measurement the time-out is one second.
+//# Before the first RTT measurement the RTO is one second.
 pub(crate) const RTO_INITIAL: Duration = Duration::from_secs(1);
 /// RFC 6298 (5.7): the RTO before any measurement, if the SYN was retransmitted.
 //= https://www.rfc-editor.org/rfc/rfc6298#section-5.7
-//# If the SYN had to be repeated, data starts with a time-out of three seconds.
+//# If the SYN was retransmitted, data transfer starts with an RTO of three seconds.
 const RTO_FALLBACK: Duration = Duration::from_secs(3);
 /// How long a minimum RTT sample stays valid (Linux: `tcp_min_rtt_wlen`).
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(300);
@@ -63,7 +63,7 @@ impl RttEstimator {
     //# The RTO MUST be computed according to the algorithm in [10], including Karn's algorithm for taking RTT samples
     //# (MUST-18).
     //= https://www.rfc-editor.org/rfc/rfc6298#section-3
-    //# No measurement is taken from a segment that was sent again, unless timestamps tell the copies apart.
+    //# No RTT sample is taken from a retransmitted segment, unless timestamps identify the transmission.
     pub(crate) fn sample(&mut self, now: Instant, rtt: Duration) {
         let rtt = rtt.max(Duration::from_micros(1));
 
@@ -80,7 +80,7 @@ impl RttEstimator {
                 self.variance = rtt / 2;
             }
             //= https://www.rfc-editor.org/rfc/rfc6298#section-2.3
-            //# Later ones move RTTVAR by a quarter and SRTT by an eighth.
+            //# Later measurements update RTTVAR with a gain of 1/4 and SRTT with a gain of 1/8.
             // RFC 6298 (2.3)
             Some(smoothed) => {
                 self.variance = (self.variance * 3 + smoothed.abs_diff(rtt)) / 4;
@@ -125,7 +125,7 @@ impl RttEstimator {
 
     /// RFC 6298 (5.5): doubles the RTO after a timeout.
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.5
-    //# Each time it expires the time-out doubles.
+    //# Each time the timer expires, the RTO doubles.
     pub(crate) fn back_off(&mut self) {
         self.backoff = self.backoff.saturating_add(1).min(32);
     }
@@ -150,7 +150,7 @@ mod tests {
     fn first_sample_and_floor() {
         //= https://www.rfc-editor.org/rfc/rfc6298#section-2.1
         //= type=test
-        //# Before any measurement the time-out is one second.
+        //# Before the first RTT measurement the RTO is one second.
         //= https://www.rfc-editor.org/rfc/rfc6298#section-2.2
         //= type=test
         //# The first measurement R sets SRTT to R and RTTVAR to R/2.
@@ -169,7 +169,7 @@ mod tests {
     fn backs_off_to_the_ceiling() {
         //= https://www.rfc-editor.org/rfc/rfc6298#section-2.5
         //= type=test
-        //# There is a ceiling of 60 seconds or more.
+        //# The RTO has an upper bound of at least 60 seconds.
         let mut rtt = RttEstimator::default();
         rtt.sample(Instant::ZERO, Duration::from_millis(100));
         let mut last = rtt.rto();
@@ -187,7 +187,7 @@ mod tests {
     fn later_samples_are_smoothed() {
         //= https://www.rfc-editor.org/rfc/rfc6298#section-2.3
         //= type=test
-        //# Later ones move RTTVAR by a quarter and SRTT by an eighth.
+        //# Later measurements update RTTVAR with a gain of 1/4 and SRTT with a gain of 1/8.
         let mut rtt = RttEstimator::default();
         rtt.sample(Instant::ZERO, Duration::from_millis(100));
         rtt.sample(Instant::ZERO, Duration::from_millis(180));

@@ -70,7 +70,7 @@ impl TimeWait {
             //# Timestamp Options are commonly used, and using them to reduce TIME-WAIT provides benefits for busy
             //# Internet servers (SHLD-4).
             //= https://www.rfc-editor.org/rfc/rfc6191#section-2
-            //# A SYN with a newer timestamp or a higher number replaces a connection in TIME-WAIT.
+            //# A SYN with a newer timestamp or a higher sequence number replaces a connection in TIME-WAIT.
             let newer_sequence = wire_before(self.rcv_nxt, segment.seq);
             let newer_timestamp = value.is_some_and(|value| wire_before(self.timestamp_recent, value));
             if newer_sequence || newer_timestamp {

@@ -57,7 +57,7 @@ fn responses_match_the_tables() {
     //# The sender MUST generate it (MUST-2) and the receiver MUST check it (MUST-3).
     //= https://www.rfc-editor.org/rfc/rfc7413#section-4.2
     //= type=test
-    //# Data in a SYN without a valid cookie isn't acknowledged by the SYN-ACK, and comes again.
+    //# Data in a SYN without a valid cookie isn't acknowledged by the SYN-ACK, so the client retransmits it.
     let update = std::env::var_os("UPDATE_TABLES").is_some();
     let mut faults = String::new();
     for (state, make) in STATES {

@@ -114,19 +114,19 @@ fn acks_are_delayed_by_less_than_500_ms() {
 fn ece_reduces_the_window_and_is_confirmed_by_cwr() {
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.2
     //= type=test
-    //# New data leaves marked as ECN-capable.
+    //# New data is marked as ECN-capable.
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.5
     //= type=test
-    //# What is sent again is not marked.
+    //# Retransmissions are not marked as ECN-capable.
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.4
     //= type=test
-    //# Segments without data are not marked.
+    //# Segments without data are not marked as ECN-capable.
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.2
     //= type=test
-    //# The window is reduced at most once for the data of one window.
+    //# The congestion window is reduced at most once per window of data.
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.2
     //= type=test
-    //# CWR goes out with the first new data after any reduction.
+    //# CWR is set on the first new data segment after any window reduction.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.2
     //= type=test
     //# A TCP endpoint SHOULD implement ECN as described in RFC 3168 (SHLD-8).
@@ -165,7 +165,7 @@ fn ece_reduces_the_window_and_is_confirmed_by_cwr() {
 fn a_retransmitted_syn_does_not_request_ecn() {
     //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.1.1
     //= type=test
-    //# A SYN that is repeated doesn't ask.
+    //# A retransmitted SYN doesn't request ECN.
     for mut wire in both_with(&Config { ecn: true, ..plain() }) {
         let (_, syn) = wire.connect();
         assert_eq!(syn.flags, SYN | ECE | CWR);

@@ -55,7 +55,7 @@ fn timestamps_shorten_time_wait() {
 fn a_port_in_time_wait_is_used_again_to_the_same_peer() {
     //= https://www.rfc-editor.org/rfc/rfc6191#section-2
     //= type=test
-    //# An active opener takes a place in TIME-WAIT again once a timestamp can tell the two connections apart.
+    //# An active open reuses a 4-tuple in TIME-WAIT once timestamps can distinguish the two connections.
     // Configure a single ephemeral port.
     for mut wire in both_with(&Config { ephemeral_ports: (80, 80), ..plain() }) {
         let connect = |wire: &mut Wire| {
@@ -108,7 +108,7 @@ fn fin_and_rst_are_reported_differently() {
 fn data_for_a_closed_socket_gets_a_reset() {
     //= https://www.rfc-editor.org/rfc/rfc1122#section-4.2.2.13
     //= type=test
-    //# Data that arrives for a socket that was closed is answered with an RST.
+    //# Data that arrives for a closed socket triggers an RST.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.6.1
     //= type=test
     //# A host MAY implement a "half-duplex" TCP close sequence, so that an application that has called CLOSE cannot

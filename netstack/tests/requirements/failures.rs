@@ -12,7 +12,7 @@ use crate::harness::{ACK, RST};
 fn soft_icmp_errors_are_reported_on_timeout() {
     //= https://www.rfc-editor.org/rfc/rfc5927#section-5.2
     //= type=test
-    //# Hard errors don't end a synchronized connection.
+    //# Hard ICMP errors don't abort a synchronized connection.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.2.2
     //= type=test
     //# TCP implementations MUST act on an ICMP error message passed up from the IP layer, directing it to the
@@ -47,7 +47,7 @@ fn soft_icmp_errors_are_reported_on_timeout() {
 fn a_hard_error_refuses_a_connection() {
     //= https://www.rfc-editor.org/rfc/rfc1122#section-4.2.3.9
     //= type=test
-    //# An ICMP error counts only if what it quotes is in flight.
+    //# An ICMP error is accepted only if the segment that it quotes is in flight.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.2.2
     //= type=test
     //# These are hard error conditions, so TCP implementations SHOULD abort the connection (SHLD-26). [35] notes that

@@ -13,7 +13,7 @@ use crate::harness::{ACK, FIN, RST, SYN};
 fn initial_numbers_follow_a_clock_and_a_secret() {
     //= https://www.rfc-editor.org/rfc/rfc6528#section-3
     //= type=test
-    //# Initial sequence numbers are a clock plus a keyed hash of the connection's ends.
+    //# The initial sequence number is a clock value plus a keyed hash of the connection's 4-tuple.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.4.1
     //= type=test
     //# A TCP implementation MUST use the above type of "clock" for clock-driven selection of initial sequence numbers

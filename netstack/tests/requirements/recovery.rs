@@ -26,7 +26,7 @@ fn starts(seen: &[Seen]) -> Vec<i64> {
 fn the_first_flight_is_ten_segments() {
     //= https://www.rfc-editor.org/rfc/rfc6928#section-2
     //= type=test
-    //# The first flight has up to ten segments.
+    //# The initial window is up to ten segments.
     for mut wire in both_with(&plain()) {
         let id = wire.established();
         open_window(&mut wire, 1);
@@ -40,10 +40,10 @@ fn the_first_flight_is_ten_segments() {
 fn a_lost_syn_gives_a_window_of_one_and_an_rto_of_3_s() {
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.7
     //= type=test
-    //# If the SYN had to be repeated, data starts with a time-out of three seconds.
+    //# If the SYN was retransmitted, data transfer starts with an RTO of three seconds.
     //= https://www.rfc-editor.org/rfc/rfc6928#section-2
     //= type=test
-    //# If the SYN was lost the first flight is one segment.
+    //# If the SYN was lost, the initial window is one segment.
     for mut wire in both_with(&plain()) {
         let (id, _) = wire.connect();
         wire.wait(SECOND + SECOND / 2);
@@ -57,7 +57,7 @@ fn a_lost_syn_gives_a_window_of_one_and_an_rto_of_3_s() {
 fn limited_transmit_sends_new_data_on_the_first_sack() {
     //= https://www.rfc-editor.org/rfc/rfc5681#section-3.2
     //= type=test
-    //# Each of the first two duplicates lets a new segment out and leaves the window as it is.
+    //# Each of the first two duplicate ACKs allows one new segment and doesn't change the congestion window.
     for mut wire in both_with(&plain()) {
         let id = wire.established();
         open_window(&mut wire, 1);
@@ -73,11 +73,11 @@ fn limited_transmit_sends_new_data_on_the_first_sack() {
 fn three_duplicates_repair_a_hole_without_sack() {
     //= https://www.rfc-editor.org/rfc/rfc5681#section-3.2
     //= type=test
-    //# The third duplicate acknowledgment repairs the first hole at once.
+    //# The third duplicate ACK triggers a fast retransmit of the first missing segment.
     //= https://www.rfc-editor.org/rfc/rfc6582#section-3.2
     //= type=test
-    //# Without SACK a partial acknowledgment in recovery repairs the next hole, and recovery lasts until all that was
-    //# in flight is acknowledged.
+    //# Without SACK, a partial ACK retransmits the next missing segment, and recovery lasts until all data that was in
+    //# flight is acknowledged.
     for mut wire in both_with(&plain()) {
         let id = wire.established_with(&MSS, raw(ACK, 1, 1).window(60_000));
         let mss = wire.family.mss() as i64;
@@ -99,7 +99,7 @@ fn three_duplicates_repair_a_hole_without_sack() {
 fn sacked_data_is_not_retransmitted() {
     //= https://www.rfc-editor.org/rfc/rfc2018#section-5.1
     //= type=test
-    //# What was reported isn't sent again.
+    //# SACKed data isn't retransmitted.
     //= https://www.rfc-editor.org/rfc/rfc8985#section-4
     //= type=test
     //# For each data segment sent, the sender MUST store its most recent transmission time
@@ -125,7 +125,7 @@ fn sacked_data_is_not_retransmitted() {
 fn reneged_data_is_retransmitted() {
     //= https://www.rfc-editor.org/rfc/rfc2018#section-8
     //= type=test
-    //# A time-out with the first segment reported clears all reports, since the receiver may have thrown data away.
+    //# If the first segment is SACKed at a timeout, the scoreboard is cleared, since the receiver may have reneged.
     for mut wire in both_with(&plain()) {
         let id = wire.established();
         open_window(&mut wire, 1);
@@ -147,13 +147,13 @@ fn reneged_data_is_retransmitted() {
 fn the_most_recent_sack_blocks_fill_the_option() {
     //= https://www.rfc-editor.org/rfc/rfc2018#section-3
     //= type=test
-    //# As many blocks are sent as fit.
+    //# An ACK carries as many SACK blocks as fit.
     //= https://www.rfc-editor.org/rfc/rfc2018#section-4
     //= type=test
-    //# The first block holds the segment that triggered the acknowledgment.
+    //# The first SACK block contains the segment that triggered the ACK.
     //= https://www.rfc-editor.org/rfc/rfc2018#section-4
     //= type=test
-    //# Every acknowledgment reports what is out of order while there is any.
+    //# While out-of-order data is queued, every ACK reports it.
     for (timestamps, most) in [(false, 4), (true, 3)] {
         for mut wire in Wire::both() {
             wire.timestamps = timestamps;
@@ -173,13 +173,13 @@ fn the_most_recent_sack_blocks_fill_the_option() {
 fn a_duplicate_is_dsacked_once() {
     //= https://www.rfc-editor.org/rfc/rfc2883#section-4
     //= type=test
-    //# The first block reports a duplicate, below the acknowledgment or inside the block that follows.
+    //# The first SACK block reports a duplicate, below the cumulative ACK or inside the second block.
     //= https://www.rfc-editor.org/rfc/rfc2883#section-4
     //= type=test
     //# A duplicate is reported once.
     //= https://www.rfc-editor.org/rfc/rfc2883#section-4.2.3
     //= type=test
-    //# A partial duplicate is reported by the part that was there already.
+    //# For a partial duplicate, only the part that was already received is reported.
     for mut wire in Wire::both() {
         wire.established();
         let blocks = |seen: &Seen| -> Vec<(i64, i64)> {
@@ -210,7 +210,7 @@ fn a_duplicate_is_dsacked_once() {
 fn dsacks_undo_a_window_reduction() {
     //= https://www.rfc-editor.org/rfc/rfc2883#section-5
     //= type=test
-    //# A sender that learns that every retransmission was a duplicate undoes its reduction.
+    //# A sender that learns that every retransmission was a duplicate undoes its window reduction.
     for mut wire in both_with(&plain()) {
         let id = wire.established();
         open_window(&mut wire, 1);
@@ -281,7 +281,7 @@ fn a_tail_loss_probe_precedes_the_rto() {
 fn cwnd_restarts_after_an_idle_period() {
     //= https://www.rfc-editor.org/rfc/rfc5681#section-4.1
     //= type=test
-    //# After an idle time the window restarts from no more than the initial one.
+    //# After an idle period the congestion window is at most the initial window.
     for mut wire in both_with(&plain()) {
         let id = wire.established();
         open_window(&mut wire, 1);
@@ -302,13 +302,13 @@ fn cwnd_restarts_after_an_idle_period() {
 fn reno_follows_rfc_5681() {
     //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
     //= type=test
-    //# In slow start the window grows by what was acknowledged.
+    //# In slow start the congestion window grows by the amount of data acknowledged.
     //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
     //= type=test
-    //# In congestion avoidance the window grows by one segment in a round trip.
+    //# In congestion avoidance the window grows by one segment per round trip.
     //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
     //= type=test
-    //# A loss lowers the threshold to half of what was in flight, a time-out the window to one segment.
+    //# A loss sets ssthresh to half the flight size, and a timeout sets the congestion window to one segment.
     for mut wire in both_with(&plain()) {
         let id = wire.established();
         wire.stack.tcp_set(wire.now, id, TcpOption::Congestion(Congestion::Reno)).unwrap();
@@ -333,8 +333,7 @@ fn reno_follows_rfc_5681() {
 fn frto_undoes_a_spurious_timeout() {
     //= https://www.rfc-editor.org/rfc/rfc5682#section-3.1
     //= type=test
-    //# After a time-out new data goes out first; an acknowledgment of what was sent only once shows that the time-out
-    //# was spurious.
+    //# After a timeout new data is sent first; an ACK of data that wasn't retransmitted shows a spurious timeout.
     for mut wire in both_with(&plain()) {
         let id = wire.established();
         open_window(&mut wire, 1);
@@ -360,7 +359,7 @@ fn frto_undoes_a_spurious_timeout() {
 fn frto_does_not_undo_a_real_timeout() {
     //= https://www.rfc-editor.org/rfc/rfc5682#section-3.1
     //= type=test
-    //# If what was sent after the time-out arrives while what is before it is missing, recovery goes on as usual.
+    //# If data sent after the timeout is SACKed while earlier data is missing, conventional recovery continues.
     for mut wire in both_with(&plain()) {
         let id = wire.established();
         open_window(&mut wire, 1);
@@ -408,10 +407,10 @@ fn eifel_detects_a_spurious_retransmission() {
 fn the_retransmission_timer_runs_while_something_is_in_flight() {
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.2
     //= type=test
-    //# The timer stops when everything is acknowledged.
+    //# The retransmission timer stops when all data is acknowledged.
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.3
     //= type=test
-    //# An acknowledgment of new data starts it anew.
+    //# An ACK of new data restarts the retransmission timer.
     for mut wire in both_with(&plain()) {
         let id = wire.established_with(&MSS, raw(ACK, 1, 1).window(60_000));
         let mss = wire.family.mss() as i64;

@@ -66,7 +66,7 @@ fn negotiated_timestamps_are_on_every_segment() {
 fn only_in_order_segments_update_ts_recent() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-4.3
     //= type=test
-    //# TS.Recent is taken only from a segment that reaches back to the last acknowledgment sent.
+    //# TS.Recent is updated only from a segment that starts at or before Last.ACK.sent.
     for mut wire in Wire::both() {
         established(&mut wire);
         let seen = wire.send(raw(ACK, 101, 1).data(&[0; 100]).ts(1050));
@@ -82,7 +82,7 @@ fn only_in_order_segments_update_ts_recent() {
 fn ts_recent_expires_after_24_days() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-5.5
     //= type=test
-    //# After 24 days without a newer one TS.Recent means nothing.
+    //# TS.Recent becomes invalid after 24 days without an update.
     for mut wire in Wire::both() {
         let id = established(&mut wire);
         wire.send(raw(ACK, 1, 1).data(b"a").ts(2000));
@@ -100,7 +100,7 @@ fn ts_recent_expires_after_24_days() {
 fn timestamps_give_rtt_samples_for_retransmissions() {
     //= https://www.rfc-editor.org/rfc/rfc7323#section-4.1
     //= type=test
-    //# An acknowledgment that advances measures the round-trip time by the echo, also of repeated segments.
+    //# An ACK of new data yields an RTT sample from its echoed timestamp, even for retransmitted segments.
     for mut wire in both_with(&plain()) {
         let id = established(&mut wire);
         wire.write(id, b"lost");
@@ -125,7 +125,7 @@ fn a_retransmission_without_timestamps_gives_no_rtt_sample() {
     //# (MUST-18).
     //= https://www.rfc-editor.org/rfc/rfc6298#section-3
     //= type=test
-    //# No measurement is taken from a segment that was sent again, unless timestamps tell the copies apart.
+    //# No RTT sample is taken from a retransmitted segment, unless timestamps identify the transmission.
     for mut wire in both_with(&plain()) {
         let id = wire.established();
         let before = wire.stack.tcp_info(wire.now, id).rtt;
@@ -151,7 +151,7 @@ fn window_scaling_needs_the_option_in_both_syns() {
     //# The window of a SYN is never scaled.
     //= https://www.rfc-editor.org/rfc/rfc7323#section-2.3
     //= type=test
-    //# A shift above 14 counts as 14.
+    //# A window scale above 14 is treated as 14.
     for mut wire in Wire::both() {
         // In an active open, the SYN-ACK's window isn't scaled, but later windows are.
         let (id, syn) = wire.connect();

@@ -54,13 +54,13 @@ impl Cubic {
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.2
         //# In congestion avoidance the window follows C(t-K)^3 + W_max, one round trip ahead.
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.2
-        //# The target is at least the window and at most one and a half times it.
+        //# The target window is between 1 and 1.5 times the current congestion window.
         // RFC 9438 (4.2): the target is the function's value one RTT from now.
         let t = (now.since(epoch) + rtt).as_secs_f64() - self.k;
         let target = (C * t * t * t + self.w_max).clamp(window, window * 1.5);
         // RFC 9438 (4.3)
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.3
-        //# The window is at least what Reno's would be on average.
+        //# The congestion window is at least Reno's estimated average window.
         let alpha = if self.w_est < self.cwnd_prior { ALPHA } else { 1.0 };
         self.w_est += alpha * acked / window;
         let mut growth = (target - window) / window * acked;
@@ -78,13 +78,13 @@ impl Cubic {
         self.epoch = None;
         self.fraction = 0.0;
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.7
-        //# A flow that didn't get back to its former maximum leaves room by remembering less.
+        //# Fast convergence: a flow that didn't reach its previous maximum reduces W_max further, to release bandwidth.
         // RFC 9438 (4.7), fast convergence: a flow that didn't regain its previous maximum yields bandwidth to new
         // flows.
         self.w_max = if window < self.w_max { window * (1.0 + BETA) / 2.0 } else { window };
         self.cwnd_prior = window;
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.6
-        //# A reduction is to 0.7 of the window.
+        //# A congestion event multiplies the window by 0.7.
         (cwnd as f64 * BETA) as usize
     }
 
@@ -92,7 +92,7 @@ impl Cubic {
     pub(super) fn on_idle(&mut self, idle: Duration) {
         if let Some(epoch) = &mut self.epoch {
             //= https://www.rfc-editor.org/rfc/rfc9438#section-5.8
-            //# Time without data doesn't count.
+            //# Idle time is excluded from the elapsed time t.
             *epoch += idle;
         }
     }

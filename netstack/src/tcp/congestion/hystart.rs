@@ -49,7 +49,7 @@ impl HyStart {
             if let Some((_, rounds)) = &mut self.conservative {
                 *rounds = rounds.saturating_add(1);
                 //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
-                //# After five rounds slow start ends where it stands.
+                //# After five rounds of conservative slow start, congestion avoidance begins at the current window.
                 if *rounds >= CSS_ROUNDS {
                     return true;
                 }
@@ -60,7 +60,7 @@ impl HyStart {
         let current = self.current_min.map_or(rtt, |min| min.min(rtt));
         self.current_min = Some(current);
         //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
-        //# Only after eight samples in a round.
+        //# The RTT increase is checked only after eight samples in a round.
         if self.samples < N_RTT_SAMPLE {
             return false;
         }
@@ -70,15 +70,15 @@ impl HyStart {
                     return false;
                 };
                 //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
-                //# Conservative slow start begins when the least round-trip time of a round exceeds the last round's by
-                //# an eighth, between 4 and 16 ms.
+                //# Conservative slow start begins when a round's minimum RTT exceeds the previous round's by an eighth,
+                //# clamped to between 4 and 16 ms.
                 let threshold = (last / MIN_RTT_DIVISOR).clamp(MIN_RTT_THRESH, MAX_RTT_THRESH);
                 if current >= last + threshold && cwnd >= LOW_WINDOW_SEGMENTS * acked.mss {
                     self.conservative = Some((current, 0));
                 }
             }
             //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
-            //# If the round-trip time falls again slow start resumes.
+            //# If the RTT falls again, slow start resumes.
             // The RTT increase was spurious.
             Some((baseline, _)) if current < baseline => self.conservative = None,
             Some(_) => {}
@@ -89,7 +89,7 @@ impl HyStart {
     /// By how much the window grows for `bytes` acknowledged.
     pub(super) const fn growth(&self, bytes: usize) -> usize {
         //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
-        //# In conservative slow start the window grows at a quarter of the pace.
+        //# In conservative slow start the congestion window grows at a quarter of the normal rate.
         if self.conservative.is_some() { bytes / CSS_GROWTH_DIVISOR } else { bytes }
     }
 }
@@ -119,11 +119,11 @@ mod tests {
     fn leaves_after_five_rounds_of_raised_rtt() {
         //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
         //= type=test
-        //# Conservative slow start begins when the least round-trip time of a round exceeds the last round's by an
-        //# eighth, between 4 and 16 ms.
+        //# Conservative slow start begins when a round's minimum RTT exceeds the previous round's by an eighth, clamped
+        //# to between 4 and 16 ms.
         //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
         //= type=test
-        //# After five rounds slow start ends where it stands.
+        //# After five rounds of conservative slow start, congestion avoidance begins at the current window.
         let mut hystart = HyStart::default();
         let mut una = 0;
         let mut rounds = 0;
@@ -141,7 +141,7 @@ mod tests {
     fn slow_start_resumes_after_a_spurious_rtt_increase() {
         //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
         //= type=test
-        //# If the round-trip time falls again slow start resumes.
+        //# If the RTT falls again, slow start resumes.
         let mut hystart = HyStart::default();
         for (index, rtt_ms) in [50, 50, 60, 60, 50, 50, 50, 50, 50, 50, 50, 50].into_iter().enumerate() {
             assert!(!round(&mut hystart, 1000 * (index + 1), rtt_ms), "left in round {index}");
@@ -153,10 +153,10 @@ mod tests {
     fn conservative_slow_start_begins_after_eight_samples() {
         //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
         //= type=test
-        //# Only after eight samples in a round.
+        //# The RTT increase is checked only after eight samples in a round.
         //= https://www.rfc-editor.org/rfc/rfc9406#section-4.2
         //= type=test
-        //# In conservative slow start the window grows at a quarter of the pace.
+        //# In conservative slow start the congestion window grows at a quarter of the normal rate.
         let mut hystart = HyStart::default();
         let start = Seq::initial(0);
         let mut acked = Acked {

@@ -17,7 +17,7 @@ use crate::{Congestion, Instant};
 
 /// RFC 6928: the initial window, in segments.
 //= https://www.rfc-editor.org/rfc/rfc6928#section-2
-//# The first flight has up to ten segments.
+//# The initial window is up to ten segments.
 pub(crate) const INITIAL_WINDOW_SEGMENTS: usize = 10;
 /// An upper bound for cwnd, larger than any window that a peer can advertise.
 const WINDOW_MAX: usize = 1 << 30;
@@ -178,7 +178,7 @@ impl Controller {
 
     /// Undoes a spurious window reduction (RFC 3522, RFC 2883).
     //= https://www.rfc-editor.org/rfc/rfc9438#section-4.9
-    //# A reduction that turns out to be spurious is undone with the function's state.
+    //# Undoing a spurious reduction also restores the state of the cubic function.
     pub(crate) fn restore(&mut self, saved: Saved) {
         let Saved { cwnd, ssthresh, algorithm } = saved;
         self.cwnd = self.cwnd.max(cwnd);
@@ -192,7 +192,7 @@ impl Controller {
             cubic.on_idle(idle);
         }
         //= https://www.rfc-editor.org/rfc/rfc5681#section-4.1
-        //# After an idle time the window restarts from no more than the initial one.
+        //# After an idle period the congestion window is at most the initial window.
         let restart = (INITIAL_WINDOW_SEGMENTS * mss).min(self.cwnd);
         if idle > rto {
             // RFC 2861: halve cwnd for each RTO of idle time.
@@ -215,7 +215,7 @@ impl Algorithm {
 impl Reno {
     fn on_ack(&mut self, cwnd: usize, bytes: usize, mss: usize) -> usize {
         //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
-        //# In congestion avoidance the window grows by one segment in a round trip.
+        //# In congestion avoidance the window grows by one segment per round trip.
         self.acked += bytes;
         if self.acked < cwnd {
             return cwnd;
@@ -248,7 +248,7 @@ mod tests {
     fn slow_start_doubles_and_avoidance_adds_one() {
         //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
         //= type=test
-        //# In congestion avoidance the window grows by one segment in a round trip.
+        //# In congestion avoidance the window grows by one segment per round trip.
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.2
         //= type=test
         //# A TCP endpoint MUST implement the basic congestion control algorithms slow start, congestion avoidance, and
@@ -276,7 +276,7 @@ mod tests {
         //# In congestion avoidance the window follows C(t-K)^3 + W_max, one round trip ahead.
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.6
         //= type=test
-        //# A reduction is to 0.7 of the window.
+        //# A congestion event multiplies the window by 0.7.
         let mut controller = Controller::new(Congestion::Cubic, MSS);
         controller.set_cwnd(500_000, MSS);
         controller.on_congestion(500_000, MSS);
@@ -301,7 +301,7 @@ mod tests {
     fn undo_restores() {
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.9
         //= type=test
-        //# A reduction that turns out to be spurious is undone with the function's state.
+        //# Undoing a spurious reduction also restores the state of the cubic function.
         let mut controller = Controller::new(Congestion::Cubic, MSS);
         controller.set_cwnd(80_000, MSS);
         let saved = controller.save();
@@ -316,7 +316,7 @@ mod tests {
     fn fast_convergence_lowers_the_plateau() {
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.7
         //= type=test
-        //# A flow that didn't get back to its former maximum leaves room by remembering less.
+        //# Fast convergence: a flow that didn't reach its previous maximum reduces W_max further, to release bandwidth.
         let recovered = |reductions: &[usize]| {
             let mut controller = Controller::new(Congestion::Cubic, MSS);
             for &window in reductions {
@@ -335,7 +335,7 @@ mod tests {
     fn idle_time_does_not_count() {
         //= https://www.rfc-editor.org/rfc/rfc9438#section-5.8
         //= type=test
-        //# Time without data doesn't count.
+        //# Idle time is excluded from the elapsed time t.
         let grown = |idle: Duration| {
             let mut controller = Controller::new(Congestion::Cubic, MSS);
             controller.set_cwnd(500_000, MSS);
@@ -355,10 +355,10 @@ mod tests {
     fn cubic_grows_at_least_like_reno_and_at_most_by_half() {
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.3
         //= type=test
-        //# The window is at least what Reno's would be on average.
+        //# The congestion window is at least Reno's estimated average window.
         //= https://www.rfc-editor.org/rfc/rfc9438#section-4.2
         //= type=test
-        //# The target is at least the window and at most one and a half times it.
+        //# The target window is between 1 and 1.5 times the current congestion window.
         let mut controller = Controller::new(Congestion::Cubic, MSS);
         controller.set_cwnd(20_000, MSS);
         controller.on_congestion(20_000, MSS);

@@ -150,7 +150,7 @@ impl Connection {
             let inside_second = blocks[1].is_some_and(|(start, end)| start <= left && right <= end);
             if left < right && (right <= ack || inside_second) {
                 //= https://www.rfc-editor.org/rfc/rfc2883#section-5
-                //# A sender that learns that every retransmission was a duplicate undoes its reduction.
+                //# A sender that learns that every retransmission was a duplicate undoes its window reduction.
                 report.duplicate = true;
                 self.on_duplicate_report(right.since(left));
             }
@@ -190,7 +190,7 @@ impl Connection {
             return;
         }
         //= https://www.rfc-editor.org/rfc/rfc7323#section-4.1
-        //# An acknowledgment that advances measures the round-trip time by the echo, also of repeated segments.
+        //# An ACK of new data yields an RTT sample from its echoed timestamp, even for retransmitted segments.
         let Some((_, echo)) = segment.options.timestamps else {
             return;
         };
@@ -221,7 +221,7 @@ impl Connection {
         if self.agreed.ecn && segment.has(Flags::ECE) {
             self.statistics.delivered_marked += report.delivered.div_ceil(mss) as u64;
             //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.2
-            //# The window is reduced at most once for the data of one window.
+            //# The congestion window is reduced at most once per window of data.
             if self.recovery.phase == Phase::Open && self.snd.outstanding() > 0 {
                 self.enter(Phase::Reducing);
             }
@@ -247,13 +247,13 @@ impl Connection {
     /// Grows cwnd, but only while it limits sending (RFC 9293, RFC 5681).
     fn grow(&mut self, env: &Env<'_>, report: &Report) {
         //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
-        //# In slow start the window grows by what was acknowledged.
+        //# In slow start the congestion window grows by the amount of data acknowledged.
         let slow = self.congestion.in_slow_start();
         let used = if slow { self.congestion.cwnd() < 2 * self.usage.most } else { self.usage.limited };
         // RFC 5681 (3.2): SACKed data lets new data be sent but doesn't grow cwnd. As on Linux, it does in slow start
         // once reordering has been seen.
         //= https://www.rfc-editor.org/rfc/rfc5681#section-3.2
-        //# Each of the first two duplicates lets a new segment out and leaves the window as it is.
+        //# Each of the first two duplicate ACKs allows one new segment and doesn't change the congestion window.
         let progress = report.advanced || (slow && self.recovery.rack.has_reordering());
         if report.delivered == 0 || !(used || self.usage.limited) || !progress {
             return;
@@ -294,8 +294,8 @@ impl Connection {
         if report.advanced {
             self.recovery.duplicates = 0;
             //= https://www.rfc-editor.org/rfc/rfc6582#section-3.2
-            //# Without SACK a partial acknowledgment in recovery repairs the next hole, and recovery lasts until all
-            //# that was in flight is acknowledged.
+            //# Without SACK, a partial ACK retransmits the next missing segment, and recovery lasts until all data that
+            //# was in flight is acknowledged.
             // A partial acknowledgment: the next hole is lost too.
             if self.recovery.phase == Phase::Recovery {
                 return self.snd.mark_head_lost(mss);
@@ -307,7 +307,7 @@ impl Connection {
         }
         self.recovery.duplicates = self.recovery.duplicates.saturating_add(1);
         //= https://www.rfc-editor.org/rfc/rfc5681#section-3.2
-        //# The third duplicate acknowledgment repairs the first hole at once.
+        //# The third duplicate ACK triggers a fast retransmit of the first missing segment.
         if self.recovery.duplicates == DUPLICATE_THRESHOLD && self.recovery.phase == Phase::Open {
             return self.snd.mark_head_lost(mss);
         }
@@ -394,8 +394,7 @@ impl Connection {
         match self.recovery.frto {
             // Step 3a: data sent after the timeout arrived before the data marked lost, so the loss is real.
             //= https://www.rfc-editor.org/rfc/rfc5682#section-3.1
-            //# If what was sent after the time-out arrives while what is before it is missing, recovery goes on as
-            //# usual.
+            //# If data sent after the timeout is SACKed while earlier data is missing, conventional recovery continues.
             Frto::Probing if report.sacked || duplicate_ack => self.recovery.frto = Frto::Settled,
             // Step 2b
             Frto::Repeated if report.advanced && self.snd.una() < self.recovery.point => {
@@ -412,11 +411,11 @@ impl Connection {
     pub(super) fn restart_retransmission_timer(&mut self, now: Instant) {
         if self.snd.outstanding() > 0 {
             //= https://www.rfc-editor.org/rfc/rfc6298#section-5.3
-            //# An acknowledgment of new data starts it anew.
+            //# An ACK of new data restarts the retransmission timer.
             self.timers.set(Timer::Retransmit, now + self.rtt.rto());
         } else {
             //= https://www.rfc-editor.org/rfc/rfc6298#section-5.2
-            //# The timer stops when everything is acknowledged.
+            //# The retransmission timer stops when all data is acknowledged.
             self.timers.stop(Timer::Retransmit);
             self.timers.stop(Timer::LossProbe);
             self.timers.stop(Timer::Reorder);

@@ -99,7 +99,7 @@ impl Connection {
     /// Schedules a challenge ACK, subject to a per-connection rate limit (RFC 5961, 7).
     pub(super) fn challenge(&mut self, env: &Env<'_>) {
         //= https://www.rfc-editor.org/rfc/rfc5961#section-7
-        //# Challenges are limited.
+        //# Challenge ACKs are rate-limited.
         if self.acking.last_challenge.is_none_or(|at| env.now.since(at) >= CHALLENGE_INTERVAL) {
             self.acking.last_challenge = Some(env.now);
             self.acking.now = true;
@@ -114,9 +114,9 @@ impl Connection {
         //= https://www.rfc-editor.org/rfc/rfc7323#section-5.3
         //# A segment with a timestamp older than TS.Recent is acknowledged and dropped.
         //= https://www.rfc-editor.org/rfc/rfc7323#section-5.2
-        //# An RST isn't subject to the test.
+        //# An RST isn't subject to the PAWS check.
         //= https://www.rfc-editor.org/rfc/rfc7323#section-5.5
-        //# After 24 days without a newer one TS.Recent means nothing.
+        //# TS.Recent becomes invalid after 24 days without an update.
         // PAWS (RFC 7323, 5.3, R1): reject a segment with an old timestamp.
         if self.agreed.timestamps
             && !is_reset
@@ -156,13 +156,13 @@ impl Connection {
             //= https://www.rfc-editor.org/rfc/rfc9293#section-3.5.3
             //# TCP implementations SHOULD allow a received RST segment to include data (SHLD-2).
             //= https://www.rfc-editor.org/rfc/rfc5961#section-3.2
-            //# An RST ends the connection only at exactly RCV.NXT; elsewhere in the window it is challenged, outside
+            //# An RST is accepted only at RCV.NXT; elsewhere in the window it gets a challenge ACK, and outside it is
             //# ignored.
             let exact = seq == self.rcv.nxt() || self.rcv.rightmost() == Some(seq);
             return if exact { Disposition::Reset } else { Disposition::Challenge };
         }
         //= https://www.rfc-editor.org/rfc/rfc5961#section-4.2
-        //# A SYN of a synchronized connection is challenged, whatever its number.
+        //# A SYN on a synchronized connection gets a challenge ACK, regardless of its sequence number.
         // RFC 5961 (4.2); in SYN-RECEIVED after a simultaneous open the peer's SYN-ACK comes here.
         if segment.has(Flags::SYN) {
             if self.state == State::SynReceived
@@ -185,8 +185,8 @@ impl Connection {
         //# RFC 5961 [9], Section 5 describes a potential blind data injection attack, and mitigation that
         //# implementations MAY choose to include (MAY-12).
         //= https://www.rfc-editor.org/rfc/rfc5961#section-5.2
-        //# An acknowledgment of what was not sent, or older than the largest window, is challenged and its data
-        //# dropped.
+        //# A segment that acknowledges unsent data, or data older than the largest window, is dropped with a challenge
+        //# ACK.
         // RFC 5961 (5.2)
         if ack > self.snd.nxt() {
             return Disposition::Challenge;
@@ -301,7 +301,7 @@ impl Connection {
         self.last_received = env.now;
         self.probing.keepalives = 0;
         //= https://www.rfc-editor.org/rfc/rfc7323#section-4.3
-        //# TS.Recent is taken only from a segment that reaches back to the last acknowledgment sent.
+        //# TS.Recent is updated only from a segment that starts at or before Last.ACK.sent.
         // RFC 7323 (4.3): update TS.Recent only if SEG.SEQ <= Last.ACK.sent.
         if self.agreed.timestamps
             && let Some((value, _)) = segment.options.timestamps
@@ -372,12 +372,12 @@ impl Connection {
         //# A host MAY implement a "half-duplex" TCP close sequence, so that an application that has called CLOSE cannot
         //# continue to read data from the connection (MAY-1).
         //= https://www.rfc-editor.org/rfc/rfc1122#section-4.2.2.13
-        //# Data that arrives for a socket that was closed is answered with an RST.
+        //# Data that arrives for a closed socket triggers an RST.
         if self.orphan && seq + segment.payload.len() > self.rcv.nxt() {
             return Verdict::Refuse;
         }
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.3
-        //# A mark that arrives is echoed in every acknowledgment until the peer confirms its reduction.
+        //# After a CE mark, every ACK carries ECE until the peer sends CWR.
         if segment.congestion_experienced && self.agreed.ecn {
             self.ecn.echo = true;
             self.acking.now = true;
@@ -453,7 +453,7 @@ impl Connection {
         //# A TCP implementation MAY send an ACK segment acknowledging RCV.NXT when a valid segment arrives that is in
         //# the window but not at the left window edge (MAY-13).
         //= https://www.rfc-editor.org/rfc/rfc5681#section-4.2
-        //# A segment out of order, or one that fills a gap, is acknowledged at once.
+        //# An out-of-order segment, or one that fills a gap, is acknowledged immediately.
         if unusual || !progressed {
             self.acking.now = true;
             if unusual {
@@ -473,7 +473,7 @@ impl Connection {
     pub(crate) fn handle_unreachable(&mut self, error: SocketError, seq: u32) -> Option<SocketError> {
         let seq = self.snd.una().expand(seq);
         //= https://www.rfc-editor.org/rfc/rfc1122#section-4.2.3.9
-        //# An ICMP error counts only if what it quotes is in flight.
+        //# An ICMP error is accepted only if the segment that it quotes is in flight.
         //= https://www.rfc-editor.org/rfc/rfc5927#section-4.1
         //# The sequence number an ICMP error quotes must be in flight.
         let plausible = self.snd.una() <= seq && seq <= self.snd.nxt();
@@ -492,7 +492,7 @@ impl Connection {
             //# Since these Unreachable messages indicate soft error conditions, a TCP implementation MUST NOT abort the
             //# connection (MUST-56), and it SHOULD make the information available to the application (SHLD-25).
             //= https://www.rfc-editor.org/rfc/rfc5927#section-5.2
-            //# Hard errors don't end a synchronized connection.
+            //# Hard ICMP errors don't abort a synchronized connection.
             // In later states even a hard error may be forged (RFC 5927, 5.2), so it is only recorded as a soft error.
             _ => {
                 self.soft_error = Some(error);

@@ -53,7 +53,7 @@ impl Search {
     /// The size of the next probe. The upper bound is tried first, because the link's MTU usually works again.
     const fn candidate(&self) -> u32 {
         //= https://www.rfc-editor.org/rfc/rfc4821#section-7.2
-        //# The largest size that passes is searched between the bounds, upwards from the one that works.
+        //# The path MTU is searched for between two bounds, upwards from the size that is known to work.
         if self.whole { self.high } else { self.low.midpoint(self.high) }
     }
 
@@ -83,16 +83,16 @@ impl Connection {
     pub(crate) fn handle_packet_too_big(&mut self, env: &Env<'_>, mtu: usize, seq: u32) {
         let seq = self.snd.una().expand(seq);
         //= https://www.rfc-editor.org/rfc/rfc1191#section-3
-        //# What an ICMP message claims is checked against what is in flight, and never raises the size.
+        //# An ICMP message is validated against the data in flight, and never raises the path MTU.
         //= https://www.rfc-editor.org/rfc/rfc8201#section-4
-        //# The packet that a message quotes must have been sent.
+        //# The packet that an ICMPv6 message quotes must have been sent.
         if !(self.snd.una() <= seq && seq < self.snd.nxt()) {
             return;
         }
         //= https://www.rfc-editor.org/rfc/rfc1191#section-3
-        //# Sizes below a least one are not believed.
+        //# A reported MTU below the minimum is not trusted.
         //= https://www.rfc-editor.org/rfc/rfc8201#section-4
-        //# The size never falls below 1280 bytes.
+        //# The path MTU never falls below 1280 bytes.
         let mtu = u32::try_from(mtu).unwrap_or(u32::MAX).max(self.min_mtu());
         // A probe that was too big only narrows the search; it doesn't lower the current path MTU.
         if let Some(search) = &mut self.size.search
@@ -109,9 +109,9 @@ impl Connection {
             return;
         }
         //= https://www.rfc-editor.org/rfc/rfc1191#section-3
-        //# A next-hop MTU told by ICMP lowers the size of segments, and what was too big is sent again at once.
+        //# A next-hop MTU reported by ICMP lowers the segment size, and oversized segments are retransmitted at once.
         //= https://www.rfc-editor.org/rfc/rfc8201#section-4
-        //# A packet-too-big message lowers the size of segments.
+        //# A Packet Too Big message lowers the segment size.
         self.lower_path_mtu(mtu);
         self.size.search = None;
         self.size.raise_at = Some(env.now + AGE);
@@ -144,8 +144,7 @@ impl Connection {
         let delay = FIRST_PROBE_DELAY * (1 << self.size.black_holes.min(10));
         self.size.black_holes = self.size.black_holes.saturating_add(1);
         //= https://www.rfc-editor.org/rfc/rfc4821#section-7.7
-        //# Repeated loss of full-sized segments without an ICMP message lowers the size to one that passes nearly
-        //# anywhere.
+        //# Repeated loss of full-sized segments without an ICMP message lowers the segment size to a safe base value.
         self.lower_path_mtu(fallback);
         self.size.raise_at = None;
         self.size.search = Some(Search { low: fallback, high, not_before: env.now + delay, probe: None, whole: true });
@@ -156,9 +155,9 @@ impl Connection {
         if self.size.raise_at.is_some_and(|at| at <= env.now) {
             self.size.raise_at = None;
             //= https://www.rfc-editor.org/rfc/rfc1191#section-6.3
-            //# After ten minutes a larger size is tried.
+            //# After ten minutes a larger path MTU is tried.
             //= https://www.rfc-editor.org/rfc/rfc4821#section-7.3
-            //# After ten minutes the search looks for a path that has become wider.
+            //# After ten minutes the search restarts, to detect a larger path MTU.
             let (low, high) = (self.size.path_mtu, self.link_mtu(env));
             if low < high {
                 self.size.search = Some(Search { low, high, not_before: env.now, probe: None, whole: true });
@@ -195,7 +194,7 @@ impl Connection {
             return false;
         }
         //= https://www.rfc-editor.org/rfc/rfc4821#section-7.5
-        //# The loss of a probe alone is no sign of congestion.
+        //# The loss of only an MTU probe is not treated as congestion.
         let alone = lost == self.snd.lost();
         search.failed(probe.size);
         self.finish_search(now);
@@ -226,7 +225,7 @@ impl Connection {
         let most = usize::from(self.size.peer).saturating_sub(options);
         let len = (size as usize).checked_sub(headers)?.min(most);
         //= https://www.rfc-editor.org/rfc/rfc4821#section-7.4
-        //# A probe leaves only if enough follows it to show its loss without a time-out.
+        //# An MTU probe is sent only if enough data follows it to detect its loss without a timeout.
         let whole = len + FOLLOWERS * segment;
         let window = (self.snd.una() + self.window.size).since(self.snd.nxt());
         let congestion = self.congestion.cwnd().saturating_sub(self.snd.pipe());

@@ -160,7 +160,7 @@ impl Connection {
         self.timers.stop(Timer::Retransmit);
         self.rtt.on_established(self.syn_repeated > 0);
         //= https://www.rfc-editor.org/rfc/rfc6928#section-2
-        //# If the SYN was lost the first flight is one segment.
+        //# If the SYN was lost, the initial window is one segment.
         self.congestion.start(self.mss(), self.syn_repeated > 0);
         self.set_keepalive(env);
     }

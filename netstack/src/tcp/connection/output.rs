@@ -67,8 +67,7 @@ impl Connection {
             _ => {}
         }
         //= https://www.rfc-editor.org/rfc/rfc5682#section-3.1
-        //# After a time-out new data goes out first; an acknowledgment of what was sent only once shows that the
-        //# time-out was spurious.
+        //# After a timeout new data is sent first; an ACK of data that wasn't retransmitted shows a spurious timeout.
         if self.recovery.frto == Frto::Probing
             && let Some(held) = self.poll_instead_of_retransmission(env)
         {
@@ -107,10 +106,10 @@ impl Connection {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.2
         //# A TCP endpoint SHOULD implement ECN as described in RFC 3168 (SHLD-8).
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.1.1
-        //# A SYN that is repeated doesn't ask.
+        //# A retransmitted SYN doesn't request ECN.
         let ask_ecn = first && env.config.ecn && self.syn_repeated == 0;
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.1
-        //# An opener asks by ECE and CWR; the peer agrees by ECE alone, and only if it was asked.
+        //# A SYN requests ECN with ECE and CWR; the SYN-ACK accepts with ECE alone, and only if ECN was requested.
         let echo_ecn = !first && self.agreed.ecn;
         let window = self.syn_window(env);
         let header = Header {
@@ -225,7 +224,7 @@ impl Connection {
         let drains = end.since(self.snd.una())
             >= self.snd.end().since(self.snd.una()) - usize::from(self.snd.fin_queued() && !fin);
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.2
-        //# CWR goes out with the first new data after any reduction.
+        //# CWR is set on the first new data segment after any window reduction.
         let confirm = fresh && self.ecn.confirm && payload.1 > 0;
         if confirm {
             self.ecn.confirm = false;
@@ -257,11 +256,11 @@ impl Connection {
         self.timers.start(Timer::Retransmit, env.now + self.rtt.rto());
         // RFC 3168 (6.1.5): retransmissions aren't ECN-capable, so that an old duplicate can't signal congestion.
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.2
-        //# New data leaves marked as ECN-capable.
+        //# New data is marked as ECN-capable.
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.5
-        //# What is sent again is not marked.
+        //# Retransmissions are not marked as ECN-capable.
         //= https://www.rfc-editor.org/rfc/rfc3168#section-6.1.4
-        //# Segments without data are not marked.
+        //# Segments without data are not marked as ECN-capable.
         let ecn = if self.agreed.ecn && fresh && payload.1 > 0 { ip::ECN_ECT0 } else { 0 };
         self.emission(header, payload, segment_size, ecn)
     }
@@ -274,7 +273,7 @@ impl Connection {
         //# The sender MAY also retransmit old data beyond SND.UNA+SND.WND (MAY-7), but SHOULD NOT time out the
         //# connection if data beyond the right window edge is not acknowledged (SHLD-17).
         //= https://www.rfc-editor.org/rfc/rfc2018#section-5.1
-        //# What was reported isn't sent again.
+        //# SACKed data isn't retransmitted.
         let (index, chunk) = self.snd.next_lost()?;
         let segment = self.segment_size();
         let room = self.congestion.cwnd().saturating_sub(self.snd.pipe());
@@ -504,7 +503,7 @@ impl Connection {
     //# When an application issues a series of SEND calls without setting the PUSH flag, the TCP implementation MAY
     //# aggregate the data internally without sending it (MAY-16).
     //= https://www.rfc-editor.org/rfc/rfc1122#section-4.2.3.4
-    //# A partial segment leaves once nothing unacknowledged is outstanding.
+    //# A partial segment is sent once all outstanding data is acknowledged.
     fn holds_back(&mut self, env: &Env<'_>, outstanding: usize) -> bool {
         if self.uncorked > self.snd.nxt() || self.snd.is_urgent() {
             return false;

@@ -95,7 +95,7 @@ impl Connection {
         let mss = self.mss();
         // RFC 2018 (8): a peer that SACKed the first segment but doesn't ACK it has reneged.
         //= https://www.rfc-editor.org/rfc/rfc2018#section-8
-        //# A time-out with the first segment reported clears all reports, since the receiver may have thrown data away.
+        //# If the first segment is SACKed at a timeout, the scoreboard is cleared, since the receiver may have reneged.
         if self.snd.first_chunk().is_some_and(|chunk| chunk.sacked) {
             self.snd.renege();
         }
@@ -110,11 +110,11 @@ impl Connection {
         self.probing.due = None;
         self.cancel_mtu_probe();
         //= https://www.rfc-editor.org/rfc/rfc6298#section-5.4
-        //# When it expires the earliest segment is sent again.
+        //# When the timer expires, the earliest unacknowledged segment is retransmitted.
         self.mark_timed_out(env.now);
         // RFC 5681 (3.1): allow one segment in addition to those still considered in flight.
         //= https://www.rfc-editor.org/rfc/rfc5681#section-3.1
-        //# A loss lowers the threshold to half of what was in flight, a time-out the window to one segment.
+        //# A loss sets ssthresh to half the flight size, and a timeout sets the congestion window to one segment.
         let window = self.snd.pipe() + mss;
         self.congestion.set_cwnd(window, mss);
         self.rtt.back_off();
@@ -164,7 +164,7 @@ impl Connection {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.3
         //# An application MUST (MUST-21) be able to set the value for R2 for a particular connection.
         //= https://www.rfc-editor.org/rfc/rfc5482#section-3
-        //# A program can set how long data may stay unacknowledged before the connection is given up.
+        //# A program can set how long data may stay unacknowledged before the connection is aborted.
         if !user.is_zero() && !self.orphan {
             return waited >= user;
         }
