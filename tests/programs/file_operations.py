@@ -1,4 +1,4 @@
-"""Seeded file operations without a break. Everything that they return goes into a trace, which must not depend on migrations.
+"""Runs seeded file operations continuously. All results are written to a trace, which must not depend on migrations.
 
 usage: file_operations.py ROOT SEED TRACE (STOP_FILE | STEPS) [managed]
 
@@ -81,7 +81,7 @@ def open_file():
 
 
 def on_file(operation):
-    """Runs it on a file that is held open, perhaps without a name, or on one that is opened for it."""
+    """Wraps an operation to run on a file that is held open, perhaps unlinked, or on a newly opened one."""
 
     def run():
         is_held = held and rng.randrange(2)
@@ -156,7 +156,7 @@ def use_mapping():
 
 
 def use_relinked():
-    """The file of this private mapping has only another name than it was mapped by."""
+    """Checks a private mapping whose file is now linked only under a different name than it was mapped by."""
     written = data()
     with open("relinked", "r+b") as file:
         file.write(written)
@@ -230,7 +230,7 @@ def look():
 
 
 def entries():
-    """The names and inode numbers of the directory `listed`, one getdents64(2) at a time, again and again."""
+    """Reads the names and inode numbers of the directory `listed` repeatedly, one getdents64(2) at a time."""
     fd, buffer = os.open("listed", os.O_RDONLY), ctypes.create_string_buffer(32)
     while True:
         if check(libc.getdents64(fd, buffer, len(buffer))):

@@ -1,7 +1,7 @@
-"""The servers with TLS of Python's documentation: argument 1 is the directory of the certificate and of what is served, 2 the port.
+"""The TLS servers from Python's documentation: https.py DIRECTORY PORT. DIRECTORY has the certificate and the served files.
 
-At that port serves http.server with its listener wrapped, at the next one the loop of accepts of the ssl module's documentation. A
-client from the same documentation sends one request to the first. The third port reports, once, the error of reading the listener.
+PORT is http.server with a wrapped listener, and PORT + 1 is the accept loop from the ssl module's documentation. A
+client from the same documentation sends one request to PORT. PORT + 2 reports, once, the error from reading the listener.
 """
 import errno
 import http.server

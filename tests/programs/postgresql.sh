@@ -1,7 +1,7 @@
 # Starts Debian's own PostgreSQL cluster as Debian does.
 #
-# /etc is the machine's, so files in the data directory admit clients from the network. The job writes them: a directory that had other
-# content than the target's before it became a volume would not replace the target's.
+# /etc belongs to the host, so the files that admit network clients are in the data directory. The job writes them itself: if the
+# directory differed from the target's before it became a volume, it would not replace the target's.
 version=$(ls /etc/postgresql | sort -n | tail -n 1)
 data=/var/lib/postgresql/$version/main
 if [ ! -e "$data/hba.conf" ]; then

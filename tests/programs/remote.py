@@ -1,11 +1,11 @@
-"""A server whose sockets are driven from outside, one command a line over a control connection; answers one line each.
+"""A server whose sockets are driven over a control connection. Each command and each response is one line.
 
     listen BACKLOG          listen on the test port; does not accept
-    accept                  accept one connection and answer its number
-    recv N COUNT            read exactly COUNT bytes (or up to the end) and answer how many and their SHA-256
+    accept                  accept one connection and return its number
+    recv N COUNT            read exactly COUNT bytes (or up to EOF) and return the count and their SHA-256
     send N COUNT SEED       write COUNT bytes of the pattern of SEED
-    fill N SEED             write the pattern of SEED until the socket takes no more; answer how many bytes it took
-    shutdown N              close the direction towards the peer
+    fill N SEED             write the pattern of SEED until the socket is full; return the number of bytes written
+    shutdown N              shut down the socket for writing
     close N                 close the socket
     name N                  the peer's address and port
 """
@@ -103,10 +103,10 @@ def main():
             for line in stream:
                 verb, *arguments = line.decode().split()
                 try:
-                    answer = getattr(server, verb)(*arguments)
+                    response = getattr(server, verb)(*arguments)
                 except OSError as error:
-                    answer = f"error {error.errno} {error.strerror}"
-                stream.write(answer.encode() + b"\n")
+                    response = f"error {error.errno} {error.strerror}"
+                stream.write(response.encode() + b"\n")
                 stream.flush()
 
 

@@ -118,7 +118,7 @@ pub fn serve(fixture: &Fixture, name: &str, argv: &[&str], port: u16, probe: &[u
     let addresses = [Some(IpAddr::V4(job.address)), job.address6.map(IpAddr::V6)];
     let servers: Vec<SocketAddr> = addresses.into_iter().flatten().map(|ip| SocketAddr::new(ip, port)).collect();
     let until = Instant::now() + LOSS_TIMEOUT;
-    let answers = |server: SocketAddr| {
+    let send_probe = |server: SocketAddr| {
         fixture.client().run(|| {
             let socket = socket(server)?;
             socket.set_read_timeout(Some(Duration::from_millis(100)))?;
@@ -127,7 +127,7 @@ pub fn serve(fixture: &Fixture, name: &str, argv: &[&str], port: u16, probe: &[u
         })
     };
     for &server in &servers {
-        while let Err(error) = answers(server) {
+        while let Err(error) = send_probe(server) {
             assert!(
                 Instant::now() < until,
                 "{name} does not respond at {server}: {error}\n{}",

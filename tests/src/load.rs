@@ -253,7 +253,7 @@ pub fn http(server: SocketAddr, path: &str, seed: u64, size: usize, shared: &Sha
         let mut status = String::new();
         connection.read_line(&mut status)?;
         if status.split(' ').nth(1) != Some("200") {
-            return Err(io::Error::other(format!("{path} was answered by {status:?}")));
+            return Err(io::Error::other(format!("{path} returned {status:?}")));
         }
         let mut header = String::new();
         while {

@@ -93,7 +93,7 @@ impl Remote {
     /// # Panics
     /// When there is more.
     pub fn must_be_at_the_end(&mut self, number: &str) {
-        let answer = self.ask(&format!("recv {number} 1"));
-        assert!(answer.starts_with("0 "), "{answer}");
+        let response = self.ask(&format!("recv {number} 1"));
+        assert!(response.starts_with("0 "), "{response}");
     }
 }

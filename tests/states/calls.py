@@ -1,4 +1,4 @@
-"""Threads in the middle of a call."""
+"""Threads that are blocked in a system call."""
 
 import ctypes
 import os
@@ -15,9 +15,9 @@ from frame import Waits, attempt, c, call, fork, libc, pause_for_ever, sleeps, s
 
 
 def lasts(waits, begin, seconds):
-    """Whether a call ended when it should."""
+    """Returns a blocked call's result, and whether the call returned after the expected time."""
     result, passed = waits.end(20), time.monotonic() - begin
-    # A call that was stopped may end late, by as long as a busy machine takes for the moves.
+    # An interrupted call may return late, by as long as the migrations take on a busy machine.
     return result, seconds - 0.01 <= passed < seconds + 4 or passed
 
 
@@ -128,7 +128,7 @@ def read_of_a_socket():
 
 
 @state
-def read_that_waits_for_all():
+def read_with_msg_waitall():
     one, other = socket.socketpair()
     one.send(b"first ")
     waits = Waits(other.recv, 12, socket.MSG_WAITALL)
@@ -202,7 +202,7 @@ def busy_loop():
 
 @state
 def vector_registers():
-    # Floating point in the middle of a long computation.
+    # Floating-point registers in the middle of a long computation.
     result = []
 
     def compute():

@@ -1,4 +1,4 @@
-"""Open files whose name is gone, and files that never had one."""
+"""Open files that were unlinked, and files that never had a name."""
 
 import ctypes
 import fcntl
@@ -98,7 +98,7 @@ def attributes_of_a_deleted_file():
 
 @state
 def large_deleted_file():
-    # More than memory of the freeze would be taken for; its content is in two places of a hole.
+    # A sparse file, too large to be held in memory during the pause, with data at both ends.
     file = os.open("file", os.O_CREAT | os.O_RDWR)
     os.ftruncate(file, 1 << 30)
     os.pwrite(file, b"begin", 0)
@@ -217,7 +217,7 @@ def deleted_working_directory():
 
 @state
 def deleted_working_directory_with_a_successor():
-    # A release that was replaced while the server runs in it.
+    # A server's working directory is replaced by that of a new release.
     os.mkdir("current")
     os.chdir("current")
     os.rmdir("../current")
@@ -335,7 +335,7 @@ def sealed_memory_file():
 
 @state
 def program_in_memory():
-    # runc and others run themselves from a sealed copy.
+    # runc and others re-execute themselves from a sealed memfd.
     file = os.memfd_create("program", os.MFD_ALLOW_SEALING | os.MFD_CLOEXEC)
     with open("/bin/true", "rb") as program:
         os.write(file, program.read())

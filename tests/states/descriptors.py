@@ -1,4 +1,4 @@
-"""Pipes, events, epoll, inotify and whatever else is no file."""
+"""Pipes, eventfd, epoll, inotify and other fds that aren't regular files."""
 
 import ctypes
 import fcntl
@@ -91,7 +91,7 @@ def pipe_through_proc():
 
 @state
 def pipe_with_pages_of_a_file():
-    # As splice and sendfile leave it.
+    # splice and sendfile put references to page cache pages into a pipe.
     file = os.open(write("file", b"0123456789" * 100), os.O_RDONLY)
     read, into = os.pipe()
     os.splice(file, into, 700, offset_src=5)
@@ -109,7 +109,7 @@ def eventfd():
 
 
 @state
-def eventfd_at_its_end():
+def eventfd_at_its_maximum():
     file = os.eventfd(0, os.EFD_NONBLOCK)
     os.eventfd_write(file, 2**64 - 2)
     yield
@@ -151,7 +151,7 @@ def epoll_edge_that_was_seen():
     os.write(into, b"x")
     print(len(poll.poll(1)))
     yield
-    # One edge too many is allowed: a program reads until there is no more.
+    # One spurious edge is allowed, because programs read until EAGAIN.
     poll.poll(0.05)
     print(len(poll.poll(0.05)))
     os.write(into, b"x")
@@ -171,7 +171,7 @@ def epoll_in_an_epoll():
 
 
 @state
-def epoll_of_a_closed_number():
+def epoll_of_a_closed_fd():
     read, into = os.pipe()
     copy = os.dup(read)
     poll = select.epoll()
@@ -183,7 +183,7 @@ def epoll_of_a_closed_number():
 
 
 @state
-def epoll_of_a_number_that_means_another_file():
+def epoll_of_a_reused_fd():
     read, into = os.pipe()
     copy = os.dup(read)
     poll = select.epoll()
@@ -211,7 +211,7 @@ def epoll_shared_with_a_child():
 
 
 @state
-def epoll_that_polls_busily():
+def epoll_with_busy_polling():
     poll = select.epoll()
     parameters = struct.pack("IHBB", 50, 8, 1, 0)
     EPIOCSPARAMS, EPIOCGPARAMS = 0x40088a01, 0x80088a02
@@ -223,7 +223,7 @@ def epoll_that_polls_busily():
 
 
 def events(file):
-    """Events of an inotify: name, mask without the bit for directories, whether it has a cookie."""
+    """Reads inotify events: the name, the mask without IN_ISDIR, and whether there is a cookie."""
     found, at = [], 0
     content = attempt(os.read, file, 65536)
     if isinstance(content, str):
@@ -253,7 +253,7 @@ def inotify():
 
 @state
 def inotify_of_a_file_that_the_job_has_open():
-    # No event may come from the move itself.
+    # The migration itself must not generate events.
     os.mkdir("directory")
     log = os.open("directory/log", os.O_CREAT | os.O_RDWR)
     os.open("directory", os.O_RDONLY)
@@ -268,7 +268,7 @@ def inotify_of_a_file_that_the_job_has_open():
 
 
 @state
-def inotify_events_that_wait():
+def queued_inotify_events():
     os.mkdir("directory")
     file, number = watch("directory", 0x100 | 0x200 | 0xc0)
     write("directory/one")
@@ -354,7 +354,7 @@ def performance_counter():
 
 
 @state
-def user_fault_descriptor():
+def userfaultfd():
     file = call(323, os.O_CLOEXEC | 1)
     print("there" if isinstance(file, int) else "no")
     yield
@@ -362,7 +362,7 @@ def user_fault_descriptor():
 
 
 @state
-def ring():
+def io_uring():
     file = call(425, 8, bytes(120))
     print(file)
     yield
@@ -370,8 +370,8 @@ def ring():
 
 
 @state
-def shared_table():
-    # clone with CLONE_FILES and SIGCHLD: a process with its parent's descriptors.
+def shared_fd_table():
+    # clone with CLONE_FILES and SIGCHLD: a process that shares its parent's fd table.
     CLONE_FILES = 0x400
     read, into = os.pipe()
     child = libc.syscall(56, CLONE_FILES | signal.SIGCHLD, 0, 0, 0, 0)
@@ -388,8 +388,8 @@ def shared_table():
 
 
 @state
-def thread_with_a_table_of_its_own():
-    # unshare(CLONE_FILES) in a thread: its descriptors are not those of the process.
+def thread_with_its_own_fd_table():
+    # unshare(CLONE_FILES) gives the thread its own fd table.
     file = os.open(write("file"), os.O_RDONLY)
     go, found = threading.Event(), []
 

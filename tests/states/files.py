@@ -78,7 +78,7 @@ def close_on_exec():
 
 
 @state
-def high_numbers():
+def high_fds():
     resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
     file = os.open(write("file"), os.O_RDONLY)
     os.dup2(file, 4095)
@@ -121,7 +121,7 @@ def log_that_another_process_appends_to():
 
 
 @state
-def log_that_grows_by_itself():
+def log_that_keeps_growing():
     reader = os.open(write("log"), os.O_RDONLY)
     writer = os.open("log", os.O_WRONLY | os.O_APPEND)
     os.read(reader, 100)
@@ -177,7 +177,7 @@ def names_that_are_hard_to_write():
 
 
 @state
-def name_that_is_no_text():
+def non_utf8_name():
     file = os.open(write(b"\xff\xfe"), os.O_RDONLY)
     os.mkdir(b"\xfd")
     os.chdir(b"\xfd")
@@ -352,7 +352,7 @@ def range_lock_of_an_open_file():
 
 
 @state
-def somebody_waits_for_a_file_lock():
+def waiter_for_a_file_lock():
     file = os.open(write("file"), os.O_RDWR)
     fcntl.flock(file, fcntl.LOCK_EX)
     waits = Waits(lambda: fcntl.flock(os.open("file", os.O_RDWR), fcntl.LOCK_EX))
@@ -363,7 +363,7 @@ def somebody_waits_for_a_file_lock():
 
 
 @state
-def somebody_waits_for_a_range_lock():
+def waiter_for_a_range_lock():
     file = os.open(write("file"), os.O_RDWR)
     fcntl.lockf(file, fcntl.LOCK_EX)
     read, into = os.pipe()
@@ -488,7 +488,7 @@ def signal_for_input():
 
 
 @state
-def notification_about_a_directory():
+def dnotify():
     got = []
     signal.signal(signal.SIGIO, lambda *_: got.append("told"))
     file = os.open(".", os.O_RDONLY)
@@ -518,7 +518,7 @@ def hint_for_writes():
 
 
 @state
-def numbers_with_gaps():
+def fds_with_gaps():
     def child(seed):
         chance, number, numbers = random.Random(seed), 30, set()
         while (number := number + chance.choice([1] * 20 * seed + [2, 3, 60, 70, 300])) < 4096:

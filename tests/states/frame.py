@@ -21,7 +21,7 @@ def state(function):
 
 
 def attempt(call, *arguments, **named):
-    """The result of a call, or the name of its error."""
+    """Returns the result of a call, or the errno's name."""
     try:
         return call(*arguments, **named)
     except OSError as error:
@@ -29,7 +29,7 @@ def attempt(call, *arguments, **named):
 
 
 def c(function, *arguments):
-    """Calls a function of the C library; an error is its name."""
+    """Calls a libc function. Returns its result, or the errno's name."""
     ctypes.set_errno(0)
     result = function(*arguments)
     if result == -1:
@@ -38,7 +38,7 @@ def c(function, *arguments):
 
 
 def call(number, *arguments):
-    """A system call by its number."""
+    """Makes a system call by number."""
     return c(libc.syscall, ctypes.c_long(number), *[as_word(argument) for argument in arguments])
 
 
@@ -47,7 +47,7 @@ def as_word(argument):
 
 
 def until(condition, seconds=10):
-    """Waits until something is so; says whether it came to be."""
+    """Polls until the condition is true. Returns False on timeout."""
     end = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > end:
@@ -57,7 +57,7 @@ def until(condition, seconds=10):
 
 
 def fork(function, *arguments):
-    """A child that does this and ends."""
+    """Forks a child that runs the function and exits. Returns its PID."""
     sys.stdout.flush()
     child = os.fork()
     if child == 0:
@@ -77,14 +77,14 @@ def pause_for_ever():
 
 
 def stat(process, thread=None):
-    """Fields of stat(5) from the state on: state, parent, group, session..."""
+    """Returns the fields of /proc/PID/stat from the third on: state, parent, process group, session..."""
     path = f"/proc/{process}/stat" if thread is None else f"/proc/{process}/task/{thread}/stat"
     with open(path) as file:
         return file.read().rpartition(")")[2].split()
 
 
 def sleeps(process, thread=None):
-    """Waits until a process or thread sleeps in a call, and not only on its way there."""
+    """Waits until a process or thread is blocked, which means asleep in two checks 10 ms apart."""
     def is_asleep():
         if stat(process, thread)[0] != "S":
             return False
@@ -94,7 +94,7 @@ def sleeps(process, thread=None):
 
 
 def status(field, process="self"):
-    """A line of /proc/PID/status."""
+    """Returns the values of one field of /proc/PID/status."""
     with open(f"/proc/{process}/status") as file:
         for line in file:
             if line.startswith(field + ":"):
@@ -102,7 +102,7 @@ def status(field, process="self"):
 
 
 class Waits(threading.Thread):
-    """A call that waits in a thread of its own."""
+    """Runs a blocking call in its own thread."""
 
     def __init__(self, call, *arguments, **named):
         super().__init__(daemon=True)
@@ -116,6 +116,6 @@ class Waits(threading.Thread):
         self.result = attempt(self.call)
 
     def end(self, seconds=10):
-        """Its result, once it has one."""
+        """Waits for the call to return, and returns its result."""
         self.join(seconds)
         return self.result

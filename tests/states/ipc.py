@@ -31,7 +31,7 @@ def shared_segment():
 
 
 @state
-def segment_that_nobody_has_attached():
+def unattached_segment():
     segment = libc.shmget(77, 2 * PAGE, CREATE | 0o600)
     memory = attach(segment)
     ctypes.memmove(memory + PAGE, b"content", 7)
@@ -42,7 +42,7 @@ def segment_that_nobody_has_attached():
 
 @state
 def removed_segment():
-    # As postgres has it: it goes with its last user.
+    # As in PostgreSQL: the segment is destroyed when its last user detaches.
     segment = libc.shmget(PRIVATE, PAGE, CREATE | 0o600)
     memory = attach(segment)
     ctypes.memmove(memory, b"content", 7)
@@ -101,7 +101,7 @@ def segment_shared_with_a_child():
 
 
 @state
-def segment_facts():
+def segment_metadata():
     segment = libc.shmget(99, 5000, CREATE | 0o640)
 
     def look():
@@ -140,7 +140,7 @@ def process_that_waits_for_a_semaphore():
 
 
 @state
-def semaphore_that_is_given_back():
+def semaphore_with_undo():
     # SEM_UNDO
     own = libc.semget(PRIVATE, 1, CREATE | 0o600)
     libc.semctl(own, 0, 16, 1)
@@ -224,7 +224,7 @@ def empty_posix_queue():
 
 
 @state
-def posix_queue_that_nobody_has_open():
+def unopened_posix_queue():
     own = queue(b"kept")
     send(own, b"message", 3)
     os.close(own)
@@ -260,7 +260,7 @@ def posix_message_that_is_waited_for():
 
 
 @state
-def posix_queue_that_tells():
+def posix_queue_with_notification():
     own = queue()
     got = []
     signal.signal(signal.SIGUSR1, lambda *_: got.append("told"))

@@ -37,20 +37,20 @@ def put(address, content):
 
 
 def flags_of(address):
-    """Rights and VmFlags of a mapping."""
-    rights = None
+    """Returns the permissions and VmFlags of a mapping."""
+    permissions = None
     for line in open("/proc/self/smaps"):
         words = line.split()
         if "-" in words[0] and ":" not in words[0]:
             start, end = [int(word, 16) for word in words[0].split("-")]
-            rights = words[1] if start <= address < end else None
-        elif rights and words[0] == "VmFlags:":
-            # Soft-dirty says only that it was written.
-            return rights, [flag for flag in words[1:] if flag not in ("sd", "uw", "um")]
+            permissions = words[1] if start <= address < end else None
+        elif permissions and words[0] == "VmFlags:":
+            # Ignore the soft-dirty and userfaultfd flags, which only track writes.
+            return permissions, [flag for flag in words[1:] if flag not in ("sd", "uw", "um")]
 
 
 @state
-def written_memory():
+def dirty_memory():
     memory = area(64 << 20)
     for at in range(0, 64 << 20, 1 << 20):
         put(memory + at, at.to_bytes(8, "little"))
@@ -59,11 +59,11 @@ def written_memory():
 
 
 @state
-def rights():
+def page_protections():
     memory = area(10 * PAGE)
-    for page, rights in enumerate([0, READ, READ | WRITE, READ | EXECUTE, READ | WRITE | EXECUTE]):
+    for page, permissions in enumerate([0, READ, READ | WRITE, READ | EXECUTE, READ | WRITE | EXECUTE]):
         put(memory + 2 * page * PAGE, b"data")
-        protect(memory + 2 * page * PAGE, PAGE, rights)
+        protect(memory + 2 * page * PAGE, PAGE, permissions)
     look = lambda: print([flags_of(memory + 2 * page * PAGE)[0] for page in range(5)])
     look()
     yield
@@ -106,7 +106,7 @@ def memory_that_is_wiped_in_children():
 
 
 @state
-def shared_memory_without_a_name():
+def shared_anonymous_memory():
     memory = mmap.mmap(-1, 1 << 20)
     memory[:3] = b"one"
 
@@ -129,7 +129,7 @@ def pages_shared_since_a_fork():
     def proportional(process):
         return next(int(line.split()[1]) for line in open(f"/proc/{process}/smaps_rollup") if line.startswith("Pss:"))
     yield
-    # Five users of 8 MB: each has its part.
+    # Five processes share 8 MB, so each one's PSS includes only a fifth of it.
     print(sum(proportional(process) for process in [os.getpid(), *children]) < (8 + 24) << 10)
 
 
@@ -210,7 +210,7 @@ def heap():
 
 @state
 def area_that_grows():
-    # The kernel keeps 256 pages free below it.
+    # The kernel keeps a guard gap of 256 pages below a mapping that grows down.
     memory = area(512 * PAGE)
     libc.munmap(ctypes.c_void_p(memory), ctypes.c_size_t(512 * PAGE))
     stack = area(PAGE, flags=PRIVATE | ANONYMOUS | GROWS_DOWN | FIXED, address=memory + 511 * PAGE)
@@ -243,7 +243,7 @@ def file_mapped_in_reversed_order():
 
 
 @state
-def device_of_zeros():
+def dev_zero_mapping():
     file = os.open("/dev/zero", os.O_RDWR)
     private, shared = area(4 * PAGE, flags=PRIVATE, file=file), area(4 * PAGE, flags=SHARED, file=file)
     put(private, b"one")
@@ -297,8 +297,8 @@ def guard_pages():
 
 
 @state
-def lock_on_all_that_comes():
-    # mlockall(MCL_FUTURE) can be told by the locked areas that come after.
+def mlockall_future():
+    # mlockall(MCL_FUTURE) is visible only in that later mappings are locked.
     print(c(libc.mlockall, 2))
     yield
     memory = area(4 * PAGE)
@@ -307,7 +307,7 @@ def lock_on_all_that_comes():
 
 @state
 def area_for_code():
-    # As compilers at run time do: mov eax, 42; ret.
+    # Generated code, as from a JIT compiler: mov eax, 42; ret.
     memory = area(PAGE, READ | WRITE | EXECUTE)
     put(memory, b"\xb8\x2a\0\0\0\xc3")
     function = ctypes.CFUNCTYPE(ctypes.c_int)(memory)
@@ -330,8 +330,8 @@ def code_mapped_twice():
 
 
 @state
-def large_heap_in_a_file_without_a_name():
-    """As Java's ZGC has it: the file stays open, and is mapped twice."""
+def large_heap_in_a_memfd():
+    """As in Java's ZGC: the memfd stays open and is mapped twice."""
     size = 300 << 20
     file = os.memfd_create("heap")
     os.ftruncate(file, size)
@@ -354,7 +354,7 @@ def area_at_a_low_address():
 
 
 def at_its_limit(limit, field):
-    """A child may map no more than it has."""
+    """Runs a child whose resource limit equals its current usage."""
     read, write = os.pipe()
 
     def child():
@@ -453,7 +453,7 @@ def page_size(address):
 
 
 def shared_with_a_child(address):
-    """Checks two huge pages at an address. Where the machine has no pool, there is nothing to check."""
+    """Checks two huge pages at an address. On a machine without a huge page pool, there is nothing to check."""
     if address == MAP_FAILED:
         yield
         return
@@ -463,7 +463,7 @@ def shared_with_a_child(address):
     yield
     os.write(write, b"x")
     os.waitpid(child, 0)
-    # Silent when all is well, since only one of the two runs may have got pages from the pool.
+    # Print only on failure, since only one of the two runs may have got pages from the pool.
     found = ctypes.string_at(address, 5), ctypes.string_at(address + HUGE_PAGE + 5, 6)
     if found != (b"child", b"before") or page_size(address) != "2048":
         print(found, page_size(address))

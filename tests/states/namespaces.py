@@ -1,4 +1,4 @@
-"""Namespaces that a program makes for itself, and what it changes in those it has."""
+"""Namespaces that a program creates, and its changes to the job's namespaces."""
 
 import ctypes
 import os
@@ -15,15 +15,15 @@ PRIVATE = 1 << 18 | 1 << 14
 BIND = 1 << 12
 
 
-def asked(prepare, answer):
-    """A child that prepares itself, waits to be asked, and answers. The state asks it by a write."""
+def asked(prepare, respond):
+    """Forks a child that runs `prepare`. Returns a function that has the child run `respond` and returns the result."""
     there, back = os.pipe(), os.pipe()
 
     def child():
         prepare()
         os.write(back[1], b"ready")
         os.read(there[0], 1)
-        os.write(back[1], repr(answer()).encode())
+        os.write(back[1], repr(respond()).encode())
         pause_for_ever()
     fork(child)
     os.read(back[0], 5)
@@ -79,7 +79,7 @@ def mounts_of_its_own():
 
 
 @state
-def processes_of_its_own():
+def pid_namespace():
     there, back = os.pipe(), os.pipe()
 
     def child():
@@ -101,7 +101,7 @@ def processes_of_its_own():
 
 
 @state
-def user_of_its_own():
+def user_namespace():
     def prepare():
         user, group = os.getuid(), os.getgid()
         print(c(libc.unshare, USER))
@@ -123,18 +123,18 @@ def network_of_its_own():
         print(c(libc.unshare, NET), flush=True)
         subprocess.run(["ip", "link", "set", "lo", "up"])
 
-    def answer():
+    def respond():
         server = socket.create_server(("127.0.0.1", 80))
         client = socket.create_connection(("127.0.0.1", 80), 2)
         return [name for _, name in socket.if_nameindex()], server.accept()[0].getsockname()
-    ask = asked(prepare, answer)
+    ask = asked(prepare, respond)
     yield
     print(ask())
 
 
 @state
-def network_without_anything():
-    # PrivateNetwork: a namespace in which nothing is up.
+def empty_network_namespace():
+    # As with systemd's PrivateNetwork: a namespace in which no interface is up.
     ask = asked(lambda: libc.unshare(NET), lambda: [name for _, name in socket.if_nameindex()])
     yield
     print(ask())
@@ -151,14 +151,14 @@ def ipc_of_its_own():
 
 
 @state
-def control_groups_of_its_own():
+def cgroup_namespace():
     ask = asked(lambda: libc.unshare(CGROUP), lambda: os.path.exists("/proc/self/ns/cgroup"))
     yield
     print(ask())
 
 
 @state
-def clocks_of_its_own():
+def time_namespace():
     import time
 
     def prepare():
@@ -216,7 +216,7 @@ def mount(what, where, kind=None, flags=0, options=None):
 
 
 def table():
-    """This process's mounts: where each is, what of which kind it shows, its options and how it shares."""
+    """Yields this process's mounts: mount point, file system type, root, options and propagation."""
     groups = {}
     for line in open("/proc/self/mountinfo"):
         before, after = line.split(" - ")
@@ -227,7 +227,7 @@ def table():
 
 
 def new_root(*others):
-    """Makes a directory the root, with parts of the old one, as containers and bubblewrap do."""
+    """Pivots to a new root with parts of the old one bind-mounted, as containers and bubblewrap do."""
     libc.unshare(MOUNT)
     mount(None, "/", flags=PRIVATE)
     mount("tmpfs", "place", "tmpfs", 2 | 4, "size=8m,mode=750")
@@ -262,18 +262,18 @@ def root_of_its_own():
         write("/etc/inner/settings", b"made in it")
         os.chmod("/etc/inner/settings", 0o640)
 
-    def answer():
+    def respond():
         write("/dev/null", b"x")
         look = lambda path: (lambda status: (oct(status.st_mode), status.st_uid, status.st_nlink))(os.stat(path))
         return (sorted(os.listdir("/")), open("/etc/inner/settings").read(), look("/etc/inner/settings"), look("/"), attempt(os.mkdir, "/usr/x"),
                 open("/files/file").read(), [(place, kind, options) for place, kind, _, options, _ in sorted(table())])
-    ask = asked(prepare, answer)
+    ask = asked(prepare, respond)
     yield
     print(ask())
 
 
 @state
-def things_in_memory_of_its_own():
+def files_on_a_private_tmpfs():
     import mmap
     import select
     os.mkdir("place")
@@ -301,7 +301,7 @@ def things_in_memory_of_its_own():
         client.connect("socket")
         kept.extend([shared, open_file, server, pipe, client, server.accept()[0]])
 
-    def answer():
+    def respond():
         shared, open_file, server, pipe, client, accepted = kept
         shared[0:4] = b"next"
         open_file.write(", line two")
@@ -314,7 +314,7 @@ def things_in_memory_of_its_own():
         os.write(os.open("pipe", os.O_RDWR | os.O_NONBLOCK), b" and more")
         return (content[:4], content[5000:5004], open("open").read(), os.read(pipe, 100), accepted.recv(100), server.getsockname(),
                 select.select([server], [], [], 1)[0] == [server], sorted(os.listdir(".")), os.listdir("/proc/self/fd") != [])
-    ask = asked(prepare, answer)
+    ask = asked(prepare, respond)
     yield
     print(ask(), os.listdir("place"))
 
@@ -332,18 +332,18 @@ def mounts_that_are_shared():
         os.mkdir("place/one")
         mount("place", "files", flags=BIND)
 
-    def answer():
+    def respond():
         mount("tmpfs", "place/one", "tmpfs")
         write("place/one/file")
         return os.listdir("files/one")
-    ask = asked(prepare, answer)
+    ask = asked(prepare, respond)
     yield
     print(ask())
 
 
 @state
 def family_in_a_namespace():
-    """The first process of a PID namespace has an orphan, a child with threads and a timer, one that has ended, and groups of its own."""
+    """A PID namespace's init has an orphan, a child with threads and a timer, a zombie, and its own process groups."""
     import threading
     import time
     there, back = os.pipe(), os.pipe()
@@ -382,11 +382,11 @@ def family_in_a_namespace():
         fork(first)
         pause_for_ever()
     fork(child)
-    answers = os.fdopen(back[0])
-    answers.readline()
+    responses = os.fdopen(back[0])
+    responses.readline()
     yield
     os.write(there[1], b"x")
-    print(answers.readline(), answers.readline(), answers.readline())
+    print(responses.readline(), responses.readline(), responses.readline())
 
 
 @state
@@ -421,16 +421,16 @@ def child_in_another_namespace():
 
 @state
 def users_of_a_container():
-    """A user namespace with a range of users, and another one in it, whose processes are several of them."""
+    """A user namespace with a range of UIDs and a nested one, with processes that run as different users."""
     os.mkdir("place")
     os.chmod("place", 0o777)
 
-    def inner(user, rights):
+    def inner(user, switch):
         def run():
             os.setgroups([user + 1])
             os.setresgid(user, user, user)
             os.setresuid(user, user, user)
-        return run if rights else lambda: None
+        return run if switch else lambda: None
 
     def maps(process, users):
         for name in ("uid_map", "gid_map"):
@@ -438,12 +438,12 @@ def users_of_a_container():
                 file.write(users)
 
     def into(users, work):
-        """Runs something in a new user namespace, whose map its parent writes."""
+        """Runs `work` in a child in a new user namespace, whose ID maps the parent writes."""
         ready, go = os.pipe(), os.pipe()
 
         def child():
             libc.unshare(USER)
-            # PR_SET_DUMPABLE: or its maps would be root's.
+            # PR_SET_DUMPABLE: otherwise root would own its uid_map and gid_map.
             libc.prctl(4, 1, 0, 0, 0)
             os.write(ready[1], b"x")
             os.read(go[0], 1)
@@ -466,10 +466,10 @@ def users_of_a_container():
             path = f"place/{user}"
             write(path)
             status = open("/proc/self/status").read()
-            rights = [line.split()[1] for line in status.splitlines() if line.startswith("Cap")]
-            answer = (os.getresuid(), os.getresgid(), os.getgroups(), os.stat(path).st_uid, rights, open("/proc/self/uid_map").read().split(),
-                      attempt(os.setuid, 0), attempt(os.chown, path, 0, 0))
-            os.write(back[1], repr(answer).encode() + b"\n")
+            capabilities = [line.split()[1] for line in status.splitlines() if line.startswith("Cap")]
+            response = (os.getresuid(), os.getresgid(), os.getgroups(), os.stat(path).st_uid, capabilities, open("/proc/self/uid_map").read().split(),
+                        attempt(os.setuid, 0), attempt(os.chown, path, 0, 0))
+            os.write(back[1], repr(response).encode() + b"\n")
             pause_for_ever()
         return run
 
@@ -479,12 +479,12 @@ def users_of_a_container():
         into("0 1000 10", member(5))
         pause_for_ever()
     into("0 100000 65536", outer)
-    answers = os.fdopen(back[0])
+    responses = os.fdopen(back[0])
     for _ in range(3):
-        answers.readline()
+        responses.readline()
     yield
     os.write(there[1], b"xxx")
-    print("".join(sorted(answers.readline() for _ in range(3))))
+    print("".join(sorted(responses.readline() for _ in range(3))))
     print(sorted((name, os.stat(f"place/{name}").st_uid) for name in os.listdir("place")))
 
 
@@ -501,13 +501,13 @@ def connections_in_a_network_of_its_own():
         datagrams.bind(("127.0.0.1", 53))
         kept.extend([server, client, server.accept()[0], datagrams])
 
-    def answer():
+    def respond():
         server, client, accepted, datagrams = kept
         client.send(b"stream")
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(b"datagram", ("127.0.0.1", 53))
         datagrams.settimeout(2)
         return accepted.recv(100), attempt(datagrams.recv, 100), socket.create_connection(("127.0.0.1", 80), 2).getpeername()
-    ask = asked(prepare, answer)
+    ask = asked(prepare, respond)
     yield
     print(ask())
 
@@ -539,7 +539,7 @@ def mount_made_by_the_job():
 
 
 @state
-def settings_of_the_kernel():
+def sysctls():
     names = {"kernel/msgmax": "9000", "kernel/shmmni": "1234", "kernel/sem": "100\t3000\t50\t60", "fs/mqueue/msg_max": "20"}
     for name, value in names.items():
         attempt(write, f"/proc/sys/{name}", value.encode())

@@ -1,4 +1,4 @@
-// States that an interpreter can't be brought into. `native --list` names them; `native NAME DIRECTORY` runs one as run.py does.
+// States that Python can't set up. `native --list` lists them; `native NAME DIRECTORY` runs one as run.py does.
 
 #define _GNU_SOURCE
 #include <asm/ldt.h>
@@ -37,11 +37,11 @@ static int is_marked(const char *name) {
 
 static void pause_ms(long ms) {
     struct timespec time = {ms / 1000, ms % 1000 * 1000000};
-    // Without the vdso, and by whichever thread.
+    // A raw system call works without the vDSO and in any thread.
     syscall(SYS_nanosleep, &time, NULL);
 }
 
-// The state is reached: returns when the second look is wanted.
+// Signals that the state is set up, and returns when the test wants it checked.
 static void ready(void) {
     fflush(stdout);
     mark("ready");
@@ -58,7 +58,7 @@ static void done(void) {
 static void *goes_on(void *first) {
     pthread_join(*(pthread_t *)first, NULL);
     ready();
-    // The process is still there under its number.
+    // The process still exists under its PID.
     printf("%d %d\n", getpid() != (int)syscall(SYS_gettid), kill(getpid(), 0));
     done();
     return NULL;
@@ -91,7 +91,7 @@ static void first_thread_that_ended_with_files(void) {
     pthread_exit(NULL);
 }
 
-// The child stays between vfork and exec: its parent can't be stopped meanwhile.
+// The child stays between vfork and exec, during which its parent can't be stopped.
 static void vfork_before_exec(void) {
     pid_t watcher = fork();
     if (watcher == 0) {
@@ -150,7 +150,7 @@ static int in_memory(void *word) {
     return 7;
 }
 
-// A process that shares its parent's memory, as LinuxThreads and posix_spawn have it.
+// A process that shares its parent's address space, as with LinuxThreads and posix_spawn.
 static void process_with_the_same_memory(void) {
     static int word;
     char *stack = mmap(NULL, 65536, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
@@ -184,7 +184,7 @@ static void robust_mutex_whose_owner_ended(void) {
     done();
 }
 
-static void mutex_that_lends_priority(void) {
+static void priority_inheritance_mutex(void) {
     pthread_mutexattr_t kind;
     pthread_mutexattr_init(&kind);
     pthread_mutexattr_setprotocol(&kind, PTHREAD_PRIO_INHERIT);
@@ -204,7 +204,7 @@ static void vector_registers(void) {
     float in[4] = {1.5f, 2.5f, 3.5f, 4.5f}, out[4];
     uint32_t control = 0x1f80 | 0x6000;
     __asm__ volatile("ldmxcsr %0" ::"m"(control));
-    // Nothing but plain instructions between: the registers have to live through the move.
+    // No library calls between setting and reading the registers, which must survive the migration.
     fflush(stdout);
     mark("ready");
     char path[4096];
@@ -225,8 +225,8 @@ static void vector_registers(void) {
     done();
 }
 
-// Nothing but read, write and the end of the thread is allowed.
-static void strict_system_call_filter(void) {
+// Strict seccomp mode allows only read, write, exit and sigreturn.
+static void strict_seccomp(void) {
     int there[2], back[2];
     if (pipe(there) || pipe(back)) abort();
     pid_t child = fork();
@@ -287,8 +287,8 @@ static void thread_that_is_cancelled(void) {
     done();
 }
 
-static void personal_clock_off(void) {
-    // PR_SET_TSC: reading the time stamp counter is a fault.
+static void tsc_disabled(void) {
+    // PR_SET_TSC: reading the time stamp counter raises SIGSEGV.
     printf("%d\n", prctl(PR_SET_TSC, PR_TSC_SIGSEGV));
     ready();
     int mode = 0;
@@ -315,7 +315,7 @@ static void on_dispatch(int number) {
     dispatched++;
 }
 
-// As Wine has it for the calls of Windows programs.
+// Syscall user dispatch, which Wine uses for the system calls of Windows programs.
 static void calls_that_are_dispatched(void) {
     signal(SIGSYS, on_dispatch);
     printf("%d\n", prctl(PR_SET_SYSCALL_USER_DISPATCH, PR_SYS_DISPATCH_ON, 0, 0, &selector));
@@ -327,7 +327,7 @@ static void calls_that_are_dispatched(void) {
     done();
 }
 
-// It computes while its calls are dispatched.
+// A child spins in user space while syscall user dispatch is on.
 static void busy_while_calls_are_dispatched(void) {
     volatile char *shared = mmap(NULL, 1, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (fork() == 0) {
@@ -376,7 +376,7 @@ static void on_fault(int number, siginfo_t *info, void *context) {
     }
 }
 
-// As virtual machines of languages do, for safe points and write barriers.
+// Language runtimes use faults like this for safepoints and write barriers.
 static void faults_all_the_time(void) {
     volatile char *shared = mmap(NULL, 1, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     for (int child = 0; child < 2; child++) {
@@ -399,7 +399,7 @@ static void faults_all_the_time(void) {
     done();
 }
 
-static void stack_that_disarms_itself(void) {
+static void autodisarm_signal_stack(void) {
     static char memory[1 << 16];
     stack_t stack = {.ss_sp = memory, .ss_size = sizeof memory, .ss_flags = (int)(1u << 31)};
     printf("%d\n", sigaltstack(&stack, NULL));
@@ -421,18 +421,18 @@ static const struct {
     STATE(without_vdso_and_its_data),
     STATE(process_with_the_same_memory),
     STATE(robust_mutex_whose_owner_ended),
-    STATE(mutex_that_lends_priority),
-    STATE(strict_system_call_filter),
+    STATE(priority_inheritance_mutex),
+    STATE(strict_seccomp),
     STATE(vector_registers),
     STATE(thread_local_data),
     STATE(thread_that_is_cancelled),
-    STATE(personal_clock_off),
+    STATE(tsc_disabled),
     STATE(speculation_control),
     STATE(calls_that_are_dispatched),
     STATE(busy_while_calls_are_dispatched),
     STATE(segment_of_its_own),
     STATE(faults_all_the_time),
-    STATE(stack_that_disarms_itself),
+    STATE(autodisarm_signal_stack),
 };
 
 int main(int count, char **arguments) {

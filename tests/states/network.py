@@ -1,4 +1,4 @@
-"""Sockets that are the kernel's own in the job's namespace, and connections of a job with itself."""
+"""Kernel sockets in the job's network namespace, and connections within a job."""
 
 import ctypes
 import mmap
@@ -21,7 +21,7 @@ def datagram(address="127.0.0.1"):
 
 
 @state
-def datagrams_that_wait():
+def queued_datagrams():
     server, client = datagram(), datagram()
     for number in range(5):
         client.sendto(b"%d" % number * number, server.getsockname())
@@ -114,7 +114,7 @@ def options_of_an_ipv6_socket():
 @state
 def filter_of_a_socket():
     server, client = datagram(), datagram()
-    # Lets through datagrams whose first byte is 'a'; the UDP header is before it.
+    # Accepts datagrams whose first payload byte, after the UDP header, is 'a'.
     code = [(0x30, 0, 0, 8), (0x15, 0, 1, 97), (0x06, 0, 0, 0xffff), (0x06, 0, 0, 0)]
     words = b"".join(code.to_bytes(2, "little") + bytes([yes, no]) + k.to_bytes(4, "little") for code, yes, no, k in code)
     buffer = ctypes.create_string_buffer(words)
@@ -129,9 +129,9 @@ def filter_of_a_socket():
 def closed_port():
     # A datagram to a closed port leaves a pending error.
     client = datagram()
-    nobody = datagram()
-    address = nobody.getsockname()
-    nobody.close()
+    unused = datagram()
+    address = unused.getsockname()
+    unused.close()
     client.connect(address)
     client.send(b"x")
     yield
@@ -178,7 +178,7 @@ def netlink_socket():
 
 
 @state
-def netlink_answer_that_waits():
+def queued_netlink_response():
     own = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0)
     own.bind((0, 0))
     own.send(struct.pack("IHHII", 17, 18, 0x301, 5, 0) + bytes(4))
@@ -207,7 +207,7 @@ def kernel_events():
 
 
 @state
-def socket_for_ciphers():
+def af_alg_socket():
     own = attempt(socket.socket, socket.AF_ALG, socket.SOCK_SEQPACKET)
     if isinstance(own, str):
         print(own)
@@ -222,7 +222,7 @@ def socket_for_ciphers():
 
 @state
 def ping_socket():
-    # Outside of a job the machine says who may have one.
+    # Outside a job, the host's ping_group_range decides who may open one.
     own = attempt(socket.socket, socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_ICMP)
     yield
     print(isinstance(own, str) or own.sendto(struct.pack("BBHHH", 8, 0, 0, 0, 1), ("127.0.0.1", 0)) == 8)
@@ -272,7 +272,7 @@ class Ring:
         self.socket.bind(("lo", self.KIND))
 
     def send(self, count, size=3000):
-        """Two of the usual size don't fit into a slot."""
+        """Sends frames. At the default size, only one fits in a slot."""
         for self.sent in range(self.sent + 1, self.sent + 1 + count):
             self.socket.send(struct.pack("!12xHI", self.KIND, self.sent).ljust(size))
 
@@ -361,7 +361,7 @@ def empty_datagram_that_was_peeked_at():
 
 
 @state
-def datagram_sockets_bound_in_rare_ways():
+def datagram_sockets_with_unusual_binds():
     FREEBIND = 15
     free, device, undone = (socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(3))
     free.setsockopt(socket.IPPROTO_IP, FREEBIND, 1)

@@ -31,7 +31,7 @@ def get(own, level, name, room=64):
 
 
 def with_each_option(make, levels, without=()):
-    """One socket for each option that can be changed, by option."""
+    """Returns one socket for each option that can be changed, keyed by option."""
     sockets = {}
     for level in levels:
         for name in NAMES:
@@ -222,7 +222,7 @@ def tcp_peer_name_and_buffer_locks():
 @state
 def tcp_peek_offset():
     client, server = connection(socket.create_server(("127.0.0.1", 0)))
-    # Linux has it for TCP since 6.9.
+    # Linux supports this option for TCP since 6.9.
     is_set = attempt(server.setsockopt, SOL_SOCKET, SO_PEEK_OFF, 0) is None
     client.send(b"abcdef")
     server.recv(2, socket.MSG_PEEK)

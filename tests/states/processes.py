@@ -1,4 +1,4 @@
-"""Processes, their relatives and what the kernel keeps of each."""
+"""Process trees and per-process kernel state."""
 
 import ctypes
 import os
@@ -124,7 +124,7 @@ def pidfd_of_an_ended_child():
 
 
 @state
-def pidfd_of_a_collected_child():
+def pidfd_of_a_reaped_child():
     import select
     child = fork(os._exit, 3)
     file = os.pidfd_open(child)
@@ -232,7 +232,7 @@ def limits():
 
 
 @state
-def creation_mask():
+def umask():
     os.umask(0o137)
     yield
     os.close(os.open("new", os.O_CREAT, 0o777))
@@ -261,14 +261,14 @@ def real_time_thread():
 
 
 @state
-def one_processor():
+def cpu_affinity():
     os.sched_setaffinity(0, {1})
     yield
     print(os.sched_getaffinity(0))
 
 
 @state
-def disk_priority():
+def io_priority():
     print(call(251, 1, 0, 2 << 13 | 5))
     yield
     print(call(252, 1, 0))
@@ -358,7 +358,7 @@ def personality():
 
 
 @state
-def memory_killer_score():
+def oom_score_adjustment():
     with open("/proc/self/oom_score_adj", "w") as file:
         file.write("321")
     with open("/proc/self/coredump_filter", "w") as file:
@@ -380,8 +380,8 @@ def arguments_and_environment():
 
 
 @state
-def system_call_filter():
-    # Answers getppid with EPERM.
+def seccomp_filter():
+    # Makes getppid fail with EPERM.
     code = [(0x20, 0, 0, 0), (0x15, 0, 1, 110), (0x06, 0, 0, 0x50001), (0x06, 0, 0, 0x7fff0000)]
     words = b"".join(code.to_bytes(2, "little") + bytes([yes, no]) + k.to_bytes(4, "little") for code, yes, no, k in code)
     buffer = ctypes.create_string_buffer(words)
@@ -427,7 +427,7 @@ def traced_child_that_runs():
 def debugger():
     child = fork(pause_for_ever)
     read, write = os.pipe()
-    # Standard streams of its own, since gdb asks what they are.
+    # gdb inspects its standard streams, so it gets its own.
     gdb = subprocess.Popen(["gdb", "-nx", "-q", "-p", str(child)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                            text=True)
     gdb.stdin.write("set confirm off\nset pagination off\necho \\nattached\\n\n")
@@ -442,7 +442,7 @@ def debugger():
 
 
 @state
-def child_with_another_end_signal():
+def child_with_another_exit_signal():
     # struct clone_args: flags, pidfd, child_tid, parent_tid, exit_signal...
     got = []
     signal.signal(signal.SIGUSR2, lambda *_: got.append("SIGUSR2"))
@@ -457,7 +457,7 @@ def child_with_another_end_signal():
 
 
 @state
-def processor_time():
+def cpu_time():
     begin = time.process_time()
     while time.process_time() < begin + 0.15:
         pass
@@ -637,7 +637,7 @@ def child_that_ends_with_the_thread_that_made_it():
 
 
 @state
-def numbers_that_have_wrapped_around():
+def pids_that_have_wrapped_around():
     def next_is(number):
         with open("/proc/sys/kernel/ns_last_pid", "w") as file:
             file.write(str(number - 1))
@@ -656,7 +656,7 @@ def numbers_that_have_wrapped_around():
 
 
 @state
-def name_that_is_no_text():
+def non_utf8_name():
     libc.prctl(15, b"a) \xff\n(b")
     yield
     print(open("/proc/self/comm", "rb").read())

@@ -1,7 +1,8 @@
 """Runs one state program: `run.py MODULE.STATE DIRECTORY`, or lists all: `run.py --list`.
 
-A state is a generator. What it does before its `yield` brings the process into the state and prints what it sees; then it waits for its cue,
-the file `cue` in the directory, and looks again. While it waits nothing of this file is open, and nothing but a sleep goes on.
+A state is a generator. The code before its `yield` sets up the state and prints what it observes. The runner then waits
+for the file `cue` in DIRECTORY, and the code after the `yield` checks the state again. While it waits, the runner only
+sleeps and has no files open.
 """
 
 import importlib
@@ -44,11 +45,11 @@ def main():
     except BaseException as error:
         if os.getpid() != me:
             os._exit(99)
-        # Without line numbers, which say nothing about the state.
+        # Omit the traceback, whose line numbers say nothing about the state.
         print("".join(traceback.format_exception_only(error)), end="")
     sys.stdout.flush()
     mark(done)
-    # Threads that wait for ever must not keep it.
+    # Exit without joining threads, which may be blocked forever.
     os._exit(0)
 
 

@@ -9,7 +9,7 @@ from frame import attempt, fork, libc, pause_for_ever, stat, state, until
 
 
 def told(function):
-    """Forks a child that writes numbers of processes to a pipe and goes on as it likes; returns what it wrote."""
+    """Forks a child that runs `function`, which reports PIDs through a pipe. Returns the child and those PIDs."""
     read, write = os.pipe()
 
     def child():
@@ -24,7 +24,7 @@ def told(function):
 
 
 def place(process, known):
-    """Parent, group and session by the names of known processes."""
+    """Returns the parent, process group and session of a process, as names from `known`."""
     names = {number: name for name, number in known.items()} | {1: "init"}
     return [names.get(int(number), "unknown") for number in stat(process)[1:4]]
 
@@ -55,7 +55,7 @@ def daemon():
 
 @state
 def background_of_a_shell_that_ended():
-    # Not of init's session and not of its own.
+    # The orphan is neither in init's session nor a session leader.
     numbers = subprocess.run(["sh", "-c", "nohup sleep 1000 > /dev/null 2>&1 & echo $$ $!"], capture_output=True, text=True).stdout
     shell, sleeper = map(int, numbers.split())
     look = lambda: print(place(sleeper, {"me": os.getpid(), "shell": shell, "my session": os.getsid(0), "my group": os.getpgrp()}))
@@ -78,7 +78,7 @@ def orphan_under_a_subreaper():
             pause_for_ever()
         fork(grandchild)
 
-    # The grandchild is in a session of neither its parent nor its own.
+    # The grandchild is neither in its parent's session nor a session leader.
     child, (leader, orphan) = told(child)
     os.waitpid(child, 0)
     until(lambda: int(stat(orphan)[1]) == os.getpid())
@@ -90,7 +90,7 @@ def orphan_under_a_subreaper():
 
 @state
 def parent_that_left_its_session():
-    # The child was born before its parent made a session of its own.
+    # The child was forked before its parent called setsid.
     def parent(tell):
         child = fork(pause_for_ever)
         os.setsid()
@@ -106,7 +106,7 @@ def parent_that_left_its_session():
 
 @state
 def nested_sessions_of_others():
-    # Three generations, of which each leaves the session its child was born into.
+    # Three generations, each of which leaves the session in which it forked its child.
     def first(tell):
         def second():
             def third():
@@ -146,7 +146,7 @@ def session_whose_leader_ended():
     yield
     look()
     os.killpg(children[1], signal.SIGKILL)
-    # They are init's now, so they vanish.
+    # They were reparented to init, which reaps them.
     print(until(lambda: not os.path.exists(f"/proc/{children[2]}")), os.path.exists(f"/proc/{children[0]}"))
 
 
@@ -165,7 +165,7 @@ def group_whose_leader_ended():
 
 
 @state
-def group_of_an_ended_leader_not_collected():
+def group_of_a_zombie_leader():
     leader = fork(pause_for_ever)
     os.setpgid(leader, leader)
     member = fork(pause_for_ever)
@@ -199,7 +199,7 @@ def pipeline():
 
 @state
 def supervisor():
-    # A tree as a service manager has it: restarts what ends.
+    # Like a service manager, the shell restarts its child when it exits.
     program = "n=0; while [ $n -lt 2 ]; do sleep 1000; echo ended $?; n=$((n+1)); done"
     shell = subprocess.Popen(["sh", "-c", program], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
     children = lambda: open(f"/proc/{shell.pid}/task/{shell.pid}/children").read().split()
@@ -312,7 +312,7 @@ def zombie_in_the_session_that_its_parent_left():
 
 
 def orphan_that_lost_its_leader_to_init():
-    # The leader goes to init once this process is no longer a subreaper, and the orphan stays.
+    # The leader is reparented to init once this process is no longer a subreaper. The orphan keeps its parent.
     become_subreaper()
 
     def middle(tell):

@@ -1,4 +1,4 @@
-"""Signals: set, blocked, waiting, and in the middle of their handlers."""
+"""Signals: dispositions, masks, pending signals, and handlers that are running."""
 
 import ctypes
 import os
@@ -17,7 +17,7 @@ def queue(process, number, value):
 
 
 def take():
-    """All signals that wait, with what came along."""
+    """Dequeues all pending signals, with their siginfo."""
     taken = []
     while (info := signal.sigtimedwait(SIGNALS, 0)) is not None:
         taken.append((info.si_signo, info.si_code, info.si_pid == os.getpid()))
@@ -32,12 +32,12 @@ def handlers():
     yield
     os.kill(os.getpid(), signal.SIGUSR1)
     os.kill(os.getpid(), signal.SIGUSR2)
-    # Without those from 32 on, which are the C library's own.
+    # Ignore signals from 32 on, since libc uses some internally.
     print(got, signal.getsignal(signal.SIGUSR2), [hex(int(status(field)[0], 16) & 0x7fffffff) for field in ("SigIgn", "SigCgt")])
 
 
 @state
-def waiting_signals():
+def pending_signals():
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     os.kill(os.getpid(), signal.SIGUSR1)
     signal.pthread_kill(threading.get_ident(), signal.SIGUSR2)
@@ -85,7 +85,7 @@ def mask_of_each_thread():
 
 @state
 def in_a_handler():
-    # A handler of the C library's, so that the frame of the signal is on the stack; SIGUSR2 waits until it returns.
+    # A native handler, so that the signal frame is on the stack. SIGUSR2 stays pending until it returns.
     def child():
         order = []
 
@@ -183,7 +183,7 @@ def ended_children_are_ignored():
 
 
 @state
-def child_signal_waits():
+def pending_sigchld():
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
     child = fork(os._exit, 5)
     until(lambda: stat(child)[0] == "Z")
@@ -193,7 +193,7 @@ def child_signal_waits():
 
 
 @state
-def no_child_signal_from_nowhere():
+def no_spurious_sigchld():
     got = []
     signal.signal(signal.SIGCHLD, lambda *_: got.append("SIGCHLD"))
     signal.signal(signal.SIGHUP, lambda *_: got.append("SIGHUP"))
@@ -223,7 +223,7 @@ def kill_of_a_blocked_group():
 
 
 @state
-def waiting_trap():
+def pending_sigtrap():
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTRAP})
     os.kill(os.getpid(), signal.SIGTRAP)
     yield
@@ -231,7 +231,7 @@ def waiting_trap():
 
 
 @state
-def waiting_trap_of_a_thread():
+def pending_sigtrap_of_a_thread():
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTRAP})
     go = threading.Event()
     thread = Waits(lambda: go.wait() and signal.sigpending())
@@ -243,8 +243,8 @@ def waiting_trap_of_a_thread():
 
 
 @state
-def every_signal_waits():
-    # SIGCONT and those that stop a process discard each other.
+def every_signal_pending():
+    # SIGCONT and the stop signals discard each other.
     every = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT}
     signal.pthread_sigmask(signal.SIG_BLOCK, every)
     for number in every:
@@ -270,7 +270,7 @@ def thousands_of_queued_signals():
 
 
 @state
-def waiting_continuation():
+def pending_sigcont():
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCONT})
     os.kill(os.getpid(), signal.SIGCONT)
     yield
@@ -278,7 +278,7 @@ def waiting_continuation():
 
 
 @state
-def signals_that_wait_for_a_stopped_child():
+def pending_signals_of_a_stopped_child():
     child = fork(pause_for_ever)
     os.kill(child, signal.SIGSTOP)
     os.waitpid(child, os.WUNTRACED)

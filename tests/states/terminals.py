@@ -1,4 +1,4 @@
-"""Pseudo-terminals of a job's own."""
+"""Pseudo-terminals that a job creates."""
 
 import fcntl
 import os
@@ -90,7 +90,7 @@ def terminal_whose_master_closed():
 
 
 @state
-def terminal_that_nobody_opened():
+def unopened_terminal():
     master = os.open("/dev/ptmx", os.O_RDWR | os.O_NOCTTY)
     yield
     fcntl.ioctl(master, 0x40045431, struct.pack("i", 0))

@@ -12,7 +12,7 @@ from frame import attempt, c, call, libc, state, until
 
 SIGNAL = signal.SIGRTMIN
 MONOTONIC, REALTIME, BOOTTIME = 1, 0, 7
-# A move may set a job's clocks forward by as long as a message takes, which on a busy machine is a while.
+# A migration may advance a job's clocks by the latency of one message, which can be long on a busy machine.
 LEAP = 0.7
 
 
@@ -50,14 +50,14 @@ def overrun(timer):
 
 
 def timed(work, clock=time.monotonic):
-    """The result, and the times before and after: a busy machine can delay the call arbitrarily."""
+    """Returns the result and the times before and after, since a busy machine can delay the call arbitrarily."""
     before = clock()
     result = work()
     return result, (before, clock())
 
 
 def fits(counted, period, started, looked):
-    """Whether a timer has expired so often between two spans of time."""
+    """Checks that a timer's expiration count matches the time between `started` and `looked`, both ranges."""
     least, most = (looked[0] - started[1]) / period, (looked[1] - started[0]) / period
     return 0.95 * least - 2 <= counted <= 1.05 * most + 2 or (counted, least, most)
 
@@ -81,7 +81,7 @@ def fast_timerfd():
 
 
 @state
-def timerfd_by_the_calendar():
+def realtime_timerfd():
     yield from counts(0.01, lambda: timerfd(time.time() + 0.01, 0.01, REALTIME, 1), time.time)
 
 
@@ -155,7 +155,7 @@ def alarm():
 
 
 @state
-def alarm_that_waits():
+def pending_alarm():
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGALRM})
     signal.setitimer(signal.ITIMER_REAL, 0.01, 0)
     time.sleep(0.02)
@@ -177,7 +177,7 @@ def timer_with_overruns():
 
 
 @state
-def timer_that_nobody_is_told_of():
+def timer_without_notification():
     begin = time.monotonic()
     timer = create(notify=1)
     arm(timer, 100, 3)
@@ -220,7 +220,7 @@ def timers_with_gaps_between_their_numbers():
 
 
 @state
-def timer_of_processor_time():
+def cpu_time_timer():
     got = []
     signal.signal(signal.SIGPROF, lambda *_: got.append(1))
     signal.setitimer(signal.ITIMER_PROF, 0.05, 0.05)
@@ -261,7 +261,7 @@ def thousands_of_timers():
 
 
 @state
-def interval_timers_of_processor_time():
+def cpu_time_interval_timers():
     for which in (signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
         signal.setitimer(which, 5000, 77)
     yield

@@ -1,4 +1,4 @@
-"""Unix sockets: connections in every state, and what is on its way through them."""
+"""Unix sockets: connections in every state, and the data and fds in flight on them."""
 
 import array
 import fcntl
@@ -134,7 +134,7 @@ def abstract_name():
 
 
 @state
-def name_given_by_the_kernel():
+def autobound_name():
     one = socket.socket(socket.AF_UNIX, DATAGRAM)
     one.bind("")
     name = one.getsockname()
@@ -156,7 +156,7 @@ def waiting_to_be_accepted():
 
 @state
 def waiting_to_be_accepted_with_data():
-    # A busy server: its clients have written, and perhaps gone, before it accepts.
+    # A busy server: its clients have written, and some have closed, before it accepts.
     server = listener()
     clients = [client() for _ in range(4)]
     for number, peer in enumerate(clients):
@@ -186,7 +186,7 @@ def client_that_has_gone_before_it_is_accepted():
 
 @state
 def users_waiting_to_be_accepted():
-    # The client gets in by a further group.
+    # The client has access through a supplementary group.
     os.chmod(".", 0o777)
     os.seteuid(5)
     server = listener()
@@ -205,7 +205,7 @@ def users_waiting_to_be_accepted():
 
 @state
 def proxy_waiting_to_be_accepted():
-    # Clients with names, several numbers, and watches; more of them than the backlog allows by now.
+    # Clients with bound names, duplicated fds and epoll watches. There are more than the current backlog allows.
     server = listener("\0upstream")
     poll = select.epoll()
     clients = [socket.socket(socket.AF_UNIX) for _ in range(3)]
@@ -267,7 +267,7 @@ def full_backlog():
 
 
 @state
-def file_on_its_way():
+def file_in_flight():
     one, other = socket.socketpair()
     file = os.open(write("file"), os.O_RDONLY)
     os.read(file, 2)
@@ -279,7 +279,7 @@ def file_on_its_way():
 
 
 @state
-def file_on_its_way_that_is_still_open():
+def file_in_flight_that_is_still_open():
     one, other = socket.socketpair()
     file = os.open(write("file"), os.O_RDONLY)
     socket.send_fds(one, [b"take"], [file, file])
@@ -289,7 +289,7 @@ def file_on_its_way_that_is_still_open():
 
 
 @state
-def many_descriptors_on_their_way():
+def many_descriptors_in_flight():
     one, other = socket.socketpair()
     read, into = os.pipe()
     deleted = os.open(write("file"), os.O_RDWR)
@@ -305,7 +305,7 @@ def many_descriptors_on_their_way():
         os.close(file)
     yield
     os.write(into, b"pipe")
-    # The stream parts only behind descriptors.
+    # A read on the stream stops early only after a message that carries fds.
     for _ in range(3):
         data, files, _, _ = socket.recv_fds(other, 100, 5)
         print(data, len(files))
@@ -316,7 +316,7 @@ def many_descriptors_on_their_way():
 
 
 @state
-def socket_on_its_way():
+def socket_in_flight():
     one, other = socket.socketpair()
     inner, peer = socket.socketpair()
     inner.send(b"inner")
@@ -331,7 +331,7 @@ def socket_on_its_way():
 
 
 @state
-def sockets_on_their_way_in_each_other():
+def sockets_in_flight_in_each_other():
     file = os.open(write("file"), os.O_RDONLY)
     pairs = [socket.socketpair() for _ in range(3)]
     socket.send_fds(pairs[0][0], [b"0"], [file])
@@ -351,7 +351,7 @@ def sockets_on_their_way_in_each_other():
 
 
 @state
-def socket_on_its_way_to_itself():
+def socket_in_flight_to_itself():
     one, other = socket.socketpair()
     socket.send_fds(one, [b"you"], [other.fileno()])
     yield
@@ -361,7 +361,7 @@ def socket_on_its_way_to_itself():
 
 
 @state
-def network_socket_on_its_way():
+def network_socket_in_flight():
     one, other = socket.socketpair()
     server = socket.socket()
     server.bind(("127.0.0.1", 0))
@@ -394,7 +394,7 @@ def datagram_with_a_descriptor():
 
 
 @state
-def credentials_on_their_way():
+def credentials_in_flight():
     one, other = socket.socketpair()
     other.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
     one.send(b"who")
@@ -649,7 +649,7 @@ def datagram_sockets_connected_in_a_row():
 
 
 @state
-def log_socket_that_was_made_anew():
+def recreated_log_socket():
     old, client = (socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(2))
     old.bind("log")
     client.connect("log")
@@ -676,7 +676,7 @@ def epoll_in_flight():
     for read, into in pipes:
         epoll.register(read, select.EPOLLIN)
         os.write(into, b"x")
-    # These watches are under the numbers that restoring uses for itself, and their file is in flight as well.
+    # These watches use the fd numbers that the restore itself needs, and their file is in flight as well.
     event = os.eventfd(1)
     for number in range(event + 1, event + 8):
         epoll.register(os.dup2(event, number), select.EPOLLIN)

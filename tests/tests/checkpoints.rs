@@ -277,8 +277,8 @@ fn a_checkpoint_that_fails_leaves_the_job_running_and_no_file() {
     }
     let device = fixture.migd("A", &["checkpoint", "redis", "-o", "/dev/null"]).output().expect("migd starts");
     assert!(refused(&device, 1).contains("not a regular file"));
-    let nobody = fixture.migd("A", &["checkpoint", "nobody", "-o", &file]).output().expect("migd starts");
-    assert!(refused(&nobody, 1).contains("no job"));
+    let unknown = fixture.migd("A", &["checkpoint", "nobody", "-o", &file]).output().expect("migd starts");
+    assert!(refused(&unknown, 1).contains("no job"));
     assert_eq!(names(Path::new(&folder)), Vec::<String>::new());
 }
 

@@ -37,7 +37,7 @@ fn a_clock_jump_disturbs_no_job_and_no_migration() {
         std::thread::sleep(Duration::from_secs(3));
         counter.steps(50);
         assert_eq!(fixture.migd_output(node, &["run", "--name", &name, "--", "echo", "here"]), "here\n");
-        let jobs = fixture.lab.jobs(node).expect("it answers");
+        let jobs = fixture.lab.jobs(node).expect("the daemon responds");
         let there = jobs.into_iter().find(|job| job.name == name).expect("it has just ended").created_ms;
         let ahead = (i128::from(there) - i128::from(unix_ms())) / 1000;
         assert!((ahead - time.parse::<i128>().expect("a number")).abs() < 10, "the clock of {node} is {ahead} s ahead");

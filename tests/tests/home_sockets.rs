@@ -163,7 +163,7 @@ fn a_lost_job_resets_its_connections_and_its_home_shim_exits() {
     fixture.move_process("redis", "A", "B");
     let mut stream = fixture.connect(server).expect("it serves");
     std::io::Write::write_all(&mut stream, b"PING\r\n").expect("it is connected");
-    assert_eq!(uninterrupted(|| stream.read(&mut [0; 16])).expect("an answer"), 7);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0; 16])).expect("a response"), 7);
     for pid in fixture.shims("B") {
         kill(pid);
     }
@@ -178,7 +178,7 @@ fn a_job_that_exits_on_another_node_closes_its_connections_gracefully() {
     fixture.move_process("redis", "A", "B");
     let mut stream = fixture.connect(server).expect("it serves");
     std::io::Write::write_all(&mut stream, b"PING\r\n").expect("it is connected");
-    assert_eq!(uninterrupted(|| stream.read(&mut [0; 16])).expect("an answer"), 7);
+    assert_eq!(uninterrupted(|| stream.read(&mut [0; 16])).expect("a response"), 7);
     std::io::Write::write_all(&mut stream, b"SHUTDOWN NOSAVE\r\n").expect("it is connected");
     assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
     wait_until_home_shim_exits(&fixture);

@@ -246,7 +246,7 @@ fn no_record_holds_the_values_of_the_environment() {
         }
         let inspected = fixture.migd_output(to, &["inspect", "--json", "keeper"]);
         let inspection: JobInspection = serde_json::from_str(&inspected).expect("it is JSON");
-        let variables = inspection.spec.expect("its node answers").env;
+        let variables = inspection.spec.expect("its node responds").env;
         assert!(variables.contains(&("TOKEN".into(), "(hidden)".into())), "{variables:?}");
         assert!(!inspected.contains("salt-shaker") && !inspected.contains("tea-cup"), "{inspected}");
         fixture.move_job("keeper", from, to);

@@ -88,12 +88,12 @@ fn a_home_node_resets_the_connections_of_a_job_on_an_expelled_node() {
     let fixture = Fixture::new();
     let mut connection = fixture.connect(fixture.serve_redis()).expect("redis serves");
     fixture.move_process("redis", "A", "B");
-    let mut answer = [0; 7];
+    let mut response = [0; 7];
     connection.write_all(b"PING\r\n").expect("it is connected");
-    connection.read_exact(&mut answer).expect("the process answers");
+    connection.read_exact(&mut response).expect("the process responds");
     assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("expelled node B"));
     connection.set_read_timeout(Some(Duration::from_secs(5))).expect("a time-out");
-    let ended = uninterrupted(|| connection.read(&mut answer));
+    let ended = uninterrupted(|| connection.read(&mut response));
     assert!(matches!(&ended, Err(error) if error.kind() == ErrorKind::ConnectionReset), "{ended:?}");
 }
 

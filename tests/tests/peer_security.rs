@@ -103,7 +103,7 @@ impl<S: Read + Write> Peer<S> {
         self.0.read_exact(&mut length).ok()?;
         let mut body = vec![0; u32::from_be_bytes(length) as usize];
         self.0.read_exact(&mut body).ok()?;
-        Some(rmp_serde::from_slice(&body).expect("an answer"))
+        Some(rmp_serde::from_slice(&body).expect("a response"))
     }
 }
 
@@ -138,9 +138,9 @@ fn assert_refused_once(fixture: &Fixture, reason: &str) {
 }
 
 /// The message of an error response.
-fn refusal(answer: Option<Value>) -> String {
-    let answer = answer.expect("a refusal in words");
-    answer["error"]["message"].as_str().unwrap_or_else(|| panic!("no refusal: {answer}")).to_owned()
+fn refusal(response: Option<Value>) -> String {
+    let response = response.expect("an error response");
+    response["error"]["message"].as_str().unwrap_or_else(|| panic!("no refusal: {response}")).to_owned()
 }
 
 #[test]
@@ -156,12 +156,12 @@ fn a_peer_without_a_certificate_is_refused() {
 #[test]
 fn a_certificate_of_another_cluster_is_refused() {
     let fixture = Fixture::new();
-    let other = CertificateAuthority::create(fixture.lab.names().lab()).expect("an authority");
+    let other = CertificateAuthority::create(fixture.lab.names().lab()).expect("a CA");
     let foreign = other.issue("B").expect("a certificate");
     // The peer trusts the lab's CA, so that the handshake gets as far as sending the foreign certificate.
-    let authority = fixture.lab.authority().expect("the lab has one").issue("C").expect("a certificate");
+    let trusted = fixture.lab.authority().expect("the lab has a CA").issue("C").expect("a certificate");
     let (certificate, key) = (foreign.certificate().clone(), foreign.private_key().clone_key());
-    let mixed = Credentials::new(certificate, key, authority.ca_certificate().clone()).expect("they fit");
+    let mixed = Credentials::new(certificate, key, trusted.ca_certificate().clone()).expect("they fit");
     let mut peer = connect_with(&fixture, &mixed);
     assert_eq!(peer.greet("B"), None);
     assert_refused_once(&fixture, "was not issued by this cluster's CA");
@@ -171,8 +171,8 @@ fn a_certificate_of_another_cluster_is_refused() {
 fn an_expired_certificate_is_refused() {
     let fixture = Fixture::new();
     let yesterday = SystemTime::now() - Duration::from_secs(86_400);
-    let authority = fixture.lab.authority().expect("the lab has one");
-    let mut peer = connect_with(&fixture, &authority.issue_until("B", yesterday).expect("a certificate"));
+    let ca = fixture.lab.authority().expect("the lab has a CA");
+    let mut peer = connect_with(&fixture, &ca.issue_until("B", yesterday).expect("a certificate"));
     assert_eq!(peer.greet("B"), None);
     assert_refused_once(&fixture, "the certificate of node B has expired");
 }
@@ -180,8 +180,8 @@ fn an_expired_certificate_is_refused() {
 #[test]
 fn an_expelled_node_is_refused() {
     let mut fixture = Fixture::new();
-    let gone = fixture.lab.authority().expect("the lab has one").issue("C").expect("a certificate");
-    assert!(connect_with(&fixture, &gone).greet("C").is_some_and(|answer| answer.get("ok").is_some()));
+    let gone = fixture.lab.authority().expect("the lab has a CA").issue("C").expect("a certificate");
+    assert!(connect_with(&fixture, &gone).greet("C").is_some_and(|response| response.get("ok").is_some()));
     let list = fixture.lab.names().state("A").join("identity/expelled.json");
     std::fs::write(list, json!([gone.key().to_string()]).to_string()).expect("the lab's files are ours");
     fixture.lab.kill_daemon("A").expect("it was running");
@@ -193,14 +193,14 @@ fn an_expelled_node_is_refused() {
 #[test]
 fn a_node_cannot_impersonate_another() {
     let fixture = Fixture::new();
-    let honest = fixture.lab.authority().expect("the lab has one").issue("C").expect("a certificate");
+    let honest = fixture.lab.authority().expect("the lab has a CA").issue("C").expect("a certificate");
     let mut peer = connect_with(&fixture, &honest);
     assert!(refusal(peer.greet("B")).contains("certificate of node C"));
     assert_eq!(peer.ask(&json!("local_jobs")), None);
     assert_refused_once(&fixture, "doesn't allow it to act as node B");
     // Nor can it use another name in a later request.
     let mut peer = connect_with(&fixture, &honest);
-    assert!(peer.greet("C").is_some_and(|answer| answer.get("ok").is_some()));
+    assert!(peer.greet("C").is_some_and(|response| response.get("ok").is_some()));
     let line = json!({"line": {"id": "", "from": {"name": "B", "peer": "10.99.0.2:7700", "hops": []}, "epoch": 1}});
     assert!(refusal(peer.ask(&line)).contains("act as node B"));
 }

@@ -83,10 +83,10 @@ fn python_https_servers() {
     const ASK: &str = r"
 import socket, ssl, sys
 context = ssl.create_default_context(cafile=sys.argv[1])
-def ask(port, question):
+def ask(port, request):
     with socket.create_connection((sys.argv[2], port), timeout=30) as plain:
         with context.wrap_socket(plain, server_hostname='localhost') as secure:
-            secure.sendall(question)
+            secure.sendall(request)
             return b''.join(iter(lambda: secure.recv(1000), b''))
 port = int(sys.argv[3])
 print(ask(port, b'GET /file HTTP/1.0\r\n\r\n').split(b'\r\n\r\n')[1], ask(port + 1, b'echo'))

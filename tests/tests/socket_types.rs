@@ -32,8 +32,8 @@ fn ask_group(fixture: &Fixture) {
         let (length, sender) = uninterrupted(|| socket.recv_from(&mut buffer))?;
         Ok::<(Vec<u8>, SocketAddr), std::io::Error>((buffer[..length].to_vec(), sender))
     });
-    let (answer, sender) = asked.expect("an answer from the group's member");
-    assert_eq!(String::from_utf8_lossy(&answer), "answer to question");
+    let (response, sender) = asked.expect("a response from the group's member");
+    assert_eq!(String::from_utf8_lossy(&response), "answer to question");
     assert_eq!(sender.port(), PORT);
 }
 

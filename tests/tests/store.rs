@@ -78,7 +78,7 @@ fn each_of_three_etcd_members_restarts_during_migrations() {
         std::thread::scope(|scope| {
             let restart = scope.spawn(|| fixture.lab.restart_etcd(member));
             move_until_done(&fixture, "B", "A");
-            restart.join().expect("no panic").expect("it answers again");
+            restart.join().expect("no panic").expect("etcd responds again");
         });
         counter.steps(50);
     }
@@ -327,7 +327,7 @@ fn an_etcd_without_space_leaves_jobs_running() {
     let url = format!("etcd:{}", Etcd::ENDPOINT);
     let deadline = Instant::now() + TIMEOUT;
     while !fixture.migd("B", &["cluster", "migrate-store", &url]).output().expect("migd starts").status.success() {
-        assert!(Instant::now() < deadline, "the etcd does not answer");
+        assert!(Instant::now() < deadline, "etcd does not respond");
         counter.steps(10);
     }
     // Another application fills the same etcd.
@@ -335,7 +335,7 @@ fn an_etcd_without_space_leaves_jobs_running() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let other: cluster_addr::store::etcd::EtcdLocation = format!("{url}/other").parse().expect("a store URL");
-            let etcd = cluster_addr::Etcd::connect(other).await.expect("it answers");
+            let etcd = cluster_addr::Etcd::connect(other).await.expect("etcd responds");
             for number in 0.. {
                 let write = Transaction::default().put(format!("{number}"), vec![7; VALUE_MAX]);
                 if etcd.transact(&write).await.is_err() {

@@ -91,8 +91,9 @@ fn in_the_syn_queue() {
     let (fixture, mut remote) = listening(8);
     // Node A sends the client's packets to an unused MAC address: the SYN arrives, but the SYN-ACK is lost.
     let client = fixture.client_address().to_string();
-    let nobody = ["neigh", "replace", &client, "lladdr", "02:00:00:00:00:99", "dev", "eth0", "nud", "permanent"];
-    in_node(&fixture, "A", &nobody);
+    let wrong_neighbour =
+        ["neigh", "replace", &client, "lladdr", "02:00:00:00:00:99", "dev", "eth0", "nud", "permanent"];
+    in_node(&fixture, "A", &wrong_neighbour);
     let server = remote.server;
     let namespace = fixture.client();
     let connecting =
@@ -150,7 +151,7 @@ fn syn_ack(fixture: &Fixture, node: &str, server: SocketAddr) -> u32 {
 }
 
 #[test]
-fn established_with_full_buffers_both_ways_and_stopped_readers() {
+fn established_with_full_buffers_in_both_directions_and_stopped_readers() {
     let (fixture, mut remote, mut stream, number) = established();
     let to_client: usize = remote.ask(&format!("fill {number} 31")).parse().expect("a number");
     let to_server = fill(&mut stream, 32);
@@ -241,7 +242,7 @@ fn in_time_wait(fixture: &Fixture, remote: &mut Remote, mut stream: TcpStream, n
 }
 
 #[test]
-fn time_wait_answers_a_late_fin() {
+fn time_wait_acknowledges_a_late_fin() {
     let (fixture, mut remote, stream, number) = established();
     let own = stream.local_addr().expect("bound");
     let link = Wire::open(&fixture, own.port(), remote.server);
@@ -249,8 +250,8 @@ fn time_wait_answers_a_late_fin() {
     let fin = link.last_with(wire::FIN, own).expect("the client's FIN passed its link");
     // Retransmit the FIN, as if its ACK had been lost. A stack that had lost the connection would send a reset.
     link.send_again(&fixture, &fin, "B");
-    let answer = link.next_from(remote.server).expect("an answer to the late FIN");
-    assert_eq!(wire::flags(&answer) & (wire::ACK | wire::RST), wire::ACK, "{answer:x?}");
+    let response = link.next_from(remote.server).expect("a response to the late FIN");
+    assert_eq!(wire::flags(&response) & (wire::ACK | wire::RST), wire::ACK, "{response:x?}");
 }
 
 #[test]

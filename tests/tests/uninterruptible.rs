@@ -84,8 +84,8 @@ if libc.mount(b"silent", sys.argv[1].encode(), b"fuse", 0, options) != 0:
 print("mounted", flush=True)
 # Respond only to FUSE_INIT, with the version and max_write.
 unique = struct.unpack_from("Q", os.read(device, 1 << 20), 8)[0]
-answer = struct.pack("IIIIHHI", 7, 31, 0, 0, 0, 0, 4096).ljust(64, b"\0")
-os.write(device, struct.pack("IiQ", 16 + len(answer), 0, unique) + answer)
+response = struct.pack("IIIIHHI", 7, 31, 0, 0, 0, 0, 4096).ljust(64, b"\0")
+os.write(device, struct.pack("IiQ", 16 + len(response), 0, unique) + response)
 os.read(device, 1 << 20)
 print("asked", flush=True)
 while True:

@@ -13,7 +13,7 @@ use tests::python::Python;
 
 const FILES: u64 = 100_000;
 const FILE_BYTES: u64 = 20_000;
-/// Of each kind of volume, each in a new lab.
+/// Rounds per kind of volume. Each runs in a new lab.
 const ROUNDS: usize = 3;
 
 #[derive(Debug)]

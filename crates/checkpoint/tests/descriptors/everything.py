@@ -64,7 +64,7 @@ def open_everything():
     libc.timerfd_settime(41, 0, struct.pack("qqqq", 1000, 5, 3600, 7), None)
     mask = struct.pack("Q", 1 << (signal.SIGUSR2 - 1))
     at(42, libc.signalfd(-1, mask, 0))
-    # Unix sockets: a pair with data both ways, one half closed; a listener with an accepted and a waiting client.
+    # Unix sockets: a pair with data in both directions, one half closed; a listener with an accepted and a pending client.
     a, b = socket.socketpair()
     a.send(b"to b"), b.send(b"to a " * 1000)
     a.shutdown(socket.SHUT_WR)

@@ -42,9 +42,9 @@ def attempt(function, *arguments):
         return errno.errorcode.get(error.errno, repr(error))
 
 
-def any_of(found, *answers):
+def any_of(found, *allowed):
     """Normalises a result that differs between kernels: all accepted values if `found` is among them, else `found`."""
-    return " or ".join(map(str, answers)) if found in answers else found
+    return " or ".join(map(str, allowed)) if found in allowed else found
 
 
 def events(sock, wanted=select.POLLIN | select.POLLOUT | select.POLLRDHUP | select.POLLPRI, timeout=300):
@@ -250,7 +250,7 @@ def an_accepted_connection_is_not_announced():
         again += len(poller.poll(0))
         client.close()
         peer.close()
-    show("readable with nobody waiting", again if not SWAP else 0)
+    show("readable with no client waiting", again if not SWAP else 0)
 
 
 @case
@@ -1036,7 +1036,7 @@ def datagram_buffers():
 
 
 def in_each_state():
-    """Sockets in every state that a program can get hold of, each with its name."""
+    """Sockets in every state that a program can reach, each with the state's name."""
     port = free_port()
     fresh = socket.socket()
     bound = socket.socket()
@@ -1560,5 +1560,5 @@ for function in CASES:
         print(function.__name__, flush=True)
         try:
             function()
-        except Exception as failure:  # the line shows it, and the comparison fails
+        except Exception as failure:  # the output shows it, and the comparison fails
             show("raised", repr(failure))

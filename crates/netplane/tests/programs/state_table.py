@@ -142,7 +142,7 @@ def connecting(place):
 
 @state
 def refused(place):
-    """The program doesn't know of it yet."""
+    """The program hasn't seen the error yet."""
     sock = place.new()
     sock.setblocking(False)
     sock.connect_ex(place.closed.getsockname())
