@@ -167,7 +167,7 @@ pub(super) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
             FileState::Deleted | FileState::Unreachable => deleted(),
             state @ (FileState::Present | FileState::Linked(_)) => {
                 let path = if let FileState::Linked(path) = state { path } else { name.to_vec() };
-                // Assumed flags lack "mr", and lack "mw" unless the mapping is currently writable.
+                // VmFlags without "mr" were guessed, not read from smaps, so they don't say whether it may be written.
                 let writable = writable || !detailed.has(b"mr") && files.may_write(mapping);
                 if writable || !files.is_copied(&path) {
                     let Mapping { offset, device, inode, .. } = *mapping;

@@ -1,6 +1,6 @@
 //! TUN and TAP devices, opened directly.
 //!
-//! The `tun-tap` crate (dormant since 2018) supports neither `IFF_VNET_HDR` nor offloads. `tun-rs` supports both, but
+//! The `tun-tap` crate is dormant, and supports neither `IFF_VNET_HDR` nor offloads. `tun-rs` supports both, but
 //! hides packets behind its own segmentation code and wants to configure the interface, which the shim does itself over
 //! netlink. Three ioctls, a `read` and a `writev` are all that is needed.
 //!

@@ -243,7 +243,7 @@ impl Mapped {
         let start = Instant::now();
         while self.status(last).load(SeqCst) == FREE {
             if start.elapsed() > FILL_TIMEOUT {
-                return Err(io::Error::other("timed out advancing the ring of a packet socket"));
+                return Err(io::Error::other("the ring of a packet socket did not advance"));
             }
             sender.send(loopback, &frame)?;
         }

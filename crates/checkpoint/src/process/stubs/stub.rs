@@ -181,7 +181,11 @@ impl Stub {
                 }
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {}
                 Err(error) => {
-                    return Err(Error::process(self.process, "relocating the pages for injected syscalls", error));
+                    return Err(Error::process(
+                        self.process,
+                        "moving the syscall injection pages to a free address",
+                        error,
+                    ));
                 }
             }
         }
