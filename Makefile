@@ -66,7 +66,7 @@ soak-addresses: ## Simulate 200 nodes that allocate addresses under crashes and 
 		$(CARGO) test --release --package cluster-addr --test simulation -- --nocapture no_address_is_given_out_twice
 
 measure-allocation: test-packages ## Measure address allocation, from a leased block and with a new lease in etcd
-	$(CARGO) test --release --package cluster-addr --lib -- --nocapture allocation_takes_no_time
+	$(CARGO) test --release --package cluster-addr --lib -- --nocapture every_address_of_a_block_is_allocated
 	$(CARGO) test --release --package cluster-addr --test conformance -- --ignored --nocapture how_long
 
 bench: build bench-packages ## Measure throughput, latency and connections against the kernel's TCP (needs root)

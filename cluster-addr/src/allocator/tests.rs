@@ -106,7 +106,7 @@ fn deleted_record_is_not_expected_by_the_next_pick() {
 
 /// Exhausts a /16, and prints the time per allocation.
 #[test]
-fn allocation_takes_no_time() {
+fn every_address_of_a_block_is_allocated() {
     let mut allocator = Allocator::default();
     for net in "10.0.0.0/16".parse::<ipnet::Ipv4Net>().expect("a net").subnets(26).expect("blocks") {
         allocator.add_block(IpNet::V4(net), 1, &BTreeMap::new(), Duration::ZERO);

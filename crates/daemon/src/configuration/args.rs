@@ -32,8 +32,8 @@ pub struct Args {
     #[arg(long, value_name = "PATH")]
     pub control: Option<PathBuf>,
     /// Address at which other nodes connect to this node; the port defaults to 7070. Packets for this node's jobs are
-    /// routed via this address. Required without --config [default with --config: the source address of the default
-    /// route]
+    /// routed via this address. Required without --config [default: none; with --config: the source address of the
+    /// default route]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_listen)]
     pub listen: SocketAddr,
     /// With --create: IP prefix from which jobs get their addresses. Can be repeated, for IPv4 and IPv6 [default:
