@@ -122,9 +122,9 @@ quick-lint:
 lint: quick-lint ## Check formatting, links, Clippy and rustdoc, with warnings as errors
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
 
-# The daemon's tests run whole clusters, and are left to `make unit`.
+# The daemon's replica test waits for etcd elections, and is left to `make unit`.
 check: quick-lint test-packages ## Check formatting, links and Clippy, and run the quick tests (needs root)
-	PROPTEST_RNG_SEED=1 $(CARGO) test --workspace --exclude tests --lib -- --skip cluster_tests::
+	PROPTEST_RNG_SEED=1 $(CARGO) test --workspace --exclude tests --lib -- --skip tests::replicas::
 
 # The demo runs first, so that the output ends with the test count.
 test: lint quick test-packages ## Run the lints, the demo, and all unit, property and system tests (needs root)
