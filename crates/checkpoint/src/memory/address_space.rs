@@ -193,6 +193,10 @@ impl AddressSpace {
 
     /// Starts tracking with a userfaultfd that was created in the process.
     pub fn track(&mut self, userfaultfd: OwnedFd) -> io::Result<()> {
+        // The process may have called execve(2) since `follow`. A later call invalidates the userfaultfd, which
+        // `follow` detects, so files opened now never outlive their address space unnoticed.
+        self.pagemap = Pagemap::open(self.process.pid)?;
+        self.memory = Memory::open(self.process.pid)?;
         self.tracker = Some(WriteTracker::new(userfaultfd)?);
         self.has_copied = false;
         Ok(())

@@ -268,7 +268,7 @@ impl Tracker {
             let (true, Some(inject)) = (needs_tracker, inject.as_mut()) else { continue };
             let userfaultfd = unless_exited(*process, "create a userfaultfd in it", inject(*process))?;
             if let (Some(Some(userfaultfd)), Some(space)) = (userfaultfd, self.spaces.get_mut(&process.process)) {
-                space.track(userfaultfd)?;
+                unless_exited(*process, "track its memory", space.track(userfaultfd))?;
             }
         }
         Ok(())

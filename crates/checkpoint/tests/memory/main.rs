@@ -69,6 +69,33 @@ fn randomly_changing_memory_is_copied_exactly() {
     }
 }
 
+#[test]
+fn an_execve_just_before_tracking_starts_is_followed() {
+    let scratch = Scratch::new();
+    let (program, file) = (scratch.compile("churn", &[]), scratch.path().join("file"));
+    fs::write(&file, vec![1; 4 << 20]).unwrap();
+    let (mut mailbox, theirs) = UnixStream::pair().unwrap();
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", "read line; exec \"$0\" 1 \"$1\" 0"]).args([program, file]);
+    let mut child = shell.stdin(Stdio::piped()).stdout(OwnedFd::from(theirs)).spawn().unwrap();
+    let pid = support::pid_of(&child);
+    let process = [TrackedProcess { process: 2, parent: 1, session: 2, terminal: None, pid }];
+    let mut tracker = Tracker::default();
+    let mut exec_and_inject = |_| {
+        // End of file lets the shell continue.
+        child.stdin = None;
+        inject(pid, &mut mailbox).map(Some)
+    };
+    let finished = tracker.round(&process, &mut exec_and_inject, &mut NullSink).and_then(|_| {
+        sys::process::kill(pid, sys::libc::SIGSTOP)?;
+        support::wait_stopped(pid, Instant::now() + Duration::from_secs(20))?;
+        tracker.finish(&process, &mut NullSink)
+    });
+    child.kill().unwrap();
+    child.wait().unwrap();
+    finished.unwrap();
+}
+
 /// A sink that records the PIDs and parents in the last layout.
 #[derive(Default)]
 struct LastLayout(Vec<(u32, u32)>);

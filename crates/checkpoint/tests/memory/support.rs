@@ -307,7 +307,7 @@ pub fn inject(pid: Pid, mailbox: &mut UnixStream) -> io::Result<OwnedFd> {
     Ok(fetched)
 }
 
-fn wait_stopped(pid: Pid, deadline: Instant) -> io::Result<()> {
+pub fn wait_stopped(pid: Pid, deadline: Instant) -> io::Result<()> {
     while Stat::read(pid).ok_or(io::ErrorKind::NotFound)?.state != 'T' {
         assert!(Instant::now() < deadline, "process {pid} doesn't stop");
         std::thread::sleep(Duration::from_micros(100));
