@@ -88,6 +88,8 @@ pub(super) struct AddressSpace {
     sent: SpanSet,
     /// Pages that were zero when last read. Those that are also in `sent` are discarded in the final layout.
     zeros: SpanSet,
+    /// Addresses at which the target can't hold a page: see [`AddressSpace::note_sizes`].
+    beyond_end: SpanSet,
 }
 
 /// Statistics of one pass over a process.
@@ -142,6 +144,7 @@ impl AddressSpace {
             may_share_pages: false,
             sent: SpanSet::new(),
             zeros: SpanSet::new(),
+            beyond_end: SpanSet::new(),
         })
     }
 
@@ -333,6 +336,24 @@ impl AddressSpace {
         Ok(loses)
     }
 
+    /// Records the sizes that a layout gives to the target's copies of shared objects.
+    ///
+    /// A private mapping can't have pages beyond the end of its file, and truncation drops them. The source's file may
+    /// have regrown already, so such pages aren't sent, and no longer count as sent. The final pass finds them missing.
+    pub fn note_sizes(&mut self, objects: &Objects) {
+        let beyond_end = |area: &Area| match area.backing {
+            Backing::Object { id, offset, .. } if area.has_own_pages() => {
+                let within = objects.size(id).next_multiple_of(PAGE).saturating_sub(offset);
+                Some(Span { start: area.start.saturating_add(within), end: area.end })
+            }
+            _ => None,
+        };
+        self.beyond_end = self.layout.areas.iter().filter_map(beyond_end).collect();
+        if !self.beyond_end.is_empty() {
+            self.sent = self.sent.difference(&self.beyond_end);
+        }
+    }
+
     /// Whether the process's writes can be tracked.
     fn is_write_tracked(&self) -> bool {
         let is_tracked = |tracker: &WriteTracker| tracker.protects() || pagemap::has_soft_dirty();
@@ -372,7 +393,8 @@ impl AddressSpace {
                 Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => break,
                 other => other?,
             }
-            let spans = runs.iter().map(|run| Span { start: run.start, end: run.end });
+            let spans: SpanSet = runs.iter().map(|run| Span { start: run.start, end: run.end }).collect();
+            let spans = Vec::from(spans.difference(&self.beyond_end)).into_iter();
             add_own(&mut reading, &self.pagemap, (parent, self.may_share_pages), spans, traits(area))?;
         }
         let (sent, zeros) = reading.finish()?;
@@ -412,7 +434,8 @@ impl AddressSpace {
         drop(stopped);
         let mut reading = reader.start(sink, self.process.process, self.process.pid, &self.memory, false);
         for part in written.chunk_by(|(one, _), (other, _)| one == other) {
-            let spans = part.iter().map(|(_, span)| *span);
+            let spans: SpanSet = part.iter().map(|(_, span)| *span).collect();
+            let spans = Vec::from(spans.difference(&self.beyond_end)).into_iter();
             add_own(
                 &mut reading,
                 &self.pagemap,

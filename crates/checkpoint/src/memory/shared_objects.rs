@@ -113,6 +113,11 @@ impl Objects {
         self.objects.iter().map(Object::identity)
     }
 
+    /// The size of an object as it was last described.
+    pub fn size(&self, id: u32) -> u64 {
+        self.objects.get(id as usize).map_or(0, |object| object.description.size)
+    }
+
     /// The ids of the objects that use huge pages, with their page size.
     pub fn huge(&self) -> Vec<(u32, u64)> {
         self.objects.iter().filter_map(|object| Some((object.description.id, object.huge_page_size?))).collect()

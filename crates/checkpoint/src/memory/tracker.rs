@@ -397,6 +397,7 @@ impl Tracker {
             exit_signals: Vec::new(),
             zombies: Vec::new(),
         };
+        self.spaces.values_mut().for_each(|space| space.note_sizes(&self.objects));
         if self.last_layout.as_ref() != Some(&layout) {
             sink.layout(layout.clone())?;
             self.last_layout = Some(layout.clone());

@@ -1,5 +1,7 @@
 //! Pre-copies the memory of real processes into stubs, and compares the result. Needs root and a C compiler.
 
+mod puppet;
+mod resized_files;
 mod support;
 
 use std::fs;

@@ -1,0 +1,100 @@
+//! A program whose every memory operation the test dictates, and a migration of it.
+
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+
+use checkpoint::memory::{Layout, MemoryChunk, MemorySink, RoundStats, Tracker};
+use sys::libc;
+
+use crate::support::{Scratch, Target};
+use crate::{Source, assert_same, processes};
+
+pub const PAGE: u64 = 4096;
+/// The descriptor of the program's memfd.
+pub const MEMFD: u64 = 100;
+
+const FILL: i64 = -1;
+
+/// Sends requests to `fixtures/puppet.c`.
+pub struct Puppet(UnixStream);
+
+impl Puppet {
+    /// Runs a syscall that must succeed.
+    pub fn call(&self, number: i64, arguments: &[u64]) -> u64 {
+        let mut words = [0; 7];
+        words[0] = number.cast_unsigned();
+        words[1..=arguments.len()].copy_from_slice(arguments);
+        (&self.0).write_all(&words.map(u64::to_ne_bytes).concat()).unwrap();
+        let mut response = [0; 8];
+        (&self.0).read_exact(&mut response).unwrap();
+        let result = i64::from_ne_bytes(response);
+        u64::try_from(result).unwrap_or_else(|_| panic!("syscall {number} with {arguments:x?} returned {result}"))
+    }
+
+    /// Maps the start of the memfd for reading and writing.
+    pub fn map(&self, pages: u64, flags: i32) -> u64 {
+        let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+        self.call(libc::SYS_mmap, &[0, pages * PAGE, protection, flags as u64, MEMFD, 0])
+    }
+
+    /// Sets the size of the memfd.
+    pub fn truncate(&self, pages: u64) {
+        self.call(libc::SYS_ftruncate, &[MEMFD, pages * PAGE]);
+    }
+
+    pub fn fill(&self, address: u64, pages: u64, byte: u8) {
+        self.call(FILL, &[address, byte.into(), pages * PAGE]);
+    }
+}
+
+/// The migration of a puppet's memory.
+pub struct Migration {
+    pub source: Source,
+    pub tracker: Tracker,
+    pub target: Target,
+}
+
+impl Migration {
+    pub fn start(scratch: &Scratch) -> (Puppet, Migration) {
+        let source = Source::start(scratch, "puppet", &[]);
+        let puppet = Puppet(source.mailbox.try_clone().unwrap());
+        (puppet, Migration { source, tracker: Tracker::default(), target: Target::new(scratch) })
+    }
+
+    pub fn round(&mut self) -> RoundStats {
+        self.source.round(&mut self.tracker, &mut self.target)
+    }
+
+    /// Runs a round, and calls `action` between its layout, which must have changed, and its pages.
+    pub fn round_with(&mut self, action: impl FnOnce()) {
+        let mut sink = AfterLayout { target: &mut self.target, action: Some(action) };
+        self.source.round(&mut self.tracker, &mut sink);
+        assert!(sink.action.is_none(), "the round sent no layout");
+    }
+
+    /// Freezes the program, sends the rest, and compares the memory on both sides.
+    pub fn finish(mut self) -> RoundStats {
+        self.source.group.freeze();
+        let (_, stats) = self.tracker.finish(&processes(&self.source.group), &mut self.target).unwrap();
+        self.target.filler.finish(&mut self.target.stubs).unwrap();
+        assert_same(&self.source, &self.target);
+        stats
+    }
+}
+
+struct AfterLayout<'a, F> {
+    target: &'a mut Target,
+    action: Option<F>,
+}
+
+impl<F: FnOnce()> MemorySink for AfterLayout<'_, F> {
+    fn layout(&mut self, layout: Layout) -> io::Result<()> {
+        self.target.layout(layout)?;
+        self.action.take().into_iter().for_each(|action| action());
+        Ok(())
+    }
+
+    fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()> {
+        self.target.pages(chunk)
+    }
+}
