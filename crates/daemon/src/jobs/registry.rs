@@ -296,8 +296,20 @@ impl LocalJob {
             .hint(format!("see {}", self.paths.shim_log().display()))
     }
 
+    /// Waits for the shim's event if a job that is being received already runs. The source learns that first, so
+    /// `migd move` may have returned.
+    async fn await_arrival(&self) {
+        if self.status().phase == Phase::Receiving
+            && let Ok(status) = self.request::<ShimStatus>(&ShimRequest::Status).await
+            && status.state == api::ShimState::Running
+        {
+            self.wait(SHIM_TIMEOUT, |phase| *phase != Phase::Receiving).await;
+        }
+    }
+
     /// The job as listings show it; `None` if it is not, or no longer, a job of this node.
     pub async fn view(&self) -> Option<JobView> {
+        self.await_arrival().await;
         let JobStatus { phase, epoch } = self.status();
         let (state, moving_to, ended) = match phase {
             Phase::Starting => (JobState::Starting, None, None),

@@ -189,6 +189,19 @@ impl Shim {
     async fn handle(self: Arc<Self>, mut connection: Connection) {
         let Ok(Some(request)) = connection.receive::<ShimRequest>().await else { return };
         match request {
+            ShimRequest::Status if self.file.spec.argv[0] == "reports late" => {
+                let status = api::ShimStatus {
+                    id: self.file.spec.id.clone(),
+                    state: api::ShimState::Running,
+                    epoch: self.file.epoch,
+                    shim_pid: 1,
+                    pid: Some(2),
+                    output_bytes: 0,
+                    home: None,
+                    release: Some(env!("CARGO_PKG_VERSION").into()),
+                };
+                let _ = connection.send(&Reply::Ok(status)).await;
+            }
             ShimRequest::Status | ShimRequest::Inspect | ShimRequest::Sockets | ShimRequest::Capture { .. } => {
                 let error = ApiError::new(ErrorKind::Internal, "not supported by the fake shim");
                 let _ = connection.send(&Reply::<()>::Error(error)).await;
@@ -341,6 +354,12 @@ impl Shim {
         }
         std::fs::File::create(self.paths.begun(won)).unwrap();
         self.output.store(offset, Ordering::SeqCst);
+        if spec.argv[0] == "reports late" {
+            stream.write_u64(won).await.unwrap();
+            tokio::time::sleep(STEP * 40).await;
+            self.event.send_replace(ShimEvent::Running { epoch: won });
+            return;
+        }
         self.event.send_replace(ShimEvent::Running { epoch: won });
         if spec.argv[0] == "is not heard" && won == 2 {
             return std::future::pending().await;

@@ -28,6 +28,17 @@ async fn output_and_routes_follow_a_move() {
     assert_eq!(read_output(&mut output, &mut next, u64::MAX).await, Some(Exit::Signal(15)));
 }
 
+#[tokio::test]
+async fn a_job_is_listed_as_running_as_soon_as_its_move_returns() {
+    let cluster = TestCluster::new();
+    let (a, _b) = cluster.pair().await;
+    a.run("web", "reports late", "A").await.unwrap();
+    let end = a.move_job("web", "B").await;
+    assert!(matches!(end, MoveEvent::Done(MoveOutcome::Moved(_))), "{end:?}");
+    let listed = a.job("web").await.unwrap();
+    assert_eq!((listed.node.as_str(), listed.state), ("B", JobState::Running));
+}
+
 /// The fake shims can't encrypt, like those of release 0.1.0, so the daemons encrypt for them.
 #[tokio::test]
 async fn a_job_with_an_old_shim_moves_between_nodes_with_certificates() {

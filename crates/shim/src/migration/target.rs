@@ -365,6 +365,8 @@ impl Restored {
             destroy(sandbox, network);
             anyhow::bail!("the job did not start: {}", error_chain(&error));
         }
+        // Before the source is told: a listing right after `migd move` must show the job as running.
+        shared.set_status(|status| status.state = api::ShimState::Running);
         let steps = steps.finish();
         tracing::info!(?steps, "the job runs here");
         Ok((Box::new(Running { sandbox, network, epoch }), Event::Running { at_ns, steps }))
