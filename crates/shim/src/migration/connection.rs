@@ -15,6 +15,8 @@ use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 
+use super::features::Features;
+
 /// Outgoing frames are buffered up to this size.
 const GATHER_BYTES: usize = 128 << 10;
 /// The receive buffer grows in steps of this size as the payload arrives.
@@ -91,6 +93,9 @@ pub struct Peer {
     sent_bytes: u64,
     /// Whether the end of the connection has been reported.
     ended: bool,
+    /// The features that this side lists in its hello, if any.
+    own_features: Option<Features>,
+    features: Features,
 }
 
 impl Peer {
@@ -119,7 +124,20 @@ impl Peer {
             received: 0,
             sent_bytes: 0,
             ended: false,
+            own_features: None,
+            features: Features::default(),
         })
+    }
+
+    /// Lists this release's features in the hello.
+    pub fn with_features(self) -> Peer {
+        Peer { own_features: Some(Features::SUPPORTED), ..self }
+    }
+
+    /// The features that the other side has listed in its hello; none before that.
+    #[allow(dead_code)]
+    pub fn features(&self) -> Features {
+        self.features
     }
 
     /// A duplicate of the socket, with which another thread can shut the connection down.
@@ -171,7 +189,13 @@ impl Peer {
                 "the job has too many memory mappings to be described",
             ));
         }
-        encode(message, &mut self.outgoing);
+        match (message, self.own_features) {
+            (Message::Hello(hello), Some(features)) => {
+                let payload = features.in_hello(hello).map_err(io::Error::other)?;
+                handoff::encode_payload(message.kind(), &payload, &mut self.outgoing);
+            }
+            _ => encode(message, &mut self.outgoing),
+        }
         self.sent_bytes += (self.outgoing.len() - before) as u64;
         if self.outgoing.len() >= GATHER_BYTES { self.flush() } else { Ok(()) }
     }
@@ -261,6 +285,9 @@ impl Peer {
             Ok(Some(frame)) => {
                 // The timer bounds the time without progress.
                 self.deadline = Instant::now() + self.limits.duration(self.timer);
+                if self.timer == Timer::Hello && matches!(frame.message(), Ok(Message::Hello(_))) {
+                    self.features = Features::from_hello(&frame.bytes[HEADER_LEN..]);
+                }
                 Arrival::Frame(frame)
             }
             Ok(None) => Arrival::Timeout(self.timer),

@@ -2,7 +2,7 @@
 //!
 //! * [`source`] and [`target`] perform the state machines' actions; [`mod@file`] replaces either side with a checkpoint
 //!   file.
-//! * [`connection`] frames the messages, and [`liveness`] detects a dead target.
+//! * [`connection`] frames the messages, [`features`] negotiates extensions, and [`liveness`] detects a dead target.
 //! * On the source, [`files`] coordinates file copying, and [`queued_packets`] forwards packets after the commit.
 //! * On the target, [`sections`] assembles the image, and [`network`] rebuilds the job's network.
 //! * [`stats`] measures the phases.
@@ -10,6 +10,7 @@
 //! All I/O is blocking: ptrace is bound to the thread, which has nothing else to do during a migration.
 
 mod connection;
+mod features;
 pub mod file;
 pub mod files;
 pub mod liveness;

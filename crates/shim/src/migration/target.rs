@@ -133,7 +133,7 @@ fn take(
     back: Option<&LocalHome<'_>>,
 ) -> anyhow::Result<Job> {
     tracing::info!(from = source.name, "receiving the job");
-    let peer = Peer::new(stream.server(), Limits::default())?;
+    let peer = Peer::new(stream.server(), Limits::default())?.with_features();
     // From here on, every failure goes through the state machine, which reports it to the source.
     let (phase, event) = match Log::create(&shared.paths.output(), 0) {
         Ok(log) => {

@@ -116,7 +116,8 @@ impl Driver {
             target: target.name.clone(),
         };
         let mut machine = Source::new(claim);
-        let peer = Peer::new(stream.client(), Limits::default()).and_then(|peer| Ok((peer.connection()?, peer)));
+        let peer = Peer::new(stream.client(), Limits::default())
+            .and_then(|peer| Ok((peer.connection()?, peer.with_features())));
         let (connection, mut peer) = match peer {
             Ok(peer) => peer,
             Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),

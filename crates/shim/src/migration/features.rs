@@ -1,0 +1,54 @@
+//! Optional features of the migration protocol.
+//!
+//! Each shim lists its features in an additional field of its `Hello`, which earlier releases ignore. A shim uses a
+//! feature only if the other side has listed it. The two ends of a checkpoint file list none.
+
+use handoff::message::Hello;
+use serde::{Deserialize, Serialize};
+
+/// The features that a shim supports. Field names are part of the wire format.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Features {
+    /// Memory may be sent in compressed batches and over parallel connections.
+    pub page_batches: bool,
+}
+
+impl Features {
+    /// The features of this release.
+    pub const SUPPORTED: Features = Features { page_batches: true };
+
+    /// Reads the features from the payload of a `Hello`.
+    pub fn from_hello(payload: &[u8]) -> Features {
+        #[derive(Deserialize)]
+        struct Listed {
+            features: Features,
+        }
+        rmp_serde::from_slice::<Listed>(payload).map(|listed| listed.features).unwrap_or_default()
+    }
+
+    /// Encodes the payload of a `Hello` that lists these features.
+    pub fn in_hello(self, hello: &Hello) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+        #[derive(Serialize)]
+        struct Listing<'a> {
+            #[serde(flatten)]
+            hello: &'a Hello,
+            features: Features,
+        }
+        rmp_serde::to_vec_named(&Listing { hello, features: self })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hellos_with_and_without_features_are_interchangeable() {
+        let hello = Hello::new("A");
+        let payload = Features::SUPPORTED.in_hello(&hello).unwrap();
+        assert_eq!(Features::from_hello(&payload), Features::SUPPORTED);
+        assert_eq!(rmp_serde::from_slice::<Hello>(&payload).unwrap(), hello);
+        assert_eq!(Features::from_hello(&rmp_serde::to_vec_named(&hello).unwrap()), Features::default());
+    }
+}
