@@ -246,6 +246,17 @@ pub enum DaemonRequest {
     },
     /// A request about volumes.
     Volumes(super::VolumeRequest),
+    /// Sent by a shim to open an additional connection to the other shim of its migration. Reply: `(Option<LinkKey>,
+    /// Option<Fingerprint>)`, the connection's key and peer, with one file descriptor. The error is
+    /// [`NotFound`](crate::ErrorKind::NotFound) if that node has no shim for the job.
+    OpenChannel {
+        /// The job's full ID.
+        job: String,
+        /// The other shim's node.
+        node: String,
+        /// The connection's purpose.
+        channel: super::Channel,
+    },
 }
 
 /// A job to start.

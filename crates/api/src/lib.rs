@@ -18,6 +18,7 @@
 //! | `job`, `isolation`, `storage` | the description of a job |
 //! | `status`, [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
+//! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
 //! | `addresses`, `membership`, `backup` | cluster administration |
 
 mod addresses;
@@ -35,7 +36,10 @@ pub mod frame;
 mod isolation;
 mod job;
 mod membership;
+mod micros;
 mod migration;
+mod migration_figures;
+mod migration_limits;
 mod move_progress;
 mod reply;
 mod shim;
@@ -66,9 +70,11 @@ pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
 pub use membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
 pub use migration::{
-    Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,
+    Channel, Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,
     MigrationOutcome, Obstacle, Survey, Usage, are_transient,
 };
+pub use migration_figures::{LinkQuality, MigrationSummary, PostCopySummary, Prediction, Rates};
+pub use migration_limits::{MigrationLimits, RequestedLimits};
 pub use move_progress::{MoveEvent, MoveOutcome, MovePhase, MoveSummary};
 pub use reply::{ApiError, ErrorKind, Reply};
 pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimRequest, ShimState, ShimStatus, shim_listener};

@@ -10,10 +10,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::base64_bytes;
 use crate::job::{NodeAddress, SocketPlacement};
-use crate::move_progress::MoveSummary;
+use crate::migration_figures::{LinkQuality, MigrationSummary, Prediction, Rates};
+use crate::migration_limits::{MigrationLimits, RequestedLimits};
 use crate::reply::ApiError;
 
-/// The options of a migration. All but `sockets` become part of the job's record.
+/// The options of a migration. All but `sockets` and `limits` become part of the job's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -26,6 +27,8 @@ pub struct MigrationOptions {
     pub volumes: Vec<String>,
     /// See [`crate::JobStorage::close_sockets`].
     pub close_sockets: Vec<String>,
+    /// The limits that override the defaults of the source node.
+    pub limits: RequestedLimits,
 }
 
 impl MigrationOptions {
@@ -65,6 +68,24 @@ pub struct Obstacle {
 }
 
 impl Obstacle {
+    /// The code of a migration that was cancelled.
+    pub const CANCELLED: &str = "cancelled";
+    /// The code of a migration that exceeded [`MigrationLimits::timeout`].
+    pub const TIME_LIMIT: &str = "time_limit";
+    /// The code of a migration that would exceed [`MigrationLimits::max_downtime`].
+    pub const DOWNTIME_LIMIT: &str = "downtime_limit";
+
+    /// The obstacle of a migration that was cancelled.
+    pub fn cancelled() -> Self {
+        Self::new(Self::CANCELLED, "it was cancelled")
+    }
+
+    /// The obstacle of a migration that did not finish within `timeout`.
+    pub fn time_limit(timeout: std::time::Duration) -> Self {
+        Self::new(Self::TIME_LIMIT, format!("it did not finish within its time limit of {timeout:.0?}"))
+            .remedy("allow more time or bandwidth; `migd move --dry-run` predicts the duration".to_owned())
+    }
+
     /// A permanent obstacle for any target, without a remedy.
     pub fn new(code: &str, message: impl Into<String>) -> Self {
         Self { code: code.to_owned(), message: message.into(), remedy: None, transient: false, target: None }
@@ -123,6 +144,9 @@ pub enum MigrationEvent {
         /// Information for the user, one sentence each.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         notes: Vec<String>,
+        /// The current rates.
+        #[serde(default)]
+        rates: Box<Rates>,
     },
     /// The migration has finished. Last event of the stream.
     Done(MigrationOutcome),
@@ -131,9 +155,27 @@ pub enum MigrationEvent {
 }
 
 impl MigrationEvent {
-    /// Progress without notes.
+    /// Progress without notes or rates.
     pub fn progress(phase: &str, round: Option<u32>, bytes: u64, total_bytes: Option<u64>) -> Self {
-        Self::Progress { phase: phase.to_owned(), round, bytes, total_bytes, notes: Vec::new() }
+        Self::Progress { phase: phase.to_owned(), round, bytes, total_bytes, notes: Vec::new(), rates: Box::default() }
+    }
+
+    /// Sets the rates of a progress event.
+    #[must_use]
+    pub fn with_rates(mut self, current: Rates) -> Self {
+        if let Self::Progress { rates, .. } = &mut self {
+            **rates = current;
+        }
+        self
+    }
+
+    /// Sets the notes of a progress event.
+    #[must_use]
+    pub fn with_notes(mut self, new: Vec<String>) -> Self {
+        if let Self::Progress { notes, .. } = &mut self {
+            *notes = new;
+        }
+        self
     }
 }
 
@@ -143,7 +185,7 @@ impl MigrationEvent {
 #[non_exhaustive]
 pub enum MigrationOutcome {
     /// The job runs on the target.
-    Moved(MoveSummary),
+    Moved(Box<MigrationSummary>),
     /// Refused before the pause; the job was not disturbed.
     Refused {
         /// The obstacles, one sentence each.
@@ -204,6 +246,8 @@ pub struct MigrationCheck {
     pub disk_bytes: u64,
     /// Information for the user, one sentence each.
     pub notes: Vec<String>,
+    /// The expected course of the migration; `None` if it would be refused, or an older release takes part.
+    pub prediction: Option<Prediction>,
 }
 
 /// An absolute path, which need not be UTF-8.
@@ -289,7 +333,18 @@ pub enum Usage {
     Write,
 }
 
-/// Requests to the shim of a job that is about to migrate. An older shim responds by closing the connection.
+/// The purpose of an additional connection between the two shims of a migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Channel {
+    /// Memory that is copied in parallel with the migration's own connection.
+    Bulk,
+    /// Post-copy page requests and their responses.
+    Pages,
+}
+
+/// Requests to a shim about its job's migration. An older shim responds by closing the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -310,6 +365,28 @@ pub enum DepartureRequest {
         plan: FilePlan,
         /// The connection's encryption key, and the fingerprint of the peer node.
         link: (Option<LinkKey>, Option<Fingerprint>),
+        /// The limits. The timeout is the time that is left.
+        #[serde(default)]
+        limits: Box<MigrationLimits>,
+    },
+    /// Samples the running job for about a second, and predicts its migration without files. Reply: [`Prediction`].
+    Predict {
+        /// The connection to the target.
+        link: LinkQuality,
+        /// The limits.
+        limits: MigrationLimits,
+    },
+    /// Asks the shim to abort its outgoing migration, if there is one and it still can. Reply: `()`, at once.
+    CancelDeparture,
+    /// Passes one file descriptor: an additional connection from the other shim of the migration. Reply: `()`. The shim
+    /// uses the connection only after the daemon has sent another `()`.
+    Channel {
+        /// The other shim's node.
+        from: String,
+        /// The connection's purpose.
+        channel: Channel,
+        /// As in [`DepartureRequest::Depart`].
+        link: (Option<LinkKey>, Option<Fingerprint>),
     },
 }
 
@@ -327,6 +404,8 @@ pub struct Survey {
     pub offer: Vec<u8>,
     /// Its memory in bytes.
     pub memory_bytes: u64,
+    /// Whether the shim applies [`MigrationLimits`], and can predict and cancel a migration.
+    pub applies_limits: bool,
 }
 
 /// The daemons' plan for making a job's files available on the target.

@@ -3,12 +3,16 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel as queue};
 
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use tokio::sync::{mpsc, oneshot};
 
-use api::{ApiError, FilePlan, MigrationEvent, NodeAddress, ShimRequest, SocketPlacement, Survey};
+use api::{
+    ApiError, FilePlan, LinkQuality, MigrationEvent, MigrationLimits, NodeAddress, Prediction, ShimRequest,
+    SocketPlacement, Survey,
+};
 use identity::LinkEnd;
 use netplane::{NetError, PacketStream, PeerNode};
 
@@ -27,6 +31,29 @@ pub struct Departure {
     pub stream: LinkEnd,
     /// Receives the progress events and the outcome.
     pub progress: mpsc::UnboundedSender<MigrationEvent>,
+    /// The limits. The timeout is the time that is left.
+    #[allow(dead_code)]
+    pub limits: MigrationLimits,
+    /// Set when the migration is to be aborted.
+    #[allow(dead_code)]
+    pub cancel: CancelFlag,
+}
+
+/// A request to abort a migration, which the control thread sets and the migration polls.
+#[derive(Debug, Clone, Default)]
+pub struct CancelFlag(Arc<AtomicBool>);
+
+impl CancelFlag {
+    /// Requests the abort.
+    pub fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the abort was requested.
+    #[allow(dead_code)]
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// A request for the main thread.
@@ -68,6 +95,15 @@ pub enum Command {
         plan: FilePlan,
         /// Receives the description.
         reply: oneshot::Sender<Result<Survey, ApiError>>,
+    },
+    /// Predict the job's migration.
+    Predict {
+        /// The connection to the target.
+        link: LinkQuality,
+        /// The limits of the migration.
+        limits: MigrationLimits,
+        /// Receives the prediction.
+        reply: oneshot::Sender<Result<Prediction, ApiError>>,
     },
     /// Migrate the job.
     MoveOut(Box<Departure>),

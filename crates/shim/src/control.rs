@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener as StdListener;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::commands::{Command, CommandSender, Departure};
+use super::commands::{CancelFlag, Command, CommandSender, Departure};
 use super::migration::liveness;
 use super::stdio::{Hold, Stdio};
 use super::{Shared, has_left, is_final};
 use api::{
     ApiError, AttachEvent, AttachInput, CaptureEvent, Connection, DepartureRequest, ErrorKind, FilePlan,
-    MigrationEvent, NodeAddress, Output, Receiver, Reply, Sender, ShimEvent, ShimRequest, ShimState, ShimStatus,
-    SocketPlacement,
+    MigrationEvent, MigrationLimits, NodeAddress, Output, Receiver, Reply, Sender, ShimEvent, ShimRequest, ShimState,
+    ShimStatus, SocketPlacement,
 };
 use host::job_log::Reader;
 use identity::{Fingerprint, LinkEnd, LinkKey};
@@ -49,6 +49,8 @@ impl Control {
 struct Server {
     shared: Arc<Shared>,
     commands: CommandSender,
+    /// The flag of the latest outgoing migration.
+    cancel: Arc<Mutex<CancelFlag>>,
     /// Each open connection holds a clone; the channel closes with the last of them.
     _open: mpsc::Sender<()>,
 }
@@ -84,7 +86,7 @@ async fn serve(
 ) -> io::Result<()> {
     let listener = UnixListener::from_std(listener)?;
     let (open, mut all_closed) = mpsc::channel(1);
-    let server = Server { shared, commands, _open: open };
+    let server = Server { shared, commands, cancel: Arc::default(), _open: open };
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
@@ -160,14 +162,28 @@ impl Server {
             ShimRequest::Watch => self.watch(connection).await,
             ShimRequest::MoveOut { target, epoch, sockets } => {
                 let stream = link();
-                self.move_out(connection, (target, epoch, sockets), FilePlan::default(), stream).await
+                self.move_out(
+                    connection,
+                    (target, epoch, sockets),
+                    FilePlan::default(),
+                    MigrationLimits::default(),
+                    stream,
+                )
+                .await
             }
             ShimRequest::MoveOutWithFiles { target, epoch, files } => {
                 let mut plan = FilePlan::default();
                 plan.copied = files.into_iter().map(|path| std::path::PathBuf::from(path).into()).collect();
                 plan.has_last_round = true;
                 let stream = link();
-                self.move_out(connection, (target, epoch, SocketPlacement::Along), plan, stream).await
+                self.move_out(
+                    connection,
+                    (target, epoch, SocketPlacement::Along),
+                    plan,
+                    MigrationLimits::default(),
+                    stream,
+                )
+                .await
             }
             ShimRequest::Line { from, epoch } => {
                 let response = self.relay(PeerNode { node: from, epoch }, link()).await;
@@ -204,11 +220,39 @@ impl Server {
         match request {
             DepartureRequest::Survey(plan) => {
                 let survey = self.request_main(|reply| Command::Survey { plan, reply }).await;
+                let survey = survey.map(|mut survey| {
+                    survey.applies_limits = true;
+                    survey
+                });
                 connection.send(&Reply::from(survey)).await
             }
-            DepartureRequest::Depart { target, epoch, sockets, plan, link: (key, node) } => {
+            DepartureRequest::Depart { target, epoch, sockets, plan, link: (key, node), limits } => {
                 let stream = self.link(&mut connection, key, node);
-                self.move_out(connection, (target, epoch, sockets), plan, stream).await
+                self.move_out(connection, (target, epoch, sockets), plan, *limits, stream).await
+            }
+            DepartureRequest::Predict { link, limits } => {
+                let prediction = self.request_main(|reply| Command::Predict { link, limits, reply }).await;
+                connection.send(&Reply::from(prediction)).await
+            }
+            DepartureRequest::CancelDeparture => {
+                self.cancel.lock().unwrap_or_else(PoisonError::into_inner).set();
+                connection.send(&Reply::Ok(())).await
+            }
+            DepartureRequest::Channel { from, channel, link: (key, node) } => {
+                let socket = connection.take_descriptor().ok_or(io::ErrorKind::InvalidInput)?;
+                if !self.shared.channels.admits(&from) {
+                    let message = format!("job {} is not migrating to or from node {from}", self.shared.file.spec.name);
+                    return connection.send(&Reply::<()>::Error(ApiError::new(ErrorKind::Conflict, message))).await;
+                }
+                connection.send(&Reply::Ok(())).await?;
+                // The daemon still has to respond on the socket.
+                connection.receive::<()>().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+                rustix::io::ioctl_fionbio(&socket, false)?;
+                if let Some(node) = node {
+                    self.shared.peers.note(node, socket.as_fd());
+                }
+                self.shared.channels.add(channel, LinkEnd::new(socket, key));
+                Ok(())
             }
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
@@ -228,10 +272,14 @@ impl Server {
         connection: Connection,
         (target, epoch, sockets): (NodeAddress, u64, SocketPlacement),
         plan: FilePlan,
+        limits: MigrationLimits,
         stream: Option<LinkEnd>,
     ) -> io::Result<()> {
         let (progress, events) = mpsc::unbounded_channel();
         if let Some(stream) = stream {
+            let cancel = CancelFlag::default();
+            *self.cancel.lock().unwrap_or_else(PoisonError::into_inner) = cancel.clone();
+            self.shared.channels.expect(&target.name);
             self.commands.send(Command::MoveOut(Box::new(Departure {
                 target,
                 epoch,
@@ -239,6 +287,8 @@ impl Server {
                 plan,
                 stream,
                 progress,
+                limits,
+                cancel,
             })));
             tokio::spawn(liveness::watch(Arc::clone(&self.shared)));
         } else {
@@ -312,6 +362,7 @@ impl Server {
         }
         let stream = stream
             .ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the migration request has no connection attached"))?;
+        self.shared.channels.expect(&source.name);
         self.commands.send(Command::Receive { source, stream, relay });
         Ok(())
     }

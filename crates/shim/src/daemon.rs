@@ -1,18 +1,25 @@
-//! Blocking requests from the main thread to the node's daemon, with timeouts.
+//! Blocking requests to the node's daemon, with timeouts.
 
-use std::io::{self, Read, Write};
+use std::io::{self, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
 use handoff::Ownership;
 use handoff::message::Claim;
+use identity::{Fingerprint, LinkEnd, LinkKey};
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use serde::de::DeserializeOwned;
 
-use api::{DaemonRequest, DaemonStatus, JobOwner, Reply, StoreHealth, TransferReply, frame};
+use crate::Shared;
+use api::{Channel, DaemonRequest, DaemonStatus, JobOwner, Reply, StoreHealth, TransferReply, frame};
 
 /// How long the daemon may take to respond. It may have to wait for a cluster store that is restarting.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the daemon may take to connect to another node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends a request to the daemon that serves `control`.
 ///
@@ -44,6 +51,11 @@ fn exchange<R: DeserializeOwned>(mut stream: UnixStream, request: &DaemonRequest
     stream.write_all(&frame::encode(request)?)?;
     let mut header = [0; 4];
     stream.read_exact(&mut header)?;
+    read_reply(&stream, header)
+}
+
+/// Reads the rest of the reply that begins with `header`.
+fn read_reply<R: DeserializeOwned>(stream: &UnixStream, header: [u8; 4]) -> io::Result<R> {
     let length = frame::body_length(header)?;
     let mut body = Vec::new();
     stream.take(length as u64).read_to_end(&mut body)?;
@@ -51,6 +63,44 @@ fn exchange<R: DeserializeOwned>(mut stream: UnixStream, request: &DaemonRequest
         Reply::Ok(response) => Ok(response),
         Reply::Error(error) => Err(io::Error::other(error)),
     }
+}
+
+/// Opens an additional connection to this job's shim on `node`, the other node of its migration. The socket is
+/// blocking. Continue with [`LinkEnd::client`].
+///
+/// # Errors
+/// A daemon's refusal is an [`api::ApiError`] inside the error. Its kind is `NotFound` if that node has no shim for the
+/// job, `Conflict` if that shim doesn't expect this node, and `Invalid` if that node runs an older release. A retry may
+/// succeed after any other error.
+#[allow(dead_code)]
+pub fn connect(shared: &Shared, node: &str, channel: Channel) -> io::Result<LinkEnd> {
+    let request = DaemonRequest::OpenChannel { job: shared.file.spec.id.clone(), node: node.to_owned(), channel };
+    let mut stream = UnixStream::connect(&shared.file.control)?;
+    stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+    stream.write_all(&frame::encode(&request)?)?;
+    let (header, socket) = read_header_and_descriptor(&stream)?;
+    let (key, peer): (Option<LinkKey>, Option<Fingerprint>) = read_reply(&stream, header)?;
+    let socket = socket.ok_or_else(|| io::Error::other("the daemon passed no connection"))?;
+    rustix::io::ioctl_fionbio(&socket, false)?;
+    if let Some(peer) = peer {
+        shared.peers.note(peer, socket.as_fd());
+    }
+    Ok(LinkEnd::new(socket, key))
+}
+
+fn read_header_and_descriptor(mut stream: &UnixStream) -> io::Result<([u8; 4], Option<OwnedFd>)> {
+    let mut header = [0; 4];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = rustix::io::retry_on_intr(|| {
+        rustix::net::recvmsg(stream, &mut [IoSliceMut::new(&mut header)], &mut control, RecvFlags::CMSG_CLOEXEC)
+    })?;
+    let descriptor = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+        _ => None,
+    });
+    stream.read_exact(&mut header[received.bytes..])?;
+    Ok((header, descriptor))
 }
 
 /// Makes `to` the owner of the job in `claim`, with a compare-and-swap in the cluster store. If the response is lost,

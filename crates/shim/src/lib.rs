@@ -21,6 +21,7 @@
 pub use host::job_log as output;
 pub use node_net::links;
 
+mod channels;
 mod commands;
 #[doc(hidden)]
 mod compat;
@@ -54,6 +55,7 @@ use node_net::node_settings::Firewall;
 
 pub use migration::file as job_file;
 
+use channels::Channels;
 use commands::Commands;
 use home::Left;
 use job::Leftovers;
@@ -98,6 +100,8 @@ struct Shared {
     group: OnceLock<JobCgroup>,
     /// The connections to other nodes' shims.
     peers: Peers,
+    /// The additional connections from the other shim of a migration.
+    channels: Channels,
 }
 
 #[derive(Debug, Clone)]
@@ -117,7 +121,20 @@ impl Shared {
         let (stdio, _) = watch::channel(None);
         let status = Mutex::new(status);
         let (home, transfer, group, peers) = (Mutex::default(), Mutex::default(), OnceLock::new(), Peers::default());
-        Shared { file, paths, firewall, packet_max, event, stdio, status, home, transfer, group, peers }
+        Shared {
+            file,
+            paths,
+            firewall,
+            packet_max,
+            event,
+            stdio,
+            status,
+            home,
+            transfer,
+            group,
+            peers,
+            channels: Channels::default(),
+        }
     }
 
     /// Creates the job's cgroups and moves the shim into them. A failure is fatal only if the job has resource limits.

@@ -60,6 +60,10 @@ impl Job {
                         // The client may have disconnected.
                         let _ = reply.send(survey.map_err(|error| api::ApiError::internal(format!("{error:#}"))));
                     }
+                    Command::Predict { link, limits, reply } => {
+                        // The client may have disconnected.
+                        let _ = reply.send(queries::predict(&self, link, limits));
+                    }
                     Command::MoveOut(departure) => {
                         match migration::move_out(self, *departure)? {
                             Outcome::Stayed(job) => self = *job,

@@ -48,7 +48,7 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
             }
         };
         match event {
-            Some(MigrationEvent::Progress { phase, round, bytes, total_bytes, notes }) => {
+            Some(MigrationEvent::Progress { phase, round, bytes, total_bytes, notes, .. }) => {
                 progress.clear();
                 show_notes(&notes);
                 progress.show(&phase, round, bytes, total_bytes);

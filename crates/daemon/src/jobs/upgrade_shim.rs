@@ -64,7 +64,7 @@ async fn renew(
         };
         let _ = events.send(match back {
             MigrationEvent::Done(MigrationOutcome::Moved(second)) => {
-                MigrationEvent::Done(MigrationOutcome::Moved(sum(first, second)))
+                MigrationEvent::Done(MigrationOutcome::Moved(Box::new(sum(first.basic, second.basic).into())))
             }
             end => MigrationEvent::Failed(stranded(&job, &other, &node.name, &end)),
         });

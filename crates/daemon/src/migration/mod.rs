@@ -7,6 +7,7 @@
 //! | [`preflight`], [`obstacles`] | the checks before a migration, and their results |
 //! | [`source`], [`target`] | the two daemons' sides of a migration |
 //! | [`shim_link`] | hands a connection between nodes to a shim |
+//! | [`channels`] | opens additional connections between the shims |
 //! | [`relay`] | connects a job to the sockets on its home node |
 //! | [`ownership`] | commits or fences a change of owner in the store |
 //! | [`rollback`] | returns a job that the target could not start |
@@ -15,6 +16,7 @@
 //! | [`drain`], [`placement`] | migrates all jobs off a node, and chooses their targets |
 //! | [`legacy_files`], [`legacy_obstacles`] | compatibility with shims and daemons of earlier releases |
 
+pub mod channels;
 pub mod checkpoint_link;
 pub mod checkpoints;
 pub mod drain;

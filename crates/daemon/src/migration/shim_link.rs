@@ -42,6 +42,11 @@ impl Link {
         Ok(Link { socket, key: stream.link_key()?, node, is_client: matches!(stream, PeerStream::Client(_)) })
     }
 
+    /// The key of the node at the other end, if it has a certificate.
+    pub fn peer(&self) -> Option<Fingerprint> {
+        self.node
+    }
+
     /// The socket and its key, for a client of this daemon that uses the connection as a shim would.
     pub fn into_parts(self) -> (std::net::TcpStream, Option<LinkKey>) {
         (self.socket, self.key)

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, MigrationEvent, MigrationOptions, MigrationOutcome,
-    MovePhase, MoveSummary, NodeAddress, Obstacle, Reply, ShimRequest, SocketPlacement, Usage,
+    ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, MigrationEvent, MigrationLimits, MigrationOptions,
+    MigrationOutcome, MovePhase, MoveSummary, NodeAddress, Obstacle, Reply, ShimRequest, SocketPlacement, Usage,
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
@@ -127,8 +127,12 @@ pub async fn depart(
     let (node, local) = (Arc::clone(node), Arc::clone(local));
     tokio::spawn(async move {
         tracing::info!(job = local.label(), to = to.address().name, "migration started");
+        let limits = match &to {
+            Destination::Node(_, options) => options.limits.resolve(&api::RequestedLimits::default()),
+            Destination::File { .. } => MigrationLimits::default(),
+        };
         let migration =
-            Migration { node: &node, job: &local, target: to.address(), epoch: status.epoch, events: &events };
+            Migration { node: &node, job: &local, target: to.address(), epoch: status.epoch, limits, events: &events };
         let outcome = match to {
             Destination::Node(_, options) => migration.to_node(&options).await,
             Destination::File { at, ticket } => migration.to_file(&at, ticket).await,
@@ -156,6 +160,7 @@ struct Migration<'a> {
     job: &'a LocalJob,
     target: NodeAddress,
     epoch: u64,
+    limits: MigrationLimits,
     events: &'a mpsc::UnboundedSender<MigrationEvent>,
 }
 
@@ -169,8 +174,7 @@ impl Migration<'_> {
         }
         attach::record(self.node, self.job, &storage).await?;
         if !report.notes.is_empty() {
-            let (phase, notes) = ("check".to_owned(), report.notes);
-            self.report(MigrationEvent::Progress { phase, round: None, bytes: 0, total_bytes: None, notes });
+            self.report(MigrationEvent::progress("check", None, 0, None).with_notes(report.notes));
         }
         let relay_to = relay::relay_to(self.node, &record, options.sockets).await?;
         let offer =
@@ -282,8 +286,15 @@ impl Migration<'_> {
         let (target, epoch, socket) = (self.target.clone(), self.epoch, self.job.paths.socket());
         let connection = match shim {
             Shim::Current => {
-                shim_link::depart(&socket, link, |link| DepartureRequest::Depart { target, epoch, sockets, plan, link })
-                    .await
+                shim_link::depart(&socket, link, |link| DepartureRequest::Depart {
+                    target,
+                    epoch,
+                    sockets,
+                    plan,
+                    link,
+                    limits: Box::new(self.limits),
+                })
+                .await
             }
             Shim::Earlier => {
                 let request = match plan.has_last_round && sockets == SocketPlacement::Along {

@@ -23,7 +23,7 @@ use crate::store::restore_record::RestoreRecord;
 pub const PROTOCOL: u32 = 1;
 /// Incremented when requests are added. A node sends another only requests that the other's revision has; release 0.1.0
 /// has revision 0.
-pub const REVISION: u32 = STORAGE;
+pub const REVISION: u32 = LIMITS;
 /// The revision with [`PeerRequest::Ask`].
 pub const ASK: u32 = 1;
 /// The revision with [`PeerRequest::Doctor`] and [`PeerRequest::Compare`].
@@ -38,6 +38,8 @@ pub const RESTART: u32 = 6;
 pub const CHECKPOINT: u32 = 7;
 /// The revision with volumes, typed obstacles and dry runs: [`PeerRequest::Migrate`] and the requests after it.
 pub const STORAGE: u32 = 8;
+/// The revision with [`MigrationOptions::limits`], and with [`PeerRequest::Channel`] and the requests after it.
+pub const LIMITS: u32 = 9;
 /// Maximum size of a hello, in bytes. It is small, because the sender may be unauthenticated.
 pub const HELLO_MAX: usize = 256 << 10;
 /// Maximum size of a request, in bytes. The largest ones carry a job's arguments and environment, which the kernel
@@ -345,6 +347,15 @@ pub enum PeerRequest {
         snapshot: StorageSnapshot,
         /// See `StorageRequest::allow_stale_ms`.
         allow_stale_ms: Option<u64>,
+    },
+    /// `()`. After that the job's shims on both nodes use the connection.
+    Channel {
+        /// Full job ID.
+        id: String,
+        /// The requesting node.
+        from: String,
+        /// The connection's purpose.
+        channel: api::Channel,
     },
 }
 
@@ -674,6 +685,7 @@ mod tests {
                     | PeerRequest::Copies { .. }
                     | PeerRequest::CheckpointStorage { .. }
                     | PeerRequest::PrepareRestore { .. }
+                    | PeerRequest::Channel { .. }
                     | PeerRequest::Certify(_) => {
                         panic!("release 0.1.0 doesn't send this request")
                     }

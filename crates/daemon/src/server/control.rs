@@ -27,7 +27,7 @@ use crate::jobs::registry::Registry;
 use crate::jobs::{capture, launch, query, signals, supervise, upgrade_shim};
 use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
-use crate::migration::{checkpoints, drain, ownership, preflight, resolve, source};
+use crate::migration::{channels, checkpoints, drain, ownership, preflight, resolve, source};
 use crate::network::addresses;
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
@@ -168,6 +168,9 @@ async fn handle(
                 preflight::dry_run(node, &found, &to, &options).await
             };
             reply(&mut connection, checked.await).await
+        }
+        DaemonRequest::OpenChannel { job, node: to, channel } => {
+            channels::open(node, connection, &job, &to, channel).await
         }
         DaemonRequest::MoreFiles { job } => reply(&mut connection, send::catch_up(&node.migrations, &job).await).await,
         DaemonRequest::LastFiles { job } => {

@@ -22,7 +22,7 @@ use crate::jobs::registry::Registry;
 use crate::jobs::{attach, capture, launch, locate, query, reassigned_addresses, signals, supervise, upgrade_shim};
 use crate::membership::{foreign_jobs, heartbeat, key_sync};
 use crate::migration::source::{self, Destination};
-use crate::migration::{checkpoint_link, checkpoints, preflight, relay, resolve, rollback, target};
+use crate::migration::{channels, checkpoint_link, checkpoints, preflight, relay, resolve, rollback, target};
 use crate::node::Node;
 use crate::peer::client::{describe_error, other_cluster, set_options};
 use crate::peer::protocol::{
@@ -238,6 +238,9 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             PeerRequest::Storage(arriving) => return receive::take(node, stream, arriving).await,
             PeerRequest::File { ticket } => return checkpoint_link::take(&node.migrations, stream, ticket).await,
             PeerRequest::MoveOffer(offer) => return target::take(node, stream, *offer).await,
+            PeerRequest::Channel { id, from, channel } => {
+                return channels::accept(&node.jobs, stream, &id, from, channel).await;
+            }
             other => handle(node, &mut stream, other).await?,
         }
     }
@@ -255,6 +258,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         | PeerRequest::SendVolume { to: from, .. }
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
+        PeerRequest::Channel { from, .. } => from,
         _ => return Ok(()),
     };
     if named == certified {
@@ -399,6 +403,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         | PeerRequest::Migrate { .. }
         | PeerRequest::Storage(_)
         | PeerRequest::File { .. }
+        | PeerRequest::Channel { .. }
         | PeerRequest::MoveOffer(_) => unreachable!("these end the connection and are dispatched before"),
     }
 }

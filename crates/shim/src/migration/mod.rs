@@ -71,6 +71,7 @@ pub fn receive(shared: &std::sync::Arc<Shared>, queue: &mut Commands) -> anyhow:
                 | Command::RelinquishAddresses
                 | Command::Signal { .. }
                 | Command::Survey { .. }
+                | Command::Predict { .. }
                 | Command::MoveOut(_) => {}
             }
         }

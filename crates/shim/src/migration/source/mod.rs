@@ -96,7 +96,7 @@ enum Done {
 
 impl Driver {
     fn new(job: Job, departure: Departure) -> Result<Driver, (Box<Job>, MigrationEvent)> {
-        let Departure { target, epoch, sockets, plan, stream, progress } = departure;
+        let Departure { target, epoch, sockets, plan, stream, progress, .. } = departure;
         let name = job.shared.file.spec.name.clone();
         let fail = |job: Job, kind, message: String| {
             job.shared.set_transfer(None);
@@ -469,7 +469,7 @@ impl Driver {
         let summary = self.stats.summary(&shared.file.node.name, &target.name, epoch, over, sent);
         tracing::info!(?summary, "the job has moved");
         // The client may have disconnected.
-        let _ = self.progress.send(MigrationEvent::Done(MigrationOutcome::Moved(summary)));
+        let _ = self.progress.send(MigrationEvent::Done(MigrationOutcome::Moved(Box::new(summary.into()))));
         shared.set_home(None);
         stdio.finish();
         if matches!(left, Left::Gone(_)) {
