@@ -4,6 +4,7 @@
 #[doc(hidden)]
 mod compat;
 pub mod echo;
+pub mod memory;
 pub mod peer;
 pub mod smoltcp;
 

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::disks::{Disks, Storage, namespace};
 use super::layout::{Kind, Member};
+use super::shaping::{self, Shaping};
 use super::{Lab, Spec, down, send_request, syslog};
 use api::{DaemonRequest, DaemonStatus};
 use host::lab_paths::LabNames;
@@ -69,6 +70,8 @@ enum LabCommand {
         /// Make this host file or directory visible on all nodes, as shared storage (repeatable)
         #[arg(long, value_name = "PATH")]
         share: Vec<PathBuf>,
+        #[command(flatten)]
+        shaping: Shaping,
     },
     /// Run a command inside a node or client, with its network and files
     Exec {
@@ -87,6 +90,9 @@ enum LabCommand {
     /// Serve a node's /dev/log and journald's sockets
     #[command(hide = true)]
     Syslog,
+    /// Delay the packets between nodes
+    #[command(hide = true)]
+    Delay { rtt_ms: u32 },
     /// Show the lab's members and the state of its daemons
     Status {
         /// Print as JSON
@@ -123,27 +129,30 @@ impl StoreBackend {
 /// Any failure, to be shown to the user.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
-        LabCommand::Up { nodes, clients, prefix, store, unencrypted, subnets, disks, share } => {
+        LabCommand::Up { nodes, clients, prefix, store, unencrypted, subnets, disks, share, shaping } => {
             let etcd = store.members();
             up(
                 &Spec { nodes, clients, prefix, etcd, plain: unencrypted, subnets, ..Spec::new(args.lab)? },
                 Storage { shared: share, ..Storage::new(disks) },
+                shaping,
             )
         }
         LabCommand::Exec { place, command } => exec(&args.lab, &place, &command),
         LabCommand::Reboot { node } => reboot(&args.lab, &node),
         LabCommand::Syslog => syslog::serve().map(|()| ExitCode::SUCCESS),
+        LabCommand::Delay { rtt_ms } => match shaping::delay(rtt_ms)? {},
         LabCommand::Status { json } => status(&args.lab, json),
         LabCommand::Down => take_down(&args.lab),
     }
 }
 
-fn up(spec: &Spec, mut storage: Storage) -> anyhow::Result<ExitCode> {
+fn up(spec: &Spec, mut storage: Storage, shaping: Shaping) -> anyhow::Result<ExitCode> {
     // `migd run` starts a job in the caller's working directory, and a developer's programs are in a checkout.
     let directory = std::env::current_dir().ok();
     storage.shared.extend(directory.iter().chain([&spec.binary]).filter_map(|path| checkout_around(path)));
     storage.directories.extend(directory.filter(|path| namespace::is_private(path)));
     let lab = Lab::up_with(spec, &storage)?;
+    lab.shape(shaping)?;
     print(&describe(&lab), false)?;
     lab.keep();
     Ok(ExitCode::SUCCESS)

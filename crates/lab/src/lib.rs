@@ -26,6 +26,7 @@ mod network;
 mod nodes;
 mod processes;
 mod reboot;
+mod shaping;
 mod syslog;
 
 use std::collections::BTreeMap;

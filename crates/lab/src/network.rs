@@ -64,7 +64,7 @@ pub(super) fn is_connected(member: &Member) -> bool {
     uplink_of(member).is_ok_and(|uplink| uplink.up)
 }
 
-fn uplink_of(member: &Member) -> io::Result<Link> {
+pub(super) fn uplink_of(member: &Member) -> io::Result<Link> {
     NetNamespace::open_named(&member.namespace)?.run(|| Netlink::open()?.link(UPLINK))
 }
 

@@ -40,6 +40,7 @@ impl Lab {
             disks.mount(&self.names, node)?;
         }
         network::recreate(&self.layout, &member, ethernet)?;
+        self.apply_shaping()?;
         self.start_daemon_of(index)?;
         nodes::wait_until_known(self, node)
     }

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | `compare`, `downtime`, `flood`, `loss`, `results`, `rr`, `throughput`, `timeline` | one subcommand each |
 //! | `testbed`, `stack`, `programs`, `resident`, `criu` | the lab and the servers in it |
-//! | `latency`, `stream`, `tools`, `cpu`, `pauses`, `machine` | clients and measurement |
+//! | `latency`, `stream`, `tools`, `cpu`, `pauses`, `procfs`, `machine` | clients and measurement |
 //! | `statistics`, `output`, `report`, `chart` | results |
 
 mod chart;
@@ -19,6 +19,7 @@ mod loss;
 mod machine;
 mod output;
 mod pauses;
+mod procfs;
 mod programs;
 mod report;
 mod resident;
@@ -82,8 +83,8 @@ enum BenchCommand {
     Flood(flood::Args),
     /// Compare all stacks: kernel TCP, migd before and after a migration, home-routed sockets, smoltcp and CRIU
     Compare(compare::Args),
-    /// Measure the client stall of migd and CRIU by memory size, dirty rate and number of connections
-    Downtime(downtime::Args),
+    /// Measure the client stall of migd and CRIU for synthetic and real servers, on fast and slow links
+    Downtime(Box<downtime::Args>),
     /// Record request latency and throughput over the course of a migration
     Timeline(timeline::Args),
     /// Run compare, downtime and timeline, and write a report with charts

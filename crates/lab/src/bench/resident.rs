@@ -1,17 +1,27 @@
 //! The server for downtime measurements: it allocates a given amount of memory, dirties it at a given rate, and echoes
 //! on any number of connections. Nothing in it is specific to migd.
+//!
+//! Two requests of a single byte are not echoed; the response to each is a 64-bit big-endian number.
 
 use std::io;
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use lab_servers::memory::{Memory, PAGE, Pattern};
 use sys::memory::zero_copy::Pages;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-const PAGE: usize = 4096;
+/// Requests the number of pages written so far.
+pub(super) const WORK_DONE: u8 = b'W';
+/// Requests the number of errors in the memory's content.
+pub(super) const VERIFY: u8 = b'V';
+/// Maximum number of pages written while requests wait for the memory.
+const BATCH_PAGES: usize = 64;
 /// Interval between two batches of writes.
 const STEP: Duration = Duration::from_millis(5);
 /// Stack size of each additional thread, in bytes.
@@ -47,12 +57,23 @@ pub(super) struct Size {
     /// Number of additional server processes, each on its own port
     #[arg(long, default_value_t = 0)]
     pub processes: u32,
+    /// Write to random pages instead of one after another
+    #[arg(long)]
+    pub random: bool,
+    /// Rewrite whole pages as fast as possible, regardless of the dirty rate
+    #[arg(long)]
+    pub full_speed: bool,
 }
 
 impl Size {
+    /// Whether the server writes to its memory.
+    pub fn writes(self) -> bool {
+        self.resident_mb > 0 && (self.full_speed || self.dirty_mb_s > 0)
+    }
+
     /// The corresponding command-line arguments.
     pub fn arguments(self) -> Vec<String> {
-        let Size { resident_mb, dirty_mb_s, threads, mappings, processes } = self;
+        let Size { resident_mb, dirty_mb_s, threads, mappings, processes, random, full_speed } = self;
         let all = [
             ("--resident-mb", resident_mb),
             ("--dirty-mb-s", dirty_mb_s),
@@ -60,20 +81,43 @@ impl Size {
             ("--mappings", mappings),
             ("--processes", processes),
         ];
-        all.into_iter().flat_map(|(name, value)| [name.to_owned(), value.to_string()]).collect()
+        let flags = [random.then_some("--random"), full_speed.then_some("--full-speed")];
+        let values = all.into_iter().flat_map(|(name, value)| [name.to_owned(), value.to_string()]);
+        values.chain(flags.into_iter().flatten().map(str::to_owned)).collect()
+    }
+}
+
+/// The memory, shared by its writer and the requests.
+struct Shared {
+    memory: Mutex<Memory>,
+    /// Makes the writer leave the mutex to a request.
+    wanted: AtomicBool,
+}
+
+impl Shared {
+    fn write(&self, pages: usize) {
+        while self.wanted.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_micros(100));
+        }
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner).write(pages);
+    }
+
+    fn query(&self, query: impl FnOnce(&mut Memory) -> u64) -> [u8; 8] {
+        self.wanted.store(true, Ordering::Relaxed);
+        let value = query(&mut self.memory.lock().unwrap_or_else(PoisonError::into_inner));
+        self.wanted.store(false, Ordering::Relaxed);
+        value.to_be_bytes()
     }
 }
 
 /// Serves until it is killed.
 pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let size = args.size;
-    let memory = vec![0_u8; (size.resident_mb as usize) << 20];
-    let memory = filled(memory);
-    if size.dirty_mb_s > 0 && !memory.is_empty() {
-        std::thread::spawn(move || dirty(memory, size.dirty_mb_s as usize));
-    } else {
-        // Keep the memory until the process exits.
-        std::mem::forget(memory);
+    let memory = Memory::new(((size.resident_mb as usize) << 20) / PAGE, Pattern::new(size.random, size.full_speed));
+    let shared = Arc::new(Shared { memory: Mutex::new(memory), wanted: AtomicBool::new(false) });
+    if size.writes() {
+        let shared = Arc::clone(&shared);
+        std::thread::spawn(move || if size.full_speed { rewrite(&shared) } else { dirty(&shared, size.dirty_mb_s) });
     }
     std::mem::forget(mapped(size.mappings as usize).context("can't create the mappings")?);
     for _ in 0..size.threads {
@@ -90,7 +134,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
         drop(command.spawn().context("can't start the processes")?);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(serve(args.port)).with_context(|| format!("can't serve on {}", args.port))?;
+    runtime.block_on(serve(args.port, shared)).with_context(|| format!("can't serve on {}", args.port))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -107,56 +151,46 @@ fn mapped(count: usize) -> io::Result<Option<Pages>> {
     Ok(Some(pages))
 }
 
-/// Fills memory with pseudorandom data, so that no page is zero or equal to another.
-fn filled(mut memory: Vec<u8>) -> Vec<u8> {
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    for word in memory.chunks_exact_mut(8) {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        word.copy_from_slice(&state.to_le_bytes());
+fn rewrite(shared: &Shared) -> ! {
+    loop {
+        shared.write(BATCH_PAGES);
     }
-    memory
 }
 
-/// Dirties the pages round-robin at `mb_s`. The size of a batch is capped, so time lost in a pause is not made up.
-fn dirty(mut memory: Vec<u8>, mb_s: usize) {
-    let pages = memory.len() / PAGE;
-    let pages_s = (mb_s << 20) / PAGE;
-    let mut page = 0;
-    let mut count = 0_u64;
+/// Dirties pages at `mb_s`. The size of a portion is capped, so time lost in a pause is not made up.
+fn dirty(shared: &Shared, mb_s: u32) -> ! {
+    let pages_s = ((mb_s as usize) << 20) / PAGE;
     let mut last = Instant::now();
     loop {
-        std::thread::sleep(STEP);
+        std::thread::sleep(STEP.saturating_sub(last.elapsed()));
         let passed = last.elapsed().min(2 * STEP);
         last = Instant::now();
         let portion = pages_s * usize::try_from(passed.as_micros()).unwrap_or(0) / 1_000_000;
-        for _ in 0..portion {
-            count = count.wrapping_add(0x9e37_79b9);
-            memory[page * PAGE..][..8].copy_from_slice(&count.to_le_bytes());
-            page = (page + 1) % pages;
-        }
+        (0..portion).step_by(BATCH_PAGES).for_each(|done| shared.write(BATCH_PAGES.min(portion - done)));
     }
 }
 
-async fn serve(port: u16) -> io::Result<()> {
+async fn serve(port: u16, shared: Arc<Shared>) -> io::Result<()> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
     socket.bind((Ipv4Addr::UNSPECIFIED, port).into())?;
     let listener: TcpListener = socket.listen(BACKLOG)?;
     loop {
         let (stream, _) = listener.accept().await?;
+        let shared = Arc::clone(&shared);
         // Every connection ends when its client disconnects.
-        tokio::spawn(async move { drop(echo(stream).await) });
+        tokio::spawn(async move { drop(echo(stream, &shared).await) });
     }
 }
 
-async fn echo(mut stream: TcpStream) -> io::Result<()> {
+async fn echo(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut bytes = [0; 256];
     loop {
         match stream.read(&mut bytes).await? {
             0 => return Ok(()),
+            1 if bytes[0] == WORK_DONE => stream.write_all(&shared.query(|memory| memory.writes())).await?,
+            1 if bytes[0] == VERIFY => stream.write_all(&shared.query(Memory::errors)).await?,
             count => stream.write_all(&bytes[..count]).await?,
         }
     }

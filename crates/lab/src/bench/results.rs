@@ -1,7 +1,6 @@
 //! `migd bench results`: runs `timeline`, `compare` and `downtime` in one lab, and writes the results as Markdown, HTML
 //! and JSON. `docs/benchmarks/update` copies them into the manual.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -59,14 +58,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let compare = compare::run(&testbed, rounds, time.mul_f64(COMPARE_SHARE), args.quick)?;
     let points = downtime::points(args.quick);
     let least = if args.quick { 1 } else { MIN_MIGRATIONS };
-    let downtime = downtime::run(
-        &testbed,
-        &BTreeMap::new(),
-        &Engine::ALL,
-        points,
-        least..=rounds,
-        time.saturating_sub(began.elapsed()),
-    )?;
+    let downtime = downtime::run(&testbed, points, least..=rounds, time.saturating_sub(began.elapsed()))?;
     drop(testbed);
     host::stdout::print(&format!("{}\n{}\n{}\n", compare.text(), downtime.text(), timeline.text()))?;
     write(&args.out, &compare, &downtime, &timeline)?;

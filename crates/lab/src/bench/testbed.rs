@@ -2,21 +2,24 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use sys::namespaces::netns::NetNamespace;
 use tempfile::TempDir;
 
 use super::criu::{Criu, CriuMigration, CriuServer, Endpoints};
+use super::procfs;
 use super::programs::Program;
 use super::stack::Stack;
 use super::stream::connect_within;
 use crate::demo::Interrupt;
-use crate::{Lab, Moved, Spec, remove_abandoned, unique_name};
-use api::{MovePhase, SocketPlacement};
+use crate::shaping::Shaping;
+use crate::{Disks, Lab, Spec, Storage, remove_abandoned, unique_name};
+use api::{MoveOutcome, MovePhase};
 
 /// Prefix of the names of benchmark labs; the PID follows.
 const NAME: &str = "bench";
@@ -26,12 +29,39 @@ pub(super) const SOURCE: &str = "A";
 pub(super) const TARGET: &str = "B";
 /// Startup timeout of a server. Filling gigabytes of memory takes several seconds.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The nodes between which jobs migrate if node A only has the cluster store.
+const BESIDE_THE_STORE: [&str; 2] = ["B", "C"];
+/// How long a shim may remain on the source after a migration.
+const VACATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Host part of the smoltcp server's address on the lab's subnet, above those of the lab's members.
 const SMOLTCP_HOST: u8 = 250;
 
-/// A lab with two nodes and a client, removed on drop.
+/// The properties of a testbed.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Setup {
+    /// The migd that the nodes run, instead of the current executable.
+    pub(super) binary: Option<PathBuf>,
+    pub(super) unencrypted: bool,
+    /// Whether the cluster store is on a third node instead of the first source.
+    pub(super) separate_store: bool,
+    pub(super) disks: Disks,
+    pub(super) link: Shaping,
+}
+
+/// How a job is migrated.
+#[derive(Debug, Clone)]
+pub(super) struct MoveOptions {
+    /// Options of `migd move`.
+    pub(super) arguments: Vec<String>,
+    /// A migration that takes longer is an error.
+    pub(super) time_limit: Duration,
+}
+
+/// A lab with a client, removed on drop.
 pub(super) struct Testbed {
     lab: Lab,
+    /// The node on which jobs start, and the one to which they migrate first.
+    nodes: [&'static str; 2],
     interrupt: Interrupt,
     /// A working CRIU, or the reason why there is none.
     criu: Result<Criu, String>,
@@ -42,27 +72,92 @@ pub(super) struct Testbed {
 impl Testbed {
     /// Creates the lab.
     pub(super) fn create() -> anyhow::Result<Testbed> {
-        Testbed::create_with(&Spec::new(unique_name(NAME))?)
+        Testbed::create_with(&Setup::default())
     }
 
     /// Creates a lab with unencrypted links.
     pub(super) fn create_unencrypted() -> anyhow::Result<Testbed> {
-        Testbed::create_with(&Spec { plain: true, ..Spec::new(unique_name(NAME))? })
+        Testbed::create_with(&Setup { unencrypted: true, ..Setup::default() })
     }
 
-    /// Creates a lab that runs another migd binary. Its links are unencrypted, which every release supports.
-    pub(super) fn create_with_binary(program: &Path) -> anyhow::Result<Testbed> {
-        let binary = program.canonicalize().with_context(|| format!("can't find {}", program.display()))?;
-        Testbed::create_with(&Spec { plain: true, binary, ..Spec::new(unique_name(NAME))? })
-    }
-
-    fn create_with(spec: &Spec) -> anyhow::Result<Testbed> {
+    pub(super) fn create_with(setup: &Setup) -> anyhow::Result<Testbed> {
         let interrupt = Interrupt::watch()?;
         remove_abandoned(NAME);
-        let lab = Lab::up(spec)?;
+        let (nodes, count) = if setup.separate_store { (BESIDE_THE_STORE, 3) } else { ([SOURCE, TARGET], 2) };
+        let mut spec = Spec { plain: setup.unencrypted, nodes: count, ..Spec::new(unique_name(NAME))? };
+        if let Some(binary) = &setup.binary {
+            spec.binary = binary.canonicalize().with_context(|| format!("can't find {}", binary.display()))?;
+        }
+        let lab = Lab::up_with(&spec, &Storage::new(setup.disks))?;
+        lab.shape(setup.link)?;
         let files = tempfile::Builder::new().prefix("migd-bench").tempdir();
         let files = files.context("can't create a directory for the servers' files")?;
-        Ok(Testbed { lab, interrupt, criu: Criu::find(), files })
+        Ok(Testbed { lab, nodes, interrupt, criu: Criu::find(), files })
+    }
+
+    pub(super) fn lab(&self) -> &Lab {
+        &self.lab
+    }
+
+    /// The node on which jobs start.
+    pub(super) fn first_node(&self) -> &'static str {
+        self.nodes[0]
+    }
+
+    /// The directory for the servers' files.
+    pub(super) fn files(&self) -> &Path {
+        self.files.path()
+    }
+
+    /// The PIDs of all daemons.
+    pub(super) fn daemons(&self) -> Vec<u32> {
+        self.lab.daemons.iter().map(|daemon| daemon.pid()).collect()
+    }
+
+    /// The PIDs of the shims on a node.
+    pub(super) fn shims(&self, node: &str) -> Vec<u32> {
+        let daemon = self.lab.daemons.iter().filter(|daemon| daemon.node == node);
+        daemon.flat_map(|daemon| procfs::shims(daemon.pid())).collect()
+    }
+
+    /// Waits until a node has no shim.
+    pub(super) fn wait_until_vacated(&self, node: &str) -> anyhow::Result<()> {
+        let began = Instant::now();
+        while !self.shims(node).is_empty() {
+            ensure!(began.elapsed() < VACATE_TIMEOUT, "node {node} still has a shim");
+            self.sleep(Duration::from_millis(10))?;
+        }
+        Ok(())
+    }
+
+    /// The bytes that a node's uplink has sent.
+    pub(super) fn sent_bytes(&self, node: &str) -> anyhow::Result<u64> {
+        let devices = self.node(node)?.run(|| std::fs::read_to_string("/proc/thread-self/net/dev"))?;
+        let counters = devices.lines().find_map(|line| line.trim_start().strip_prefix("eth0:"));
+        Ok(counters.and_then(|line| line.split_ascii_whitespace().nth(8)).context("no uplink")?.parse()?)
+    }
+
+    /// The nodes' own `migd` as a client of a node's daemon. Only the command line works with every release.
+    fn migd(&self, node: &str) -> Command {
+        let mut command = Command::new(&self.lab.binary);
+        command.arg("--socket").arg(self.lab.control(node)).stdin(Stdio::null());
+        command
+    }
+
+    /// Runs a command to its end. After `time_limit` it is left to end with the lab.
+    fn finish(&self, mut command: Command, time_limit: Duration) -> anyhow::Result<Output> {
+        let (sender, receiver) = mpsc::channel();
+        std::thread::spawn(move || sender.send(command.output()));
+        let began = Instant::now();
+        loop {
+            if let Ok(output) = receiver.recv_timeout(Duration::from_millis(100)) {
+                let output = output.context("can't run migd")?;
+                ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+                return Ok(output);
+            }
+            self.check()?;
+            ensure!(began.elapsed() < time_limit, "not finished after {} s", time_limit.as_secs());
+        }
     }
 
     /// The client's namespace.
@@ -147,13 +242,29 @@ impl Testbed {
         child.with_context(|| format!("can't start {}", argv[0]))
     }
 
-    /// Starts a job on node A.
+    /// Starts a job on the first node.
     fn start_job(&self, name: &str, program: Program, home_routed: bool) -> anyhow::Result<Server<'_>> {
         let argv = program.argv(self.files.path())?;
         let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
-        let view = self.lab.run(SOURCE, name, &argv)?;
-        let process = Process::Job { lab: &self.lab, name: name.to_owned(), node: SOURCE, home_routed };
+        let view = self.lab.run(self.nodes[0], name, &argv)?;
+        let process = Process::Job { testbed: self, name: name.to_owned(), nodes: self.nodes, home_routed };
         Ok(Server { address: address(view.address, program), process })
+    }
+
+    /// Starts a job on the first node, with options of `migd run`.
+    pub(super) fn start_command(
+        &self,
+        name: &str,
+        options: &[&str],
+        argv: &[&str],
+        port: u16,
+    ) -> anyhow::Result<Server<'_>> {
+        let mut command = self.migd(self.nodes[0]);
+        command.args(["run", "--detach", "--name", name, "--workdir", "/"]).args(options).arg("--").args(argv);
+        self.finish(command, STARTUP_TIMEOUT)?;
+        let view = self.lab.jobs(self.nodes[0])?.into_iter().find(|job| job.name == name).context("the job is gone")?;
+        let process = Process::Job { testbed: self, name: name.to_owned(), nodes: self.nodes, home_routed: false };
+        Ok(Server { address: SocketAddr::new(view.address.into(), port), process })
     }
 
     /// Waits until a client can connect.
@@ -174,8 +285,16 @@ pub(super) struct Server<'testbed> {
 }
 
 enum Process<'testbed> {
-    Plain { _process: KillOnDrop },
-    Job { lab: &'testbed Lab, name: String, node: &'static str, home_routed: bool },
+    Plain {
+        _process: KillOnDrop,
+    },
+    /// The first of `nodes` runs the job.
+    Job {
+        testbed: &'testbed Testbed,
+        name: String,
+        nodes: [&'static str; 2],
+        home_routed: bool,
+    },
     Criu(Box<CriuServer>),
 }
 
@@ -198,17 +317,53 @@ impl Server<'_> {
         self.address
     }
 
-    /// Migrates the server to node B.
+    /// The node of a job, or else the node on which the server started.
+    pub(super) fn node(&self) -> &'static str {
+        if let Process::Job { nodes, .. } = self.process { nodes[0] } else { SOURCE }
+    }
+
+    /// The anonymous and shared memory of a job.
+    pub(super) fn memory_bytes(&self) -> Option<u64> {
+        let Process::Job { testbed, nodes, .. } = self.process else { return None };
+        let processes = testbed.shims(nodes[0]).into_iter().flat_map(procfs::descendants);
+        Some(
+            processes.flat_map(|pid| procfs::values(pid, "smaps_rollup", ["Pss_Anon", "Pss_Shmem"])).sum::<u64>() << 10,
+        )
+    }
+
+    /// The downtime that a dry run predicts for a job, if it makes a prediction.
+    pub(super) fn predict_downtime_ms(&self, options: &MoveOptions) -> Option<f64> {
+        let Process::Job { testbed, name, nodes: [from, to], .. } = &self.process else { return None };
+        let mut command = testbed.migd(from);
+        command.args(["move", name, to, "--json", "--dry-run"]).args(&options.arguments);
+        let output = testbed.finish(command, options.time_limit).ok()?;
+        let check: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
+        check["prediction"]["downtime_us"].as_u64().map(milliseconds)
+    }
+
+    /// Migrates the server to the other node.
     ///
     /// # Errors
     /// When the migration fails, or the stack doesn't support migration.
     pub(super) fn migrate(&mut self) -> anyhow::Result<Migration> {
+        self.migrate_with(&MoveOptions { arguments: Vec::new(), time_limit: Duration::MAX })
+    }
+
+    /// As [`Server::migrate`]. CRIU ignores the options.
+    pub(super) fn migrate_with(&mut self, options: &MoveOptions) -> anyhow::Result<Migration> {
         match &mut self.process {
             Process::Plain { .. } => bail!("a plain process can't be migrated"),
-            Process::Job { lab, name, node, home_routed } => {
-                let sockets = if *home_routed { SocketPlacement::Home } else { SocketPlacement::Along };
-                let Moved { summary, began, ended } = lab.move_job_with(name, node, TARGET, sockets)?;
-                *node = TARGET;
+            Process::Job { testbed, name, nodes, home_routed } => {
+                let mut command = testbed.migd(nodes[0]);
+                command.args(["move", name, nodes[1], "--json"]).args(&options.arguments);
+                command.args(home_routed.then_some("--sockets=home"));
+                let began = Instant::now();
+                let output = testbed.finish(command, options.time_limit).context("the migration failed")?;
+                let ended = Instant::now();
+                let MoveOutcome::Moved(summary) = serde_json::from_slice(&output.stdout)? else {
+                    bail!("the job has not moved: {}", String::from_utf8_lossy(&output.stdout));
+                };
+                nodes.reverse();
                 let phase = |phase: MovePhase| (phase.name, milliseconds(phase.duration_us));
                 Ok(Migration {
                     began,
@@ -244,8 +399,8 @@ impl Drop for Server<'_> {
     fn drop(&mut self) {
         // The kill fails only if the server has already exited; removing the lab cleans up anything left.
         match &mut self.process {
-            Process::Job { lab, name, node, .. } => {
-                let _ = lab.kill(node, name);
+            Process::Job { testbed, name, nodes, .. } => {
+                let _ = testbed.lab.kill(nodes[0], name);
             }
             // These are killed by their own `Drop`.
             Process::Plain { .. } | Process::Criu(_) => {}

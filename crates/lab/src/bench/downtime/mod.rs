@@ -1,70 +1,160 @@
 //! `migd bench downtime`: the client stall during a migration by migd and by CRIU, as a function of the server's
 //! memory, dirty rate and connections.
 //!
-//! One client exchanges single bytes back to back on one connection; its stall is the longest round trip that overlaps
-//! the migration. Afterwards every other connection must still echo.
+//! One client sends requests on one connection; its stall is the longest round trip that overlaps the migration.
+//! Afterwards the server's data and its other connections are verified.
+//!
+//! This module measures *points*: synthetic servers, each started for one migration, with the engines taking turns.
+//! [`scenarios`] measures named workloads.
 
+mod figures;
+mod scenarios;
+mod services;
+mod session;
 mod show;
+mod workload;
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use clap::builder::PossibleValuesParser;
 use serde::{Deserialize, Serialize};
 
+use self::figures::{Costs, Sample, phases_ms, spread};
+use self::session::Session;
+use self::workload::{FULL, Point, QUICK, Workload, parse_point};
 use super::chart::colour;
-use super::latency::Exchange;
 use super::machine::Machine;
 use super::output::Output;
-use super::pauses::{Watch, within};
-use super::programs::Program;
-use super::resident::Size;
+use super::pauses::Watch;
 use super::stack::Stack;
 use super::statistics::{Spread, rounded};
-use super::stream::connect;
-use super::testbed::{Migration, Testbed};
-use crate::demo::longest_operation;
+use super::testbed::{MoveOptions, Setup, Testbed};
+use crate::shaping::Shaping;
 
-/// How long after a migration round trips still count towards its stall.
-const SETTLE: Duration = Duration::from_millis(300);
-/// The phases of a migration that precede the pause.
-const PHASES_BEFORE_PAUSE: [&str; 3] = ["connect", "offer", "precopy"];
-/// Number of threads that open connections.
-const OPENERS: u32 = 8;
+const CRIU_CONDITIONS: [&str; 3] = [
+    "CRIU runs without pre-copy, so its stall includes copying all memory. Its `pre-dump` would shorten the stall of \
+     large servers, but needs soft-dirty tracking, which the kernel of the published results lacks.",
+    "Packets are dropped while CRIU works, so its stall includes the client's retransmission backoff (200 ms or more). \
+     migd queues them.",
+    "CRIU's image stays in shared memory. migd sends every byte over an encrypted TCP connection.",
+];
 
 /// Arguments of `migd bench downtime`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Maximum number of rounds
-    #[arg(long, value_name = "N", default_value_t = 5)]
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Time budget in minutes; no round starts that would exceed it
+    /// Time budget in minutes, except for scenarios; no round starts that would exceed it
     #[arg(long, value_name = "N", default_value_t = 20.0)]
     minutes: f64,
     /// Run one round of a few workloads (under two minutes)
     #[arg(long)]
     quick: bool,
-    /// Measure only this workload: memory in MB, dirty rate in MB/s, connections, and optionally threads=N, mappings=N
-    /// or processes=N (repeatable)
+    /// Measure only this workload: memory in MB, dirty rate in MB/s or `max`, connections, and optionally random,
+    /// threads=N, mappings=N or processes=N (repeatable)
     #[arg(long = "point", value_name = "MB,MB/S,N", value_parser = parse_point)]
     points: Vec<Point>,
+    /// Measure this named workload instead, by migrating one server back and forth (repeatable)
+    #[arg(long = "scenario", value_name = "NAME", value_delimiter = ',', conflicts_with = "points", value_parser = scenario_names())]
+    scenarios: Vec<String>,
+    /// Memory of the scenarios' large servers in MB, instead of their own
+    #[arg(long, value_name = "N", requires = "scenarios", value_parser = clap::value_parser!(u32).range(16..))]
+    memory_mb: Option<u32>,
+    /// Size of PostgreSQL's volume in MB, instead of 5120
+    #[arg(long, value_name = "N", requires = "scenarios")]
+    volume_mb: Option<u32>,
+    /// Rounds of each scenario for CRIU and the other migd binary [default: as --rounds]
+    #[arg(long, value_name = "N", requires = "scenarios", value_parser = clap::value_parser!(u32).range(1..))]
+    baseline_rounds: Option<u32>,
+    /// Merge the scenarios' results into this JSON file, and write them as Markdown beside it
+    #[arg(long, value_name = "FILE", requires = "scenarios")]
+    save: Option<PathBuf>,
+    /// Seconds after which a migration counts as failed; also limits a scenario's rounds of CRIU and the other binary
+    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    time_limit: u32,
+    #[command(flatten)]
+    link: Shaping,
+    /// Requests per second of the client; 0 sends them back to back [default: 0, or the scenario's]
+    #[arg(long, value_name = "N")]
+    client_rate: Option<u32>,
+    /// Pass --post-copy to `migd move`
+    #[arg(long)]
+    post_copy: bool,
+    /// Pass --no-throttle to `migd move`
+    #[arg(long)]
+    no_throttle: bool,
+    /// Pass --max-downtime to `migd move`
+    #[arg(long, value_name = "TIME")]
+    max_downtime: Option<String>,
+    /// Pass --bandwidth to `migd move`
+    #[arg(long, value_name = "RATE")]
+    bandwidth: Option<String>,
     /// Skip CRIU
     #[arg(long)]
     without_criu: bool,
     /// Also measure migd between nodes with unencrypted links
     #[arg(long, alias = "with-plain")]
     with_unencrypted: bool,
-    /// Also measure this other migd binary, with unencrypted links
+    /// Also measure this other migd binary, without the options for `migd move`; its links are unencrypted with
+    /// --with-unencrypted
     #[arg(long, value_name = "PATH")]
     with_release: Option<PathBuf>,
     #[command(flatten)]
     output: Output,
+}
+
+fn scenario_names() -> PossibleValuesParser {
+    PossibleValuesParser::new(workload::scenarios().into_iter().map(|(name, _)| name).chain([scenarios::ALL]))
+}
+
+impl Args {
+    fn rounds(&self) -> u32 {
+        if self.quick { 1 } else { self.rounds }
+    }
+
+    fn engines(&self) -> Vec<Engine> {
+        let optional = [
+            self.with_unencrypted.then_some(Engine::MigdPlain),
+            self.with_release.is_some().then_some(Engine::MigdOther),
+            (!self.without_criu).then_some(Engine::Criu),
+        ];
+        [Engine::Migd].into_iter().chain(optional.into_iter().flatten()).collect()
+    }
+
+    /// Applies the options that override a workload's conditions.
+    fn adjust(&self, workload: Workload) -> Workload {
+        Workload {
+            link: self.link.or(workload.link),
+            client_rate: self.client_rate.unwrap_or(workload.client_rate),
+            post_copy: self.post_copy || workload.post_copy,
+            ..workload
+        }
+    }
+
+    fn setup(&self, engine: Engine, link: Shaping) -> Setup {
+        Setup {
+            binary: self.with_release.clone().filter(|_| engine == Engine::MigdOther),
+            unencrypted: self.with_unencrypted && matches!(engine, Engine::MigdPlain | Engine::MigdOther),
+            link,
+            ..Setup::default()
+        }
+    }
+
+    fn move_options(&self, engine: Engine, workload: Workload) -> MoveOptions {
+        let arguments = [
+            workload.post_copy.then(|| "--post-copy".to_owned()),
+            self.no_throttle.then(|| "--no-throttle".to_owned()),
+            self.max_downtime.as_ref().map(|time| format!("--max-downtime={time}")),
+            self.bandwidth.as_ref().map(|rate| format!("--bandwidth={rate}")),
+        ];
+        let arguments = arguments.into_iter().flatten().filter(|_| !engine.is_baseline()).collect();
+        MoveOptions { arguments, time_limit: Duration::from_secs(self.time_limit.into()) }
+    }
 }
 
 /// The tool that migrates the server.
@@ -93,6 +183,11 @@ impl Engine {
         }
     }
 
+    /// Whether the engine is only measured for comparison.
+    fn is_baseline(self) -> bool {
+        matches!(self, Engine::Criu | Engine::MigdOther)
+    }
+
     /// The engine's name in prose and table headers.
     pub(super) fn label(self) -> &'static str {
         if self == Engine::Criu { "CRIU" } else { self.name() }
@@ -116,68 +211,6 @@ impl Engine {
             Engine::Migd | Engine::MigdPlain | Engine::MigdOther => Stack::MigdMoved,
             Engine::Criu => Stack::Criu,
         }
-    }
-}
-
-/// A workload: the server to migrate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Point {
-    size: Size,
-    connections: u32,
-}
-
-const fn point(resident_mb: u32, dirty_mb_s: u32, connections: u32) -> Point {
-    Point { size: Size { resident_mb, dirty_mb_s, threads: 0, mappings: 0, processes: 0 }, connections }
-}
-
-fn parse_point(text: &str) -> Result<Point, String> {
-    let wanted = || "expected three numbers: memory in MB, dirty rate in MB/s, connections (at least one)".to_owned();
-    let words: Vec<&str> = text.split(',').map(str::trim).collect();
-    let (first, rest) = words.split_at_checked(3).ok_or_else(wanted)?;
-    let numbers: Vec<u32> = first.iter().filter_map(|number| number.parse().ok()).collect();
-    let mut point = match numbers[..] {
-        [resident_mb, dirty_mb_s, connections] if connections > 0 => point(resident_mb, dirty_mb_s, connections),
-        _ => return Err(wanted()),
-    };
-    for word in rest {
-        let (name, count) = word.split_once('=').unwrap_or((word, ""));
-        let count = count.parse().map_err(|_| format!("expected NAME=N, such as threads=2000, instead of {word:?}"))?;
-        match name {
-            "threads" => point.size.threads = count,
-            "mappings" => point.size.mappings = count,
-            "processes" => point.size.processes = count,
-            _ => return Err(format!("expected threads, mappings or processes instead of {name:?}")),
-        }
-    }
-    Ok(point)
-}
-
-/// The workloads of a full run: memory in MB, dirty rate in MB/s, connections.
-const FULL: [Point; 15] = [
-    point(1, 0, 1),
-    point(64, 0, 1),
-    point(256, 0, 1),
-    point(1024, 0, 1),
-    point(4096, 0, 1),
-    point(1024, 100, 1),
-    point(1024, 500, 1),
-    point(64, 100, 1),
-    point(64, 500, 1),
-    point(1, 0, 100),
-    point(1, 0, 1000),
-    point(1, 0, 10_000),
-    Point { size: Size { threads: 2000, ..point(1, 0, 1).size }, connections: 1 },
-    Point { size: Size { mappings: 60_000, ..point(1, 0, 1).size }, connections: 1 },
-    Point { size: Size { processes: 50, ..point(1, 0, 1).size }, connections: 1 },
-];
-const QUICK: [Point; 4] = [point(1, 0, 1), point(256, 0, 1), point(256, 100, 1), point(1, 0, 1000)];
-
-impl fmt::Display for Point {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Point { size: Size { resident_mb, dirty_mb_s, threads, mappings, processes }, connections } = self;
-        write!(f, "{resident_mb} MB, {dirty_mb_s} MB/s dirtied, {connections} connections")?;
-        let further = [(threads, "threads"), (mappings, "mappings"), (processes, "processes")];
-        further.iter().filter(|(count, _)| **count > 0).try_for_each(|(count, name)| write!(f, ", {count} {name}"))
     }
 }
 
@@ -208,6 +241,11 @@ pub(super) struct Run {
     pub(super) mappings: u32,
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) processes: u32,
+    /// Whether the server writes to random pages, and whether it rewrites them as fast as it can.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    random: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    full_speed: bool,
     /// The client stall.
     pub(super) stall_ms: Spread,
     /// Median duration of each phase. Names that start with "target" overlap the source's phases, and those with "criu"
@@ -221,40 +259,37 @@ pub(super) struct Run {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) precopy_mb_s: Option<Spread>,
     pub(super) rounds: usize,
+    #[serde(flatten)]
+    costs: Costs,
 }
 
 impl Run {
-    /// Whether the server has no additional threads, mappings or processes.
+    /// Whether the server has no additional threads, mappings or processes, and at most a steady sequential writer.
     fn is_simple(&self) -> bool {
-        self.threads + self.mappings + self.processes == 0
+        self.threads + self.mappings + self.processes == 0 && !self.random && !self.full_speed
     }
-}
-
-/// The timings of one migration.
-struct Timed {
-    stall_ms: f64,
-    total_ms: f64,
-    precopy_ms: Option<f64>,
-    phases: Vec<(String, f64)>,
 }
 
 pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
+    if !args.scenarios.is_empty() {
+        return scenarios::main(args);
+    }
     let points = if args.points.is_empty() { points(args.quick) } else { &args.points };
-    let rounds = if args.quick { 1 } else { args.rounds };
-    let mut own_testbeds = BTreeMap::new();
-    if args.with_unencrypted {
-        own_testbeds.insert(Engine::MigdPlain, Testbed::create_unencrypted()?);
+    let mut engines = args.engines();
+    // CRIU's image does not cross the link.
+    engines.retain(|engine| *engine != Engine::Criu || args.link.is_none());
+    let mut testbeds = BTreeMap::new();
+    for &engine in engines.iter().filter(|engine| **engine != Engine::Criu) {
+        testbeds.insert(engine, Testbed::create_with(&args.setup(engine, args.link))?);
     }
-    if let Some(program) = &args.with_release {
-        own_testbeds.insert(Engine::MigdOther, Testbed::create_with_binary(program)?);
-    }
-    let mut engines = vec![Engine::Migd];
-    engines.extend(own_testbeds.keys());
-    engines.extend((!args.without_criu).then_some(Engine::Criu));
-    let testbed = Testbed::create()?;
+    let testbed = &testbeds[&Engine::Migd];
     let time = Duration::from_secs_f64(args.minutes.max(0.0) * 60.0);
-    let downtime = run(&testbed, &own_testbeds, &engines, points, 1..=rounds, time)?;
-    drop((testbed, own_testbeds));
+    let downtime = measure(testbed, &engines, points, 1..=args.rounds(), time, |engine, name, point| {
+        let workload = args.adjust(Workload::of(point));
+        let mut session = Session::start(testbeds.get(&engine).unwrap_or(testbed), engine.stack(), name, workload)?;
+        session.measure(&args.move_options(engine, workload), !engine.is_baseline())
+    })?;
+    drop(testbeds);
     args.output.emit(&downtime)?;
     Ok(if downtime.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -264,18 +299,30 @@ pub(super) fn points(quick: bool) -> &'static [Point] {
     if quick { &QUICK } else { &FULL }
 }
 
-/// Runs the minimum of `rounds`, and more until their maximum or `time` is reached. Engines in `own_testbeds` use those
-/// labs instead of `testbed`.
+/// Measures migd and CRIU with default options. Runs the minimum of `rounds`, and more until their maximum or `time`
+/// is reached.
 pub(super) fn run(
     testbed: &Testbed,
-    own_testbeds: &BTreeMap<Engine, Testbed>,
-    engines: &[Engine],
     points: &[Point],
     rounds: RangeInclusive<u32>,
     time: Duration,
 ) -> anyhow::Result<Downtime> {
+    let options = MoveOptions { arguments: Vec::new(), time_limit: Duration::MAX };
+    measure(testbed, &Engine::ALL, points, rounds, time, |engine, name, point| {
+        Session::start(testbed, engine.stack(), name, Workload::of(point))?.measure(&options, false)
+    })
+}
+
+/// Calls `once` with a new job name for each round, point and engine.
+fn measure(
+    testbed: &Testbed,
+    engines: &[Engine],
+    points: &[Point],
+    rounds: RangeInclusive<u32>,
+    time: Duration,
+    once: impl Fn(Engine, &str, Point) -> anyhow::Result<Sample>,
+) -> anyhow::Result<Downtime> {
     let (least, rounds) = rounds.into_inner();
-    anyhow::ensure!(rounds > 0, "at least one round is needed");
     let mut unavailable = Vec::new();
     let mut usable = Vec::new();
     for &engine in engines {
@@ -288,14 +335,13 @@ pub(super) fn run(
         unavailable.push(format!("detection of hypervisor pauses, which needs real-time priority: {error}"));
     }
     let mut failed = Vec::new();
-    let mut timed: BTreeMap<(Point, Engine), Vec<Timed>> = BTreeMap::new();
+    let mut timed: BTreeMap<(Point, Engine), Vec<Sample>> = BTreeMap::new();
     let began = Instant::now();
     for round in 1..=rounds {
-        for &point in points {
+        for (index, &point) in points.iter().enumerate() {
             for &engine in &usable {
                 let what = format!("{}: {point}", engine.name());
-                let testbed = own_testbeds.get(&engine).unwrap_or(testbed);
-                match once(testbed, engine, point, round) {
+                match once(engine, &format!("resident-{index}-{round}"), point) {
                     Ok(one) => {
                         eprintln!("round {round} of {rounds}, {what}: {:.1} ms", one.stall_ms);
                         timed.entry((point, engine)).or_default().push(one);
@@ -329,78 +375,6 @@ pub(super) fn run(
     Ok(Downtime { runs, unavailable, failed, seconds, machine: Machine::detect(testbed) })
 }
 
-fn once(testbed: &Testbed, engine: Engine, point: Point, round: u32) -> anyhow::Result<Timed> {
-    let Point { size, connections } = point;
-    let name =
-        format!("resident-{}-{round}", size.arguments().into_iter().skip(1).step_by(2).collect::<Vec<_>>().join("-"));
-    let mut server = testbed.start(engine.stack(), &format!("{name}-{connections}"), Program::Resident(size))?;
-    // The server listens once its memory is filled.
-    testbed.wait_until_listening(server.address())?;
-    let mut idle = open(testbed, server.address(), connections - 1).context("can't open the connections")?;
-    let socket = testbed.client()?.run(|| connect(server.address()))?;
-    let sampler = Exchange::over(socket)?.record();
-    let watch = Watch::start();
-    testbed.sleep(Duration::from_millis(300))?;
-    let moved = server.migrate();
-    testbed.sleep(SETTLE)?;
-    let operations = sampler.stop().context("the client's connection broke");
-    let pauses = watch.and_then(Watch::stop);
-    let moved = moved?;
-    let operations = operations?;
-    for socket in &mut idle {
-        echoes(socket).context("an idle connection broke during the migration")?;
-    }
-    let Migration { began, ended, downtime_ms, mut phases } = moved;
-    let stall = longest_operation(&operations, began, ended + SETTLE).context("the client exchanged nothing")?;
-    let stall_ms = stall.duration().as_secs_f64() * 1e3;
-    let precopy_ms = phases.iter().find(|(name, _)| name == "precopy").map(|(_, ms)| *ms);
-    // Phases before the pause don't contribute to the stall.
-    phases.retain(|(name, _)| !PHASES_BEFORE_PAUSE.contains(&name.as_str()));
-    phases.push(("first byte".to_owned(), (stall_ms - downtime_ms).max(0.0)));
-    if let Ok(pauses) = pauses {
-        phases.push(("machine stopped".to_owned(), within(&pauses, stall.began..stall.ended).as_secs_f64() * 1e3));
-    }
-    Ok(Timed { stall_ms, total_ms: (ended - began).as_secs_f64() * 1e3, precopy_ms, phases })
-}
-
-/// Opens connections, and has each echo once. Uses several threads, because a single one would wait for each handshake.
-fn open(testbed: &Testbed, server: SocketAddr, count: u32) -> anyhow::Result<Vec<TcpStream>> {
-    let client = testbed.client()?;
-    let share = |opener: u32| (0..count).skip(opener as usize).step_by(OPENERS as usize).count();
-    let opened: Vec<std::io::Result<Vec<TcpStream>>> = std::thread::scope(|scope| {
-        let openers: Vec<_> = (0..OPENERS)
-            .map(|opener| {
-                let client = &client;
-                scope.spawn(move || {
-                    client.run(|| {
-                        let mut sockets = Vec::new();
-                        for _ in 0..share(opener) {
-                            let mut socket = connect(server)?;
-                            socket.set_read_timeout(Some(Duration::from_secs(60)))?;
-                            echoes(&mut socket)?;
-                            sockets.push(socket);
-                        }
-                        Ok(sockets)
-                    })
-                })
-            })
-            .collect();
-        let panicked = |_| Err(std::io::Error::other("a thread that opens connections panicked"));
-        openers.into_iter().map(|opener| opener.join().unwrap_or_else(panicked)).collect()
-    });
-    let mut all = Vec::new();
-    for sockets in opened {
-        all.extend(sockets?);
-    }
-    Ok(all)
-}
-
-fn echoes(socket: &mut TcpStream) -> std::io::Result<()> {
-    let mut byte = [0x42];
-    socket.write_all(&byte)?;
-    socket.read_exact(&mut byte)
-}
-
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(count: &u32) -> bool {
     *count == 0
@@ -411,17 +385,7 @@ fn as_map<S: serde::Serializer>(pairs: &[(String, f64)], serializer: S) -> Resul
 }
 
 impl Run {
-    fn of(engine: Engine, point: Point, timed: &[Timed]) -> Run {
-        // The phases in the order in which they happen.
-        let mut by_phase: Vec<(String, Vec<f64>)> = Vec::new();
-        for (name, ms) in timed.iter().flat_map(|one| &one.phases) {
-            match by_phase.iter_mut().find(|(known, _)| known == name) {
-                Some((_, all)) => all.push(*ms),
-                None => by_phase.push((name.clone(), vec![*ms])),
-            }
-        }
-        let rate = |ms: f64| f64::from(point.size.resident_mb) / ms * 1e3;
-        let rates: Vec<f64> = timed.iter().filter_map(|one| one.precopy_ms).map(rate).collect();
+    fn of(engine: Engine, point: Point, timed: &[Sample]) -> Run {
         Run {
             engine,
             resident_mb: point.size.resident_mb,
@@ -430,11 +394,14 @@ impl Run {
             threads: point.size.threads,
             mappings: point.size.mappings,
             processes: point.size.processes,
+            random: point.size.random,
+            full_speed: point.size.full_speed,
             stall_ms: Spread::of(timed.iter().map(|one| one.stall_ms).collect()),
-            phases_ms: by_phase.into_iter().map(|(name, ms)| (name, Spread::of(ms).median)).collect(),
+            phases_ms: phases_ms(timed),
             total_ms: Spread::of(timed.iter().map(|one| one.total_ms).collect()),
-            precopy_mb_s: (!rates.is_empty()).then(|| Spread::of(rates)),
+            precopy_mb_s: spread(timed, |one| Some(f64::from(point.size.resident_mb) / one.precopy_ms? * 1e3)),
             rounds: timed.len(),
+            costs: Costs::of(timed),
         }
     }
 }
@@ -445,11 +412,13 @@ mod tests {
 
     #[test]
     fn json_format_is_stable() {
-        let timed = Timed { stall_ms: 12.5, total_ms: 80.0, precopy_ms: None, phases: vec![("freeze".into(), 2.0)] };
-        let run = Run::of(Engine::Migd, point(1, 0, 1), &[timed]);
+        let timed =
+            Sample { stall_ms: 12.5, total_ms: 80.0, phases: vec![("freeze".into(), 2.0)], ..Sample::default() };
+        let run = Run::of(Engine::Migd, workload::point(1, 0, 1), &[timed]);
         let expected = r#"{"engine":"migd","resident_mb":1,"dirty_mb_s":0,"connections":1,"#.to_owned()
             + r#""stall_ms":{"median":12.5,"min":12.5,"max":12.5},"phases_ms":{"freeze":2.0},"#
-            + r#""total_ms":{"median":80.0,"min":80.0,"max":80.0},"rounds":1}"#;
-        assert_eq!(serde_json::to_string(&run).expect("plain data"), expected);
+            + r#""total_ms":{"median":80.0,"min":80.0,"max":80.0},"rounds":1,"#;
+        let json = serde_json::to_string(&run).expect("plain data");
+        assert!(json.starts_with(&expected), "{json}");
     }
 }

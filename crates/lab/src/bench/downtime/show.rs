@@ -3,20 +3,13 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use super::{Downtime, Engine, Run};
+use super::figures::describe_phases;
+use super::{CRIU_CONDITIONS, Downtime, Engine, Run};
 use crate::bench::chart::{Axis, Chart, Lines, Point, Series, Style, figure, with_range};
 use crate::bench::machine::Machine;
 use crate::bench::output::{Results, csv_line};
 use crate::bench::report::{Section, Table};
 use crate::bench::statistics::Spread;
-
-const CRIU_CONDITIONS: [&str; 3] = [
-    "CRIU runs without pre-copy, so its stall includes copying all memory. Its `pre-dump` would shorten the stall of \
-     large servers, but needs soft-dirty tracking, which the kernel of the published results lacks.",
-    "Packets are dropped while CRIU works, so its stall includes the client's retransmission backoff (200 ms or more). \
-     migd queues them.",
-    "CRIU's image stays in shared memory. migd sends every byte over an encrypted TCP connection.",
-];
 
 impl Results for Downtime {
     fn sections(&self) -> Vec<Section> {
@@ -47,6 +40,7 @@ impl Results for Downtime {
                 run.connections,
                 parts.join(", ")
             );
+            let _ = writeln!(out, "{:10} total {} ms, {}", "", figure(run.total_ms.median), run.costs.line());
         }
         for reason in &self.unavailable {
             let _ = writeln!(out, "not available: {reason}");
@@ -60,7 +54,7 @@ impl Results for Downtime {
     }
 
     fn csv(&self) -> String {
-        let header = "engine,resident_mb,dirty_mb_s,connections,median_ms,min_ms,max_ms,rounds,phases,threads,mappings,processes\n".to_owned();
+        let header = "engine,resident_mb,dirty_mb_s,connections,median_ms,min_ms,max_ms,rounds,phases,threads,mappings,processes,random,full_speed\n".to_owned();
         let line = |run: &Run| {
             let phases: Vec<_> = run.phases_ms.iter().map(|(name, ms)| format!("{name}={ms}")).collect();
             csv_line(&[
@@ -76,6 +70,8 @@ impl Results for Downtime {
                 run.threads.to_string(),
                 run.mappings.to_string(),
                 run.processes.to_string(),
+                run.random.to_string(),
+                run.full_speed.to_string(),
             ])
         };
         header + &self.runs.iter().map(line).collect::<String>()
@@ -83,16 +79,17 @@ impl Results for Downtime {
 }
 
 impl Run {
-    /// The workload's additional threads, mappings and processes, such as "2000 threads".
+    /// The workload's kind of writes and its additional threads, mappings and processes, such as "2000 threads".
     fn extras(&self) -> impl Iterator<Item = String> {
         let extras = [("threads", self.threads), ("mappings", self.mappings), ("processes", self.processes)];
-        extras.into_iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}"))
+        let flags = [self.full_speed.then_some("rewritten at full speed"), self.random.then_some("random writes")];
+        let counts = extras.into_iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}"));
+        flags.into_iter().flatten().map(str::to_owned).chain(counts)
     }
 
     /// The workload's extras, followed by the phases of the stall.
     fn details(&self) -> Vec<String> {
-        let phases = self.phases_ms.iter().filter(|(_, ms)| *ms >= 0.05);
-        self.extras().chain(phases.map(|(name, ms)| format!("{name} {ms:.1}"))).collect()
+        self.extras().chain(describe_phases(&self.phases_ms)).collect()
     }
 
     /// Describes the workload, such as "64 MB, dirtying 100 MB/s".
@@ -110,7 +107,7 @@ impl Downtime {
         let idle = |run: &Run| run.is_simple() && run.dirty_mb_s == 0 && run.connections == 1;
         let many_connections = |run: &Run| run.is_simple() && run.resident_mb == 1 && run.dirty_mb_s == 0;
         let memory = self.runs.iter().filter(|run| run.dirty_mb_s > 0).map(|run| run.resident_mb).max().unwrap_or(0);
-        let written = |run: &Run| run.resident_mb == memory && run.connections == 1;
+        let written = |run: &Run| run.is_simple() && run.resident_mb == memory && run.connections == 1;
         let charts = [
             self.chart(
                 "downtime-memory",

@@ -6,7 +6,12 @@ use super::{Section, Table};
 
 /// Renders the page. It shows only the first chart of each section, from the directory `pictures`.
 pub(super) fn page(title: &str, head: &str, pictures: &str, sections: &[Section]) -> String {
-    let mut out = format!("# {title}\n\n{head}\n");
+    format!("# {title}\n\n{head}\n{}", self::sections(pictures, sections))
+}
+
+/// Renders sections for a page that has its own title.
+pub(super) fn sections(pictures: &str, sections: &[Section]) -> String {
+    let mut out = String::new();
     for section in sections {
         let _ = write!(out, "\n## {}\n\n{}\n", section.title, section.intro);
         if let Some(chart) = section.charts.first() {

@@ -52,6 +52,12 @@ pub(super) fn write_markdown(
     save(page, markdown::page(title, head, pictures_in, sections).as_bytes())
 }
 
+/// Writes results as JSON, and their sections as Markdown into a file of the same name with the extension `md`.
+pub(super) fn save_results(path: &Path, results: &impl serde::Serialize, sections: &[Section]) -> anyhow::Result<()> {
+    save(&path.with_extension("md"), markdown::sections("pictures", sections).as_bytes())?;
+    save(path, (serde_json::to_string_pretty(results)? + "\n").as_bytes())
+}
+
 fn pictures(directory: &Path, sections: &[Section]) -> anyhow::Result<()> {
     std::fs::create_dir_all(directory).with_context(|| format!("can't create {}", directory.display()))?;
     let converter = PngConverter::new();
