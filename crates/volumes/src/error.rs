@@ -30,6 +30,9 @@ pub enum StorageError {
     /// The connection broke, or the other side doesn't follow the protocol.
     #[error("the connection for the job's files broke: {0}")]
     Connection(#[source] io::Error),
+    /// The transfer's [pacer](crate::transfer::Transfer::set_pacer) returned this error.
+    #[error("{0}")]
+    Cancelled(io::Error),
 }
 
 impl StorageError {
@@ -40,6 +43,7 @@ impl StorageError {
                 matches!(source.kind(), io::ErrorKind::ResourceBusy | io::ErrorKind::ExecutableFileBusy)
             }
             StorageError::Connection(error) => error.kind() != io::ErrorKind::InvalidData,
+            StorageError::Cancelled(_) => false,
         }
     }
 

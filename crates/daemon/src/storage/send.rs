@@ -7,6 +7,7 @@ use std::io;
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle, Reply};
 use identity::LinkEnd;
@@ -128,12 +129,12 @@ pub async fn open(
     Ok((LinkEnd::new(socket.try_clone().map_err(broken)?.into(), key).client(), socket))
 }
 
-/// Runs another round for a job that is still running.
+/// See [`Planner::catch_up`].
 ///
 /// # Errors
-/// If the round fails.
-pub async fn catch_up(migrations: &Migrations, job: &str) -> Result<(), ApiError> {
-    with(&planner_of(migrations, job)?, |planner| planner.round().map(drop)).await?.map_err(ApiError::internal)
+/// If a round fails.
+pub async fn catch_up(migrations: &Migrations, job: &str) -> Result<(Duration, u64), ApiError> {
+    with(&planner_of(migrations, job)?, Planner::catch_up).await?.map_err(ApiError::internal)
 }
 
 /// Brings the target up to date with a paused job, which holds the `late` files too.

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::{ApiError, Checker, DaemonRequest, ErrorKind, FilePlan, HeldFile, JobFile, Obstacle, Survey, Usage};
 use checkpoint::{Source, TreeImage};
@@ -80,12 +80,16 @@ impl Files {
     }
 
     /// Makes the daemon copy the file changes made during memory pre-copy, so that less is left for the pause.
-    pub fn catch_up(&self) {
-        let request = DaemonRequest::MoreFiles { job: self.job.clone() };
-        if let Err(error) = daemon::request_with_timeout::<()>(&self.control, &request, RUNNING_TIMEOUT) {
+    /// Returns the duration and the sent bytes of the daemon's latest round, which predict the round in the pause.
+    pub fn catch_up(&self) -> (Duration, u64) {
+        let (request, begun) = (DaemonRequest::MoreFiles { job: self.job.clone() }, Instant::now());
+        let round = daemon::request_with_timeout(&self.control, &request, RUNNING_TIMEOUT).unwrap_or_else(|error| {
             // Not fatal: the last round either copies these changes or reports the error.
             tracing::warn!(%error, "the extra round of file copying before the pause failed");
-        }
+            None
+        });
+        // Daemons of earlier releases run one round and don't describe it.
+        round.unwrap_or((begun.elapsed(), 0))
     }
 
     /// Begins the last round. The job is paused.

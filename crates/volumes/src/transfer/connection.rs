@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::time::{Duration, Instant};
 
 use super::protocol::{Change, Failure, Request, Response};
 use crate::error::{Result, Side, StorageError};
@@ -12,6 +13,8 @@ use crate::v1::protocol::{receive, send};
 pub(super) const BUFFER_BYTES: usize = 256 << 10;
 /// Changes aren't acknowledged, so the source pings the target after this many bytes to detect failures.
 const PING_BYTES: u64 = 64 << 20;
+/// Time between two progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) trait Stream: Read + Write + Send {}
 
@@ -20,10 +23,17 @@ impl<S: Read + Write + Send> Stream for S {}
 /// Reports the bytes sent so far.
 pub(super) type Progress = Box<dyn FnMut(u64) + Send>;
 
+/// See [`Transfer::set_pacer`](super::Transfer::set_pacer).
+pub(super) type Pacer = Box<dyn FnMut(u64) -> io::Result<()> + Send>;
+
 pub(super) struct Connection {
     stream: BufWriter<Counted>,
     pinged_at: u64,
     pub progress: Progress,
+    reported: Instant,
+    pub pacer: Pacer,
+    /// Whether the pacer applies. It doesn't while the job is paused.
+    pub is_paced: bool,
 }
 
 /// Counts the bytes in both directions.
@@ -35,7 +45,14 @@ struct Counted {
 impl Connection {
     pub fn new(stream: Box<dyn Stream>) -> Connection {
         let stream = BufWriter::with_capacity(BUFFER_BYTES, Counted { stream, bytes: 0 });
-        Connection { stream, pinged_at: 0, progress: Box::new(drop) }
+        Connection {
+            stream,
+            pinged_at: 0,
+            progress: Box::new(drop),
+            reported: Instant::now(),
+            pacer: Box::new(|_| Ok(())),
+            is_paced: true,
+        }
     }
 
     /// Bytes sent and received.
@@ -52,14 +69,28 @@ impl Connection {
         self.queue(&Request::Change(change))
     }
 
+    /// Reports progress, and lets the pacer delay or cancel the sending of `bytes`. Call it only between messages, so
+    /// that an abort can follow.
+    pub fn pace(&mut self, bytes: u64) -> Result<()> {
+        if !self.is_paced {
+            return Ok(());
+        }
+        if self.reported.elapsed() >= PROGRESS_INTERVAL {
+            self.reported = Instant::now();
+            let sent = self.bytes();
+            (self.progress)(sent);
+        }
+        (self.pacer)(bytes).map_err(StorageError::Cancelled)
+    }
+
     /// Queues data for the open file.
     pub fn write(&mut self, at: u64, data: &[u8]) -> Result<()> {
+        self.pace(data.len() as u64)?;
         self.change(Change::Write { at, length: data.len() as u64 })?;
         self.stream.write_all(data).map_err(StorageError::Connection)?;
         if self.bytes() - self.pinged_at >= PING_BYTES {
             self.confirm(&Request::Ping)?;
             self.pinged_at = self.bytes();
-            (self.progress)(self.pinged_at);
         }
         Ok(())
     }

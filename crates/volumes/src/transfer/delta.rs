@@ -57,6 +57,7 @@ pub(super) fn send(
             has_punched = true;
         }
         let Some(block) = block else { break };
+        copy.connection.pace(0)?;
         let (digest, former) = (block.digest(), old.next_if(|(at, _)| *at == block.at));
         if former != Some((block.at, digest)) {
             has_punched |= copy.write(&block, former.is_some())?;

@@ -28,7 +28,7 @@ mod receiver;
 mod replica;
 mod stash;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -81,6 +81,7 @@ pub struct Transfer {
     /// Entries to create at the target, parents first.
     missing: BTreeMap<PathBuf, (FileKind, Metadata)>,
     needs: Needs,
+    outdated_bytes: u64,
 }
 
 /// Inspecting the target. These methods fail if a file can't be read on either node, or the connection breaks.
@@ -95,6 +96,7 @@ impl Transfer {
             mirrors: Vec::new(),
             missing: BTreeMap::new(),
             needs: Needs::default(),
+            outdated_bytes: 0,
         }
     }
 
@@ -240,6 +242,7 @@ impl Transfer {
         };
         if conflict.is_none() {
             self.needs.add(&root, &ours, &theirs);
+            self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
             self.mirrors.push(Mirror::new(id, spec, from, root, &ours, &theirs.items));
         }
         Ok(conflict)
@@ -253,6 +256,7 @@ impl Transfer {
         let selection = Selection::Files(names.iter().map(|name| name.to_vec().into()).collect());
         let (id, spec, ours, theirs) = self.examine(owner, &root, to, selection)?;
         self.needs.add(&root, &ours, &theirs);
+        self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
         self.mirrors.push(Mirror::new(id, spec, &from, root, &ours, &theirs.items));
         Ok(())
     }
@@ -265,6 +269,12 @@ impl Transfer {
     /// Additional disk space that the planned copies need on the target, in bytes.
     pub fn planned_bytes(&self) -> u64 {
         self.needs.bytes()
+    }
+
+    /// An estimate of the bytes that the first round sends: all data of the files that the target doesn't have with the
+    /// same size and mtime. It is too high if large files have changed only in part.
+    pub fn estimated_bytes(&self) -> u64 {
+        self.outdated_bytes
     }
 
     /// Whether any tree or file is copied.
@@ -344,6 +354,13 @@ impl Transfer {
         self.connection.progress = Box::new(progress);
     }
 
+    /// Calls `pacer` with the length of each piece of file data, at most 1 MiB, before it is sent, and with 0 for each
+    /// block that is read. It may sleep to limit the bandwidth. Its error ends the round with
+    /// [`StorageError::Cancelled`]. The last round doesn't call it.
+    pub fn set_pacer(&mut self, pacer: impl FnMut(u64) -> io::Result<()> + Send + 'static) {
+        self.connection.pacer = Box::new(pacer);
+    }
+
     /// Sends what has changed, while the job runs.
     pub fn round(&mut self) -> Result<Round> {
         self.run(false)
@@ -356,6 +373,7 @@ impl Transfer {
 
     fn run(&mut self, is_last: bool) -> Result<Round> {
         let (mut round, before) = (Round::default(), self.connection.bytes());
+        self.connection.is_paced = !is_last;
         let mut pending = self.mirrors.iter_mut().filter(|mirror| !(is_last && mirror.is_complete)).peekable();
         if pending.peek().is_none() && self.missing.is_empty() && !is_last {
             return Ok(round);
@@ -388,6 +406,17 @@ impl Transfer {
         // If this request is lost, the target rolls back or its daemon determines the outcome.
         let _ = self.connection.confirm(&Request::Abort);
     }
+}
+
+fn outdated_bytes(ours: &[Item], theirs: &[Item]) -> u64 {
+    let versions: HashSet<_> = theirs.iter().map(|item| (item.status.size, item.status.modified)).collect();
+    let mut counted = HashSet::new();
+    let files = ours.iter().map(|item| &item.status).filter(|status| status.holds_data());
+    files
+        .filter(|status| !versions.contains(&(status.size, status.modified)))
+        .filter(|status| status.links == 1 || counted.insert((status.device, status.inode)))
+        .map(|status| status.size.min(status.allocated))
+        .sum()
 }
 
 fn bytes(path: &Path) -> ByteBuf {

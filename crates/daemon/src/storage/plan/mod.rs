@@ -27,13 +27,17 @@ use crate::ids;
 use crate::migration::obstacles::{Participants, Reason};
 
 /// Maximum number of rounds while the job runs.
-const ROUNDS_MAX: u32 = 8;
+const ROUNDS_MAX: u32 = 16;
 /// A round that reads less than this leaves little for the pause.
 const LITTLE_BYTES: u64 = 4 << 20;
 /// A round that sends fewer files than this leaves little for the pause.
 const FEW_FILES: u64 = 100;
 /// If the rounds don't get shorter than this, the last one would outlast the target's wait for the paused job.
 const ROUND_MAX: Duration = Duration::from_secs(8);
+/// A round that is shorter than this leaves little for the pause.
+const SHORT_ROUND: Duration = Duration::from_millis(10);
+/// [`Planner::catch_up`] begins no round after this time, because the target's shim waits for memory meanwhile.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 
 type Result<T> = std::result::Result<T, StorageError>;
 
@@ -142,6 +146,16 @@ impl Planner {
         self.transfer.planned_bytes()
     }
 
+    /// See [`Transfer::estimated_bytes`].
+    pub fn estimated_bytes(&self) -> u64 {
+        self.transfer.estimated_bytes()
+    }
+
+    /// See [`Transfer::set_pacer`].
+    pub fn set_pacer(&mut self, pacer: impl FnMut(u64) -> std::io::Result<()> + Send + 'static) {
+        self.transfer.set_pacer(pacer);
+    }
+
     /// Locks the job's volumes on this node until the plan is committed or aborted.
     pub fn lock(&mut self) -> Vec<Obstacle> {
         let locks = self.storage.volumes().map(|volume| self.node.lock(&volume.id)).collect::<Result<_>>();
@@ -185,11 +199,25 @@ impl Planner {
         self.conclude(copied)
     }
 
-    /// One round while the job runs.
+    /// Runs rounds just before the pause, for as long as they get shorter. Returns the duration and the bytes of the
+    /// latest one, which predict those of the round in the pause.
     ///
     /// # Errors
     /// As [`Transfer::round`].
-    pub fn round(&mut self) -> Result<Round> {
+    pub fn catch_up(&mut self) -> Result<(Duration, u64)> {
+        let (first, mut before) = (Instant::now(), Duration::MAX);
+        loop {
+            let begun = Instant::now();
+            let (round, took) = (self.round()?, begun.elapsed());
+            tracing::debug!(job = self.job.id, ?round, ?took, "a round of files is at the target");
+            if took < SHORT_ROUND || took > before / 4 * 3 || first.elapsed() + took > CATCH_UP_MAX {
+                return Ok((took, round.sent_bytes));
+            }
+            before = took;
+        }
+    }
+
+    fn round(&mut self) -> Result<Round> {
         self.transfer.round().inspect(|round| self.sent[0] += round.sent_bytes)
     }
 
@@ -212,8 +240,9 @@ impl Planner {
             obstacles.iter_mut().for_each(|obstacle| obstacle.transient = true);
             return obstacles;
         }
+        let begun = Instant::now();
         let finished = self.flush_shared().and_then(|()| self.transfer.last_round()).map(|round| {
-            tracing::info!(job = self.job.id, ?round, "the target has all files");
+            tracing::info!(job = self.job.id, ?round, took = ?begun.elapsed(), "the target has all files");
             self.sent[1] += round.sent_bytes;
         });
         self.conclude(finished)
