@@ -200,6 +200,11 @@ impl Target {
         self.filler.pages(process, address, data).map_err(memory_error("writing the job's memory"))
     }
 
+    /// Writes several runs of pages, with as few system calls as possible.
+    pub fn batch(&mut self, chunks: &[crate::MemoryChunk<'_>]) -> Result<()> {
+        self.filler.batch(chunks).map_err(memory_error("writing the job's memory"))
+    }
+
     /// Installs the caller's file descriptors, one per slot of the preview, at the fd numbers in the preview, and
     /// creates the epoll instances that watch them. They must be non-blocking. Descriptors that can't be installed are
     /// skipped: see [`Target::early_keys`].

@@ -12,11 +12,17 @@ use serde::{Deserialize, Serialize};
 pub struct Features {
     /// Memory may be sent in compressed batches and over parallel connections.
     pub page_batches: bool,
+    /// The target accepts the packets that arrive during the pause, over the migration's connection.
+    pub takes_packets: bool,
+    /// The job may resume before all its memory has arrived.
+    pub post_copy: bool,
 }
 
 impl Features {
     /// The features of this release.
-    pub const SUPPORTED: Features = Features { page_batches: true };
+    pub fn supported() -> Features {
+        Features { page_batches: true, takes_packets: false, post_copy: false }
+    }
 
     /// Reads the features from the payload of a `Hello`.
     pub fn from_hello(payload: &[u8]) -> Features {
@@ -46,8 +52,8 @@ mod tests {
     #[test]
     fn hellos_with_and_without_features_are_interchangeable() {
         let hello = Hello::new("A");
-        let payload = Features::SUPPORTED.in_hello(&hello).unwrap();
-        assert_eq!(Features::from_hello(&payload), Features::SUPPORTED);
+        let payload = Features::supported().in_hello(&hello).unwrap();
+        assert_eq!(Features::from_hello(&payload), Features::supported());
         assert_eq!(rmp_serde::from_slice::<Hello>(&payload).unwrap(), hello);
         assert_eq!(Features::from_hello(&rmp_serde::to_vec_named(&hello).unwrap()), Features::default());
     }

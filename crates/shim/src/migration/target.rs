@@ -14,7 +14,7 @@ use handoff::target::{Action, Event, Outcome};
 use handoff::{Limits, Target};
 use scopeguard::ScopeGuard;
 
-use super::connection::{Arrival, Peer};
+use super::connection::{Arrival, Peer, batch, extension};
 use super::network::{Network, Origin, Parts, ProgramEnds, Sockets};
 use super::sections::{OutputCopy, Sections};
 use super::stats::Steps;
@@ -250,6 +250,9 @@ fn fill(tree: &mut checkpoint::Target, message: &Message<'_>) -> anyhow::Result<
     match message {
         Message::Layout(data) => {
             tree.layout(checkpoint::Layout::from_bytes(data).map_err(undecodable("the layout"))?)?
+        }
+        Message::Pages { process: extension::BATCH, address: runs, data } => {
+            tree.batch(&batch::chunks(*runs, data)?)?
         }
         Message::Pages { process, address, data } => tree.pages(*process, *address, data)?,
         other => anyhow::bail!("a {:?} message is not expected in this phase", other.kind()),

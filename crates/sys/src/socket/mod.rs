@@ -1,6 +1,7 @@
 //! Socket calls with raw addresses and option values, descriptor passing, and peeking at receive queues.
 //!
-//! [`unix`] has non-blocking I/O on socket pairs; [`diag`], [`interfaces`] and [`multicast_groups`] query socket state.
+//! [`unix`] has non-blocking I/O on socket pairs; [`diag`], [`interfaces`], [`multicast_groups`] and [`tcp`] query
+//! socket state.
 //!
 //! Addresses are the bytes of a `struct sockaddr`, with exactly the length that the kernel reports: with another length
 //! an abstract or unnamed Unix address means something else.
@@ -8,6 +9,7 @@
 pub mod diag;
 pub mod interfaces;
 pub mod multicast_groups;
+pub mod tcp;
 pub mod unix;
 
 use std::io;

@@ -1,21 +1,32 @@
 //! The connection between the two shims of a migration: blocking and framed, with a timeout on every wait.
+//!
+//! Memory is sent as [`batch`]es, one of the [`extension`]s of the protocol. [`send_queue`] keeps it from crowding out
+//! other traffic.
+
+pub mod batch;
+pub mod extension;
+mod send_queue;
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::TcpStream;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use api::Obstacle;
+use checkpoint::MemoryChunk;
 use handoff::frame::{HEADER_LEN, MAX_CHUNK, MAX_PAYLOAD};
 use handoff::message::{Message, SectionKind};
 use handoff::{DecodeError, Header, Limits, Timer, authentic_pages_prefix, encode, pages_prefix};
 use identity::Link;
+use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 
 use super::features::Features;
+use batch::{Batch, Compressor};
+use send_queue::SendQueue;
 
 /// Outgoing frames are buffered up to this size.
 const GATHER_BYTES: usize = 128 << 10;
@@ -23,6 +34,8 @@ const GATHER_BYTES: usize = 128 << 10;
 const GROW_BYTES: usize = 1 << 20;
 /// Size of the socket's send and receive buffers.
 const SOCKET_BYTES: usize = 4 << 20;
+/// The read timeout is changed only if it is off by more than this fraction, which saves a system call per read.
+const TIMEOUT_TOLERANCE: u32 = 16;
 /// Shortest read timeout, since zero would mean no timeout.
 const SHORTEST: Duration = Duration::from_millis(1);
 /// How long each read waits on a broken connection.
@@ -47,6 +60,31 @@ impl Frame {
     pub fn message(&self) -> Result<Message<'_>, DecodeError> {
         let payload = &self.bytes[HEADER_LEN..];
         if self.authentic { self.header.open_authentic(payload) } else { self.header.open(payload) }
+    }
+
+    /// The encoded message, which may have fields that [`Frame::message`] ignores.
+    pub fn payload(&self) -> &[u8] {
+        &self.bytes[HEADER_LEN..]
+    }
+
+    /// Replaces a compressed batch by the plain one. The frame's buffer is exchanged with `spare`.
+    fn decompress(&mut self, spare: &mut Vec<u8>) -> io::Result<()> {
+        // Test the process number first, so that other frames aren't checksummed twice.
+        if !self.payload().starts_with(&extension::COMPRESSED_BATCH.to_be_bytes()) {
+            return Ok(());
+        }
+        let Ok(Message::Pages { address: runs, data, .. }) = self.message() else { return Ok(()) };
+        let prefix = authentic_pages_prefix(extension::BATCH, runs, &[]).len();
+        spare.clear();
+        spare.resize(prefix, 0);
+        batch::decompress(runs, data, spare)?;
+        let head = authentic_pages_prefix(extension::BATCH, runs, &spare[prefix..]);
+        spare[..prefix].copy_from_slice(&head);
+        let header = head.first_chunk().expect("a frame begins with its header");
+        self.header = Header::decode(header).map_err(|error| invalid(&error))?;
+        self.authentic = true;
+        std::mem::swap(&mut self.bytes, spare);
+        Ok(())
     }
 
     /// The obstacles that came with a refusal or an abort. Earlier releases send none.
@@ -96,6 +134,13 @@ pub struct Peer {
     /// The features that this side lists in its hello, if any.
     own_features: Option<Features>,
     features: Features,
+    /// The socket's read timeout.
+    read_timeout: Duration,
+    queue: SendQueue,
+    compressor: Compressor,
+    /// Buffers for the batch being sent, and for decompression.
+    batch: Batch,
+    spare: Vec<u8>,
 }
 
 impl Peer {
@@ -126,16 +171,20 @@ impl Peer {
             ended: false,
             own_features: None,
             features: Features::default(),
+            read_timeout: duration,
+            queue: SendQueue::default(),
+            compressor: Compressor::default(),
+            batch: Batch::default(),
+            spare: Vec::new(),
         })
     }
 
     /// Lists this release's features in the hello.
     pub fn with_features(self) -> Peer {
-        Peer { own_features: Some(Features::SUPPORTED), ..self }
+        Peer { own_features: Some(Features::supported()), ..self }
     }
 
     /// The features that the other side has listed in its hello; none before that.
-    #[allow(dead_code)]
     pub fn features(&self) -> Features {
         self.features
     }
@@ -238,29 +287,72 @@ impl Peer {
         data.chunks(MAX_CHUNK).try_for_each(|data| self.send(&Message::Section { kind, data }))
     }
 
-    /// Sends memory pages in chunks. Large chunks bypass the buffer.
+    /// Sends runs of pages, in batches if the other side supports them.
+    ///
+    /// # Errors
+    /// As write(2).
+    pub fn send_memory(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
+        for group in batch::groups(chunks) {
+            let is_link_limited = self.queue.regulate(self.link.get_ref())?;
+            if self.features.page_batches && (is_link_limited || group.len() > 1) {
+                let mut batch = std::mem::take(&mut self.batch);
+                batch.fill(&group);
+                self.write_batch(&batch, is_link_limited)?;
+                self.batch = batch;
+            } else {
+                group.iter().try_for_each(|chunk| self.send_pages(chunk.process, chunk.address, chunk.data))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_batch(&mut self, batch: &Batch, is_link_limited: bool) -> io::Result<()> {
+        let mut compressor = std::mem::take(&mut self.compressor);
+        let sent = match is_link_limited.then(|| compressor.compress(batch)).flatten() {
+            Some(compressed) => self.send_pages(extension::COMPRESSED_BATCH, batch.runs(), compressed),
+            None => self.send_pages(extension::BATCH, batch.runs(), batch.bytes()),
+        };
+        self.compressor = compressor;
+        sent
+    }
+
+    /// Sends one `Pages` frame. Large ones bypass the buffer.
     ///
     /// # Errors
     /// As write(2).
     pub fn send_pages(&mut self, process: u32, address: u64, data: &[u8]) -> io::Result<()> {
-        let mut address = address;
         let prefix = if self.is_authentic() { authentic_pages_prefix } else { pages_prefix };
-        for piece in data.chunks(MAX_CHUNK) {
-            let prefix = prefix(process, address, piece);
-            self.sent_bytes += (prefix.len() + piece.len()) as u64;
-            if piece.len() < GATHER_BYTES {
-                self.outgoing.extend_from_slice(&prefix);
-                self.outgoing.extend_from_slice(piece);
-                if self.outgoing.len() >= GATHER_BYTES {
-                    self.flush()?;
-                }
-            } else {
-                self.flush()?;
-                write_all_vectored(&mut self.link, &prefix, piece)?;
-            }
-            address += piece.len() as u64;
+        let prefix = prefix(process, address, data);
+        self.sent_bytes += (prefix.len() + data.len()) as u64;
+        if data.len() >= GATHER_BYTES {
+            self.flush()?;
+            return write_all_vectored(&mut self.link, &prefix, data);
         }
-        Ok(())
+        self.outgoing.extend_from_slice(&prefix);
+        self.outgoing.extend_from_slice(data);
+        if self.outgoing.len() >= GATHER_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    /// Sends at most this many bytes per second.
+    ///
+    /// # Errors
+    /// As setsockopt(2).
+    pub fn limit_rate(&mut self, bytes_per_second: Option<u64>) -> io::Result<()> {
+        sys::socket::tcp::limit_rate(self.link.get_ref().as_fd(), bytes_per_second)
+    }
+
+    /// Sends as fast as the link allows from now on, for the pause.
+    ///
+    /// # Errors
+    /// As setsockopt(2).
+    pub fn lift_limits(&mut self) -> io::Result<()> {
+        self.queue.lift(self.link.get_ref());
+        self.limit_rate(None)
+    }
+
+    /// The shortest round-trip time seen on the connection.
+    pub fn rtt(&self) -> Duration {
+        sys::socket::tcp::sender_info(self.link.get_ref().as_fd()).map_or(Duration::ZERO, |info| info.min_rtt)
     }
 
     /// Writes the buffered frames.
@@ -281,7 +373,43 @@ impl Peer {
             return Arrival::Timeout(self.timer);
         }
         let deadline = self.deadline;
-        match self.receive(|| deadline.saturating_duration_since(Instant::now())) {
+        let received = self.receive(|| deadline.saturating_duration_since(Instant::now()));
+        self.arrival(received)
+    }
+
+    /// Like [`Peer::next`], but returns `None` once `other` is readable or `until` has passed. Frames that have already
+    /// arrived come first.
+    pub fn next_unless(&mut self, other: Option<BorrowedFd<'_>>, until: Option<Instant>) -> Option<Arrival> {
+        let end = until.map_or(self.deadline, |until| until.min(self.deadline));
+        let mut is_due = false;
+        loop {
+            let received = if self.ended { Ok(None) } else { self.receive_without_blocking() };
+            if !matches!(received, Ok(None)) || Instant::now() >= self.deadline {
+                return Some(self.arrival(received));
+            }
+            let left = end.saturating_duration_since(Instant::now());
+            if is_due || left.is_zero() {
+                return None;
+            }
+            let socket = (!self.ended).then(|| self.link.get_ref().as_fd());
+            let mut fds: Vec<_> =
+                other.into_iter().chain(socket).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+            // The loop handles an interruption like a spurious wake-up.
+            let _ = ppoll(&mut fds, Some(left.into()), None);
+            is_due = other.is_some() && fds[0].any() == Some(true);
+        }
+    }
+
+    fn receive_without_blocking(&mut self) -> io::Result<Option<Frame>> {
+        self.link.get_ref().set_nonblocking(true)?;
+        let timeout = self.read_timeout;
+        let received = self.receive(|| timeout);
+        self.link.get_ref().set_nonblocking(false)?;
+        received
+    }
+
+    fn arrival(&mut self, received: io::Result<Option<Frame>>) -> Arrival {
+        match received {
             Ok(Some(frame)) => {
                 // The timer bounds the time without progress.
                 self.deadline = Instant::now() + self.limits.duration(self.timer);
@@ -347,7 +475,9 @@ impl Peer {
                 let mut bytes = std::mem::take(&mut self.incoming);
                 bytes.truncate(needed);
                 self.received = 0;
-                return Ok(Some(Frame { header, bytes, authentic: self.is_authentic() }));
+                let mut frame = Frame { header, bytes, authentic: self.is_authentic() };
+                frame.decompress(&mut self.spare)?;
+                return Ok(Some(frame));
             }
             let upto = needed.min(self.received + GROW_BYTES);
             if self.incoming.len() < upto {
@@ -357,7 +487,10 @@ impl Peer {
             if left.is_zero() {
                 return Ok(None);
             }
-            self.link.get_ref().set_read_timeout(Some(left.max(SHORTEST)))?;
+            if self.read_timeout.abs_diff(left) > left / TIMEOUT_TOLERANCE {
+                self.read_timeout = left.max(SHORTEST);
+                self.link.get_ref().set_read_timeout(Some(self.read_timeout))?;
+            }
             match self.link.read(&mut self.incoming[self.received..upto]) {
                 Ok(0) => {
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the other side closed the connection"));
@@ -429,6 +562,27 @@ mod tests {
         let source = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let peer = |link| Peer::new(link, Limits::default()).unwrap();
         (peer(Link::client(source, key)), peer(Link::server(listener.accept().unwrap().0, key)))
+    }
+
+    #[test]
+    fn memory_is_compressed_while_the_link_is_the_limit() {
+        let data: Vec<u8> = (0..MAX_CHUNK).map(|index| (index % 251) as u8).collect();
+        let chunks = [0, 1 << 30].map(|address| MemoryChunk { process: 2, address, data: &data[..MAX_CHUNK / 2] });
+        let (mut source, mut target) = connect(None);
+        source.features = Features::supported();
+        source.limit_rate(Some(2 << 20)).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                (0..16).for_each(|_| source.send_memory(&chunks).unwrap());
+                source.flush().unwrap();
+            });
+            for _ in 0..16 {
+                let Arrival::Frame(frame) = target.next() else { panic!("a frame is missing") };
+                let Ok(Message::Pages { process: extension::BATCH, address, data }) = frame.message() else { panic!() };
+                assert!(batch::chunks(address, data).unwrap() == chunks);
+            }
+        });
+        assert!(source.sent_bytes() < 15 << 20, "{} bytes", source.sent_bytes());
     }
 
     #[test]

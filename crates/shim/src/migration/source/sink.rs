@@ -60,14 +60,17 @@ impl MemorySink for PeerSink<'_> {
     }
 
     fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()> {
-        let MemoryChunk { process, address, data } = chunk;
+        self.batch(&[chunk])
+    }
+
+    fn batch(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
         if self.round.is_some() && self.reported.elapsed() >= PROGRESS {
             self.reported = Instant::now();
             let event = MigrationEvent::progress(self.phase, self.round, self.peer.sent_bytes(), Some(self.total));
             // The client may have disconnected.
             let _ = self.progress.send(event);
         }
-        let result = self.peer.send_pages(process, address, data);
+        let result = self.peer.send_memory(chunks);
         self.keep(result)
     }
 }

@@ -1,0 +1,14 @@
+//! The messages of optional features.
+//!
+//! The message kinds of `handoff` are fixed, so these messages are `Pages` frames whose process number no layout can
+//! contain. The state machines treat them as memory: they are valid during pre-copy and in the pause, in order.
+
+/// A batch of pages; see [`super::batch`]. The address is the number of runs.
+pub const BATCH: u32 = u32::MAX;
+/// Like [`BATCH`], with the pages compressed.
+pub const COMPRESSED_BATCH: u32 = u32::MAX - 1;
+/// On the main connection, the address is the number of lanes that the source has opened. As the first frame of a lane,
+/// it is the lane's index.
+pub const LANES: u32 = u32::MAX - 2;
+/// Stands for the next frame of the lane whose index is the address.
+pub const ON_LANE: u32 = u32::MAX - 3;
