@@ -20,6 +20,7 @@ const BPF_F_MMAPABLE: u32 = 1 << 10;
 const BPF_PROG_TYPE_SOCKET_FILTER: u32 = 1;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 const BPF_PROG_TYPE_CGROUP_SKB: u32 = 8;
+pub(crate) const BPF_PROG_TYPE_RAW_TRACEPOINT: u32 = 17;
 const BPF_CGROUP_INET_INGRESS: u32 = 0;
 const BPF_CGROUP_INET_EGRESS: u32 = 1;
 /// `BPF_PSEUDO_MAP_VALUE`: as the source register of a 64-bit load, it loads the address of a map's value.
@@ -60,7 +61,7 @@ struct LinkAttributes {
     flags: u32,
 }
 
-fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<OwnedFd> {
+pub(crate) fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<OwnedFd> {
     // SAFETY: the kernel reads the attributes for their size; what they point to outlives the call.
     owned(unsafe { libc::syscall(libc::SYS_bpf, command, &raw const *attributes, size_of::<T>()) })
 }
@@ -260,7 +261,7 @@ impl Assembler {
         assembler
     }
 
-    fn push(&mut self, code: u8, to: u8, from: u8, offset: i16, value: i32) {
+    pub(crate) fn push(&mut self, code: u8, to: u8, from: u8, offset: i16, value: i32) {
         let bytes = [
             u64::from(code),
             u64::from(from << 4 | to) << 8,
@@ -284,7 +285,7 @@ impl Assembler {
         self.push_with(operation as u8, to, operand.into());
     }
 
-    fn set_wide(&mut self, to: Register, from: u8, low: u32, high: u32) {
+    pub(crate) fn set_wide(&mut self, to: Register, from: u8, low: u32, high: u32) {
         self.push(0x18, to as u8, from, 0, low.cast_signed());
         self.push(0, 0, 0, 0, high.cast_signed());
     }
@@ -439,7 +440,7 @@ impl Assembler {
         Ok(Attached { _links: [attach(BPF_CGROUP_INET_EGRESS)?, attach(BPF_CGROUP_INET_INGRESS)?] })
     }
 
-    fn load_as(&self, kind: u32) -> io::Result<OwnedFd> {
+    pub(crate) fn load_as(&self, kind: u32) -> io::Result<OwnedFd> {
         match self.load_with(kind, &mut []) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EACCES)) => {
                 let mut log = vec![0; 256 << 10];
@@ -459,8 +460,13 @@ impl Assembler {
             kind,
             count: u32::try_from(self.0.len()).map_err(|_| io::Error::from_raw_os_error(libc::E2BIG))?,
             instructions: self.0.as_ptr().addr() as u64,
-            license: if kind == BPF_PROG_TYPE_SCHED_CLS { c"Dual MIT/GPL" } else { c"Apache-2.0" }.as_ptr().addr()
-                as u64,
+            license: if matches!(kind, BPF_PROG_TYPE_SCHED_CLS | BPF_PROG_TYPE_RAW_TRACEPOINT) {
+                c"Dual MIT/GPL"
+            } else {
+                c"Apache-2.0"
+            }
+            .as_ptr()
+            .addr() as u64,
             log_level: u32::from(!log.is_empty()),
             log_size: u32::try_from(log.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?,
             log: if log.is_empty() { 0 } else { log.as_mut_ptr().addr() as u64 },
