@@ -15,9 +15,11 @@ use super::ranges::{Span, SpanSet};
 
 /// EPERM: `PM_SCAN_CHECK_WPASYNC` found a mapping that isn't registered with userfaultfd.
 pub(super) const NOT_TRACKED: i32 = 1;
+/// ESRCH: the address space that was opened is gone.
+pub(super) const NO_ADDRESS_SPACE: i32 = 3;
 
 /// Bytes that one page table maps.
-const TABLE: u64 = 2 << 20;
+pub(super) const TABLE: u64 = 2 << 20;
 /// Smaller areas are just as fast to scan in full.
 const MIN_BYTES: u64 = 16 * TABLE;
 

@@ -18,6 +18,9 @@ const MIN_SHARED_BYTES: u64 = 1 << 20;
 /// Bytes of pagemap entries per read. Small, because most runs of pages are short.
 const BUFFER_BYTES: usize = 4 << 10;
 
+/// Runs that are at most this far apart share one read of pagemap entries.
+const GAP_MAX_BYTES: u64 = 16 * PAGE;
+
 /// A parent process whose memory has been sent, for comparison with a child.
 #[derive(Debug)]
 pub(super) struct Parent {
@@ -31,8 +34,7 @@ pub(super) struct Parent {
 impl Parent {
     /// Reduces `spans` to the pages that the child must send: those not shared with the parent, and those that the
     /// parent dirtied between sending them and the fork.
-    pub fn without_shared(&self, child: &Pagemap, spans: impl IntoIterator<Item = Span>) -> io::Result<SpanSet> {
-        let spans: SpanSet = spans.into_iter().collect();
+    pub fn without_shared(&self, child: &Pagemap, spans: &SpanSet) -> io::Result<SpanSet> {
         let mut shared = SpanSet::new();
         let is_sent = |entry: Entry| self.is_frozen || !entry.is_written();
         for span in spans.spans().iter().flat_map(|span| self.sent.within(*span).spans().to_vec()) {
@@ -47,28 +49,33 @@ impl Parent {
     }
 }
 
-/// Calls `visit` with each run of pages in `span`, and whether that run may be shared with other processes.
+/// Calls `visit` with each run of `pages`, and whether that run may be shared with other processes.
 pub(super) fn split_shared(
     pagemap: &Pagemap,
-    span: Span,
+    pages: &SpanSet,
     mut visit: impl FnMut(Span, bool) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut room = [0; BUFFER_BYTES];
-    let mut run = (Span { start: span.start, end: span.start }, false);
-    while run.0.end < span.end {
-        let pages =
-            usize::try_from((span.end - run.0.end) / PAGE).unwrap_or(usize::MAX).min(BUFFER_BYTES / Entry::BYTES);
-        let entries = pagemap.entries(run.0.end, &mut room[..pages * Entry::BYTES])?;
-        // Missing entries mean that the address space is gone, so their value doesn't matter.
-        for is_shared in entries.map(Entry::is_shared).chain(std::iter::repeat(false)).take(pages) {
-            if is_shared != run.1 && run.0.start < run.0.end {
-                visit(run.0, run.1)?;
-                run.0.start = run.0.end;
+    let mut shared = SpanSet::new();
+    for near in pages.spans().chunk_by(|one, next| next.start - one.end <= GAP_MAX_BYTES) {
+        let (Some(&Span { start, .. }), Some(&Span { end, .. })) = (near.first(), near.last()) else { continue };
+        for at in (start..end).step_by(BUFFER_BYTES / Entry::BYTES * PAGE as usize) {
+            let length = usize::try_from((end - at) / PAGE * Entry::BYTES as u64).unwrap_or(usize::MAX);
+            // Entries are missing only if the address space is gone.
+            let entries = pagemap.entries(at, &mut room[..length.min(BUFFER_BYTES)])?;
+            for (_, page) in entries.zip((at..).step_by(PAGE as usize)).filter(|(entry, _)| entry.is_shared()) {
+                shared.push(Span { start: page, end: page + PAGE });
             }
-            run = (Span { end: run.0.end + PAGE, ..run.0 }, is_shared);
         }
     }
-    visit(run.0, run.1)
+    for &Span { mut start, end } in pages.spans() {
+        while start < end {
+            let (is_shared, change) = shared.run_from(start);
+            visit(Span { start, end: end.min(change) }, is_shared)?;
+            start = change;
+        }
+    }
+    Ok(())
 }
 
 /// The sent pages of a parent that a child inherits on the target.

@@ -46,6 +46,7 @@ mod stubs;
 mod tracker;
 
 use std::io;
+use std::time::Duration;
 
 pub(crate) use areas::blockers;
 pub use areas::{Obstacle, obstacles};
@@ -93,7 +94,8 @@ pub trait MemorySink {
     /// Any error aborts the migration.
     fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()>;
 
-    /// Sends several ascending, non-overlapping chunks. Override it to write them with one `writev`.
+    /// Sends several ascending, non-overlapping chunks of one process, at most 1 MiB in all. Override it to write them
+    /// with one `writev`.
     ///
     /// # Errors
     /// Any error aborts the migration.
@@ -111,4 +113,32 @@ pub struct RoundStats {
     pub pages: u64,
     /// Bytes that are dirty at the end of the round.
     pub dirty_left: u64,
+}
+
+/// A measurement of a job's memory: see [`Tracker::sample`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Sample {
+    /// Bytes in all private pages and shared objects. Zero pages count, and so does each process's view of a page that
+    /// is shared since a fork.
+    pub resident_bytes: u64,
+    /// Bytes of tracked memory that were dirtied.
+    pub dirty_bytes: u64,
+    /// The time in which they were dirtied, which the scans make longer than requested.
+    pub interval: Duration,
+    /// The memory whose writes weren't counted.
+    pub untracked: Untracked,
+}
+
+/// Memory that is read during the pause whether or not it has changed: see [`Tracker::untracked`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Untracked {
+    /// Bytes of processes whose writes can't be tracked. They are read and sent.
+    pub private_bytes: u64,
+    /// Bytes of shared memory whose writes can't be tracked. They are read and hashed, and only changed pages are sent.
+    pub shared_bytes: u64,
+    /// Like `shared_bytes`, but for shared memory whose tracking was interrupted, as by a fork or an exit. Another round
+    /// resumes it.
+    pub interrupted_bytes: u64,
 }

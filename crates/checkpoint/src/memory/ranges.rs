@@ -72,6 +72,11 @@ impl SpanSet {
         }
     }
 
+    /// Adds the spans of a set that lies above this one.
+    pub(super) fn append(&mut self, above: &SpanSet) {
+        above.spans.iter().for_each(|span| self.push(*span));
+    }
+
     /// The addresses in either set.
     #[must_use]
     pub fn union(&self, other: &SpanSet) -> SpanSet {
@@ -112,7 +117,8 @@ impl SpanSet {
     #[must_use]
     pub fn difference(&self, other: &SpanSet) -> SpanSet {
         let mut result = SpanSet::new();
-        let mut j = 0;
+        let first = self.spans.first().map_or(0, |span| span.start);
+        let mut j = other.spans.partition_point(|cut| cut.end <= first);
         for span in &self.spans {
             let mut start = span.start;
             while other.spans.get(j).is_some_and(|cut| cut.end <= start) {
@@ -142,6 +148,14 @@ impl SpanSet {
     pub fn contains(&self, address: u64) -> bool {
         let after = self.spans.partition_point(|span| span.end <= address);
         self.spans.get(after).is_some_and(|span| span.start <= address)
+    }
+
+    /// Whether the address is in the set, and the next address for which that differs.
+    pub(super) fn run_from(&self, address: u64) -> (bool, u64) {
+        match self.spans.get(self.spans.partition_point(|span| span.end <= address)) {
+            Some(span) if span.start <= address => (true, span.end),
+            next => (false, next.map_or(u64::MAX, |span| span.start)),
+        }
     }
 
     /// Whether every byte of the span is in the set.
@@ -222,6 +236,8 @@ mod tests {
             prop_assert_eq!(set(a).length(), u64::from(a.count_ones()));
             for bit in 0..64 {
                 prop_assert_eq!(set(a).contains(bit), a >> bit & 1 == 1);
+                let change = (bit..=64).find(|next| set(a).contains(*next) != set(a).contains(bit));
+                prop_assert_eq!(set(a).run_from(bit), (set(a).contains(bit), change.unwrap_or(u64::MAX)));
             }
         }
 

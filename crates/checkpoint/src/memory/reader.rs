@@ -8,8 +8,9 @@ use sys::memory::vm::{self, MAX_SEGMENTS, Memory, Remote};
 use super::ranges::{Span, SpanSet};
 use super::{MemoryChunk, MemorySink, PAGE};
 
-/// Bytes per batch. Small enough to stay in the L2 cache between reading and sending.
-const BATCH_BYTES: usize = 512 << 10;
+/// Bytes per batch. Small enough to stay in the CPU's cache between reading and sending.
+pub(super) const BATCH_BYTES: usize = 1 << 20;
+const _: () = assert!(BATCH_BYTES / PAGE as usize <= MAX_SEGMENTS, "one syscall reads a batch of single pages");
 
 /// The reading buffer, kept over all rounds.
 #[derive(Debug)]
@@ -17,7 +18,7 @@ pub(super) struct Reader {
     buffer: Vec<u8>,
 }
 
-/// One pass of reading a process, with its results.
+/// One pass of reading a process.
 pub(super) struct Reading<'a> {
     reader: &'a mut Reader,
     sink: &'a mut dyn MemorySink,
@@ -28,10 +29,18 @@ pub(super) struct Reading<'a> {
     frozen: bool,
     queue: Vec<Run>,
     queued: usize,
+    outcome: Outcome,
+}
+
+/// What became of the pages that were queued.
+#[derive(Debug, Default)]
+pub(super) struct Outcome {
     /// Pages handed to the sink.
     pub sent: SpanSet,
     /// Zero pages that weren't sent, because absent pages read as zeros there.
     pub zeros: SpanSet,
+    /// Pages that a running process has just unmapped.
+    pub unreadable: SpanSet,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -73,10 +82,9 @@ impl Reader {
             pid,
             memory,
             frozen,
-            queue: Vec::with_capacity(MAX_SEGMENTS),
+            queue: Vec::new(),
             queued: 0,
-            sent: SpanSet::new(),
-            zeros: SpanSet::new(),
+            outcome: Outcome::default(),
         }
     }
 }
@@ -86,7 +94,7 @@ impl Reading<'_> {
     pub fn add(&mut self, span: Span, traits: RunTraits) -> io::Result<()> {
         let mut at = span.start;
         while at < span.end {
-            if self.queued == BATCH_BYTES || self.queue.len() == MAX_SEGMENTS {
+            if self.queued == BATCH_BYTES {
                 self.flush()?;
             }
             let room = BATCH_BYTES - self.queued;
@@ -98,82 +106,53 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Reads and sends the remaining runs. Returns the sent pages and the skipped zero pages.
-    pub fn finish(mut self) -> io::Result<(SpanSet, SpanSet)> {
+    /// Reads and sends the remaining runs.
+    pub fn finish(mut self) -> io::Result<Outcome> {
         self.flush()?;
-        Ok((self.sent, self.zeros))
+        Ok(self.outcome)
     }
 
+    /// Reads the queued runs consecutively into the buffer, and hands them to the sink as one batch.
     fn flush(&mut self) -> io::Result<()> {
-        let queue = std::mem::take(&mut self.queue);
+        let mut queue = std::mem::take(&mut self.queue);
         let mut at = 0;
-        let mut rest = queue.as_slice();
-        while let Some(first) = rest.first() {
-            // Consecutive runs that use the same read method are read together; usually that is the whole batch.
-            let method = |run: &Run| (run.traits.readable, run.traits.shared);
-            let count = rest.iter().take_while(|run| method(run) == method(first)).count();
-            let (group, tail) = rest.split_at(count);
-            let length = group.iter().map(|run| run.remote.length).sum();
-            self.read_group(group, at, length)?;
-            at += length;
-            rest = tail;
+        // Consecutive runs that use the same read method are read together; usually that is the whole batch.
+        let method = |run: &Run| (run.traits.readable, run.traits.shared);
+        for group in queue.chunk_by(|one, other| method(one) == method(other)) {
+            at = self.read_group(group, at)?;
         }
-        self.queue = queue;
-        self.queue.clear();
-        self.queued = 0;
+        self.send(&queue)?;
+        queue.clear();
+        (self.queue, self.queued) = (queue, 0);
         Ok(())
     }
 
-    fn read_group(&mut self, group: &[Run], at: usize, length: usize) -> io::Result<()> {
-        let mut done = 0;
-        let mut pending: Vec<Run> = group.to_vec();
-        while !pending.is_empty() {
-            let start = at + done;
-            let read = if pending[0].traits.shared {
-                self.read_shared(&pending, start)
-            } else if pending[0].traits.readable {
-                let remotes: Vec<Remote> = pending.iter().map(|run| run.remote).collect();
-                vm::read_vectored(self.pid, &mut self.reader.buffer[start..at + length], &remotes)?
+    /// Reads runs into the buffer from `at` on, and returns where they end.
+    fn read_group(&mut self, group: &[Run], mut at: usize) -> io::Result<usize> {
+        let Some(RunTraits { readable, shared, .. }) = group.first().map(|run| run.traits) else { return Ok(at) };
+        let mut remotes: Vec<Remote> = group.iter().map(|run| run.remote).collect();
+        let end = at + remotes.iter().map(|remote| remote.length).sum::<usize>();
+        let mut rest = remotes.as_mut_slice();
+        while at < end {
+            let read = if readable && !shared {
+                vm::read_vectored(self.pid, &mut self.reader.buffer[at..end], rest)?
             } else {
-                0
+                self.read_each(rest, at)
             };
             let read = read - read % PAGE as usize;
-            let rest = self.send_runs(&pending, start, read)?;
-            done += read;
-            pending = rest;
-            if let Some(first) = pending.first_mut() {
-                // The next page is protected or has just been unmapped; try `/proc/PID/mem`.
-                let span = Span { start: first.remote.address, end: first.remote.address + PAGE };
-                let traits = first.traits;
-                let page = at + done..at + done + PAGE as usize;
-                match self.memory.read(span.start, &mut self.reader.buffer[page]) {
-                    Ok(()) => {
-                        let run = Run { remote: Remote { address: span.start, length: PAGE as usize }, traits };
-                        self.send_runs(&[run], at + done, PAGE as usize)?;
-                    }
-                    Err(error) if self.frozen => {
-                        return Err(io::Error::new(
-                            error.kind(),
-                            format!("page {:x} can't be read ({error}): is its memory faulty?", span.start),
-                        ));
-                    }
-                    Err(_) => {}
-                }
-                done += PAGE as usize;
-                first.remote.address += PAGE;
-                first.remote.length -= PAGE as usize;
-                if first.remote.length == 0 {
-                    pending.remove(0);
-                }
+            (rest, at) = (advance(rest, read), at + read);
+            if let Some(next) = rest.first() {
+                self.read_page(next.address, at)?;
+                (rest, at) = (advance(rest, PAGE as usize), at + PAGE as usize);
             }
         }
-        Ok(())
+        Ok(end)
     }
 
-    /// Reads runs into the buffer from `at` on, and returns how many bytes could be read.
-    fn read_shared(&mut self, runs: &[Run], at: usize) -> usize {
+    /// Reads ranges through `/proc/PID/mem` into the buffer from `at` on, and returns how many bytes could be read.
+    fn read_each(&mut self, remotes: &[Remote], at: usize) -> usize {
         let mut end = at;
-        for Remote { address, length } in runs.iter().map(|run| run.remote) {
+        for &Remote { address, length } in remotes {
             if self.memory.read(address, &mut self.reader.buffer[end..end + length]).is_err() {
                 break;
             }
@@ -182,42 +161,60 @@ impl Reading<'_> {
         end - at
     }
 
-    /// Sends the first `length` bytes of the runs, which are in the buffer at `at`. Returns the remaining runs.
-    fn send_runs(&mut self, runs: &[Run], at: usize, length: usize) -> io::Result<Vec<Run>> {
-        let mut chunks: Vec<MemoryChunk<'_>> = Vec::new();
-        let mut rest = Vec::new();
-        let mut at = at;
-        let mut left = length;
-        for run in runs {
-            let take = run.remote.length.min(left);
-            if take < run.remote.length {
-                let remote = Remote { address: run.remote.address + take as u64, length: run.remote.length - take };
-                rest.push(Run { remote, traits: run.traits });
+    /// Reads a page at which a larger read has stopped, because it is protected or has just been unmapped.
+    fn read_page(&mut self, address: u64, at: usize) -> io::Result<()> {
+        match self.memory.read(address, &mut self.reader.buffer[at..at + PAGE as usize]) {
+            Ok(()) => {}
+            Err(error) if self.frozen => {
+                let what = format!("page {address:x} can't be read ({error}): is its memory faulty?");
+                return Err(io::Error::new(error.kind(), what));
             }
-            if take == 0 {
-                continue;
-            }
-            let data = &self.reader.buffer[at..at + take];
-            split_zeros(data, run.traits.zero_when_absent, |offset, piece, is_zero| {
-                let address = run.remote.address + offset as u64;
-                let span = Span { start: address, end: address + piece.len() as u64 };
-                if is_zero {
-                    self.zeros.push(span);
-                } else {
-                    self.sent.push(span);
-                    chunks.push(MemoryChunk { process: self.process, address, data: piece });
-                }
-            });
-            at += take;
-            left -= take;
+            Err(_) => self.outcome.unreadable.push(Span { start: address, end: address + PAGE }),
         }
-        match chunks.as_slice() {
-            [] => {}
-            [chunk] => self.sink.pages(*chunk)?,
-            chunks => self.sink.batch(chunks)?,
-        }
-        Ok(rest)
+        Ok(())
     }
+
+    /// Sends the runs that are in the buffer, except for zero and unreadable pages.
+    fn send(&mut self, runs: &[Run]) -> io::Result<()> {
+        let Outcome { sent, zeros, unreadable } = &mut self.outcome;
+        let mut chunks: Vec<MemoryChunk<'_>> = Vec::with_capacity(runs.len());
+        let mut rest = self.reader.buffer.as_slice();
+        for run in runs {
+            let (mut start, end) = (run.remote.address, run.remote.address + run.remote.length as u64);
+            while start < end {
+                let (is_unreadable, change) = unreadable.run_from(start);
+                let data;
+                (data, rest) = rest.split_at((end.min(change) - start) as usize);
+                if !is_unreadable {
+                    split_zeros(data, run.traits.zero_when_absent, |offset, data, is_zero| {
+                        let address = start + offset as u64;
+                        let span = Span { start: address, end: address + data.len() as u64 };
+                        if is_zero {
+                            zeros.push(span);
+                        } else {
+                            sent.push(span);
+                            chunks.push(MemoryChunk { process: self.process, address, data });
+                        }
+                    });
+                }
+                start = change;
+            }
+        }
+        if chunks.is_empty() { Ok(()) } else { self.sink.batch(&chunks) }
+    }
+}
+
+/// Removes the first `bytes` from a list of ranges.
+fn advance(mut remotes: &mut [Remote], mut bytes: usize) -> &mut [Remote] {
+    while let Some(first) = remotes.first_mut() {
+        if bytes < first.length {
+            *first = Remote { address: first.address + bytes as u64, length: first.length - bytes };
+            break;
+        }
+        bytes -= first.length;
+        remotes = &mut remotes[1..];
+    }
+    remotes
 }
 
 /// Calls `visit(offset, bytes, is_zero)` for each maximal run of zero and of other pages.

@@ -19,7 +19,7 @@ use super::areas::FoundObject;
 use super::layout::{ObjectKind, SharedObject};
 use super::ranges::{Span, SpanSet};
 use super::reader::is_zero;
-use super::{MemoryChunk, MemorySink, PAGE};
+use super::{MemoryChunk, MemorySink, PAGE, Untracked};
 use crate::files::hard_links::LinkFinder;
 
 /// Bytes per read.
@@ -181,6 +181,17 @@ impl Objects {
         Ok(descriptions)
     }
 
+    /// The size of all pages of the objects in bytes.
+    pub fn allocated(&self) -> io::Result<u64> {
+        self.objects.iter().filter(|object| object.is_mapped || object.is_kept).map(Object::allocated).sum()
+    }
+
+    /// The shared memory that the next round reads whether or not it has changed.
+    pub fn untracked(&self) -> io::Result<Untracked> {
+        let due = self.objects.iter().filter(|object| (object.is_mapped || object.is_kept) && object.read.is_none());
+        Ok(Untracked { shared_bytes: due.map(Object::allocated).sum::<io::Result<u64>>()?, ..Untracked::default() })
+    }
+
     /// Sends the pages that have changed, and returns their size in bytes.
     pub fn round(&mut self, sink: &mut dyn MemorySink) -> io::Result<u64> {
         let mut bytes = 0;
@@ -194,6 +205,10 @@ impl Objects {
 impl Object {
     fn identity(&self) -> Identity {
         (self.description.device, self.description.inode)
+    }
+
+    fn allocated(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.blocks() * 512)
     }
 
     /// Records the new size of the target's copy. Truncated pages must be sent again if the file regrows.

@@ -19,7 +19,7 @@ use super::ranges::SpanSet;
 use super::reader::Reader;
 use super::shared_objects::Objects;
 use super::stop::StopProcess;
-use super::{MemorySink, PAGE, RoundStats};
+use super::{MemorySink, PAGE, RoundStats, Sample, Untracked};
 use crate::files::hard_links::LinkFinder;
 use crate::files::tmpfs;
 use crate::namespaces::nested::Namespaces;
@@ -74,6 +74,22 @@ pub struct Tracker {
     last_layout: Option<Layout>,
     /// Whether the target can fork a stub from its filled parent: see [`super::cow`].
     copies_parents: bool,
+    /// See [`Tracker::postpone`].
+    postpones: bool,
+    /// Whether the job is writing in a burst that may soon end.
+    writes: Writes,
+}
+
+/// What is known about the pattern of the job's writes.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Writes {
+    /// The last round left few dirty pages.
+    #[default]
+    Few,
+    /// The last round left many.
+    Many,
+    /// A wait for the end of a burst has timed out.
+    Steady,
 }
 
 impl Tracker {
@@ -141,6 +157,42 @@ impl Tracker {
     ) -> io::Result<RoundStats> {
         self.follow(processes, Some(inject))?;
         self.settle()?;
+        self.survey()?;
+        let bytes = self.copy(processes, sink, false)?;
+        let dirty_left = self.dirty()?;
+        if self.writes != Writes::Steady {
+            self.writes = if dirty_left > SETTLE_BYTES { Writes::Many } else { Writes::Few };
+        }
+        Ok(RoundStats { bytes, pages: bytes / PAGE, dirty_left })
+    }
+
+    /// Measures the job's memory and how much of it is dirtied in `interval`, without reading any page. `inject` is
+    /// called as in [`round`](Tracker::round). A round that follows sends all pages.
+    ///
+    /// # Errors
+    /// As [`round`](Tracker::round).
+    pub fn sample(
+        &mut self,
+        processes: &[TrackedProcess],
+        inject: Inject<'_>,
+        interval: Duration,
+    ) -> io::Result<Sample> {
+        self.follow(processes, Some(inject))?;
+        self.survey()?;
+        let resident_bytes = self.sum("scan its memory", AddressSpace::populated)? + self.objects.allocated()?;
+        let started = Instant::now();
+        self.sum("track its memory", |space| space.start_sample().map(|()| 0))?;
+        let protected = Instant::now();
+        thread::sleep(interval);
+        let slept = protected.elapsed();
+        let dirty_bytes = self.dirty()?;
+        // On average, a page was protected and counted halfway through the respective scan.
+        let interval = (started.elapsed() + slept) / 2;
+        Ok(Sample { resident_bytes, dirty_bytes, interval, untracked: self.untracked()? })
+    }
+
+    /// Reads the mappings of all running processes.
+    fn survey(&mut self) -> io::Result<()> {
         let mut exited = Vec::new();
         for (number, space) in &mut self.spaces {
             let process = space.process();
@@ -150,27 +202,26 @@ impl Tracker {
         }
         self.spaces.retain(|number, _| !exited.contains(number));
         self.forget_orphans();
-        let bytes = self.copy(processes, sink, false)?;
-        let dirty_left = self.dirty()?;
-        Ok(RoundStats { bytes, pages: bytes / PAGE, dirty_left })
+        Ok(())
     }
 
     /// Waits briefly for a burst of writes to end. A round that starts after a burst can finish before the next, while
-    /// one that starts in its middle sends half of it twice.
+    /// one that starts in its middle sends half of it twice. A steady writer only dirties more pages meanwhile.
     fn settle(&mut self) -> io::Result<()> {
-        if self.last_layout.is_none() {
+        if self.writes != Writes::Many {
             return Ok(());
         }
         let deadline = Instant::now() + SETTLE_TIME;
-        let mut before = self.dirty()?;
-        while before > SETTLE_BYTES && Instant::now() < deadline {
+        let mut before = self.sum("scan for dirty pages", AddressSpace::dirty)?;
+        while Instant::now() < deadline {
             thread::sleep(SETTLE_STEP);
-            let now = self.dirty()?;
+            let now = self.sum("scan for dirty pages", AddressSpace::dirty)?;
             if now.saturating_sub(before) < SETTLE_BYTES {
-                break;
+                return Ok(());
             }
             before = now;
         }
+        self.writes = Writes::Steady;
         Ok(())
     }
 
@@ -179,12 +230,52 @@ impl Tracker {
     /// # Errors
     /// As [`round`](Tracker::round).
     pub fn dirty(&mut self) -> io::Result<u64> {
-        let mut bytes = 0;
+        self.sum("scan for dirty pages", AddressSpace::dirty)
+    }
+
+    /// The memory that [`finish`](Tracker::finish) would read besides the [`dirty`](Tracker::dirty) pages, judging by
+    /// the processes and mappings of the last round.
+    ///
+    /// # Errors
+    /// As [`round`](Tracker::round).
+    pub fn untracked(&mut self) -> io::Result<Untracked> {
+        let private_bytes = self.sum("scan its memory", AddressSpace::untracked)?;
+        Ok(Untracked { private_bytes, ..self.objects.untracked()? })
+    }
+
+    /// Adds up a measure over the processes that haven't exited.
+    fn sum(&mut self, what: &str, measure: fn(&mut AddressSpace) -> io::Result<u64>) -> io::Result<u64> {
+        let each = self.spaces.values_mut().map(|space| unless_exited(space.process(), what, measure(space)));
+        each.map(|bytes| Ok(bytes?.unwrap_or(0))).sum()
+    }
+
+    /// Lists each running process's layout with the dirty pages of its private anonymous memory, which stay dirty.
+    pub(crate) fn dirty_pages(&mut self) -> io::Result<Vec<(ProcessLayout, SpanSet)>> {
+        let mut all = Vec::new();
         for space in self.spaces.values_mut() {
-            let process = space.process();
-            bytes += unless_exited(process, "scan for dirty pages", space.dirty())?.unwrap_or(0);
+            if let Some(pages) = unless_exited(space.process(), "scan for dirty pages", space.dirty_anonymous())? {
+                all.push((space.layout().clone(), pages));
+            }
         }
-        Ok(bytes)
+        Ok(all)
+    }
+
+    /// Records that the target has dropped these pages of a process.
+    pub(crate) fn forget(&mut self, process: u32, pages: &SpanSet) {
+        if let Some(space) = self.spaces.get_mut(&process) {
+            space.forget(pages);
+        }
+    }
+
+    /// Makes [`finish`](Tracker::finish) skip the pages of private anonymous memory. The final layout doesn't discard
+    /// the target's stale copies of them.
+    pub(crate) fn postpone(&mut self) {
+        self.postpones = true;
+    }
+
+    /// Returns the pages that [`finish`](Tracker::finish) has skipped, by job PID.
+    pub(crate) fn take_postponed(&mut self) -> Vec<(u32, SpanSet)> {
+        self.spaces.iter_mut().map(|(number, space)| (*number, space.take_postponed())).collect()
     }
 
     /// The location of the process's vDSO code, as of the last scan.
@@ -291,7 +382,9 @@ impl Tracker {
     /// parent.
     fn copy(&mut self, processes: &[TrackedProcess], sink: &mut dyn MemorySink, is_frozen: bool) -> io::Result<u64> {
         let may_share_pages = self.spaces.len() > 1;
-        self.spaces.values_mut().for_each(|space| space.may_share_pages = may_share_pages);
+        for space in self.spaces.values_mut() {
+            (space.may_share_pages, space.postpones) = (may_share_pages, self.postpones);
+        }
         let generations = self.generations(processes, is_frozen)?;
         let last = generations.values().map(|(generation, _)| *generation).max().unwrap_or(0);
         let mut bytes = 0;
@@ -328,7 +421,7 @@ impl Tracker {
                     bytes += copy_rest(space, &mut self.reader, parent, sink)?;
                 } else {
                     let copied = space.copy(&mut self.reader, &self.stop, parent, sink);
-                    bytes += unless_exited(space.process(), "copy its memory", copied)?.unwrap_or_default().bytes;
+                    bytes += unless_exited(space.process(), "copy its memory", copied)?.unwrap_or(0);
                 }
             }
         }
@@ -413,10 +506,7 @@ fn copy_rest(
     sink: &mut dyn MemorySink,
 ) -> io::Result<u64> {
     let process = space.process();
-    space
-        .copy_rest(reader, parent, sink)
-        .map(|pass| pass.bytes)
-        .map_err(|error| explain(process, "copy its memory", &error))
+    space.copy_rest(reader, parent, sink).map_err(|error| explain(process, "copy its memory", &error))
 }
 
 fn read_details(processes: impl Iterator<Item = (u32, Pid)>) -> io::Result<Vec<(u32, Vec<DetailedMapping>)>> {

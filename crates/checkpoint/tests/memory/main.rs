@@ -1,5 +1,6 @@
 //! Pre-copies the memory of real processes into stubs, and compares the result. Needs root and a C compiler.
 
+mod dirty_pages;
 mod puppet;
 mod resized_files;
 mod support;

@@ -2,11 +2,12 @@
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
-use checkpoint::memory::{Layout, MemoryChunk, MemorySink, RoundStats, Tracker};
+use checkpoint::memory::{Layout, MemoryChunk, MemorySink, RoundStats, Sample, TrackedProcess, Tracker};
 use sys::libc;
 
-use crate::support::{Scratch, Target};
+use crate::support::{Scratch, Target, inject};
 use crate::{Source, assert_same, processes};
 
 pub const PAGE: u64 = 4096;
@@ -37,6 +38,11 @@ impl Puppet {
         self.call(libc::SYS_mmap, &[0, pages * PAGE, protection, flags as u64, MEMFD, 0])
     }
 
+    /// Maps anonymous memory for reading and writing.
+    pub fn allocate(&self, pages: u64, flags: i32) -> u64 {
+        self.map(pages, flags | libc::MAP_ANONYMOUS)
+    }
+
     /// Sets the size of the memfd.
     pub fn truncate(&self, pages: u64) {
         self.call(libc::SYS_ftruncate, &[MEMFD, pages * PAGE]);
@@ -63,6 +69,13 @@ impl Migration {
 
     pub fn round(&mut self) -> RoundStats {
         self.source.round(&mut self.tracker, &mut self.target)
+    }
+
+    /// Starts tracking without sending pages.
+    pub fn sample(&mut self) -> Sample {
+        let Source { group, mailbox, .. } = &mut self.source;
+        let inject = &mut |process: TrackedProcess| inject(process.pid, mailbox).map(Some);
+        self.tracker.sample(&processes(group), inject, Duration::ZERO).unwrap()
     }
 
     /// Runs a round, and calls `action` between its layout, which must have changed, and its pages.

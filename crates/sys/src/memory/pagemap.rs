@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
 use crate::Pid;
+use crate::errno::check;
 use crate::memory::uffd::{self, WriteTracker};
 use crate::memory::zero_copy::{PAGE, Pages};
 
@@ -134,25 +135,54 @@ impl Pagemap {
     /// categories may be reported separately.
     ///
     /// # Errors
-    /// `EPERM` when `require_tracked` is set and a mapping isn't tracked (the runs below it were visited, and protected
-    /// if asked for); `ESRCH` when the address space is gone; `EINVAL` for a category the kernel doesn't know.
+    /// `EPERM` when `require_tracked` is set and a mapping isn't tracked (runs below it may have been protected
+    /// without being visited); `ESRCH` when the address space is gone; `EINVAL` for a category the kernel doesn't know.
     pub fn scan(&mut self, start: u64, end: u64, query: &Query, mut visit: impl FnMut(Region)) -> io::Result<()> {
         if !has_scan() {
             return self.read_entries(start, end, query, visit);
         }
         let mut at = start;
         loop {
+            let (count, walk_end) = self.scan_once(at, end, query, 0)?;
+            // After more than 512 runs, `walk_end` may be where the kernel last flushed its buffer, not where it
+            // stopped.
+            let mut reached = walk_end;
+            for region in self.buffer.iter().take(count) {
+                reached = reached.max(region.end);
+                visit(*region);
+            }
+            if reached >= end || reached <= at {
+                return Ok(());
+            }
+            at = reached;
+        }
+    }
+
+    /// The address of the first matching page in `start..end`. It protects nothing.
+    ///
+    /// # Errors
+    /// As [`Pagemap::scan`]; `ENOTTY` before Linux 6.7.
+    pub fn find(&mut self, start: u64, end: u64, query: &Query) -> io::Result<Option<u64>> {
+        let (count, _) = self.scan_once(start, end, &Query { protect: false, ..*query }, 1)?;
+        Ok(self.buffer.first().filter(|_| count > 0).map(|region| region.start))
+    }
+
+    /// Fills the buffer with runs of at most `max_pages` pages in all; 0 is no limit. Returns the number of runs, and
+    /// the address at which the kernel stopped.
+    fn scan_once(&mut self, start: u64, end: u64, query: &Query, max_pages: u64) -> io::Result<(usize, u64)> {
+        let pages = if max_pages == 0 { (end - start).div_ceil(PAGE as u64) } else { max_pages };
+        loop {
             let mut argument = Argument {
                 size: size_of::<Argument>() as u64,
                 flags: if query.protect { PM_SCAN_WP_MATCHING } else { 0 }
                     | if query.require_tracked { PM_SCAN_CHECK_WPASYNC } else { 0 },
-                start: at,
+                start,
                 end,
                 walk_end: 0,
                 vec: self.buffer.as_mut_ptr() as u64,
                 // The kernel allocates room for this many runs, and there are no more runs than pages.
-                vec_len: (end - at).div_ceil(PAGE as u64).clamp(1, self.buffer.len() as u64),
-                max_pages: 0,
+                vec_len: pages.clamp(1, self.buffer.len() as u64),
+                max_pages,
                 category_inverted: query.inverted.bits(),
                 category_mask: query.all_of.bits(),
                 category_anyof_mask: query.any_of.bits(),
@@ -162,24 +192,11 @@ impl Pagemap {
             // most `vec_len` regions into our buffer, which outlives the call. It changes no content of the scanned
             // memory.
             let count = unsafe { libc::ioctl(self.file.as_raw_fd(), PAGEMAP_SCAN, &raw mut argument) };
-            let error = io::Error::last_os_error();
-            let Ok(count) = usize::try_from(count) else {
-                if error.raw_os_error() == Some(libc::EINTR) {
-                    continue;
-                }
-                return Err(error);
-            };
-            // After more than 512 runs, `walk_end` may be where the kernel last flushed its buffer, not where it
-            // stopped.
-            let mut reached = argument.walk_end;
-            for region in self.buffer.iter().take(count) {
-                reached = reached.max(region.end);
-                visit(*region);
+            match check(count) {
+                Ok(count) => return Ok((usize::try_from(count).unwrap_or_default(), argument.walk_end)),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
             }
-            if reached >= end || reached <= at {
-                return Ok(());
-            }
-            at = reached;
         }
     }
 }

@@ -1,4 +1,10 @@
 //! Tracks one address space on the source: its mappings, the pages that the target has, and the pages dirtied since.
+//!
+//! `rounds` sends pages while the process runs, `final_pass` sends the rest, and `pages` has what both need.
+
+mod final_pass;
+mod pages;
+mod rounds;
 
 use std::collections::HashMap;
 use std::io;
@@ -7,24 +13,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sys::Pid;
-use sys::memory::pagemap::{self, Category, Pagemap, Query, Region};
+use sys::memory::pagemap::{self, Pagemap};
 use sys::memory::uffd::WriteTracker;
 use sys::memory::vm::{self, DetailedMapping, Mapping, Memory};
 
 use crate::process::vdso::VdsoRanges;
 
 use super::areas::{NotAnArea, classify, describe, push_merged};
-use super::clean_ranges::{self, NOT_TRACKED};
 use super::cow::{self, Parent};
-use super::direct_io;
 use super::files::{Files, KnownFiles};
-use super::layout::{Area, Backing, ProcessLayout, Protection};
-use super::pte_markers;
+use super::layout::{Area, Backing, ProcessLayout};
 use super::ranges::{Span, SpanSet};
-use super::reader::{Reader, Reading, RunTraits};
 use super::shared_objects::Objects;
-use super::stop::StopProcess;
-use super::{MemorySink, PAGE, TrackedProcess};
+use super::{PAGE, TrackedProcess};
 use crate::error::Error;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
@@ -90,12 +91,12 @@ pub(super) struct AddressSpace {
     zeros: SpanSet,
     /// Addresses at which the target can't hold a page: see [`AddressSpace::note_sizes`].
     beyond_end: SpanSet,
-}
-
-/// Statistics of one pass over a process.
-#[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Pass {
-    pub bytes: u64,
+    /// Addresses at which a page may be clean although the target lacks its content. The next pass reads all their
+    /// pages.
+    unread: SpanSet,
+    /// Whether the final pass skips private anonymous pages, and lists them in `postponed`.
+    pub postpones: bool,
+    postponed: SpanSet,
 }
 
 /// The mappings of a process as the kernel lists them.
@@ -145,6 +146,9 @@ impl AddressSpace {
             sent: SpanSet::new(),
             zeros: SpanSet::new(),
             beyond_end: SpanSet::new(),
+            unread: SpanSet::new(),
+            postpones: false,
+            postponed: SpanSet::new(),
         })
     }
 
@@ -170,7 +174,7 @@ impl AddressSpace {
     pub fn begin_as(&mut self, parent: &AddressSpace, is_frozen: bool) -> io::Result<Parent> {
         self.layout.begins_as_parent = true;
         self.sent = cow::inherited(&parent.layout, &parent.sent, &self.layout);
-        let sent = self.sent.difference(&parent.zeros);
+        let sent = self.sent.difference(&parent.zeros.union(&parent.unread).union(&parent.postponed));
         Ok(Parent { pagemap: Pagemap::open(parent.process.pid)?, sent, is_frozen })
     }
 
@@ -331,6 +335,8 @@ impl AddressSpace {
         let (sent, zeros) = (self.sent.intersection(&kept), self.zeros.intersection(&kept));
         let loses = sent != self.sent;
         (self.sent, self.zeros) = (sent, zeros);
+        let mapped: SpanSet = next.areas.iter().map(Area::span).collect();
+        self.unread = self.unread.intersection(&kept).union(&mapped.difference(&kept));
         self.mappings = areas;
         self.layout = next;
         Ok(loses)
@@ -339,7 +345,7 @@ impl AddressSpace {
     /// Records the sizes that a layout gives to the target's copies of shared objects.
     ///
     /// A private mapping can't have pages beyond the end of its file, and truncation drops them. The source's file may
-    /// have regrown already, so such pages aren't sent, and no longer count as sent. The final pass finds them missing.
+    /// have regrown already, so such pages aren't sent until a layout has room for them, and no longer count as sent.
     pub fn note_sizes(&mut self, objects: &Objects) {
         let beyond_end = |area: &Area| match area.backing {
             Backing::Object { id, offset, .. } if area.has_own_pages() => {
@@ -351,6 +357,7 @@ impl AddressSpace {
         self.beyond_end = self.layout.areas.iter().filter_map(beyond_end).collect();
         if !self.beyond_end.is_empty() {
             self.sent = self.sent.difference(&self.beyond_end);
+            self.unread = self.unread.union(&self.beyond_end);
         }
     }
 
@@ -366,245 +373,22 @@ impl AddressSpace {
         self.is_write_tracked() && self.tracker.as_ref().is_some_and(|tracker| !tracker.protects())
     }
 
-    /// Sends the pages dirtied since the last pass, while the process runs. If writes can't be tracked, nothing is sent
-    /// until the pause.
-    ///
-    /// `stop` stops the process until its result is dropped; see [`AddressSpace::uses_soft_dirty`]. Pages that a new
-    /// process shares with `parent` aren't sent.
-    pub fn copy(
-        &mut self,
-        reader: &mut Reader,
-        stop: &StopProcess,
-        parent: Option<&Parent>,
-        sink: &mut dyn MemorySink,
-    ) -> io::Result<Pass> {
-        if !self.is_write_tracked() {
-            return Ok(Pass::default());
-        }
-        if self.uses_soft_dirty() {
-            return self.copy_soft_dirty(reader, stop, parent, sink);
-        }
-        let mut reading = reader.start(sink, self.process.process, self.process.pid, &self.memory, false);
-        let mut runs: Vec<Region> = Vec::new();
-        for area in self.mappings.iter().filter(|area| area.has_own_pages()) {
-            runs.clear();
-            match collect_dirty(&mut self.pagemap, self.tracker.as_ref(), self.knows_guards, area, &mut runs) {
-                // The process has just called execve(2); the next round handles that.
-                Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => break,
-                other => other?,
-            }
-            let spans: SpanSet = runs.iter().map(|run| Span { start: run.start, end: run.end }).collect();
-            let spans = Vec::from(spans.difference(&self.beyond_end)).into_iter();
-            add_own(&mut reading, &self.pagemap, (parent, self.may_share_pages), spans, traits(area))?;
-        }
-        let (sent, zeros) = reading.finish()?;
-        self.zeros = self.zeros.union(&zeros).difference(&sent);
-        self.sent = self.sent.union(&sent);
-        // Check after the scan: any read that was in flight during the scan had its fd open.
-        self.bypasses_faults = direct_io::is_used_by(self.process.pid);
-        Ok(Pass { bytes: sent.length() })
+    /// Records that the target has dropped these pages.
+    pub fn forget(&mut self, pages: &SpanSet) {
+        self.sent = self.sent.difference(pages);
+        self.zeros = self.zeros.difference(pages);
     }
 
-    fn copy_soft_dirty(
-        &mut self,
-        reader: &mut Reader,
-        stop: &StopProcess,
-        parent: Option<&Parent>,
-        sink: &mut dyn MemorySink,
-    ) -> io::Result<Pass> {
-        let stopped = stop.stop(self.process.process)?;
-        let mut written = Vec::new();
-        for (index, area) in self.mappings.iter().enumerate().filter(|(_, area)| area.has_own_pages()) {
-            let mut query = content_query(area, self.knows_guards);
-            // On the first pass send everything, because an earlier tracker may have cleared the soft-dirty bits.
-            if self.has_copied {
-                query.all_of |= Category::WRITTEN;
-            }
-            let visit = |run: Region| written.push((index, Span { start: run.start, end: run.end }));
-            match self.pagemap.scan(area.start, area.end, &query, visit) {
-                Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => return Ok(Pass::default()),
-                other => other?,
-            }
-        }
-        // Clear the bits only if the mappings are unchanged, so that writes to newer mappings aren't lost.
-        if vm::maps(self.process.pid)? == self.listed {
-            self.pagemap.clear_soft_dirty()?;
-            self.has_copied = true;
-        }
-        drop(stopped);
-        let mut reading = reader.start(sink, self.process.process, self.process.pid, &self.memory, false);
-        for part in written.chunk_by(|(one, _), (other, _)| one == other) {
-            let spans: SpanSet = part.iter().map(|(_, span)| *span).collect();
-            let spans = Vec::from(spans.difference(&self.beyond_end)).into_iter();
-            add_own(
-                &mut reading,
-                &self.pagemap,
-                (parent, self.may_share_pages),
-                spans,
-                traits(&self.mappings[part[0].0]),
-            )?;
-        }
-        let (sent, zeros) = reading.finish()?;
-        self.zeros = self.zeros.union(&zeros).difference(&sent);
-        self.sent = self.sent.union(&sent);
-        self.bypasses_faults = direct_io::is_used_by(self.process.pid);
-        Ok(Pass { bytes: sent.length() })
-    }
-
-    /// Sends every page that is missing or stale on the target. The process must be frozen, and isn't modified. For
-    /// `parent`, see [`AddressSpace::copy`].
-    pub fn copy_rest(
-        &mut self,
-        reader: &mut Reader,
-        parent: Option<&Parent>,
-        sink: &mut dyn MemorySink,
-    ) -> io::Result<Pass> {
-        let known = self.sent.union(&self.zeros);
-        let mut reading = reader.start(sink, self.process.process, self.process.pid, &self.memory, true);
-        let mut populated = SpanSet::new();
-        let mut guards = SpanSet::new();
-        let guard = if self.knows_guards { Category::GUARD } else { Category::empty() };
-        let is_write_tracked = self.is_write_tracked();
-        let mut stretches: Vec<&[Area]> = stretches(&self.mappings).collect();
-        stretches.reverse();
-        while let Some(stretch) = stretches.pop() {
-            let (Some(first), Some(whole)) = (stretch.first(), span_of(stretch)) else { continue };
-            let known = known.within(whole);
-            let content = content_query(first, self.knows_guards);
-            let query = Query {
-                report: Category::WRITTEN | Category::SWAPPED | guard,
-                // Include guard pages, to find them in the same scan.
-                inverted: content.inverted - guard,
-                all_of: content.all_of - guard,
-                ..content
-            };
-            let mut runs: Vec<Region> = Vec::new();
-            let tracked = Query { require_tracked: true, ..query };
-            let mut clean = SpanSet::new();
-            if is_write_tracked && matches!(first.backing, Backing::Anonymous) {
-                clean = clean_ranges::find(&mut self.pagemap, self.process.pid, whole, &known)?;
-            }
-            let scanned = SpanSet::from_iter([whole])
-                .difference(&clean)
-                .spans()
-                .iter()
-                .try_for_each(|span| self.pagemap.scan(span.start, span.end, &tracked, |run| runs.push(run)));
-            let is_fresh = match scanned {
-                Ok(()) => !is_write_tracked,
-                // Some of the mappings are untracked; bisect to find them.
-                Err(error) if error.raw_os_error() == Some(NOT_TRACKED) && stretch.len() > 1 => {
-                    let (one, other) = stretch.split_at(stretch.len() / 2);
-                    stretches.extend([other, one]);
-                    continue;
-                }
-                Err(error) if error.raw_os_error() == Some(NOT_TRACKED) => {
-                    runs.clear();
-                    clean = SpanSet::new();
-                    self.pagemap.scan(whole.start, whole.end, &query, |run| runs.push(run))?;
-                    true
-                }
-                Err(error) => return Err(error),
-            };
-            let (mut content, mut wanted) = (SpanSet::new(), SpanSet::new());
-            for run in &runs {
-                let span = Span { start: run.start, end: run.end };
-                if run.categories().intersects(guard) {
-                    guards.push(span);
-                    continue;
-                }
-                if run.categories().contains(Category::SWAPPED) && !first.is_zero_when_absent() {
-                    let process = (self.process.pid, &self.memory, &mut self.pagemap);
-                    for own in pte_markers::own_pages(process, stretch, span, &query)?.spans() {
-                        content.push(*own);
-                        wanted.push(*own);
-                    }
-                    continue;
-                }
-                content.push(span);
-                if is_fresh || run.categories().contains(Category::WRITTEN) {
-                    wanted.push(span);
-                }
-            }
-            // A page can be clean although the target lacks it. This happens if its mapping was replaced by another
-            // kind between listing and scanning, so that the target dropped what it received.
-            wanted = wanted.union(&content.difference(&known));
-            // A chunk must not span several areas.
-            for span in wanted.spans() {
-                let mut rest = *span;
-                while let Some(area) = self.layout.area_at(rest.start).filter(|_| rest.start < rest.end) {
-                    let part = Span { end: rest.end.min(area.end), ..rest };
-                    let from = (parent, self.may_share_pages);
-                    add_own(&mut reading, &self.pagemap, from, std::iter::once(part), traits(area))?;
-                    rest.start = part.end;
-                }
-            }
-            content.union(&clean).spans().iter().for_each(|span| populated.push(*span));
-        }
-        let (sent, zeros) = reading.finish()?;
-        self.sent = self.sent.union(&sent);
-        self.zeros = self.zeros.union(&zeros).difference(&sent);
-        // Shared mappings can have guard pages as well.
-        let others = self.mappings.iter().filter(|area| !area.has_own_pages() && !area.is_kernel_provided());
-        for area in others.filter(|_| self.knows_guards) {
-            let query = Query { all_of: Category::GUARD, ..Query::default() };
-            let visit = |run: Region| guards.push(Span { start: run.start, end: run.end });
-            self.pagemap.scan(area.start, area.end, &query, visit)?;
-        }
-        let gone = self.sent.difference(&populated);
-        self.layout.discards = gone.union(&self.zeros.intersection(&self.sent));
-        self.layout.guards = guards;
-        Ok(Pass { bytes: sent.length() })
-    }
-
-    /// The number of dirty bytes that another pass would send.
-    pub fn dirty(&mut self) -> io::Result<u64> {
-        let mut bytes = 0;
-        if !self.is_write_tracked() {
-            return Ok(0);
-        }
-        for stretch in stretches(&self.mappings) {
-            let (Some(first), Some(whole)) = (stretch.first(), span_of(stretch)) else { continue };
-            let mut query = content_query(first, self.knows_guards);
-            query.all_of |= Category::WRITTEN;
-            match self.pagemap.scan(whole.start, whole.end, &query, |run| bytes += run.end - run.start) {
-                Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => break,
-                other => other?,
-            }
-        }
-        Ok(bytes)
+    /// Returns the pages that the final pass has postponed.
+    pub fn take_postponed(&mut self) -> SpanSet {
+        let anonymous = self.layout.areas.iter().filter(|area| is_anonymous(area)).map(Area::span).collect();
+        std::mem::take(&mut self.postponed).intersection(&anonymous)
     }
 }
 
-/// Groups adjacent areas with private pages that use the same pagemap query. A process can have 65,000 mappings, and
-/// each scan takes a microsecond.
-fn stretches(areas: &[Area]) -> impl Iterator<Item = &[Area]> {
-    let is_one = |one: &Area, other: &Area| {
-        let method = |area: &Area| (area.is_zero_when_absent(), matches!(area.backing, Backing::HugePages { .. }));
-        one.end == other.start && one.has_own_pages() == other.has_own_pages() && method(one) == method(other)
-    };
-    areas.chunk_by(is_one).filter(|stretch| stretch.iter().all(Area::has_own_pages))
-}
-
-fn span_of(stretch: &[Area]) -> Option<Span> {
-    Some(Span { start: stretch.first()?.start, end: stretch.last()?.end })
-}
-
-/// Queues these pages for reading, except those that the target inherits from the parent.
-fn add_own(
-    reading: &mut Reading<'_>,
-    pagemap: &Pagemap,
-    (parent, may_share_pages): (Option<&Parent>, bool),
-    spans: impl Iterator<Item = Span>,
-    traits: RunTraits,
-) -> io::Result<()> {
-    let mut add = |span| match may_share_pages {
-        true => cow::split_shared(pagemap, span, |run, shared| reading.add(run, RunTraits { shared, ..traits })),
-        false => reading.add(span, traits),
-    };
-    match parent {
-        Some(parent) => parent.without_shared(pagemap, spans)?.spans().iter().copied().try_for_each(&mut add),
-        None => spans.into_iter().try_for_each(&mut add),
-    }
+/// Whether an area is private anonymous memory in ordinary pages.
+fn is_anonymous(area: &Area) -> bool {
+    area.has_own_pages() && area.backing == Backing::Anonymous
 }
 
 /// Guesses the smaps entry of a mapping that isn't cached. It copies the flags of an overlapping cached mapping of the
@@ -632,74 +416,4 @@ fn assume(mapping: &Mapping, known: &HashMap<Mapping, DetailedMapping>) -> Detai
         assumed.flags.extend([*b"ac", *b"mw"]);
     }
     assumed
-}
-
-/// ESRCH: the address space that was opened is gone.
-const NO_ADDRESS_SPACE: i32 = 3;
-
-/// Collects the dirty pages of one mapping, and write-protects them.
-fn collect_dirty(
-    pagemap: &mut Pagemap,
-    tracker: Option<&WriteTracker>,
-    knows_guards: bool,
-    area: &Area,
-    runs: &mut Vec<Region>,
-) -> io::Result<()> {
-    let Some(tracker) = tracker else { return Ok(()) };
-    let content = Query { protect: true, require_tracked: true, ..content_query(area, knows_guards) };
-    let written = Query { all_of: content.all_of | Category::WRITTEN, ..content };
-    match pagemap.scan(area.start, area.end, &written, |run| runs.push(run)) {
-        Ok(()) => return Ok(()),
-        Err(error) if error.raw_os_error() == Some(NOT_TRACKED) => {}
-        Err(error) => return Err(error),
-    }
-    // The mapping is new or was recreated at the same address. Treat all its pages as dirty, because their protection
-    // bits are unreliable: on some kernels mremap(2) preserves the old ones.
-    //
-    // If registration fails because the mapping has just changed, it waits for the next round or for the pause, when
-    // untracked mappings are sent in full.
-    if tracker.register(area.start, area.end).is_err() {
-        return Ok(());
-    }
-    let mut all = Vec::new();
-    match pagemap.scan(area.start, area.end, &content, |run| all.push(run)) {
-        Err(error) if error.raw_os_error() != Some(NOT_TRACKED) => return Err(error),
-        // If the mapping changed again, the pages that have been protected so far must still be sent.
-        _ => {}
-    }
-    // Pages that the first scan protected below the unregistered mapping appear in both.
-    let both: SpanSet = runs.iter().chain(&all).map(|run| Span { start: run.start, end: run.end }).collect();
-    runs.clear();
-    runs.extend(both.spans().iter().map(|span| Region::new(span.start, span.end)));
-    Ok(())
-}
-
-/// Builds a query for private pages, which differ from the mapping's backing and must be sent.
-fn content_query(area: &Area, knows_guards: bool) -> Query {
-    let mut absent = Category::ZERO;
-    if knows_guards {
-        absent |= Category::GUARD;
-    }
-    if !area.is_zero_when_absent() {
-        // An unmodified page of a private file mapping belongs to the page cache.
-        absent |= Category::FILE;
-    }
-    // hugetlb pages are never swapped, so a swap entry is the marker of a dropped page.
-    let is_hugetlb = matches!(area.backing, Backing::HugePages { .. });
-    Query {
-        inverted: absent,
-        all_of: absent,
-        any_of: if is_hugetlb { Category::PRESENT } else { Category::PRESENT | Category::SWAPPED },
-        report: Category::empty(),
-        protect: false,
-        require_tracked: false,
-    }
-}
-
-fn traits(area: &Area) -> RunTraits {
-    RunTraits {
-        readable: area.protection.contains(Protection::READ),
-        shared: false,
-        zero_when_absent: area.is_zero_when_absent(),
-    }
 }

@@ -1,0 +1,138 @@
+//! Finds and sends the pages of a frozen process that are missing or stale on the target.
+
+use std::io;
+
+use sys::memory::pagemap::{Category, Query, Region};
+
+use super::pages::{content_query, extent, not_inherited, queue, span_of, stretches};
+use super::{AddressSpace, is_anonymous};
+use crate::memory::clean_ranges::{self, NOT_TRACKED};
+use crate::memory::cow::Parent;
+use crate::memory::layout::Area;
+use crate::memory::ranges::{Span, SpanSet};
+use crate::memory::reader::{Outcome, Reader};
+use crate::memory::{MemorySink, pte_markers};
+
+/// The pages that a scan has found.
+#[derive(Default)]
+struct Found {
+    /// All private pages.
+    populated: SpanSet,
+    /// The private pages that aren't write-protected.
+    dirty: SpanSet,
+    guards: SpanSet,
+    /// Swapped pages of a file mapping, which may be [markers](pte_markers).
+    swapped: SpanSet,
+}
+
+impl AddressSpace {
+    /// Sends every page that is missing or stale on the target, and returns their size in bytes. The process must be
+    /// frozen, and isn't modified. For `parent`, see [`AddressSpace::copy`].
+    pub fn copy_rest(
+        &mut self,
+        reader: &mut Reader,
+        parent: Option<&Parent>,
+        sink: &mut dyn MemorySink,
+    ) -> io::Result<u64> {
+        let known = self.sent.union(&self.zeros).difference(&std::mem::take(&mut self.unread));
+        let Found { populated, dirty, guards, .. } = self.scan_frozen(&known)?;
+        let wanted = not_inherited(dirty.union(&populated.difference(&known)), &self.pagemap, parent)?;
+        let mut reading = reader.start(sink, self.process.process, self.process.pid, &self.memory, true);
+        let mut postponed = SpanSet::new();
+        // A chunk must not span several areas.
+        for area in &self.layout.areas {
+            let pages = wanted.within(area.span());
+            if self.postpones && is_anonymous(area) {
+                postponed.append(&pages);
+            } else {
+                queue(&mut reading, &self.pagemap, self.may_share_pages, area, &pages)?;
+            }
+        }
+        let Outcome { sent, zeros, .. } = reading.finish()?;
+        self.sent = self.sent.union(&sent);
+        self.zeros = self.zeros.union(&zeros).difference(&sent).difference(&postponed);
+        self.postponed = postponed;
+        self.layout.discards = self.sent.difference(&populated).union(&self.zeros.intersection(&self.sent));
+        self.layout.guards = guards.union(&self.shared_guards()?);
+        Ok(sent.length())
+    }
+
+    /// Scans all mappings that can have private pages. The target has the `known` pages, unless they are dirty.
+    fn scan_frozen(&mut self, known: &SpanSet) -> io::Result<Found> {
+        let guard = if self.knows_guards { Category::GUARD } else { Category::empty() };
+        let is_write_tracked = self.is_write_tracked();
+        let mut all = Found::default();
+        let mut stretches: Vec<&[Area]> = stretches(&self.mappings).collect();
+        stretches.reverse();
+        while let Some(stretch) = stretches.pop() {
+            let (Some(first), Some(whole)) = (stretch.first(), extent(stretch)) else { continue };
+            let content = content_query(first, self.knows_guards);
+            let query = Query {
+                report: Category::WRITTEN | Category::SWAPPED | guard,
+                // Include guard pages, to find them in the same scan.
+                inverted: content.inverted - guard,
+                all_of: content.all_of - guard,
+                ..content
+            };
+            let mut found = Found::default();
+            let tracked = Query { require_tracked: true, ..query };
+            let mut clean = SpanSet::new();
+            if is_write_tracked && is_anonymous(first) {
+                clean = clean_ranges::find(&mut self.pagemap, self.process.pid, whole, known)?;
+            }
+            let scanned = SpanSet::from_iter([whole]).difference(&clean).spans().iter().try_for_each(|span| {
+                self.pagemap.scan(span.start, span.end, &tracked, |run| found.add(first, run, !is_write_tracked))
+            });
+            match scanned {
+                Ok(()) => {}
+                // Some of the mappings are untracked; bisect to find them.
+                Err(error) if error.raw_os_error() == Some(NOT_TRACKED) && stretch.len() > 1 => {
+                    let (one, other) = stretch.split_at(stretch.len() / 2);
+                    stretches.extend([other, one]);
+                    continue;
+                }
+                Err(error) if error.raw_os_error() == Some(NOT_TRACKED) => {
+                    (found, clean) = (Found::default(), SpanSet::new());
+                    self.pagemap.scan(whole.start, whole.end, &query, |run| found.add(first, run, true))?;
+                }
+                Err(error) => return Err(error),
+            }
+            let mut swapped = SpanSet::new();
+            for span in found.swapped.spans() {
+                let process = (self.process.pid, &self.memory, &mut self.pagemap);
+                swapped.append(&pte_markers::own_pages(process, stretch, *span, &query)?);
+            }
+            all.populated.append(&found.populated.union(&clean.union(&swapped)));
+            all.dirty.append(&found.dirty.union(&swapped));
+            all.guards.append(&found.guards);
+        }
+        Ok(all)
+    }
+
+    /// Finds the guard pages of mappings without private pages.
+    fn shared_guards(&mut self) -> io::Result<SpanSet> {
+        let others = self.mappings.iter().filter(|area| !area.has_own_pages() && !area.is_kernel_provided());
+        let mut guards = SpanSet::new();
+        let query = Query { all_of: Category::GUARD, ..Query::default() };
+        for Span { start, end } in others.filter(|_| self.knows_guards).map(Area::span) {
+            self.pagemap.scan(start, end, &query, |run| guards.push(span_of(run)))?;
+        }
+        Ok(guards)
+    }
+}
+
+impl Found {
+    /// Adds a run in an area like `area`. Every page of an untracked mapping counts as dirty.
+    fn add(&mut self, area: &Area, run: Region, is_untracked: bool) {
+        if run.categories().contains(Category::GUARD) {
+            self.guards.push(span_of(run));
+        } else if run.categories().contains(Category::SWAPPED) && !area.is_zero_when_absent() {
+            self.swapped.push(span_of(run));
+        } else {
+            self.populated.push(span_of(run));
+            if is_untracked || run.categories().contains(Category::WRITTEN) {
+                self.dirty.push(span_of(run));
+            }
+        }
+    }
+}

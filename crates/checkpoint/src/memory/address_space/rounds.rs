@@ -1,0 +1,218 @@
+//! Finds and sends the dirty pages of a running process.
+
+use std::io;
+
+use sys::memory::pagemap::{Pagemap, Query};
+use sys::memory::uffd::WriteTracker;
+use sys::memory::vm;
+
+use super::pages::{content_query, extent, not_inherited, only_dirty, queue, span_of, stretches};
+use super::{AddressSpace, is_anonymous};
+use crate::memory::clean_ranges::{NO_ADDRESS_SPACE, NOT_TRACKED, TABLE};
+use crate::memory::cow::Parent;
+use crate::memory::layout::{Area, Backing};
+use crate::memory::ranges::{Span, SpanSet};
+use crate::memory::reader::{Outcome, Reader};
+use crate::memory::stop::StopProcess;
+use crate::memory::{MemorySink, direct_io};
+
+/// The addresses that are write-protected at once, right before they are read. A page that is written between the two
+/// steps is sent twice.
+const WINDOW_BYTES: u64 = 4 * TABLE;
+
+impl AddressSpace {
+    /// Sends the pages dirtied since the last pass, and returns their size in bytes. If writes can't be tracked,
+    /// nothing is sent until the pause.
+    ///
+    /// `stop` stops the process until its result is dropped; see [`AddressSpace::uses_soft_dirty`]. Pages that a new
+    /// process shares with `parent` aren't sent.
+    pub fn copy(
+        &mut self,
+        reader: &mut Reader,
+        stop: &StopProcess,
+        parent: Option<&Parent>,
+        sink: &mut dyn MemorySink,
+    ) -> io::Result<u64> {
+        if !self.is_write_tracked() {
+            return Ok(0);
+        }
+        let soft_dirty = if self.uses_soft_dirty() { Some(self.take_soft_dirty(stop)?) } else { None };
+        let mut reading = reader.start(sink, self.process.process, self.process.pid, &self.memory, false);
+        let mut unread = SpanSet::new();
+        for area in self.mappings.iter().filter(|area| area.has_own_pages()) {
+            let end = self.beyond_end.within(area.span()).spans().first().map_or(area.end, |beyond| beyond.start);
+            let mut send = |pagemap: &Pagemap, pages: SpanSet| {
+                queue(&mut reading, pagemap, self.may_share_pages, area, &not_inherited(pages, pagemap, parent)?)
+            };
+            let reached = match (&soft_dirty, &self.tracker) {
+                (Some(Some(dirty)), _) => {
+                    send(&self.pagemap, dirty.within(Span { end, ..area.span() })).map(|()| end)?
+                }
+                (None, Some(tracker)) => {
+                    let walk = Walk { tracker, area, end, content: content_query(area, self.knows_guards) };
+                    walk.protect(&mut self.pagemap, self.unread.within(area.span()), &mut send)?
+                }
+                _ => area.start,
+            };
+            unread.push(Span { start: reached, end: area.end });
+        }
+        let Outcome { sent, zeros, unreadable } = reading.finish()?;
+        self.unread = unread.union(&unreadable);
+        self.zeros = self.zeros.union(&zeros).difference(&sent);
+        self.sent = self.sent.union(&sent);
+        // Check after the scan: any read that was in flight during the scan had its fd open.
+        self.bypasses_faults = direct_io::is_used_by(self.process.pid);
+        Ok(sent.length())
+    }
+
+    /// Lists the pages to send and clears their soft-dirty bits. `None` means that the address space is gone.
+    fn take_soft_dirty(&mut self, stop: &StopProcess) -> io::Result<Option<SpanSet>> {
+        let _stopped = stop.stop(self.process.process)?;
+        let (mut dirty, mut unread) = (SpanSet::new(), SpanSet::new());
+        for area in self.mappings.iter().filter(|area| area.has_own_pages()) {
+            let content = content_query(area, self.knows_guards);
+            // On the first pass send everything, because an earlier tracker may have cleared the soft-dirty bits.
+            let query = if self.has_copied { only_dirty(content) } else { content };
+            let mut scanned = self.pagemap.scan(area.start, area.end, &query, |run| dirty.push(span_of(run)));
+            for span in self.unread.within(area.span()).spans().iter().filter(|_| self.has_copied) {
+                scanned = scanned
+                    .and_then(|()| self.pagemap.scan(span.start, span.end, &content, |run| unread.push(span_of(run))));
+            }
+            match scanned {
+                Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => return Ok(None),
+                other => other?,
+            }
+        }
+        // Clear the bits only if the mappings are unchanged, so that writes to newer mappings aren't lost.
+        if vm::maps(self.process.pid)? == self.listed {
+            self.pagemap.clear_soft_dirty()?;
+            self.has_copied = true;
+        }
+        Ok(Some(dirty.union(&unread)))
+    }
+
+    /// Marks every page as clean without sending it, so that [`AddressSpace::dirty`] counts from now.
+    pub fn start_sample(&mut self) -> io::Result<()> {
+        self.bypasses_faults = direct_io::is_used_by(self.process.pid);
+        self.unread = self.layout.areas.iter().map(Area::span).collect();
+        if self.uses_soft_dirty() {
+            return self.pagemap.clear_soft_dirty();
+        }
+        let Some(tracker) = self.tracker.as_ref().filter(|_| self.is_write_tracked()) else { return Ok(()) };
+        for area in self.mappings.iter().filter(|area| area.has_own_pages()) {
+            let walk = Walk { tracker, area, end: area.end, content: content_query(area, self.knows_guards) };
+            walk.protect(&mut self.pagemap, SpanSet::new(), &mut |_, _| Ok(()))?;
+        }
+        Ok(())
+    }
+
+    /// The number of dirty bytes that another round would send.
+    pub fn dirty(&mut self) -> io::Result<u64> {
+        if self.is_write_tracked() { self.count(only_dirty) } else { Ok(0) }
+    }
+
+    /// The number of bytes that only the final pass can send.
+    pub fn untracked(&mut self) -> io::Result<u64> {
+        if self.is_write_tracked() { Ok(0) } else { self.populated() }
+    }
+
+    /// The size of all private pages in bytes.
+    pub fn populated(&mut self) -> io::Result<u64> {
+        self.count(|content| content)
+    }
+
+    /// The dirty pages of private anonymous memory.
+    pub fn dirty_anonymous(&mut self) -> io::Result<SpanSet> {
+        let mut pages = SpanSet::new();
+        if self.is_write_tracked() {
+            self.visit(is_anonymous, only_dirty, &mut |span| pages.push(span))?;
+        }
+        Ok(pages)
+    }
+
+    fn count(&mut self, restrict: fn(Query) -> Query) -> io::Result<u64> {
+        let mut bytes = 0;
+        self.visit(|_| true, restrict, &mut |span| bytes += span.length())?;
+        Ok(bytes)
+    }
+
+    /// Visits the private pages that match a restricted query, in the areas that `select` accepts.
+    fn visit(
+        &mut self,
+        select: fn(&Area) -> bool,
+        restrict: fn(Query) -> Query,
+        visit: &mut dyn FnMut(Span),
+    ) -> io::Result<()> {
+        for stretch in stretches(&self.mappings) {
+            let (Some(first), Some(whole)) = (stretch.first().filter(|area| select(area)), extent(stretch)) else {
+                continue;
+            };
+            let query = restrict(content_query(first, self.knows_guards));
+            match self.pagemap.scan(whole.start, whole.end, &query, |run| visit(span_of(run))) {
+                Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => break,
+                other => other?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// One pass over a mapping, up to `end`, that write-protects it window by window.
+struct Walk<'a> {
+    tracker: &'a WriteTracker,
+    area: &'a Area,
+    end: u64,
+    /// The query for all its private pages.
+    content: Query,
+}
+
+impl Walk<'_> {
+    /// Calls `send` with the dirty and the `unread` pages of each window. Returns the address reached. Beyond it, pages
+    /// may have been protected without being reported.
+    fn protect(
+        &self,
+        pagemap: &mut Pagemap,
+        mut unread: SpanSet,
+        send: &mut dyn FnMut(&Pagemap, SpanSet) -> io::Result<()>,
+    ) -> io::Result<u64> {
+        let (mut at, mut registered_at) = (self.area.start, None);
+        while at < self.end {
+            let (is_unread, end) = unread.run_from(at);
+            let query = if is_unread { self.content } else { only_dirty(self.content) };
+            match self.protect_window(pagemap, Span { start: at, end: end.min(self.end) }, query) {
+                Ok((pages, reached)) => {
+                    send(pagemap, pages)?;
+                    at = reached;
+                }
+                // The mapping is new or was recreated at the same address. Treat all its pages as dirty, because their
+                // protection bits are unreliable: on some kernels mremap(2) preserves the old ones.
+                Err(error) if error.raw_os_error() == Some(NOT_TRACKED) => {
+                    // A mapping that keeps changing waits for the next round or for the pause.
+                    if registered_at.replace(at) == Some(at) || self.tracker.register(at, self.area.end).is_err() {
+                        break;
+                    }
+                    unread = SpanSet::from_iter([self.area.span()]);
+                }
+                // The process has just called execve(2); the next round handles that.
+                Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(at)
+    }
+
+    /// Protects the first window of `span` that has matching pages. Returns them, and the end of the window.
+    fn protect_window(&self, pagemap: &mut Pagemap, mut span: Span, query: Query) -> io::Result<(SpanSet, u64)> {
+        let query = Query { require_tracked: true, ..query };
+        let mut pages = SpanSet::new();
+        // Only whole huge pages can be protected, and they may be larger than a window.
+        if span.length() > WINDOW_BYTES && !matches!(self.area.backing, Backing::HugePages { .. }) {
+            let Some(first) = pagemap.find(span.start, span.end, &query)? else { return Ok((pages, span.end)) };
+            // An unaligned boundary would split a transparent huge page.
+            let start = first - first % TABLE;
+            span = Span { start: span.start.max(start), end: span.end.min(start + WINDOW_BYTES) };
+        }
+        pagemap.scan(span.start, span.end, &Query { protect: true, ..query }, |run| pages.push(span_of(run)))?;
+        Ok((pages, span.end))
+    }
+}

@@ -1,0 +1,78 @@
+//! Which private pages a round sends, and in what batches.
+
+use std::io;
+
+use checkpoint::memory::{Layout, MemoryChunk, MemorySink};
+use sys::libc::MAP_PRIVATE;
+
+use crate::puppet::{Migration, PAGE};
+use crate::support::Scratch;
+
+/// A sink that passes each batch to a closure.
+struct Batches<F>(F);
+
+impl<F: FnMut(&[MemoryChunk<'_>])> MemorySink for Batches<F> {
+    fn layout(&mut self, _: Layout) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()> {
+        self.batch(&[chunk])
+    }
+
+    fn batch(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
+        self.0(chunks);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_page_written_before_the_round_reaches_it_is_sent_once() {
+    let scratch = Scratch::new();
+    let (puppet, Migration { mut source, mut tracker, .. }) = Migration::start(&scratch);
+    let address = puppet.allocate(8192, MAP_PRIVATE);
+    let far = address + 7168 * PAGE;
+    puppet.fill(address, 512, 1);
+    puppet.fill(far, 1024, 1);
+    let write_ahead = |chunks: &[MemoryChunk<'_>]| {
+        if chunks.iter().any(|chunk| chunk.address == address) {
+            puppet.fill(far, 1024, 2);
+        }
+    };
+    let stats = source.round(&mut tracker, &mut Batches(write_ahead));
+    assert!(stats.dirty_left < 512 * PAGE, "{stats:?}");
+}
+
+#[test]
+fn scattered_pages_are_sent_in_full_batches() {
+    let scratch = Scratch::new();
+    let (puppet, Migration { mut source, mut tracker, .. }) = Migration::start(&scratch);
+    let address = puppet.allocate(300 * 64, MAP_PRIVATE);
+    puppet.call(sys::libc::SYS_madvise, &[address, 300 * 64 * PAGE, sys::libc::MADV_NOHUGEPAGE as u64]);
+    (0..300).for_each(|page| puppet.fill(address + page * 64 * PAGE, 1, 1));
+    let mut bytes = Vec::new();
+    let count = |chunks: &[MemoryChunk<'_>]| bytes.push(chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>());
+    source.round(&mut tracker, &mut Batches(count));
+    assert!(bytes.len() == 2 && bytes[0] > 900 << 10 && bytes[0] <= 1 << 20, "{bytes:?}");
+}
+
+#[test]
+fn a_sample_sends_nothing_and_loses_nothing() {
+    let scratch = Scratch::new();
+    for rounds in 0..2 {
+        let (puppet, mut migration) = Migration::start(&scratch);
+        let address = puppet.allocate(1024, MAP_PRIVATE);
+        puppet.fill(address, 1024, 1);
+        migration.round();
+        puppet.fill(address, 1024, 2);
+        let sample = migration.sample();
+        assert!((1024 * PAGE..1536 * PAGE).contains(&sample.resident_bytes), "{sample:?}");
+        assert!(sample.dirty_bytes < 64 * PAGE && sample.untracked.private_bytes == 0, "{sample:?}");
+        puppet.fill(address, 256, 3);
+        assert!(migration.tracker.dirty().unwrap() >= 256 * PAGE);
+        for _ in 0..rounds {
+            assert!(migration.round().pages >= 1024);
+        }
+        migration.finish();
+    }
+}
