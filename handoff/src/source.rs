@@ -164,6 +164,12 @@ impl Source {
         self.promised
     }
 
+    /// Replaces the `again` of the last [`Event::RoundCopied`]. A driver calls this just before it passes on the round's
+    /// acknowledgement, to decide by the pages that were dirtied until then.
+    pub fn copy_again(&mut self, again: bool) {
+        self.again = again;
+    }
+
     /// Handles an event and returns the actions to perform.
     pub fn handle_event(&mut self, event: Event<'_>) -> Vec<Action> {
         if self.phase == Phase::Done {

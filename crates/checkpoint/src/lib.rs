@@ -10,6 +10,7 @@
 //! | [`image`] | the serialized process tree; memory is described by [`Layout`] |
 //! | [`process`] | freeze, dump and restore of processes and threads |
 //! | [`memory`] | address spaces: dirty page tracking and filling |
+//! | [`throttle`] | slows down threads that dirty memory faster than it is copied |
 //! | [`descriptors`], [`external`] | file descriptors, and those among them that the caller restores |
 //! | [`files`] | paths that the job needs on the target, and its tmpfs mounts |
 //! | [`namespaces`] | namespaces that the job's programs created |
@@ -41,6 +42,7 @@ pub mod source;
 pub mod sysv;
 pub mod target;
 pub mod terminals;
+pub mod throttle;
 
 #[doc(hidden)]
 #[allow(deprecated)]

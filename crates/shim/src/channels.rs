@@ -30,7 +30,6 @@ struct State {
 impl Channels {
     /// Takes the oldest connection of `channel`, waiting up to `timeout` for one. Its socket is blocking. Continue with
     /// [`LinkEnd::server`].
-    #[allow(dead_code)]
     pub fn accept(&self, channel: Channel, timeout: Duration) -> Option<LinkEnd> {
         let position = |state: &State| state.waiting.iter().position(|(other, _)| *other == channel);
         let waited = self.arrived.wait_timeout_while(self.state(), timeout, |state| position(state).is_none());

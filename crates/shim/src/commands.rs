@@ -32,10 +32,8 @@ pub struct Departure {
     /// Receives the progress events and the outcome.
     pub progress: mpsc::UnboundedSender<MigrationEvent>,
     /// The limits. The timeout is the time that is left.
-    #[allow(dead_code)]
     pub limits: MigrationLimits,
     /// Set when the migration is to be aborted.
-    #[allow(dead_code)]
     pub cancel: CancelFlag,
 }
 
@@ -50,7 +48,6 @@ impl CancelFlag {
     }
 
     /// Whether the abort was requested.
-    #[allow(dead_code)]
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

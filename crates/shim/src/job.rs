@@ -297,6 +297,13 @@ pub struct Externals {
     landlock_calls: u64,
 }
 
+impl Externals {
+    /// The number of the job's TCP sockets.
+    pub fn socket_count(&self) -> usize {
+        self.sockets.count()
+    }
+}
+
 impl External for Externals {
     fn key(&self, kind: FdKind, inode: u64) -> Option<ExternalKey> {
         match kind {

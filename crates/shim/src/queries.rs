@@ -31,14 +31,6 @@ pub fn handle(job: &Job, query: &ShimRequest) -> Result<serde_json::Value, ApiEr
     }
 }
 
-/// Predicts the job's migration over `link`.
-///
-/// # Errors
-/// The job can't be sampled.
-pub fn predict(_: &Job, _: api::LinkQuality, _: api::MigrationLimits) -> Result<api::Prediction, ApiError> {
-    Err(ApiError::new(ErrorKind::Invalid, "the shim can't predict migrations"))
-}
-
 fn sockets(job: &Job) -> Vec<SocketDescription> {
     let mut sockets = job.plane.describe();
     sockets.extend(netplane::datagram_sockets(job.sandbox.init_pid().as_raw()));

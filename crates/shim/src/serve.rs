@@ -62,7 +62,7 @@ impl Job {
                     }
                     Command::Predict { link, limits, reply } => {
                         // The client may have disconnected.
-                        let _ = reply.send(queries::predict(&self, link, limits));
+                        let _ = reply.send(migration::predict(&self, link, limits).map_err(api::ApiError::internal));
                     }
                     Command::MoveOut(departure) => {
                         match migration::move_out(self, *departure)? {

@@ -39,6 +39,7 @@ use crate::process::freeze;
 use crate::process::lineage::Lineage;
 use crate::process::stubs::NAMESPACE_INIT;
 use crate::sandbox::{Control, Sandbox, SandboxView};
+use crate::throttle::{Throttle, ThrottleMeter};
 use files::Files;
 use frozen::FrozenWithRegion;
 use userfaultfd::inject;
@@ -71,6 +72,7 @@ pub struct Source {
     // Dropped before the tracker, so that the job resumes without waiting for write protection to be removed.
     frozen: Vec<FrozenWithRegion>,
     tracker: Tracker,
+    throttle: Throttle,
     /// File locks that the frozen job has released for the target.
     locks: Vec<descriptors::HeldLock>,
     /// Pending connections that were removed from the job's accept queues.
@@ -107,6 +109,7 @@ fn socket_query_failed(error: io::Error) -> Error {
 
 impl Drop for Source {
     fn drop(&mut self) {
+        self.throttle.stop();
         self.undo_dump();
     }
 }
@@ -115,9 +118,10 @@ impl Source {
     /// Attaches to the process tree in a sandbox without stopping it.
     pub fn attach(sandbox: &Sandbox) -> Result<Source> {
         let inside = sandbox.inside().clone();
-        let stopped = inside.clone();
+        let throttle = Throttle::new(inside.clone());
+        let (stopped, throttled) = (inside.clone(), throttle.clone());
         let stop = StopProcess::new(move |process| {
-            let stopped = freeze::stop(&stopped, Some(process)).map_err(io::Error::other)?;
+            let stopped = throttled.suspended(|| freeze::stop(&stopped, Some(process))).map_err(io::Error::other)?;
             Ok(Box::new(stopped))
         });
         let files = Files::of(inside.init);
@@ -129,6 +133,7 @@ impl Source {
             control,
             frozen: Vec::new(),
             tracker,
+            throttle,
             locks: Vec::new(),
             unaccepted: Taken::default(),
             connections: descriptors::NodeConnections::default(),
@@ -254,10 +259,37 @@ impl Source {
         self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
         let scanner = &mut self.scanner;
         let sink = &mut WithCloneAttributes { sink, inside, zombies, scan: Box::new(|| scanner.scan(inside)) };
-        let mut inject = |process: TrackedProcess| inject(inside, process).map_err(io::Error::other);
+        let mut inject = |process| self.throttle.suspended(|| inject(inside, process)).map_err(io::Error::other);
         self.tracker
             .round(&processes, &mut inject, sink)
             .map_err(|error| Error::system("copying memory while the job runs", error))
+    }
+
+    /// The bytes dirtied since the last round, and the memory that the pause would read besides.
+    pub fn unsent_memory(&mut self) -> Result<(u64, crate::memory::Untracked)> {
+        let unsent = self.tracker.dirty().and_then(|dirty| Ok((dirty, self.tracker.untracked()?)));
+        unsent.map_err(|error| Error::system("counting dirty pages", error))
+    }
+
+    /// Measures the job's memory and how much of it is dirtied in `interval`, without copying any.
+    pub fn sample(&mut self, interval: Duration) -> Result<crate::memory::Sample> {
+        let namespaces = self.scanner.scan(&self.inside);
+        let namespaces = namespaces.map_err(|error| Error::system("inspecting nested namespaces", error))?;
+        self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
+        let mut inject = |process: TrackedProcess| inject(&self.inside, process).map_err(io::Error::other);
+        let sample = self.tracker.sample(&self.inside.living()?, &mut inject, interval);
+        sample.map_err(|error| Error::system("measuring the dirty rate", error))
+    }
+
+    /// Limits the rate at which the job dirties memory, by pausing its writing threads for up to `longest_pause` at a
+    /// time. Later calls change only the rate. Throttling ends with the freeze, or when the `Source` is dropped.
+    pub fn throttle(&mut self, bytes_per_second: u64, longest_pause: Duration) -> Result<()> {
+        self.throttle.limit(bytes_per_second, longest_pause).map_err(|error| Error::system("throttling the job", error))
+    }
+
+    /// A handle that reads the effect of [`Source::throttle`].
+    pub fn throttle_meter(&self) -> ThrottleMeter {
+        self.throttle.meter()
     }
 
     /// Tells the tracker which processes the target has to create together, and returns the zombies among them.
@@ -302,6 +334,7 @@ impl Source {
             Some(accept_check) => accept_check,
             None => self.pending_accept_check()?,
         };
+        self.throttle.stop();
         let start = Instant::now();
         let mut delays = FREEZE_RETRY_DELAYS.into_iter();
         let frozen = loop {

@@ -29,6 +29,11 @@ impl DescriptorKeys {
         inodes.open.get(inode).copied().or_else(closed)
     }
 
+    /// The number of open sockets.
+    pub fn count(&self) -> usize {
+        self.read().open.len()
+    }
+
     /// The open socket with this inode.
     pub(super) fn open(&self, inode: u64) -> Option<SocketKey> {
         self.read().open.get(&inode).copied()

@@ -79,17 +79,20 @@ impl Files {
         self.plan.has_last_round
     }
 
-    /// Makes the daemon copy the file changes made during memory pre-copy, so that less is left for the pause.
-    /// Returns the duration and the sent bytes of the daemon's latest round, which predict the round in the pause.
-    pub fn catch_up(&self) -> (Duration, u64) {
-        let (request, begun) = (DaemonRequest::MoreFiles { job: self.job.clone() }, Instant::now());
-        let round = daemon::request_with_timeout(&self.control, &request, RUNNING_TIMEOUT).unwrap_or_else(|error| {
-            // Not fatal: the last round either copies these changes or reports the error.
-            tracing::warn!(%error, "the extra round of file copying before the pause failed");
-            None
-        });
-        // Daemons of earlier releases run one round and don't describe it.
-        round.unwrap_or((begun.elapsed(), 0))
+    /// Makes the daemon copy the file changes made during memory pre-copy, so that less is left for the pause. The
+    /// thread returns the duration of the daemon's latest round, which predicts the round in the pause.
+    pub fn begin_catch_up(&self) -> std::thread::JoinHandle<Duration> {
+        let (control, request) = (self.control.clone(), DaemonRequest::MoreFiles { job: self.job.clone() });
+        std::thread::spawn(move || {
+            let begun = Instant::now();
+            let round = daemon::request_with_timeout(&control, &request, RUNNING_TIMEOUT).unwrap_or_else(|error| {
+                // Not fatal: the last round either copies these changes or reports the error.
+                tracing::warn!(%error, "the extra round of file copying before the pause failed");
+                None
+            });
+            // Daemons of earlier releases run one round and don't describe it.
+            round.map_or(begun.elapsed(), |(duration, _bytes): (Duration, u64)| duration)
+        })
     }
 
     /// Begins the last round. The job is paused.

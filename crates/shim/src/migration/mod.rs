@@ -33,7 +33,7 @@ use super::job::{Job, wait_for};
 use api::{ApiError, ErrorKind};
 
 pub use queued_packets::forward_queued_packets;
-pub use source::{Outcome, move_out};
+pub use source::{Outcome, move_out, predict};
 pub use target::{LocalHome, take_back};
 
 /// The location of a job's sockets at the start of a migration, and whether they stay there.

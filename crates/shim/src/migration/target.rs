@@ -14,7 +14,7 @@ use handoff::target::{Action, Event, Outcome};
 use handoff::{Limits, Target};
 use scopeguard::ScopeGuard;
 
-use super::connection::{Arrival, Peer, batch, extension};
+use super::connection::{Arrival, Peer, batch, extension, lanes};
 use super::network::{Network, Origin, Parts, ProgramEnds, Sockets};
 use super::sections::{OutputCopy, Sections};
 use super::stats::Steps;
@@ -145,7 +145,15 @@ fn take(
         }
     };
     let machine = Target::new(&shared.file.node.name);
-    Driver { shared: Arc::clone(shared), machine, peer, phase, obstacles: Vec::new() }.run(event)
+    Driver {
+        shared: Arc::clone(shared),
+        machine,
+        peer,
+        lanes: lanes::Incoming::default(),
+        phase,
+        obstacles: Vec::new(),
+    }
+    .run(event)
 }
 
 /// See [`Phase::Greeting`].
@@ -412,6 +420,7 @@ struct Driver<'a> {
     shared: Arc<Shared>,
     machine: Target,
     peer: Peer,
+    lanes: lanes::Incoming,
     phase: Phase<'a>,
     /// The typed causes of a failed step, if its error has any.
     obstacles: Vec<Obstacle>,
@@ -437,7 +446,8 @@ impl Driver<'_> {
 
     /// Waits for the source, and performs the actions that follow.
     fn wait(&mut self) {
-        match self.peer.next() {
+        let accept = || self.shared.channels.accept(api::Channel::Bulk, Limits::default().hello);
+        match self.lanes.next(&mut self.peer, accept) {
             Arrival::Frame(frame) => {
                 match frame.message() {
                     Ok(message) => {
@@ -449,7 +459,7 @@ impl Driver<'_> {
                         self.perform_all(actions, None);
                     }
                 }
-                self.peer.recycle(frame);
+                self.lanes.recycle(frame, &mut self.peer);
             }
             Arrival::Timeout(timer) => {
                 let actions = self.machine.handle_event(Event::Timeout(timer));

@@ -1,15 +1,18 @@
 //! The connection between the two shims of a migration: blocking and framed, with a timeout on every wait.
 //!
 //! Memory is sent as [`batch`]es, one of the [`extension`]s of the protocol. [`send_queue`] keeps it from crowding out
-//! other traffic.
+//! other traffic, and [`lanes`] spreads it over several connections.
 
 pub mod batch;
 pub mod extension;
+pub mod lanes;
 mod send_queue;
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use api::Obstacle;
@@ -129,6 +132,8 @@ pub struct Peer {
     incoming: Vec<u8>,
     received: usize,
     sent_bytes: u64,
+    /// The bytes that the connection's lanes have sent.
+    lane_bytes: Arc<AtomicU64>,
     /// Whether the end of the connection has been reported.
     ended: bool,
     /// The features that this side lists in its hello, if any.
@@ -168,6 +173,7 @@ impl Peer {
             incoming: Vec::new(),
             received: 0,
             sent_bytes: 0,
+            lane_bytes: Arc::default(),
             ended: false,
             own_features: None,
             features: Features::default(),
@@ -221,7 +227,7 @@ impl Peer {
 
     /// Bytes sent so far, including buffered ones.
     pub fn sent_bytes(&self) -> u64 {
-        self.sent_bytes
+        self.sent_bytes + self.lane_bytes.load(Ordering::Relaxed)
     }
 
     /// Queues a message; [`Peer::flush`] sends it.

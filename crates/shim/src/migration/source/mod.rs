@@ -3,15 +3,18 @@
 //! [`Driver`] performs the actions of `handoff`'s state machine: [`precopy`] while the job runs, and [`pause`] once it
 //! is stopped. [`sink`] sends memory in both phases.
 
+mod convergence;
 mod pause;
 mod precopy;
+mod prediction;
+mod progress;
 mod sink;
+mod watchdog;
 
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use checkpoint::memory::{Budget, Policy};
 use handoff::message::{Claim, Message, Offer, SectionKind};
 use handoff::source::{Action, Event, Outcome as Ended};
 use handoff::{Limits, Source, Timer};
@@ -33,6 +36,11 @@ use api::{
 };
 use host::job_log::Reader;
 use netplane::PendingFreeze;
+use precopy::Precopy;
+use prediction::Shape;
+use watchdog::Watchdog;
+
+pub use prediction::predict;
 
 /// The outcome of a migration for the source.
 #[derive(Debug)]
@@ -61,8 +69,7 @@ struct Driver {
     target: NodeAddress,
     sockets: SocketPlacement,
     files: Files,
-    /// When the files were last copied. `None` if none are copied, or after the extra round before the pause.
-    files_copied: Option<Instant>,
+    limits: api::MigrationLimits,
     /// The causes of the migration's failure, once they are known.
     obstacles: Vec<Obstacle>,
     tree: Option<checkpoint::Source>,
@@ -74,12 +81,11 @@ struct Driver {
     stats: Stats,
     output: Reader,
     output_bytes: u64,
-    policy: Policy,
+    precopy: Precopy,
     frozen: Option<(PendingFreeze, StdioImage, Externals)>,
     wants_early_files: bool,
     /// Whether idle sockets were pre-copied.
     precopied: bool,
-    memory_bytes: u64,
     outcome: Option<Ended>,
     over: Option<Instant>,
 }
@@ -96,7 +102,7 @@ enum Done {
 
 impl Driver {
     fn new(job: Job, departure: Departure) -> Result<Driver, (Box<Job>, MigrationEvent)> {
-        let Departure { target, epoch, sockets, plan, stream, progress, .. } = departure;
+        let Departure { target, epoch, sockets, plan, stream, progress, limits, cancel } = departure;
         let name = job.shared.file.spec.name.clone();
         let fail = |job: Job, kind, message: String| {
             job.shared.set_transfer(None);
@@ -120,6 +126,10 @@ impl Driver {
             .and_then(|peer| Ok((peer.connection()?, peer.with_features())));
         let (connection, mut peer) = match peer {
             Ok(peer) => peer,
+            Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),
+        };
+        let watchdog = match connection.try_clone().and_then(|copy| Watchdog::start(cancel, limits.timeout, copy)) {
+            Ok(watchdog) => watchdog,
             Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),
         };
         job.shared.set_transfer(Some(connection));
@@ -146,7 +156,8 @@ impl Driver {
             job,
             target,
             sockets,
-            files_copied: files.are_copied().then(Instant::now),
+            limits,
+            precopy: Precopy::new(limits, &tree, progress.clone(), watchdog),
             files,
             obstacles: Vec::new(),
             tree: Some(tree),
@@ -157,11 +168,9 @@ impl Driver {
             stats: Stats::new(),
             output,
             output_bytes: 0,
-            policy: Policy::new(Budget::default()),
             frozen: None,
             wants_early_files: false,
             precopied: false,
-            memory_bytes: 0,
             outcome: None,
             over: None,
         })
@@ -196,6 +205,13 @@ impl Driver {
                             }
                             Vec::new()
                         }
+                        Ok(message @ Message::RoundAck(_)) => match self.after_round() {
+                            Ok(again) => {
+                                self.machine.copy_again(again);
+                                self.handle(Event::Message(&message))
+                            }
+                            Err(done) => self.handle_result(done),
+                        },
                         Ok(message) => self.handle(Event::Message(&message)),
                         Err(error) => self.handle(Event::Disconnected(error_chain(&error))),
                     };
@@ -214,12 +230,8 @@ impl Driver {
     fn perform_all(&mut self, actions: Vec<Action>) {
         let mut actions = actions.into_iter();
         while let Some(action) = actions.next() {
-            let more = match self.perform(action) {
-                Done::NoEvent => continue,
-                Done::With(event) => self.handle(event),
-                Done::Failed(obstacles) => self.handle_failure(obstacles),
-                Done::Broken(error) => self.handle_broken(&error),
-            };
+            let done = self.perform(action);
+            let more = self.handle_result(done);
             if !more.is_empty() {
                 actions = more.into_iter();
             }
@@ -229,6 +241,15 @@ impl Driver {
             if !more.is_empty() {
                 self.perform_all(more);
             }
+        }
+    }
+
+    fn handle_result(&mut self, done: Done) -> Vec<Action> {
+        match done {
+            Done::NoEvent => Vec::new(),
+            Done::With(event) => self.handle(event),
+            Done::Failed(obstacles) => self.handle_failure(obstacles),
+            Done::Broken(error) => self.handle_broken(&error),
         }
     }
 
@@ -268,6 +289,10 @@ impl Driver {
 
     /// Returns the obstacles of a failed migration, using `reason` where no message is known.
     fn take_obstacles(&mut self, reason: String) -> Vec<Obstacle> {
+        // The watchdog breaks the connection, so any other obstacle is a consequence.
+        if let Some(reason) = self.precopy.watchdog.stop() {
+            return vec![reason];
+        }
         let mut obstacles = std::mem::take(&mut self.obstacles);
         match obstacles.as_mut_slice() {
             [] => return vec![obstacles::failed(reason)],
@@ -339,7 +364,7 @@ impl Driver {
             Ok(offer) => offer,
             Err(error) => return blocked(&error),
         };
-        self.memory_bytes = offer.memory_bytes;
+        self.precopy.shape = Shape::of(&offer, self.job.externals().socket_count());
         let packed = pack(&offer).and_then(|process| {
             let spec = serde_json::to_vec(&self.job.shared.file.spec)?;
             let net = pack(&self.net_offer())?;
@@ -467,6 +492,8 @@ impl Driver {
         };
         let sent = self.peer.sent_bytes();
         let summary = self.stats.summary(&shared.file.node.name, &target.name, epoch, over, sent);
+        let mut summary = api::MigrationSummary::from(summary);
+        (summary.throttled, summary.predicted_downtime) = (self.precopy.throttled, self.precopy.predicted_downtime);
         tracing::info!(?summary, "the job has moved");
         // The client may have disconnected.
         let _ = self.progress.send(MigrationEvent::Done(MigrationOutcome::Moved(Box::new(summary.into()))));

@@ -1,76 +1,233 @@
 //! Pre-copy: sends memory, idle sockets and files while the job still runs.
 
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use api::{Channel, MigrationEvent, MigrationLimits, Obstacle};
 use checkpoint::ExternalKey;
-use checkpoint::memory::Next;
 use handoff::message::{Message, SectionKind};
 use handoff::source::Event;
+use tokio::sync::mpsc::UnboundedSender;
 
+use super::convergence::{Convergence, Round, Step};
+use super::prediction::{self, Shape};
+use super::progress::{Outlook, Progress};
+use super::watchdog::Watchdog;
 use super::{Done, Driver, blocked, failed, gone};
+use crate::daemon;
+use crate::migration::connection::lanes::Outgoing;
 use crate::migration::{error_chain, pack};
 use netplane::SocketKey;
 
 /// Sockets per preview message. The target has this many open in both its shim and the process at a time.
 const PREVIEW_SLOTS: usize = 256;
-/// Creating more sockets than this takes the target long enough to warrant another pre-copy round.
-const MANY_SOCKETS: usize = 500;
-/// If memory pre-copy took longer than this, the files get another round before the pause.
-const LONG_PRECOPY: Duration = Duration::from_millis(100);
+/// Files that were last copied longer ago than this get another round before the pause, at most [`FILE_ROUNDS`] times.
+const FILES_MAX_AGE: Duration = Duration::from_millis(100);
+const FILE_ROUNDS: u32 = 3;
+/// While the files catch up, memory gets a round at this interval.
+const FILES_WAIT: Duration = Duration::from_millis(50);
+/// Smaller jobs are copied before parallel connections would pay off.
+const LANES_MIN_BYTES: u64 = 128 << 20;
+/// The default number of connections is one per two CPUs, up to this.
+const LANES_DEFAULT_MAX: usize = 4;
+/// The bounds of a throttled thread's longest pause, which is otherwise a third of the downtime goal.
+const THROTTLE_PAUSE_MIN: Duration = Duration::from_millis(2);
+const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// The state of pre-copy.
+pub(super) struct Precopy {
+    pub shape: Shape,
+    pub lanes: Outgoing,
+    pub progress: Progress,
+    pub watchdog: Watchdog,
+    convergence: Convergence,
+    /// The round that the target has yet to acknowledge.
+    sent: Option<SentRound>,
+    /// When throttling began, and for how long it lasted.
+    throttled_since: Option<Instant>,
+    pub throttled: Option<Duration>,
+    /// The downtime that was predicted when pre-copy ended.
+    pub predicted_downtime: Option<Duration>,
+    files: FileRounds,
+}
+
+struct SentRound {
+    begun: Instant,
+    ended: Instant,
+    bytes: u64,
+    sending: Duration,
+}
+
+/// The daemon's extra rounds of file copying, which run beside the rounds of memory.
+struct FileRounds {
+    /// When the files were last copied.
+    copied: Instant,
+    begun: u32,
+    running: Option<JoinHandle<Duration>>,
+    /// The duration of the latest round, which predicts that of the round in the pause.
+    latest: Duration,
+}
+
+impl Precopy {
+    pub fn new(
+        limits: MigrationLimits,
+        tree: &checkpoint::Source,
+        events: UnboundedSender<MigrationEvent>,
+        watchdog: Watchdog,
+    ) -> Precopy {
+        Precopy {
+            shape: Shape::default(),
+            lanes: Outgoing::default(),
+            progress: Progress::new(events, tree.throttle_meter()),
+            watchdog,
+            convergence: Convergence::new(limits),
+            sent: None,
+            throttled_since: None,
+            throttled: None,
+            predicted_downtime: None,
+            files: FileRounds { copied: Instant::now(), begun: 0, running: None, latest: Duration::ZERO },
+        }
+    }
+}
 
 impl Driver {
     pub(super) fn copy_round(&mut self, number: u32) -> Done {
         let Some(mut tree) = self.tree.take() else { return gone() };
-        if number == 1 {
-            self.stats.enter("precopy", self.peer.sent_bytes());
-        }
-        let done = self.copy_round_of(&mut tree, number);
+        let copied = self.copy_round_of(&mut tree, number);
         self.tree = Some(tree);
-        done
+        // `after_round` decides whether another round follows.
+        copied.err().unwrap_or(Done::With(Event::RoundCopied { again: true }))
     }
 
-    fn copy_round_of(&mut self, tree: &mut checkpoint::Source, number: u32) -> Done {
-        if number == 1
-            && let Err(error) = self.send_output()
-        {
-            return Done::Broken(error);
+    fn copy_round_of(&mut self, tree: &mut checkpoint::Source, number: u32) -> Result<(), Done> {
+        if number == 1 {
+            self.stats.enter("precopy", self.peer.sent_bytes());
+            self.peer.limit_rate(self.limits.bandwidth).map_err(Done::Broken)?;
+            self.open_lanes().and_then(|()| self.send_output()).map_err(Done::Broken)?;
         }
+        let Precopy { progress, convergence, shape, .. } = &mut self.precopy;
+        let bytes = if number == 1 { shape.memory_bytes } else { convergence.latest().dirty };
+        let bytes = (bytes as f64 / (1.0 - convergence.expected_ratio())) as u64;
+        progress.begin_round(Outlook { round: number, bytes, dirty_bytes_per_second: convergence.dirty_rate() });
         let begun = Instant::now();
         let mut sink = self.sink(Some(number));
         let result = tree.copy_round(&mut sink);
+        let sending = sink.sending;
         if let Some(error) = sink.broken.take() {
-            return Done::Broken(error);
+            return Err(Done::Broken(error));
         }
-        let stats = match result {
-            Ok(stats) => stats,
-            Err(error) => return blocked(&error),
-        };
-        if let Err(error) = self.peer.flush() {
-            return Done::Broken(error);
+        let bytes = result.map_err(|error| blocked(&error))?.bytes;
+        self.peer.flush().map_err(Done::Broken)?;
+        if number == 1 {
+            self.send_preview(tree)?;
+            if self.wants_early_files {
+                self.send_early_files(tree)?;
+            }
         }
-        let next = self.policy.after_round(stats, begun.elapsed());
-        tracing::info!(round = number, bytes = stats.bytes, left = stats.dirty_left, ?next, "round copied");
-        let sockets = match (number == 1).then(|| self.send_preview(tree)).transpose() {
-            Ok(sockets) => sockets.unwrap_or(0),
-            Err(done) => return done,
-        };
-        if number == 1
-            && self.wants_early_files
-            && let Err(done) = self.send_early_files(tree)
-        {
-            return done;
-        }
-        // The job dirties more pages while the target creates many sockets, so run another round.
-        let again = matches!(next, Next::Round) || sockets > MANY_SOCKETS;
-        let is_behind = !again && self.files_copied.take_if(|copied| copied.elapsed() > LONG_PRECOPY).is_some();
-        if is_behind {
-            self.files.catch_up();
-        }
-        Done::With(Event::RoundCopied { again: again || is_behind })
+        self.precopy.sent = Some(SentRound { begun, ended: Instant::now(), bytes, sending });
+        Ok(())
     }
 
-    /// Sends the list of the job's sockets, so that the target can create them during pre-copy. Returns their number.
-    fn send_preview(&mut self, tree: &mut checkpoint::Source) -> Result<usize, Done> {
+    /// Decides what follows the round that the target has just acknowledged. Returns whether that is another round.
+    pub(super) fn after_round(&mut self) -> Result<bool, Done> {
+        // The state machine rejects an unexpected acknowledgement.
+        let (Some(sent), Some(tree)) = (self.precopy.sent.take(), &mut self.tree) else { return Ok(true) };
+        let rtt = self.peer.rtt();
+        let sending = sent.sending + sent.ended.elapsed().saturating_sub(rtt);
+        let (dirty, untracked) = tree.unsent_memory().map_err(|error| blocked(&error))?;
+        let round = Round {
+            sent: sent.bytes,
+            duration: sent.begun.elapsed(),
+            sending,
+            dirty: dirty + untracked.private_bytes,
+            fixed: self.precopy.shape.fixed_downtime(rtt, untracked),
+            avoidable: prediction::hash_time(untracked.interrupted_bytes),
+        };
+        let step = self.precopy.convergence.after_round(round);
+        tracing::info!(?round, ?step, "round copied");
+        match step {
+            Step::Copy => Ok(true),
+            Step::Throttle { bytes_per_second } => {
+                let longest = (self.limits.downtime_goal / 3).clamp(THROTTLE_PAUSE_MIN, THROTTLE_PAUSE_MAX);
+                tree.throttle(bytes_per_second, longest).map_err(|error| blocked(&error))?;
+                self.precopy.throttled_since.get_or_insert_with(Instant::now);
+                Ok(true)
+            }
+            Step::Pause if self.files_are_behind() => Ok(true),
+            Step::Pause | Step::PostCopy => self.end_precopy().map(|()| false),
+            Step::Refuse => Err(Done::Failed(vec![self.too_slow()])),
+        }
+    }
+
+    fn end_precopy(&mut self) -> Result<(), Done> {
+        let precopy = &mut self.precopy;
+        if let Some(reason) = precopy.watchdog.stop() {
+            return Err(Done::Failed(vec![reason]));
+        }
+        precopy.throttled = precopy.throttled_since.map(|since| since.elapsed());
+        // The last round of files runs beside the dump.
+        precopy.predicted_downtime = Some(precopy.convergence.downtime().max(precopy.files.latest));
+        self.peer.lift_limits().map_err(Done::Broken)
+    }
+
+    /// Has the daemon copy recent file changes. Returns whether the pause should wait for that.
+    fn files_are_behind(&mut self) -> bool {
+        let rounds = &mut self.precopy.files;
+        let is_old = self.files.are_copied() && rounds.copied.elapsed() > FILES_MAX_AGE;
+        if rounds.running.is_none() && is_old && rounds.begun < FILE_ROUNDS {
+            rounds.begun += 1;
+            rounds.running = Some(self.files.begin_catch_up());
+        }
+        let (Some(running), waiting) = (&rounds.running, Instant::now()) else { return false };
+        while !running.is_finished() && waiting.elapsed() < FILES_WAIT {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        if let Some(finished) = rounds.running.take_if(|running| running.is_finished()) {
+            (rounds.copied, rounds.latest) = (Instant::now(), finished.join().unwrap_or_default());
+        }
+        self.precopy.convergence.excuse_round();
+        true
+    }
+
+    /// The obstacle for a predicted downtime above the limit.
+    fn too_slow(&self) -> Obstacle {
+        let (convergence, limit) = (&self.precopy.convergence, self.limits.max_downtime.unwrap_or_default());
+        let (downtime, cause, remedy) = match convergence.latest().fixed {
+            fixed if fixed > limit => (fixed, "even with no memory left to copy", "raise --max-downtime"),
+            _ => {
+                let remedy = match self.limits.throttle {
+                    true => "raise --max-downtime or --bandwidth, or use --post-copy",
+                    false => "raise --max-downtime, omit --no-throttle, or use --post-copy",
+                };
+                (convergence.downtime(), "because it dirties memory faster than it is copied", remedy)
+            }
+        };
+        let message = format!("it would be paused for about {downtime:.0?}, {cause}; the limit is {limit:.0?}");
+        Obstacle::new(Obstacle::DOWNTIME_LIMIT, message).remedy(remedy.to_owned())
+    }
+
+    /// Opens parallel connections for memory, where they can help.
+    fn open_lanes(&mut self) -> std::io::Result<()> {
+        let default = || match self.precopy.shape.memory_bytes {
+            ..LANES_MIN_BYTES => 1,
+            _ => (std::thread::available_parallelism().map_or(1, usize::from) / 2).min(LANES_DEFAULT_MAX),
+        };
+        let count = default();
+        // A home node's shim outlives a migration, so it could mistake an earlier one's connections for these.
+        if count < 2 || !self.peer.features().page_batches || self.limits.bandwidth.is_some() || self.job.home.is_some()
+        {
+            return Ok(());
+        }
+        let connect = |_| {
+            let link = daemon::connect(&self.job.shared, &self.target.name, Channel::Bulk);
+            link.inspect_err(|error| tracing::warn!(%error, "can't open a parallel connection; using fewer")).ok()
+        };
+        self.precopy.lanes = Outgoing::open((0..count).map_while(connect).collect(), &mut self.peer)?;
+        Ok(())
+    }
+
+    /// Sends the list of the job's sockets, so that the target can create them during pre-copy.
+    fn send_preview(&mut self, tree: &mut checkpoint::Source) -> Result<(), Done> {
         let parts = tree.preview(&self.job.externals(), PREVIEW_SLOTS).map_err(|error| blocked(&error))?;
         for part in &parts {
             let data = pack(part).map_err(|error| failed(error.to_string()))?;
@@ -78,8 +235,7 @@ impl Driver {
             self.peer.send(&message).map_err(Done::Broken)?;
             self.precopy_sockets(part)?;
         }
-        self.peer.flush().map_err(Done::Broken)?;
-        Ok(parts.iter().map(|part| part.slots.len()).sum())
+        self.peer.flush().map_err(Done::Broken)
     }
 
     fn send_early_files(&mut self, tree: &mut checkpoint::Source) -> Result<(), Done> {

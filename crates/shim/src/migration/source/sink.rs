@@ -1,43 +1,38 @@
-//! Sends the job's memory to the target and reports progress.
+//! Sends the job's memory to the target.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use checkpoint::{MemoryChunk, MemorySink};
 use handoff::message::Message;
-use tokio::sync::mpsc::UnboundedSender;
 
 use super::Driver;
+use super::progress::Progress;
 use crate::migration::connection::Peer;
+use crate::migration::connection::lanes::Outgoing;
 use crate::migration::pack;
-use api::MigrationEvent;
-
-/// How often progress is reported within a round.
-const PROGRESS: Duration = Duration::from_millis(100);
 
 /// Sends memory to the peer.
 pub(super) struct PeerSink<'a> {
     peer: &'a mut Peer,
+    lanes: &'a mut Outgoing,
+    /// `None` in the pause.
+    progress: Option<&'a mut Progress>,
     /// The connection's error, stored because the errors of `checkpoint` don't distinguish it from a failure of the
     /// job.
     pub(super) broken: Option<io::Error>,
-    progress: &'a UnboundedSender<MigrationEvent>,
-    phase: &'static str,
-    round: Option<u32>,
-    total: u64,
-    reported: Instant,
+    /// The time spent sending pages.
+    pub(super) sending: Duration,
 }
 
 impl Driver {
     pub(super) fn sink(&mut self, round: Option<u32>) -> PeerSink<'_> {
         PeerSink {
             peer: &mut self.peer,
+            lanes: &mut self.precopy.lanes,
+            progress: round.map(|_| &mut self.precopy.progress),
             broken: None,
-            progress: &self.progress,
-            phase: self.stats.phase(),
-            round,
-            total: self.memory_bytes,
-            reported: Instant::now(),
+            sending: Duration::ZERO,
         }
     }
 }
@@ -64,13 +59,12 @@ impl MemorySink for PeerSink<'_> {
     }
 
     fn batch(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
-        if self.round.is_some() && self.reported.elapsed() >= PROGRESS {
-            self.reported = Instant::now();
-            let event = MigrationEvent::progress(self.phase, self.round, self.peer.sent_bytes(), Some(self.total));
-            // The client may have disconnected.
-            let _ = self.progress.send(event);
+        let begun = Instant::now();
+        let result = self.lanes.send(chunks, self.peer);
+        self.sending += begun.elapsed();
+        if let Some(progress) = &mut self.progress {
+            progress.advance(chunks.iter().map(|chunk| chunk.data.len() as u64).sum(), self.peer.sent_bytes());
         }
-        let result = self.peer.send_memory(chunks);
         self.keep(result)
     }
 }

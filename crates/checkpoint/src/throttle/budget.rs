@@ -1,0 +1,146 @@
+//! Decides which threads to pause, and for how long, so that a job dirties memory at a given rate. It does no I/O.
+//!
+//! All threads draw from one token bucket. While the bucket is in debt, the threads that have written the most over the
+//! last seconds are paused in proportion to their writes. A thread that writes little, or only in rare bursts, keeps
+//! running: it may be serving requests, or be a garbage collector for which all other threads wait.
+
+use std::time::Duration;
+
+use rustc_hash::FxHashMap;
+
+/// The time constant with which a thread's past writes are forgotten, in seconds.
+const HISTORY_SECONDS: f64 = 4.0;
+/// The bucket's credit and debt are bounded by this many seconds at the allowed rate.
+const CREDIT_SECONDS: f64 = 0.01;
+const DEBT_SECONDS: f64 = 2.0;
+/// Pauses are twice as long at this debt, and grow no further than [`PENALTY_MAX`].
+const PENALTY_SECONDS: f64 = 0.1;
+const PENALTY_MAX: f64 = 3.0;
+/// A thread is a heavy writer if it has written at least this fraction of the heaviest one's bytes. The second value
+/// applies once half of the maximum debt is reached.
+const HEAVY_SHARE: f64 = 0.5;
+const HEAVY_SHARE_IN_DEBT: f64 = 0.05;
+/// Shorter pauses are saved up.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct Budget {
+    bytes_per_second: f64,
+    longest_pause: Duration,
+    balance: f64,
+    accounts: FxHashMap<u32, Account>,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    /// Bytes written, decayed.
+    written: f64,
+    /// Seconds of pause that are due.
+    owed: f64,
+}
+
+impl Budget {
+    pub fn new(bytes_per_second: u64, longest_pause: Duration) -> Budget {
+        let mut budget = Budget { bytes_per_second: 0.0, longest_pause, balance: 0.0, accounts: FxHashMap::default() };
+        budget.set_rate(bytes_per_second);
+        budget
+    }
+
+    pub fn set_rate(&mut self, bytes_per_second: u64) {
+        self.bytes_per_second = bytes_per_second.max(1) as f64;
+    }
+
+    /// Refills the bucket.
+    pub fn advance(&mut self, elapsed: Duration) {
+        let rate = self.bytes_per_second;
+        self.balance = (self.balance + rate * elapsed.as_secs_f64()).clamp(-rate * DEBT_SECONDS, rate * CREDIT_SECONDS);
+        let decay = (-elapsed.as_secs_f64() / HISTORY_SECONDS).exp();
+        self.accounts.values_mut().for_each(|account| account.written *= decay);
+    }
+
+    /// Records that a thread has dirtied `bytes`.
+    pub fn charge(&mut self, thread: u32, bytes: u64) {
+        let bytes = bytes as f64;
+        self.balance -= bytes;
+        self.accounts.entry(thread).or_default().written += bytes;
+        let debt_seconds = -self.balance / self.bytes_per_second;
+        if debt_seconds <= 0.0 {
+            return;
+        }
+        let written = || self.accounts.values().map(|account| account.written);
+        let share = if debt_seconds > DEBT_SECONDS / 2.0 { HEAVY_SHARE_IN_DEBT } else { HEAVY_SHARE };
+        let heavy = written().fold(0.0, f64::max) * share;
+        let writers = written().filter(|written| *written >= heavy).count() as f64;
+        let penalty = (1.0 + debt_seconds / PENALTY_SECONDS).min(PENALTY_MAX);
+        if let Some(account) = self.accounts.get_mut(&thread).filter(|account| account.written >= heavy) {
+            account.owed += bytes * writers * penalty / self.bytes_per_second;
+        }
+    }
+
+    /// Takes the pause that is due for a thread.
+    pub fn take_pause(&mut self, thread: u32) -> Option<Duration> {
+        let account = self.accounts.get_mut(&thread)?;
+        let pause = Duration::from_secs_f64(account.owed.min(self.longest_pause.as_secs_f64()));
+        (pause >= PAUSE_MIN.min(self.longest_pause)).then(|| {
+            account.owed = 0.0;
+            pause
+        })
+    }
+
+    /// Forgets a thread that has exited or stopped writing.
+    pub fn forget(&mut self, thread: u32) {
+        self.accounts.remove(&thread);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: u64 = 1_000_000;
+    const TICK: Duration = Duration::from_micros(100);
+    const LONGEST: Duration = Duration::from_millis(20);
+
+    /// Simulates ten seconds at 50 MB/s. A thread's function gives its speed in MB/s by the millisecond. Returns each
+    /// thread's megabytes and its time paused.
+    fn simulate(threads: &[&dyn Fn(u32) -> u64]) -> Vec<(u64, Duration)> {
+        let mut budget = Budget::new(50 * MB, LONGEST);
+        let mut states = vec![(0, Duration::ZERO, Duration::ZERO); threads.len()];
+        for tick in 0..100_000 {
+            budget.advance(TICK);
+            for ((thread, speed), (bytes, paused, until)) in (0..).zip(threads).zip(&mut states) {
+                if TICK * tick >= *until {
+                    let written = speed(tick / 10) * MB / 10_000;
+                    *bytes += written;
+                    budget.charge(thread, written);
+                    let pause = budget.take_pause(thread).unwrap_or_default();
+                    assert!(pause <= LONGEST);
+                    (*paused, *until) = (*paused + pause, TICK * tick + pause);
+                }
+            }
+        }
+        states.into_iter().map(|(bytes, paused, _)| (bytes / MB, paused)).collect()
+    }
+
+    #[test]
+    fn heavy_writers_share_the_rate_and_light_ones_are_never_paused() {
+        let found = simulate(&[&|_| 2000, &|_| 500, &|_| 1]);
+        let total: u64 = found.iter().map(|(megabytes, _)| megabytes).sum();
+        assert!((450..=520).contains(&total), "{found:?}");
+        assert!(found[0].0 < 2 * found[1].0, "{found:?}");
+        assert_eq!(found[2], (10, Duration::ZERO));
+    }
+
+    #[test]
+    fn a_job_within_its_rate_is_never_paused() {
+        assert_eq!(simulate(&[&|_| 40]), [(400, Duration::ZERO)]);
+    }
+
+    #[test]
+    fn a_garbage_collection_is_paid_for_by_the_allocating_thread() {
+        let found = simulate(&[&|_| 200, &|ms| if (4000..4030).contains(&ms) { 1000 } else { 0 }]);
+        assert_eq!(found[1], (30, Duration::ZERO));
+        assert!((450..=520).contains(&(found[0].0 + found[1].0)), "{found:?}");
+    }
+}

@@ -1,0 +1,212 @@
+//! Decides after each pre-copy round whether to pause the job, copy again, throttle it, or switch to post-copy.
+//!
+//! Rounds continue while they shrink, because each is cheaper than the last. Once they stop shrinking, the job is paused
+//! if the predicted downtime meets the goal. Otherwise its writers are throttled to a fraction of the copy rate, which
+//! makes rounds shrink by that fraction. If nothing helps, [`Policy`] picks the best moment within a bounded time.
+//!
+//! This module does no I/O, so that a dry run can simulate a migration with it.
+
+use std::time::Duration;
+
+use api::MigrationLimits;
+use checkpoint::RoundStats;
+use checkpoint::memory::{Budget, Next, Policy};
+
+/// A round has shrunk if it leaves at most this fraction of what it sent. All rounds then send 2.5 times the first.
+const SHRINKING: f64 = 0.6;
+/// With `--post-copy`, only rounds that shrink to this fraction are repeated.
+const SHRINKING_FAST: f64 = 0.25;
+/// The bounds of the throttled dirty rate, as fractions of the copy rate.
+const SHARE_MAX: f64 = 0.4;
+const SHARE_MIN: f64 = 0.025;
+/// A shorter round may have met a burst of writes, so throttling waits for [`STALLED_ROUNDS`] of them.
+const LONG_ROUND: Duration = Duration::from_millis(300);
+const STALLED_ROUNDS: u32 = 3;
+/// Another round isn't worthwhile if the dirty pages take less than this, or than a tenth of the rest of the pause.
+const NEGLIGIBLE: Duration = Duration::from_millis(1);
+/// The copy rate varies, so the dirty pages must fit into the goal this many times.
+const MARGIN: f64 = 1.5;
+/// Smaller rounds say little about the copy rate.
+const MEASURABLE_BYTES: u64 = 1 << 20;
+/// Pre-copy ends after this many rounds, or after the base time plus a multiple of the first round's.
+const ROUNDS_MAX: u32 = 60;
+const TIME_BASE: Duration = Duration::from_secs(20);
+const TIME_FACTOR: u32 = 3;
+/// The extra rounds that wait for a moment at which all shared memory is tracked.
+const INTERRUPTED_ROUNDS_MAX: u32 = 8;
+
+/// The measurements of a round that the target has acknowledged.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Round {
+    /// The bytes of memory sent, before compression.
+    pub sent: u64,
+    /// The whole round's duration, and the part of it spent sending.
+    pub duration: Duration,
+    pub sending: Duration,
+    /// The bytes that are dirty now.
+    pub dirty: u64,
+    /// The predicted downtime without dirty pages.
+    pub fixed: Duration,
+    /// Additional downtime that another round may avoid, because tracking was interrupted.
+    pub avoidable: Duration,
+}
+
+/// What to do after a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    /// Run another round.
+    Copy,
+    /// Run another round, with the job's dirty rate limited.
+    Throttle { bytes_per_second: u64 },
+    /// Leave the dirty pages on the source, to be fetched after the commit.
+    PostCopy,
+    /// Pause the job.
+    Pause,
+    /// Abort: the downtime would exceed its limit.
+    Refuse,
+}
+
+/// See the module documentation.
+#[derive(Debug, Clone)]
+pub struct Convergence {
+    limits: MigrationLimits,
+    /// Created after the first round, whose duration sets its time limit.
+    fallback: Option<Policy>,
+    before_latest: Option<Policy>,
+    elapsed: Duration,
+    /// The bytes and seconds of sending, with older rounds weighing less.
+    measured: (f64, f64),
+    /// The throttled dirty rate as a fraction of the copy rate.
+    share: Option<f64>,
+    /// Consecutive rounds that haven't shrunk.
+    stalled: u32,
+    interrupted: u32,
+    latest: Round,
+}
+
+impl Convergence {
+    pub fn new(limits: MigrationLimits) -> Convergence {
+        Convergence {
+            limits,
+            fallback: None,
+            before_latest: None,
+            elapsed: Duration::ZERO,
+            measured: (0.0, 0.0),
+            share: None,
+            stalled: 0,
+            interrupted: 0,
+            latest: Round::default(),
+        }
+    }
+
+    pub fn after_round(&mut self, round: Round) -> Step {
+        let best_moment = self.record(round);
+        let is_spent = best_moment == Next::Freeze(checkpoint::memory::Reason::BudgetSpent);
+        let transfer = self.transfer_time();
+        let goal = self.limits.downtime_goal;
+        let fits = transfer.mul_f64(MARGIN) <= goal.saturating_sub(round.fixed).max(goal / 5);
+        let ratio = round.dirty as f64 / round.sent.max(1) as f64;
+        let negligible = NEGLIGIBLE.max(round.fixed / 10);
+        let shrinks = ratio <= SHRINKING && transfer > negligible;
+        self.stalled = if ratio <= SHRINKING { 0 } else { self.stalled + 1 };
+        if self.limits.max_downtime.is_some_and(|max| round.fixed > max) {
+            Step::Refuse
+        } else if self.limits.post_copy && !fits && (ratio > SHRINKING_FAST || is_spent) {
+            Step::PostCopy
+        } else if is_spent {
+            if self.is_allowed() { Step::Pause } else { Step::Refuse }
+        } else if shrinks {
+            self.relax(ratio)
+        } else if fits && round.avoidable > negligible && self.interrupted < INTERRUPTED_ROUNDS_MAX {
+            self.interrupted += 1;
+            Step::Copy
+        } else if fits && self.is_allowed() {
+            Step::Pause
+        } else if self.limits.throttle && self.share.is_none_or(|share| share > SHARE_MIN) {
+            self.tighten()
+        } else if best_moment != Next::Round && self.is_allowed() {
+            Step::Pause
+        } else {
+            Step::Copy
+        }
+    }
+
+    /// Leaves the latest round out of the limits on rounds and time, because the pause was delayed for another reason.
+    pub fn excuse_round(&mut self) {
+        if let Some(before) = self.before_latest.take() {
+            self.fallback = Some(before);
+            self.elapsed -= self.latest.duration;
+        }
+    }
+
+    /// The downtime if the job were paused after the latest round.
+    pub fn downtime(&self) -> Duration {
+        self.latest.fixed + self.latest.avoidable + self.transfer_time()
+    }
+
+    /// The latest round.
+    pub fn latest(&self) -> Round {
+        self.latest
+    }
+
+    /// The rate at which the job dirtied memory during the latest round.
+    pub fn dirty_rate(&self) -> Option<u64> {
+        let Round { dirty, duration, .. } = self.latest;
+        (!duration.is_zero()).then(|| (dirty as f64 / duration.as_secs_f64()) as u64)
+    }
+
+    /// The fraction of its size that the current round is expected to leave dirty.
+    pub fn expected_ratio(&self) -> f64 {
+        self.share.unwrap_or(self.latest.dirty as f64 / self.latest.sent.max(1) as f64).min(SHRINKING)
+    }
+
+    fn record(&mut self, round: Round) -> Next {
+        if round.sent >= MEASURABLE_BYTES || self.fallback.is_none() {
+            let (bytes, seconds) = self.measured;
+            self.measured = (bytes / 4.0 + round.sent as f64, seconds / 4.0 + round.sending.as_secs_f64());
+        }
+        self.latest = round;
+        self.before_latest.clone_from(&self.fallback);
+        self.elapsed += round.duration;
+        let budget = Budget { freeze_bytes: 0, rounds: ROUNDS_MAX, time: TIME_BASE + TIME_FACTOR * round.duration };
+        // One byte, so that the policy judges an idle job by its budget too.
+        let stats = RoundStats { bytes: round.sent, pages: 0, dirty_left: round.dirty.max(1) };
+        self.fallback.get_or_insert_with(|| Policy::new(budget)).after_round(stats, self.elapsed)
+    }
+
+    /// Bytes per second.
+    fn rate(&self) -> f64 {
+        let (bytes, seconds) = self.measured;
+        bytes.max(MEASURABLE_BYTES as f64) / seconds.max(NEGLIGIBLE.as_secs_f64())
+    }
+
+    fn transfer_time(&self) -> Duration {
+        Duration::from_secs_f64(self.latest.dirty as f64 / self.rate())
+    }
+
+    fn is_allowed(&self) -> bool {
+        self.limits.max_downtime.is_none_or(|max| self.downtime() <= max)
+    }
+
+    fn tighten(&mut self) -> Step {
+        if self.latest.duration < LONG_ROUND && self.stalled < STALLED_ROUNDS {
+            return Step::Copy;
+        }
+        self.stalled = 0;
+        self.throttle(self.share.map_or(SHARE_MAX, |share| (share / 2.0).max(SHARE_MIN)))
+    }
+
+    /// Throttles less if rounds shrink much faster than they need to.
+    fn relax(&mut self, ratio: f64) -> Step {
+        match self.share {
+            Some(share) if ratio < SHARE_MAX / 2.0 => self.throttle((2.0 * share).min(SHARE_MAX)),
+            Some(share) => self.throttle(share),
+            None => Step::Copy,
+        }
+    }
+
+    fn throttle(&mut self, share: f64) -> Step {
+        self.share = Some(share);
+        Step::Throttle { bytes_per_second: (self.rate() * share) as u64 }
+    }
+}
