@@ -20,7 +20,7 @@ BENCH_PACKAGES := redis-server redis-tools nginx-light wrk fonts-dejavu-core lib
 TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk dnsmasq-base postgresql postfix gunicorn \
 	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap
 # The tests' infrastructure: store, firewalls, BGP, clock jumps, a debugger, certificates.
-TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl
+TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl iproute2
 
 # The benchmarks compare with the CRIU that `make criu` builds, or else with the one on the PATH.
 CRIU := $(TARGET_DIR)/criu/criu
@@ -99,6 +99,22 @@ results: build bench-packages ## Run the benchmarks and update docs/benchmarks.m
 	@[ -n "$$MIGD_CRIU" ] || [ -x $(CRIU) ] || .ci/criu $(CRIU) || echo "cannot build CRIU: the results will omit it"
 	[ ! -x $(CRIU) ] || export MIGD_CRIU=$${MIGD_CRIU:-$(CRIU)}; $(MIGD) bench results --out $(TARGET_DIR)/results --minutes $(MINUTES)
 	docs/benchmarks/update $(TARGET_DIR)/results
+
+# `make scenarios SCENARIOS=copy,jvm-1g` replaces only those rows. BASELINE is another migd to compare with.
+SCENARIOS ?= all
+SCENARIO_OPTIONS ?= --rounds 9 --baseline-rounds 3
+BASELINE ?= $(wildcard $(MIGD_SECOND))
+
+scenarios: build test-packages ## Measure downtime for real servers, writers and links, and update docs/benchmarks.md (needs root, an hour; SCENARIOS=a,b)
+	$(MIGD) bench downtime --scenario $(SCENARIOS) $(if $(BASELINE),--with-release $(BASELINE)) $(SCENARIO_OPTIONS) \
+		--save docs/benchmarks/scenarios.json
+	docs/benchmarks/update docs/benchmarks/scenarios.md && rm docs/benchmarks/scenarios.md
+
+MIGRATIONS ?= 10000
+
+soak-migrations: build demo-packages ## Migrate a redis under load 10,000 times, look for leaks, and update docs/benchmarks.md (needs root; MIGRATIONS=N)
+	$(MIGD) bench soak --migrations $(MIGRATIONS) --save docs/benchmarks/soak-migrations.json
+	docs/benchmarks/update docs/benchmarks/soak-migrations.md && rm docs/benchmarks/soak-migrations.md
 
 reference: ## Regenerate the command and configuration reference from the source
 	UPDATE_REFERENCE=1 $(CARGO) test --package migd --test reference

@@ -17,7 +17,7 @@ const EMPTY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(10);
 
 /// The lab's top-level cgroup.
-fn root(names: &LabNames) -> Option<PathBuf> {
+pub(super) fn root(names: &LabNames) -> Option<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let mount = mounts.lines().find(|line| line.contains(" - cgroup2 "))?;
     Some(Path::new(mount.split(' ').nth(4)?).join(format!("migd-{}", names.lab())))

@@ -338,10 +338,7 @@ fn shim_of(mut pid: u32) -> Option<u32> {
 
 /// Resident memory in bytes; zero when the process is gone.
 fn resident(pid: u32) -> u64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let kilobytes =
-        text.lines().find_map(|line| line.strip_prefix("VmRSS:")).and_then(|rest| rest.split_whitespace().next());
-    kilobytes.and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) * 1024
+    super::procfs::values(pid, "status", ["VmRSS"])[0] << 10
 }
 
 #[derive(Debug, Default)]

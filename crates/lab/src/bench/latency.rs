@@ -54,13 +54,8 @@ impl Exchange {
         let stop = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            let mut operations = Vec::new();
-            while !flag.load(Ordering::Relaxed) {
-                let began = Instant::now();
-                self.once()?;
-                operations.push(Operation { began, ended: Instant::now() });
-            }
-            Ok(operations)
+            let (operations, result) = send_requests(|| self.once(), 0, &flag);
+            result.map(|()| operations)
         });
         Sampler { stop, thread }
     }
@@ -76,6 +71,33 @@ impl Exchange {
     pub(super) fn once(&mut self) -> std::io::Result<()> {
         echo::once(&self.socket)
     }
+}
+
+/// The requests that a client completed, and the error that ended them.
+pub(super) type Requests = (Vec<Operation>, std::io::Result<()>);
+
+/// Sends one request after another until `stop`, at most `rate` per second unless that is 0. Lost time is not made up.
+pub(super) fn send_requests(
+    mut request: impl FnMut() -> std::io::Result<()>,
+    rate: u32,
+    stop: &AtomicBool,
+) -> Requests {
+    let interval = Duration::from_secs(1).checked_div(rate).unwrap_or_default();
+    let mut operations = Vec::new();
+    let mut due = Instant::now();
+    while !stop.load(Ordering::Relaxed) {
+        let began = Instant::now();
+        if let Err(error) = request() {
+            return (operations, Err(error));
+        }
+        let ended = Instant::now();
+        operations.push(Operation { began, ended });
+        due = ended.max(due + interval);
+        if due > ended {
+            std::thread::sleep(due - ended);
+        }
+    }
+    (operations, Ok(()))
 }
 
 /// A running series of round trips.

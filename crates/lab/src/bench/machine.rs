@@ -39,6 +39,10 @@ impl Machine {
         add("redis-benchmark", word_after(&["redis-benchmark", "--version"], "redis-benchmark "));
         add("nginx", word_after(&["nginx", "-v"], "nginx/"));
         add("wrk", word_after(&["wrk", "--version"], "wrk "));
+        let binary = &testbed.lab().binary;
+        if std::env::current_exe().is_ok_and(|own| own != *binary) {
+            add("migd-other", word_after(&[&binary.to_string_lossy(), "--version"], " "));
+        }
         if let Some(version) = testbed.criu_version() {
             add("criu", Some(version.to_owned()));
         }

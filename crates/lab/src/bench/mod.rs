@@ -3,7 +3,7 @@
 //!
 //! | modules | purpose |
 //! | --- | --- |
-//! | `compare`, `downtime`, `flood`, `loss`, `results`, `rr`, `throughput`, `timeline` | one subcommand each |
+//! | `compare`, `downtime`, `flood`, `loss`, `results`, `rr`, `soak`, `throughput`, `timeline` | one subcommand each |
 //! | `testbed`, `stack`, `programs`, `resident`, `criu` | the lab and the servers in it |
 //! | `latency`, `stream`, `tools`, `cpu`, `pauses`, `procfs`, `machine` | clients and measurement |
 //! | `statistics`, `output`, `report`, `chart` | results |
@@ -25,6 +25,7 @@ mod report;
 mod resident;
 mod results;
 mod rr;
+mod soak;
 mod stack;
 mod statistics;
 mod stream;
@@ -85,6 +86,8 @@ enum BenchCommand {
     Compare(compare::Args),
     /// Measure the client stall of migd and CRIU for synthetic and real servers, on fast and slow links
     Downtime(Box<downtime::Args>),
+    /// Migrate a redis under load many times; check its connections, look for leaks, and measure the client stall
+    Soak(soak::Args),
     /// Record request latency and throughput over the course of a migration
     Timeline(timeline::Args),
     /// Run compare, downtime and timeline, and write a report with charts
@@ -123,6 +126,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
         BenchCommand::Rr { json, rounds, interval_ms } => rr::main(json, rounds, Duration::from_millis(interval_ms)),
         BenchCommand::Compare(args) => compare::main(&args),
         BenchCommand::Downtime(args) => downtime::main(&args),
+        BenchCommand::Soak(args) => soak::main(&args),
         BenchCommand::Results(args) => results::main(&args),
         BenchCommand::Timeline(args) => timeline::main(&args),
         BenchCommand::Resident(args) => resident::main(&args),

@@ -38,7 +38,7 @@ pub(super) struct Costs {
     pub(super) sent_per_memory: Option<Spread>,
     /// The bytes sent, divided by the total time.
     pub(super) copy_mb_s: Option<Spread>,
-    /// The sum of both shims' peak resident memory.
+    /// The sum of both shims' peak resident memory, without mapped files.
     pub(super) shim_mb: Option<Spread>,
     /// The job's throughput: pages written, objects allocated, commands, transactions, or else the client's requests.
     pub(super) before_per_s: Option<Spread>,

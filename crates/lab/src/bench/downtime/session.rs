@@ -1,15 +1,15 @@
 //! Measures the migrations of one server.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
 use super::figures::Sample;
-use super::services::{self, Request, Service};
+use super::services::{self, Service};
 use super::workload::{Application, Workload};
+use crate::bench::latency::send_requests;
 use crate::bench::pauses::{Watch, within};
 use crate::bench::procfs;
 use crate::bench::stack::Stack;
@@ -24,7 +24,7 @@ const SETTLE: Duration = Duration::from_millis(100);
 const BASELINE: Duration = Duration::from_millis(300);
 const REAL_BASELINE: Duration = Duration::from_secs(1);
 /// The phases of a migration that precede the pause.
-const PHASES_BEFORE_PAUSE: [&str; 3] = ["connect", "offer", "precopy"];
+const PHASES_BEFORE_PAUSE: [&str; 4] = ["check", "connect", "offer", "precopy"];
 /// Interval between two looks at the shims' memory.
 const SHIM_INTERVAL: Duration = Duration::from_millis(50);
 const MB: f64 = 1e6;
@@ -76,8 +76,8 @@ impl<'testbed> Session<'testbed> {
         });
         let pauses = watch.and_then(Watch::stop);
         let Observed { migration, baseline_began, work_per_s, sent_bytes } = observed?;
-        let operations = operations.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        let operations = operations.context("the client's connection broke")?;
+        let (operations, result) = operations.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        result.context("the client's connection broke")?;
         self.service.verify()?;
 
         let Migration { began, ended, downtime_ms, mut phases } = migration;
@@ -136,24 +136,6 @@ impl<'testbed> Session<'testbed> {
     }
 }
 
-/// Sends one request after another, at most `rate` per second unless that is 0. Lost time is not made up.
-fn send_requests(mut request: Request, rate: u32, stop: &AtomicBool) -> io::Result<Vec<Operation>> {
-    let interval = Duration::from_secs(1).checked_div(rate).unwrap_or_default();
-    let mut operations = Vec::new();
-    let mut due = Instant::now();
-    while !stop.load(Ordering::Relaxed) {
-        let began = Instant::now();
-        request()?;
-        let ended = Instant::now();
-        operations.push(Operation { began, ended });
-        due = ended.max(due + interval);
-        if due > ended {
-            std::thread::sleep(due - ended);
-        }
-    }
-    Ok(operations)
-}
-
 /// The sorted durations of the requests within an interval, in microseconds.
 fn times_us(operations: &[Operation], from: Instant, to: Instant) -> Vec<u32> {
     let inside = operations.iter().filter(|operation| operation.began >= from && operation.ended <= to);
@@ -162,18 +144,19 @@ fn times_us(operations: &[Operation], from: Instant, to: Instant) -> Vec<u32> {
     times
 }
 
-/// The sum of the peak resident memory of the daemons' shims, in bytes. Shared memory belongs to the job.
+/// The sum of the peak resident memory of the daemons' shims, in bytes. Mapped files, such as their program, and shared
+/// memory, which belongs to the job, are not counted.
 fn shim_memory(daemons: &[u32], stop: &AtomicBool) -> u64 {
     let mut peaks_kb: BTreeMap<u32, [u64; 2]> = BTreeMap::new();
     while !stop.load(Ordering::Relaxed) {
         for shim in daemons.iter().flat_map(|&daemon| procfs::shims(daemon)) {
-            let [resident, shared] = procfs::values(shim, "status", ["VmHWM", "RssShmem"]);
+            let [resident, files, shared] = procfs::values(shim, "status", ["VmHWM", "RssFile", "RssShmem"]);
             let peak = peaks_kb.entry(shim).or_default();
-            *peak = [peak[0].max(resident), peak[1].max(shared)];
+            *peak = [peak[0].max(resident), peak[1].max(files + shared)];
         }
         std::thread::sleep(SHIM_INTERVAL);
     }
-    peaks_kb.values().map(|[resident, shared]| resident.saturating_sub(*shared) << 10).sum()
+    peaks_kb.values().map(|[resident, mapped]| resident.saturating_sub(*mapped) << 10).sum()
 }
 
 fn milliseconds(duration: Duration) -> f64 {

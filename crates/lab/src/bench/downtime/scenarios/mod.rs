@@ -20,7 +20,7 @@ use crate::Disks;
 use crate::bench::machine::Machine;
 use crate::bench::output::Results;
 use crate::bench::report;
-use crate::bench::statistics::Spread;
+use crate::bench::statistics::{Spread, rounded};
 use crate::bench::testbed::{Setup, Testbed};
 use crate::demo::Interrupt;
 
@@ -84,7 +84,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
                 engine,
                 workload: workload.to_string(),
                 conditions,
-                stalls_ms: samples.iter().map(|one| crate::bench::statistics::rounded(one.stall_ms)).collect(),
+                stalls_ms: samples.iter().map(|one| rounded(one.stall_ms)).collect(),
                 stall_ms: spread(&samples, |one| Some(one.stall_ms)),
                 total_ms: spread(&samples, |one| Some(one.total_ms)),
                 costs: Costs::of(&samples),
@@ -93,7 +93,8 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
                 date: machine.date.clone(),
             };
             let results = results.get_or_insert_with(|| Scenarios { scenarios: Vec::new(), machine: machine.clone() });
-            results.machine = machine;
+            let versions = std::mem::take(&mut results.machine.versions).into_iter().chain(machine.versions).collect();
+            results.machine = Machine { versions, ..machine };
             results.insert(row);
             args.save.as_deref().map_or(Ok(()), |path| results.save(path))?;
         }
@@ -120,6 +121,9 @@ fn testbed(args: &Args, engine: Engine, workload: Workload) -> anyhow::Result<(T
     if matches!(workload.application, Application::Postgresql { .. }) {
         if setup.binary.as_deref().is_none_or(has_volumes) {
             setup.disks = Disks::Separate;
+            let filler =
+                "pgbench runs 300 transactions/s; files that PostgreSQL never opens fill the rest of the volume";
+            conditions.push(format!("{filler}; only the first migration finds no earlier copy of it on the target"));
         } else {
             conditions.push("this release has no volumes, so it runs on shared disks and copies no files".to_owned());
         }
@@ -174,7 +178,8 @@ impl Scenarios {
     fn load(path: &Path) -> anyhow::Result<Option<Scenarios>> {
         match std::fs::read(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            read => (|| anyhow::Ok(Some(serde_json::from_slice(&read?)?)))()
+            read => read
+                .and_then(|json| Ok(Some(serde_json::from_slice(&json)?)))
                 .with_context(|| format!("can't read the results in {}", path.display())),
         }
     }

@@ -34,7 +34,7 @@ const METHOD: &str = "A server migrates back and forth between two nodes, and th
 const COLUMNS: &str = "*Sent* is every byte that left the source's uplink, including files; *MB/s* divides it by the \
     total time. *Job's throughput* compares the pages written, objects allocated, commands or transactions per second \
     during the migration with those just before; for an idle server, it compares the client's requests. *Shims* is the \
-    largest sum of both shims' peak resident memory. *Predicted* is the downtime from `migd move --dry-run`.";
+    largest sum of both shims' peak resident memory, without mapped files. *Predicted* is the downtime from `migd move --dry-run`.";
 
 impl Results for Scenarios {
     fn machine(&self) -> &Machine {

@@ -74,7 +74,7 @@ pub(super) fn start<'testbed>(
 
     let pgbench = || {
         let mut command = Command::new(programs.join("pgbench"));
-        command.args(["-h", &address.ip().to_string(), "-p", &PORT.to_string(), "-U", USER]);
+        command.args(["-h", &address.ip().to_string(), "-p", &PORT.to_string(), "-U", USER]).env("PGDATABASE", USER);
         command
     };
     let scale = (buffers_mb / MB_PER_SCALE).max(1).to_string();
