@@ -23,8 +23,8 @@ const SETTLE: Duration = Duration::from_millis(100);
 /// How long the server is observed before a migration. Real servers vary more.
 const BASELINE: Duration = Duration::from_millis(300);
 const REAL_BASELINE: Duration = Duration::from_secs(1);
-/// The phases of a migration that precede the pause.
-const PHASES_BEFORE_PAUSE: [&str; 4] = ["check", "connect", "offer", "precopy"];
+/// The first phase of migd's pause.
+const FIRST_PAUSED_PHASE: &str = "freeze";
 /// Interval between two looks at the shims' memory.
 const SHIM_INTERVAL: Duration = Duration::from_millis(50);
 const MB: f64 = 1e6;
@@ -85,7 +85,7 @@ impl<'testbed> Session<'testbed> {
         let stall_ms = milliseconds(stall.duration());
         let precopy_ms = phases.iter().find(|(name, _)| name == "precopy").map(|(_, ms)| *ms);
         // Phases before the pause don't contribute to the stall.
-        phases.retain(|(name, _)| !PHASES_BEFORE_PAUSE.contains(&name.as_str()));
+        phases.drain(..phases.iter().position(|(name, _)| name == FIRST_PAUSED_PHASE).unwrap_or(0));
         phases.push(("first byte".to_owned(), (stall_ms - downtime_ms).max(0.0)));
         if let Ok(pauses) = pauses {
             phases.push(("machine stopped".to_owned(), milliseconds(within(&pauses, stall.began..stall.ended))));
