@@ -1,6 +1,8 @@
-//! Types that both state machines use: timeouts, and the result of an ownership request.
+//! Types that both state machines use: timeouts, the result of an ownership request, and optional messages.
 
 use std::time::Duration;
+
+use crate::message::Message;
 
 /// The timeouts of a migration.
 ///
@@ -94,6 +96,46 @@ impl Ownership {
         match self {
             Ownership::Lost { owner, epoch } if owner == node && epoch == before + 1 => Ownership::Won { epoch },
             other => other,
+        }
+    }
+}
+
+/// The `process` numbers of [`Message::Pages`] that mark an [`Extension`]. No process has such a number.
+const PACKET: u32 = u32::MAX - 8;
+const TIME_LIMIT: u32 = u32::MAX - 9;
+
+/// An optional message from the source, which may be sent only to a target that is known to support it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Extension<'a> {
+    /// A packet that reached the paused job on the source. It follows `ResidualEnd`, and the target delivers it if it
+    /// runs the job.
+    Packet(&'a [u8]),
+    /// The target must abort instead of requesting ownership once this time has passed since it sent its last
+    /// `RoundAck`. It follows `Freezing`. Counting from an event on the target needs no synchronized clocks.
+    TimeLimit(Duration),
+}
+
+impl<'a> Extension<'a> {
+    /// The extension that a message carries, if any.
+    pub fn of(message: &Message<'a>) -> Option<Extension<'a>> {
+        match *message {
+            Message::Pages { process: PACKET, data, .. } => Some(Extension::Packet(data)),
+            Message::Pages { process: TIME_LIMIT, address, .. } => {
+                Some(Extension::TimeLimit(Duration::from_micros(address)))
+            }
+            _ => None,
+        }
+    }
+
+    /// The message that carries this extension.
+    pub fn message(self) -> Message<'a> {
+        match self {
+            Extension::Packet(data) => Message::Pages { process: PACKET, address: 0, data },
+            Extension::TimeLimit(limit) => {
+                let address = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
+                Message::Pages { process: TIME_LIMIT, address, data: &[] }
+            }
         }
     }
 }

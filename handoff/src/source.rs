@@ -3,6 +3,8 @@
 use crate::common::{Ownership, Timer};
 use crate::message::{Claim, Committed, Hello, Message, PROTOCOL_MAX, PROTOCOL_MIN, ResidualEnd, Round, SectionKind};
 
+pub use crate::common::Extension;
+
 /// The source's phases, in the order in which a migration goes through them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
@@ -130,6 +132,8 @@ pub struct Source {
     reclaimed: bool,
     /// A fence request got no response, so it may have been applied.
     asked: bool,
+    /// The target has reported that it is requesting ownership.
+    prepared: bool,
 }
 
 impl Source {
@@ -145,6 +149,7 @@ impl Source {
             promised: false,
             reclaimed: false,
             asked: false,
+            prepared: false,
         }
     }
 
@@ -168,6 +173,19 @@ impl Source {
     /// acknowledgement, to decide by the pages that were dirtied until then.
     pub fn copy_again(&mut self, again: bool) {
         self.again = again;
+    }
+
+    /// Whether the image has been sent and the target's result is awaited. Only then may the driver send
+    /// [`Extension::Packet`]. It must keep each packet for [`Action::Resume`], and must not forward it again after
+    /// [`Action::Discard`].
+    pub fn is_committing(&self) -> bool {
+        self.phase == Phase::Committing
+    }
+
+    /// Whether the target has reported that it is requesting ownership. From then on, [`Event::Cancel`] is unlikely to
+    /// end the pause sooner than the commit does.
+    pub fn is_prepared(&self) -> bool {
+        self.prepared
     }
 
     /// Handles an event and returns the actions to perform.
@@ -216,7 +234,10 @@ impl Source {
             (Message::Refuse(refusal), Phase::Committing) => {
                 self.fail(format!("node {} cannot start the job: {}", self.claim.target, refusal.reason))
             }
-            (Message::Prepared, Phase::Committing) => vec![Action::Arm(Timer::Commit)],
+            (Message::Prepared, Phase::Committing) => {
+                self.prepared = true;
+                vec![Action::Arm(Timer::Commit)]
+            }
             (Message::Prepared, Phase::Fencing) => Vec::new(),
             (Message::Committed(committed), Phase::Committing | Phase::Fencing) => {
                 self.discarded(committed.epoch, Some(committed.clone()))

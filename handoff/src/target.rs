@@ -3,6 +3,8 @@
 use crate::common::{Ownership, Timer};
 use crate::message::{Claim, Committed, Hello, Message, Reason, Round};
 
+pub use crate::common::Extension;
+
 /// The target's phases, in the order in which a migration goes through them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
@@ -65,12 +67,15 @@ pub enum Action {
     Arm(Timer),
     /// Check the offer just received and set up the job's environment, then report [`Event::Judged`].
     Judge,
-    /// Apply the layout, pages or section chunk just received.
+    /// Apply the layout, pages, section chunk or [`Extension`] just received. Packets that arrive after
+    /// [`Action::Run`] cause no action: the driver delivers them directly.
     Apply,
     /// Restore the job but leave it paused, then report [`Event::Prepared`].
     Prepare,
     /// Request the swap `(epoch, source) -> (epoch + 1, target)` from the cluster store, then report
-    /// [`Event::Transferred`].
+    /// [`Event::Transferred`]. While the request is in flight, the driver may do any part of [`Action::Run`] that has
+    /// no effect outside the job, but no part of [`Action::Prepare`]: after the swap, the source can take the job back
+    /// only if it can reach the target.
     Transfer,
     /// The target owns the job: resume it, then report [`Event::Running`].
     Run {
@@ -156,6 +161,11 @@ impl Target {
                 Message::Layout(_) | Message::Pages { .. } | Message::Section { .. },
                 Phase::Receiving | Phase::Residual,
             ) => vec![Action::Apply],
+            (_, Phase::Preparing | Phase::Committing)
+                if matches!(Extension::of(message), Some(Extension::Packet(_))) =>
+            {
+                vec![Action::Apply]
+            }
             (Message::RoundEnd(Round { number }), Phase::Receiving) => {
                 vec![Action::Send(Message::RoundAck(Round { number: *number })), Action::Arm(Timer::Precopy)]
             }

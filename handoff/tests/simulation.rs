@@ -2,13 +2,15 @@
 //! message loss, disconnections and crashes.
 //!
 //! At every step at most one side runs the job. At the end, when the store is reachable again, no side is frozen and
-//! the job runs on the owner recorded in the store, unless that node crashed. A failure prints the seed to replay.
+//! the job runs on the owner recorded in the store, unless that node crashed. Packets arrive during the pause;
+//! the job gets none twice, and misses none unless the connection broke. A failure prints the seed to replay.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use handoff::frame::{HEADER_LEN, Header, encode};
 use handoff::message::{Claim, Message, Offer};
-use handoff::source::{self, Source};
+use handoff::source::{self, Extension, Source};
 use handoff::target::{self, Target};
 use handoff::{Ownership, Timer};
 
@@ -44,8 +46,6 @@ enum Side {
     Source,
     Target,
 }
-
-impl Side {}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Job {
@@ -84,11 +84,25 @@ struct Node {
     work: Option<Work>,
     timer: Option<Timer>,
     finished: bool,
+    /// The packets that the driver holds for the job: copies on the source, received ones on the target.
+    held: Vec<u8>,
+    /// The side's clock says that the limit on the downtime has passed. The two clocks are independent.
+    overdue: bool,
 }
 
 impl Node {
     fn new(job: Job) -> Node {
-        Node { alive: true, job, inbox: VecDeque::new(), hangup: false, work: None, timer: None, finished: false }
+        Node {
+            alive: true,
+            job,
+            inbox: VecDeque::new(),
+            hangup: false,
+            work: None,
+            timer: None,
+            finished: false,
+            held: Vec::new(),
+            overdue: false,
+        }
     }
 }
 
@@ -107,6 +121,8 @@ struct Faults {
     /// In one of this many steps the store is restored from a backup, in which the source owns the job or the job is
     /// missing. The nodes can reach each other in these runs; otherwise they couldn't determine where the job runs.
     restore_backup: usize,
+    /// In one of this many steps of the pause, the limit on the downtime passes for one side.
+    overdue: usize,
     /// A deliberate bug that the invariant checks must detect.
     bug: Option<Bug>,
 }
@@ -124,6 +140,10 @@ enum Bug {
     NeverResponds,
     /// The source's daemon keeps the job with neither the store's confirmation nor the target's promise.
     NeedsNoPromise,
+    /// After the commit, the source also forwards the packets that it has sent already.
+    ForwardsSentPackets,
+    /// After an abort, the source drops the packets that it has sent.
+    DropsSentPackets,
 }
 
 struct World {
@@ -145,6 +165,18 @@ struct World {
     decided: bool,
     faults: Faults,
     refuse: bool,
+    /// Both sides support the extensions.
+    extended: bool,
+    /// The target has received the time limit.
+    limited: bool,
+    /// The connection broke while it may have carried packets.
+    was_cut: bool,
+    /// The number of packets that have reached the paused job on the source. It numbers them too.
+    arrived: u8,
+    /// The packets in the source's TUN device.
+    queued: Vec<u8>,
+    /// The packets that the job has got, on either side.
+    delivered: Vec<u8>,
     steps: usize,
 }
 
@@ -152,7 +184,7 @@ impl World {
     fn new(seed: u64, faults: Faults) -> World {
         let claim = Claim { job: "j1".into(), epoch: EPOCH, source: SOURCE.into(), target: TARGET.into() };
         let mut random = Random::new(seed);
-        let refuse = random.chance(40);
+        let (refuse, extended) = (random.chance(40), !random.chance(4));
         World {
             random,
             source: Source::new(claim),
@@ -169,6 +201,12 @@ impl World {
             decided: false,
             faults,
             refuse,
+            extended,
+            limited: false,
+            was_cut: false,
+            arrived: 0,
+            queued: Vec::new(),
+            delivered: Vec::new(),
             steps: 0,
         }
     }
@@ -210,7 +248,12 @@ impl World {
             }
             Action::Arm(timer) => self.node(Side::Source).timer = Some(timer),
             Action::CopyRound { number } => self.node(Side::Source).work = Some(Work::Round(number)),
-            Action::Freeze => self.node(Side::Source).work = Some(Work::Freeze),
+            Action::Freeze => {
+                if self.extended {
+                    self.send(Side::Source, &Extension::TimeLimit(Duration::from_millis(50)).message());
+                }
+                self.node(Side::Source).work = Some(Work::Freeze);
+            }
             Action::SendResidual => self.node(Side::Source).work = Some(Work::Residual),
             Action::Fence => {
                 let promised = self.source.has_promise();
@@ -220,8 +263,18 @@ impl World {
                 assert_ne!(self.nodes[0].job, Job::Absent, "resumed a discarded job");
                 self.node(Side::Source).job = Job::Running;
                 self.node(Side::Source).work = None;
+                if self.faults.bug != Some(Bug::DropsSentPackets) {
+                    self.delivered.append(&mut self.nodes[0].held);
+                }
+                self.delivered.append(&mut self.queued);
             }
-            Action::Discard => self.node(Side::Source).job = Job::Absent,
+            Action::Discard => {
+                self.node(Side::Source).job = Job::Absent;
+                if self.faults.bug == Some(Bug::ForwardsSentPackets) {
+                    self.delivered.append(&mut self.nodes[0].held);
+                }
+                self.delivered.append(&mut self.queued);
+            }
             Action::Finish(_) => self.finish(Side::Source),
         }
         self.check();
@@ -263,7 +316,10 @@ impl World {
         assert!(!node.finished, "{side:?} finished twice");
         node.finished = true;
         node.timer = None;
-        self.close();
+        // A target that runs the job keeps reading packets until the source closes the connection.
+        if side == Side::Source || !self.target_ran {
+            self.close();
+        }
     }
 
     /// Closes the connection. Messages already sent may still arrive before each side sees the hang-up.
@@ -282,6 +338,7 @@ impl World {
         node.work = None;
         node.timer = None;
         node.inbox.clear();
+        self.was_cut = true;
         self.close();
         self.responses.retain(|(requester, _)| *requester != side);
     }
@@ -324,6 +381,7 @@ impl World {
         if faulty {
             if self.faults.cut > 0 && self.connected && self.random.chance(self.faults.cut) {
                 let lose = self.random.below(3);
+                self.was_cut = true;
                 self.close();
                 for node in &mut self.nodes {
                     // Cutting the connection loses the last messages sent.
@@ -350,6 +408,7 @@ impl World {
                 self.notify_target(target::Event::Failed("no memory".into()));
             }
         }
+        self.pass_pause(faulty);
         let mut choices: Vec<usize> = Vec::new();
         for (index, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.alive) {
             if node.work.is_some() {
@@ -388,6 +447,30 @@ impl World {
         true
     }
 
+    /// Lets packets arrive and the limit on the downtime pass while the job is paused.
+    fn pass_pause(&mut self, faulty: bool) {
+        if self.nodes[0].job != Job::Frozen {
+            return;
+        }
+        if self.arrived < u8::MAX && self.random.chance(3) {
+            self.queued.push(self.arrived);
+            self.arrived += 1;
+        }
+        if self.extended && self.source.is_committing() && self.random.chance(2) {
+            for packet in std::mem::take(&mut self.queued) {
+                self.send(Side::Source, &Extension::Packet(&[packet]).message());
+                self.nodes[0].held.push(packet);
+            }
+        }
+        if faulty && self.faults.overdue > 0 && self.random.chance(self.faults.overdue) {
+            let side = self.random.below(2);
+            let is_new = !std::mem::replace(&mut self.nodes[side].overdue, true);
+            if side == 0 && is_new && !self.source.is_prepared() {
+                self.notify_source(source::Event::Cancel("the downtime is too long".into()));
+            }
+        }
+    }
+
     fn work_source(&mut self) {
         match self.node(Side::Source).work.take().expect("chosen") {
             Work::Round(number) => {
@@ -419,6 +502,11 @@ impl World {
                 }
                 self.notify_target(target::Event::Judged(verdict));
             }
+            Work::Prepare if self.limited && self.nodes[1].overdue => {
+                let requests = self.requests.len();
+                self.notify_target(target::Event::Failed("the downtime is too long".into()));
+                assert!(self.nodes[1].finished && self.requests.len() == requests, "ownership was requested too late");
+            }
             Work::Prepare => self.notify_target(target::Event::Prepared),
             Work::Run if self.faults.unstartable || self.withdrawn => {
                 self.unstarted = true;
@@ -427,6 +515,7 @@ impl World {
             Work::Run => {
                 self.node(Side::Target).job = Job::Running;
                 self.target_ran = true;
+                self.delivered.append(&mut self.nodes[1].held);
                 self.check();
                 self.notify_target(target::Event::Running { at_ns: 1, steps: Vec::new() });
             }
@@ -447,7 +536,18 @@ impl World {
         let message = Header::decode(header).and_then(|header| header.open(payload)).expect("our own frame");
         match side {
             Side::Source => self.notify_source(source::Event::Message(&message)),
-            Side::Target => self.notify_target(target::Event::Message(&message)),
+            Side::Target => match Extension::of(&message) {
+                Some(Extension::Packet(data)) if self.target_ran => self.delivered.extend(data),
+                extension => {
+                    let actions = self.target.handle_event(target::Event::Message(&message));
+                    match extension.filter(|_| actions == [target::Action::Apply]) {
+                        Some(Extension::Packet(data)) => self.nodes[1].held.extend(data),
+                        Some(Extension::TimeLimit(_)) => self.limited = true,
+                        _ => {}
+                    }
+                    actions.into_iter().for_each(|action| self.do_target(action));
+                }
+            },
         }
     }
 
@@ -577,7 +677,18 @@ impl World {
         }
         self.restore_records();
         self.check_end();
+        self.check_packets();
         self
+    }
+
+    fn check_packets(&self) {
+        let mut delivered = self.delivered.clone();
+        delivered.sort_unstable();
+        assert!(delivered.is_sorted_by(|one, next| one < next), "a packet was delivered twice");
+        let [source, target] = &self.nodes;
+        if source.job == Job::Running || (target.job == Job::Running && !self.was_cut) {
+            assert_eq!(delivered.len(), usize::from(self.arrived), "a packet was lost");
+        }
     }
 
     fn check_end(&self) {
@@ -624,6 +735,7 @@ fn no_faults() -> Faults {
         full: false,
         unstartable: false,
         restore_backup: 0,
+        overdue: 0,
         bug: None,
     }
 }
@@ -659,6 +771,11 @@ fn store_timeouts_only_delay_the_migration() {
 }
 
 #[test]
+fn a_pause_that_is_too_long_leaves_one_owner_and_loses_no_packet() {
+    sweep(0..2_000, |seed| Faults { overdue: 4, unknown: 3 * (seed as usize % 2), ..no_faults() });
+}
+
+#[test]
 fn a_full_store_leaves_the_job_running() {
     sweep(0..2_000, |_| Faults { full: true, early_timeouts: true, ..no_faults() });
 }
@@ -682,14 +799,22 @@ fn every_fault_at_once_leaves_one_owner() {
         full: false,
         unstartable: seed % 5 == 0,
         restore_backup: if seed % 7 == 0 { 30 } else { 0 },
+        overdue: if seed % 4 == 0 { 10 } else { 0 },
         bug: None,
     });
 }
 
 #[test]
 fn the_checks_detect_each_injected_bug() {
-    use Bug::{NeedsNoPromise, NeverResponds, TakesLostForWon, TakesUnknownForLost, TakesUnknownForWon};
-    for bug in [TakesLostForWon, TakesUnknownForWon, TakesUnknownForLost, NeverResponds, NeedsNoPromise] {
+    for bug in [
+        Bug::TakesLostForWon,
+        Bug::TakesUnknownForWon,
+        Bug::TakesUnknownForLost,
+        Bug::NeverResponds,
+        Bug::NeedsNoPromise,
+        Bug::ForwardsSentPackets,
+        Bug::DropsSentPackets,
+    ] {
         let faults = |seed: u64| Faults {
             cut: 40,
             unknown: 2,
