@@ -27,6 +27,7 @@ mod capture;
 #[doc(hidden)]
 mod compat;
 mod config;
+mod cpus;
 mod error;
 mod eth0;
 mod filters;
@@ -50,7 +51,7 @@ pub use filters::seccomp::filter;
 pub use home::{HomeConnection, HomeState, PeerNode, RelayStats, RemoteStackImage, SharedHomeState};
 pub use image::NetImage;
 pub use image::preview::{NetPreview, Precopied};
-pub use plane::{NetPlane, PendingFreeze};
+pub use plane::{NetPlane, PacketInlet, PendingFreeze};
 
 #[doc(hidden)]
 #[allow(deprecated)]

@@ -9,8 +9,9 @@ use std::thread::JoinHandle;
 use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
 use identity::LinkEnd;
 use sys::fd::epoll::EventFd;
+use sys::helper_thread::Spare;
 
-use crate::bridge::pair_pool::SocketPairPool;
+use crate::bridge::pair_pool::{SocketPairPool, THREAD_NAME};
 use crate::bridge::{DescriptorKeys, RefusedAsyncIo, SocketKey};
 use crate::capture::PacketStream;
 use crate::config::NetConfig;
@@ -30,18 +31,40 @@ pub struct NetPlane {
     thread: Option<JoinHandle<()>>,
 }
 
-/// A freeze in progress, from [`NetPlane::begin_freeze`].
+/// Passes packets to a plane from any thread. See [`NetPlane::inlet`].
 #[derive(Debug)]
-pub struct PendingFreeze {
-    image: Receiver<Result<NetImage, NetError>>,
+pub struct PacketInlet {
+    commands: Sender<Command>,
+    wake: Arc<EventFd>,
 }
 
-impl PendingFreeze {
+impl PacketInlet {
+    /// Queues packets, each with its virtio-net header, ahead of those in the TUN device. A parked plane keeps them
+    /// until it is resumed.
+    pub fn deliver(&self, packets: Vec<Vec<u8>>) {
+        if !packets.is_empty() && self.commands.send(Command::Deliver(packets)).is_ok() {
+            self.wake.signal();
+        }
+    }
+}
+
+/// A freeze in progress, from [`NetPlane::begin_freeze`] or [`NetPlane::begin_freeze_with`].
+#[derive(Debug)]
+pub struct PendingFreeze<T = NetImage> {
+    image: Receiver<Result<T, NetError>>,
+}
+
+impl<T> PendingFreeze<T> {
+    /// Whether [`PendingFreeze::finish`] would return the image at once.
+    pub fn is_finished(&self) -> bool {
+        !self.image.is_empty()
+    }
+
     /// Waits for the image.
     ///
     /// # Errors
     /// As [`NetPlane::freeze`].
-    pub fn finish(self) -> Result<NetImage, NetError> {
+    pub fn finish(self) -> Result<T, NetError> {
         self.image.recv().map_err(|_| NetError::Stopped)?
     }
 }
@@ -50,7 +73,8 @@ impl NetPlane {
     /// Starts a plane without sockets. `tun` is the job's TUN device (`sys::net::tun::Tun`), which must be up. `listener` is
     /// the seccomp listener of the job's init.
     pub fn start(config: NetConfig, tun: OwnedFd, listener: OwnedFd) -> io::Result<NetPlane> {
-        let (plane, programs_ends) = NetPlane::launch(config, Start::Fresh, tun, listener).map_err(io::Error::other)?;
+        let (plane, programs_ends) = NetPlane::launch(config, Start::Fresh, tun, listener, Spare::start(THREAD_NAME))
+            .map_err(io::Error::other)?;
         debug_assert!(programs_ends.is_empty());
         Ok(plane)
     }
@@ -67,10 +91,11 @@ impl NetPlane {
         image: NetImage,
         tun: OwnedFd,
         listener: OwnedFd,
-        pair_pool: SocketPairPool,
+        mut pair_pool: SocketPairPool,
         home: Option<(HomeConnection, u64)>,
     ) -> Result<(NetPlane, BTreeMap<SocketKey, OwnedFd>), NetError> {
-        NetPlane::launch(config, Start::Thaw(Box::new(image), pair_pool, home), tun, listener)
+        let thread = std::mem::take(&mut pair_pool.thread);
+        NetPlane::launch(config, Start::Thaw(Box::new(image), pair_pool, home), tun, listener, thread)
     }
 
     fn launch(
@@ -78,15 +103,15 @@ impl NetPlane {
         start: Start,
         tun: OwnedFd,
         listener: OwnedFd,
+        thread: Spare,
     ) -> Result<(NetPlane, BTreeMap<SocketKey, OwnedFd>), NetError> {
         let (sender, commands) = unbounded();
         let wake = Arc::new(EventFd::new().map_err(NetError::io("create an eventfd"))?);
         let mailbox = Mailbox { commands, wake: Arc::clone(&wake) };
         let (ready, started) = bounded(1);
         // The pump is built in its own thread, because only that thread may enter the job's network namespace.
-        let thread = std::thread::Builder::new()
-            .name("net".to_owned())
-            .spawn(move || match Pump::new(config, start, tun, listener, mailbox) {
+        let thread = thread
+            .run(move || match Pump::new(config, start, tun, listener, mailbox) {
                 Ok((pump, programs_ends)) => {
                     if ready.send(Ok(programs_ends)).is_ok() {
                         pump.run();
@@ -127,10 +152,19 @@ impl NetPlane {
     /// `stays` has the effect of [`NetPlane::freeze_without_sockets`]. `changed_only` omits the sockets that are
     /// unchanged since [`NetPlane::preview`].
     pub fn begin_freeze(&self, stays: bool, changed_only: bool) -> Result<PendingFreeze, NetError> {
-        self.request(Command::Park)?;
-        let (reply, image) = bounded(1);
-        self.commands.send(Command::Freeze { stays, changed_only, reply }).map_err(|_| NetError::Stopped)?;
-        self.wake.signal();
+        self.begin_freeze_with(stays, changed_only, |image| image)
+    }
+
+    /// Like [`NetPlane::begin_freeze`], and lets the net thread, which is idle then, pass the image through `convert`.
+    pub fn begin_freeze_with<T: Send + 'static>(
+        &self,
+        stays: bool,
+        changed_only: bool,
+        convert: impl FnOnce(NetImage) -> T + Send + 'static,
+    ) -> Result<PendingFreeze<T>, NetError> {
+        let (sender, image) = bounded(1);
+        let reply = Box::new(move |image: Result<NetImage, NetError>| drop(sender.send(image.map(convert))));
+        self.request(|parked| Command::Freeze { stays, changed_only, parked, reply })?;
         Ok(PendingFreeze { image })
     }
 
@@ -172,6 +206,29 @@ impl NetPlane {
         if self.request(Command::Resume).is_err() {
             tracing::error!("the job's net thread has exited; its connections are lost");
         }
+    }
+
+    /// Lets a thawed plane do, in the background, the part of resuming that has no effect outside it. Call this once
+    /// all of the job's descriptors are restored.
+    pub fn prepare_resume(&self) {
+        self.command(Command::PrepareResume);
+    }
+
+    /// Like [`NetPlane::resume`], but doesn't wait for the net thread. The job may run at once: its calls and data wait
+    /// for the plane.
+    pub fn begin_resume(&self) {
+        self.command(Command::Resume(bounded(1).0));
+    }
+
+    /// Returns a handle for passing packets to the plane.
+    pub fn inlet(&self) -> PacketInlet {
+        PacketInlet { commands: self.commands.clone(), wake: Arc::clone(&self.wake) }
+    }
+
+    /// Returns a duplicate of the TUN device. Read from it only while the plane is parked, and return the packets
+    /// through [`NetPlane::inlet`] before resuming the plane.
+    pub fn tun(&self) -> Result<OwnedFd, NetError> {
+        self.request(Command::Tun)?.map_err(NetError::io("duplicate the TUN device"))
     }
 
     /// Returns the TUN device of a parked plane that is about to be dropped, and stops its captures. This way neither

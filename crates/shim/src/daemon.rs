@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// The daemon doesn't respond in time, or returns an error.
 pub fn request<R: DeserializeOwned>(control: &Path, request: &DaemonRequest) -> io::Result<R> {
-    request_over(UnixStream::connect(control)?, request)
+    request_with_timeout(control, request, RESPONSE_TIMEOUT)
 }
 
 /// Like [`request`], with the timeout `limit`.
@@ -41,17 +41,21 @@ pub fn request_with_timeout<R: DeserializeOwned>(
     exchange(UnixStream::connect(control)?, request, limit)
 }
 
-fn request_over<R: DeserializeOwned>(stream: UnixStream, request: &DaemonRequest) -> io::Result<R> {
-    exchange(stream, request, RESPONSE_TIMEOUT)
+fn exchange<R: DeserializeOwned>(stream: UnixStream, request: &DaemonRequest, limit: Duration) -> io::Result<R> {
+    send(&stream, request, limit)?;
+    receive(&stream)
 }
 
-fn exchange<R: DeserializeOwned>(mut stream: UnixStream, request: &DaemonRequest, limit: Duration) -> io::Result<R> {
+fn send(mut stream: &UnixStream, request: &DaemonRequest, limit: Duration) -> io::Result<()> {
     stream.set_read_timeout(Some(limit))?;
     stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.write_all(&frame::encode(request)?)?;
+    stream.write_all(&frame::encode(request)?)
+}
+
+fn receive<R: DeserializeOwned>(mut stream: &UnixStream) -> io::Result<R> {
     let mut header = [0; 4];
     stream.read_exact(&mut header)?;
-    read_reply(&stream, header)
+    read_reply(stream, header)
 }
 
 /// Reads the rest of the reply that begins with `header`.
@@ -107,6 +111,17 @@ fn read_header_and_descriptor(mut stream: &UnixStream) -> io::Result<([u8; 4], O
 ///
 /// `home` is the node that holds the job's sockets afterwards, if that is not `to`.
 pub fn transfer(control: &Path, claim: &Claim, to: &str, home: Option<&str>) -> Ownership {
+    transfer_while(control, claim, to, home, || {})
+}
+
+/// Like [`transfer`], and calls `meanwhile` while the request is in flight.
+pub fn transfer_while(
+    control: &Path,
+    claim: &Claim,
+    to: &str,
+    home: Option<&str>,
+    meanwhile: impl FnOnce(),
+) -> Ownership {
     let request = DaemonRequest::Transfer {
         job: claim.job.clone(),
         from_epoch: claim.epoch,
@@ -114,16 +129,16 @@ pub fn transfer(control: &Path, claim: &Claim, to: &str, home: Option<&str>) -> 
         to_node: to.to_owned(),
         home: home.map(str::to_owned),
     };
-    request_ownership(control, &request)
+    request_ownership(control, &request, meanwhile)
 }
 
 /// Returns the job in `claim` to its source in the cluster store, after the target has promised never to run it.
 pub fn reclaim(control: &Path, claim: &Claim, home: Option<&str>) -> Ownership {
     let home = home.map(str::to_owned);
-    request_ownership(control, &DaemonRequest::Reclaim { job: claim.job.clone(), from_epoch: claim.epoch, home })
+    request_ownership(control, &DaemonRequest::Reclaim { job: claim.job.clone(), from_epoch: claim.epoch, home }, || {})
 }
 
-fn request_ownership(control: &Path, request: &DaemonRequest) -> Ownership {
+fn request_ownership(control: &Path, request: &DaemonRequest, meanwhile: impl FnOnce()) -> Ownership {
     let stream = match UnixStream::connect(control) {
         Ok(stream) => stream,
         Err(error) => {
@@ -131,7 +146,7 @@ fn request_ownership(control: &Path, request: &DaemonRequest) -> Ownership {
             return Ownership::Unasked;
         }
     };
-    match request_over(stream, request) {
+    match send(&stream, request, RESPONSE_TIMEOUT).map(|()| meanwhile()).and_then(|()| receive(&stream)) {
         Ok(TransferReply::Won { epoch }) => Ownership::Won { epoch },
         Ok(TransferReply::Lost { owner, epoch }) => {
             Ownership::Lost { owner: owner.unwrap_or_else(|| "no node".to_owned()), epoch }

@@ -1,7 +1,8 @@
 //! Runs code in a temporary thread, so that changes to per-thread state such as namespaces don't affect the caller.
 
 use std::io;
-use std::thread;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread::{self, JoinHandle};
 
 /// Runs `work` in a new thread with this name, and waits for it.
 ///
@@ -22,9 +23,60 @@ fn wait_for(name: &str, work: &mut (dyn FnMut() + Send)) -> io::Result<()> {
     })
 }
 
+type Work = Box<dyn FnOnce() + Send>;
+
+/// A thread that is started before its one task is known. Waking a thread takes a fraction of the time that starting
+/// one does, which matters while a job is paused. The default value starts its thread only when it gets the task.
+#[derive(Debug, Default)]
+pub struct Spare(Option<(Sender<Work>, JoinHandle<()>)>);
+
+impl Spare {
+    /// Starts a thread with this name. If that fails, [`Spare::run`] tries again.
+    pub fn start(name: &str) -> Spare {
+        let (sender, receiver) = mpsc::channel::<Work>();
+        let wait = move || receiver.recv().map_or((), |work| work());
+        Spare(thread::Builder::new().name(name.into()).spawn(wait).ok().map(|thread| (sender, thread)))
+    }
+
+    /// Whether the thread is waiting for its task.
+    pub fn is_started(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Runs `work` in the thread, which then exits.
+    ///
+    /// # Errors
+    /// The thread can't be created.
+    pub fn run(self, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+        self.run_boxed(Box::new(work))
+    }
+
+    /// Like [`Spare::run`], and returns a channel for the result. It is closed without one if `work` panics.
+    ///
+    /// # Errors
+    /// The thread can't be created.
+    pub fn call<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<Receiver<T>> {
+        let (sender, result) = mpsc::sync_channel(1);
+        self.run(move || drop(sender.send(work()))).map(|_| result)
+    }
+
+    fn run_boxed(self, work: Work) -> io::Result<JoinHandle<()>> {
+        let Some((sender, thread)) = self.0 else { return thread::Builder::new().spawn(work) };
+        sender.send(work).map_err(|_| io::Error::other("a spare thread has exited"))?;
+        Ok(thread)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_spare_runs_its_task_whether_or_not_it_was_started() {
+        for spare in [Spare::start("t"), Spare::default()] {
+            assert_ne!(spare.call(nix::unistd::gettid).unwrap().recv().unwrap(), nix::unistd::gettid());
+        }
+    }
 
     #[test]
     fn results_and_panics_are_returned() {

@@ -16,6 +16,7 @@ use sys::proc::Task;
 use sys::ptrace::{Progress, Seized, Stopped, back_off, detach_pending};
 
 use crate::error::{Error, Result};
+use crate::process::deadline::Deadline;
 use crate::process::state::partial_syscalls;
 use crate::sandbox::SandboxView;
 
@@ -46,9 +47,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Stops the process `only`, or all processes of the job.
 pub(crate) fn stop(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Frozen>> {
+    stop_by(inside, only, Deadline::default())
+}
+
+/// Like [`stop`], but resumes the threads and fails if some are still running at the deadline.
+pub(crate) fn stop_by(inside: &SandboxView, only: Option<u32>, deadline: Deadline) -> Result<Vec<Frozen>> {
     let start = Instant::now();
     loop {
-        let stuck = match try_stop(inside, only) {
+        let stuck = match try_stop(inside, only, deadline) {
             Err(error @ Error::Stuck { .. }) => error,
             result => return result,
         };
@@ -56,14 +62,14 @@ pub(crate) fn stop(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Frozen
         while is_late {
             std::thread::sleep(RETRY_DELAY);
             is_late = detach_pending();
-            if start.elapsed() > FREEZE_TIMEOUT {
+            if start.elapsed() > FREEZE_TIMEOUT || deadline.check().is_err() {
                 return Err(stuck);
             }
         }
     }
 }
 
-fn try_stop(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Frozen>> {
+fn try_stop(inside: &SandboxView, only: Option<u32>, deadline: Deadline) -> Result<Vec<Frozen>> {
     // Declared in this order so that an early return resumes the stopped threads first: the others may be waiting for
     // them.
     let mut running: Vec<Seized> = Vec::new();
@@ -71,7 +77,7 @@ fn try_stop(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Frozen>> {
     let mut known: FxHashSet<Pid> = FxHashSet::default();
     let mut listed = list(inside, only)?;
     while seize_new(inside, &listed, &mut known, &mut running)? {
-        wait_all(inside, &mut running, &mut stopped, &mut known)?;
+        wait_all(inside, &mut running, &mut stopped, &mut known, deadline)?;
         if !is_complete(inside, only, &listed, &stopped) {
             listed = list(inside, only)?;
         }
@@ -153,6 +159,7 @@ fn wait_all(
     running: &mut Vec<Seized>,
     stopped: &mut Vec<Stopped>,
     known: &mut FxHashSet<Pid>,
+    deadline: Deadline,
 ) -> Result<()> {
     let mut progress = Instant::now();
     while !running.is_empty() {
@@ -179,6 +186,9 @@ fn wait_all(
         } else if progress.elapsed() > ATTEMPT_TIMEOUT {
             let error = stuck(inside, &running[0]);
             // Resume the stopped threads first: the others may be waiting for them.
+            stopped.clear();
+            return Err(error);
+        } else if let Err(error) = deadline.check() {
             stopped.clear();
             return Err(error);
         } else {

@@ -14,6 +14,7 @@
 //! | `vdso_proxy` | redirects calls from the source kernel's vDSO to the target's |
 //! | [`state`] | kinds of kernel state that need special handling |
 
+pub(crate) mod deadline;
 pub(crate) mod dump;
 pub(crate) mod early_threads;
 pub(crate) mod exited;

@@ -46,6 +46,7 @@ impl Source {
         if self.frozen.is_empty() {
             self.freeze()?;
         }
+        self.deadline.check()?;
         let reader = Reader::start(&self.inside, self.frozen.iter().map(|held| &held.frozen));
         self.leave_vdso()?;
         let living = self.inside.living()?;
@@ -83,6 +84,7 @@ impl Source {
     /// The second half of a dump: everything except memory.
     pub fn dump_rest(&mut self, external: &dyn External, memory: DumpedMemory) -> Result<TreeImage> {
         let DumpedMemory { layout, living, reader } = memory;
+        self.deadline.check()?;
         let confined = self.confined(external)?;
         if !confined.is_empty() {
             return Err(Error::Blocked(confined));
@@ -140,6 +142,7 @@ impl Source {
             Ok(settings) => settings?,
             Err(_) => return Err(Error::Image("the thread that reads namespace settings panicked".into())),
         };
+        self.deadline.check()?;
         let system_v = sysv::dump(self.inside.init)?;
         self.early_files.forget(&self.tracker.objects());
         let (shm, tmpfs) = tmpfs::dump::dump(&self.tmpfs, layout, &self.early_files)?;
@@ -148,10 +151,12 @@ impl Source {
         };
         let memory_files = nested::files::dump(&layout.namespaces, layout, &pid_of)
             .map_err(|error| Error::system("reading tmpfs files", error))?;
+        self.deadline.check()?;
         let init = self.inside.proc.status(Task::Process(1));
         let init = init.map_err(|error| Error::system("reading the status of a job's init", error))?;
         let mut context = dump::Context {
             inside: &self.inside,
+            deadline: self.deadline,
             filters: Filters::new(init.seccomp_filters),
             removed: &mut descriptors.removed,
             programs: Vec::new(),
@@ -205,6 +210,7 @@ impl Source {
             Root::Runs(root) => (u32::try_from(root).map_err(|_| Error::Gone)?, None),
             Root::Ended(status) => (0, Some(status)),
         };
+        self.deadline.check()?;
         self.unaccepted.take(&mut descriptors, &job)?;
         // Release file locks now: the target acquires them before the source learns of the commit.
         self.locks = descriptors::held_locks(&descriptors);

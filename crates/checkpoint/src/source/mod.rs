@@ -34,6 +34,7 @@ use crate::obstacles::landlock;
 use crate::obstacles::move_obstacle::MoveObstacle;
 use crate::preflight::offer::{Clocks, Offer};
 use crate::preflight::survey;
+use crate::process::deadline::Deadline;
 use crate::process::early_threads;
 use crate::process::freeze;
 use crate::process::lineage::Lineage;
@@ -99,6 +100,7 @@ pub struct Source {
     /// Temporary hard links that the dump created for the target.
     names: Vec<PathBuf>,
     files: Files,
+    deadline: Deadline,
     // A ptrace tracer is a thread, so a `Source` must not be `Send`.
     thread_bound: PhantomData<*const ()>,
 }
@@ -148,6 +150,7 @@ impl Source {
             clocks: Clocks::default(),
             names: Vec::new(),
             files,
+            deadline: Deadline::default(),
             thread_bound: PhantomData,
         })
     }
@@ -324,6 +327,11 @@ impl Source {
             .map_err(|error| Error::system("pre-copying tmpfs files", error))
     }
 
+    /// Makes the freeze and the dump fail at the end of their current step once `deadline` has passed.
+    pub fn set_deadline(&mut self, deadline: Instant) {
+        self.deadline = Deadline(Some(deadline));
+    }
+
     /// Stops every thread. If the job has transient state that can't be dumped, it is resumed briefly and frozen again,
     /// for at most 300 ms. The dump reports any such state that remains.
     pub fn freeze(&mut self) -> Result<()> {
@@ -338,7 +346,8 @@ impl Source {
         let start = Instant::now();
         let mut delays = FREEZE_RETRY_DELAYS.into_iter();
         let frozen = loop {
-            let frozen = freeze::stop(&self.inside, None)?;
+            self.deadline.check()?;
+            let frozen = freeze::stop_by(&self.inside, None, self.deadline)?;
             if frozen.is_empty() {
                 return Err(Error::Gone);
             }

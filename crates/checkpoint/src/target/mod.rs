@@ -87,6 +87,8 @@ struct Ready {
     image: TreeImage,
     first: Root,
     restorer: Restorer,
+    /// Whether [`Target::complete_privately`] has completed the processes.
+    is_complete: bool,
 }
 
 fn memory_error(what: &'static str) -> impl Fn(io::Error) -> Error {
@@ -237,6 +239,11 @@ impl Target {
         self.tmpfs.take_early(message, |(device, inode)| self.filler.object(device, inode).is_some())
     }
 
+    /// The host PID of a process's stub.
+    pub fn host_pid(&self, process: u32) -> Option<sys::Pid> {
+        crate::memory::Stubs::pid(&self.stubs, process)
+    }
+
     /// The file descriptors that are already installed, and that [`Target::restore`] therefore won't request.
     pub fn early_keys(&self) -> HashSet<ExternalKey> {
         self.early.slots.values().copied().collect()
@@ -331,7 +338,7 @@ impl Target {
         self.exit_zombies_and_placeholders(&image)?;
         self.set_nested_last_pids(&image);
         self.set_last_pid(image.last_pid)?;
-        self.ready = Some(Ready { image, first, restorer });
+        self.ready = Some(Ready { image, first, restorer, is_complete: false });
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use super::{Ready, Target};
 use crate::descriptors::Scratches;
 use crate::error::{Error, Result};
 use crate::image::{LiveProcess, ProcessImage, TreeImage};
+use crate::init::protocol::Root;
 use crate::process::restore::{self, alive};
 use crate::process::stubs::Stub;
 use crate::process::vdso_proxy;
@@ -64,19 +65,41 @@ impl Target {
     /// Performs the last steps of the restore. On failure the processes are killed before any of the job's code has
     /// run.
     pub fn complete(mut self) -> Result<CompleteTree> {
-        let Some(Ready { image, first, mut restorer }) = self.ready.take() else {
-            return Err(Error::Image("it wasn't restored".into()));
-        };
+        let Ready { image, first, mut restorer, is_complete } = self.take_ready()?;
         let socket_names = restorer.finish_revocably(&mut self.stubs)?;
+        if !is_complete {
+            self.complete_all(&image, first)?;
+        }
+        Ok(CompleteTree { target: self, image, socket_names })
+    }
+
+    /// Performs the steps of [`Target::complete`] that have no effect outside the job, so that they can overlap the
+    /// commit. It does nothing for a job with file locks, which have to be taken first. After an error, the tree can
+    /// only be dropped.
+    pub fn complete_privately(&mut self) -> Result<()> {
+        let mut ready = self.take_ready()?;
+        if !ready.is_complete && !ready.restorer.injects_after_commit() {
+            self.complete_all(&ready.image, ready.first)?;
+            self.stubs.release_init()?;
+            ready.is_complete = true;
+        }
+        self.ready = Some(ready);
+        Ok(())
+    }
+
+    fn take_ready(&mut self) -> Result<Ready> {
+        self.ready.take().ok_or_else(|| Error::Image("it wasn't restored".into()))
+    }
+
+    fn complete_all(&mut self, image: &TreeImage, first: Root) -> Result<()> {
         // Children come first, because a parent has to consume a stopped child's notification. Processes between two
         // stopped ones form a batch.
-        let mut living: Vec<_> = alive(&image).collect();
+        let mut living: Vec<_> = alive(image).collect();
         living.reverse();
         for some in living.split_inclusive(|(_, live)| live.stopped_by.is_some()) {
-            self.complete_processes(&image, some)?;
+            self.complete_processes(image, some)?;
         }
-        self.control.adopt(first)?;
-        Ok(CompleteTree { target: self, image, socket_names })
+        self.control.adopt(first)
     }
 
     /// Prepares processes to resume, and stops those again that a signal had stopped on the source.

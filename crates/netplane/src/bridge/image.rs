@@ -326,7 +326,7 @@ impl Bridge {
         } = image;
         let unread = QueuedData { bytes: unread, mark: unread_mark };
         let written = QueuedData { bytes: written, mark: written_mark };
-        if let Some(Reserved { ours, inode }) = reserved
+        if let Some(Reserved { ours, inode, place }) = reserved
             && let PhaseImage::Connected { id, reported, end_passed, finished } = phase
         {
             write_queued(ours.as_fd(), &unread)?;
@@ -339,6 +339,7 @@ impl Bridge {
             socket.undelivered = undelivered;
             socket.error = error;
             socket.bound = bound;
+            socket.seen_at = place;
             self.insert(key, socket);
             return Ok(None);
         }

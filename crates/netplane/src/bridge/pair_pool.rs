@@ -4,21 +4,26 @@
 //! target creates pairs for the source's sockets while the job still runs, and the thaw uses them where possible.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd, RawFd};
 
 use rustc_hash::FxHashMap;
 use sys::fd::epoll::Epoll;
+use sys::helper_thread::Spare;
 
 use super::{Pair, SocketKey, watch};
 
 /// Number of fds below RLIMIT_NOFILE that the pool leaves for other uses.
 const DESCRIPTORS_FOR_OTHERS: usize = 1024;
+/// The name of the net thread.
+pub(crate) const THREAD_NAME: &str = "net";
 
 /// Pre-created socket pairs by socket key, already registered with the future plane's epoll instance.
 #[derive(Debug)]
 pub struct SocketPairPool {
     pub(crate) epoll: Epoll,
     pub(crate) pairs: FxHashMap<SocketKey, Reserved>,
+    /// The future plane's net thread.
+    pub(crate) thread: Spare,
     namespace: Option<OwnedFd>,
     room: usize,
 }
@@ -29,6 +34,8 @@ pub(crate) struct Reserved {
     pub(crate) ours: OwnedFd,
     /// Inode of the program's end.
     pub(crate) inode: u64,
+    /// The host PID and the fd of the program's end, if they are known.
+    pub(crate) place: Option<(i32, RawFd)>,
 }
 
 impl SocketPairPool {
@@ -45,7 +52,10 @@ impl SocketPairPool {
             }
         };
         let room = most.saturating_sub(DESCRIPTORS_FOR_OTHERS);
-        Ok(SocketPairPool { epoll: Epoll::new()?, pairs: FxHashMap::default(), namespace, room })
+        // Cache the number now, so that the thaw doesn't have to find it.
+        crate::cpus::count();
+        let thread = Spare::start(THREAD_NAME);
+        Ok(SocketPairPool { epoll: Epoll::new()?, pairs: FxHashMap::default(), thread, namespace, room })
     }
 
     pub(crate) fn into_parts(self) -> (Epoll, FxHashMap<SocketKey, Reserved>) {
@@ -55,6 +65,14 @@ impl SocketPairPool {
     /// Drops the pairs for which `is_kept` returns `false`.
     pub fn retain(&mut self, is_kept: impl Fn(SocketKey) -> bool) {
         self.pairs.retain(|key, _| is_kept(*key));
+    }
+
+    /// Records the host PID and the fd at which a program's end is installed. It saves the job's next freeze a scan of
+    /// all descriptors.
+    pub fn locate(&mut self, key: SocketKey, pid: i32, number: RawFd) {
+        if let Some(reserved) = self.pairs.get_mut(&key) {
+            reserved.place = Some((pid, number));
+        }
     }
 
     /// Creates a pair for each key, and returns the programs' ends, non-blocking and in the same order. Returns fewer
@@ -78,7 +96,7 @@ impl SocketPairPool {
         let mut programs_ends = Vec::with_capacity(made.len());
         for (&key, Pair { ours, theirs, inode }) in keys.iter().zip(made) {
             watch(&self.epoll, key, &ours)?;
-            if self.pairs.insert(key, Reserved { ours, inode }).is_some() {
+            if self.pairs.insert(key, Reserved { ours, inode, place: None }).is_some() {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("socket {key} occurs twice")));
             }
             programs_ends.push(theirs);

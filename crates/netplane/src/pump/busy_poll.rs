@@ -29,11 +29,7 @@ pub(crate) struct BusyPoll {
 
 impl BusyPoll {
     pub(crate) fn new() -> BusyPoll {
-        BusyPoll {
-            credit: 0,
-            latest: 0,
-            disabled: std::thread::available_parallelism().is_ok_and(|count| count.get() == 1),
-        }
+        BusyPoll { credit: 0, latest: 0, disabled: crate::cpus::count() == Some(1) }
     }
 
     /// Whether to poll before sleeping.

@@ -17,7 +17,6 @@ use crate::image::preview::NetPreview;
 
 /// A command to the net thread.
 pub(crate) enum Command {
-    Park(Sender<()>),
     /// Copy the idle sockets among `keys` before the freeze. `reset` first discards earlier pre-copy state.
     Precopy {
         keys: Vec<SocketKey>,
@@ -29,7 +28,9 @@ pub(crate) enum Command {
     Freeze {
         stays: bool,
         changed_only: bool,
-        reply: Sender<Result<NetImage, NetError>>,
+        /// Notified once the plane is parked.
+        parked: Sender<()>,
+        reply: Box<dyn FnOnce(Result<NetImage, NetError>) + Send>,
     },
     /// Become the job's home: the processes now run on another node. `epoch` is the owner's epoch.
     BecomeHome {
@@ -45,7 +46,12 @@ pub(crate) enum Command {
     },
     /// Reset all connections, because this home has lost the job's processes for the given reason.
     Abandon(String),
+    /// Do the part of resuming that has no effect outside the plane.
+    PrepareResume,
     Resume(Sender<()>),
+    /// Handle these packets, each with its virtio-net header, before those in the TUN device.
+    Deliver(Vec<Vec<u8>>),
+    Tun(Sender<std::io::Result<OwnedFd>>),
     Retire(Sender<OwnedFd>),
     Capture {
         number: u64,

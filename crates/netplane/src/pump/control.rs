@@ -21,10 +21,6 @@ impl Pump {
         self.mailbox.wake.clear();
         while let Ok(command) = self.mailbox.commands.try_recv() {
             match command {
-                Command::Park(reply) => {
-                    self.park();
-                    let _ = reply.send(());
-                }
                 Command::Precopy { keys, reset, reply } => {
                     if reset {
                         self.bridge.reset_precopied();
@@ -32,9 +28,10 @@ impl Pump {
                     let (stack, sockets) = self.bridge.precopy(&keys);
                     let _ = reply.send(NetPreview { stack, sockets });
                 }
-                Command::Freeze { stays, changed_only, reply } => {
+                Command::Freeze { stays, changed_only, parked, reply } => {
                     self.park();
-                    let _ = reply.send(self.freeze(stays, changed_only));
+                    let _ = parked.send(());
+                    reply(self.freeze(stays, changed_only));
                 }
                 Command::BecomeHome { epoch, shared, reply } => {
                     let ids = self.bridge.ids();
@@ -60,6 +57,12 @@ impl Pump {
                         self.round();
                     }
                 }
+                Command::PrepareResume => self.prepare_resume(),
+                Command::Deliver(packets) => {
+                    self.delivered.extend(packets);
+                    self.tun_readable = true;
+                }
+                Command::Tun(reply) => _ = reply.send(self.tun.as_fd().try_clone_to_owned()),
                 Command::Resume(reply) => {
                     self.unpark();
                     let _ = reply.send(());
@@ -144,14 +147,25 @@ impl Pump {
         }
     }
 
+    /// Finds the work that waits for a parked plane. The job can't add to it except through events, which are noted.
+    fn prepare_resume(&mut self) {
+        if self.parked && !std::mem::replace(&mut self.is_resume_prepared, true) {
+            if self.forwarder.is_some() {
+                self.bridge.packet_sockets.refresh();
+            }
+            self.bridge.enqueue_busy();
+        }
+    }
+
     fn unpark(&mut self) {
         if self.parked {
+            self.prepare_resume();
+            self.is_resume_prepared = false;
             self.parked = false;
             self.tun_readable = true;
             if let Some(forwarder) = &mut self.forwarder {
                 forwarder.readable = true;
                 self.late_packets.drain(..).for_each(|(header, packet)| forwarder.receive(&header, &packet));
-                self.bridge.packet_sockets.refresh();
             }
             drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::IN));
             let now = self.clock.now();
@@ -162,8 +176,6 @@ impl Pump {
             if let Some((home, _)) = self.bridge.stack.as_home() {
                 home.thaw();
             }
-            // Events on the pairs were recorded while parked; the next round handles them.
-            self.bridge.enqueue_busy();
         }
     }
 }

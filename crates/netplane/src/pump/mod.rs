@@ -14,7 +14,7 @@ mod cpu_pinning;
 mod packet_steering;
 mod packets;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
@@ -78,6 +78,8 @@ pub(crate) struct Pump {
     captures: Captures,
     /// Non-TCP packets that the former home node received during the migration, to be delivered on resume.
     late_packets: Vec<Packet>,
+    /// Packets that were taken from a TUN device during a pause. They precede those in this one.
+    delivered: VecDeque<Vec<u8>>,
     busy_poll: BusyPoll,
     packet_steering: PacketSteering,
     cpu_pinning: CpuPinning,
@@ -86,6 +88,7 @@ pub(crate) struct Pump {
     /// A packet flood was detected in this round.
     is_flooded: bool,
     parked: bool,
+    is_resume_prepared: bool,
     tun_readable: bool,
     calls_waiting: bool,
     /// Number of consecutive rounds in which ACKs of in-order data were delayed.
@@ -197,6 +200,7 @@ impl Pump {
             slots,
             captures,
             late_packets,
+            delivered: VecDeque::new(),
             busy_poll: BusyPoll::new(),
             packet_steering,
             cpu_pinning: CpuPinning::default(),
@@ -204,6 +208,7 @@ impl Pump {
             flood_filter,
             is_flooded: false,
             parked,
+            is_resume_prepared: false,
             tun_readable: true,
             calls_waiting: false,
             rounds_held: 0,

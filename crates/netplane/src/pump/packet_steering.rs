@@ -48,7 +48,7 @@ pub(crate) struct PacketSteering {
 
 impl PacketSteering {
     pub(crate) fn new(now: Instant, sockets: u64) -> PacketSteering {
-        let is_possible = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
+        let is_possible = crate::cpus::count().is_some_and(|count| count > 1);
         PacketSteering { steering: None, is_possible, is_on: false, until: now + WINDOW, count: 0, sockets, streak: 0 }
     }
 

@@ -36,7 +36,13 @@ impl Pump {
     /// Reads packets until there is none or the batch is full; returns how many.
     fn read_batch(&mut self, budget: &mut usize) -> usize {
         for place in 0..BATCH {
-            match self.tun.receive(self.slots.buffer(place)) {
+            let buffer = self.slots.buffer(place);
+            let received = match self.delivered.pop_front() {
+                // Like the device, this truncates a packet that is too long, and the stack then drops it.
+                Some(packet) => io::Read::read(&mut packet.as_slice(), buffer),
+                None => self.tun.receive(buffer),
+            };
+            match received {
                 Ok(length) => {
                     self.slots.set_length(place, length);
                     *budget = budget.saturating_sub(length.max(PACKET_WEIGHT));

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct Features {
     /// Memory may be sent in compressed batches and over parallel connections.
     pub page_batches: bool,
-    /// The target accepts the packets that arrive during the pause, over the migration's connection.
+    /// The target accepts the packets that arrive during the pause, over the migration's connection, and a
+    /// limit on the downtime.
     pub takes_packets: bool,
     /// The job may resume before all its memory has arrived.
     pub post_copy: bool,
@@ -21,7 +22,7 @@ pub struct Features {
 impl Features {
     /// The features of this release.
     pub fn supported() -> Features {
-        Features { page_batches: true, takes_packets: false, post_copy: false }
+        Features { page_batches: true, takes_packets: true, post_copy: false }
     }
 
     /// Reads the features from the payload of a `Hello`.

@@ -60,6 +60,7 @@ pub struct Files {
     control: PathBuf,
     job: String,
     last_round: Option<JoinHandle<io::Result<()>>>,
+    deadline: Option<Instant>,
 }
 
 impl Files {
@@ -71,7 +72,7 @@ impl Files {
         if plan.checker == Checker::Daemons {
             settle_all_but_libraries(tree, &plan.settled);
         }
-        Files { plan, control: file.control.clone(), job: file.spec.id.clone(), last_round: None }
+        Files { plan, control: file.control.clone(), job: file.spec.id.clone(), last_round: None, deadline: None }
     }
 
     /// Whether files are copied, so that there is a last round.
@@ -95,12 +96,24 @@ impl Files {
         })
     }
 
+    /// Stops waiting for the daemon in the pause once `deadline` has passed.
+    pub fn set_deadline(&mut self, deadline: Instant) {
+        self.deadline = Some(deadline);
+    }
+
+    fn paused_timeout(&self) -> Duration {
+        let left = self.deadline.map_or(PAUSED_TIMEOUT, |deadline| deadline.saturating_duration_since(Instant::now()));
+        // Zero is not a valid timeout.
+        left.clamp(Duration::from_micros(1), PAUSED_TIMEOUT)
+    }
+
     /// Begins the last round. The job is paused.
     pub fn begin_last_round(&mut self) {
         if self.plan.has_last_round {
             let (control, request) = (self.control.clone(), DaemonRequest::LastFiles { job: self.job.clone() });
+            let timeout = self.paused_timeout();
             self.last_round =
-                Some(std::thread::spawn(move || daemon::request_with_timeout(&control, &request, PAUSED_TIMEOUT)));
+                Some(std::thread::spawn(move || daemon::request_with_timeout(&control, &request, timeout)));
         }
     }
 
@@ -131,7 +144,7 @@ impl Files {
         let Some(files) = late else { return Ok(()) };
         let request = DaemonRequest::LateFiles { job: self.job.clone(), files };
         let obstacles: Vec<Obstacle> =
-            daemon::request_with_timeout(&self.control, &request, PAUSED_TIMEOUT).map_err(unconfirmed)?;
+            daemon::request_with_timeout(&self.control, &request, self.paused_timeout()).map_err(unconfirmed)?;
         if obstacles.is_empty() { Ok(()) } else { Err(obstacles) }
     }
 }

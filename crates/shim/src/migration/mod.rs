@@ -3,7 +3,7 @@
 //! * [`source`] and [`target`] perform the state machines' actions; [`mod@file`] replaces either side with a checkpoint
 //!   file.
 //! * [`connection`] frames the messages, [`features`] negotiates extensions, and [`liveness`] detects a dead target.
-//! * On the source, [`files`] coordinates file copying, and [`queued_packets`] forwards packets after the commit.
+//! * On the source, [`files`] coordinates file copying, and [`queued_packets`] passes on the pause's packets.
 //! * On the target, [`sections`] assembles the image, and [`network`] rebuilds the job's network.
 //! * [`stats`] measures the phases.
 //!

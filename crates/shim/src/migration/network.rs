@@ -92,6 +92,11 @@ impl Parts<'_> {
         let keys = preview.slots.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
         let ends = self.pair_pool.create_pairs(&keys)?;
         tree.place_early(preview, &ends)?;
+        if let Some(pid) = tree.host_pid(preview.process) {
+            for (key, (number, _)) in keys.iter().zip(&preview.slots) {
+                self.pair_pool.locate(*key, pid.as_raw(), *number);
+            }
+        }
         Ok(())
     }
 
@@ -190,7 +195,7 @@ impl Network {
                 tracing::error!(error = error_chain(&error), "can't route the job's address to its new device");
             }
         }
-        self.plane.resume();
+        self.plane.begin_resume();
     }
 
     /// Announces the job's address if the sockets migrated to this node, and resumes the standard streams.

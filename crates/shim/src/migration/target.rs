@@ -10,12 +10,13 @@ use std::time::Instant;
 
 use checkpoint::{ClockOffsets, Sandbox, TreeImage};
 use handoff::message::{Claim, Message, Offer, ResidualEnd, SectionKind, Wanted};
-use handoff::target::{Action, Event, Outcome};
+use handoff::target::{Action, Event, Extension, Outcome};
 use handoff::{Limits, Target};
 use scopeguard::ScopeGuard;
 
 use super::connection::{Arrival, Peer, batch, extension, lanes};
 use super::network::{Network, Origin, Parts, ProgramEnds, Sockets};
+use super::queued_packets::PacketReceiver;
 use super::sections::{OutputCopy, Sections};
 use super::stats::Steps;
 use super::{SocketsOffer, error_chain, undecodable, unpack, unpack_image};
@@ -81,10 +82,6 @@ impl<'a> Phase<'a> {
                 let restored = networked.restore(end)?;
                 shared.check_memory()?;
                 (Phase::Restored(restored), Some(Event::Prepared))
-            }
-            (Phase::Restored(mut restored), Action::Transfer, _) => {
-                let response = restored.claim_job(shared);
-                (Phase::Restored(restored), Some(Event::Transferred(response)))
             }
             // Past the point of no return: the cluster store has made this node the owner.
             (Phase::Restored(restored), Action::Run { epoch }, _) => {
@@ -152,6 +149,9 @@ fn take(
         lanes: lanes::Incoming::default(),
         phase,
         obstacles: Vec::new(),
+        packets: PacketReceiver::default(),
+        acknowledged: Instant::now(),
+        deadline: None,
     }
     .run(event)
 }
@@ -322,7 +322,7 @@ impl Networked {
         self.steps.end("decode");
         self.ends.restore(&mut self.parked.tree, image)?;
         self.steps.end("restore");
-        Ok(Box::new(Restored { claim: self.claim, parked: self.parked, steps: self.steps }))
+        Ok(Box::new(Restored { claim: self.claim, parked: self.parked, steps: self.steps, failure: None }))
     }
 }
 
@@ -331,29 +331,47 @@ struct Restored {
     claim: Claim,
     parked: Guarded,
     steps: Steps,
+    /// Why the job can't be started, if that was found out during the commit.
+    failure: Option<String>,
 }
 
 impl Restored {
-    /// Commits the migration: makes this node the job's owner in the cluster store.
-    fn claim_job(&mut self, shared: &Shared) -> handoff::Ownership {
+    /// Commits the migration: makes this node the job's owner in the cluster store. Meanwhile it flushes the connection
+    /// and takes the steps of [`Restored::run`] that have no effect outside the job.
+    fn claim_job(&mut self, shared: &Shared, peer: &mut Peer) -> handoff::Ownership {
         self.steps.restart();
-        let home = match &self.parked.network.sockets {
+        let Parked { tree, network, .. } = &mut *self.parked;
+        let home = match &network.sockets {
             Sockets::Home(node, _) => Some(node.as_str()),
             _ => None,
         };
-        let response = daemon::transfer(&shared.file.control, &self.claim, &self.claim.target, home);
+        let response = daemon::transfer_while(&shared.file.control, &self.claim, &self.claim.target, home, || {
+            if let Err(error) = peer.flush() {
+                tracing::warn!(%error, "can't notify the source that everything is ready");
+            }
+            network.plane.prepare_resume();
+            if self.failure.is_none() {
+                self.failure = tree.complete_privately().err().map(|error| error_chain(&error));
+            }
+        });
         self.steps.end("transfer");
         response
     }
 
     /// Starts the job after the commit. Everything before `tree.run()` adds to the downtime.
     fn run(self: Box<Self>, epoch: u64, shared: &Shared) -> anyhow::Result<(Box<Running>, Event<'static>)> {
-        let Restored { parked, mut steps, claim: _ } = *self;
+        let Restored { parked, mut steps, failure, claim: _ } = *self;
         let Parked { tree, sandbox, mut network } = ScopeGuard::into_inner(parked);
         steps.restart();
         // Creating the `begun` file decides the race with a fence: the source can take the job back only if it never
         // ran here.
-        let complete = tree.complete().map_err(|error| error_chain(&error));
+        let complete = match failure {
+            None => tree.complete().map_err(|error| error_chain(&error)),
+            Some(reason) => {
+                drop(tree);
+                Err(reason)
+            }
+        };
         let begun = complete.and_then(|tree| match std::fs::File::create_new(shared.paths.begun(epoch)) {
             Ok(_) => Ok(tree),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err("the migration was aborted".to_owned()),
@@ -424,6 +442,11 @@ struct Driver<'a> {
     phase: Phase<'a>,
     /// The typed causes of a failed step, if its error has any.
     obstacles: Vec<Obstacle>,
+    packets: PacketReceiver,
+    /// When the last `RoundAck` was sent.
+    acknowledged: Instant,
+    /// The time from which ownership must not be requested.
+    deadline: Option<Instant>,
 }
 
 impl Driver<'_> {
@@ -432,7 +455,12 @@ impl Driver<'_> {
         self.perform_all(actions, None);
         loop {
             match self.phase {
-                Phase::Running(running) => return Ok(running.into_job(self.shared)),
+                Phase::Running(running) => {
+                    if self.peer.features().takes_packets {
+                        self.packets.deliver_rest(self.peer, running.network.plane.inlet());
+                    }
+                    return Ok(running.into_job(self.shared));
+                }
                 Phase::Over { reason } => {
                     tracing::warn!(reason, "receiving the job failed");
                     self.peer.close();
@@ -498,17 +526,39 @@ impl Driver<'_> {
                 if let (Phase::Greeting(greeting), Message::Hello(_)) = (&mut self.phase, &message) {
                     greeting.hello_sent = Instant::now();
                 }
+                if matches!(message, Message::RoundAck(_)) {
+                    self.acknowledged = Instant::now();
+                }
                 self.peer.send_with_obstacles(&message, &self.obstacles).err().and_then(broken)
             }
             Action::Arm(timer) => self.peer.flush().and_then(|()| self.peer.arm(timer)).err().and_then(broken),
+            Action::Judge => self.advance(&action, message),
+            Action::Apply => match message.and_then(Extension::of) {
+                Some(Extension::Packet(packet)) => {
+                    self.packets.add(packet);
+                    None
+                }
+                Some(Extension::TimeLimit(limit)) => {
+                    self.deadline = self.acknowledged.checked_add(limit);
+                    None
+                }
+                _ => self.advance(&action, message),
+            },
+            Action::Prepare => self.overdue().or_else(|| match self.advance(&action, message) {
+                Some(Event::Prepared) => self.overdue().or(Some(Event::Prepared)),
+                other => other,
+            }),
             Action::Transfer => {
-                // Send `Prepared` to the source before waiting for the cluster store.
-                if let Err(error) = self.peer.flush() {
-                    tracing::warn!(%error, "can't notify the source that everything is ready");
+                tracing::debug!(?action, "target");
+                let Phase::Restored(restored) = &mut self.phase else { return self.advance(&action, message) };
+                Some(Event::Transferred(restored.claim_job(&self.shared, &mut self.peer)))
+            }
+            Action::Run { .. } => {
+                if let Phase::Restored(restored) = &self.phase {
+                    self.packets.deliver_arrived(&mut self.peer, &restored.parked.network.plane.inlet());
                 }
                 self.advance(&action, message)
             }
-            Action::Judge | Action::Apply | Action::Prepare | Action::Run { .. } => self.advance(&action, message),
             Action::Discard => {
                 self.phase = Phase::Discarded;
                 None
@@ -519,6 +569,14 @@ impl Driver<'_> {
                 None
             }
         }
+    }
+
+    /// The event that aborts the migration, if the limit on the downtime has passed.
+    fn overdue(&mut self) -> Option<Event<'static>> {
+        self.deadline.filter(|deadline| Instant::now() >= *deadline)?;
+        let reason = "the job could not be restored within the limit on its downtime".to_owned();
+        self.obstacles = vec![Obstacle::new(Obstacle::DOWNTIME_LIMIT, &reason)];
+        Some(Event::Failed(reason))
     }
 
     /// Performs the phase's next step. Returns the resulting event for the state machine.

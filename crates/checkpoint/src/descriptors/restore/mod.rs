@@ -225,6 +225,11 @@ impl Restorer {
         Ok(())
     }
 
+    /// Whether [`Restorer::finish`] has to inject syscalls.
+    pub(crate) fn injects_after_commit(&self) -> bool {
+        self.image.queues.iter().any(|queue| queue.notification.is_some()) || !locks::held(&self.image).is_empty()
+    }
+
     /// Like [`Restorer::finish`], but dropping the result without [`Scratches::keep`] releases the Unix socket paths.
     pub(crate) fn finish_revocably(&mut self, injector: &mut dyn SyscallInjector) -> Result<Scratches> {
         let mut scratches = std::mem::take(&mut self.scratches);

@@ -25,6 +25,7 @@ use crate::descriptors::{self, DELETED};
 use crate::error::{Error, Result};
 use crate::image::{LiveProcess, MemoryFields, ProcessImage, ProcessState, WorkingDirectory};
 use crate::namespaces::unshared::{self, DumpedNamespaces};
+use crate::process::deadline::Deadline;
 use crate::process::freeze::Frozen;
 use crate::process::state::ldt;
 pub(crate) use crate::process::state::posix_timers::SIGNAL_SET_BYTES;
@@ -67,6 +68,7 @@ pub(crate) fn program(link: &str) -> &str {
 /// Tables shared by the images of all processes of a job.
 pub(crate) struct Context<'a> {
     pub inside: &'a SandboxView,
+    pub deadline: Deadline,
     pub filters: Filters,
     /// Files and directories that were removed.
     pub removed: &'a mut Vec<RemovedImage>,
@@ -145,7 +147,8 @@ pub(crate) fn process(
     let first_thread_ended = living != number && !frozen.threads.contains_key(&number);
     let text = |path: &Path| path.to_string_lossy().into_owned();
 
-    let mut threads = thread::threads(inside, frozen, region, leader, &mut context.filters, &facts.threads)?;
+    let Context { filters, deadline, .. } = context;
+    let mut threads = thread::threads(inside, frozen, region, leader, filters, &facts.threads, *deadline)?;
     // The main thread comes first.
     threads.sort_by_key(|thread| (thread.thread != number, thread.thread));
 

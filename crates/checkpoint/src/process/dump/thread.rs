@@ -18,6 +18,7 @@ use crate::image::{Credentials, Rseq, Scheduling, ThreadFsContext, ThreadImage};
 use crate::namespaces::unshared::ThreadNamespaces;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
+use crate::process::deadline::Deadline;
 use crate::process::freeze::Frozen;
 use crate::process::state::seccomp::Filters;
 use crate::process::state::thread_settings::{self, ThreadSettings};
@@ -35,6 +36,7 @@ pub(super) fn threads(
     leader: (Query, Results),
     filters: &mut Filters,
     info: &mpsc::Receiver<io::Result<ThreadInfo>>,
+    deadline: Deadline,
 ) -> Result<Vec<ThreadImage>> {
     let process = frozen.process;
     let now_ns = inside.clocks().monotonic_ns;
@@ -44,6 +46,7 @@ pub(super) fn threads(
     let mut images = Vec::with_capacity(frozen.threads.len());
     let common = leader.0.settings(&leader.1);
     let mut add = |number: u32, stopped: &mut Stopped, result: (&Query, &Results)| {
+        deadline.check()?;
         let failed = |error| Error::process(process, "reading a thread", error);
         let info = info.recv().map_err(|_| Error::Gone)?.map_err(failed)?;
         if let Some(cause) = info.obstacle.clone() {

@@ -49,6 +49,8 @@ pub(crate) struct Stub {
     pub is_copy: bool,
     pub leader: Stopped,
     pub region: Region,
+    /// Whether `region` is still mapped.
+    has_region: bool,
     /// The other threads, by TID in the job.
     pub threads: BTreeMap<u32, Stopped>,
     /// The threads that were created during pre-copy.
@@ -249,6 +251,7 @@ impl Stubs {
             is_copy: keeps_memory,
             leader: child,
             region: self.region_of(creator)?,
+            has_region: true,
             threads: BTreeMap::new(),
             early_threads: EarlyThreads::default(),
             kernel: self
@@ -504,6 +507,7 @@ impl Stubs {
         let selected: FxHashSet<u32> = processes.iter().copied().collect();
         let mut stubs: Vec<&mut Stub> =
             self.stubs.values_mut().filter(|stub| selected.contains(&stub.process)).collect();
+        stubs.iter_mut().for_each(|stub| stub.has_region = false);
         let regions: Vec<Region> = stubs.iter().map(|stub| stub.region).collect();
         let mut leaders: Vec<&mut Stopped> = stubs.iter_mut().map(|stub| &mut stub.leader).collect();
         let mut removed = Region::remove_each(&mut leaders, &regions).into_iter().zip(&stubs);

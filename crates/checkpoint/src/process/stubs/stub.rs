@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
-use sys::inject::{Results, SyscallBatch};
+use sys::inject::{Region, Results, SyscallBatch};
 use sys::libc;
 use sys::proc::{Proc, Task};
 use sys::process::PidNamespace;
@@ -193,6 +193,11 @@ impl Stub {
     }
 
     pub(super) fn kill(mut self) {
+        if !self.has_region
+            && let Ok(region) = Region::install(&mut self.leader, REGION_AT, false)
+        {
+            self.region = region;
+        }
         for thread in std::iter::once(&mut self.leader).chain(self.threads.values_mut()) {
             if let Err(error) = robust_futexes::forget(thread, self.region) {
                 tracing::debug!(process = self.process, %error, "failed to clear the robust futex list");

@@ -1,7 +1,7 @@
 //! The source's side of a migration.
 //!
 //! [`Driver`] performs the actions of `handoff`'s state machine: [`precopy`] while the job runs, and [`pause`] once it
-//! is stopped. [`sink`] sends memory in both phases.
+//! is stopped. [`sink`] sends memory in both phases, and [`time_limit`] bounds the pause.
 
 mod convergence;
 mod pause;
@@ -9,6 +9,7 @@ mod precopy;
 mod prediction;
 mod progress;
 mod sink;
+mod time_limit;
 mod watchdog;
 
 use std::io;
@@ -35,7 +36,6 @@ use api::{
     SocketPlacement,
 };
 use host::job_log::Reader;
-use netplane::PendingFreeze;
 use precopy::Precopy;
 use prediction::Shape;
 use watchdog::Watchdog;
@@ -82,7 +82,8 @@ struct Driver {
     output: Reader,
     output_bytes: u64,
     precopy: Precopy,
-    frozen: Option<(PendingFreeze, StdioImage, Externals)>,
+    frozen: Option<(pause::PendingNet, StdioImage, Externals)>,
+    pause: pause::Pause,
     wants_early_files: bool,
     /// Whether idle sockets were pre-copied.
     precopied: bool,
@@ -169,6 +170,7 @@ impl Driver {
             output,
             output_bytes: 0,
             frozen: None,
+            pause: pause::Pause::new(limits.max_downtime),
             wants_early_files: false,
             precopied: false,
             outcome: None,
@@ -191,7 +193,11 @@ impl Driver {
             if self.outcome.is_some() {
                 break;
             }
-            actions = match self.peer.next() {
+            let Some(arrival) = self.next_arrival() else {
+                actions = self.handle_failure(self.overdue());
+                continue;
+            };
+            actions = match arrival {
                 Arrival::Frame(frame) => {
                     self.note_obstacles(&frame);
                     let actions = match frame.message() {
@@ -406,6 +412,7 @@ impl Driver {
 
     /// Resumes the job on the source after an abort.
     fn resume(&mut self) {
+        self.pause.abort(&self.job.plane);
         self.job.plane.resume();
         if let Some(tree) = self.tree.take()
             && let Err(error) = tree.resume()
