@@ -1,7 +1,10 @@
-//! Files and file systems: [`inodes`] and their metadata, [`extents`], [`leases`], and disk images on a
-//! [`loop_device`].
+//! Files and file systems: [`inodes`] and their metadata, [`extents`], [`leases`], disk images on a [`loop_device`],
+//! and changes as [`fanotify`] and [`tracepoints`] report them.
 
+mod btf;
 pub mod extents;
+pub mod fanotify;
 pub mod inodes;
 pub mod leases;
 pub mod loop_device;
+pub mod tracepoints;
