@@ -128,22 +128,24 @@ impl Blocks {
     ///
     /// Seeking takes the inode lock, so any buffered write in progress has completed when this returns.
     pub fn begin(&mut self, file: &File, size: u64) -> io::Result<u64> {
+        self.begin_within(file, size, std::slice::from_ref(&(0..size)))
+    }
+
+    /// As [`Blocks::begin`], but only for `windows`: ascending, separate ranges of whole blocks within `size`.
+    pub fn begin_within(&mut self, file: &File, size: u64, windows: &[Range<u64>]) -> io::Result<u64> {
         (self.extent, self.at, self.size) = (0, 0, size);
         self.extents.clear();
-        let mut at = 0;
-        while at < size {
-            let seek = |to| rustix::fs::seek(file, to);
-            let extent = match seek(SeekFrom::Data(at)).and_then(|start| Ok(start..seek(SeekFrom::Hole(start))?)) {
-                Ok(extent) => extent,
-                Err(Errno::NXIO) => break,
-                // Without SEEK_DATA support, treat the rest of the file as data.
-                Err(Errno::INVAL | Errno::OPNOTSUPP) => at..size,
-                Err(error) => return Err(error.into()),
-            };
-            // The extent is empty if a hole was punched between the two seeks.
-            at = extent.end.max(at + 1);
-            if extent.start < extent.end.min(size) {
-                self.extents.push(extent.start..extent.end.min(size));
+        let mut extent = 0..0;
+        for window in windows {
+            let mut at = window.start;
+            while at < window.end {
+                if extent.end <= at {
+                    extent = next_extent(file, at)?;
+                }
+                // The extent is empty if a hole was punched between the two seeks.
+                let part = extent.start.max(at)..extent.end.min(window.end);
+                self.extents.extend((!part.is_empty()).then_some(part));
+                at = extent.end.max(at + 1);
             }
         }
         Ok(self.extents.iter().map(|extent| extent.end - extent.start).sum())
@@ -166,6 +168,23 @@ impl Blocks {
         }
         data[filled..].fill(0);
         Ok(Some(Block { at, data, extents }))
+    }
+}
+
+/// Waits for a buffered write or a truncation in progress, which holds the inode lock.
+pub(crate) fn wait_for_writer(file: &File) {
+    // The lock is taken before the offset is found to be beyond the end.
+    let _ = rustix::fs::seek(file, SeekFrom::Data(i64::MAX.cast_unsigned()));
+}
+
+/// The first range of data at or after `at`; an empty one at the largest offset if there is none.
+fn next_extent(file: &File, at: u64) -> io::Result<Range<u64>> {
+    let seek = |to| rustix::fs::seek(file, to);
+    match seek(SeekFrom::Data(at)).and_then(|start| Ok(start..seek(SeekFrom::Hole(start))?)) {
+        Err(Errno::NXIO) => Ok(u64::MAX..u64::MAX),
+        // Without SEEK_DATA support, treat the rest of the file as data.
+        Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(at..u64::MAX),
+        extent => Ok(extent?),
     }
 }
 

@@ -9,7 +9,7 @@ use sys::fs::leases::WriteLeases;
 use crate::status::Status;
 
 /// A snapshot of the files that have write leases on this machine.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Leases(WriteLeases);
 
 impl Leases {

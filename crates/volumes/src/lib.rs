@@ -7,6 +7,7 @@
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
 //! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
+//! | `tracking`, `ranges` | which files and byte ranges change during a transfer |
 //! | `sharing` | detection of shared storage |
 //! | [`tree`] | file access confined to a directory, without following symbolic links |
 //! | `scan`, `content`, `metadata`, `lookup` | reading trees, blocks, attributes and paths |
@@ -27,11 +28,13 @@ mod lookup;
 mod mark;
 mod metadata;
 mod mount_table;
+mod ranges;
 mod root;
 mod scan;
 mod sharing;
 mod status;
 mod storage;
+mod tracking;
 pub mod transfer;
 pub mod tree;
 mod users;

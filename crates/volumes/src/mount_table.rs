@@ -8,7 +8,10 @@ use std::path::PathBuf;
 /// File systems on which any call can block until a server responds.
 const REMOTE: [&str; 10] = ["9p", "afs", "autofs", "ceph", "cifs", "fuse", "lustre", "nfs", "nfs4", "smb3"];
 
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Mount {
+    /// The mount ID, the parent's, the device and the mounted directory.
+    identity: Vec<Vec<u8>>,
     pub point: Vec<u8>,
     is_remote: bool,
 }
@@ -32,9 +35,10 @@ pub(crate) fn read() -> io::Result<Vec<Mount>> {
 /// Parses a line such as `36 35 0:52 / /mnt rw shared:1 - fuse.sshfs host:/ rw`.
 fn parse(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|byte| *byte == b' ');
-    let point = unescape(fields.nth(4)?);
+    let identity = fields.by_ref().take(4).map(<[u8]>::to_vec).collect();
+    let point = unescape(fields.next()?);
     let kind = fields.skip_while(|field| *field != b"-").nth(1)?.split(|byte| *byte == b'.').next()?;
-    Some(Mount { point, is_remote: REMOTE.iter().any(|remote| remote.as_bytes() == kind) })
+    Some(Mount { identity, point, is_remote: REMOTE.iter().any(|remote| remote.as_bytes() == kind) })
 }
 
 /// mountinfo writes a space, a tab, a newline and a backslash in octal.

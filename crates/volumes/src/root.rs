@@ -14,7 +14,7 @@ use crate::error::{At, Result, is_gone};
 use crate::image::Image;
 use crate::lookup::Space;
 use crate::mark::{self, CopyState, Mark, Marker};
-use crate::mount_table;
+use crate::mount_table::{self, Mount};
 use crate::scan::{self, Item, Selection};
 use crate::status::FileKind;
 use crate::tree::{DirHandle, join, proc_path};
@@ -101,17 +101,25 @@ impl Root {
     /// # Errors
     /// When /proc can't be read.
     pub fn mount_points(&self) -> Result<Vec<Vec<u8>>> {
+        let mut points: Vec<_> = self.mounts()?.into_iter().map(|mount| mount.point).collect();
+        points.sort();
+        points.dedup();
+        Ok(points)
+    }
+
+    /// The mounts in the tree, with relative mount points.
+    pub(crate) fn mounts(&self) -> Result<Vec<Mount>> {
         if self.image.is_some() {
             return Ok(Vec::new());
         }
         let read = || Ok::<_, io::Error>((fs::read_link(proc_path(&self.folder))?, mount_table::read()?));
         let (own, table) = read().at(|| self.shown(&[]))?;
         let prefix = join(own.as_os_str().as_bytes(), b"");
-        let mut points: Vec<_> =
-            table.iter().filter_map(|mount| Some(mount.point.strip_prefix(&prefix[..])?.to_vec())).collect();
-        points.sort();
-        points.dedup();
-        Ok(points)
+        let relative = |mut mount: Mount| {
+            mount.point = mount.point.strip_prefix(&prefix[..])?.to_vec();
+            Some(mount)
+        };
+        Ok(table.into_iter().filter_map(relative).collect())
     }
 
     /// Syncs the tree's file system. Afterwards the next write through any mapping updates the file's timestamps.

@@ -63,6 +63,28 @@ pub(crate) fn scan(folder: &DirHandle, selection: &Selection) -> Result<Vec<Item
     Ok(items)
 }
 
+/// Lists one entry of a whole tree and everything beneath it, as [`scan`] would.
+pub(crate) fn subtree(folder: &DirHandle, selection: &Selection, path: &[u8]) -> Result<Vec<Item>> {
+    let mut items = Vec::new();
+    let Selection::AllExcept(skipped) = selection else { return Ok(items) };
+    let (directory, name) = match folder.open_parent(path) {
+        Err(error) if is_gone(&error) => return Ok(items),
+        opened => opened.at(|| folder.shown(path))?,
+    };
+    let is_in_mount_root = Status::of(&directory).at(|| folder.shown(path))?.is_mount_root;
+    Walk { folder, skipped, items: &mut items }.visit(directory.as_fd(), name, path.to_vec(), is_in_mount_root)?;
+    Ok(items)
+}
+
+/// The status of one entry; `None` if it has vanished.
+pub(crate) fn status(folder: &DirHandle, path: &[u8]) -> io::Result<Option<Status>> {
+    match folder.open_parent(path) {
+        Ok((directory, name)) => present(directory.as_fd(), name),
+        Err(error) if is_gone(&error) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Lists a directory's immediate entries, sorted by name.
 pub(crate) fn children(folder: &DirHandle) -> io::Result<Vec<Item>> {
     let mut items = Vec::new();
@@ -93,28 +115,28 @@ impl Walk<'_> {
             read => read.at(|| self.folder.shown(path))?,
         };
         let directory = directory.fd().at(|| self.folder.shown(path))?;
-        for name in names {
-            let path = join(path, &name);
-            if path.len() >= PATH_MAX {
-                return Err(rustix::io::Errno::NAMETOOLONG).at(|| self.folder.shown(&path));
-            }
-            if self.skipped.contains(serde_bytes::Bytes::new(&path)) {
-                continue;
-            }
-            let Some(status) = present(directory, &name).at(|| self.folder.shown(&path))? else { continue };
-            if status.kind != FileKind::Directory {
-                self.items.push(Item { path, status });
-                continue;
-            }
-            // An empty lost+found belongs to the file system, not to the data.
-            if is_mount_root && name == b"lost+found" && read(directory, &name).is_ok_and(|(_, names)| names.is_empty())
-            {
-                continue;
-            }
-            self.items.push(Item { path: path.clone(), status });
-            self.enter(directory, &name, &path, status.is_mount_root)?;
+        names.iter().try_for_each(|name| self.visit(directory, name, join(path, name), is_mount_root))
+    }
+
+    /// Lists the entry `name` of `directory`, and everything beneath it.
+    fn visit(&mut self, directory: BorrowedFd<'_>, name: &[u8], path: Vec<u8>, is_in_mount_root: bool) -> Result<()> {
+        if path.len() >= PATH_MAX {
+            return Err(rustix::io::Errno::NAMETOOLONG).at(|| self.folder.shown(&path));
         }
-        Ok(())
+        if self.skipped.contains(serde_bytes::Bytes::new(&path)) {
+            return Ok(());
+        }
+        let Some(status) = present(directory, name).at(|| self.folder.shown(&path))? else { return Ok(()) };
+        if status.kind != FileKind::Directory {
+            self.items.push(Item { path, status });
+            return Ok(());
+        }
+        // An empty lost+found belongs to the file system, not to the data.
+        if is_in_mount_root && name == b"lost+found" && read(directory, name).is_ok_and(|(_, names)| names.is_empty()) {
+            return Ok(());
+        }
+        self.items.push(Item { path: path.clone(), status });
+        self.enter(directory, name, &path, status.is_mount_root)
     }
 }
 

@@ -69,6 +69,13 @@ pub enum FileKind {
     BlockDevice(u64),
 }
 
+/// A device and an inode number. The number may be reused for another file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct FileId {
+    pub device: u64,
+    pub inode: u64,
+}
+
 /// The status of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -139,6 +146,10 @@ impl Status {
     /// Reads the status of an open file.
     pub(crate) fn of(file: impl AsFd) -> io::Result<Status> {
         Status::at(file, b"")
+    }
+
+    pub(crate) fn id(&self) -> FileId {
+        FileId { device: self.device, inode: self.inode }
     }
 
     /// Whether this is a non-empty regular file.

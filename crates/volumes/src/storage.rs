@@ -214,8 +214,7 @@ impl Storage {
     /// # Errors
     /// As statvfs(3).
     pub fn own_space(&self) -> Result<Space> {
-        let existing = self.directory.ancestors().find(|path| path.exists()).unwrap_or(&self.directory);
-        File::open(existing).and_then(Space::of).at(|| self.directory.clone())
+        File::open(self.own_directory()).and_then(Space::of).at(|| self.directory.clone())
     }
 
     /// The baseline of a volume; empty if the node has none.
@@ -242,6 +241,11 @@ impl Storage {
 
     pub(crate) fn node(&self) -> &str {
         &self.node
+    }
+
+    /// The directory for images and scratch directories, or its nearest ancestor that exists.
+    pub(crate) fn own_directory(&self) -> &Path {
+        self.directory.ancestors().find(|path| path.exists()).unwrap_or(&self.directory)
     }
 
     /// The node's root directory.

@@ -145,12 +145,12 @@ pub async fn finish(migrations: &Migrations, job: &str, late: Vec<HeldFile>) -> 
     with(&planner_of(migrations, job)?, |planner| planner.finish(late)).await
 }
 
-/// As [`finish`], for shims of release 0.2, whose request can't return obstacles.
+/// As [`finish`], for the request at the start of a pause, which can't return obstacles.
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] for lasting obstacles.
 pub async fn last_round(migrations: &Migrations, job: &str) -> Result<(), ApiError> {
-    let obstacles = finish(migrations, job, Vec::new()).await?;
+    let obstacles = with(&planner_of(migrations, job)?, Planner::last_round).await?;
     let kind = if api::are_transient(&obstacles) { ErrorKind::Unavailable } else { ErrorKind::Conflict };
     match obstacles.first() {
         Some(obstacle) => Err(ApiError::new(kind, &obstacle.message)),

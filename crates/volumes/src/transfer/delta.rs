@@ -8,9 +8,10 @@ use std::os::fd::AsFd;
 use super::Round;
 use super::connection::Connection;
 use super::protocol::{Change, Summary};
-use crate::content::{self, Block, Blocks};
+use crate::content::{self, Block, Blocks, Hashes};
 use crate::error::{At, Result};
 use crate::metadata::{Handle, Metadata};
+use crate::ranges::Ranges;
 use crate::root::Root;
 use crate::status::Status;
 
@@ -25,28 +26,46 @@ pub(super) struct Source<'a> {
     pub path: &'a [u8],
     pub file: &'a File,
     pub status: &'a Status,
+    /// The only ranges in which the content may differ from the target's, if they are known.
+    pub changed: Option<&'a Ranges>,
 }
 
 /// Sends the differences from `before` and returns the new state of the target's copy. Sends nothing for an unchanged
 /// file.
 pub(super) fn send(
     source: &Source<'_>,
-    before: &Summary,
+    mut before: Summary,
     blocks: &mut Blocks,
     connection: &mut Connection,
     round: &mut Round,
 ) -> Result<Summary> {
-    let Source { root, path, file, status } = *source;
+    let Source { root, path, file, status, changed } = *source;
     let shown = || root.shown(path);
     let metadata = Metadata::read(&Handle::Open(file), status).at(shown)?;
-    let data_bytes = blocks.begin(file, status.size).at(shown)?;
+    let block_bytes = blocks.block_bytes();
+    before.hashes.truncate(before.hashes.partition_point(|(at, _)| *at < status.size));
+    let (windows, data_bytes, preallocated) = match changed {
+        None => {
+            let data_bytes = blocks.begin(file, status.size).at(shown)?;
+            (vec![0..status.size; 1], data_bytes, preallocated(file, status, data_bytes).at(shown)?)
+        }
+        Some(changed) => {
+            let preallocated = sys::fs::extents::preallocated(file.as_fd()).at(shown)?;
+            let mut changed = changed.clone();
+            changed.insert(before.size.min(status.size)..before.size.max(status.size));
+            // Space that is no longer preallocated is released below, unless it is seen to have data.
+            changed.extend(content::without(&before.preallocated, &preallocated));
+            let windows = changed.blocks(block_bytes, status.size);
+            let data_bytes = blocks.begin_within(file, status.size, &windows).at(shown)?;
+            (windows, data_bytes, preallocated)
+        }
+    };
     round.read_bytes += data_bytes;
-    let preallocated = preallocated(file, status, data_bytes).at(shown)?;
     let create = before.metadata.is_none().then_some(status.inode);
     let mut copy =
         Copy { connection, open: Some(Change::Open { path: path.to_vec().into(), create, size: status.size }) };
-    let block_bytes = blocks.block_bytes();
-    let mut old = before.hashes.iter().copied().take_while(|(at, _)| *at < status.size).peekable();
+    let mut old =
+        windows.iter().flat_map(|window| &before.hashes[positions(&before.hashes, window)]).copied().peekable();
     let mut hashes = Vec::with_capacity(usize::try_from(data_bytes.div_ceil(block_bytes)).unwrap_or(0));
     let released = content::without(&content::without(&before.preallocated, &preallocated), blocks.extents());
     let mut has_punched = copy.release(&released, status.size)?;
@@ -69,12 +88,42 @@ pub(super) fn send(
     for range in preallocated.iter().filter(|range| !(is_intact && before.preallocated.contains(range))) {
         copy.change(Change::Allocate { at: range.start, length: range.end - range.start })?;
     }
+    let hashes = replace(before.hashes, &windows, &hashes);
     let summary = Summary { size: status.size, hashes, metadata: Some(metadata.digest()), preallocated };
     if copy.open.is_none() || (before.size, before.metadata) != (summary.size, summary.metadata) {
         copy.change(Change::Close(metadata))?;
         round.files += 1;
     }
     Ok(summary)
+}
+
+/// The positions of the hashes of the blocks in `window`.
+fn positions(hashes: &Hashes, window: &Range<u64>) -> Range<usize> {
+    hashes.partition_point(|(at, _)| *at < window.start)..hashes.partition_point(|(at, _)| *at < window.end)
+}
+
+/// Replaces the hashes within `windows` with `new`. The others move only if holes have appeared or were filled.
+fn replace(mut hashes: Hashes, windows: &[Range<u64>], new: &Hashes) -> Hashes {
+    let (mut added, mut removed) = (Vec::new(), Vec::new());
+    for window in windows {
+        let (old, new) = (positions(&hashes, window), &new[positions(new, window)]);
+        if old.len() == new.len() || old.end == hashes.len() {
+            hashes.splice(old, new.iter().copied());
+        } else {
+            removed.push(window);
+            added.extend_from_slice(new);
+        }
+    }
+    if !removed.is_empty() {
+        let mut removed = removed.into_iter().peekable();
+        hashes.retain(|(at, _)| {
+            while removed.next_if(|window| window.end <= *at).is_some() {}
+            removed.peek().is_none_or(|window| *at < window.start)
+        });
+        hashes.append(&mut added);
+        hashes.sort_by_key(|(at, _)| *at);
+    }
+    hashes
 }
 
 /// The ranges that fallocate(2) has reserved. `data_bytes` of the file aren't holes.

@@ -1,13 +1,15 @@
 //! The source's side of one tree: each round sends what has changed since the one before.
 //!
-//! A file is read again unless its `ctime` proves that it is unchanged. That takes a `ctime` that was
-//! [settled](Status::is_settled) when the file was read, and pages that were write-protected then, so that a write
-//! through a mapping faults and sets the time.
+//! With a [`Tracker`], a round looks only at the entries and ranges that have changed. Without one, or if it has lost
+//! events, the round walks the tree. A file is then read again unless its `ctime` proves that it is unchanged. That
+//! takes a `ctime` that was [settled](Status::is_settled) when the whole file was read, and pages that were
+//! write-protected then, so that a write through a mapping faults and sets the time.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::path::Path;
 
 use rustix::fs::OFlags;
 use serde_bytes::ByteBuf;
@@ -15,22 +17,26 @@ use serde_bytes::ByteBuf;
 use super::connection::Connection;
 use super::model::{Difference, Inode, Model};
 use super::protocol::{Change, LinkTo, Request, Response, Summary, TreeId, TreeSpec};
-use super::{Round, delta};
-use crate::content::Blocks;
+use super::{Round, delta, scope};
+use crate::content::{self, Blocks};
 use crate::error::{At, Result, StorageError, busy, is_gone};
 use crate::leases::Leases;
 use crate::mark::CopyState;
 use crate::metadata::{Handle, Metadata};
+use crate::ranges::WHOLE;
 use crate::root::{Root, is_marked};
 use crate::scan::{Item, Selection};
 use crate::status::{FileKind, Status, Time};
 use crate::storage::Location;
+use crate::tracking::Tracker;
 use crate::tree::{parent, proc_path};
 
 /// Number of files per hash request.
 const HASH_BATCH: usize = 1000;
 /// With more files than this, one syncfs(2) is faster than writing each back.
 const MANY_FILES: usize = 1000;
+/// The same for files that are known to have changed.
+const MANY_CHANGED_FILES: usize = 128;
 
 /// A tree on the source, and the known state of its copy on the target.
 pub(super) struct Mirror {
@@ -43,6 +49,9 @@ pub(super) struct Mirror {
     known: HashMap<Inode, Known>,
     /// The entries that bear marks.
     marked: Vec<Vec<u8>>,
+    /// The entries that bear marks when the tree is planned.
+    mount_roots: Vec<Item>,
+    tracker: Option<Tracker>,
     write_tracking: HashMap<u64, WriteTracking>,
     blocks: Blocks,
     /// Whether at least one round has run.
@@ -90,6 +99,8 @@ struct Pass<'a> {
     connection: &'a mut Connection,
     round: &'a mut Round,
     is_last: bool,
+    /// Whether the whole tree was scanned.
+    is_walk: bool,
     /// When the scan began.
     scanned: Time,
     /// Loaded when the first file is read.
@@ -102,7 +113,6 @@ impl Mirror {
     /// `ours` and `theirs` are the source's and the target's entries.
     pub fn new(id: TreeId, spec: TreeSpec, from: &Location, root: Root, ours: &[Item], theirs: &[Item]) -> Mirror {
         let model = Model::new(ours, theirs, root.image.is_some());
-        let known = model.inodes().map(|inode| (inode, Known::default())).collect();
         Mirror {
             id,
             leaves_copy: !matches!(from, Location::Scratch(_)),
@@ -110,27 +120,42 @@ impl Mirror {
             spec,
             root,
             model,
-            known,
+            known: HashMap::new(),
             marked: Vec::new(),
+            mount_roots: ours.iter().filter(|item| is_marked(item)).cloned().collect(),
+            tracker: None,
             write_tracking: HashMap::new(),
             has_begun: false,
             is_complete: false,
         }
     }
 
+    /// Starts tracking changes, if that is possible for the tree. See [`Tracker::start`] for `spare`.
+    pub fn track(&mut self, spare: &Path) {
+        if matches!(self.spec.selection, Selection::AllExcept(_)) {
+            match Tracker::start(&self.root, &self.mount_roots, spare) {
+                Ok(tracker) => self.tracker = Some(tracker),
+                Err(error) => self.stop_tracking(&error),
+            }
+        }
+    }
+
     /// Sends what has changed. After a last round, during which nothing may write to the tree, both sides are equal.
     pub fn round(&mut self, connection: &mut Connection, is_last: bool, round: &mut Round) -> Result<()> {
-        let mut pass =
-            Pass { connection, round, is_last, scanned: Time::now(), leases: None, touched: BTreeSet::new() };
-        let mut items = self.root.scan(&self.spec.selection)?;
+        let scanned = Time::now();
+        let (mut items, scope) = self.scan()?;
+        round.scanned += items.len() as u64;
+        let is_walk = scope.is_none();
+        let mut pass = Pass { connection, round, is_last, is_walk, scanned, leases: None, touched: BTreeSet::new() };
         if self.root.image.is_some() && !is_last {
             drop_repeated(&mut items);
         }
-        if !self.has_begun && items.len() > MANY_FILES {
+        let has_many_changes = !is_walk && !is_last && items.len() > MANY_CHANGED_FILES;
+        if has_many_changes || !self.has_begun && items.len() > MANY_FILES {
             self.root.sync()?;
         }
         pass.connection.queue(&Request::Select(self.id))?;
-        let difference = self.model.compare(&items, |status| is_unchanged(&self.known, status));
+        let difference = self.model.compare(&items, scope.as_ref(), |status| is_unchanged(&self.known, status));
         let files = self.send_names(&mut pass, &items, difference)?;
         for batch in files.chunks(HASH_BATCH) {
             self.fetch_hashes(pass.connection, batch)?;
@@ -143,7 +168,12 @@ impl Mirror {
             let status = Status::of(&self.root.folder).at(|| self.root.shown(&[]))?;
             self.send_metadata(&mut pass, &Item { path: Vec::new(), status })?;
         }
-        self.marked = items.into_iter().filter(|item| is_single || is_marked(item)).map(|item| item.path).collect();
+        if is_walk {
+            self.marked = items.into_iter().filter(|item| is_single || is_marked(item)).map(|item| item.path).collect();
+        }
+        if let Some(tracker) = &mut self.tracker {
+            tracker.retain(|file| self.model.has(file, FileKind::Regular));
+        }
         (self.has_begun, self.is_complete) = (true, is_last);
         Ok(())
     }
@@ -154,6 +184,30 @@ impl Mirror {
         marked.try_for_each(|path| self.root.set_mark_at(path, &self.spec.owner, CopyState::Stale))
     }
 
+    /// Lists the entries that may have changed. Unless these are all, also returns the paths that were looked at.
+    fn scan(&mut self) -> Result<(Vec<Item>, Option<BTreeSet<Vec<u8>>>)> {
+        let Mirror { root, spec, model, marked, .. } = self;
+        if let Some(tracker) = &mut self.tracker
+            && let Some(entries) = tracker.take(root, |file| model.paths_of(file).next().is_some())
+        {
+            let scope = scope::scan(root, &spec.selection, model, marked, &entries, tracker.pending())?;
+            if tracker.covers(&scope.items) {
+                return Ok((scope.items, Some(scope.paths)));
+            }
+        }
+        let items = root.scan(&spec.selection)?;
+        if self.tracker.as_ref().is_some_and(|tracker| !tracker.covers(&items)) {
+            self.stop_tracking(&"it has a new mount, or a file with data journaling or DAX");
+        }
+        Ok((items, None))
+    }
+
+    fn stop_tracking(&mut self, reason: &dyn std::fmt::Display) {
+        self.tracker = None;
+        let tree = self.root.shown(&[]);
+        tracing::info!(?tree, %reason, "can't track changes; each round compares the whole tree");
+    }
+
     /// Removes, links and creates entries. Returns the regular files that the target had before, and whose content may
     /// have changed.
     fn send_names<'a>(
@@ -162,7 +216,7 @@ impl Mirror {
         items: &'a [Item],
         difference: Difference,
     ) -> Result<Vec<&'a Item>> {
-        let Difference { stashed, removed, is_kept, replaced } = difference;
+        let Difference { stashed, removed, unlinked, is_kept, replaced } = difference;
         pass.touched.extend(replaced);
         let mut slots = HashMap::new();
         for (slot, (inode, path)) in (0..).zip(stashed) {
@@ -170,9 +224,9 @@ impl Mirror {
             pass.touched.insert(Vec::new());
             slots.insert(inode, slot);
         }
-        if !removed.is_empty() {
-            let present: HashSet<Inode> = self.model.inodes().chain(slots.keys().copied()).collect();
-            self.known.retain(|inode, _| present.contains(inode));
+        for inode in unlinked.iter().filter(|inode| !self.model.has(inode.id, inode.kind) && !slots.contains_key(inode))
+        {
+            self.known.remove(inode);
         }
         for path in removed {
             pass.touched.insert(parent(&path).to_vec());
@@ -184,7 +238,7 @@ impl Mirror {
         let entries = || items.iter().zip(&is_kept);
         for (item, _) in entries().filter(|(item, is_kept)| **is_kept && item.status.kind != FileKind::Directory) {
             let is_first = names.insert(Inode::of(&item.status), &item.path).is_none();
-            if is_first && item.status.kind == FileKind::Regular && self.must_read(&item.status, pass.is_last) {
+            if is_first && item.status.kind == FileKind::Regular && self.must_read(&item.status, pass) {
                 changed.push(item);
             }
         }
@@ -194,7 +248,7 @@ impl Mirror {
                 pass.connection.change(Change::Link { path, to: LinkTo::Path(name.to_vec().into()) })?;
             } else if let Some(slot) = slots.get(&inode) {
                 pass.connection.change(Change::Link { path, to: LinkTo::Stashed(*slot) })?;
-                changed.extend(self.must_read(&item.status, pass.is_last).then_some(item));
+                changed.extend(self.must_read(&item.status, pass).then_some(item));
             } else if !self.create(pass, item)? {
                 continue;
             }
@@ -207,9 +261,15 @@ impl Mirror {
         Ok(changed)
     }
 
-    fn must_read(&self, status: &Status, is_last: bool) -> bool {
-        let is_untracked = is_last && self.write_tracking.get(&status.device) == Some(&WriteTracking::None);
-        is_untracked || !is_unchanged(&self.known, status)
+    /// Whether the target's copy of a regular file may be outdated. If a walk finds so, all of the file becomes pending.
+    fn must_read(&mut self, status: &Status, pass: &Pass<'_>) -> bool {
+        let is_untracked = pass.is_last && self.write_tracking.get(&status.device) == Some(&WriteTracking::None);
+        let is_suspect = pass.is_walk && (is_untracked || !is_unchanged(&self.known, status));
+        let Some(tracker) = &mut self.tracker else { return is_suspect };
+        if is_suspect {
+            tracker.add(status.id(), WHOLE);
+        }
+        tracker.is_pending(status.id())
     }
 
     /// Creates an entry at the target. Returns `false` if it has vanished at the source.
@@ -262,18 +322,37 @@ impl Mirror {
     /// Sends a regular file, or the blocks that differ on the target. Returns `false` if it has vanished on the source.
     fn send_file(&mut self, pass: &mut Pass<'_>, item: &Item, is_new: bool) -> Result<bool> {
         let inode = Inode::of(&item.status);
-        pass.leases.get_or_insert_with(Leases::read).check(&item.status).at(|| self.root.shown(&item.path))?;
+        if self.tracker.as_ref().is_none_or(|tracker| tracker.may_be_leased(&item.status)) {
+            pass.leases.get_or_insert_with(Leases::read).check(&item.status).at(|| self.root.shown(&item.path))?;
+        }
         let now = Time::now();
         let opened = self.open(item, OFlags::RDONLY | OFlags::NOATIME | OFlags::NOCTTY);
-        let Some((file, status)) = self.unless_gone(pass, &item.path, opened)? else { return Ok(false) };
+        let Some((file, mut status)) = self.unless_gone(pass, &item.path, opened)? else { return Ok(false) };
         let settled = (!pass.is_last && status.is_settled(now)).then_some((status.changed, status.size));
-        if settled.is_some() {
+        let is_tracked = !pass.is_last && self.tracker.is_some();
+        if settled.is_some() || is_tracked {
             self.write_protect(&file, &status).at(|| self.root.shown(&item.path))?;
         }
+        if is_tracked {
+            // A write dirties its pages before it extends the file.
+            content::wait_for_writer(&file);
+            status = Status::of(&file).at(|| self.root.shown(&item.path))?;
+        }
         let before = self.known.remove(&inode).and_then(|known| known.summary).filter(|_| !is_new).unwrap_or_default();
-        let source = delta::Source { root: &self.root, path: &item.path, file: &file, status: &status };
-        let summary = delta::send(&source, &before, &mut self.blocks, pass.connection, pass.round)?;
+        let changed = self.tracker.as_mut().and_then(|tracker| {
+            if is_new {
+                tracker.add(inode.id, WHOLE);
+            }
+            tracker.ranges(&file, &status)
+        });
+        // The `ctime` may stem from a write whose range is not yet pending.
+        let settled = settled.filter(|_| changed.is_none());
+        let source = delta::Source { root: &self.root, path: &item.path, file: &file, status: &status, changed };
+        let summary = delta::send(&source, before, &mut self.blocks, pass.connection, pass.round)?;
         self.known.insert(inode, Known { settled, summary: Some(summary) });
+        if let Some(tracker) = self.tracker.as_mut().filter(|_| is_tracked) {
+            tracker.clear(inode.id);
+        }
         Ok(true)
     }
 

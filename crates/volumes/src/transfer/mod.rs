@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `protocol`, `connection` | the messages, and the source's end of the connection |
 //! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
-//! | `mirror`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
+//! | `mirror`, `scope`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
 //!
 //! # Invariants
@@ -26,6 +26,7 @@ mod model;
 mod protocol;
 mod receiver;
 mod replica;
+mod scope;
 mod stash;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -62,6 +63,8 @@ const COMPARE_BATCH: usize = 256;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Round {
+    /// Entries whose status the source has read.
+    pub scanned: u64,
     /// Regular files that were new or had changed.
     pub files: u64,
     /// Bytes that the source has read to find the changes.
@@ -82,6 +85,7 @@ pub struct Transfer {
     missing: BTreeMap<PathBuf, (FileKind, Metadata)>,
     needs: Needs,
     outdated_bytes: u64,
+    tracks_changes: bool,
 }
 
 /// Inspecting the target. These methods fail if a file can't be read on either node, or the connection breaks.
@@ -97,6 +101,7 @@ impl Transfer {
             missing: BTreeMap::new(),
             needs: Needs::default(),
             outdated_bytes: 0,
+            tracks_changes: true,
         }
     }
 
@@ -361,6 +366,12 @@ impl Transfer {
         self.connection.pacer = Box::new(pacer);
     }
 
+    /// Makes every round walk the trees and compare timestamps, as where the kernel can't report changes. Call it before
+    /// the first round.
+    pub fn disable_tracking(&mut self) {
+        self.tracks_changes = false;
+    }
+
     /// Sends what has changed, while the job runs.
     pub fn round(&mut self) -> Result<Round> {
         self.run(false)
@@ -369,6 +380,11 @@ impl Transfer {
     /// Sends the last changes, while nothing writes to the trees. Calling it again sends only what was planned since.
     pub fn last_round(&mut self) -> Result<Round> {
         self.run(true)
+    }
+
+    /// Declares that the trees may have changed since the last round, so that the next one covers them again.
+    pub fn resume(&mut self) {
+        self.mirrors.iter_mut().for_each(|mirror| mirror.is_complete = false);
     }
 
     fn run(&mut self, is_last: bool) -> Result<Round> {
@@ -385,6 +401,9 @@ impl Transfer {
             if !mirror.has_begun {
                 let baseline = self.storage.baseline(&mirror.spec.owner).to_bytes();
                 self.connection.queue(&Request::Accept(mirror.id, baseline.into()))?;
+                if !is_last && self.tracks_changes {
+                    mirror.track(self.storage.own_directory());
+                }
             }
             mirror.round(&mut self.connection, is_last, &mut round)?;
         }

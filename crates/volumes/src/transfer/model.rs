@@ -2,24 +2,23 @@
 //!
 //! Files are identified by inode, so a renamed or linked file is not sent again.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use crate::scan::Item;
-use crate::status::{FileKind, Status};
-use crate::tree::parent;
+use crate::status::{FileId, FileKind, Status};
+use crate::tree::{join, parent};
 
 /// An inode of the source. Its number may be reused for another file of the same kind; that looks like a change of
 /// content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Inode {
-    device: u64,
-    number: u64,
-    kind: FileKind,
+    pub id: FileId,
+    pub kind: FileKind,
 }
 
 impl Inode {
     pub fn of(status: &Status) -> Inode {
-        Inode { device: status.device, number: status.inode, kind: status.kind }
+        Inode { id: status.id(), kind: status.kind }
     }
 }
 
@@ -35,6 +34,8 @@ struct Name {
 #[derive(Debug)]
 pub(super) struct Model {
     names: BTreeMap<Vec<u8>, Name>,
+    /// The same entries by the source's inode.
+    paths: BTreeSet<(FileId, Vec<u8>)>,
     /// Whether the target's inode numbers must equal the source's. Otherwise directories are matched by path alone.
     keeps_inodes: bool,
 }
@@ -46,6 +47,8 @@ pub(super) struct Difference {
     pub stashed: Vec<(Inode, Vec<u8>)>,
     /// Entries to remove, each before its directory.
     pub removed: Vec<Vec<u8>>,
+    /// The inodes of the removed entries.
+    pub unlinked: Vec<Inode>,
     /// For each of the source's entries, whether the target has it.
     pub is_kept: Vec<bool>,
     /// Directories that are kept, but now correspond to a different source inode.
@@ -62,7 +65,7 @@ impl Model {
                 target
                     .iter()
                     .map(|item| Inode::of(&item.status))
-                    .map(|inode| (inode, Inode { device, ..inode }))
+                    .map(|inode| (inode, Inode { id: FileId { device, ..inode.id }, ..inode }))
                     .collect()
             }
             false => pair(source, target),
@@ -73,22 +76,42 @@ impl Model {
         if let Some(root) = source.first().filter(|root| root.path.is_empty()) {
             names.insert(Vec::new(), Name { kind: FileKind::Directory, inode: Some(Inode::of(&root.status)) });
         }
-        Model { names, keeps_inodes }
+        let paths = names.iter().filter_map(|(path, name)| Some((name.inode?.id, path.clone()))).collect();
+        Model { names, paths, keeps_inodes }
     }
 
-    /// The source's inodes of which the target has a copy.
-    pub fn inodes(&self) -> impl Iterator<Item = Inode> {
-        self.names.values().filter_map(|name| name.inode)
+    /// The paths at which the target has a copy of an inode of the source.
+    pub fn paths_of(&self, file: FileId) -> impl Iterator<Item = &[u8]> {
+        self.paths.range((file, Vec::new())..).take_while(move |(id, _)| *id == file).map(|(_, path)| &path[..])
+    }
+
+    /// Whether the target has a copy of this inode, of this kind.
+    pub fn has(&self, file: FileId, kind: FileKind) -> bool {
+        self.paths_of(file).any(|path| self.names[path].kind == kind)
+    }
+
+    /// An entry other than the root, if the target has it, and the entries beneath it.
+    pub fn within(&self, path: &[u8]) -> impl Iterator<Item = &[u8]> {
+        let prefix = join(path, b"");
+        let beneath = self.names.range(prefix.clone()..).take_while(move |(path, _)| path.starts_with(&prefix));
+        self.names.get_key_value(path).into_iter().chain(beneath).map(|(path, _)| &path[..])
     }
 
     /// Records a new entry.
     pub fn add(&mut self, item: &Item) {
         self.names.insert(item.path.clone(), Name { kind: item.status.kind, inode: Some(Inode::of(&item.status)) });
+        self.paths.insert((item.status.id(), item.path.clone()));
     }
 
     /// Compares the model with a scan of the source, and drops the entries that are to be removed. `is_current` reports
     /// whether the target's copy of a symbolic link or special file is up to date; these can't be changed in place.
-    pub fn compare(&mut self, source: &[Item], is_current: impl Fn(&Status) -> bool) -> Difference {
+    /// A partial scan has a `scope`, the paths that it has looked at.
+    pub fn compare(
+        &mut self,
+        source: &[Item],
+        scope: Option<&BTreeSet<Vec<u8>>>,
+        is_current: impl Fn(&Status) -> bool,
+    ) -> Difference {
         let mut kept: HashSet<&[u8]> = HashSet::with_capacity(source.len());
         let mut replaced = Vec::new();
         for Item { path, status } in source {
@@ -102,7 +125,10 @@ impl Model {
             if is_good && (parent(path).is_empty() || kept.contains(parent(path))) {
                 kept.insert(path);
                 if !is_same {
-                    name.inode = Some(Inode::of(status));
+                    if let Some(former) = name.inode.replace(Inode::of(status)) {
+                        self.paths.remove(&(former.id, path.clone()));
+                    }
+                    self.paths.insert((status.id(), path.clone()));
                     replaced.push(path.clone());
                 }
             }
@@ -118,13 +144,21 @@ impl Model {
                 renamed.remove(&inode);
             }
         }
-        let (mut stashed, mut removed) = (Vec::new(), Vec::new());
-        for (path, name) in self.names.extract_if(.., |path, _| !kept.contains(&path[..])) {
-            stashed.extend(name.inode.filter(|inode| renamed.remove(inode)).map(|inode| (inode, path.clone())));
-            removed.push(path);
+        let is_gone = |path: &&Vec<u8>| !kept.contains(&path[..]);
+        let gone: BTreeSet<Vec<u8>> = match scope {
+            None => self.names.keys().filter(is_gone).cloned().collect(),
+            Some(scope) => {
+                scope.iter().filter(is_gone).flat_map(|path| self.within(path)).map(<[u8]>::to_vec).collect()
+            }
+        };
+        let (mut stashed, mut unlinked) = (Vec::new(), Vec::new());
+        for path in &gone {
+            let Some(inode) = self.names.remove(path).and_then(|name| name.inode) else { continue };
+            self.paths.remove(&(inode.id, path.clone()));
+            stashed.extend(renamed.remove(&inode).then(|| (inode, path.clone())));
+            unlinked.push(inode);
         }
-        removed.reverse();
-        Difference { stashed, removed, is_kept, replaced }
+        Difference { stashed, removed: gone.into_iter().rev().collect(), unlinked, is_kept, replaced }
     }
 }
 

@@ -8,6 +8,7 @@ use volumes::{CopyState, ImageSpec, Location};
 use crate::snapshot::{assert_same, snapshot};
 use crate::support::{Link, Node, OWNER, Python, directory, isolated, migrate, pair, settle, sh};
 
+/// Relies on timestamps alone; [`crate::tracking`] has the other case.
 fn write_through_a_mapping(a: &Node, b: &Node) {
     a.sh("head -c 65536 /dev/urandom > mapped");
     migrate(a, b);
@@ -16,6 +17,7 @@ fn write_through_a_mapping(a: &Node, b: &Node) {
     job.run("memory = mmap.mmap(os.open('mapped', os.O_RDWR), 0); memory[:3] = b'one'");
     settle();
     let mut link = Link::planned(a, b);
+    link.transfer.disable_tracking();
     link.transfer.round().unwrap();
     job.run("memory[:3] = b'two'");
     link.transfer.last_round().unwrap();
@@ -205,5 +207,22 @@ fn a_mount_that_both_nodes_share_is_left_alone() {
         link.abort();
         assert_eq!(migrate(&a, &b).files, 0);
         assert_eq!(identity(), before);
+    });
+}
+
+#[test]
+fn a_cancelled_copy_leaves_nothing() {
+    isolated(|| {
+        let (a, b) = pair("head -c 1M /dev/urandom > file");
+        let mut link = Link::planned(&a, &b);
+        assert_eq!(link.transfer.estimated_bytes(), 1 << 20);
+        let mut allowed: u64 = 100_000;
+        link.transfer.set_pacer(move |bytes| {
+            allowed = allowed.checked_sub(bytes).ok_or(std::io::ErrorKind::TimedOut)?;
+            Ok(())
+        });
+        assert!(matches!(link.transfer.round(), Err(volumes::StorageError::Cancelled(_))));
+        link.abort();
+        assert!(!b.root.join("srv").exists());
     });
 }

@@ -7,3 +7,4 @@ mod random;
 mod refusals;
 mod snapshot;
 mod support;
+mod tracking;

@@ -18,7 +18,7 @@ use volumes::{ImageSpec, Location, StorageError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::snapshot::{Snapshot, assert_same, snapshot};
-use crate::support::{DATA, Link, Node, OWNER, directory, isolated, settle};
+use crate::support::{DATA, Link, Node, OWNER, Python, directory, isolated, settle};
 
 const FILES: [&str; 4] = ["f0", "f1", "f2", "f3"];
 
@@ -56,11 +56,14 @@ fn operate(root: &Path, kind: Kind, random: &mut Random) -> io::Result<()> {
     let (any, peer) = (root.join(random.path(depth, is_directory)), root.join(random.path(depth, is_directory)));
     let other_depth = random.below(depth + 1);
     let (file, other) = (root.join(random.path(depth, false)), root.join(random.path(other_depth, false)));
-    let (at, length) = (random.offset(), random.offset() / 2 + 1);
+    // Mostly away from the start, because a write to the first page counts as a change of the following 2 MiB.
+    let (at, length) = (random.offset() + random.below(4) * 13 * 4096, random.offset() / 2 + 1);
+    let (page, pages) = (at / 4096 * 4096, length.next_multiple_of(4096));
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let open = || rustix::fs::open(&file, flags, Mode::from_raw_mode(0o644)).map(File::from);
     let allocate = |flags| Ok(rustix::fs::fallocate(open()?, flags, at, length)?);
-    match random.below(if is_tree { 26 } else { 20 }) {
+    let shift = |flags| Ok(rustix::fs::fallocate(open()?, flags, page, pages)?);
+    match random.below(if is_tree { 33 } else { 27 }) {
         0..=4 => open()?.write_all_at(&vec![random.below(4) as u8; length as usize], at),
         5 => open()?.set_len(at),
         6 => open()?.set_len(open()?.metadata()?.len()),
@@ -76,9 +79,27 @@ fn operate(root: &Path, kind: Kind, random: &mut Random) -> io::Result<()> {
         17 => lchown(any, Some(random.below(3) as u32), Some(random.below(3) as u32)),
         18 => Ok(rustix::fs::lsetxattr(any, "user.a", &at.to_le_bytes(), XattrFlags::empty())?),
         16 | 19 => Ok(rustix::fs::lremovexattr(any, "user.a")?),
-        20 => symlink(format!("nowhere{at}"), any),
-        21 => Ok(rustix::fs::mknodat(CWD, file, FileType::Fifo, Mode::from_raw_mode(0o640), 0)?),
-        22 if random.below(3) == 0 => fs::remove_dir_all(any),
+        20 => allocate(FallocateFlags::ZERO_RANGE),
+        21 => shift([FallocateFlags::COLLAPSE_RANGE, FallocateFlags::INSERT_RANGE][random.below(2) as usize]),
+        22 | 23 => {
+            let (file, buffer) = (open()?, vec![random.below(256) as u8; pages as usize + 4096]);
+            rustix::fs::fcntl_setfl(&file, OFlags::DIRECT)?;
+            file.write_all_at(&buffer[buffer.as_ptr().addr().wrapping_neg() % 4096..][..pages as usize], page)
+        }
+        24 => {
+            let from = rustix::fs::open(&other, flags - OFlags::CREATE, Mode::empty())?;
+            let (mut from_at, mut at) = (random.offset(), at);
+            Ok(rustix::fs::copy_file_range(from, Some(&mut from_at), open()?, Some(&mut at), length as usize)
+                .map(drop)?)
+        }
+        25 | 26 => {
+            let file = open()?;
+            file.write_all_at(&random.below(u64::MAX).to_le_bytes(), at)?;
+            file.sync_data()
+        }
+        27 => symlink(format!("nowhere{at}"), any),
+        28 => Ok(rustix::fs::mknodat(CWD, file, FileType::Fifo, Mode::from_raw_mode(0o640), 0)?),
+        29 if random.below(3) == 0 => fs::remove_dir_all(any),
         _ => fs::create_dir(root.join(random.path(depth.min(1), true))),
     }
 }
@@ -122,31 +143,67 @@ impl World {
         snapshot
     }
 
+    /// Runs a round, often with concurrent operations.
+    fn race(&mut self, transfer: &mut Transfer, root: &Path) -> Result<(), StorageError> {
+        let (is_done, kind) = (AtomicBool::new(self.random.below(2) == 0), self.kind);
+        let mut random = Random(self.random.below(u64::MAX));
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for _ in (0..200).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                    let _ = operate(root, kind, &mut random);
+                }
+            });
+            let round = transfer.round();
+            is_done.store(true, Ordering::Relaxed);
+            round.map(drop)
+        })
+    }
+
+    /// Runs one long transfer with many aborted pauses, so that a missed change has no walk to repair it. A second
+    /// process writes through a mapping. Returns the number of pauses.
+    fn follow(&mut self, time: Duration, when: &str) -> u32 {
+        let source = self.nodes[0].storage.open(&self.location).unwrap().unwrap();
+        let (root, mut link) = (source.proc_path(), Link::new(&self.nodes[0], &self.nodes[1]));
+        let mut job = Python::in_directory(Path::new("/"));
+        job.run(&format!("os.chdir({root:?})"));
+        job.run("import random; file = os.open('mapped', os.O_RDWR | os.O_CREAT); os.write(file, bytes(1 << 20))");
+        job.run("memory = mmap.mmap(file, 0); import threading, time; writer = None");
+        job.run("def write(): [(memory.__setitem__(random.randrange(3 << 12, 1 << 20), random.randrange(256)), time.sleep(1e-4)) for _ in range(20)]");
+        assert_eq!(link.transfer.plan_tree(&[OWNER], &self.location, &self.location).unwrap(), None);
+        let (begin, mut pauses) = (Instant::now(), 0);
+        while pauses == 0 || begin.elapsed() < time {
+            job.run("writer = threading.Thread(target=write); writer.start()");
+            for _ in 0..self.random.below(3) + u64::from(pauses == 0) {
+                self.race(&mut link.transfer, &root).unwrap_or_else(|error| panic!("{when}: {error}"));
+            }
+            self.operate(&root);
+            job.run("writer.join()");
+            link.transfer.last_round().unwrap_or_else(|error| panic!("{when}: {error}"));
+            assert_same(&self.snapshot(0), &self.snapshot(1), &format!("in pause {pauses} {when}"));
+            link.transfer.resume();
+            pauses += 1;
+        }
+        link.commit();
+        pauses
+    }
+
     /// Returns whether the last round has run.
     fn copy(&mut self, transfer: &mut Transfer, root: &Path) -> Result<bool, StorageError> {
         match self.kind {
             Kind::Files => transfer.plan_files(OWNER, Path::new(DATA), &FILES.map(str::as_bytes), &self.location)?,
             _ => assert_eq!(transfer.plan_tree(&[OWNER], &self.location, &self.location)?, None),
         }
+        if self.random.below(4) == 0 {
+            transfer.disable_tracking();
+        }
         if self.is_slow {
             (0..10).for_each(|_| self.operate(root));
             settle();
             transfer.round()?;
         }
-        for _ in 0..self.random.below(4) {
+        for _ in 0..self.random.below(6) {
             self.operate(root);
-            let (is_done, kind) = (AtomicBool::new(self.random.below(2) == 0), self.kind);
-            let mut random = Random(self.random.below(u64::MAX));
-            std::thread::scope(|scope| {
-                scope.spawn(|| {
-                    for _ in (0..200).take_while(|_| !is_done.load(Ordering::Relaxed)) {
-                        let _ = operate(root, kind, &mut random);
-                    }
-                });
-                let round = transfer.round();
-                is_done.store(true, Ordering::Relaxed);
-                round
-            })?;
+            self.race(transfer, root)?;
         }
         self.operate(root);
         if !self.is_slow && self.random.below(8) == 0 {
@@ -189,6 +246,12 @@ fn run(kind: Kind) {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
     let (first, time) = (number("FILES_SEED", 1), Duration::from_secs(number("FILES_SECONDS", 2)));
     std::thread::scope(|scope| {
+        if kind != Kind::Files {
+            scope.spawn(move || {
+                let pauses = World::new(kind, "long", first, false).follow(time, &format!("with FILES_SEED={first}"));
+                println!("{kind:?}, one transfer: {pauses} pauses");
+            });
+        }
         for index in 0..4 {
             scope.spawn(move || {
                 let mut world = World::new(kind, &index.to_string(), first * 4 + index, index > 0);

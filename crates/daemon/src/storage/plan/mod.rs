@@ -221,6 +221,12 @@ impl Planner {
         self.transfer.round().inspect(|round| self.sent[0] += round.sent_bytes)
     }
 
+    /// As [`Planner::finish`], at the start of a pause. The job may have run since an earlier one that was aborted.
+    pub fn last_round(&mut self) -> Vec<Obstacle> {
+        self.transfer.resume();
+        self.finish(Vec::new())
+    }
+
     /// Brings the target up to date with the paused job, which holds the `late` files too.
     pub fn finish(&mut self, mut late: Vec<HeldFile>) -> Vec<Obstacle> {
         let is_changed = |path: &PathBuf, (_, before): &mut (Usage, Option<Status>)| {
