@@ -57,8 +57,7 @@ pub(super) fn split_shared(
 ) -> io::Result<()> {
     let mut room = [0; BUFFER_BYTES];
     let mut shared = SpanSet::new();
-    for near in pages.spans().chunk_by(|one, next| next.start - one.end <= GAP_MAX_BYTES) {
-        let (Some(&Span { start, .. }), Some(&Span { end, .. })) = (near.first(), near.last()) else { continue };
+    for Span { start, end } in pages.clusters(GAP_MAX_BYTES) {
         for at in (start..end).step_by(BUFFER_BYTES / Entry::BYTES * PAGE as usize) {
             let length = usize::try_from((end - at) / PAGE * Entry::BYTES as u64).unwrap_or(usize::MAX);
             // Entries are missing only if the address space is gone.

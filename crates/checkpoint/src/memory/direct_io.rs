@@ -9,21 +9,26 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use sys::Pid;
+use sys::{Pid, libc};
 
-const O_DIRECT: u32 = 0o40000;
+pub(super) const O_DIRECT: u32 = libc::O_DIRECT.cast_unsigned();
+pub(super) const O_NOATIME: u32 = libc::O_NOATIME.cast_unsigned();
 
 /// Whether the process has a file open with `O_DIRECT`; false if it has exited.
 pub(super) fn is_used_by(pid: Pid) -> bool {
+    open_flags(pid) & O_DIRECT != 0
+}
+
+/// The union of the flags of the files that the process has open.
+pub(super) fn open_flags(pid: Pid) -> u32 {
     let directory = format!("/proc/{pid}");
-    let Ok(descriptors) = fs::read_dir(format!("{directory}/fd")) else { return false };
-    descriptors.flatten().any(|entry| {
-        // Skip sockets and pipes: there may be thousands, and on a pipe O_DIRECT only selects packet mode.
-        let is_file = fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str().as_bytes().starts_with(b"/"));
-        is_file
-            && flags(&Path::new(&directory).join("fdinfo").join(entry.file_name()))
-                .is_ok_and(|flags| flags & O_DIRECT != 0)
-    })
+    let Ok(descriptors) = fs::read_dir(format!("{directory}/fd")) else { return 0 };
+    // Skip sockets and pipes: there may be thousands, and on a pipe O_DIRECT only selects packet mode.
+    let is_file =
+        |entry: &fs::DirEntry| fs::read_link(entry.path()).is_ok_and(|to| to.as_os_str().as_bytes().starts_with(b"/"));
+    let files = descriptors.flatten().filter(is_file);
+    let each = files.filter_map(|entry| flags(&Path::new(&directory).join("fdinfo").join(entry.file_name())).ok());
+    each.fold(0, |all, flags| all | flags)
 }
 
 fn flags(information: &Path) -> io::Result<u32> {

@@ -143,6 +143,28 @@ impl SpanSet {
         own.filter_map(|own| own.overlap(span)).collect()
     }
 
+    /// Splits the set into consecutive parts of `bytes` each; the last may be smaller.
+    pub(super) fn pieces(&self, bytes: u64) -> impl Iterator<Item = SpanSet> {
+        let (mut spans, mut at) = (self.spans.iter().peekable(), 0);
+        std::iter::from_fn(move || {
+            let (mut piece, mut room) = (SpanSet::new(), bytes);
+            while let Some(span) = spans.peek().filter(|_| room > 0) {
+                let start = span.start.max(at);
+                at = span.end.min(start.saturating_add(room));
+                piece.push(Span { start, end: at });
+                room -= at - start;
+                spans.next_if(|span| span.end == at);
+            }
+            (!piece.is_empty()).then_some(piece)
+        })
+    }
+
+    /// Joins the spans that are at most `gap` bytes apart.
+    pub(super) fn clusters(&self, gap: u64) -> impl Iterator<Item = Span> {
+        let near = self.spans.chunk_by(move |one, next| next.start - one.end <= gap);
+        near.filter_map(|spans| Some(Span { start: spans.first()?.start, end: spans.last()?.end }))
+    }
+
     /// Whether the address is in the set.
     #[must_use]
     pub fn contains(&self, address: u64) -> bool {
@@ -234,6 +256,9 @@ mod tests {
             prop_assert_eq!(bits(&set(a).intersection(&set(b))), a & b);
             prop_assert_eq!(bits(&set(a).difference(&set(b))), a & !b);
             prop_assert_eq!(set(a).length(), u64::from(a.count_ones()));
+            let pieces: Vec<u64> = set(a).pieces(5).map(|piece| bits(&piece)).collect();
+            prop_assert_eq!(pieces.iter().sum::<u64>(), a);
+            prop_assert!(pieces.iter().rev().skip(1).all(|piece| piece.count_ones() == 5));
             for bit in 0..64 {
                 prop_assert_eq!(set(a).contains(bit), a >> bit & 1 == 1);
                 let change = (bit..=64).find(|next| set(a).contains(*next) != set(a).contains(bit));

@@ -17,7 +17,7 @@ use super::cow::Parent;
 use super::layout::{Layout, ObjectKind, ProcessLayout};
 use super::ranges::SpanSet;
 use super::reader::Reader;
-use super::shared_objects::Objects;
+use super::shared_objects::{Mapper, Objects};
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, RoundStats, Sample, Untracked};
 use crate::files::hard_links::LinkFinder;
@@ -53,7 +53,7 @@ pub struct TrackedProcess {
 }
 
 /// Creates a userfaultfd *inside* the process (flags [`sys::memory::uffd::CREATE_FLAGS`]), duplicates it, and closes
-/// the original. The process must be stopped meanwhile, so that no child inherits the fd. `None` means that creation
+/// the original. All its threads must be stopped meanwhile, so that no child inherits the fd. `None` means that creation
 /// isn't possible, and all its memory is sent during the pause.
 pub type Inject<'a> = &'a mut dyn FnMut(TrackedProcess) -> io::Result<Option<OwnedFd>>;
 
@@ -144,7 +144,8 @@ impl Tracker {
     }
 
     /// Runs a pre-copy round: the first sends all pages, and later ones the dirty pages. `inject` is called, parents
-    /// first, for each process that is new or has called execve(2).
+    /// first, for each process that is new or has called execve(2), and again when the tracking of its shared memory
+    /// starts.
     ///
     /// # Errors
     /// An error of the sink, an unsupported mapping, or a kernel error that isn't due to a process exiting or changing
@@ -155,10 +156,12 @@ impl Tracker {
         inject: Inject<'_>,
         sink: &mut dyn MemorySink,
     ) -> io::Result<RoundStats> {
-        self.follow(processes, Some(inject))?;
+        self.follow(processes, Some(&mut *inject))?;
         self.settle()?;
         self.survey()?;
+        self.track_objects(inject)?;
         let bytes = self.copy(processes, sink, false)?;
+        self.objects.confirm(&mappers(&self.spaces));
         let dirty_left = self.dirty()?;
         if self.writes != Writes::Steady {
             self.writes = if dirty_left > SETTLE_BYTES { Writes::Many } else { Writes::Few };
@@ -177,11 +180,13 @@ impl Tracker {
         inject: Inject<'_>,
         interval: Duration,
     ) -> io::Result<Sample> {
-        self.follow(processes, Some(inject))?;
+        self.follow(processes, Some(&mut *inject))?;
         self.survey()?;
+        self.track_objects(inject)?;
         let resident_bytes = self.sum("scan its memory", AddressSpace::populated)? + self.objects.allocated()?;
         let started = Instant::now();
         self.sum("track its memory", |space| space.start_sample().map(|()| 0))?;
+        self.objects.start_sample();
         let protected = Instant::now();
         thread::sleep(interval);
         let slept = protected.elapsed();
@@ -189,6 +194,17 @@ impl Tracker {
         // On average, a page was protected and counted halfway through the respective scan.
         let interval = (started.elapsed() + slept) / 2;
         Ok(Sample { resident_bytes, dirty_bytes, interval, untracked: self.untracked()? })
+    }
+
+    /// Starts or resumes the tracking of shared objects.
+    fn track_objects(&mut self, inject: Inject<'_>) -> io::Result<()> {
+        let inject = &mut |pid| {
+            let Some(process) = self.spaces.values().map(AddressSpace::process).find(|own| own.pid == pid) else {
+                return Ok(None);
+            };
+            unless_exited(process, "create a userfaultfd in it", inject(process)).map(Option::flatten)
+        };
+        self.objects.track(&mappers(&self.spaces), inject)
     }
 
     /// Reads the mappings of all running processes.
@@ -225,12 +241,13 @@ impl Tracker {
         Ok(())
     }
 
-    /// The number of bytes dirtied since the last round. It takes about 0.5 ms per GB, so it can be polled.
+    /// The number of bytes dirtied since the last round. It takes about a millisecond per GB, and shared memory
+    /// counts once for each process that maps it.
     ///
     /// # Errors
     /// As [`round`](Tracker::round).
     pub fn dirty(&mut self) -> io::Result<u64> {
-        self.sum("scan for dirty pages", AddressSpace::dirty)
+        Ok(self.sum("scan for dirty pages", AddressSpace::dirty)? + self.objects.dirty())
     }
 
     /// The memory that [`finish`](Tracker::finish) would read besides the [`dirty`](Tracker::dirty) pages, judging by
@@ -307,6 +324,7 @@ impl Tracker {
                 _ => {}
             }
         }
+        self.objects.confirm(&mappers(&self.spaces));
         // smaps is slow to read and needed last, so read it in a second thread.
         let copied = Arc::new(AtomicBool::new(false));
         let details = (!required.is_empty()).then(|| {
@@ -332,11 +350,12 @@ impl Tracker {
                 self.send_layout(processes, sink, |_| true, false)?;
                 for number in again {
                     if let Some(space) = self.spaces.get_mut(&number) {
-                        bytes += copy_rest(space, &mut self.reader, None, sink)?;
+                        bytes += copy_rest(space, &mut self.reader, &self.objects, None, sink)?;
                     }
                 }
             }
         }
+        self.objects.end_tracking();
         let layout = self.send_layout(processes, sink, |_| true, true)?;
         Ok((layout, RoundStats { bytes, pages: bytes / PAGE, dirty_left: 0 }))
     }
@@ -412,13 +431,13 @@ impl Tracker {
                 false,
             )?;
             if now == 0 {
-                bytes += self.objects.round(sink)?;
+                bytes += self.objects.round(sink, is_frozen)?;
             }
             for (number, _) in due {
                 let Some(space) = self.spaces.get_mut(&number) else { continue };
                 let parent = parents.get(&number).and_then(Option::as_ref);
                 if is_frozen {
-                    bytes += copy_rest(space, &mut self.reader, parent, sink)?;
+                    bytes += copy_rest(space, &mut self.reader, &self.objects, parent, sink)?;
                 } else {
                     let copied = space.copy(&mut self.reader, &self.stop, parent, sink);
                     bytes += unless_exited(space.process(), "copy its memory", copied)?.unwrap_or(0);
@@ -502,11 +521,16 @@ impl Tracker {
 fn copy_rest(
     space: &mut AddressSpace,
     reader: &mut Reader,
+    objects: &Objects,
     parent: Option<&Parent>,
     sink: &mut dyn MemorySink,
 ) -> io::Result<u64> {
     let process = space.process();
-    space.copy_rest(reader, parent, sink).map_err(|error| explain(process, "copy its memory", &error))
+    space.copy_rest(reader, objects, parent, sink).map_err(|error| explain(process, "copy its memory", &error))
+}
+
+fn mappers(spaces: &BTreeMap<u32, AddressSpace>) -> Vec<Mapper<'_>> {
+    spaces.values().map(AddressSpace::as_mapper).collect()
 }
 
 fn read_details(processes: impl Iterator<Item = (u32, Pid)>) -> io::Result<Vec<(u32, Vec<DetailedMapping>)>> {

@@ -3,6 +3,7 @@
 mod dirty_pages;
 mod puppet;
 mod resized_files;
+mod shared_memory;
 mod support;
 
 use std::fs;

@@ -15,11 +15,18 @@ pub const PAGE: u64 = 4096;
 pub const MEMFD: u64 = 100;
 
 const FILL: i64 = -1;
+const FORK: i64 = -2;
+const STRING: i64 = -3;
 
 /// Sends requests to `fixtures/puppet.c`.
 pub struct Puppet(UnixStream);
 
 impl Puppet {
+    pub fn start(scratch: &Scratch) -> (Puppet, Source) {
+        let source = Source::start(scratch, "puppet", &[]);
+        (Puppet(source.mailbox.try_clone().unwrap()), source)
+    }
+
     /// Runs a syscall that must succeed.
     pub fn call(&self, number: i64, arguments: &[u64]) -> u64 {
         let mut words = [0; 7];
@@ -48,6 +55,23 @@ impl Puppet {
         self.call(libc::SYS_ftruncate, &[MEMFD, pages * PAGE]);
     }
 
+    /// Forks. The child executes all requests until [`Puppet::exit`].
+    pub fn fork(&self) {
+        self.call(FORK, &[]);
+    }
+
+    pub fn exit(&self) {
+        self.call(libc::SYS_exit, &[0]);
+    }
+
+    /// Opens a path of at most 47 bytes.
+    pub fn open(&self, path: &str, flags: i32) -> u64 {
+        let mut bytes = [0; 48];
+        bytes[..path.len()].copy_from_slice(path.as_bytes());
+        let words: Vec<u64> = bytes.as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect();
+        self.call(libc::SYS_open, &[self.call(STRING, &words), flags as u64, 0o600])
+    }
+
     pub fn fill(&self, address: u64, pages: u64, byte: u8) {
         self.call(FILL, &[address, byte.into(), pages * PAGE]);
     }
@@ -62,8 +86,7 @@ pub struct Migration {
 
 impl Migration {
     pub fn start(scratch: &Scratch) -> (Puppet, Migration) {
-        let source = Source::start(scratch, "puppet", &[]);
-        let puppet = Puppet(source.mailbox.try_clone().unwrap());
+        let (puppet, source) = Puppet::start(scratch);
         (puppet, Migration { source, tracker: Tracker::default(), target: Target::new(scratch) })
     }
 

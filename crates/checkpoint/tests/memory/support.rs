@@ -31,10 +31,13 @@ impl Scratch {
         &self.0
     }
 
-    /// Compiles a program of `fixtures/`.
+    /// Compiles a program of `fixtures/`, once.
     pub fn compile(&self, name: &str, options: &[&str]) -> PathBuf {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/memory/fixtures").join(format!("{name}.c"));
         let program = self.0.join(name);
+        if program.exists() {
+            return program;
+        }
         let status = Command::new("cc").arg("-O1").args(options).arg(&source).arg("-o").arg(&program).status().unwrap();
         assert!(status.success(), "{} doesn't compile", source.display());
         program

@@ -1,11 +1,18 @@
-//! memfds: creation, seals and holes.
+//! memfds and other tmpfs files: creation, seals, holes and file capabilities.
 
 use std::ffi::CStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
+use rustix::fs::{StatVfsMountFlags, XattrFlags};
+
 use crate::errno::{check, owned};
+
+/// The extended attribute that holds a file's capabilities (capabilities(7)).
+const CAPABILITIES: &CStr = c"security.capability";
+/// A `struct vfs_cap_data` of revision 2 without any capability.
+const NO_CAPABILITIES: [u8; 20] = [0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// Creates a memory file (close-on-exec, sealing allowed).
 ///
@@ -133,6 +140,38 @@ pub fn punch_hole(file: impl AsFd, start: u64, end: u64) -> io::Result<()> {
     // SAFETY: fallocate takes integers only.
     let result = unsafe { libc::fallocate(file.as_fd().as_raw_fd(), mode, offset, length) };
     check(result).map(drop)
+}
+
+/// Gives a file an empty set of capabilities. It waits for a write(2) that is in progress.
+///
+/// # Errors
+/// As fsetxattr(2): `EEXIST` if the file has capabilities.
+pub fn set_empty_capabilities(file: impl AsFd) -> io::Result<()> {
+    Ok(rustix::fs::fsetxattr(file, CAPABILITIES, &NO_CAPABILITIES, XattrFlags::CREATE)?)
+}
+
+/// Whether a file has a set of capabilities, and that is empty.
+pub fn has_empty_capabilities(file: impl AsFd) -> bool {
+    // The kernel may convert them to revision 3, which appends a user ID.
+    let mut value = [0; NO_CAPABILITIES.len() + 4];
+    let sets = 4..NO_CAPABILITIES.len();
+    rustix::fs::fgetxattr(file, CAPABILITIES, &mut value[..]).is_ok() && value[sets.clone()] == NO_CAPABILITIES[sets]
+}
+
+/// Removes a file's capabilities.
+///
+/// # Errors
+/// As fremovexattr(2).
+pub fn remove_capabilities(file: impl AsFd) -> io::Result<()> {
+    Ok(rustix::fs::fremovexattr(file, CAPABILITIES)?)
+}
+
+/// Whether the file's mount records access times.
+///
+/// # Errors
+/// As fstatvfs(3).
+pub fn has_access_times(file: impl AsFd) -> io::Result<bool> {
+    Ok(!rustix::fs::fstatvfs(file)?.f_flag.contains(StatVfsMountFlags::NOATIME))
 }
 
 #[cfg(test)]

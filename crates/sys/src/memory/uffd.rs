@@ -17,11 +17,21 @@ pub const CREATE_FLAGS: u64 = (libc::O_CLOEXEC | libc::O_NONBLOCK | USER_MODE_ON
 const USER_MODE_ONLY: libc::c_int = 1;
 const API: u64 = 0xAA;
 
+const FEATURE_EVENT_FORK: u64 = 1 << 1;
+const FEATURE_EVENT_REMAP: u64 = 1 << 2;
+const FEATURE_EVENT_REMOVE: u64 = 1 << 3;
+const FEATURE_EVENT_UNMAP: u64 = 1 << 6;
 const FEATURE_WP_HUGETLBFS_SHMEM: u64 = 1 << 12;
 const FEATURE_WP_UNPOPULATED: u64 = 1 << 13;
 const FEATURE_WP_ASYNC: u64 = 1 << 15;
+const FEATURES_WP: u64 = FEATURE_WP_ASYNC | FEATURE_WP_UNPOPULATED | FEATURE_WP_HUGETLBFS_SHMEM;
 
 const REGISTER_MODE_WP: u64 = 1 << 1;
+const WRITEPROTECT_MODE_WP: u64 = 1 << 0;
+
+const EVENT_FORK: u8 = 0x13;
+/// The size of `struct uffd_msg`.
+const MESSAGE_BYTES: usize = 32;
 
 /// The last page that x86-64 user space may use with four-level page tables.
 const LAST_PAGE: u64 = 0x7fff_ffff_e000;
@@ -46,12 +56,19 @@ struct RegisterArgument {
     ioctls: u64,
 }
 
+#[repr(C)]
+struct WriteProtectArgument {
+    range: Range,
+    mode: u64,
+}
+
 const fn request(direction: u64, number: u64, size: usize) -> u64 {
     (direction << 30) | ((size as u64) << 16) | (0xAA << 8) | number
 }
 const UFFDIO_API: u64 = request(3, 0x3F, size_of::<ApiArgument>());
 const UFFDIO_REGISTER: u64 = request(3, 0x00, size_of::<RegisterArgument>());
 const UFFDIO_UNREGISTER: u64 = request(2, 0x01, size_of::<Range>());
+const UFFDIO_WRITEPROTECT: u64 = request(3, 0x06, size_of::<WriteProtectArgument>());
 
 /// A userfaultfd of another process (or this one) that tracks writes asynchronously.
 #[derive(Debug)]
@@ -70,16 +87,21 @@ impl WriteTracker {
     /// # Errors
     /// The descriptor isn't a fresh userfaultfd.
     pub fn new(fd: OwnedFd) -> io::Result<WriteTracker> {
-        let begin = |features| {
-            let mut argument = ApiArgument { api: API, features, ioctls: 0 };
-            // SAFETY: UFFDIO_API reads and writes one `struct uffdio_api`, which `ApiArgument` mirrors.
-            check(unsafe { libc::ioctl(fd.as_raw_fd(), UFFDIO_API, &raw mut argument) })
-        };
-        let protects = match begin(FEATURE_WP_ASYNC | FEATURE_WP_UNPOPULATED | FEATURE_WP_HUGETLBFS_SHMEM) {
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => begin(0).map(|_| false)?,
-            result => result.map(|_| true)?,
+        let protects = match enable(&fd, FEATURES_WP) {
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => enable(&fd, 0).map(|()| false)?,
+            result => result.map(|()| true)?,
         };
         Ok(WriteTracker { fd, protects })
+    }
+
+    /// Like [`WriteTracker::new`], but the descriptor becomes readable when the process forks, or unmaps, moves or drops
+    /// registered pages. The process then waits for [`WriteTracker::discard_event`], or until the tracker is dropped.
+    ///
+    /// # Errors
+    /// `EINVAL` before Linux 6.7, `EPERM` without `CAP_SYS_PTRACE`.
+    pub fn with_events(fd: OwnedFd) -> io::Result<WriteTracker> {
+        let events = FEATURE_EVENT_FORK | FEATURE_EVENT_REMAP | FEATURE_EVENT_REMOVE | FEATURE_EVENT_UNMAP;
+        enable(&fd, FEATURES_WP | events).map(|()| WriteTracker { fd, protects: true })
     }
 
     /// Whether mappings can be registered for write tracking.
@@ -101,6 +123,36 @@ impl WriteTracker {
         // changes no content of the tracked memory.
         let result = unsafe { libc::ioctl(self.fd.as_raw_fd(), UFFDIO_REGISTER, &raw mut argument) };
         check(result).map(drop)
+    }
+
+    /// Write-protects every page in `start..end`, which must be registered. Absent pages get markers, for which page
+    /// tables are allocated.
+    ///
+    /// # Errors
+    /// `ENOENT` for a mapping that isn't registered, `EAGAIN` while an event is pending, `ESRCH` when the address space
+    /// is gone.
+    pub fn protect(&self, start: u64, end: u64) -> io::Result<()> {
+        let mut argument =
+            WriteProtectArgument { range: Range { start, len: end - start }, mode: WRITEPROTECT_MODE_WP };
+        // SAFETY: UFFDIO_WRITEPROTECT reads one `struct uffdio_writeprotect`, which `WriteProtectArgument` mirrors; it
+        // changes no content of memory.
+        check(unsafe { libc::ioctl(self.fd.as_raw_fd(), UFFDIO_WRITEPROTECT, &raw mut argument) }).map(drop)
+    }
+
+    /// Reads one pending event, if there is one, so that the process continues. A forked child isn't tracked.
+    ///
+    /// # Errors
+    /// `EMFILE` if there is no room for the userfaultfd of a child. The event then stays pending.
+    pub fn discard_event(&self) -> io::Result<()> {
+        let mut message = [0; MESSAGE_BYTES];
+        match crate::fd::read(self.fd.as_fd(), &mut message) {
+            Ok(MESSAGE_BYTES) if message[0] == EVENT_FORK => {
+                // The kernel has just installed this descriptor for the reader.
+                owned(i32::from_ne_bytes([message[8], message[9], message[10], message[11]])).map(drop)
+            }
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Whether the tracked address space still exists: not after the process exited or called execve.
@@ -135,6 +187,12 @@ impl AsFd for WriteTracker {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }
+}
+
+fn enable(fd: &OwnedFd, features: u64) -> io::Result<()> {
+    let mut argument = ApiArgument { api: API, features, ioctls: 0 };
+    // SAFETY: UFFDIO_API reads and writes one `struct uffdio_api`, which `ApiArgument` mirrors.
+    check(unsafe { libc::ioctl(fd.as_raw_fd(), UFFDIO_API, &raw mut argument) }).map(drop)
 }
 
 /// Creates a userfaultfd for the calling process itself.

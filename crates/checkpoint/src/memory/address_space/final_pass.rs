@@ -11,6 +11,7 @@ use crate::memory::cow::Parent;
 use crate::memory::layout::Area;
 use crate::memory::ranges::{Span, SpanSet};
 use crate::memory::reader::{Outcome, Reader};
+use crate::memory::shared_objects::Objects;
 use crate::memory::{MemorySink, pte_markers};
 
 /// The pages that a scan has found.
@@ -31,6 +32,7 @@ impl AddressSpace {
     pub fn copy_rest(
         &mut self,
         reader: &mut Reader,
+        objects: &Objects,
         parent: Option<&Parent>,
         sink: &mut dyn MemorySink,
     ) -> io::Result<u64> {
@@ -53,7 +55,7 @@ impl AddressSpace {
         self.zeros = self.zeros.union(&zeros).difference(&sent).difference(&postponed);
         self.postponed = postponed;
         self.layout.discards = self.sent.difference(&populated).union(&self.zeros.intersection(&self.sent));
-        self.layout.guards = guards.union(&self.shared_guards()?);
+        self.layout.guards = guards.union(&self.shared_guards(objects)?);
         Ok(sent.length())
     }
 
@@ -110,11 +112,12 @@ impl AddressSpace {
     }
 
     /// Finds the guard pages of mappings without private pages.
-    fn shared_guards(&mut self) -> io::Result<SpanSet> {
+    fn shared_guards(&mut self, objects: &Objects) -> io::Result<SpanSet> {
         let others = self.mappings.iter().filter(|area| !area.has_own_pages() && !area.is_kernel_provided());
         let mut guards = SpanSet::new();
         let query = Query { all_of: Category::GUARD, ..Query::default() };
-        for Span { start, end } in others.filter(|_| self.knows_guards).map(Area::span) {
+        let addresses: SpanSet = others.filter(|_| self.knows_guards).map(Area::span).collect();
+        for &Span { start, end } in addresses.difference(&objects.protected(self.process.pid).without_guards).spans() {
             self.pagemap.scan(start, end, &query, |run| guards.push(span_of(run)))?;
         }
         Ok(guards)

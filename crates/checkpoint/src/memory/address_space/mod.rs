@@ -24,7 +24,7 @@ use super::cow::{self, Parent};
 use super::files::{Files, KnownFiles};
 use super::layout::{Area, Backing, ProcessLayout};
 use super::ranges::{Span, SpanSet};
-use super::shared_objects::Objects;
+use super::shared_objects::{Mapper, Objects};
 use super::{PAGE, TrackedProcess};
 use crate::error::Error;
 use crate::obstacles::blocker::Blocker;
@@ -48,6 +48,8 @@ pub(super) const SMAPS_MAX_BYTES: u64 = 128 << 20;
 /// The cost of one mapping in smaps, in resident bytes that take as long. Beyond 2,000 mappings, smaps isn't reread
 /// during the pause.
 const MAPPING_COST_BYTES: u64 = SMAPS_MAX_BYTES / 2000;
+/// The number of write protection markers that take as long in smaps as one resident page.
+const MARKERS_PER_PAGE: u64 = 8;
 const SMAPS_MAX_AGE: Duration = Duration::from_millis(500);
 
 /// The tracking state of one process.
@@ -64,7 +66,7 @@ pub(super) struct AddressSpace {
     /// When smaps was last read.
     details_read: Option<Instant>,
     /// The `/proc/PID/maps` text from which `mappings` and `layout` were built, if they can be reused for the same
-    /// text: all entries were converted, and none is a shared object.
+    /// text: all entries were converted.
     surveyed: Option<Vec<u8>>,
     /// Whether `mappings` covers every listed mapping, and depends only on the list.
     is_complete: bool,
@@ -160,6 +162,10 @@ impl AddressSpace {
         &self.layout
     }
 
+    pub fn as_mapper(&self) -> Mapper<'_> {
+        Mapper { pid: self.process.pid, layout: &self.layout, bypasses_faults: self.bypasses_faults }
+    }
+
     pub fn code(&self) -> VdsoRanges {
         self.code
     }
@@ -218,7 +224,7 @@ impl AddressSpace {
         let reads = match (is_recent, is_new) {
             (true, false) => false,
             (false, true) => true,
-            _ => resident_bytes(self.process.pid) <= SMAPS_MAX_BYTES,
+            _ => resident_bytes(self.process.pid) + self.markers_cost(objects) <= SMAPS_MAX_BYTES,
         };
         let mut is_listed = true;
         if reads {
@@ -232,9 +238,7 @@ impl AddressSpace {
             self.assume_details(&mappings);
         }
         self.take_mappings(mappings, objects, false)?;
-        let is_plain = |area: &Area| !matches!(area.backing, Backing::Object { .. });
-        let is_whole = is_listed && self.is_complete && self.mappings.iter().all(is_plain);
-        self.surveyed = is_whole.then_some(text);
+        self.surveyed = (is_listed && self.is_complete).then_some(text);
         Ok(())
     }
 
@@ -247,8 +251,13 @@ impl AddressSpace {
             self.assume_details(&mappings);
             self.take_mappings(mappings, objects, true)?;
         }
-        let cost = resident_bytes + self.mappings.len() as u64 * MAPPING_COST_BYTES;
+        let cost = resident_bytes + self.markers_cost(objects) + self.mappings.len() as u64 * MAPPING_COST_BYTES;
         Ok(if self.details_read.is_none() { 0 } else { cost.max(1) })
+    }
+
+    /// The cost in smaps of the markers that track shared objects, in resident bytes that take as long.
+    fn markers_cost(&self, objects: &Objects) -> u64 {
+        objects.protected(self.process.pid).bytes / MARKERS_PER_PAGE
     }
 
     fn assume_details(&mut self, mappings: &[Mapping]) {
