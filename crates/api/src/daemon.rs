@@ -205,7 +205,7 @@ pub enum DaemonRequest {
         /// The options.
         options: super::MigrationOptions,
     },
-    /// A dry run of [`DaemonRequest::Migrate`], which changes nothing. Reply: `MigrationCheck`.
+    /// A dry run of [`DaemonRequest::Migrate`], which changes nothing and takes about a second. Reply: `MigrationCheck`.
     CheckMigration {
         /// The job's name, ID or unique ID prefix.
         job: String,
@@ -257,6 +257,14 @@ pub enum DaemonRequest {
         /// The connection's purpose.
         channel: super::Channel,
     },
+    /// Aborts a job's migration. Reply: `ResolvedMove`, once the job is known to stay on its source.
+    CancelMigration {
+        /// The job's name, ID or unique ID prefix.
+        job: String,
+    },
+    /// Sent by a shim that is receiving a job, so that its [`DaemonRequest::Transfer`] needs no new connection during
+    /// the pause. No reply; the actual request follows on the connection at any time.
+    Hold,
 }
 
 /// A job to start.

@@ -77,7 +77,7 @@ pub use migration_figures::{LinkQuality, MigrationSummary, PostCopySummary, Pred
 pub use migration_limits::{MigrationLimits, RequestedLimits};
 pub use move_progress::{MoveEvent, MoveOutcome, MovePhase, MoveSummary};
 pub use reply::{ApiError, ErrorKind, Reply};
-pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimRequest, ShimState, ShimStatus, shim_listener};
+pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener};
 pub use status::{
     DaemonStatus, JobInspection, JobList, JobState, JobView, NodeList, NodeRoute, NodeView, SocketListing, StoreHealth,
 };

@@ -74,6 +74,8 @@ impl Obstacle {
     pub const TIME_LIMIT: &str = "time_limit";
     /// The code of a migration that would exceed [`MigrationLimits::max_downtime`].
     pub const DOWNTIME_LIMIT: &str = "downtime_limit";
+    /// The code of a job that can't migrate again until its last post-copy migration has ended.
+    pub const POST_COPY_PENDING: &str = "post_copy_pending";
 
     /// The obstacle of a migration that was cancelled.
     pub fn cancelled() -> Self {
@@ -82,7 +84,7 @@ impl Obstacle {
 
     /// The obstacle of a migration that did not finish within `timeout`.
     pub fn time_limit(timeout: std::time::Duration) -> Self {
-        Self::new(Self::TIME_LIMIT, format!("it did not finish within its time limit of {timeout:.0?}"))
+        Self::new(Self::TIME_LIMIT, format!("it did not finish within its time limit of {timeout:?}"))
             .remedy("allow more time or bandwidth; `migd move --dry-run` predicts the duration".to_owned())
     }
 
@@ -155,6 +157,9 @@ pub enum MigrationEvent {
 }
 
 impl MigrationEvent {
+    /// The phase in which the job runs on the target while pages are still on the source.
+    pub const POST_COPY: &str = "post-copy";
+
     /// Progress without notes or rates.
     pub fn progress(phase: &str, round: Option<u32>, bytes: u64, total_bytes: Option<u64>) -> Self {
         Self::Progress { phase: phase.to_owned(), round, bytes, total_bytes, notes: Vec::new(), rates: Box::default() }

@@ -27,6 +27,8 @@ pub struct MigrationLimits {
     pub throttle: bool,
     /// Whether the job may resume on the target before all its memory has arrived.
     pub post_copy: bool,
+    /// The number of connections over which memory is copied; `None` lets the shim choose.
+    pub connections: Option<u8>,
 }
 
 impl Default for MigrationLimits {
@@ -38,6 +40,7 @@ impl Default for MigrationLimits {
             timeout: None,
             throttle: true,
             post_copy: false,
+            connections: None,
         }
     }
 }
@@ -62,6 +65,8 @@ pub struct RequestedLimits {
     pub throttle: Option<bool>,
     /// See [`MigrationLimits::post_copy`].
     pub post_copy: Option<bool>,
+    /// See [`MigrationLimits::connections`].
+    pub connections: Option<u8>,
 }
 
 impl RequestedLimits {
@@ -78,6 +83,7 @@ impl RequestedLimits {
             timeout: self.timeout.or(defaults.timeout).filter(is_limit),
             throttle: self.throttle.or(defaults.throttle).unwrap_or(built_in.throttle),
             post_copy: self.post_copy.or(defaults.post_copy).unwrap_or(built_in.post_copy),
+            connections: self.connections.or(defaults.connections).filter(|count| *count > 0),
         }
     }
 }

@@ -164,6 +164,25 @@ pub struct ShimStatus {
     pub release: Option<String>,
 }
 
+/// A [`ShimStatus`] with additional fields. Each decodes as the other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ShimReport {
+    /// The fields that every release reports.
+    #[serde(flatten)]
+    pub status: ShimStatus,
+    /// The node that still has pages of the job, during post-copy.
+    #[serde(default)]
+    pub pages_at: Option<String>,
+}
+
+impl ShimReport {
+    /// A report with these fields.
+    pub fn new(status: ShimStatus, pages_at: Option<String>) -> Self {
+        Self { status, pages_at }
+    }
+}
+
 /// The state of a shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

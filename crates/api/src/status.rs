@@ -99,7 +99,7 @@ pub struct JobView {
     pub state: JobState,
     /// The job's home node, if its addresses and sockets are on another node.
     pub home: Option<HomeView>,
-    /// The target, during a migration.
+    /// The target, during a migration. It equals `node` while post-copy is still fetching pages from the source.
     pub moving_to: Option<String>,
     /// How the job terminated, if it has.
     pub exit: Option<Exit>,
@@ -116,6 +116,14 @@ pub struct JobView {
     /// Whether the job is unreachable because its addresses were reassigned.
     #[serde(default)]
     pub cut_off: bool,
+}
+
+impl JobView {
+    /// Whether the job runs on its target while pages are still on its source, which the `pages_at` field of its
+    /// [`JobInspection::detail`] names.
+    pub fn is_in_post_copy(&self) -> bool {
+        self.moving_to.as_ref() == Some(&self.node)
+    }
 }
 
 /// Response to [`crate::DaemonRequest::Jobs`].

@@ -51,10 +51,11 @@ mod tests;
 #[allow(deprecated)]
 pub use compat::*;
 pub use configuration::args::{Args, PEER_PORT, host_name};
+pub use configuration::limits::LimitArgs;
 pub use configuration::{Configuration, write_bootstrap_file};
 pub use membership::cluster_file::{BOOTSTRAP_FILE, ClusterFile};
 pub use network::topology::Reach;
 pub use node_net::node_settings::Firewall;
 pub use pki::enroll::{check_admission, has_certificate, join_with_token};
-pub use startup::{main, remove_routes};
+pub use startup::{main, main_with_limits, remove_routes};
 pub use store::backup::restore;

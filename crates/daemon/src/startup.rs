@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use api::{CpuBaseline, Prevented};
+use api::{CpuBaseline, Prevented, RequestedLimits};
 use cluster_addr::store::etcd::EtcdLocation;
 use host::cgroups::ServiceCgroup;
 use host::paths::StatePaths;
@@ -48,6 +48,14 @@ const NETWORK_FILE: &str = "network.json";
 /// # Errors
 /// If the daemon can't start.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
+    main_with_limits(args, RequestedLimits::default())
+}
+
+/// As [`main`], with default limits for the migrations from this node.
+///
+/// # Errors
+/// As [`main`].
+pub fn main_with_limits(args: Args, limits: RequestedLimits) -> anyhow::Result<ExitCode> {
     let terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(args.log).with_ansi(terminal);
     // Reporting a failed log write, for example on a full disk, would panic.
@@ -58,7 +66,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
         log.init()
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let result = runtime.block_on(run(args));
+    let result = runtime.block_on(run(args, limits));
     // No task needs a graceful shutdown.
     runtime.shutdown_background();
     result.map(|()| ExitCode::SUCCESS)
@@ -72,7 +80,7 @@ fn logs_to_journal() -> bool {
     })
 }
 
-async fn run(args: Args) -> anyhow::Result<()> {
+async fn run(args: Args, limits: RequestedLimits) -> anyhow::Result<()> {
     let name = args.name.unwrap_or_else(host_name);
     let enrollment = match (args.token, args.secured) {
         (Some(token), _) => Enrollment::Token(token),
@@ -136,6 +144,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         etcd: args.directory,
         enrollment,
         replicas: args.replicas.into(),
+        limits,
     };
     let result = tokio::select! {
         result = serve(settings, Arc::new(machine)) => result,
@@ -180,6 +189,8 @@ pub(crate) struct Settings {
     pub enrollment: Enrollment,
     /// The wanted number of store replicas.
     pub replicas: usize,
+    /// The default limits of migrations from this node.
+    pub limits: RequestedLimits,
 }
 
 /// Runs a node's daemon; returns only with an error.
@@ -198,6 +209,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
         etcd,
         enrollment,
         replicas: wanted,
+        limits,
     } = settings;
     state_dir::create(&paths.jobs())?;
     let _lock = state_dir::lock(&paths)?;
@@ -241,7 +253,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
         jobs: Registry::default(),
         job_cache: JobCache::default(),
         network: NetworkState::new(uplinks, reach),
-        migrations: Migrations::default(),
+        migrations: Migrations::new(limits),
         storage: volumes::Storage::new(&name, Path::new("/"), &paths.volumes()),
         name,
         peer,

@@ -364,6 +364,8 @@ impl Server {
             .ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the migration request has no connection attached"))?;
         self.shared.channels.expect(&source.name);
         self.commands.send(Command::Receive { source, stream, relay });
+        let control = self.shared.file.control.clone();
+        tokio::task::spawn_blocking(move || super::daemon::prepare_transfer(&control));
         Ok(())
     }
 

@@ -4,7 +4,8 @@ use std::io::{self, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use handoff::Ownership;
@@ -20,6 +21,9 @@ use api::{Channel, DaemonRequest, DaemonStatus, JobOwner, Reply, StoreHealth, Tr
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the daemon may take to connect to another node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The connection for the next change of owner, and the socket that it leads to. A shim has only one job.
+static PREPARED: Mutex<Option<(PathBuf, UnixStream)>> = Mutex::new(None);
 
 /// Sends a request to the daemon that serves `control`.
 ///
@@ -106,6 +110,24 @@ fn read_header_and_descriptor(mut stream: &UnixStream) -> io::Result<([u8; 4], O
     Ok((header, descriptor))
 }
 
+/// Connects for the next [`transfer`], so that the daemon accepts and authorizes the connection before the pause.
+pub fn prepare_transfer(control: &Path) {
+    let connect = || {
+        let mut stream = UnixStream::connect(control)?;
+        stream.write_all(&frame::encode(&DaemonRequest::Hold)?)?;
+        io::Result::Ok((control.to_owned(), stream))
+    };
+    // After a failure, the transfer connects itself.
+    *PREPARED.lock().unwrap_or_else(PoisonError::into_inner) = connect().ok();
+}
+
+/// The prepared connection, unless the daemon has refused or closed it.
+fn take_prepared(control: &Path) -> Option<UnixStream> {
+    let (path, stream) = PREPARED.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+    let received = rustix::net::recv(&stream, &mut [0; 1], RecvFlags::DONTWAIT);
+    (path == control && received == Err(rustix::io::Errno::AGAIN)).then_some(stream)
+}
+
 /// Makes `to` the owner of the job in `claim`, with a compare-and-swap in the cluster store. If the response is lost,
 /// the result is [`Ownership::Unknown`], because the swap may have been applied.
 ///
@@ -139,7 +161,7 @@ pub fn reclaim(control: &Path, claim: &Claim, home: Option<&str>) -> Ownership {
 }
 
 fn request_ownership(control: &Path, request: &DaemonRequest, meanwhile: impl FnOnce()) -> Ownership {
-    let stream = match UnixStream::connect(control) {
+    let stream = match take_prepared(control).map_or_else(|| UnixStream::connect(control), Ok) {
         Ok(stream) => stream,
         Err(error) => {
             tracing::warn!(%error, control = %control.display(), "can't connect to the daemon");

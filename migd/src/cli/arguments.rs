@@ -9,6 +9,7 @@ use host::units::parse_size;
 use nix::sys::signal::Signal;
 
 use super::help::{CHECKPOINT_HELP, DOCTOR_HELP, DRAIN_HELP, KILL_HELP, MOVE_HELP, PCAP_HELP, RESTORE_HELP, RUN_HELP};
+use super::limits::LimitOverrides;
 use super::storage::{MigrationArgs, StaleArgs, StorageArgs};
 
 /// Live-migrate unmodified Linux servers between machines without dropping a connection
@@ -233,14 +234,18 @@ pub struct RmArgs {
 
 /// Arguments of `migd move`.
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("migration_timeout", |option| option.long("timeout").visible_alias("migration-timeout")))]
 pub struct MoveArgs {
     /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
     /// Target node
     // The ID `node` is taken by the global option.
-    #[arg(value_name = "NODE", id = "to", required_unless_present = "resolve")]
+    #[arg(value_name = "NODE", id = "to", required_unless_present_any = ["resolve", "cancel"])]
     pub to: Option<String>,
+    /// Abort the job's migration, so that it keeps running on its source. Works on any node
+    #[arg(long, conflicts_with_all = ["to", "resolve", "dry_run", "volume", "ship", "close_socket"])]
+    pub cancel: bool,
     /// Resolve a migration that is stuck because the cluster store is unreachable. The job resumes on the source,
     /// unless it is already running on the target
     #[arg(long, conflicts_with_all = ["to", "ship", "close_socket"])]
@@ -252,15 +257,22 @@ pub struct MoveArgs {
     /// relays all traffic (`home`)
     #[arg(long, value_name = "MODE", value_enum, default_value_t, hide_possible_values = true)]
     pub sockets: SocketPlacement,
-    /// Turn a directory on the source node into a volume that is copied in this and later migrations (repeatable)
-    #[arg(short, long, value_name = "DIR", conflicts_with = "resolve", help_heading = "Files")]
+    /// Turn a directory on the source node into a volume that is copied in this and later migrations (repeatable).
+    /// `-v DIR` is the same if DIR contains a slash
+    #[arg(long, value_name = "DIR", conflicts_with = "resolve", help_heading = "Files")]
     pub volume: Vec<PathBuf>,
     /// File options that also apply to the job's later migrations.
     #[command(flatten)]
     pub files: MigrationArgs,
-    /// Check whether the job can migrate to the target, without migrating it
+    /// The limits of the migration.
+    #[command(flatten)]
+    pub limits: LimitOverrides,
+    /// Check whether the job can migrate to the target, and predict the duration, data and downtime, without migrating it
     #[arg(long, conflicts_with = "resolve")]
     pub dry_run: bool,
+    /// Also show the duration and data of each phase
+    #[arg(short, long)]
+    pub verbose: bool,
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
@@ -313,7 +325,8 @@ pub struct DrainArgs {
     /// Stop after this duration, such as 90s or 1h30m; migrations in progress continue [default: no limit]
     #[arg(short, long, value_name = "DURATION", value_parser = super::duration::parse)]
     pub timeout: Option<Duration>,
-    /// Show the target of each job and the jobs that cannot migrate, without changing anything
+    /// Show the target and the predicted downtime, duration and data of each job, and the jobs that cannot migrate,
+    /// without changing anything
     #[arg(long)]
     pub dry_run: bool,
     /// Drain the local node until its next boot; implies --keep-going. Meant for use at system shutdown
@@ -322,6 +335,9 @@ pub struct DrainArgs {
     /// File options that apply to every job.
     #[command(flatten)]
     pub files: MigrationArgs,
+    /// The limits of each migration.
+    #[command(flatten)]
+    pub limits: LimitOverrides,
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
@@ -492,6 +508,21 @@ mod tests {
         {
             assert!(drain(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn timeout_limits_a_migration_but_only_stops_a_drain() {
+        let Command::Move(args) = parse("migd move web B --timeout 90 --no-post-copy").unwrap().command else {
+            panic!("a move")
+        };
+        let limits = args.limits.to_limits();
+        assert_eq!(
+            (limits.timeout, limits.post_copy, limits.throttle),
+            (Some(Duration::from_secs(90)), Some(false), None)
+        );
+        let Command::Drain(args) = parse("migd drain A --timeout 90").unwrap().command else { panic!("a drain") };
+        assert_eq!(args.limits.to_limits(), api::RequestedLimits::default());
+        assert!(parse("migd move --cancel web").is_ok() && parse("migd move --cancel web B").is_err());
     }
 
     #[test]

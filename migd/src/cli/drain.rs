@@ -1,5 +1,6 @@
 //! `migd drain` and `migd undrain`.
 
+use std::collections::HashMap;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,15 +8,20 @@ use std::time::Duration;
 use super::Target;
 use super::arguments::{DrainArgs, UndrainArgs};
 use super::failure;
-use super::migrate::time;
-use super::output::sanitize;
+use super::migrate::{span, time};
+use super::output::{sanitize, size};
+use super::table::print_table;
 use api::{
-    ApiError, DaemonRequest, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
+    ApiError, Client, DaemonRequest, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState,
+    ErrorKind, MigrationCheck, MigrationOptions, Prediction,
 };
 use host::stdout::{print, print_json};
+use tokio::task::JoinSet;
 
 /// How long after `--timeout` the command waits for the daemon to report the timeout.
 const GRACE: Duration = Duration::from_secs(5);
+/// The number of jobs that a dry run samples at a time.
+const PREDICTIONS_MAX: usize = 8;
 
 /// `migd drain`.
 pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode> {
@@ -36,11 +42,12 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         }
     };
     tokio::pin!(deadline);
-    let options = args.files.to_options(&[])?;
+    let mut options = args.files.to_options(&[])?;
+    options.limits = args.limits.to_limits();
     let request = if options.are_basic() {
         DaemonRequest::Drain(request)
     } else {
-        DaemonRequest::DrainWithOptions(request, options)
+        DaemonRequest::DrainWithOptions(request, options.clone())
     };
     let (mut report, mut connection) = tokio::select! {
         opened = client.open::<DrainReport>(&request) => opened?,
@@ -56,7 +63,15 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
     for note in &report.notes {
         eprintln!("migd: note: {note}");
     }
-    let mut list = ProgressTable::new(!args.json, &report);
+    if args.dry_run {
+        let predictions = tokio::select! {
+            predictions = predict(&client, &report, &options) => predictions,
+            () = &mut deadline => HashMap::new(),
+            _ = interrupt.recv() => return Ok(ExitCode::from(failure::INTERRUPTED)),
+        };
+        print_plan(&report, &predictions, args.json)?;
+    }
+    let mut list = ProgressTable::new(!args.json && !args.dry_run, &report);
     list.begin(&report)?;
     while report.outcome.is_none() {
         let event = tokio::select! {
@@ -82,7 +97,7 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         }
     }
     list.end()?;
-    if args.json {
+    if args.json && !args.dry_run {
         print_json(&report)?;
     }
     let outcome = report.outcome.unwrap_or(DrainOutcome::Remaining);
@@ -95,6 +110,62 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         DrainOutcome::Remaining | DrainOutcome::Undrained => ExitCode::from(failure::REMAINING),
         DrainOutcome::TimedOut => ExitCode::from(failure::TIMED_OUT),
     })
+}
+
+/// Predicts the migration of each job that can move, by job ID.
+async fn predict(client: &Client, report: &DrainReport, options: &MigrationOptions) -> HashMap<String, Prediction> {
+    let mut predictions = HashMap::new();
+    for jobs in report.jobs.chunks(PREDICTIONS_MAX) {
+        let mut checks = JoinSet::new();
+        for job in jobs.iter().filter(|job| job.state == DrainState::Waiting) {
+            let Some(node) = job.to.clone() else { continue };
+            let request = DaemonRequest::CheckMigration { job: job.id.clone(), node, options: options.clone() };
+            let (client, id) = (client.clone(), job.id.clone());
+            checks.spawn(async move { (id, client.request::<MigrationCheck>(&request).await) });
+        }
+        // The plan is useful without predictions, for example from a daemon of an earlier release.
+        for (id, check) in checks.join_all().await.into_iter().filter_map(|(id, check)| Some((id, check.ok()?))) {
+            check.notes.iter().for_each(|note| eprintln!("migd: note: {}: {}", sanitize(&check.job), sanitize(note)));
+            predictions.extend(check.prediction.map(|prediction| (id, prediction)));
+        }
+    }
+    predictions
+}
+
+/// Prints the result of a dry run.
+fn print_plan(report: &DrainReport, predictions: &HashMap<String, Prediction>, json: bool) -> anyhow::Result<()> {
+    if json {
+        let mut plan = serde_json::to_value(report)?;
+        for (index, job) in report.jobs.iter().enumerate() {
+            plan["jobs"][index]["prediction"] = serde_json::to_value(predictions.get(&job.id))?;
+        }
+        print_json(&plan)?;
+    } else if !report.jobs.is_empty() {
+        let row = |job: &DrainJob| {
+            let [name, target, state, _] = cells(job);
+            let [downtime, duration, bytes] = predictions.get(&job.id).map_or_else(Default::default, |prediction| {
+                [span(prediction.downtime), span(prediction.duration), size(prediction.bytes)]
+            });
+            [name, target, state, downtime, duration, bytes]
+        };
+        let header = ["JOB", "TARGET", "STATE", "DOWNTIME", "DURATION", "DATA"].map(str::to_owned);
+        print_table(header, report.jobs.iter().map(row))?;
+    }
+    Ok(())
+}
+
+/// A job's name, target, state and downtime, for display.
+fn cells(job: &DrainJob) -> [String; 4] {
+    let state = match (job.state, &job.phase) {
+        (DrainState::Moving | DrainState::Waiting, Some(phase)) => phase.clone(),
+        (DrainState::Waiting, None) => "can move".into(),
+        (DrainState::Moving, None) => "moving".into(),
+        (DrainState::Moved, _) => "moved".into(),
+        (DrainState::Ended, _) => "exited".into(),
+        (DrainState::Stays, _) => "blocked".into(),
+    };
+    let target = if job.state == DrainState::Stays { "-" } else { job.to.as_deref().unwrap_or("-") };
+    [sanitize(&job.name), target.to_owned(), state, job.downtime_us.map(time).unwrap_or_default()]
 }
 
 /// `migd undrain`.
@@ -203,17 +274,7 @@ impl ProgressTable {
     }
 
     fn describe(&self, job: &DrainJob) -> String {
-        let state = match (job.state, &job.phase) {
-            (DrainState::Moving | DrainState::Waiting, Some(phase)) => phase.clone(),
-            (DrainState::Waiting, None) => "can move".into(),
-            (DrainState::Moving, None) => "moving".into(),
-            (DrainState::Moved, _) => "moved".into(),
-            (DrainState::Ended, _) => "exited".into(),
-            (DrainState::Stays, _) => "blocked".into(),
-        };
-        let pause = job.downtime_us.map(time).unwrap_or_default();
-        let target = if job.state == DrainState::Stays { "-" } else { job.to.as_deref().unwrap_or("-") };
-        self.row([&sanitize(&job.name), target, &state, &pause])
+        self.row(cells(job).each_ref().map(String::as_str))
     }
 
     fn begin(&mut self, report: &DrainReport) -> std::io::Result<()> {

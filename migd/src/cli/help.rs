@@ -23,11 +23,13 @@ pub const MOVE_HELP: &str = "\
 The job's volumes and temporary files are copied with it. --volume, --ship and --close-socket also apply to the job's \
 later migrations.
 
+Limits that are not given are taken from the source node's configuration; the value `none` lifts one.
+
 Exit status:
-  0    migrated (with --dry-run: the job can migrate)
+  0    migrated (with --dry-run: the job can migrate; with --cancel: cancelled)
   1    error
   3    refused; the job is still running on the source
-  4    aborted and rolled back; the job is still running on the source
+  4    aborted, cancelled or over a limit; the job is still running on the source
   130  interrupted by Ctrl-C; the migration continues";
 
 pub const CHECKPOINT_HELP: &str = "\
@@ -57,6 +59,9 @@ pub const DRAIN_HELP: &str = "\
 If any job cannot migrate, the command lists those jobs and migrates none, unless --keep-going is given. The node \
 accepts no jobs until `migd undrain NODE`, even after a reboot. To continue after Ctrl-C or a timeout, run the command \
 again on any node.
+
+The limits apply to each migration separately. Those that are not given are taken from the source node's \
+configuration; the value `none` lifts one.
 
 Exit status:
   0    the node is empty (with --dry-run: all jobs can migrate)

@@ -40,7 +40,7 @@ fn describe(inspection: &JobInspection) -> String {
     if let Some(address) = job.address6 {
         line("ipv6", &address.to_string());
     }
-    line("state", &state(job, now));
+    line("state", &state(job, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
     if let Some(release) = &job.shim_release {
         line("shim", &format!("release {release}; to upgrade it: migd move {} {}", job.name, job.node));
     }
@@ -70,9 +70,9 @@ fn describe(inspection: &JobInspection) -> String {
         }
     }
     if let Some(mut detail) = detail.clone() {
-        // The typed obstacles repeat `stay_reasons`.
-        let [_, storage] =
-            ["obstacles", "storage"].map(|key| detail.as_object_mut().and_then(|detail| detail.remove(key)));
+        // The typed obstacles repeat `stay_reasons`, and `pages_at` is part of the state.
+        let [_, _, storage] = ["obstacles", "pages_at", "storage"]
+            .map(|key| detail.as_object_mut().and_then(|detail| detail.remove(key)));
         let storage: JobStorage = storage.and_then(|storage| serde_json::from_value(storage).ok()).unwrap_or_default();
         for Mount { source, target, read_only, .. } in &storage.mounts {
             let (key, name) = match source {

@@ -10,14 +10,18 @@ use super::arguments::{NodesArgs, PsArgs};
 use super::duration::age;
 use super::output::{sanitize, warn};
 use super::table::print_table;
-use api::{DaemonRequest, JobList, JobState, JobView, NodeList, NodeRoute, NodeView, unix_ms};
+use api::{
+    Client, DaemonRequest, JobList, JobResponse, JobState, JobView, NodeList, NodeRoute, NodeView, ShimReport,
+    ShimRequest, unix_ms,
+};
 
 /// Maximum width of the COMMAND column, in characters.
 const COMMAND_MAX: usize = 60;
 
 /// `migd ps`.
 pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
-    let list: JobList = target.client()?.request(&DaemonRequest::Jobs { all: args.all }).await?;
+    let client = target.client()?;
+    let list: JobList = client.request(&DaemonRequest::Jobs { all: args.all }).await?;
     warn(&list.warnings);
     if args.json {
         print_json(&list.jobs)?;
@@ -26,18 +30,32 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
     } else {
         let now = unix_ms();
         let header = ["NAME", "ID", "NODE", "ADDRESS", "STATE", "STARTED", "COMMAND"].map(str::to_owned);
-        print_table(header, list.jobs.iter().map(|job| row(job, now)))?;
+        let mut rows = Vec::new();
+        for job in &list.jobs {
+            rows.push(row(job, pages_at(&client, job).await.as_deref(), now));
+        }
+        print_table(header, rows.into_iter())?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn row(job: &JobView, now: u64) -> [String; 7] {
+/// The node that still has pages of a job in post-copy.
+async fn pages_at(client: &Client, job: &JobView) -> Option<String> {
+    if !job.is_in_post_copy() {
+        return None;
+    }
+    let question = serde_json::to_value(ShimRequest::Status).ok()?;
+    let response: JobResponse = client.request(&DaemonRequest::Ask { job: job.id.clone(), question }).await.ok()?;
+    serde_json::from_value::<ShimReport>(response.answer).ok()?.pages_at
+}
+
+fn row(job: &JobView, pages_at: Option<&str>, now: u64) -> [String; 7] {
     [
         job.name.clone(),
         job.id.chars().take(12).collect(),
         location(job),
         job.address.to_string(),
-        state(job, now),
+        state(job, pages_at, now),
         format!("{} ago", age(now.saturating_sub(job.created_ms))),
         command(&job.argv),
     ]
@@ -52,8 +70,8 @@ pub fn location(job: &JobView) -> String {
     }
 }
 
-/// The job's state as shown in tables.
-pub fn state(job: &JobView, now: u64) -> String {
+/// The job's state as shown in tables. `pages_at` is the source of its post-copy migration, if that is known.
+pub fn state(job: &JobView, pages_at: Option<&str>, now: u64) -> String {
     match (job.state, &job.moving_to, job.exit) {
         (JobState::Starting, ..) => "starting".into(),
         (JobState::Running, ..) if job.cut_off => "running, cut off".into(),
@@ -61,6 +79,7 @@ pub fn state(job: &JobView, now: u64) -> String {
             Some(release) => format!("running, shim {release}"),
             None => "running".into(),
         },
+        _ if job.is_in_post_copy() => format!("running, pages still on {}", pages_at.unwrap_or("its source")),
         (JobState::Moving, Some(to), _) => format!("moving to {to}"),
         (JobState::Moving, None, _) => "moving".into(),
         (JobState::Unreachable, ..) => "unreachable".into(),

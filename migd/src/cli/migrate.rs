@@ -11,7 +11,7 @@ use super::failure;
 use super::output::{sanitize, size};
 use api::{
     ApiError, Client, DaemonRequest, ErrorKind, JobView, MigrationCheck, MigrationEvent, MigrationOptions,
-    MigrationOutcome, MoveSummary, Obstacle, ResolvedMove,
+    MigrationOutcome, MigrationSummary, MoveSummary, Obstacle, Prediction, Rates, ResolvedMove,
 };
 use host::stdout::{print, print_json};
 
@@ -21,9 +21,12 @@ const SHOWN_MAX: usize = 20;
 /// `migd move`.
 pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
+    if args.cancel {
+        return cancel(&client, args).await;
+    }
     let Some(to) = args.to else { return resolve(&client, args).await };
     let mut options = args.files.to_options(&args.volume)?;
-    options.sockets = args.sockets;
+    (options.sockets, options.limits) = (args.sockets, args.limits.to_limits());
     if args.dry_run {
         return dry_run(&client, &DaemonRequest::CheckMigration { job: args.job, node: to, options }, args.json).await;
     }
@@ -43,15 +46,15 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
             event = connection.receive::<MigrationEvent>() => event.unwrap_or(None),
             _ = interrupt.recv() => {
                 progress.clear();
-                eprintln!("migd: job {} is still migrating; `migd ps` shows where it runs", job.name);
+                eprintln!("migd: job {0} is still migrating; to abort: migd move --cancel {0}", job.name);
                 return Ok(ExitCode::from(failure::INTERRUPTED));
             }
         };
         match event {
-            Some(MigrationEvent::Progress { phase, round, bytes, total_bytes, notes, .. }) => {
+            Some(MigrationEvent::Progress { phase, round, bytes, total_bytes, notes, rates }) => {
                 progress.clear();
                 show_notes(&notes);
-                progress.show(&phase, round, bytes, total_bytes);
+                progress.show(&describe_progress(&phase, round, bytes, total_bytes, &rates));
             }
             Some(MigrationEvent::Done(outcome)) => break outcome,
             Some(MigrationEvent::Failed(error)) => {
@@ -74,6 +77,9 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
         MigrationOutcome::Moved(summary) => {
             if !args.json {
                 print(&describe(&job.name, summary))?;
+                if args.verbose {
+                    print(&describe_phases(summary))?;
+                }
             }
             Ok(ExitCode::SUCCESS)
         }
@@ -95,7 +101,7 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
 /// `migd move --dry-run`.
 async fn dry_run(client: &Client, request: &DaemonRequest, json: bool) -> anyhow::Result<ExitCode> {
     let check: MigrationCheck = client.request(request).await?;
-    let MigrationCheck { job, from, to, obstacles, memory_bytes, disk_bytes, notes, .. } = &check;
+    let MigrationCheck { job, from, to, obstacles, memory_bytes, disk_bytes, notes, prediction, .. } = &check;
     show_notes(notes);
     if json {
         print_json(&check)?;
@@ -105,6 +111,9 @@ async fn dry_run(client: &Client, request: &DaemonRequest, json: bool) -> anyhow
             size(*memory_bytes),
             size(*disk_bytes)
         ))?;
+        if let Some(prediction) = prediction {
+            print(&describe_prediction(prediction))?;
+        }
     }
     if obstacles.is_empty() {
         return Ok(ExitCode::SUCCESS);
@@ -153,6 +162,17 @@ fn show_notes(notes: &[String]) {
     notes.iter().for_each(|note| eprintln!("migd: note: {}", sanitize(note)));
 }
 
+/// `migd move --cancel`.
+async fn cancel(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
+    let stayed: ResolvedMove = client.request(&DaemonRequest::CancelMigration { job: args.job }).await?;
+    if args.json {
+        print_json(&stayed)?;
+    } else {
+        print(&format!("{}: migration cancelled; the job is still running on node {}\n", stayed.name, stayed.node))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
 /// `migd move --resolve`.
 async fn resolve(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
     let request = DaemonRequest::ResolveMove { job: args.job, gone: args.gone };
@@ -165,21 +185,72 @@ async fn resolve(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn describe(name: &str, summary: &MoveSummary) -> String {
-    let MoveSummary { from, to, epoch: _, downtime_us, total_us, precopy_bytes, freeze_bytes, phases } = summary;
+/// The result in one line.
+fn describe(name: &str, summary: &MigrationSummary) -> String {
+    let MoveSummary { from, to, downtime_us, total_us, precopy_bytes, freeze_bytes, .. } = &summary.basic;
     let mut text = format!(
-        "{name}: {from} -> {to} in {}, downtime {}; {} pre-copied, {} copied while paused\n",
+        "{name}: {from} -> {to} in {}, downtime {}; {} pre-copied, {} copied while paused",
         time(*total_us),
         time(*downtime_us),
         size(*precopy_bytes),
         size(*freeze_bytes),
     );
-    for phase in phases {
+    if let Some(post_copy) = &summary.post_copy {
+        let _ = write!(text, ", {} post-copied", size(post_copy.bytes));
+    }
+    if let Some(throttled) = summary.throttled.filter(|throttled| !throttled.is_zero()) {
+        let _ = write!(text, "; throttled for {}", span(throttled));
+    }
+    text + "\n"
+}
+
+fn describe_phases(summary: &MigrationSummary) -> String {
+    let mut text = String::new();
+    for phase in &summary.phases {
         let bytes = if phase.bytes > 0 { size(phase.bytes) } else { String::new() };
         let _ =
             writeln!(text, "{}", format!("  {:<15} {:>10}  {bytes}", phase.name, time(phase.duration_us)).trim_end());
     }
+    if let Some(post_copy) = &summary.post_copy {
+        let _ = writeln!(text, "post-copy took {}, with {} page faults", span(post_copy.duration), post_copy.faults);
+    }
+    if let Some(predicted) = summary.predicted_downtime {
+        let _ = writeln!(text, "the predicted downtime was {}", span(predicted));
+    }
     text
+}
+
+fn describe_prediction(prediction: &Prediction) -> String {
+    format!(
+        "predicted: duration {}, downtime {}, {} to copy{}\n\
+         measured: link {}/s, round trip {}; the job dirties {}/s\n",
+        span(prediction.duration),
+        span(prediction.downtime),
+        size(prediction.bytes),
+        if prediction.needs_throttling { "; the job writes too fast to converge without throttling" } else { "" },
+        size(prediction.link_bytes_per_second),
+        span(prediction.rtt),
+        size(prediction.dirty_bytes_per_second),
+    )
+}
+
+fn describe_progress(phase: &str, round: Option<u32>, bytes: u64, total_bytes: Option<u64>, rates: &Rates) -> String {
+    let round = round.map(|round| format!(", round {round}")).unwrap_or_default();
+    // Later rounds send pages again.
+    let total = total_bytes.filter(|total| *total >= bytes).map(|total| format!(" of {}", size(total)));
+    let parts = [
+        Some(format!("{phase}{round}: {}{}", size(bytes), total.unwrap_or_default())),
+        rates.bytes_per_second.map(|rate| format!("{}/s", size(rate))),
+        rates.dirty_bytes_per_second.map(|rate| format!("dirty {}/s", size(rate))),
+        rates.throttle_percent.filter(|percent| *percent > 0).map(|percent| format!("throttled {percent}%")),
+        rates.time_left.map(|left| format!("{:.0} s left", left.as_secs_f64().ceil())),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+/// Formats a duration as [`time`] does.
+pub fn span(duration: Duration) -> String {
+    time(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX))
 }
 
 /// Formats microseconds as milliseconds or seconds.
@@ -199,20 +270,11 @@ impl Progress {
         Self { terminal: std::io::stderr().is_terminal(), shown: false }
     }
 
-    fn show(&mut self, phase: &str, round: Option<u32>, bytes: u64, total_bytes: Option<u64>) {
-        if !self.terminal {
-            return;
+    fn show(&mut self, line: &str) {
+        if self.terminal {
+            self.line(line);
+            self.shown = true;
         }
-        let mut line = phase.to_owned();
-        if let Some(round) = round {
-            let _ = write!(line, ", round {round}");
-        }
-        match total_bytes {
-            Some(total) => drop(write!(line, ": {} of {}", size(bytes), size(total))),
-            None => drop(write!(line, ": {}", size(bytes))),
-        }
-        self.line(&line);
-        self.shown = true;
     }
 
     fn clear(&mut self) {
@@ -224,8 +286,9 @@ impl Progress {
 
     fn line(&self, text: &str) {
         let mut out = std::io::stderr().lock();
-        // Progress is optional, so write errors are ignored.
-        let _ = write!(out, "\r\x1b[K{text}");
+        // Line wrapping is off, so that the next line replaces all of this one. Progress is optional, so write errors are
+        // ignored.
+        let _ = write!(out, "\r\x1b[K\x1b[?7l{text}\x1b[?7h");
         let _ = out.flush();
     }
 }
@@ -233,7 +296,7 @@ impl Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::MovePhase;
+    use api::{MovePhase, PostCopySummary};
 
     #[test]
     fn sizes_and_times_have_fitting_units() {
@@ -246,7 +309,7 @@ mod tests {
 
     #[test]
     fn summary_shows_downtime_bytes_and_phases() {
-        let summary = MoveSummary {
+        let mut summary = MigrationSummary::from(MoveSummary {
             from: "A".into(),
             to: "B".into(),
             epoch: 2,
@@ -255,11 +318,23 @@ mod tests {
             precopy_bytes: 5_000_000,
             freeze_bytes: 300_000,
             phases: vec![MovePhase { name: "freeze".into(), duration_us: 2_000, bytes: 0 }],
-        };
+        });
+        let line = "web: A -> B in 80.0 ms, downtime 12.3 ms; 5.0 MB pre-copied, 300.0 KB copied while paused";
+        assert_eq!(describe("web", &summary), format!("{line}\n"));
+        assert_eq!(describe_phases(&summary), "  freeze              2.0 ms\n");
+        (summary.throttled, summary.post_copy) = (Some(Duration::from_secs(12)), Some(PostCopySummary::default()));
+        assert_eq!(describe("web", &summary), format!("{line}, 0 B post-copied; throttled for 12.0 s\n"));
+    }
+
+    #[test]
+    fn progress_shows_the_rates_that_are_known() {
+        let mut rates = Rates::default();
+        assert_eq!(describe_progress("files", None, 10, Some(20), &rates), "files: 10 B of 20 B");
+        (rates.bytes_per_second, rates.dirty_bytes_per_second) = (Some(2000), Some(1000));
+        (rates.throttle_percent, rates.time_left) = (Some(40), Some(Duration::from_millis(2500)));
         assert_eq!(
-            describe("web", &summary),
-            "web: A -> B in 80.0 ms, downtime 12.3 ms; 5.0 MB pre-copied, 300.0 KB copied while paused\n  \
-             freeze              2.0 ms\n"
+            describe_progress("precopy", Some(2), 30, Some(20), &rates),
+            "precopy, round 2: 30 B, 2.0 KB/s, dirty 1.0 KB/s, throttled 40%, 3 s left"
         );
     }
 }

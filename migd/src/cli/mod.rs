@@ -3,7 +3,7 @@
 //! Standard output carries only the result of a command; migd's own messages go to standard error.
 //!
 //! `arguments` and `help` define the top-level commands, and [`main`] dispatches each to its module. `duration`,
-//! `failure`, `output`, `storage`, `table` and `target` are shared by the commands.
+//! `failure`, `limits`, `output`, `storage`, `table` and `target` are shared by the commands.
 
 mod addr;
 mod arguments;
@@ -16,6 +16,7 @@ mod failure;
 mod foreground;
 mod help;
 mod jobs;
+mod limits;
 mod listing;
 mod migrate;
 mod node;
@@ -30,7 +31,7 @@ mod volumes;
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 pub use arguments::{Arguments, Command, Target};
 use daemon::configuration;
@@ -44,7 +45,7 @@ pub fn main() -> ExitCode {
     let mut line: Vec<OsString> = std::env::args_os().collect();
     let command = command_at(&line);
     let is = |name: &str| command.is_some_and(|at| line[at] == name);
-    let is_run = is("run");
+    let (is_run, is_move) = (is("run"), is("move"));
     if let Some(at) = command.filter(|_| is("daemon")) {
         line = match configuration::expand(line, at) {
             Ok(line) => line,
@@ -54,8 +55,12 @@ pub fn main() -> ExitCode {
             }
         };
     }
-    let arguments = match Arguments::try_parse_from(line) {
-        Ok(arguments) => arguments,
+    if is_move {
+        expand_short_volume(&mut line);
+    }
+    let parsed = Arguments::command().try_get_matches_from(line);
+    let (arguments, matches) = match parsed.and_then(|matches| Ok((Arguments::from_arg_matches(&matches)?, matches))) {
+        Ok(parsed) => parsed,
         // `migd run` exits with the job's status, so its own errors need a status that stands out.
         Err(error) if error.use_stderr() && is_run => {
             // If standard error is closed, nothing else can show the message.
@@ -68,7 +73,7 @@ pub fn main() -> ExitCode {
         Command::Run(_) => failure::RUN,
         _ => failure::GENERAL,
     };
-    match dispatch(arguments) {
+    match dispatch(arguments, &matches) {
         Ok(code) => code,
         Err(error) => {
             failure::show(&error);
@@ -90,10 +95,24 @@ fn command_at(line: &[OsString]) -> Option<usize> {
     }
 }
 
-fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
+/// For `migd move`, `-v` means `--verbose`, and `--volume` as for `migd run` if a path follows. The names of jobs and
+/// nodes contain no slash.
+fn expand_short_volume(line: &mut [OsString]) {
+    for at in 1..line.len() {
+        let next = line[at].as_encoded_bytes();
+        if line[at - 1] == "-v" && next.contains(&b'/') && !next.starts_with(b"-") {
+            line[at - 1] = "--volume".into();
+        }
+    }
+}
+
+fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let Arguments { command, target } = arguments;
     match command {
-        Command::Daemon(args) => daemon::main(args),
+        Command::Daemon(args) => {
+            let limits = matches.subcommand_matches("daemon").map(daemon::LimitArgs::from_arg_matches).transpose()?;
+            daemon::main_with_limits(args, limits.unwrap_or_default().to_limits())
+        }
         Command::Shim(args) => {
             // Signals to the daemon's terminal or session must not reach the job.
             nix::unistd::setsid()?;

@@ -101,7 +101,10 @@ impl FakeStore {
         stream.read_exact(&mut header)?;
         let mut body = vec![0; frame::body_length(header)?];
         stream.read_exact(&mut body)?;
-        let request = frame::decode(&body)?;
+        let request: DaemonRequest = frame::decode(&body)?;
+        if request == DaemonRequest::Hold {
+            return self.converse(stream);
+        }
         let unheard = self.silent.load(Ordering::SeqCst) && matches!(request, DaemonRequest::Transfer { .. });
         if unheard || self.dead.load(Ordering::SeqCst) {
             return Ok(());

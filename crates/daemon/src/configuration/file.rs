@@ -79,6 +79,11 @@ pub fn spellings(key: &str) -> Vec<String> {
     find_option(key).map_or_else(|| vec![key.to_owned()], |option| names(&option).map(str::to_owned).collect())
 }
 
+/// Whether the option `key` takes no value on the command line.
+pub fn is_switch(key: &str) -> bool {
+    Kind::of(key) == Some(Kind::Switch)
+}
+
 fn find_option(key: &str) -> Option<clap::Arg> {
     CommandLine::command().get_arguments().find(|option| names(option).any(|name| name == key)).cloned()
 }
@@ -133,7 +138,7 @@ impl Kind {
 fn check(key: &str, value: &str) -> Result<(), String> {
     let mut line = vec!["migd".to_owned()];
     match key {
-        "create" | "secured" => return Ok(()),
+        _ if is_switch(key) => return Ok(()),
         "join" => {}
         _ => line.push("--create".into()),
     }

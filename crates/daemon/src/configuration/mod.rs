@@ -7,6 +7,7 @@
 pub(crate) mod args;
 mod file;
 pub(crate) mod legacy_state;
+pub(crate) mod limits;
 
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -177,7 +178,9 @@ impl Configuration {
             // The environment wins over the file, too.
             let is_elsewhere = key == "log" && std::env::var_os("MIGD_LOG").is_some();
             if !is_set && !is_elsewhere && (key != "prefix" || creates) {
-                found.extend(values.iter().map(|value| format!("{assigned}{value}")));
+                let option =
+                    |value| if file::is_switch(&key) { format!("--{key}") } else { format!("{assigned}{value}") };
+                found.extend(values.iter().map(option));
             }
         }
         Ok(found)

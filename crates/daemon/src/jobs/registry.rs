@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, Exit, ExitFile, JobFile, JobState, JobStorage, JobView, Reply, ShimRequest, ShimStatus,
-    StorageFile, StorageSnapshot, TransferReply, frame,
+    ApiError, ErrorKind, Exit, ExitFile, JobFile, JobState, JobStorage, JobView, Reply, ShimReport, ShimRequest,
+    ShimStatus, StorageFile, StorageSnapshot, TransferReply, frame,
 };
 use host::paths::JobPaths;
 use tokio::sync::watch;
@@ -66,6 +66,17 @@ pub struct JobStatus {
     pub epoch: u64,
 }
 
+/// What has happened to a job's latest migration from this node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DepartureState {
+    /// A client has asked to abort it.
+    pub is_cancelled: bool,
+    /// The job is paused, and waits for its files.
+    pub is_paused: bool,
+    /// The job runs on the target.
+    pub is_committed: bool,
+}
+
 /// A job of this node.
 #[derive(Debug)]
 pub struct LocalJob {
@@ -78,6 +89,7 @@ pub struct LocalJob {
     released: watch::Sender<bool>,
     /// The target of the migration in progress. A shim performs only one migration at a time.
     migration_target: Mutex<Option<String>>,
+    departure_state: watch::Sender<DepartureState>,
     /// The outcome of the migration that began at this epoch, if it was decided while the store was unreachable.
     decision: Mutex<Option<(u64, TransferReply)>>,
     /// Whether the cluster has reassigned the job's addresses.
@@ -114,6 +126,7 @@ impl LocalJob {
             status,
             released,
             migration_target,
+            departure_state: watch::Sender::default(),
             decision,
             cut_off,
             storage,
@@ -168,9 +181,25 @@ impl LocalJob {
             Some(node) => Err(node.clone()),
             None => {
                 *migration_target = Some(to.to_owned());
+                self.departure_state.send_replace(DepartureState::default());
                 Ok(Departure(Arc::clone(self)))
             }
         }
+    }
+
+    /// The state of the latest migration that this daemon process began.
+    pub fn departure_state(&self) -> &watch::Sender<DepartureState> {
+        &self.departure_state
+    }
+
+    /// The node that still has pages of the job, during post-copy.
+    pub async fn pages_at(&self) -> Option<String> {
+        self.request::<ShimReport>(&ShimRequest::Status).await.ok()?.pages_at
+    }
+
+    /// Whether the job's shim responds.
+    pub async fn responds(&self) -> bool {
+        self.request::<ShimReport>(&ShimRequest::Status).await.is_ok()
     }
 
     /// Records the outcome of the migration that began at this epoch, when the store is unreachable.
@@ -321,10 +350,15 @@ impl LocalJob {
                 return None;
             }
         };
-        let status = match state {
-            JobState::Running => self.request::<ShimStatus>(&ShimRequest::Status).await.ok(),
+        let report = match state {
+            JobState::Running => self.request::<ShimReport>(&ShimRequest::Status).await.ok(),
             _ => None,
         };
+        let (state, moving_to) = match report.as_ref().is_some_and(|report| report.pages_at.is_some()) {
+            true => (JobState::Moving, Some(self.file.node.name.clone())),
+            false => (state, moving_to),
+        };
+        let status = report.map(|report| report.status);
         // Shims of release 0.1.0 don't report their release.
         let release = status.as_ref().map(|status| status.release.clone().unwrap_or_else(|| "0.1.0".into()));
         let (pid, home) = status.map_or((None, None), |status| (status.pid, status.home));

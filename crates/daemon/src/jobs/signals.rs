@@ -38,7 +38,7 @@ pub async fn kill(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErro
 }
 
 async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiError> {
-    if let Some(job) = node.jobs.get(id) {
+    if let Some(job) = node.jobs.get(id).filter(|job| !only_serves_pages(node, job)) {
         match kill_local(node, &job, signal).await {
             Err(error) if error.kind == ErrorKind::NotFound => {}
             other => return other,
@@ -55,6 +55,16 @@ async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErr
             Err(ApiError::new(ErrorKind::Conflict, error.message))
         }
         other => Ok(other?),
+    }
+}
+
+/// Whether the job runs on the target of a post-copy migration from this node.
+fn only_serves_pages(node: &Node, job: &LocalJob) -> bool {
+    let Phase::Moving { to } = job.status().phase else { return false };
+    match job.is_departing() {
+        true => job.departure_state().borrow().is_committed,
+        // An earlier daemon process began the migration.
+        false => node.job_cache.get(job.id()).is_some_and(|record| record.owner.node == to),
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::locate::{self, Located};
 use crate::membership::heartbeat;
-use crate::migration::{placement, source};
+use crate::migration::{self, placement, source};
 use crate::node::Node;
 
 /// As [`source::begin`], but if the job is already on node `to` and has an old
@@ -25,7 +25,7 @@ pub async fn begin(
     if job.ended || job.node != to {
         source::begin(node, job, to, options).await
     } else if job.node != node.name {
-        source::relay(&node.members, &node.peers, job, to, options).await
+        migration::forward::migration(&node.members, &node.peers, job, to, options).await
     } else {
         renew(node, job, options).await
     }
@@ -58,7 +58,7 @@ async fn renew(
             end => return drop(events.send(end)),
         };
         let away = Located { node: other.clone(), ..job.clone() };
-        let back = match source::relay(&node.members, &node.peers, &away, &node.name, &options).await {
+        let back = match migration::forward::migration(&node.members, &node.peers, &away, &node.name, &options).await {
             Ok(mut back) => forward(&mut back, &events).await,
             Err(error) => MigrationEvent::Failed(error),
         };

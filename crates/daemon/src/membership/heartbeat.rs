@@ -91,8 +91,11 @@ pub async fn refresh(store: &Store, members: &Members) -> Option<String> {
 /// This node's response to a ping.
 pub fn pong(node: &Node) -> Pong {
     let present = node.jobs.all().iter().filter(|job| !matches!(job.status().phase, Phase::Ended(_))).count();
-    let load =
-        Load { memory_free_bytes: sys::proc::available_memory(), jobs_present: present + node.migrations.arrivals() };
+    let load = Load {
+        memory_free_bytes: sys::proc::available_memory(),
+        jobs_present: present + node.migrations.arrivals(),
+        jobs_leaving: node.jobs.all().iter().filter(|job| job.destination().is_some()).count(),
+    };
     let links = Some(topology_watch::own_links(node));
     let version = env!("CARGO_PKG_VERSION").into();
     let has_etcd = Some(etcd_member::is_installed());

@@ -31,7 +31,10 @@ pub async fn open(node: &Node, mut shim: Connection, id: &str, to: &str, channel
 }
 
 async fn connect(node: &Node, id: &str, to: &str, channel: Channel) -> Result<Link, ApiError> {
-    let mut connection = node.peers.connect(node.members.find(to).await?.peer).await?;
+    let mut connection = node.peers.connect(node.members.find(to).await?.peer).await.map_err(|error| {
+        // Only the other shim's absence or refusal is final.
+        ApiError { kind: ErrorKind::Unavailable, ..error.into() }
+    })?;
     if connection.welcome.revision < LIMITS {
         let message = format!("node {to} runs an older release of migd, which accepts no additional connections");
         return Err(ApiError::new(ErrorKind::Invalid, message));
@@ -54,7 +57,10 @@ pub async fn accept(
     channel: Channel,
 ) -> io::Result<()> {
     let handed = async {
-        let job = locate::local(jobs, id)?;
+        let job = locate::local(jobs, id).map_err(|error| match jobs.is_here(id) {
+            true => ApiError::new(ErrorKind::Unavailable, format!("the files of job {id} are unreadable")),
+            false => error,
+        })?;
         let failed = |error: io::Error| {
             let kind = match error.kind() {
                 io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => ErrorKind::NotFound,

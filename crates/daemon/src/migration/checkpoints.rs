@@ -65,7 +65,7 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
         source::depart(node, &locate::local(&node.jobs, &job.id)?, to).await?
     } else {
         let request = PeerRequest::Checkpoint { id: job.id.clone(), to: node.address(), ticket };
-        source::relay_request(&node.members, &node.peers, job, &request).await?
+        super::forward::request(&node.members, &node.peers, job, &request).await?
     };
     let (sender, receiver) = mpsc::unbounded_channel();
     let link = tokio::select! {

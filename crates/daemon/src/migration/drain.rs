@@ -21,12 +21,13 @@ use tokio::time::Instant;
 
 use super::placement::{self, Candidate};
 use super::{legacy_obstacles, obstacles, preflight, source};
-use crate::jobs::locate::Located;
+use crate::jobs::locate::{self, Located};
 use crate::jobs::query;
 use crate::machine;
 use crate::membership::heartbeat;
 use crate::membership::view::Members;
 use crate::node::Node;
+use crate::peer::protocol::Load;
 use crate::store::handle::Store;
 
 /// Maximum number of jobs that are inspected concurrently.
@@ -242,8 +243,8 @@ fn no_target(candidates: &[Candidate], bytes: u64) -> Obstacle {
 }
 
 fn block(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
-    let describe = |Obstacle { message, remedy, transient, .. }| {
-        let remedy = match (remedy, transient) {
+    let describe = |Obstacle { code, message, remedy, transient, .. }| {
+        let remedy = match (remedy, transient || code == Obstacle::CANCELLED) {
             (_, true) => "repeat the command".to_owned(),
             (Some(remedy), _) => remedy,
             (None, _) => format!("kill the job and start it on another node: migd kill {}", job.name),
@@ -341,8 +342,14 @@ impl Drain {
             if !waiting.is_empty() {
                 continue;
             }
+            let load = heartbeat::load(&self.node, &self.name).await;
+            if self.is_needed_for_migrations(load).await {
+                clearing = None;
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
             let since = *clearing.get_or_insert_with(Instant::now);
-            let present = heartbeat::load(&self.node, &self.name).await.map_or(0, |load| load.jobs_present);
+            let present = load.map_or(0, |load| load.jobs_present);
             if present > staying && since.elapsed() > CLEANUP_TIMEOUT {
                 tracing::warn!(node = self.name, present, "the state of migrated jobs has not been cleaned up");
             }
@@ -351,6 +358,22 @@ impl Drain {
             }
             tokio::time::sleep(RETRY_DELAY / 3).await;
         }
+    }
+
+    /// Whether migrations from the drained node are still in progress. A post-copy job needs its source although its
+    /// record names the target, so if the source's daemon reports no `load`, the targets are asked.
+    async fn is_needed_for_migrations(&self, load: Option<Load>) -> bool {
+        if let Some(load) = load {
+            return load.jobs_leaving > 0;
+        }
+        for view in locate::query_all_nodes(&self.node).await.0.into_iter().filter(api::JobView::is_in_post_copy) {
+            let job = Located { id: view.id, name: view.name, node: view.node, ended: false };
+            let detail = query::inspect_located(&self.node, &job).await.ok().and_then(|inspection| inspection.detail);
+            if detail.is_none_or(|detail| detail["pages_at"] == *self.name) {
+                return true;
+            }
+        }
+        false
     }
 
     fn report(&self, job: &DrainJob) {
@@ -413,6 +436,9 @@ impl Drain {
                     job.downtime_us = Some(job.downtime_us.unwrap_or(0) + downtime_us);
                 }
                 Attempt::Busy(reason) => self.wait(&mut job, &reason).await,
+                Attempt::Failed(obstacles) if preflight::awaits_pages(&obstacles) => {
+                    self.wait(&mut job, &obstacles[0].message).await;
+                }
                 Attempt::Failed(obstacles) if api::are_transient(&obstacles) && again < RETRIES_MAX => {
                     again += 1;
                     self.wait(&mut job, &obstacles[0].message).await;
@@ -488,11 +514,17 @@ impl Drain {
         };
         while let Some(event) = events.recv().await {
             match event {
-                MigrationEvent::Progress { phase, bytes, total_bytes, .. } => {
-                    let phase = match total_bytes {
+                MigrationEvent::Progress { phase, bytes, total_bytes, rates, .. } => {
+                    let mut phase = match total_bytes {
                         Some(total @ 1..) => format!("{phase} {}%", (bytes.saturating_mul(100) / total).min(100)),
                         _ => phase,
                     };
+                    if rates.throttle_percent.is_some_and(|percent| percent > 0) {
+                        phase += ", throttled";
+                    }
+                    if let Some(left) = rates.time_left.filter(|left| left.as_secs() > 0) {
+                        phase += &format!(", {} s left", left.as_secs());
+                    }
                     if job.phase.as_ref() != Some(&phase) {
                         job.phase = Some(phase);
                         self.report(job);

@@ -5,7 +5,10 @@
 //! | --- | --- |
 //! | [`state`] | the migrations in progress on this node |
 //! | [`preflight`], [`obstacles`] | the checks before a migration, and their results |
+//! | [`prediction`], [`link_probe`] | the figures of a dry run |
+//! | [`limits`], [`cancel`] | limits the file copy, and cancels a migration |
 //! | [`source`], [`target`] | the two daemons' sides of a migration |
+//! | [`forward`] | passes a migration request to the node that runs the job |
 //! | [`shim_link`] | hands a connection between nodes to a shim |
 //! | [`channels`] | opens additional connections between the shims |
 //! | [`relay`] | connects a job to the sockets on its home node |
@@ -16,15 +19,20 @@
 //! | [`drain`], [`placement`] | migrates all jobs off a node, and chooses their targets |
 //! | [`legacy_files`], [`legacy_obstacles`] | compatibility with shims and daemons of earlier releases |
 
+pub mod cancel;
 pub mod channels;
 pub mod checkpoint_link;
 pub mod checkpoints;
 pub mod drain;
+pub mod forward;
 pub mod legacy_files;
 pub mod legacy_obstacles;
+pub mod limits;
+pub mod link_probe;
 pub mod obstacles;
 pub mod ownership;
 pub mod placement;
+pub mod prediction;
 pub mod preflight;
 pub mod relay;
 pub mod resolve;

@@ -18,14 +18,14 @@ use volumes::Time;
 
 use super::obstacles::{self, Participants, Reason};
 use super::placement::{self, Candidate};
-use super::{legacy_files, legacy_obstacles, relay};
+use super::{legacy_files, legacy_obstacles, limits, relay};
 use crate::jobs::locate;
 use crate::jobs::registry::{LocalJob, Phase};
 use crate::network::topology_watch;
 use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::client::LAUNCH_TIMEOUT;
-use crate::peer::protocol::{Admission, Arriving, CHECKPOINT, ISOLATION, MoveOffer, PeerRequest, STORAGE};
+use crate::peer::protocol::{Admission, Arriving, CHECKPOINT, ISOLATION, LIMITS, MoveOffer, PeerRequest, STORAGE};
 use crate::storage::plan::Subject;
 use crate::storage::send::{self, Departure};
 use crate::storage::{attach, paths};
@@ -87,7 +87,14 @@ pub async fn dry_run(
         return Ok(check(node, &job, &target, options).await?.report);
     }
     let owner = node.members.find(&job.node).await?;
-    if node.peers.revision(owner.peer).await? < STORAGE {
+    let revision = node.peers.revision(owner.peer).await?;
+    let requested = options.limits.resolve(&api::RequestedLimits::default());
+    if let Some(obstacle) = limits::refuse_for_old_node(&job.node, &requested).filter(|_| revision < LIMITS) {
+        let mut report = report(&job.name, &job.node, to, &Survey::default());
+        report.obstacles.push(obstacle);
+        return Ok(report);
+    }
+    if revision < STORAGE {
         let inspection: JobInspection =
             node.peers.request(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?;
         let mut report =
@@ -109,7 +116,7 @@ pub async fn check(
     target: &NodeAddress,
     options: &MigrationOptions,
 ) -> Result<Checked, ApiError> {
-    let record = locate::record(&node.store, job.id()).await?;
+    let _for_files = node.peers.connect_ahead(target.peer);
     let participants =
         Participants { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
     let (mut storage, invalid) = match attach::with_directories(node, job, &options.volumes).await {
@@ -121,10 +128,17 @@ pub async fn check(
     storage.close_sockets.extend(options.close_sockets.iter().cloned());
     storage.close_sockets.sort();
     storage.close_sockets.dedup();
-    let (survey, shim) = survey(job, &storage, &target.name).await?;
+    let (record, surveyed) = tokio::join!(locate::record(&node.store, job.id()), survey(job, &storage, &target.name));
+    let (record, (survey, shim)) = (record?, surveyed?);
     let mut report = report(&participants.job, &participants.source, &participants.target, &survey);
     report.obstacles.extend(invalid);
+    if !survey.applies_limits {
+        report.obstacles.extend(limits::refuse_for_old_shim(&node.migrations.limits(options)));
+    }
     let mut checked = Checked { report, record, storage, shim, departure: None };
+    if awaits_pages(&checked.report.obstacles) {
+        return Ok(checked);
+    }
     let unreachable = |error| {
         let error = ApiError::from(error);
         ApiError {
@@ -147,10 +161,12 @@ pub async fn check(
         storage: checked.storage.clone(),
     };
     let request = PeerRequest::Admit(Box::new(offer), survey.offer.into());
-    let Admission { obstacles, mut mismatches } =
-        node.peers.request_within(target.peer, &request, LAUNCH_TIMEOUT).await.map_err(unreachable)?;
-    checked.report.obstacles.extend(obstacles);
-    if !checked.storage.mounts.is_empty() || !survey.files.is_empty() || shim == Shim::Current {
+    let admission =
+        async { node.peers.request_within(target.peer, &request, LAUNCH_TIMEOUT).await.map_err(unreachable) };
+    let plan = async {
+        if checked.storage.mounts.is_empty() && survey.files.is_empty() && shim != Shim::Current {
+            return Ok(None);
+        }
         let needs_files_closed = checked.storage.volumes().next().is_some()
             || survey
                 .files
@@ -167,7 +183,13 @@ pub async fn check(
         let planned = departure.with(|planner| {
             (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan().copied)
         });
-        let (mut obstacles, disk_bytes, notes, copied) = planned.await?;
+        let planned = planned.await?;
+        Ok::<_, ApiError>(Some((departure, planned)))
+    };
+    let (admission, plan) = tokio::join!(admission, plan);
+    let Admission { obstacles, mut mismatches } = admission?;
+    checked.report.obstacles.extend(obstacles);
+    if let Some((departure, (mut obstacles, disk_bytes, notes, copied))) = plan? {
         if is_half_read(&obstacles) {
             obstacles = resurvey(job, &departure, &checked.storage, &target.name).await?;
         }
@@ -208,6 +230,11 @@ pub async fn resurvey(
 /// Whether the only obstacles are directories that the job is reading.
 pub fn is_half_read(obstacles: &[Obstacle]) -> bool {
     !obstacles.is_empty() && obstacles.iter().all(|obstacle| obstacle.code == obstacles::HALF_READ)
+}
+
+/// Whether the job can't migrate yet because pages are still on the source of its last migration.
+pub fn awaits_pages(obstacles: &[Obstacle]) -> bool {
+    obstacles.iter().any(|obstacle| obstacle.code == Obstacle::POST_COPY_PENDING)
 }
 
 /// Whether an obstacle is a transient state of the job's processes, which the shim handles by retrying.

@@ -5,31 +5,28 @@
 //! migrate the job. The shims ask their daemons for two more things: the last round of the files, and the transfer of
 //! ownership (`ownership`), which only the store can decide.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
     ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, MigrationEvent, MigrationLimits, MigrationOptions,
-    MigrationOutcome, MovePhase, MoveSummary, NodeAddress, Obstacle, Reply, ShimRequest, SocketPlacement, Usage,
+    MigrationOutcome, MovePhase, MoveSummary, NodeAddress, Obstacle, Rates, Reply, ShimRequest, SocketPlacement, Usage,
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::limits::{self, Allowance};
 use super::preflight::{self, Checked, Shim};
 use super::shim_link::{self, Link};
 use super::target::CLEANUP_TIMEOUT;
-use super::{checkpoint_link, legacy_obstacles, relay};
-use crate::jobs::launch;
+use super::{checkpoint_link, forward, legacy_obstacles, relay};
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::{LocalJob, Phase};
-use crate::membership::view::Members;
 use crate::node::Node;
 use crate::peer::Peers;
-use crate::peer::client::PeerConnection;
-use crate::peer::protocol::{self, MoveOffer, OfferResponse, PeerRequest, STORAGE};
+use crate::peer::protocol::{MoveOffer, OfferResponse, PeerRequest};
 use crate::storage::plan::Planner;
 use crate::storage::send::Departure;
 use crate::storage::{attach, snapshot};
@@ -38,6 +35,8 @@ use crate::storage::{attach, snapshot};
 const OFFER_TIMEOUT: Duration = Duration::from_secs(15);
 /// After a copy of the files that took longer than this, the job is asked again which files it holds.
 const LONG_COPY: Duration = Duration::from_millis(200);
+/// How long the file copy may take to stop by itself after a cancellation, before its connection is closed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Begins to migrate a job, and returns its progress events. The migration continues even if the receiver is dropped.
 ///
@@ -51,7 +50,7 @@ pub async fn begin(
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     refuse_pointless(job, to)?;
     if job.node != node.name {
-        return relay(&node.members, &node.peers, job, to, options).await;
+        return forward::migration(&node.members, &node.peers, job, to, options).await;
     }
     let target = preflight::find_target(node, to).await?;
     depart(node, &locate::local(&node.jobs, &job.id)?, Destination::Node(target, options.clone())).await
@@ -128,11 +127,17 @@ pub async fn depart(
     tokio::spawn(async move {
         tracing::info!(job = local.label(), to = to.address().name, "migration started");
         let limits = match &to {
-            Destination::Node(_, options) => options.limits.resolve(&api::RequestedLimits::default()),
+            Destination::Node(_, options) => node.migrations.limits(options),
             Destination::File { .. } => MigrationLimits::default(),
         };
-        let migration =
-            Migration { node: &node, job: &local, target: to.address(), epoch: status.epoch, limits, events: &events };
+        let migration = Migration {
+            node: &node,
+            job: &local,
+            target: to.address(),
+            epoch: status.epoch,
+            allowance: Allowance::new(&local, limits),
+            events: &events,
+        };
         let outcome = match to {
             Destination::Node(_, options) => migration.to_node(&options).await,
             Destination::File { at, ticket } => migration.to_file(&at, ticket).await,
@@ -160,16 +165,19 @@ struct Migration<'a> {
     job: &'a LocalJob,
     target: NodeAddress,
     epoch: u64,
-    limits: MigrationLimits,
+    allowance: Allowance,
     events: &'a mpsc::UnboundedSender<MigrationEvent>,
 }
 
 impl Migration<'_> {
     async fn to_node(&self, options: &MigrationOptions) -> Result<MigrationOutcome, ApiError> {
         let begun = Instant::now();
-        let Checked { report, record, storage, shim, departure } =
-            preflight::check(self.node, self.job, &self.target, options).await?;
-        if !report.obstacles.iter().all(preflight::is_momentary) {
+        let _for_shim = self.node.peers.connect_ahead(self.target.peer);
+        let Checked { report, record, storage, shim, departure } = tokio::select! {
+            checked = preflight::check(self.node, self.job, &self.target, options) => checked?,
+            obstacle = self.allowance.exhausted() => return Ok(MigrationOutcome::aborted("check", vec![obstacle])),
+        };
+        if !report.obstacles.iter().all(preflight::is_momentary) || preflight::awaits_pages(&report.obstacles) {
             return Ok(MigrationOutcome::refused(report.obstacles));
         }
         attach::record(self.node, self.job, &storage).await?;
@@ -183,8 +191,24 @@ impl Migration<'_> {
             return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
         };
         departure.register(self.job.id());
+        let begun_copying = Instant::now();
+        let is_stuck = async {
+            let obstacle = self.allowance.exhausted().await;
+            tokio::time::sleep(STOP_TIMEOUT).await;
+            obstacle
+        };
+        let obstacles = tokio::select! {
+            obstacles = self.copy_files(&departure) => obstacles?,
+            // Dropping the transfer closes its connection, after which the target rolls back.
+            obstacle = is_stuck => return Ok(MigrationOutcome::aborted("files", vec![obstacle])),
+        };
         // After an error the job may be running on the target, so the target decides whether to keep its copies.
-        let mut outcome = self.with_files(&departure, offer, options.sockets, shim, report.disk_bytes).await?;
+        let mut outcome = match obstacles.is_empty() {
+            true => {
+                self.with_files(&departure, offer, options.sockets, shim, begun_copying.elapsed() > LONG_COPY).await?
+            }
+            false => self.refused_files(obstacles),
+        };
         match &mut outcome {
             MigrationOutcome::Moved(summary) => {
                 let sent = departure.with(|planner| planner.file_plan().copied.first().map(|_| planner.sent)).await;
@@ -196,7 +220,31 @@ impl Migration<'_> {
         Ok(outcome)
     }
 
-    /// Copies the files, then lets the shims migrate the job. If the pause catches the job in the middle of reading a
+    /// Copies the files while the job runs.
+    async fn copy_files(&self, departure: &Departure) -> Result<Vec<Obstacle>, ApiError> {
+        let (events, pacer) = (self.events.clone(), self.allowance.pacer());
+        let copied = departure.with(|planner| {
+            let obstacles = planner.lock();
+            if !obstacles.is_empty() {
+                return obstacles;
+            }
+            let (begun, total) = (Instant::now(), planner.estimated_bytes());
+            planner.set_pacer(pacer);
+            // The client may have disconnected.
+            planner.copy(move |round, bytes| drop(events.send(file_progress(round, bytes, total, begun.elapsed()))))
+        });
+        copied.await
+    }
+
+    /// The outcome after the file copy has failed, which may be the result of a cancellation or a timeout.
+    fn refused_files(&self, obstacles: Vec<Obstacle>) -> MigrationOutcome {
+        match self.allowance.obstacle() {
+            Some(obstacle) => MigrationOutcome::aborted("files", vec![obstacle]),
+            None => MigrationOutcome::refused(obstacles),
+        }
+    }
+
+    /// Lets the shims migrate the job, after its files have been copied. If the pause catches the job in the middle of reading a
     /// directory, the migration is aborted and retried.
     async fn with_files(
         &self,
@@ -204,28 +252,19 @@ impl Migration<'_> {
         offer: MoveOffer,
         sockets: SocketPlacement,
         shim: Shim,
-        total_bytes: u64,
+        mut is_outdated: bool,
     ) -> Result<MigrationOutcome, ApiError> {
-        let (begun, events) = (Instant::now(), self.events.clone());
-        // The client may have disconnected.
-        let progress = move |round, bytes| {
-            drop(events.send(MigrationEvent::progress("files", Some(round), bytes, Some(total_bytes.max(bytes)))))
-        };
-        let mut obstacles = departure.with(Planner::lock).await?;
-        if obstacles.is_empty() {
-            obstacles = departure.with(|planner| planner.copy(progress)).await?;
-        }
         let deadline = Instant::now() + preflight::HALF_READ_TIMEOUT;
-        let mut is_outdated = begun.elapsed() > LONG_COPY;
         loop {
-            if obstacles.is_empty() && is_outdated {
-                obstacles = preflight::resurvey(self.job, departure, &offer.storage, &self.target.name).await?;
-            }
+            let mut obstacles = match is_outdated {
+                true => preflight::resurvey(self.job, departure, &offer.storage, &self.target.name).await?,
+                false => Vec::new(),
+            };
             if obstacles.is_empty() {
                 obstacles = departure.with(Planner::copy_added).await?;
             }
             if !obstacles.is_empty() {
-                return Ok(MigrationOutcome::refused(obstacles));
+                return Ok(self.refused_files(obstacles));
             }
             let (storage, plan) = departure.with(|planner| (planner.storage.clone(), planner.file_plan())).await?;
             let outcome = self.hand_over(MoveOffer { storage, ..offer.clone() }, sockets, shim, plan).await?;
@@ -233,6 +272,7 @@ impl Migration<'_> {
                 return Ok(outcome);
             }
             self.job.wait(CLEANUP_TIMEOUT, |phase| *phase == Phase::Running).await;
+            self.job.departure_state().send_modify(|state| state.is_paused = false);
             is_outdated = true;
         }
     }
@@ -244,6 +284,9 @@ impl Migration<'_> {
         shim: Shim,
         plan: FilePlan,
     ) -> Result<MigrationOutcome, ApiError> {
+        if let Some(obstacle) = self.allowance.obstacle() {
+            return Ok(MigrationOutcome::aborted("check", vec![obstacle]));
+        }
         match self::offer(&self.node.peers, &self.target, offer).await? {
             Ok(link) => self.run_shim(link, sockets, shim, plan).await,
             Err(obstacles) => Ok(MigrationOutcome::refused(obstacles)),
@@ -292,7 +335,7 @@ impl Migration<'_> {
                     sockets,
                     plan,
                     link,
-                    limits: Box::new(self.limits),
+                    limits: Box::new(self.allowance.remaining()),
                 })
                 .await
             }
@@ -325,20 +368,56 @@ impl Migration<'_> {
             match connection.receive::<MigrationEvent>().await {
                 Ok(Some(MigrationEvent::Done(mut outcome))) => {
                     legacy_obstacles::complete(&mut outcome, &self.target.name);
-                    return Ok(outcome);
+                    return Ok(self.conclude(outcome));
                 }
                 Ok(Some(MigrationEvent::Failed(error))) => return Err(error),
-                Ok(Some(progress)) => self.report(progress),
+                Ok(Some(progress)) => {
+                    if matches!(&progress, MigrationEvent::Progress { phase, .. } if phase == MigrationEvent::POST_COPY)
+                    {
+                        self.note_commit();
+                    }
+                    self.report(progress);
+                }
                 Ok(None) => return Err(lost("closed the connection")),
                 Err(error) => return Err(lost(&format!("closed the connection ({error})"))),
             }
         }
     }
 
+    /// Records a shim's outcome, and completes it with what only the daemon knows.
+    fn conclude(&self, outcome: MigrationOutcome) -> MigrationOutcome {
+        match (outcome, self.allowance.timeout()) {
+            (outcome @ MigrationOutcome::Moved(_), _) => {
+                self.note_commit();
+                outcome
+            }
+            // The shim knows only the time that was left for it.
+            (MigrationOutcome::Aborted { phase, obstacles, .. }, Some(timeout))
+                if obstacles.iter().any(|obstacle| obstacle.code == Obstacle::TIME_LIMIT) =>
+            {
+                MigrationOutcome::aborted(&phase, vec![Obstacle::time_limit(timeout)])
+            }
+            (outcome, _) => outcome,
+        }
+    }
+
+    fn note_commit(&self) {
+        self.job.departure_state().send_modify(|state| state.is_committed = true);
+    }
+
     fn report(&self, event: MigrationEvent) {
         // The client may have disconnected.
         let _ = self.events.send(event);
     }
+}
+
+/// The progress of a file copy that has sent `bytes` of about `total` in the time `elapsed`.
+fn file_progress(round: u32, bytes: u64, total: u64, elapsed: Duration) -> MigrationEvent {
+    let mut rates = Rates::default();
+    rates.bytes_per_second = Some((bytes as f64 / elapsed.as_secs_f64()) as u64).filter(|_| bytes > 0);
+    rates.time_left =
+        rates.bytes_per_second.filter(|_| total > bytes).map(|rate| limits::transfer_time(total - bytes, rate));
+    MigrationEvent::progress("files", Some(round), bytes, Some(total.max(bytes))).with_rates(rates)
 }
 
 /// Adds the daemon's part to a shim's summary. `total` is the duration of the whole migration, and `sent` the file
@@ -367,7 +446,7 @@ pub async fn offer(
     offer: MoveOffer,
 ) -> Result<Result<Link, Vec<Obstacle>>, ApiError> {
     let label = format!("{} ({})", offer.record.name, offer.record.id.short());
-    let mut connection = connect(peers, &label, &target.name, target.peer).await?;
+    let mut connection = forward::connect(peers, &label, &target.name, target.peer).await?;
     let offer = PeerRequest::MoveOffer(Box::new(offer));
     let response = connection.exchange_without_timeout::<Reply<OfferResponse>>(&offer);
     let silent = |reason: String| {
@@ -385,79 +464,6 @@ pub async fn offer(
     }
     // Only the shim may keep the connection open; otherwise the target would not notice if the shim died.
     Link::of(&connection.stream).map(Ok).map_err(ApiError::internal)
-}
-
-/// Connects to a node that takes part in the migration.
-async fn connect(peers: &Peers, job: &str, name: &str, peer: SocketAddr) -> Result<PeerConnection, ApiError> {
-    peers.connect(peer).await.map_err(|error| {
-        let error = ApiError::from(error);
-        ApiError { message: format!("can't move job {job}: node {name}: {}", error.message), ..error }
-    })
-}
-
-/// Forwards a migration request to the node that runs the job.
-///
-/// # Errors
-/// As [`begin`].
-pub async fn relay(
-    members: &Members,
-    peers: &Peers,
-    job: &Located,
-    to: &str,
-    options: &MigrationOptions,
-) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let (id, to) = (job.id.clone(), to.to_owned());
-    if options.are_basic() {
-        return relay_request(members, peers, job, &PeerRequest::Move { id, node: to, sockets: options.sockets }).await;
-    }
-    let request = match peers.revision(members.find(&job.node).await?.peer).await? {
-        STORAGE.. => PeerRequest::Migrate { id, node: to, options: options.clone() },
-        protocol::CHECKPOINT.. if options.close_sockets.is_empty() => {
-            PeerRequest::MoveWithFiles { id, node: to, volumes: options.volumes.clone() }
-        }
-        _ => return Err(launch::too_old(&job.node, "doesn't support these options")),
-    };
-    relay_request(members, peers, job, &request).await
-}
-
-/// Sends `request` to the node that runs the job, and returns the progress events that it streams back.
-///
-/// # Errors
-/// As [`begin`].
-pub async fn relay_request(
-    members: &Members,
-    peers: &Peers,
-    job: &Located,
-    request: &PeerRequest,
-) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let owner = members.find(&job.node).await?;
-    let mut connection = connect(peers, &job.label(), &owner.name, owner.peer).await?;
-    let broken = |error: std::io::Error| {
-        ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", owner.name))
-    };
-    Result::from(connection.exchange::<Reply<()>>(request).await.map_err(broken)?)?;
-    let (events, receiver) = mpsc::unbounded_channel();
-    let name = owner.name.clone();
-    tokio::spawn(async move {
-        let mut stream = connection.stream;
-        loop {
-            let event = match protocol::read::<MigrationEvent>(&mut stream).await {
-                Ok(Some(event)) => event,
-                _ => MigrationEvent::Failed(
-                    ApiError::new(
-                        ErrorKind::Unavailable,
-                        format!("the connection to node {name} broke during the migration"),
-                    )
-                    .hint("the migration continues without this connection; `migd ps` shows where the job runs"),
-                ),
-            };
-            let last = !matches!(event, MigrationEvent::Progress { .. });
-            if events.send(event).is_err() || last {
-                return;
-            }
-        }
-    });
-    Ok(receiver)
 }
 
 /// Parses a job ID.

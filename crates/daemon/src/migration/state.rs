@@ -2,6 +2,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use api::{MigrationLimits, MigrationOptions, RequestedLimits};
+
+use super::link_probe::LinkProbes;
 use super::waiting_clients::WaitingClients;
 use crate::storage::transfers::Transfers;
 
@@ -11,6 +14,8 @@ pub struct Migrations {
     arrivals: AtomicUsize,
     waiting_clients: WaitingClients,
     transfers: Transfers,
+    default_limits: RequestedLimits,
+    link_probes: LinkProbes,
 }
 
 /// Counts one job as arriving until it is dropped; see [`Migrations::begin_arrival`].
@@ -23,6 +28,21 @@ impl Drop for Arrival<'_> {
 }
 
 impl Migrations {
+    /// No migrations yet. `default_limits` apply to those from this node.
+    pub fn new(default_limits: RequestedLimits) -> Self {
+        Self { default_limits, ..Self::default() }
+    }
+
+    /// The limits of a migration from this node with these options.
+    pub fn limits(&self, options: &MigrationOptions) -> MigrationLimits {
+        options.limits.resolve(&self.default_limits)
+    }
+
+    /// The measurements of the links to other nodes.
+    pub fn link_probes(&self) -> &LinkProbes {
+        &self.link_probes
+    }
+
     /// Counts a job that another node is offering to this one. Call this before
     /// [`refuse_if_drained`](crate::membership::view::Members::refuse_if_drained), so that a concurrent drain either
     /// sees the arrival or causes its refusal.

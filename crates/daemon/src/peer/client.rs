@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, Reply, frame};
@@ -13,6 +13,7 @@ use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use sys::socket;
 use tokio::net::TcpStream;
+use tokio::task::{self, JoinHandle};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -97,12 +98,32 @@ pub struct Peers {
     /// The node name to expect in the certificate at each address.
     names: Mutex<HashMap<SocketAddr, String>>,
     idle: Mutex<HashMap<SocketAddr, Vec<PeerConnection>>>,
+    /// The connections that were opened for a later [`Peers::connect`], the oldest first.
+    spare: Mutex<Vec<(SocketAddr, JoinHandle<Option<PeerConnection>>)>>,
+}
+
+/// Closes a connection from [`Peers::connect_ahead`] when dropped, unless it has been taken.
+#[derive(Debug)]
+pub struct Spare<'a>(&'a Peers, task::Id);
+
+impl Drop for Spare<'_> {
+    fn drop(&mut self) {
+        let mut spare = self.0.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        spare.retain(|(_, connecting)| connecting.id() != self.1);
+    }
 }
 
 impl Peers {
     /// Creates the client for the node with this name.
     pub fn new(node: &str, trust: Trust) -> Self {
-        Self { node: node.to_owned(), cluster: OnceLock::new(), trust, names: Mutex::default(), idle: Mutex::default() }
+        Self {
+            node: node.to_owned(),
+            cluster: OnceLock::new(),
+            trust,
+            names: Mutex::default(),
+            idle: Mutex::default(),
+            spare: Mutex::default(),
+        }
     }
 
     /// Sets the node name to expect at each address. At other addresses, any node of the cluster is accepted.
@@ -122,7 +143,29 @@ impl Peers {
     /// [`PeerError::Unreachable`], [`PeerError::NotListening`]; [`PeerError::Api`] when the other side refuses this
     /// node.
     pub async fn connect(&self, peer: SocketAddr) -> Result<PeerConnection, PeerError> {
+        if let Some(connecting) = self.take_spare(peer)
+            && let Ok(Some(connection)) = connecting.await
+            && self.is_usable(&connection)
+        {
+            return Ok(connection);
+        }
         self.greet(peer, Vec::new()).await
+    }
+
+    /// Begins to open the connection that the next [`Peers::connect`] returns, so that its handshakes overlap with
+    /// other work.
+    pub fn connect_ahead(self: &Arc<Self>, peer: SocketAddr) -> Spare<'_> {
+        let peers = Arc::clone(self);
+        let connecting = tokio::spawn(async move { peers.greet(peer, Vec::new()).await.ok() });
+        let spare = Spare(self, connecting.id());
+        self.spare.lock().unwrap_or_else(PoisonError::into_inner).push((peer, connecting));
+        spare
+    }
+
+    fn take_spare(&self, peer: SocketAddr) -> Option<JoinHandle<Option<PeerConnection>>> {
+        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let position = spare.iter().position(|(address, _)| *address == peer)?;
+        Some(spare.remove(position).1)
     }
 
     /// As [`Peers::connect`], and reports `jobs` in the hello, for a node of another cluster.
@@ -289,18 +332,18 @@ impl Peers {
     fn take_idle(&self, peer: SocketAddr) -> Option<PeerConnection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = idle.get_mut(&peer)?;
-        while let Some(connection) = kept.pop() {
-            // The cluster may have been secured meanwhile, or the node expelled.
-            let fits = match connection.stream.subject() {
-                Some(subject) => !self.trust.expelled().contains(&subject.key),
-                None => self.trust.tls_mode() == TlsMode::Open,
-            };
-            // An idle connection is readable only if it was closed.
-            if fits && connection.stream.is_quiet() {
-                return Some(connection);
-            }
-        }
-        None
+        std::iter::from_fn(|| kept.pop()).find(|connection| self.is_usable(connection))
+    }
+
+    /// Whether a connection that has been idle can still be used.
+    fn is_usable(&self, connection: &PeerConnection) -> bool {
+        // The cluster may have been secured meanwhile, or the node expelled.
+        let fits = match connection.stream.subject() {
+            Some(subject) => !self.trust.expelled().contains(&subject.key),
+            None => self.trust.tls_mode() == TlsMode::Open,
+        };
+        // An idle connection is readable only if it was closed.
+        fits && connection.stream.is_quiet()
     }
 
     fn put_idle(&self, connection: PeerConnection) {

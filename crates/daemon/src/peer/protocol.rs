@@ -357,6 +357,22 @@ pub enum PeerRequest {
         /// The connection's purpose.
         channel: api::Channel,
     },
+    /// `()`, once the job's migration from that node has been aborted.
+    CancelMigration {
+        /// Full job ID.
+        id: String,
+    },
+    /// As [`PeerRequest::CheckMigration`], with a prediction.
+    PredictMigration {
+        /// Full job ID.
+        id: String,
+        /// Target node.
+        node: String,
+        /// The options.
+        options: MigrationOptions,
+    },
+    /// `()`. After that the connection carries a measurement of the link.
+    Probe,
 }
 
 /// Describes an incoming file transfer.
@@ -408,6 +424,9 @@ pub struct Load {
     /// The number of jobs with processes, sockets or leftover migration state on the node. Includes arriving jobs, but
     /// not exited ones.
     pub jobs_present: usize,
+    /// The number of jobs that are migrating away, including those that still fetch pages from the node.
+    #[serde(default)]
+    pub jobs_leaving: usize,
 }
 
 /// The properties of a node that must be compatible with other nodes.
@@ -686,6 +705,9 @@ mod tests {
                     | PeerRequest::CheckpointStorage { .. }
                     | PeerRequest::PrepareRestore { .. }
                     | PeerRequest::Channel { .. }
+                    | PeerRequest::CancelMigration { .. }
+                    | PeerRequest::PredictMigration { .. }
+                    | PeerRequest::Probe
                     | PeerRequest::Certify(_) => {
                         panic!("release 0.1.0 doesn't send this request")
                     }

@@ -27,7 +27,7 @@ use crate::jobs::registry::Registry;
 use crate::jobs::{capture, launch, query, signals, supervise, upgrade_shim};
 use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
-use crate::migration::{channels, checkpoints, drain, ownership, preflight, resolve, source};
+use crate::migration::{cancel, channels, checkpoints, drain, ownership, prediction, resolve, source};
 use crate::network::addresses;
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
@@ -114,8 +114,17 @@ async fn handle(
     if let Err(error) = refused {
         return reply::<()>(&mut connection, Err(error)).await;
     }
+    let request = match request {
+        DaemonRequest::Hold => match connection.receive().await? {
+            Some(request) => request,
+            None => return Ok(()),
+        },
+        request => request,
+    };
     tracing::trace!(?request, "control");
     match request {
+        DaemonRequest::Hold => Err(io::ErrorKind::InvalidData.into()),
+        DaemonRequest::CancelMigration { job } => reply(&mut connection, cancel::cancel(node, &job).await).await,
         DaemonRequest::Status => reply(&mut connection, status(node)).await,
         DaemonRequest::Run(request) | DaemonRequest::RunRestricted(request) => {
             reply(&mut connection, launch::run(node, request, StorageRequest::default()).await).await
@@ -165,7 +174,7 @@ async fn handle(
             let checked = async {
                 let found = locate::find(node, &job).await?;
                 source::refuse_pointless(&found, &to)?;
-                preflight::dry_run(node, &found, &to, &options).await
+                prediction::dry_run(node, &found, &to, &options).await
             };
             reply(&mut connection, checked.await).await
         }
@@ -174,6 +183,9 @@ async fn handle(
         }
         DaemonRequest::MoreFiles { job } => reply(&mut connection, send::catch_up(&node.migrations, &job).await).await,
         DaemonRequest::LastFiles { job } => {
+            if let Some(job) = node.jobs.get(&job) {
+                job.departure_state().send_modify(|state| state.is_paused = true);
+            }
             reply(&mut connection, send::last_round(&node.migrations, &job).await).await
         }
         DaemonRequest::LateFiles { job, files } => {

@@ -22,7 +22,9 @@ use crate::jobs::registry::Registry;
 use crate::jobs::{attach, capture, launch, locate, query, reassigned_addresses, signals, supervise, upgrade_shim};
 use crate::membership::{foreign_jobs, heartbeat, key_sync};
 use crate::migration::source::{self, Destination};
-use crate::migration::{channels, checkpoint_link, checkpoints, preflight, relay, resolve, rollback, target};
+use crate::migration::{
+    cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, resolve, rollback, target,
+};
 use crate::node::Node;
 use crate::peer::client::{describe_error, other_cluster, set_options};
 use crate::peer::protocol::{
@@ -241,6 +243,7 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
             PeerRequest::Channel { id, from, channel } => {
                 return channels::accept(&node.jobs, stream, &id, from, channel).await;
             }
+            PeerRequest::Probe => return link_probe::serve(stream).await,
             other => handle(node, &mut stream, other).await?,
         }
     }
@@ -341,6 +344,10 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             };
             reply(stream, checked.await).await
         }
+        PeerRequest::PredictMigration { id, node: to, options } => {
+            reply(stream, prediction::dry_run_here(node, &id, &to, &options).await).await
+        }
+        PeerRequest::CancelMigration { id } => reply(stream, cancel::cancel_here(node, &id).await).await,
         PeerRequest::Admit(offer, needs) => reply(stream, target::admit(node, &offer, needs.into_vec()).await).await,
         PeerRequest::SendVolume { id, to } => reply(stream, fetch::send(node, &id, &to).await).await,
         PeerRequest::Copies { volumes, deletion } => {
@@ -404,6 +411,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         | PeerRequest::Storage(_)
         | PeerRequest::File { .. }
         | PeerRequest::Channel { .. }
+        | PeerRequest::Probe
         | PeerRequest::MoveOffer(_) => unreachable!("these end the connection and are dispatched before"),
     }
 }

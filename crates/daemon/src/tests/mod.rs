@@ -140,6 +140,7 @@ impl TestCluster {
             etcd: None,
             enrollment,
             replicas: self.replicas,
+            limits: api::RequestedLimits::default(),
         };
         let machine = FakeMachine { name: name.into(), host: Arc::clone(&self.host) };
         let served = runtime.spawn(serve(settings, Arc::new(machine)));
