@@ -35,6 +35,18 @@ pub fn static_rust_echo(fixture: &Fixture) -> String {
     program
 }
 
+/// Builds the program that rewrites 16 MiB of memory at full speed.
+///
+/// # Panics
+/// When the compiler fails.
+#[must_use]
+pub fn memory_writer(fixture: &Fixture) -> String {
+    let (source, program) = (fixture.path("writer.c"), fixture.path("writer"));
+    std::fs::write(&source, include_str!("../programs/writer.c")).expect("the test's directory");
+    build(Command::new("cc").args(["-O1", "-pthread", "-o", &program, &source]));
+    program
+}
+
 /// Builds the Go echo server.
 ///
 /// # Panics
