@@ -268,10 +268,14 @@ impl Source {
             .map_err(|error| Error::system("copying memory while the job runs", error))
     }
 
-    /// The bytes dirtied since the last round, and the memory that the pause would read besides.
-    pub fn unsent_memory(&mut self) -> Result<(u64, crate::memory::Untracked)> {
-        let unsent = self.tracker.dirty().and_then(|dirty| Ok((dirty, self.tracker.untracked()?)));
-        unsent.map_err(|error| Error::system("counting dirty pages", error))
+    /// The bytes dirtied since the last round.
+    pub fn dirty_bytes(&mut self) -> Result<u64> {
+        self.tracker.dirty().map_err(|error| Error::system("counting dirty pages", error))
+    }
+
+    /// The memory that the pause would read besides the dirty pages.
+    pub fn untracked_memory(&mut self) -> Result<crate::memory::Untracked> {
+        self.tracker.untracked().map_err(|error| Error::system("measuring untracked memory", error))
     }
 
     /// Measures the job's memory and how much of it is dirtied in `interval`, without copying any.

@@ -78,14 +78,15 @@ impl Budget {
         }
     }
 
+    /// Whether a pause is due for a thread.
+    pub fn is_due(&self, thread: u32) -> bool {
+        self.accounts.get(&thread).is_some_and(|account| account.owed >= PAUSE_MIN.as_secs_f64())
+    }
+
     /// Takes the pause that is due for a thread.
     pub fn take_pause(&mut self, thread: u32) -> Option<Duration> {
-        let account = self.accounts.get_mut(&thread)?;
-        let pause = Duration::from_secs_f64(account.owed.min(self.longest_pause.as_secs_f64()));
-        (pause >= PAUSE_MIN.min(self.longest_pause)).then(|| {
-            account.owed = 0.0;
-            pause
-        })
+        let account = self.is_due(thread).then(|| self.accounts.get_mut(&thread))??;
+        Some(Duration::from_secs_f64(std::mem::take(&mut account.owed).min(self.longest_pause.as_secs_f64())))
     }
 
     /// Forgets a thread that has exited or stopped writing.

@@ -156,17 +156,19 @@ fn run(inside: &SandboxView, signals: &Signals, work: Work) -> Work {
             let found = search.step(inside, |thread| writers.contains_key(&thread)).into_iter();
             writers.extend(found.map(|(thread, counter)| (thread, Writer { counter, last_write: now, hold: None })));
         }
-        let mut has_changed = false;
+        let mut is_urgent = false;
         writers.retain(|thread, writer| {
-            let was_held = writer.hold.is_some();
+            let (was_held, last_write) = (writer.hold.is_some(), writer.last_write);
             let is_watched = writer.step(inside, *thread, &mut budget, now);
-            has_changed |= was_held != writer.hold.is_some();
+            // A writer that alternates between running and sleeping has to be caught while it runs.
+            let has_escaped = writer.last_write != last_write && budget.is_due(*thread);
+            is_urgent |= has_escaped || was_held != writer.hold.is_some();
             if !is_watched {
                 budget.forget(*thread);
             }
             is_watched
         });
-        tick = if has_changed { TICK_MIN } else { (2 * tick).min(TICK_MAX) };
+        tick = if is_urgent { TICK_MIN } else { (2 * tick).min(TICK_MAX) };
         let due = writers.values().filter_map(|writer| writer.hold.as_ref()?.due()).min();
         thread::park_timeout(due.map_or(tick, |due| tick.min(due.saturating_duration_since(Instant::now()))));
         sys::ptrace::detach_pending();
@@ -184,18 +186,17 @@ impl Writer {
             return true;
         }
         let Some(activity) = self.counter.read() else { return false };
-        if activity.bytes == 0 {
-            return now - self.last_write < IDLE_TIMEOUT;
+        if activity.bytes > 0 {
+            self.last_write = now;
+            budget.charge(thread, activity.bytes);
         }
-        self.last_write = now;
-        budget.charge(thread, activity.bytes);
         // A sleeping thread dirties nothing, and an interruption would lengthen its timeout.
         if activity.is_running
             && let Some(pause) = budget.take_pause(thread)
         {
             self.hold = Hold::begin(inside, self.counter.process, thread, pause).ok();
         }
-        true
+        now - self.last_write < IDLE_TIMEOUT
     }
 }
 
