@@ -9,8 +9,10 @@ use tests::programs::memory_writer;
 const MEMORY_BYTES: u64 = 16 << 20;
 
 fn migrate(fixture: &Fixture, to: &str, options: &[&str]) -> MigrationOutcome {
-    let output = fixture.migd("A", &[&["move", "writer", to, "--json"], options].concat()).output().expect("migd starts");
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}{}", text(&output.stdout), text(&output.stderr)))
+    let output =
+        fixture.migd("A", &[&["move", "writer", to, "--json"], options].concat()).output().expect("migd starts");
+    serde_json::from_slice(&output.stdout)
+        .unwrap_or_else(|_| panic!("{}{}", text(&output.stdout), text(&output.stderr)))
 }
 
 fn moved(outcome: MigrationOutcome) -> Box<MigrationSummary> {
@@ -23,7 +25,7 @@ fn moved(outcome: MigrationOutcome) -> Box<MigrationSummary> {
 #[test]
 fn a_fast_writer_is_throttled_without_noticing() {
     let fixture = Fixture::new();
-    fixture.run("A", "writer", &[&memory_writer(&fixture)]);
+    let _ = fixture.run("A", "writer", &[&memory_writer(&fixture)]);
     fixture.wait_for_log("A", "writer", "pass 0");
     let mut passes = 0;
     let mut check = || {
@@ -41,6 +43,9 @@ fn a_fast_writer_is_throttled_without_noticing() {
     check();
 
     let outcome = migrate(&fixture, "B", &["--max-downtime", "1ms"]);
-    assert_eq!(outcome.obstacles().iter().map(|obstacle| &obstacle.code).collect::<Vec<_>>(), [Obstacle::DOWNTIME_LIMIT]);
+    assert_eq!(
+        outcome.obstacles().iter().map(|obstacle| &obstacle.code).collect::<Vec<_>>(),
+        [Obstacle::DOWNTIME_LIMIT]
+    );
     check();
 }

@@ -204,7 +204,7 @@ fn a_volume_on_shared_storage_is_neither_copied_nor_pruned() {
     let mut job = Python::start(&fixture, "A", "db", &["-v", &directory]);
     job.run(&format!("data = open('{directory}/data', 'w')"));
     let inode = job.run("os.fstat(data.fileno()).st_ino");
-    assert!(!expect(&fixture, "A", &["move", "db", "B"], 0).contains("copy files"));
+    assert!(!expect(&fixture, "A", &["move", "db", "B", "-v"], 0).contains("copy files"));
     assert_eq!(expect(&fixture, "A", &["volume", "prune"], 0), "");
     assert_eq!(copies(&fixture, &directory), "B A:current B:current");
     assert_eq!(job.run(&format!("os.stat('{directory}/data').st_ino")), inode);

@@ -220,7 +220,7 @@ impl Driver {
             ..LANES_MIN_BYTES => 1,
             _ => (std::thread::available_parallelism().map_or(1, usize::from) / 2).min(LANES_DEFAULT_MAX),
         };
-        let count = default();
+        let count = self.limits.connections.map_or_else(default, usize::from);
         // A home node's shim outlives a migration, so it could mistake an earlier one's connections for these.
         if count < 2 || !self.peer.features().page_batches || self.limits.bandwidth.is_some() || self.job.home.is_some()
         {
