@@ -184,9 +184,12 @@ differential: ## Send the same packets to Linux's TCP and to netstack, and compa
 
 # Duration of each SIGSTOP or partition, in seconds.
 FAULT_SECONDS ?= 20
+# Selects tests by name: survives_every_fault, cancel, throttling or post_copy.
+FAULT_TESTS ?=
 
-faults: quick test-packages ## Inject kill -9, SIGSTOP and partitions at each step of a migration (needs root, 15 minutes)
-	MIGD_BINARY=$(QUICK) FAULT_SECONDS=$(FAULT_SECONDS) $(CARGO) test --package tests --test faults -- --ignored --nocapture
+faults: quick test-packages ## Inject kill -9, SIGSTOP, partitions and cancels at each step of a migration (needs root, 20 minutes; FAULT_TESTS=NAME)
+	MIGD_BINARY=$(QUICK) FAULT_SECONDS=$(FAULT_SECONDS) $(CARGO) test --package tests --test faults -- \
+		--ignored --nocapture --test-threads=1 $(FAULT_TESTS)
 
 # How often each database migrates by `move`, and again by `drain`.
 DATABASE_MIGRATIONS ?= 20
