@@ -31,6 +31,8 @@ pub(super) const TARGET: &str = "B";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The nodes between which jobs migrate if node A only has the cluster store.
 const BESIDE_THE_STORE: [&str; 2] = ["B", "C"];
+/// The name of migd's pre-copy phase.
+pub(super) const PRECOPY: &str = "precopy";
 /// How long a shim may remain on the source after a migration.
 const VACATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Host part of the smoltcp server's address on the lab's subnet, above those of the lab's members.
@@ -309,6 +311,8 @@ pub(super) struct Migration {
     pub(super) downtime_ms: f64,
     /// Phase names and durations in milliseconds.
     pub(super) phases: Vec<(String, f64)>,
+    /// The bytes sent in the pre-copy phase, if there was one.
+    pub(super) precopy_bytes: Option<u64>,
 }
 
 impl Server<'_> {
@@ -369,12 +373,19 @@ impl Server<'_> {
                     began,
                     ended,
                     downtime_ms: milliseconds(summary.downtime_us),
+                    precopy_bytes: summary.phases.iter().find(|phase| phase.name == PRECOPY).map(|phase| phase.bytes),
                     phases: summary.phases.into_iter().map(phase).collect(),
                 })
             }
             Process::Criu(server) => {
                 let CriuMigration { began, ended, phases } = server.migrate()?;
-                Ok(Migration { began, ended, downtime_ms: (ended - began).as_secs_f64() * 1e3, phases })
+                Ok(Migration {
+                    began,
+                    ended,
+                    downtime_ms: (ended - began).as_secs_f64() * 1e3,
+                    phases,
+                    precopy_bytes: None,
+                })
             }
         }
     }

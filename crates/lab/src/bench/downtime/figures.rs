@@ -11,6 +11,7 @@ pub(super) struct Sample {
     pub(super) stall_ms: f64,
     pub(super) total_ms: f64,
     pub(super) precopy_ms: Option<f64>,
+    pub(super) precopy_mb: Option<f64>,
     pub(super) phases: Vec<(String, f64)>,
     pub(super) downtime_ms: f64,
     pub(super) predicted_ms: Option<f64>,
@@ -38,6 +39,8 @@ pub(super) struct Costs {
     pub(super) sent_per_memory: Option<Spread>,
     /// The bytes sent, divided by the total time.
     pub(super) copy_mb_s: Option<Spread>,
+    /// The bytes of the pre-copy phase, divided by its duration.
+    pub(super) precopy_sent_mb_s: Option<Spread>,
     /// The sum of both shims' peak resident memory, without mapped files.
     pub(super) shim_mb: Option<Spread>,
     /// The job's throughput: pages written, objects allocated, commands, transactions, or else the client's requests.
@@ -61,6 +64,7 @@ impl Costs {
             sent_mb: of(|one| one.sent_mb),
             sent_per_memory: of(|one| Some(one.sent_mb? / one.memory_mb?)),
             copy_mb_s: of(|one| Some(one.sent_mb? / one.total_ms * 1e3)),
+            precopy_sent_mb_s: of(|one| Some(one.precopy_mb? / one.precopy_ms? * 1e3)),
             shim_mb: of(|one| one.shim_mb),
             before_per_s: of(|one| Some(one.before_per_s)),
             during_per_s: of(|one| Some(one.during_per_s)),
@@ -78,6 +82,7 @@ impl Costs {
             ("sent", self.sent_mb, " MB"),
             ("that is", self.sent_per_memory, " x memory"),
             ("at", self.copy_mb_s, " MB/s"),
+            ("in pre-copy", self.precopy_sent_mb_s, " MB/s"),
             ("shims", self.shim_mb, " MB"),
             ("throughput before", self.before_per_s, "/s"),
             ("during", self.during_per_s, "/s"),

@@ -14,7 +14,7 @@ use crate::bench::pauses::{Watch, within};
 use crate::bench::procfs;
 use crate::bench::stack::Stack;
 use crate::bench::statistics::quantile;
-use crate::bench::testbed::{Migration, MoveOptions, Server, Testbed};
+use crate::bench::testbed::{Migration, MoveOptions, PRECOPY, Server, Testbed};
 use crate::demo::clients::Operation;
 use crate::demo::longest_operation;
 
@@ -80,10 +80,10 @@ impl<'testbed> Session<'testbed> {
         result.context("the client's connection broke")?;
         self.service.verify()?;
 
-        let Migration { began, ended, downtime_ms, mut phases } = migration;
+        let Migration { began, ended, downtime_ms, mut phases, precopy_bytes } = migration;
         let stall = longest_operation(&operations, began, Instant::now()).context("the client exchanged nothing")?;
         let stall_ms = milliseconds(stall.duration());
-        let precopy_ms = phases.iter().find(|(name, _)| name == "precopy").map(|(_, ms)| *ms);
+        let precopy_ms = phases.iter().find(|(name, _)| name == PRECOPY).map(|(_, ms)| *ms);
         // Phases before the pause don't contribute to the stall.
         phases.drain(..phases.iter().position(|(name, _)| name == FIRST_PAUSED_PHASE).unwrap_or(0));
         phases.push(("first byte".to_owned(), (stall_ms - downtime_ms).max(0.0)));
@@ -100,6 +100,7 @@ impl<'testbed> Session<'testbed> {
             stall_ms,
             total_ms: milliseconds(ended - began),
             precopy_ms,
+            precopy_mb: precopy_bytes.map(|bytes| bytes as f64 / MB),
             phases,
             downtime_ms,
             predicted_ms,

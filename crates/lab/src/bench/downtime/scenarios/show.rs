@@ -15,10 +15,11 @@ use crate::bench::statistics::Spread;
 /// A column's heading and CSV name, and its figure.
 type Column = (&'static str, &'static str, fn(&Row) -> Option<f64>);
 
-const COSTS: [Column; 8] = [
+const COSTS: [Column; 9] = [
     ("Total, s", "total_s", |row| Some(row.total_ms?.median / 1e3)),
     ("Sent / memory", "sent_per_memory", |row| Some(row.costs.sent_per_memory?.median)),
     ("MB/s", "copy_mb_s", |row| Some(row.costs.copy_mb_s?.median)),
+    ("Pre-copy, MB/s", "precopy_sent_mb_s", |row| Some(row.costs.precopy_sent_mb_s?.median)),
     ("Job's throughput, %", "throughput_percent", |row| Some(row.costs.throughput_percent?.median)),
     ("Client p99, ms", "p99_during_ms", |row| Some(row.costs.p99_during_ms?.median)),
     ("Shims, MB", "shim_mb", |row| Some(row.costs.shim_mb?.max)),
