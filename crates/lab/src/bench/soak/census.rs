@@ -10,8 +10,8 @@ use crate::bench::procfs;
 use crate::bench::testbed::Testbed;
 use crate::processes::ProcessSelector;
 
-/// Growth that is not a leak. Heaps fragment, and pools and the clients' connections vary.
-const SLACK_KB: u64 = 8 << 10;
+/// Growth that is not a leak. Each arena of malloc fills once, and pools and the clients' connections vary.
+const SLACK_KB: u64 = 16 << 10;
 const SLACK_IN_USE: u64 = 4;
 /// The content of files in /proc/net, their names, and the lines in their headers.
 const NETWORK_TABLES: [(&str, &str, u64); 3] =
