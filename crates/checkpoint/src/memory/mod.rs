@@ -114,7 +114,7 @@ pub struct RoundStats {
     pub bytes: u64,
     /// Pages handed to the sink.
     pub pages: u64,
-    /// Bytes that are dirty at the end of the round.
+    /// Bytes of private memory that are dirty at the end of the round. [`Tracker::dirty`] also counts shared memory.
     pub dirty_left: u64,
 }
 
@@ -144,4 +144,7 @@ pub struct Untracked {
     /// Like `shared_bytes`, but for shared memory whose tracking was interrupted, as by a fork or an exit. Another round
     /// resumes it.
     pub interrupted_bytes: u64,
+    /// Bytes of tracked shared memory, counted once for each process that maps them. Only their page tables are read,
+    /// which takes about 0.8 ms per GB, spread over up to four CPUs.
+    pub scanned_bytes: u64,
 }

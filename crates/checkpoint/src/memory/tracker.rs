@@ -162,7 +162,7 @@ impl Tracker {
         self.track_objects(inject)?;
         let bytes = self.copy(processes, sink, false)?;
         self.objects.confirm(&mappers(&self.spaces));
-        let dirty_left = self.dirty()?;
+        let dirty_left = self.sum("scan for dirty pages", AddressSpace::dirty)?;
         if self.writes != Writes::Steady {
             self.writes = if dirty_left > SETTLE_BYTES { Writes::Many } else { Writes::Few };
         }

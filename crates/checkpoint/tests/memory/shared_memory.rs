@@ -200,6 +200,7 @@ fn writes_through_mappings_are_tracked() {
             }
         }
         assert!(transfer.is_tracked(), "{kind:?}");
+        assert_eq!(transfer.tracker.untracked().unwrap().scanned_bytes, 2 * BYTES, "{kind:?}");
         transfer.finish(&format!("{kind:?}"));
     }
 }
@@ -305,6 +306,19 @@ fn memory_of_a_process_with_direct_io_is_compared() {
         assert!(!transfer.is_tracked());
     }
     transfer.finish("O_DIRECT");
+}
+
+#[test]
+fn a_sample_of_shared_memory_loses_nothing() {
+    let scratch = Scratch::new();
+    let (puppet, mut migration) = Migration::start(&scratch);
+    let address = puppet.allocate(PAGES, MAP_SHARED);
+    puppet.fill(address, FILLED, 1);
+    migration.round();
+    puppet.fill(address, 300, 2);
+    let sample = migration.sample();
+    assert!(sample.resident_bytes >= FILLED * PAGE && sample.dirty_bytes < 100 * PAGE, "{sample:?}");
+    migration.finish();
 }
 
 #[test]

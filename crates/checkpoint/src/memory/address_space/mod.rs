@@ -269,6 +269,9 @@ impl AddressSpace {
     /// Replaces cached and assumed flags with `details`. Returns whether the target loses pages as a result, so that
     /// [`AddressSpace::copy_rest`] must run again.
     pub fn correct(&mut self, details: Vec<DetailedMapping>, objects: &mut Objects) -> io::Result<bool> {
+        if details.iter().all(|new| self.details.get(&new.mapping).is_some_and(|old| has_same_details(old, new))) {
+            return Ok(false);
+        }
         let mappings = details.iter().map(|detailed| detailed.mapping.clone()).collect();
         self.use_details(details);
         self.take_mappings(mappings, objects, true)
@@ -398,6 +401,13 @@ impl AddressSpace {
 /// Whether an area is private anonymous memory in ordinary pages.
 fn is_anonymous(area: &Area) -> bool {
     area.has_own_pages() && area.backing == Backing::Anonymous
+}
+
+/// Whether two smaps entries of a mapping differ at most in the flags that tracking changes.
+fn has_same_details(one: &DetailedMapping, other: &DetailedMapping) -> bool {
+    let is_own = |code: &&[u8; 2]| ![b"uw", b"sd"].contains(code);
+    (one.page_size, one.protection_key) == (other.page_size, other.protection_key)
+        && one.flags.iter().filter(is_own).eq(other.flags.iter().filter(is_own))
 }
 
 /// Guesses the smaps entry of a mapping that isn't cached. It copies the flags of an overlapping cached mapping of the

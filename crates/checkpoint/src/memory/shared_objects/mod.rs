@@ -291,7 +291,10 @@ impl Objects {
         let mut untracked = Untracked::default();
         for object in self.objects.iter().filter(|object| object.is_due() && object.read.is_none()) {
             let interruptions = match &object.tracking {
-                Some(tracking) if tracking.is_intact() => continue,
+                Some(tracking) if tracking.is_intact() => {
+                    untracked.scanned_bytes += tracking.protected_bytes();
+                    continue;
+                }
                 Some(_) => object.interruptions + 1,
                 None => object.interruptions,
             };

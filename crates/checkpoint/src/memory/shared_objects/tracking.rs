@@ -14,6 +14,9 @@
 //! | shmdt(2), or growing a view in place | [`Tracking::has_views`] |
 //!
 //! An object that is mapped outside the job isn't tracked.
+//!
+//! **Limit:** a write is lost if its mapping is created without updating the access time, and is gone again by the next
+//! round. That takes a descriptor that gets `O_NOATIME` after tracking has started, or a second mount with `noatime`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -183,6 +186,12 @@ impl Tracking {
         let writer = self.writers.get(&pid)?;
         let addresses = writer.views.iter().flat_map(|view| addresses_of(*view, &self.covered)).collect();
         Some((addresses, writer.has_guards.load(Ordering::Relaxed)))
+    }
+
+    /// The size of the write-protected addresses of all processes.
+    pub fn protected_bytes(&self) -> u64 {
+        let views = self.writers.values().flat_map(|writer| &writer.views);
+        views.flat_map(|view| addresses_of(*view, &self.covered)).map(Span::length).sum()
     }
 
     /// The offsets at which `file` may have changed since the last [`Scan::Round`]. `None` means that the tracking has
