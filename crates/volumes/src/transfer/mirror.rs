@@ -17,7 +17,8 @@ use serde_bytes::ByteBuf;
 use super::connection::Connection;
 use super::model::{Difference, Inode, Model};
 use super::protocol::{Change, LinkTo, Request, Response, Summary, TreeId, TreeSpec};
-use super::{Round, delta, scope};
+use super::scope::{self, Paths};
+use super::{Round, delta};
 use crate::content::{self, Blocks};
 use crate::error::{At, Result, StorageError, busy, is_gone};
 use crate::leases::Leases;
@@ -185,7 +186,7 @@ impl Mirror {
     }
 
     /// Lists the entries that may have changed. Unless these are all, also returns the paths that were looked at.
-    fn scan(&mut self) -> Result<(Vec<Item>, Option<BTreeSet<Vec<u8>>>)> {
+    fn scan(&mut self) -> Result<(Vec<Item>, Option<Paths>)> {
         let Mirror { root, spec, model, marked, .. } = self;
         if let Some(tracker) = &mut self.tracker
             && let Some(entries) = tracker.take(root, |file| model.paths_of(file).next().is_some())

@@ -10,10 +10,13 @@ use crate::status::{FileId, FileKind, Status};
 use crate::tracking::Entries;
 use crate::tree::{join, parent};
 
+/// Paths in a tree.
+pub(super) type Paths = BTreeSet<Vec<u8>>;
+
 /// The result of a partial scan.
 pub(super) struct Scope {
     /// The paths that were looked at. All others are unchanged.
-    pub paths: BTreeSet<Vec<u8>>,
+    pub paths: Paths,
     /// The entries that exist among them, in the order of a walk. They include the directories above each, and all
     /// paths at which the target has their inodes.
     pub items: Vec<Item>,
@@ -30,7 +33,7 @@ pub(super) fn scan(
 ) -> Result<Scope> {
     let named = entries.iter().flat_map(|(directory, name)| model.paths_of(*directory).map(|above| join(above, name)));
     // The model lacks an empty lost+found, so its events have no path.
-    let subtrees: BTreeSet<Vec<u8>> = named.chain(mount_roots.iter().map(|above| join(above, b"lost+found"))).collect();
+    let subtrees: Paths = named.chain(mount_roots.iter().map(|above| join(above, b"lost+found"))).collect();
     let (mut paths, mut found) = (BTreeSet::new(), BTreeMap::new());
     let mut queue: Vec<Vec<u8>> = inodes.flat_map(|file| model.paths_of(file)).map(<[u8]>::to_vec).collect();
     for path in subtrees.iter().filter(|path| !ancestors(path).any(|above| subtrees.contains(above))) {
