@@ -20,6 +20,9 @@
 //!                 | discards its copy               |                          |
 //! ```
 //!
+//! Between `ResidualEnd` and `Committed`, the source may send the job's packets; see
+//! [`Extension`](crate::source::Extension).
+//!
 //! The *residual* is the state that is sent while the job is paused: the last dirty pages and the sections. Either side
 //! may send `Abort`, under the rules in the [crate documentation](crate).
 //!
