@@ -185,6 +185,24 @@ fn benchmarks_start_their_servers_in_jobs() {
     }
 }
 
+#[test]
+fn scenarios_run_on_shaped_links_and_their_results_are_merged() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let saved = directory.path().join("scenarios.json");
+    for options in ["copy-1g --memory-mb 16 --rounds 2", "smallest-rtt --client-rate 100 --rounds 1"] {
+        let mut command = Command::new(binary());
+        command.args(["bench", "downtime", "--without-criu", "--scenario"]).args(options.split(' '));
+        let output = command.arg("--save").arg(&saved).output().expect("migd starts");
+        assert!(output.status.success(), "{}", text(&output.stderr));
+    }
+    let measured: serde_json::Value = serde_json::from_slice(&fs::read(&saved).expect("the results")).expect("JSON");
+    let [delayed, limited] = &measured["scenarios"].as_array().expect("a list")[..] else { panic!("{measured}") };
+    let least = |row: &serde_json::Value, figure: &str| row[figure]["min"].as_f64().expect(figure);
+    assert!(least(delayed, "total_ms") > 20.0 && least(limited, "sent_mb") > 16.0, "{measured}");
+    let table = fs::read_to_string(saved.with_extension("md")).expect("the table");
+    assert!(table.contains("`smallest-rtt`") && table.contains("`copy-1g`"), "{table}");
+}
+
 /// Prints the UUID of the node's file system.
 const UUID: &str = "blkid -p -o value -s UUID $(findmnt -n -o SOURCE --nofsroot /srv | tail -n 1)";
 
