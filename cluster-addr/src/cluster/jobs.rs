@@ -503,6 +503,8 @@ impl Cluster {
             let former = encode(&record);
             (Expect::value(former.clone()), record, former)
         });
+        // The volumes' stored records are guessed too. A conflict supplies one that has other or unknown fields.
+        let mut stored: Vec<_> = volumes.iter().map(|volume| Some(encode(&volume.moved_to(&from.node)))).collect();
         loop {
             let (before, mut record, former) = match next.take() {
                 Some(next) => next,
@@ -516,10 +518,25 @@ impl Cluster {
             }
             record.owner = Owner { node: to.to_owned(), epoch: from.epoch + 1 };
             record.home = home.filter(|home| *home != to).map(str::to_owned);
-            let swap = Transaction::default().expect(&key, before).put(&key, encode_over(&record, &former)?);
-            let swap = volumes.iter().fold(swap, |swap, volume| swap.put(volume.key(), encode(&volume.moved_to(to))));
+            let mut swap =
+                Transaction::default().expect(&key, before.clone()).put(&key, encode_over(&record, &former)?);
+            for (volume, stored) in volumes.iter().zip(&stored) {
+                let (key, moved) = (volume.key(), volume.moved_to(to));
+                swap = match stored {
+                    Some(stored) => {
+                        swap.expect(&key, Expect::value(stored.clone())).put(&key, encode_over(&moved, stored)?)
+                    }
+                    None => swap.expect(&key, Expect::Absent).put(&key, encode(&moved)),
+                };
+            }
             match self.store.transact(&swap).await? {
                 Outcome::Done(_) => return Ok(Transfer::Won(record.owner)),
+                Outcome::Conflict { key: other, found } if other != key => {
+                    for (_, stored) in volumes.iter().zip(&mut stored).filter(|(volume, _)| volume.key() == other) {
+                        *stored = found.as_ref().map(|found| found.value.clone());
+                    }
+                    next = Some((before, JobRecord { owner: from.clone(), ..record }, former));
+                }
                 // The job was deleted. If its record only differs, the next iteration checks the owner.
                 Outcome::Conflict { found: None, .. } => return Ok(Transfer::Lost(None)),
                 Outcome::Conflict { found: Some(found), .. } => {

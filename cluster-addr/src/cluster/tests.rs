@@ -594,11 +594,22 @@ async fn updates_preserve_unknown_fields() {
     let (_dir, store) = store();
     let a = create(&store, "10.77.0.0/24", "a").await;
     let record = a.create_job(job(1)).await.expect("a job");
-    let keys = [job_key(&record.id), node_key("a"), CLUSTER_KEY.to_owned()];
+    let kind = crate::VolumeKind::Directory { path: "/srv".into() };
+    let volume = crate::VolumeRecord {
+        id: "0".repeat(32),
+        kind,
+        node: "a".into(),
+        shared_with: vec![],
+        job: None,
+        created_ms: 1,
+    };
+    store.transact(&Transaction::default().put(volume.key(), crate::records::encode(&volume))).await.expect("written");
+    let keys = [job_key(&record.id), node_key("a"), CLUSTER_KEY.to_owned(), volume.key()];
     for key in &keys {
         add_field(&store, key).await;
     }
-    let moved = a.transfer(&record.id, &record.owner, "b", None, Some(&record)).await.expect("a response");
+    let moved = a.transfer_with_volumes(&record.id, &record.owner, "b", None, Some(&record), &[volume]).await;
+    let moved = moved.expect("a response");
     assert_eq!(moved, Transfer::Won(Owner { node: "b".into(), epoch: 2 }));
     let mark = DrainMark { since_ms: 1, until_boot: None };
     a.set_drain_mark("a", Some(mark)).await.expect("marked");
