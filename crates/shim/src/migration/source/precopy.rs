@@ -26,8 +26,6 @@ const FILES_MAX_AGE: Duration = Duration::from_millis(100);
 const FILE_ROUNDS: u32 = 3;
 /// While the files catch up, memory gets a round at this interval.
 const FILES_WAIT: Duration = Duration::from_millis(50);
-/// The dirty pages are counted again if the target's acknowledgement takes longer than this.
-const RECOUNT_AFTER: Duration = Duration::from_millis(2);
 /// Smaller jobs are copied before parallel connections would pay off.
 const LANES_MIN_BYTES: u64 = 128 << 20;
 /// The default number of connections is one per two CPUs, up to this.
@@ -55,10 +53,8 @@ pub(super) struct Precopy {
 
 struct SentRound {
     begun: Instant,
-    /// When the dirty pages were counted.
-    counted: Instant,
     ended: Instant,
-    stats: checkpoint::RoundStats,
+    bytes: u64,
     sending: Duration,
 }
 
@@ -120,7 +116,7 @@ impl Driver {
         if let Some(error) = sink.broken.take() {
             return Err(Done::Broken(error));
         }
-        let (stats, counted) = (result.map_err(|error| blocked(&error))?, Instant::now());
+        let bytes = result.map_err(|error| blocked(&error))?.bytes;
         self.peer.flush().map_err(Done::Broken)?;
         if number == 1 {
             self.send_preview(tree)?;
@@ -128,7 +124,7 @@ impl Driver {
                 self.send_early_files(tree)?;
             }
         }
-        self.precopy.sent = Some(SentRound { begun, counted, ended: Instant::now(), stats, sending });
+        self.precopy.sent = Some(SentRound { begun, ended: Instant::now(), bytes, sending });
         Ok(())
     }
 
@@ -138,13 +134,10 @@ impl Driver {
         let (Some(sent), Some(tree)) = (self.precopy.sent.take(), &mut self.tree) else { return Ok(true) };
         let rtt = self.peer.rtt();
         let sending = sent.sending + sent.ended.elapsed().saturating_sub(rtt);
-        let dirty = match sent.counted.elapsed() < RECOUNT_AFTER {
-            true => sent.stats.dirty_left,
-            false => tree.dirty_bytes().map_err(|error| blocked(&error))?,
-        };
+        let dirty = tree.dirty_bytes().map_err(|error| blocked(&error))?;
         let untracked = tree.untracked_memory().map_err(|error| blocked(&error))?;
         let round = Round {
-            sent: sent.stats.bytes,
+            sent: sent.bytes,
             duration: sent.begun.elapsed(),
             sending,
             dirty: dirty + untracked.private_bytes,
