@@ -198,7 +198,7 @@ impl Shim {
                     pid: Some(2),
                     output_bytes: 0,
                     home: None,
-                    release: Some(env!("CARGO_PKG_VERSION").into()),
+                    release: Some("0.2.0".into()),
                 };
                 let _ = connection.send(&Reply::Ok(status)).await;
             }
