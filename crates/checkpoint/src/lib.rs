@@ -11,6 +11,7 @@
 //! | [`process`] | freeze, dump and restore of processes and threads |
 //! | [`memory`] | address spaces: dirty page tracking and filling |
 //! | [`throttle`] | slows down threads that dirty memory faster than it is copied |
+//! | [`postcopy`] | pages that the target fetches after the job has resumed |
 //! | [`descriptors`], [`external`] | file descriptors, and those among them that the caller restores |
 //! | [`files`] | paths that the job needs on the target, and its tmpfs mounts |
 //! | [`namespaces`] | namespaces that the job's programs created |
@@ -35,6 +36,7 @@ pub mod memory;
 pub mod namespaces;
 pub mod obstacles;
 mod parallel;
+pub mod postcopy;
 pub mod preflight;
 pub mod process;
 pub mod sandbox;

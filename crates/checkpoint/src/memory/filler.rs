@@ -153,6 +153,11 @@ impl Filler {
         Ok(())
     }
 
+    /// The latest layout.
+    pub(crate) fn current_layout(&self) -> &Layout {
+        &self.layout
+    }
+
     /// Writes pages.
     ///
     /// # Errors

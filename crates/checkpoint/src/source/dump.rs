@@ -35,8 +35,8 @@ const VDSO_STEPS_MAX: u32 = 2000;
 /// The result of [`Source::dump_memory`], to be passed to [`Source::dump_rest`].
 #[derive(Debug)]
 pub struct DumpedMemory {
-    layout: Layout,
-    living: Vec<TrackedProcess>,
+    pub(super) layout: Layout,
+    pub(super) living: Vec<TrackedProcess>,
     reader: Reader,
 }
 

@@ -1,13 +1,15 @@
 //! The source side of a migration: pre-copy, freeze, dump, then resume or discard.
 //!
 //! `dump` builds the image, `files` describes the job's files, `frozen` injects syscalls into the frozen processes, and
-//! `userfaultfd` sets up dirty page tracking.
+//! `userfaultfd` sets up dirty page tracking. `postcopy` leaves pages behind.
 
 mod dump;
 mod files;
 mod frozen;
+mod postcopy;
 mod userfaultfd;
 
+use std::collections::HashMap;
 use std::io;
 use std::marker::PhantomData;
 use std::path::PathBuf;
@@ -25,7 +27,9 @@ use crate::external::External;
 use crate::files::large::{self, LargeFile};
 use crate::files::tmpfs;
 use crate::image::{PosixTimer, VERSION_SEVENTH};
-use crate::memory::{Layout, MemoryChunk, MemorySink, RoundStats, StopProcess, TrackedProcess, Tracker, Zombie};
+use crate::memory::{
+    Layout, MemoryChunk, MemorySink, RoundStats, SpanSet, StopProcess, TrackedProcess, Tracker, Zombie,
+};
 use crate::namespaces::nested::scan::Scanner;
 use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::settings::Settings;
@@ -74,6 +78,8 @@ pub struct Source {
     frozen: Vec<FrozenWithRegion>,
     tracker: Tracker,
     throttle: Throttle,
+    /// By PID, the pages that the target has freed for post-copy.
+    given_up: HashMap<u32, SpanSet>,
     /// File locks that the frozen job has released for the target.
     locks: Vec<descriptors::HeldLock>,
     /// Pending connections that were removed from the job's accept queues.
@@ -136,6 +142,7 @@ impl Source {
             frozen: Vec::new(),
             tracker,
             throttle,
+            given_up: HashMap::new(),
             locks: Vec::new(),
             unaccepted: Taken::default(),
             connections: descriptors::NodeConnections::default(),

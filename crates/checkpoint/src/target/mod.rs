@@ -1,7 +1,8 @@
 //! The target side of a migration: creates stub processes, fills their memory, restores them and resumes them.
 //!
-//! `tree` recreates the relations between processes, and `resume` starts the restored job.
+//! `tree` recreates the relations between processes, `postcopy` registers missing pages, and `resume` starts the job.
 
+mod postcopy;
 mod resume;
 mod tree;
 
@@ -52,6 +53,8 @@ pub use resume::CompleteTree;
 #[derive(Debug)]
 pub struct Target {
     control: Arc<Control>,
+    // Dropped before the stubs, which may wait for its pages.
+    post_copy: Option<postcopy::PostCopy>,
     stubs: Stubs,
     filler: Filler,
     /// The nested namespaces created so far.
@@ -113,6 +116,7 @@ impl Target {
         }
         Ok(Target {
             control: sandbox.control(),
+            post_copy: None,
             filler,
             copied,
             terminals: Some(Terminals::of(inside.init)),
@@ -292,6 +296,7 @@ impl Target {
             self.vdso_proxies.install(process, live, &mut self.stubs, &mut self.filler)?;
         }
         self.filler.finish(&mut self.stubs).map_err(memory_error("finishing the job's memory"))?;
+        self.register_missing_pages()?;
         settings::restore(self.stubs.inside.init, image.host.as_ref(), &image.settings)?;
         settings::restore_network(self.stubs.inside.init, &image.network)?;
         sysv::restore(self.stubs.inside.init, &image.system_v)?;

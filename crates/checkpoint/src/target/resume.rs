@@ -70,6 +70,7 @@ impl Target {
         if !is_complete {
             self.complete_all(&image, first)?;
         }
+        self.begin_paging()?;
         Ok(CompleteTree { target: self, image, socket_names })
     }
 

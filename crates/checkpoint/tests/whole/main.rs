@@ -13,6 +13,7 @@ mod node;
 mod node_sockets;
 mod overlay;
 mod partial_syscalls;
+mod post_copy;
 mod processes;
 mod sandbox;
 mod seccomp;
@@ -51,6 +52,7 @@ fn main() -> ExitCode {
         copied_files::trials(),
         seccomp::trials(),
         forks::trials(),
+        post_copy::trials(),
         credentials::trials(),
         limits::trials(),
         overlay::trials(),

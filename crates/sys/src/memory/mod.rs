@@ -1,7 +1,9 @@
 //! Process memory: mappings and their content ([`vm`]), dirty page tracking ([`pagemap`], [`uffd`]), memory files
-//! ([`memfd`]), and [`zero_copy`] sends.
+//! ([`memfd`]), paging on demand ([`missing`], [`keeper`]), and [`zero_copy`] sends.
 
+pub mod keeper;
 pub mod memfd;
+pub mod missing;
 pub mod pagemap;
 pub mod uffd;
 pub mod vm;
