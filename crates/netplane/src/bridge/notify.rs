@@ -75,6 +75,12 @@ impl Bridge {
             self.reply(call, None, Reply::Proceed);
             return;
         }
+        if call.number == libc::SYS_madvise {
+            // This fails only if the caller was killed.
+            let _ = sys::memory::missing::fault_in(sys::Pid::from_raw(call.thread), call.args[0], call.args[1]);
+            self.reply(call, None, Reply::Proceed);
+            return;
+        }
         if let libc::SYS_epoll_create | libc::SYS_epoll_create1 = call.number {
             self.processes.note_epoll(call.thread);
             self.reply(call, None, Reply::Proceed);
