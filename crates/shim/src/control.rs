@@ -138,7 +138,9 @@ impl Server {
         let (mut keys, mut nodes) = (keys.into_iter(), nodes.into_iter());
         let mut link = || self.link(&mut connection, keys.next().flatten(), nodes.next().flatten());
         match request {
-            ShimRequest::Status => connection.send(&Reply::Ok(self.status())).await,
+            ShimRequest::Status => {
+                connection.send(&Reply::Ok(api::ShimReport::new(self.status(), self.shared.pages_at()))).await
+            }
             ShimRequest::File => connection.send(&Reply::Ok(&self.shared.file)).await,
             ShimRequest::Capture { number, snap_length } => {
                 connection.send(&Reply::Ok(())).await?;

@@ -240,6 +240,11 @@ impl Job {
     pub(super) fn end(mut self, status: Option<ExitStatus>) -> anyhow::Result<()> {
         let out_of_memory = self.shared.group.get().is_some_and(JobCgroup::ran_out_of_memory);
         self.sandbox.destroy();
+        let lost = self.shared.paging.finish(self.epoch);
+        if let Some(reason) = &lost {
+            tracing::error!(reason, "the job is lost");
+            self.stdio.append_notice(&format!("the job is lost: {reason}"));
+        }
         if !matches!(status, Some(ExitStatus::Code(0)))
             && let Some(queue) = self.plane.refused_async_io()
             && queue.at.elapsed() < ASYNC_IO_HINT_WINDOW
@@ -251,6 +256,7 @@ impl Job {
         }
         self.stdio.finish();
         let exit = match status {
+            _ if lost.is_some() => Exit::Lost,
             Some(ExitStatus::Code(code)) => Exit::Code(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
             Some(ExitStatus::Signal(signal)) => Exit::Signal(signal),
             None => Exit::Signal(nix::libc::SIGKILL),

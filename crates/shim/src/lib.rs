@@ -8,6 +8,7 @@
 //! | control | a tokio runtime that serves `shim.sock` ([`control`]) and sends [`commands`] to the main thread |
 //! | stdio | copies the job's standard input and output ([`stdio`]) |
 //! | net | the packet pump and the bridge ([`netplane`]) |
+//! | pager, page fetcher, page server | transfer missing pages during post-copy |
 //!
 //! [`migration`] implements both sides of a migration, and [`job_file`] checkpoint files.
 //!
@@ -102,6 +103,8 @@ struct Shared {
     peers: Peers,
     /// The additional connections from the other shim of a migration.
     channels: Channels,
+    /// The fetching of pages that the job's migration left on its source.
+    paging: migration::Paging,
 }
 
 #[derive(Debug, Clone)]
@@ -134,6 +137,7 @@ impl Shared {
             group,
             peers,
             channels: Channels::default(),
+            paging: migration::Paging::default(),
         }
     }
 
@@ -206,6 +210,11 @@ impl Shared {
             // The connection may already be broken.
             let _ = connection.shutdown(Shutdown::Both);
         }
+    }
+
+    /// The node that still has pages of the job, during post-copy.
+    fn pages_at(&self) -> Option<String> {
+        self.paging.source()
     }
 
     fn publish(&self, event: ShimEvent) {

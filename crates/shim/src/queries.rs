@@ -39,12 +39,15 @@ fn sockets(job: &Job) -> Vec<SocketDescription> {
 
 /// The report for `migd inspect`.
 fn describe(job: &Job) -> serde_json::Value {
+    let pending = job.shared.paging.obstacle();
     let blockers = checkpoint::Source::attach(&job.sandbox).and_then(|mut source| {
         let storage = StorageFile::read(&job.shared.paths).unwrap_or_default().storage;
         source.close_connections_to(&storage.close_sockets.iter().map(PathBuf::from).collect::<Vec<_>>());
         source.blockers(&job.externals())
     });
     let (obstacles, error) = match blockers {
+        // The pager's userfaultfd would look like the program's.
+        _ if pending.is_some() => (Vec::from_iter(pending), None),
         Ok(blockers) => (blockers.iter().map(obstacles::of_blocker).collect(), None),
         Err(error) => (Vec::new(), Some(error.to_string())),
     };
@@ -55,6 +58,7 @@ fn describe(job: &Job) -> serde_json::Value {
         "home": home,
         "home_bytes": home_bytes,
         "memory_bytes": memory(job.sandbox.init_pid().as_raw()),
+        "pages_at": job.shared.pages_at(),
         "sockets": socket_counts(&job.plane.describe()),
         "stay_reasons": obstacles.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "obstacles": obstacles,

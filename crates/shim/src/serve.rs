@@ -56,7 +56,11 @@ impl Job {
                         let _ = reply.send(self.plane.capture(number, snap_length));
                     }
                     Command::Survey { plan, reply } => {
-                        let survey = migration::files::survey(&self, &plan);
+                        let pending = self.shared.paging.obstacle();
+                        let mut survey = migration::files::survey(&self, &plan);
+                        if let (Ok(survey), Some(obstacle)) = (&mut survey, pending) {
+                            survey.obstacles = vec![obstacle];
+                        }
                         // The client may have disconnected.
                         let _ = reply.send(survey.map_err(|error| api::ApiError::internal(format!("{error:#}"))));
                     }

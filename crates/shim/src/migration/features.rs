@@ -22,7 +22,7 @@ pub struct Features {
 impl Features {
     /// The features of this release.
     pub fn supported() -> Features {
-        Features { page_batches: true, takes_packets: true, post_copy: false }
+        Features { page_batches: true, takes_packets: true, post_copy: checkpoint::postcopy::is_supported() }
     }
 
     /// Reads the features from the payload of a `Hello`.

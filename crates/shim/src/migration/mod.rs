@@ -5,6 +5,7 @@
 //! * [`connection`] frames the messages, [`features`] negotiates extensions, and [`liveness`] detects a dead target.
 //! * On the source, [`files`] coordinates file copying, and [`queued_packets`] passes on the pause's packets.
 //! * On the target, [`sections`] assembles the image, and [`network`] rebuilds the job's network.
+//! * [`postcopy`] transfers the pages that are still missing after the commit.
 //! * [`stats`] measures the phases.
 //!
 //! All I/O is blocking: ptrace is bound to the thread, which has nothing else to do during a migration.
@@ -15,6 +16,7 @@ pub mod file;
 pub mod files;
 pub mod liveness;
 mod network;
+mod postcopy;
 mod queued_packets;
 mod sections;
 mod source;
@@ -32,6 +34,7 @@ use super::commands::{Command, Commands};
 use super::job::{Job, wait_for};
 use api::{ApiError, ErrorKind};
 
+pub use postcopy::Paging;
 pub use queued_packets::forward_queued_packets;
 pub use source::{Outcome, move_out, predict};
 pub use target::{LocalHome, take_back};

@@ -16,6 +16,7 @@ use scopeguard::ScopeGuard;
 
 use super::connection::{Arrival, Peer, batch, extension, lanes};
 use super::network::{Network, Origin, Parts, ProgramEnds, Sockets};
+use super::postcopy::Paging;
 use super::queued_packets::PacketReceiver;
 use super::sections::{OutputCopy, Sections};
 use super::stats::Steps;
@@ -52,7 +53,7 @@ impl<'a> Phase<'a> {
         self,
         action: &Action,
         message: Option<&Message<'_>>,
-        shared: &Shared,
+        shared: &Arc<Shared>,
     ) -> anyhow::Result<(Phase<'a>, Option<Event<'static>>)> {
         Ok(match (self, action, message) {
             (Phase::Greeting(greeting), Action::Judge, Some(Message::Offer(offer))) => {
@@ -64,6 +65,14 @@ impl<'a> Phase<'a> {
                 Action::Apply,
                 Some(Message::Section { kind: SectionKind::Net, data: [] }),
             ) => (Phase::Networked(receiving.make_network(shared)?), None),
+            (
+                Phase::Receiving(mut receiving),
+                Action::Apply,
+                Some(Message::Pages { process: extension::POST_COPY, data, .. }),
+            ) => {
+                Paging::take_notice(shared, &receiving.claim, &mut receiving.processes.tree, data)?;
+                (Phase::Receiving(receiving), None)
+            }
             (Phase::Receiving(receiving), Action::Apply, Some(message)) => {
                 (Phase::Receiving(receiving.apply(message)?), None)
             }

@@ -2,9 +2,11 @@
 //!
 //! [`Driver`] performs the actions of `handoff`'s state machine: [`precopy`] while the job runs, and [`pause`] once it
 //! is stopped. [`sink`] sends memory in both phases, and [`time_limit`] bounds the pause.
+//! [`postcopy`] leaves some memory for after the commit.
 
 mod convergence;
 mod pause;
+mod postcopy;
 mod precopy;
 mod prediction;
 mod progress;
@@ -27,6 +29,7 @@ use crate::job::{Announced, Externals, Job, Leftovers, Stopped};
 use crate::migration::connection::{Arrival, Frame, Peer};
 use crate::migration::files::{self, Files};
 use crate::migration::forward_queued_packets;
+use crate::migration::postcopy::PageServer;
 use crate::migration::stats::Stats;
 use crate::migration::{SocketsOffer, error_chain, pack};
 use crate::stdio::StdioImage;
@@ -87,6 +90,10 @@ struct Driver {
     wants_early_files: bool,
     /// Whether idle sockets were pre-copied.
     precopied: bool,
+    /// Set by the switch to post-copy.
+    page_server: Option<PageServer>,
+    /// The dirty pages that the latest step of that switch gave up.
+    given_up_bytes: u64,
     outcome: Option<Ended>,
     over: Option<Instant>,
 }
@@ -115,6 +122,10 @@ impl Driver {
         if epoch != job.epoch {
             let message = format!("its epoch is {}, but the daemon expects {epoch}", job.epoch);
             return fail(job, ErrorKind::Conflict, message);
+        }
+        if let Some(obstacle) = job.shared.paging.obstacle() {
+            job.shared.set_transfer(None);
+            return Err((Box::new(job), MigrationEvent::Done(MigrationOutcome::refused(vec![obstacle]))));
         }
         let claim = Claim {
             job: job.shared.file.spec.id.clone(),
@@ -173,6 +184,8 @@ impl Driver {
             pause: pause::Pause::new(limits.max_downtime),
             wants_early_files: false,
             precopied: false,
+            page_server: None,
+            given_up_bytes: u64::MAX,
             outcome: None,
             over: None,
         })
@@ -365,6 +378,9 @@ impl Driver {
     }
 
     fn send_offer(&mut self) -> Done {
+        if let Err(done) = self.check_post_copy() {
+            return done;
+        }
         let Some(tree) = &mut self.tree else { return gone() };
         let offer = match files::offer(&self.job, tree) {
             Ok(offer) => offer,
@@ -413,6 +429,7 @@ impl Driver {
     /// Resumes the job on the source after an abort.
     fn resume(&mut self) {
         self.pause.abort(&self.job.plane);
+        self.page_server = None;
         self.job.plane.resume();
         if let Some(tree) = self.tree.take()
             && let Err(error) = tree.resume()
@@ -501,9 +518,9 @@ impl Driver {
         let summary = self.stats.summary(&shared.file.node.name, &target.name, epoch, over, sent);
         let mut summary = api::MigrationSummary::from(summary);
         (summary.throttled, summary.predicted_downtime) = (self.precopy.throttled, self.precopy.predicted_downtime);
-        tracing::info!(?summary, "the job has moved");
+        let last = postcopy::finish(self.page_server, &shared.file.spec.name, summary, &self.progress);
         // The client may have disconnected.
-        let _ = self.progress.send(MigrationEvent::Done(MigrationOutcome::Moved(Box::new(summary.into()))));
+        let _ = self.progress.send(last);
         shared.set_home(None);
         stdio.finish();
         if matches!(left, Left::Gone(_)) {

@@ -188,6 +188,9 @@ impl Driver {
             Ok(memory) => memory,
             Err(error) => return blocked(&error),
         };
+        if let Err(done) = self.leave_pages(tree, &memory) {
+            return done;
+        }
         // All output must arrive before the image of the standard streams, from which the target continues the log.
         if let Err(error) = self.send_output() {
             return Done::Broken(error);

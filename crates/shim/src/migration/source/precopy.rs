@@ -105,6 +105,10 @@ impl Driver {
             self.peer.limit_rate(self.limits.bandwidth).map_err(Done::Broken)?;
             self.open_lanes().and_then(|()| self.send_output()).map_err(Done::Broken)?;
         }
+        // After the switch to post-copy, a round only waits for the target to free its stale pages.
+        if self.page_server.is_some() {
+            return Ok(());
+        }
         let Precopy { progress, convergence, shape, .. } = &mut self.precopy;
         let bytes = if number == 1 { shape.memory_bytes } else { convergence.latest().dirty };
         let bytes = (bytes as f64 / (1.0 - convergence.expected_ratio())) as u64;
@@ -130,6 +134,10 @@ impl Driver {
 
     /// Decides what follows the round that the target has just acknowledged. Returns whether that is another round.
     pub(super) fn after_round(&mut self) -> Result<bool, Done> {
+        if self.page_server.is_some() {
+            let again = self.files_are_behind() | self.switch_to_post_copy()?;
+            return if again { Ok(true) } else { self.end_precopy().map(|()| false) };
+        }
         // The state machine rejects an unexpected acknowledgement.
         let (Some(sent), Some(tree)) = (self.precopy.sent.take(), &mut self.tree) else { return Ok(true) };
         let rtt = self.peer.rtt();
@@ -155,7 +163,8 @@ impl Driver {
                 Ok(true)
             }
             Step::Pause if self.files_are_behind() => Ok(true),
-            Step::Pause | Step::PostCopy => self.end_precopy().map(|()| false),
+            Step::Pause => self.end_precopy().map(|()| false),
+            Step::PostCopy => self.switch_to_post_copy().map(|_| true),
             Step::Refuse => Err(Done::Failed(vec![self.too_slow()])),
         }
     }
@@ -167,7 +176,9 @@ impl Driver {
         }
         precopy.throttled = precopy.throttled_since.map(|since| since.elapsed());
         // The last round of files runs beside the dump.
-        precopy.predicted_downtime = Some(precopy.convergence.downtime().max(precopy.files.latest));
+        let convergence = &precopy.convergence;
+        let downtime = if self.page_server.is_some() { convergence.latest().fixed } else { convergence.downtime() };
+        precopy.predicted_downtime = Some(downtime.max(precopy.files.latest));
         self.peer.lift_limits().map_err(Done::Broken)
     }
 
