@@ -1,0 +1,127 @@
+//! Post-copy: a job that rewrites its memory resumes on the target while pages are still on the source.
+
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use api::Exit;
+use tests::fixture::text;
+use tests::nodes::{nft, on_node};
+use tests::python::{Python, assert_says};
+use tests::{Fixture, processes};
+
+/// Keeps 96 MB dirty until the job has moved. Few pages have content, so that the first round is short.
+const PROGRAM: &str = r#"
+import threading, time
+PAGE, PAGES = 4096, 24576
+memory = mmap.mmap(-1, PAGE * PAGES, flags=mmap.MAP_PRIVATE)
+content = lambda page: (page + 1).to_bytes(8, "little") * (PAGE // 8) if page % 64 == 0 else bytes(PAGE)
+is_right = lambda page: memory[page * PAGE:(page + 1) * PAGE] == content(page)
+for page in range(PAGES): memory[page * PAGE:(page + 1) * PAGE] = content(page)
+node = lambda: os.stat("/proc/self/ns/net").st_ino
+def rewrite(first):
+    while True:
+        for at in range(0, PAGE * PAGES, PAGE * 64):
+            if node() != first: return
+            memory[at + 7:at + PAGE * 64:PAGE] = bytes(64)
+        time.sleep(0.02)
+def watch(alarm):
+    while True:
+        for page in range(PAGES - 64, -1, -64):
+            if not is_right(page): os.mkdir(alarm)
+            time.sleep(0.005)
+threading.Thread(target=rewrite, args=[node()]).start()
+"#;
+
+const PARTITION: &str = "table inet cut {
+    chain in { type filter hook input priority -400; iifname eth0 meta l4proto tcp drop; }
+}";
+
+/// A migration from node A to node B, whose background transfer would take half a minute.
+struct PostCopy {
+    job: Python,
+    command: Child,
+    fixture: Fixture,
+}
+
+impl PostCopy {
+    /// Returns once the job runs on node B with pages missing, and keeps checking them.
+    fn begin() -> PostCopy {
+        let fixture = Fixture::new();
+        let mut job = Python::start(&fixture, "A", "job", &[]);
+        job.run(PROGRAM);
+        let mut command = fixture.migd("A", &["move", "job", "B", "--post-copy", "--bandwidth", "3M", "--json"]);
+        let mut command = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("migd starts");
+        wait_until(&fixture, "the post-copy phase", || {
+            command.try_wait().expect("its status").is_some()
+                || text(&fixture.migd("B", &["ps"]).output().expect("migd starts").stdout).contains("pages still on")
+        });
+        assert!(command.try_wait().expect("its status").is_none(), "{:?}", command.wait_with_output());
+        job.run(&format!("threading.Thread(target=watch, args=[{:?}]).start()", fixture.path("alarm")));
+        PostCopy { job, command, fixture }
+    }
+
+    /// Checks that the job ends as lost without having read a wrong page, and that nothing remains of it.
+    fn assert_lost(self) {
+        let PostCopy { command, fixture, job: _job } = self;
+        assert!(!command.wait_with_output().expect("its output").status.success());
+        assert_eq!(fixture.wait_for_end("job"), Exit::Lost);
+        fixture.wait_until_empty("A");
+        fixture.wait_until_empty("B");
+        assert!(!fixture.file_on("B", fixture.path("alarm")).exists(), "the job read a wrong page");
+    }
+}
+
+fn wait_until(fixture: &Fixture, what: &str, mut condition: impl FnMut() -> bool) {
+    let begin = Instant::now();
+    while !condition() {
+        assert!(begin.elapsed() < Duration::from_secs(90), "timed out waiting for {what}\n{}", fixture.state_logs());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn memory_is_exact_although_the_link_breaks() {
+    let PostCopy { mut job, command, fixture } = PostCopy::begin();
+    let refusal = fixture.migd("B", &["move", "job", "A"]).output().expect("migd starts");
+    assert_says(&text(&refusal.stderr), &["still being copied from node A"]);
+    // MADV_WIPEONFORK on a page that is still missing.
+    let wiped = "at = PAGE * (PAGES // 2 - 1024)
+memory.madvise(18, at, PAGE)
+child = os.fork()
+if not child: os._exit(any(memory[at:at + PAGE]))
+os.waitpid(child, 0)[1]";
+    assert_eq!(job.run(wiped), "0");
+
+    nft(&fixture, "A", PARTITION);
+    wait_until(&fixture, "a broken connection", || fixture.state_logs().contains("reconnecting for missing pages"));
+    on_node(&fixture, "A", &["nft", "delete", "table", "inet", "cut"]);
+    assert_eq!(job.run("all(map(is_right, range(PAGES)))"), "True");
+
+    let output = command.wait_with_output().expect("its output");
+    assert!(output.status.success(), "{output:?}\n{}", fixture.state_logs());
+    assert_says(&text(&output.stdout), &["post_copy", "faults"]);
+    fixture.wait_until_empty("A");
+    assert!(!fixture.file_on("B", fixture.path("alarm")).exists(), "the job read a wrong page");
+    fixture.move_job("job", "B", "A");
+    assert_eq!(job.run("all(map(is_right, range(PAGES)))"), "True");
+}
+
+#[test]
+fn the_job_is_lost_with_the_shim_of_the_source() {
+    let migration = PostCopy::begin();
+    migration.fixture.shims("A").into_iter().for_each(processes::kill);
+    migration.fixture.wait_for_log("B", "job", "the job is lost: node A no longer has the rest of its memory");
+    migration.assert_lost();
+}
+
+#[test]
+fn a_waiting_thread_reads_no_zeros_when_the_shim_of_the_target_is_killed() {
+    let migration = PostCopy::begin();
+    let (fixture, source) = (&migration.fixture, migration.fixture.shims("A"));
+    source.iter().copied().for_each(processes::stop);
+    // If no thread waits for a page by then, the test is only less strict.
+    std::thread::sleep(Duration::from_millis(200));
+    fixture.shims("B").into_iter().for_each(processes::kill);
+    source.into_iter().for_each(processes::go_on);
+    migration.assert_lost();
+}
