@@ -102,10 +102,8 @@ impl Bridge {
     pub(crate) fn freeze(&mut self, changed_only: bool) -> Result<BridgeImage, NetError> {
         self.sweep();
         // Iterate over the map: looking up thousands of keys one by one takes several times as long.
-        let (mut precopied, mut keys) = (Vec::new(), Vec::new());
-        for (&key, socket) in &self.sockets {
-            if changed_only && self.is_unchanged(key, socket) { &mut precopied } else { &mut keys }.push(key);
-        }
+        let changed = self.sockets.iter().filter(|(key, socket)| !(changed_only && self.is_unchanged(**key, socket)));
+        let mut keys: Vec<SocketKey> = changed.map(|(key, _)| *key).collect();
         keys.sort_unstable();
         for &key in &keys {
             self.enqueue(key);
@@ -122,11 +120,11 @@ impl Bridge {
         let places = SocketLocations::default();
         self.drop_closed(&places);
         // Serving one socket may have changed another.
-        let unchanged: FxHashSet<SocketKey> = precopied.drain(..).collect();
-        keys.clear();
+        let (changed, mut precopied) = (std::mem::take(&mut keys), Vec::with_capacity(self.sockets.len()));
         for (&key, socket) in &self.sockets {
-            if unchanged.contains(&key) && self.is_untouched(key, socket) { &mut precopied } else { &mut keys }
-                .push(key);
+            // A socket that was created meanwhile isn't untouched, since it wasn't pre-copied.
+            let is_unchanged = changed_only && changed.binary_search(&key).is_err() && self.is_untouched(key, socket);
+            if is_unchanged { &mut precopied } else { &mut keys }.push(key);
         }
         // Sort by creation order, which roughly matches the sockets' order in memory on the target.
         keys.sort_unstable();
@@ -435,15 +433,15 @@ impl Bridge {
 
 impl BridgeImage {
     /// Adds the pre-copied sockets that were omitted from the image.
-    pub(crate) fn complete(
-        &mut self,
-        mut precopied: impl FnMut(SocketKey) -> Option<SocketImage>,
-    ) -> Result<(), NetError> {
-        self.sockets.reserve(self.precopied.len());
-        for key in std::mem::take(&mut self.precopied) {
-            let image = precopied(key).ok_or_else(|| NetError::Corrupt(format!("socket {key} was never copied")))?;
-            self.sockets.push(image);
+    pub(crate) fn complete(&mut self, mut precopied: Vec<SocketImage>) -> Result<(), NetError> {
+        // The copies stay where they are: moving thousands to new memory would take milliseconds.
+        let mut omitted: FxHashSet<SocketKey> = std::mem::take(&mut self.precopied).into_iter().collect();
+        precopied.retain(|image| omitted.remove(&image.key));
+        if let Some(key) = omitted.iter().next() {
+            return Err(NetError::Corrupt(format!("socket {key} was never copied")));
         }
+        precopied.append(&mut self.sockets);
+        self.sockets = precopied;
         Ok(())
     }
 }

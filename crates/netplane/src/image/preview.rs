@@ -48,7 +48,9 @@ impl NetPreview {
 #[derive(Debug, Default)]
 pub struct Precopied {
     stack: PrecopiedSockets,
-    sockets: FxHashMap<SocketKey, SocketImage>,
+    sockets: Vec<SocketImage>,
+    /// The index of each key in `sockets`.
+    indexes: FxHashMap<SocketKey, usize>,
 }
 
 impl Precopied {
@@ -56,17 +58,23 @@ impl Precopied {
     pub fn add(&mut self, preview: NetPreview) {
         let NetPreview { stack, sockets } = preview;
         stack.into_iter().for_each(|copy| self.stack.add(copy));
-        self.sockets.extend(sockets.into_iter().map(|image| (image.key(), image)));
+        for image in sockets {
+            let index = *self.indexes.entry(image.key()).or_insert(self.sockets.len());
+            match self.sockets.get_mut(index) {
+                Some(earlier) => *earlier = image,
+                None => self.sockets.push(image),
+            }
+        }
     }
 
     /// Adds the pre-copied sockets that the final image omits.
     ///
     /// # Errors
     /// The image refers to a socket that was never pre-copied.
-    pub fn complete(mut self, image: &mut NetImage) -> Result<(), NetError> {
+    pub fn complete(self, image: &mut NetImage) -> Result<(), NetError> {
         if let Some(stack) = &mut image.stack {
             stack.complete(self.stack)?;
         }
-        image.bridge.complete(|key| self.sockets.remove(&key))
+        image.bridge.complete(self.sockets)
     }
 }
