@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use api::{Client, DaemonRequest, JobView, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle};
 use tests::programs::{go_udp, python_udp};
 use tests::signals::uninterrupted;
 use tests::{Fixture, Load, datagrams};
@@ -55,6 +56,54 @@ fn a_static_echo_server_in_go() {
     let fixture = Fixture::new();
     let program = go_udp(&fixture);
     echo_survives(&fixture, "go", &[&program, &format!(":{PORT}")]);
+}
+
+/// Migrates a job from A to B, unless that would pause it for longer than `limit`.
+fn move_within(fixture: &Fixture, job: &str, limit: Duration) -> anyhow::Result<MigrationOutcome> {
+    let mut options = MigrationOptions::default();
+    options.limits.max_downtime = Some(limit);
+    let request = DaemonRequest::Migrate { job: job.to_owned(), node: "B".to_owned(), options };
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let (_, mut events) = Client::new(fixture.lab.control("A")).open::<JobView>(&request).await?;
+        loop {
+            match events.receive::<MigrationEvent>().await? {
+                Some(MigrationEvent::Done(outcome)) => return Ok(outcome),
+                Some(MigrationEvent::Failed(error)) => return Err(error.into()),
+                Some(_) => {}
+                None => anyhow::bail!("the daemon disconnected"),
+            }
+        }
+    })
+}
+
+/// The limit grows until the migration succeeds, so the aborts come at later and later steps of the pause. The job's
+/// socket pairs make the pause longer than predicted.
+#[test]
+fn a_pause_that_reaches_its_limit_is_aborted_without_loss() {
+    const WITH_PAIRS: &str = "
+import runpy, socket, sys
+pairs = [socket.socketpair() for _ in range(100)]
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name='__main__')";
+    let fixture = Fixture::new();
+    let argv = ["python3", "-c", WITH_PAIRS, &python_udp(&fixture), "::", &PORT.to_string()];
+    let servers = datagrams::serve(&fixture, "python", &argv, PORT, b"anybody there?");
+    let echo = move |number, shared: &_| datagrams::echo(one_of(&servers, number), number + 1, shared);
+    let load = Load::start(|| fixture.client(), CLIENTS, echo);
+    let mut limit = Duration::from_millis(10);
+    loop {
+        load.must_progress();
+        let outcome = move_within(&fixture, "python", limit).expect("the migration has an outcome");
+        let (MigrationOutcome::Aborted { obstacles, .. } | MigrationOutcome::Refused { obstacles, .. }) = outcome
+        else {
+            break;
+        };
+        assert!(matches!(&obstacles[..], [only] if only.code == Obstacle::DOWNTIME_LIMIT), "{obstacles:?}");
+        fixture.wait_until_empty("B");
+        limit = limit * 3 / 2;
+    }
+    load.must_progress();
+    load.stop().unwrap_or_else(|errors| panic!("{errors}\n{}", fixture.state_logs()));
 }
 
 /// dnsmasq checks each query's interface (IP_PKTINFO), and responds from the query's destination address.

@@ -33,6 +33,7 @@ use crate::obstacles::move_obstacle::MoveObstacle;
 use crate::parallel;
 use crate::preflight::offer::{RequiredFile, WrittenFile};
 use crate::preflight::requirements::Requirements;
+use crate::process::deadline::Deadline;
 use crate::terminals;
 
 fn blocker(seen: &ScannedFile, cause: Cause) -> Blocker {
@@ -140,7 +141,8 @@ pub fn dump(
     epolls: &mut [EpollInfo],
     injector: &mut dyn SyscallInjector,
 ) -> Result<TreeDescriptors> {
-    let known = Known { queues: None, names: LinkFinder::of(job.init), connections: None };
+    let known =
+        Known { queues: None, names: LinkFinder::of(job.init), connections: None, deadline: Deadline::default() };
     dump_for(job, external, layout, epolls, injector, known, false).map_err(|error| match error {
         Error::Blocked(blockers) => Error::Stays(blocker::untyped(&blockers)),
         other => other,
@@ -152,6 +154,7 @@ pub(crate) struct Known<'a> {
     pub queues: Option<&'a kinds::message_queues::QueueDirectory>,
     pub names: LinkFinder,
     pub connections: Option<&'a NodeConnections>,
+    pub deadline: Deadline,
 }
 
 /// Like [`dump`]. With `takes_unaccepted`, the caller dumps unaccepted connections: see [`super::unaccepted`].
@@ -164,15 +167,20 @@ pub(crate) fn dump_for(
     known: Known<'_>,
     takes_unaccepted: bool,
 ) -> Result<TreeDescriptors> {
-    let (scanned, prefetched) = std::thread::scope(|scope| {
-        let prefetched = scope.spawn(|| Prefetched::read(epolls));
-        (scan_frozen(job, injector), prefetched.join())
-    });
+    let (scanned, prefetched) = if Prefetched::is_quick(epolls) {
+        (scan_frozen(job, injector), Ok(Prefetched::read(epolls)))
+    } else {
+        std::thread::scope(|scope| {
+            let prefetched = scope.spawn(|| Prefetched::read(epolls));
+            (scan_frozen(job, injector), prefetched.join())
+        })
+    };
     let (mut scan, mut flags) = scanned?;
     // If the thread panicked, fdinfo is read on demand instead.
     if let Ok(prefetched) = prefetched {
         prefetched.cache_in(&scan);
     }
+    known.deadline.check()?;
     scan.read_ahead(external);
     let queues = in_flight::follow(&mut scan, &mut flags, external)
         .map_err(|error| Error::system("reading the queues of the job's sockets", error))?;
@@ -199,7 +207,7 @@ pub(crate) fn dump_for(
         let key = view.key(seen);
         let kind = match key {
             Some(key) => Kind::External(key),
-            None => match dump_file(seen, index, &mut dump) {
+            None => match known.deadline.check().map(|()| dump_file(seen, index, &mut dump))? {
                 Ok(kind) => kind,
                 Err(DumpError::Blocked(cause)) => {
                     reasons.push(blocker(seen, cause));

@@ -45,6 +45,13 @@ impl EpollInfo {
 pub(super) struct Prefetched(Vec<(Pid, RawFd, FdInfo)>);
 
 impl Prefetched {
+    /// Whether reading these instances takes less time than starting a thread.
+    pub(super) fn is_quick(epolls: &[EpollInfo]) -> bool {
+        /// Reading a file at all costs as much as this many bytes of its text.
+        const FILE_BYTES: usize = 1 << 10;
+        epolls.iter().map(|epoll| FILE_BYTES + epoll.length).sum::<usize>() <= 8 * FILE_BYTES
+    }
+
     /// Reads the fdinfo of each instance. The job must be frozen.
     pub(super) fn read(epolls: &mut [EpollInfo]) -> Prefetched {
         let read = |epoll: &mut EpollInfo| Some((epoll.pid, epoll.number, epoll.read().ok()?));

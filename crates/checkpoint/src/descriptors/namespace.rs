@@ -22,6 +22,21 @@ pub(crate) fn enter<T: Send>(init: Pid, work: impl FnOnce() -> io::Result<T> + S
     enter_kinds(init, libc::CLONE_NEWNS | libc::CLONE_NEWNET, work)
 }
 
+/// Like [`enter`], in a thread that may be started already.
+pub(crate) fn enter_with<T: Send + 'static>(
+    thread: helper_thread::Spare,
+    init: Pid,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let init = sys::process::pidfd_open(init)?;
+    let result = thread.call(move || {
+        namespaces::unshare_fs()?;
+        namespaces::enter_namespaces(init.as_fd(), libc::CLONE_NEWNS | libc::CLONE_NEWNET)?;
+        work()
+    })?;
+    result.recv().map_err(|_| io::Error::other("the thread in the job's namespaces panicked"))?
+}
+
 /// Runs `work` in a thread in these namespaces (`CLONE_NEW*`) of a process.
 pub(crate) fn enter_kinds<T: Send>(
     process: Pid,

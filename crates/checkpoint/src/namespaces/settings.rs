@@ -71,6 +71,46 @@ impl Settings {
     }
 }
 
+/// The settings of a target's new namespaces, in which no program runs yet. Most images ask for just these, and the
+/// restore then needn't enter the namespaces.
+#[derive(Debug, Default)]
+pub(crate) struct Current {
+    host: Option<HostNames>,
+    values: BTreeMap<String, Vec<u8>>,
+    entries: Vec<Entry>,
+}
+
+impl Current {
+    /// Reads the settings. A repeated call reads only the addresses and routes, which the kernel may have changed.
+    pub fn refresh(&mut self, init: Pid) {
+        let refreshed = visit(init, KINDS, || {
+            if self.host.is_none() {
+                (self.values, self.host) = (read_all()?, Some(names()?));
+            }
+            Netlink::open()?.entries()
+        });
+        // After a failure, the restore reads the settings itself.
+        self.entries = refreshed.unwrap_or_default();
+    }
+
+    /// [`restore`] and [`restore_network`], unless they would change nothing.
+    pub fn restore(
+        &self,
+        init: Pid,
+        host: Option<&HostNames>,
+        settings: &[(String, ByteBuf)],
+        network: &[Entry],
+    ) -> Result<()> {
+        let is_set =
+            |(path, value): &(String, ByteBuf)| self.values.get(path).is_some_and(|now| now == value.as_slice());
+        let is_unchanged = host == self.host.as_ref() && settings.iter().all(is_set);
+        if !is_unchanged {
+            restore(init, host, settings)?;
+        }
+        if is_unchanged && network == self.entries { Ok(()) } else { restore_network(init, network) }
+    }
+}
+
 /// Reads a sysctl with a single read, because numeric sysctls return nothing at a nonzero offset.
 fn value(file: &File) -> io::Result<Vec<u8>> {
     let mut value = vec![0; 128];

@@ -28,21 +28,28 @@ use crate::process::stubs::Stubs;
 use crate::sandbox::SandboxView;
 use crate::sysv;
 
+/// The inodes of a process's namespaces, in the order of [`KINDS`].
+pub(crate) type Inodes = [u64; KINDS.len()];
+
+pub(crate) fn inodes(pid: Pid) -> io::Result<Inodes> {
+    let mut inodes = Inodes::default();
+    for (inode, (name, _)) in inodes.iter_mut().zip(KINDS) {
+        *inode = namespace(pid, name)?;
+    }
+    Ok(inodes)
+}
+
 /// The namespaces that were found in the processes of a frozen job.
 pub(crate) struct DumpedNamespaces {
-    /// The inodes of the job's own namespaces, in the order of [`KINDS`].
-    jobs: [u64; KINDS.len()],
+    /// The job's own namespaces.
+    jobs: Inodes,
     pub all: Vec<OwnNamespace>,
 }
 
 impl DumpedNamespaces {
     /// Creates an empty list for the job with this init.
     pub fn new(init: Pid) -> io::Result<DumpedNamespaces> {
-        let mut jobs = [0; KINDS.len()];
-        for (inode, (name, _)) in jobs.iter_mut().zip(KINDS) {
-            *inode = namespace(init, name)?;
-        }
-        Ok(DumpedNamespaces { jobs, all: Vec::new() })
+        Ok(DumpedNamespaces { jobs: inodes(init)?, all: Vec::new() })
     }
 }
 
@@ -85,12 +92,10 @@ pub(crate) fn obstacle(inside: &SandboxView, process: u32, name: &str) -> Option
 }
 
 /// Dumps the namespaces of a frozen process that differ from the job's into `found`, and returns their indexes.
-pub(crate) fn dump(pid: Pid, living: u32, found: &mut DumpedNamespaces) -> Result<Vec<u32>> {
-    let failed = |error| Error::process(living, "reading its namespaces", error);
+pub(crate) fn dump(pid: Pid, own: Inodes, found: &mut DumpedNamespaces) -> Result<Vec<u32>> {
     let mut indexes = Vec::new();
     let DumpedNamespaces { jobs, all: known } = found;
-    for ((name, kind), jobs) in KINDS.into_iter().zip(jobs) {
-        let inode = namespace(pid, name).map_err(failed)?;
+    for (((_, kind), inode), jobs) in KINDS.into_iter().zip(own).zip(jobs) {
         if inode == *jobs {
             continue;
         }

@@ -16,6 +16,7 @@ use sys::proc::Task;
 use sys::ptrace::{Progress, Seized, Stopped, back_off, detach_pending};
 
 use crate::error::{Error, Result};
+use crate::memory::TrackedProcess;
 use crate::process::deadline::Deadline;
 use crate::process::state::partial_syscalls;
 use crate::sandbox::SandboxView;
@@ -44,17 +45,25 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(60);
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the job runs between two checks of the threads that couldn't be stopped.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// With fewer threads in a process, the order in which they are stopped hardly matters.
+const MANY_THREADS: usize = 32;
 
 /// Stops the process `only`, or all processes of the job.
 pub(crate) fn stop(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Frozen>> {
-    stop_by(inside, only, Deadline::default())
+    stop_by(inside, only, &FxHashSet::default(), Deadline::default())
 }
 
-/// Like [`stop`], but resumes the threads and fails if some are still running at the deadline.
-pub(crate) fn stop_by(inside: &SandboxView, only: Option<u32>, deadline: Deadline) -> Result<Vec<Frozen>> {
+/// Like [`stop`], but resumes the threads and fails if some are still running at the deadline. The threads with
+/// the TIDs in `idle` are stopped first, so that the others keep serving clients meanwhile.
+pub(crate) fn stop_by(
+    inside: &SandboxView,
+    only: Option<u32>,
+    idle: &FxHashSet<u32>,
+    deadline: Deadline,
+) -> Result<Vec<Frozen>> {
     let start = Instant::now();
     loop {
-        let stuck = match try_stop(inside, only, deadline) {
+        let stuck = match try_stop(inside, only, idle, deadline) {
             Err(error @ Error::Stuck { .. }) => error,
             result => return result,
         };
@@ -69,14 +78,43 @@ pub(crate) fn stop_by(inside: &SandboxView, only: Option<u32>, deadline: Deadlin
     }
 }
 
-fn try_stop(inside: &SandboxView, only: Option<u32>, deadline: Deadline) -> Result<Vec<Frozen>> {
+/// Lists the threads that wait for a futex, in processes with many threads. The result affects only the order of a
+/// freeze, so it needn't be current.
+pub(crate) fn idle_threads(inside: &SandboxView, processes: &[TrackedProcess]) -> FxHashSet<u32> {
+    let futex = format!("{} ", sys::libc::SYS_futex);
+    let mut idle = FxHashSet::default();
+    for &TrackedProcess { process, .. } in processes {
+        let threads = inside.proc.threads(process).unwrap_or_default();
+        let is_idle = |thread: &u32| {
+            inside
+                .proc
+                .read(Task::Thread(process, *thread), "syscall")
+                .is_ok_and(|call| call.starts_with(futex.as_bytes()))
+        };
+        if threads.len() >= MANY_THREADS {
+            idle.extend(threads.into_iter().filter(is_idle));
+        }
+    }
+    idle
+}
+
+fn try_stop(inside: &SandboxView, only: Option<u32>, idle: &FxHashSet<u32>, deadline: Deadline) -> Result<Vec<Frozen>> {
     // Declared in this order so that an early return resumes the stopped threads first: the others may be waiting for
     // them.
     let mut running: Vec<Seized> = Vec::new();
     let mut stopped: Vec<Stopped> = Vec::new();
     let mut known: FxHashSet<Pid> = FxHashSet::default();
     let mut listed = list(inside, only)?;
-    while seize_new(inside, &listed, &mut known, &mut running)? {
+    let only_idle = |(process, threads): &Listed| {
+        (*process, threads.iter().copied().filter(|(thread, _)| idle.contains(thread)).collect())
+    };
+    let mut is_unchecked = seize_new(inside, &Vec::from_iter(listed.iter().map(only_idle)), &mut known, &mut running)?;
+    wait_all(inside, &mut running, &mut stopped, &mut known, deadline)?;
+    for thread in &mut stopped {
+        // This saves the thread's state. After a failure, `collect` tries again and reports the error.
+        let _ = thread.registers();
+    }
+    while seize_new(inside, &listed, &mut known, &mut running)? | std::mem::take(&mut is_unchecked) {
         wait_all(inside, &mut running, &mut stopped, &mut known, deadline)?;
         if !is_complete(inside, only, &listed, &stopped) {
             listed = list(inside, only)?;

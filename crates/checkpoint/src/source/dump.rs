@@ -21,6 +21,7 @@ use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::unshared;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
+use crate::parallel;
 use crate::preflight::survey;
 use crate::process::dump::{self, Reader};
 use crate::process::freeze::Frozen;
@@ -47,16 +48,29 @@ impl Source {
             self.freeze()?;
         }
         self.deadline.check()?;
-        let reader = Reader::start(&self.inside, self.frozen.iter().map(|held| &held.frozen));
+        let reader = Reader::start(
+            &self.inside,
+            self.frozen.iter().map(|held| &held.frozen),
+            self.spares.pop().unwrap_or_default(),
+        )?;
         self.leave_vdso()?;
         let living = self.inside.living()?;
         let zombies = self.note_lineage(&living)?;
         let namespaces =
             self.scanner.scan(&self.inside).map_err(|error| Error::system("inspecting nested namespaces", error))?;
         self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
+        let proc = &self.inside.proc;
+        let exit_signal =
+            |next: &TrackedProcess| Some((next.process, proc.stat(Task::Process(next.process)).ok()?.exit_signal));
+        let exit_signals = parallel::map(&living, exit_signal).into_iter().flatten().collect();
         // Memory is dumped before the injection regions are mapped, since those aren't part of the job.
-        let mut sink =
-            WithCloneAttributes { sink, inside: &self.inside, zombies, scan: Box::new(|| Ok(namespaces.clone())) };
+        let mut sink = WithCloneAttributes {
+            sink,
+            inside: &self.inside,
+            zombies,
+            exit_signals,
+            scan: Box::new(|| Ok(namespaces.clone())),
+        };
         let finished = self.tracker.finish(&living, &mut sink);
         drop(sink);
         let (mut layout, _) = finished.map_err(|error| Error::system("copying the remaining dirty pages", error))?;
@@ -122,23 +136,25 @@ impl Source {
     ) -> Result<TreeImage> {
         self.install_regions()?;
         let mut by_pid: BTreeMap<_, _> = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
-        let facts = reader.facts();
+        let facts = reader.facts(self.spares.pop().unwrap_or_default())?;
         let processes: Vec<descriptors::Process> =
             living.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
         let (settings, init) = (Arc::clone(&self.settings), self.inside.init);
-        let settings = std::thread::spawn(move || settings.changes(init));
+        let settings = self.spares.pop().unwrap_or_default().call(move || settings.changes(init));
+        let settings = settings.map_err(|error| Error::system("starting a thread for the dump", error))?;
         let batches = &mut SourceInjector(&mut by_pid);
         let known = descriptors::Known {
             queues: self.queue_directory.as_ref(),
             names: self.files.names.clone(),
             connections: Some(&self.connections),
+            deadline: self.deadline,
         };
         let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, batches, known, true)?;
         descriptors::adjust_timer_clocks(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
         self.names = descriptors::names_for_the_move(&descriptors);
-        let (host, settings, network) = match settings.join() {
+        let (host, settings, network) = match settings.recv() {
             Ok(settings) => settings?,
             Err(_) => return Err(Error::Image("the thread that reads namespace settings panicked".into())),
         };

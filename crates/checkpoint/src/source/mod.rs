@@ -16,6 +16,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustc_hash::{FxHashMap, FxHashSet};
+use sys::helper_thread::Spare;
 use sys::libc;
 use sys::proc::Task;
 
@@ -61,6 +63,8 @@ const FREEZE_RETRY_TIMEOUT: Duration = Duration::from_millis(300);
 const FREEZE_RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(1), Duration::from_millis(2), Duration::from_millis(4)];
 const FREEZE_RETRY_DELAY_MAX: Duration = Duration::from_millis(8);
+/// The number of threads that every dump uses besides the tracer.
+const DUMP_THREADS: usize = 3;
 
 /// A running process tree that is being migrated.
 ///
@@ -107,6 +111,10 @@ pub struct Source {
     names: Vec<PathBuf>,
     files: Files,
     deadline: Deadline,
+    /// Threads for the dump, which are started during pre-copy.
+    spares: Vec<Spare>,
+    /// The TIDs of the threads that were idle at the last preview.
+    idle_threads: FxHashSet<u32>,
     // A ptrace tracer is a thread, so a `Source` must not be `Send`.
     thread_bound: PhantomData<*const ()>,
 }
@@ -158,6 +166,8 @@ impl Source {
             names: Vec::new(),
             files,
             deadline: Deadline::default(),
+            spares: Vec::new(),
+            idle_threads: FxHashSet::default(),
             thread_bound: PhantomData,
         })
     }
@@ -262,13 +272,20 @@ impl Source {
             return Err(Error::Gone);
         }
         self.accept_check = Some(self.pending_accept_check()?);
+        self.spares.resize_with(DUMP_THREADS, || Spare::start("dump"));
         let zombies = self.note_lineage(&processes)?;
         let inside = &self.inside;
         let namespaces =
             self.scanner.scan(inside).map_err(|error| Error::system("inspecting nested namespaces", error))?;
         self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
         let scanner = &mut self.scanner;
-        let sink = &mut WithCloneAttributes { sink, inside, zombies, scan: Box::new(|| scanner.scan(inside)) };
+        let sink = &mut WithCloneAttributes {
+            sink,
+            inside,
+            zombies,
+            exit_signals: FxHashMap::default(),
+            scan: Box::new(|| scanner.scan(inside)),
+        };
         let mut inject = |process| self.throttle.suspended(|| inject(inside, process)).map_err(io::Error::other);
         self.tracker
             .round(&processes, &mut inject, sink)
@@ -326,6 +343,7 @@ impl Source {
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
         let (mut parts, epolls) = descriptors::preview(&job, external, most)?;
         self.epolls = epolls;
+        self.idle_threads = freeze::idle_threads(&self.inside, &living);
         parts.extend(early_threads::preview(&self.inside, &living));
         Ok(parts)
     }
@@ -358,7 +376,7 @@ impl Source {
         let mut delays = FREEZE_RETRY_DELAYS.into_iter();
         let frozen = loop {
             self.deadline.check()?;
-            let frozen = freeze::stop_by(&self.inside, None, self.deadline)?;
+            let frozen = freeze::stop_by(&self.inside, None, &self.idle_threads, self.deadline)?;
             if frozen.is_empty() {
                 return Err(Error::Gone);
             }
@@ -429,13 +447,18 @@ struct WithCloneAttributes<'a> {
     sink: &'a mut dyn MemorySink,
     inside: &'a SandboxView,
     zombies: Vec<Zombie>,
+    /// The exit signals that are known already, by PID.
+    exit_signals: FxHashMap<u32, i32>,
     scan: Box<dyn FnMut() -> io::Result<Namespaces> + 'a>,
 }
 
 impl MemorySink for WithCloneAttributes<'_> {
     fn layout(&mut self, layout: Layout) -> io::Result<()> {
         let namespaces = (self.scan)()?;
-        let exit_signal = |process| Some((process, self.inside.proc.stat(Task::Process(process)).ok()?.exit_signal));
+        let exit_signal = |process| match self.exit_signals.get(&process) {
+            Some(known) => Some((process, *known)),
+            None => Some((process, self.inside.proc.stat(Task::Process(process)).ok()?.exit_signal)),
+        };
         let all = layout.processes.iter().filter_map(|next| exit_signal(next.process));
         let exit_signals = all.filter(|(_, signal)| *signal >= 0 && *signal != libc::SIGCHLD).collect();
         self.sink.layout(Layout { namespaces, exit_signals, zombies: self.zombies.clone(), ..layout })

@@ -15,6 +15,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sys::helper_thread::Spare;
 use sys::libc;
 use sys::process::XstateComponent;
 
@@ -79,6 +80,9 @@ pub struct Target {
     vdso_proxies: VdsoProxies,
     /// The XSAVE layout of the source's CPU.
     xstate_components: Vec<XstateComponent>,
+    /// See [`Target::anticipate_image`].
+    settings: settings::Current,
+    spare: Spare,
     ready: Option<Ready>,
     // A ptrace tracer is a thread, so a `Target` must not be `Send`.
     thread_bound: PhantomData<*const ()>,
@@ -132,6 +136,8 @@ impl Target {
             mapped_files,
             vdso_proxies: VdsoProxies::new(offer),
             xstate_components: offer.xstate_components.clone(),
+            settings: settings::Current::default(),
+            spare: Spare::default(),
             ready: None,
             thread_bound: PhantomData,
         })
@@ -243,6 +249,16 @@ impl Target {
         self.tmpfs.take_early(message, |(device, inode)| self.filler.object(device, inode).is_some())
     }
 
+    /// Does the work of [`Target::restore`] that doesn't depend on the image. Call it after each pre-copy round.
+    pub fn anticipate_image(&mut self) {
+        self.settings.refresh(self.stubs.inside.init);
+        if !self.spare.is_started() {
+            self.spare = Spare::start("in the job");
+        }
+        // The first call executes CPUID, which is slow in a virtual machine.
+        sys::process::xstate_components();
+    }
+
     /// The host PID of a process's stub.
     pub fn host_pid(&self, process: u32) -> Option<sys::Pid> {
         crate::memory::Stubs::pid(&self.stubs, process)
@@ -297,8 +313,7 @@ impl Target {
         }
         self.filler.finish(&mut self.stubs).map_err(memory_error("finishing the job's memory"))?;
         self.register_missing_pages()?;
-        settings::restore(self.stubs.inside.init, image.host.as_ref(), &image.settings)?;
-        settings::restore_network(self.stubs.inside.init, &image.network)?;
+        self.settings.restore(self.stubs.inside.init, image.host.as_ref(), &image.settings, &image.network)?;
         sysv::restore(self.stubs.inside.init, &image.system_v)?;
         nested::files::restore(&self.nested, &image.layout.namespaces, &image.memory_files)
             .map_err(|error| Error::system("restoring tmpfs files", error))?;
@@ -319,7 +334,10 @@ impl Target {
         };
 
         opened.extend(exited::open(&descriptors, &image.processes, &mut self.stubs)?);
-        let restorer = Restorer::new(descriptors, &job)?.with_opened(opened).with_removed(removed);
+        let restorer = Restorer::new(descriptors, &job)?
+            .with_opened(opened)
+            .with_removed(removed)
+            .with_spare(std::mem::take(&mut self.spare));
         let restorer =
             restorer.with_namespaces(namespaces).with_clock_offset(self.stubs.inside.clock_offsets.monotonic_ns);
         let mut restorer = restorer.with_early(std::mem::take(&mut self.early)).with_loggers(loggers);

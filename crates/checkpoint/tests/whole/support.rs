@@ -242,6 +242,7 @@ impl Job {
         let image = source.dump_rest(&self.streams, memory)?;
         let streams = &self.streams;
         target.restore(image, &mut |key| streams.open(key))?;
+        target.complete_privately()?;
         drop(target);
         source.resume()?;
         Ok(())
@@ -287,6 +288,7 @@ impl Job {
                     }
                     source.early_files(&mut |message| target.take_early_files(message).map_err(io::Error::other))?;
                 }
+                target.anticipate_image();
                 hook(Moment::Round, &self.sandbox)?;
             }
         }
@@ -300,6 +302,7 @@ impl Job {
         let streams = &self.streams;
         target.restore(image, &mut |key| streams.open(key))?;
         let restore = start.elapsed() - freeze - dump;
+        target.complete_privately()?;
         // As in a real migration, the source's copy is discarded only after the target runs.
         target.run()?;
         let run = start.elapsed() - freeze - dump - restore;

@@ -536,6 +536,9 @@ impl Driver<'_> {
                     greeting.hello_sent = Instant::now();
                 }
                 if matches!(message, Message::RoundAck(_)) {
+                    if let Phase::Receiving(receiving) = &mut self.phase {
+                        receiving.processes.tree.anticipate_image();
+                    }
                     self.acknowledged = Instant::now();
                 }
                 self.peer.send_with_obstacles(&message, &self.obstacles).err().and_then(broken)

@@ -314,6 +314,18 @@ impl SyscallBatch {
         self.links.push((place, to));
     }
 
+    /// Adds the calls and data of another batch. Its slots and addresses aren't valid in this one.
+    pub fn append(&mut self, other: &SyscallBatch) {
+        let (slots, Address(data)) = (self.calls.len(), self.data(&other.data));
+        let relocate = |argument| match argument {
+            Argument::Value(_) => argument,
+            Argument::Data(address) => Argument::Data(address.plus(data)),
+            Argument::Result(Slot(slot)) => Argument::Result(Slot(slots + slot)),
+        };
+        self.calls.extend(other.calls.iter().map(|call| Call { arguments: call.arguments.map(relocate), ..*call }));
+        self.links.extend(other.links.iter().map(|(place, to)| (place.plus(data), to.plus(data))));
+    }
+
     /// A copy of the data with its pointers relocated for the address `base`.
     fn linked(&self, base: u64) -> Result<Vec<u8>, Error> {
         let mut data = self.data.clone();

@@ -238,6 +238,16 @@ pub(super) fn is_filter(option: &SocketOption) -> bool {
     (option.level, option.name) == (libc::SOL_SOCKET, libc::SO_ATTACH_FILTER)
 }
 
+/// Whether [`set_options`] would change nothing.
+pub(in super::super) fn has_options(fd: BorrowedFd<'_>, options: &[SocketOption]) -> bool {
+    options.iter().all(|option| !is_filter(option) && has_option(fd, option))
+}
+
+fn has_option(fd: BorrowedFd<'_>, option: &SocketOption) -> bool {
+    // If this kernel lacks an option, that is acceptable as long as it had its default value.
+    socket::option(fd, option.level, option.name).map_or(is_default(option), |now| now == option.value.as_slice())
+}
+
 /// Sets the options that differ from a new socket's current values.
 pub(in super::super) fn set_options(fd: BorrowedFd<'_>, options: &[SocketOption]) -> io::Result<()> {
     for option in options {
@@ -246,8 +256,7 @@ pub(in super::super) fn set_options(fd: BorrowedFd<'_>, options: &[SocketOption]
             socket::set_filter(fd, value)?;
             continue;
         }
-        // If this kernel lacks an option, that is acceptable as long as it had its default value.
-        if socket::option(fd, *level, *name).map_or(is_default(option), |now| now == value.as_slice()) {
+        if has_option(fd, option) {
             continue;
         }
         let forced = BUFFERS.iter().find(|(buffer, _)| *level == libc::SOL_SOCKET && buffer == name);

@@ -18,6 +18,7 @@ use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
+use sys::helper_thread::Spare;
 use sys::inject::SyscallBatch;
 use sys::{fd, libc};
 
@@ -74,6 +75,8 @@ pub struct Restorer {
     /// The external standard streams, cached while the tables are filled: a program that opens /dev/stdout has a second
     /// open file description of the same pipe.
     streams: HashMap<ExternalKey, OwnedFd>,
+    /// The thread that opens files in the job's namespaces.
+    spare: Spare,
 }
 
 impl Restorer {
@@ -102,6 +105,7 @@ impl Restorer {
 
             clock_offset_ns: 0,
             streams: HashMap::new(),
+            spare: Spare::default(),
         })
     }
 
@@ -123,6 +127,11 @@ impl Restorer {
     /// Supplies the unlinked files from [`make_removed`].
     pub(crate) fn with_removed(self, removed: Vec<OwnedFd>) -> Restorer {
         Restorer { removed, ..self }
+    }
+
+    /// Supplies a thread that is already started.
+    pub(crate) fn with_spare(self, spare: Spare) -> Restorer {
+        Restorer { spare, ..self }
     }
 
     /// Supplies the nested namespaces.

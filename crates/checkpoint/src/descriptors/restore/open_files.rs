@@ -8,7 +8,7 @@ use sys::fd::{self, Owner};
 use sys::inject::{Address, SyscallBatch};
 use sys::{Pid, libc};
 
-use super::super::image::{ContentImage, Kind, OpenFile, SignalTarget, TargetKind};
+use super::super::image::{ContentImage, Kind, OpenFile, SignalTarget, TargetKind, TreeDescriptors};
 use super::super::kinds::{
     events, inotify, message_queues, namespaces, packet_ring, paths, pipes, sockets, unix, unlinked, unnamed_files,
 };
@@ -114,17 +114,16 @@ fn name_of(kind: &Kind) -> String {
 }
 
 fn make_inside(
-    restorer: &Restorer,
+    restorer: &mut Restorer,
     pairs: unix::restore::Pairs,
     loggers: unix::loggers::Reconnected,
 ) -> io::Result<Inside> {
-    let image = &restorer.image;
-    let processes = &restorer.processes;
+    let processes = restorer.processes.clone();
     let in_networks = make_in_networks(restorer)?;
-    let pid_of = |process: u32| -> Option<i32> {
+    let pid_of = move |process: u32| -> Option<i32> {
         processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid.as_raw())
     };
-    namespace::enter(restorer.init, || {
+    let make = move |image: &TreeDescriptors| {
         let mut files = in_networks;
         files.extend(sockets::make(&image.files, 0)?);
         for (index, file) in image.files.iter().enumerate() {
@@ -147,7 +146,12 @@ fn make_inside(
         let contents = image.contents.iter().map(own).collect::<io::Result<Vec<_>>>()?;
         let sockets = unix::restore::make(&image.sockets, &pid_of, pairs, loggers)?;
         Ok(Inside { files, pipes, contents, sockets })
-    })
+    };
+    // The thread takes the image and returns it.
+    let (thread, image) = (std::mem::take(&mut restorer.spare), std::mem::take(&mut restorer.image));
+    let inside;
+    (inside, restorer.image) = namespace::enter_with(thread, restorer.init, move || Ok((make(&image), image)))?;
+    inside
 }
 
 /// Recreates the sockets of nested network namespaces.
@@ -171,8 +175,8 @@ fn make_in_networks(restorer: &Restorer) -> io::Result<HashMap<usize, OwnedFd>> 
 /// Recreates socket pairs in the processes that originally created them, to preserve SO_PEERCRED.
 fn make_pairs(restorer: &Restorer, injector: &mut dyn SyscallInjector) -> Result<unix::restore::Pairs> {
     const MAKING: &str = "recreating its socket pairs";
-    /// Number of pairs that always fit into a stub's fd table.
-    const PAIRS_PER_BATCH: usize = 16;
+    /// Number of pairs that always fit into a stub's fd table, beside the one through which it receives its fds.
+    const PAIRS_PER_BATCH: usize = 15;
     let mut wanted: BTreeMap<u32, (Pid, Vec<_>)> = BTreeMap::new();
     for (index, kind, (process, uid, gid)) in unix::restore::self_created_pairs(&restorer.image.sockets) {
         let Some(pid) = pid_of(restorer, process) else { continue };
@@ -202,7 +206,10 @@ fn make_pairs(restorer: &Restorer, injector: &mut dyn SyscallInjector) -> Result
                 });
                 pairs.insert(index, (own?, other?));
             }
-            closing.push((process, batch));
+            // Installing the stub's fds closes the last ones.
+            if wanted.contains_key(&process) {
+                closing.push((process, batch));
+            }
         }
         injector.run_each(&closing, MAKING)?;
     }

@@ -93,6 +93,12 @@ pub(crate) struct ProcessInfo {
     oom_score_adjust: i64,
     coredump_filter: i64,
     personality: i64,
+    /// The host TID of `living`.
+    pid: sys::Pid,
+    namespaces: unshared::Inodes,
+    /// See [`is_in_job_namespace`] and [`lacks_path`].
+    program_is_the_jobs: bool,
+    program_lacks_path: bool,
     /// The state of each thread, in TID order.
     threads: mpsc::Receiver<io::Result<ThreadInfo>>,
 }
@@ -113,13 +119,20 @@ impl ProcessInfo {
             i64::from_str_radix(text.trim(), radix)
                 .map_err(|_| Error::Image(format!("process {number}: {file} is {text:?}")))
         };
+        let pid = inside.pids.outside(living).map_err(failed("translating its PID"))?;
+        let program = link("exe")?;
+        let program_is_the_jobs = is_in_job_namespace(inside, task, &program);
         Ok(ProcessInfo {
             living,
+            pid,
+            namespaces: unshared::inodes(pid).map_err(failed("reading its namespaces"))?,
+            program_is_the_jobs,
+            program_lacks_path: !program_is_the_jobs && lacks_path(inside, task, &program),
             stat: inside.proc.stat(task).map_err(failed("reading its stat"))?,
             status: inside.proc.status(task).map_err(failed("reading its status"))?,
             timers: inside.proc.timers(living).map_err(failed("reading its timers"))?,
             directory: link("cwd")?,
-            program: link("exe")?,
+            program,
             root: link("root")?,
             limits: inside.proc.limits(living).map_err(failed("reading its limits"))?,
             auxv: inside.proc.read(task, "auxv").map_err(failed("reading its auxiliary vector"))?,
@@ -142,7 +155,7 @@ pub(crate) fn process(
     let number = frozen.process;
     let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
     let QueryResults { facts, pending, stopped_by, process: injected, leader } = queried;
-    let ProcessInfo { living, stat, status, .. } = facts;
+    let ProcessInfo { living, stat, status, pid, program_is_the_jobs, .. } = facts;
     let task = Task::Process(living);
     let first_thread_ended = living != number && !frozen.threads.contains_key(&number);
     let text = |path: &Path| path.to_string_lossy().into_owned();
@@ -156,13 +169,8 @@ pub(crate) fn process(
     let segments = segments.map_err(|error| Error::process(number, "reading its LDT", error))?;
     let working_directory =
         working_directory(context, task, &facts.directory).map_err(failed("opening its working directory"))?;
-    let program_is_the_jobs = is_in_job_namespace(inside, task, &facts.program);
-    let program_content = if program_is_the_jobs {
-        None
-    } else {
-        program_content(context, task, &facts.program).map_err(failed("reading its program"))?
-    };
-    let pid = inside.pids.outside(living).map_err(failed("translating its PID"))?;
+    let program_content = facts.program_lacks_path.then(|| program_content(context, task, &facts.program));
+    let program_content = program_content.transpose().map_err(failed("reading its program"))?;
     let live = LiveProcess {
         memory: MemoryFields {
             start_code: stat.start_code,
@@ -207,7 +215,7 @@ pub(crate) fn process(
         locks_memory_to_come: future_mlock_flags(pid, &status, region).map_err(failed("reading its memory"))?,
         settings: injected.settings,
         protection_keys: injected.protection_keys,
-        namespaces: unshared::dump(pid, living, &mut context.namespaces)?,
+        namespaces: unshared::dump(pid, facts.namespaces, &mut context.namespaces)?,
     };
     let mut image = place(number, &stat, ProcessState::Alive(Box::new(live)));
     if first_thread_ended {
@@ -259,11 +267,8 @@ pub(crate) fn lacks_path(inside: &SandboxView, task: Task, exe: &Path) -> bool {
             && inside.proc.link(task, "ns/mnt").ok() != inside.proc.link(Task::Process(INIT), "ns/mnt").ok()
 }
 
-/// If the target can't open the executable by path, adds its contents to `context.programs` and returns the index.
-fn program_content(context: &mut Context<'_>, task: Task, exe: &Path) -> io::Result<Option<u32>> {
-    if !lacks_path(context.inside, task, exe) {
-        return Ok(None);
-    }
+/// Adds an executable's contents to `context.programs`, and returns the index.
+fn program_content(context: &mut Context<'_>, task: Task, exe: &Path) -> io::Result<u32> {
     let file = File::open(context.inside.proc.path(task, "exe"))?;
     let (metadata, programs) = (file.metadata()?, &mut context.programs);
     let identity = (fd::device_numbers(metadata.dev()), metadata.ino());
@@ -275,7 +280,7 @@ fn program_content(context: &mut Context<'_>, task: Task, exe: &Path) -> io::Res
             programs.len() - 1
         }
     };
-    u32::try_from(index).map(Some).map_err(io::Error::other)
+    u32::try_from(index).map_err(io::Error::other)
 }
 
 /// The mlockall(2) flags for future mappings. The kernel doesn't expose them, but they apply to the newly mapped

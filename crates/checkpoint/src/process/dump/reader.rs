@@ -3,11 +3,12 @@
 use std::io;
 use std::sync::mpsc::{self, Receiver};
 
+use sys::helper_thread::Spare;
 use sys::proc::Task;
 
 use super::ProcessInfo;
 use super::thread::ThreadInfo;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::namespaces::unshared::ThreadNamespaces;
 use crate::process::freeze::Frozen;
 use crate::sandbox::SandboxView;
@@ -25,7 +26,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Starts reading thread state. It comes first because there may be thousands of threads.
-    pub fn start<'a>(inside: &SandboxView, frozen: impl Iterator<Item = &'a Frozen>) -> Reader {
+    pub fn start<'a>(inside: &SandboxView, frozen: impl Iterator<Item = &'a Frozen>, thread: Spare) -> Result<Reader> {
         let (mut processes, mut all) = (Vec::new(), Vec::new());
         for frozen in frozen {
             let (sender, receiver) = mpsc::channel();
@@ -34,7 +35,7 @@ impl Reader {
             all.push((frozen.process, threads, sender));
         }
         let theirs = inside.clone();
-        std::thread::spawn(move || {
+        let started = thread.run(move || {
             for (process, threads, sender) in all {
                 let Some(&(_, first)) = threads.first() else { continue };
                 let namespaces = (2..=THREADS_COMPARED).contains(&threads.len()).then(|| ThreadNamespaces::of(first));
@@ -50,20 +51,25 @@ impl Reader {
                 }
             }
         });
-        Reader { inside: inside.clone(), processes }
+        started.map_err(no_thread)?;
+        Ok(Reader { inside: inside.clone(), processes })
     }
 
     /// Starts reading process state, in order. The injection regions must be mapped by now: their flags reveal
     /// `MCL_FUTURE`.
-    pub fn facts(self) -> Receiver<(u32, Result<ProcessInfo>)> {
+    pub fn facts(self, thread: Spare) -> Result<Receiver<(u32, Result<ProcessInfo>)>> {
         let (sender, receiver) = mpsc::channel();
-        std::thread::spawn(move || {
+        let started = thread.run(move || {
             for (process, living, threads) in self.processes {
                 if sender.send((process, ProcessInfo::read(&self.inside, process, living, threads))).is_err() {
                     return;
                 }
             }
         });
-        receiver
+        started.map(|_| receiver).map_err(no_thread)
     }
+}
+
+fn no_thread(error: io::Error) -> Error {
+    Error::system("starting a thread for the dump", error)
 }

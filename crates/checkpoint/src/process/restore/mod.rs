@@ -51,17 +51,27 @@ pub(crate) fn processes(
     xstate: &[XstateComponent],
     nested: &CreatedNamespaces,
 ) -> Result<()> {
-    let settings: Vec<_> = alive(tree).map(|(image, live)| (image.process, settings(live))).collect();
-    stubs.run_each(&settings, "setting its signal handlers")?;
+    // Most processes run nothing between their settings and their last batch, so one batch does for both.
+    let is_simple = |image: &ProcessImage, live: &LiveProcess| {
+        matches!(live.threads.as_slice(), [only] if only.thread == image.process && only.filters.is_empty() && only.places.is_none())
+            && tree.layout.namespaces.member(image.process).is_none()
+    };
+    let others = alive(tree).filter(|(image, live)| !is_simple(image, live));
+    stubs.run_each(
+        &Vec::from_iter(others.map(|(image, live)| (image.process, settings(live)))),
+        "setting its signal handlers",
+    )?;
     let inherited = Inherited::read(&stubs.inside);
     let inside = stubs.inside.clone();
     let loader =
         thread::Loader { inside: &inside, frozen_at: tree.clocks, components: xstate, local_xstate: OnceCell::new() };
     let (mut last, mut timers, mut leaders) = (Vec::new(), Vec::new(), Vec::new());
     for (image, live) in alive(tree) {
-        let limits = raise_hard_limits(stubs.get(image.process)?, live)
+        let limits = raise_hard_limits(stubs.get(image.process)?, live, &inherited.hard_limits)
             .map_err(|error| Error::process(image.process, "reading the limits of this node", error))?;
-        let (leader, mut batch) = process(stubs, image, live, tree, nested, &loader)?;
+        let (leader, own) = process(stubs, image, live, tree, nested, &loader)?;
+        let mut batch = if is_simple(image, live) { settings(live) } else { SyscallBatch::new() };
+        batch.append(&own);
         leaders.extend(leader.map(|leader| (image.process, leader)));
         inherited.replace(&stubs.inside, image.process, live)?;
         set_after_identity(&mut batch, live);
@@ -140,10 +150,12 @@ fn process<'a>(
     thread::set_up(stub, live, &thread::Identity { users, namespaces: &tree.layout.namespaces }, loader)
 }
 
-/// The /proc settings that all stubs inherit from init.
+/// The settings that all stubs inherit from init.
 struct Inherited {
     oom_score_adjust: Option<i32>,
     coredump_filter: Option<u32>,
+    /// By resource.
+    hard_limits: Vec<u64>,
 }
 
 impl Inherited {
@@ -152,6 +164,7 @@ impl Inherited {
         Inherited {
             oom_score_adjust: read("oom_score_adj").trim().parse().ok(),
             coredump_filter: u32::from_str_radix(read("coredump_filter").trim(), 16).ok(),
+            hard_limits: inside.proc.limits(INIT).unwrap_or_default().into_iter().map(|(_, hard)| hard).collect(),
         }
     }
 
@@ -173,9 +186,12 @@ impl Inherited {
 
 /// Raises the stub's hard limits to the image's while it is still privileged; some defaults depend on a node's memory.
 /// Returns the limits that the process can have on this node.
-fn raise_hard_limits(stub: &Stub, live: &LiveProcess) -> io::Result<Vec<(u64, u64)>> {
+fn raise_hard_limits(stub: &Stub, live: &LiveProcess, inherited: &[u64]) -> io::Result<Vec<(u64, u64)>> {
     let mut limits = live.limits.clone();
     for (resource, (soft, hard)) in (0u32..).zip(&mut limits) {
+        if inherited.get(resource as usize).is_some_and(|inherited| *hard <= *inherited) {
+            continue;
+        }
         let (now, node_limit) = sys::process::limit(stub.pid, resource)?;
         if *hard > node_limit
             && let Err(error) = sys::process::set_limit(stub.pid, resource, now, *hard)

@@ -106,7 +106,9 @@ impl Driver {
     /// The obstacles for a pause that has exceeded its limit.
     pub(super) fn overdue(&self) -> Vec<Obstacle> {
         let limit = self.pause.max_downtime.unwrap_or_default();
-        vec![time_limit::exceeded(limit, self.stats.downtime(), self.stats.phase())]
+        // The limit begins slightly before the freeze.
+        let used = self.stats.downtime().max(if self.pause.is_overdue() { limit } else { Duration::ZERO });
+        vec![time_limit::exceeded(limit, used, self.stats.phase())]
     }
 
     /// Replaces the result of a step if the limit has passed, which may be why the step failed. A permanent obstacle of
@@ -215,7 +217,9 @@ impl Driver {
                 (sent.join().unwrap_or_else(panicked), image)
             })
         };
-        self.stats.enter("residual", self.peer.sent_bytes());
+        if image.is_ok() {
+            self.stats.enter("residual", self.peer.sent_bytes());
+        }
         let mut sections = match sent {
             Ok(sections) => sections.to_vec(),
             Err(Unsent::Broken(error)) => return Done::Broken(error),

@@ -11,6 +11,7 @@ use sys::libc;
 use sys::{fd, socket};
 
 use super::super::super::image::{Unaccepted, UnixImage, UnixMessage, UnixState};
+use super::super::socket_options::has_options;
 use super::super::sockets::{set_options, shut};
 use super::loggers::Reconnected;
 use super::scratch::{Roots, Scratch, Scratches, bind_in_scratch, with_root};
@@ -205,8 +206,9 @@ impl Builder<'_> {
         for index in 0..self.images.len() {
             self.connect_datagrams(index)?;
         }
+        let mut with_defaults = None;
         for index in 0..self.images.len() {
-            self.finish(index)?;
+            self.finish(index, &mut with_defaults)?;
         }
         Ok(())
     }
@@ -231,8 +233,10 @@ impl Builder<'_> {
             return Ok(());
         }
         let other = self.fd(peer)?;
-        large_send_buffer(other)?;
-        self.fill(other, &image.queue)?;
+        if !image.queue.is_empty() {
+            large_send_buffer(other)?;
+            self.fill(other, &image.queue)?;
+        }
         // A socket can't be filled after shutdown, so shut down both ends once the second is filled.
         if peer < index {
             shut(self.fd(index)?, image.shutdown)?;
@@ -362,11 +366,20 @@ impl Builder<'_> {
         self.with_address_root(peer, || socket::connect(fd, address))
     }
 
-    fn finish(&mut self, index: usize) -> io::Result<()> {
+    /// Applies a socket's shutdown state and options. `with_defaults` is the index of a socket whose options are known
+    /// to be those of a new pair, as most are.
+    fn finish(&self, index: usize, with_defaults: &mut Option<usize>) -> io::Result<()> {
         let image = &self.images[index];
         let fd = self.fd(index)?;
         if !matches!(image.state, UnixState::Connected(_) | UnixState::Orphaned) || self.is_datagram(index) {
             shut(fd, image.shutdown)?;
+        }
+        let is_plain = |end: &UnixImage| end.name.is_none() && end.queue.is_empty() && end.kind == libc::SOCK_STREAM;
+        let is_new_pair = matches!(image.state, UnixState::Connected(peer) if is_plain(image) && is_plain(&self.images[peer as usize]));
+        let is_known = with_defaults.is_some_and(|known| self.images[known].options == image.options);
+        if is_new_pair && (is_known || has_options(fd, &image.options)) {
+            *with_defaults = Some(index);
+            return Ok(());
         }
         set_options(fd, &image.options)
     }
