@@ -175,6 +175,7 @@ soak: quick test-packages ## Run the simulations and property tests at length, w
 	SIMULATED_MOVES=$(SOAK_MOVES) $(CARGO) test --release --package handoff --test simulation
 	CUTS=$(SOAK_CUTS) $(CARGO) test --release --package netstack --test cuts -- --nocapture
 	PROPTEST_CASES=$(SOAK_CASES) $(CARGO) test --workspace --exclude tests
+	$(CARGO) test --package checkpoint --test whole -- --ignored post_copy
 	$(SOAK_FILES) $(CARGO) test --package volumes --test transfer -- --nocapture random::
 	$(SOAK_FILES) MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test file_operations -- --nocapture
 

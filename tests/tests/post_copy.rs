@@ -91,6 +91,14 @@ child = os.fork()
 if not child: os._exit(any(memory[at:at + PAGE]))
 os.waitpid(child, 0)[1]";
     assert_eq!(job.run(wiped), "0");
+    // MADV_DONTFORK returns only when its page has arrived: bit 63 of its pagemap entry is set.
+    let hidden = "import ctypes
+at = PAGE * (PAGES // 2 - 2048)
+memory.madvise(10, at, PAGE)
+address = ctypes.addressof(ctypes.c_char.from_buffer(memory, at))
+with open('/proc/self/pagemap', 'rb', 0) as pagemap: entry = os.pread(pagemap.fileno(), 8, address // PAGE * 8)
+entry[7] >> 7";
+    assert_eq!(job.run(hidden), "1");
 
     nft(&fixture, "A", PARTITION);
     wait_until(&fixture, "a broken connection", || fixture.state_logs().contains("reconnecting for missing pages"));

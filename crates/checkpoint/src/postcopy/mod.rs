@@ -24,7 +24,8 @@
 //! - Processes that lack the same page get a copy each, so they no longer share it.
 //! - The kernel doesn't wait for a missing page in `/proc/PID/mem`, core dumps, or the robust futex list of an exiting
 //!   thread.
-//! - `MADV_WIPEONFORK` causes no event. The caller must intercept it and read the range first.
+//! - `MADV_DONTFORK` and `MADV_WIPEONFORK` cause no event. The caller must intercept them and read the range first.
+//!   Otherwise a child could grow a mapping into the range before the pager has noticed that the child lacks it.
 //! - As during dirty page tracking, the kernel doesn't merge a new mapping with one that lacks pages.
 
 mod backlog;

@@ -166,8 +166,7 @@ impl Pager {
 
     /// The pager's thread.
     fn serve(&self) {
-        // Reading a fork event releases the child. The job must not preempt this thread before it has found the ranges
-        // that the child lacks, or a mapping of the child could grow into them unnoticed.
+        // Faulting threads wait for this one, so the job's other threads must not preempt it.
         let attributes =
             SchedulingAttributes { policy: sys::libc::SCHED_FIFO as u32, priority: 1, ..Default::default() };
         if let Err(error) = sys::process::set_scheduling(sys::process::CALLER, &attributes) {

@@ -10,9 +10,9 @@ use crate::memory::{Area, AreaFlags, Backing, ProcessLayout, Span, SpanSet};
 const SPANS_MAX: usize = 2048;
 
 /// The areas whose pages can be supplied through a userfaultfd. mlock(2) would fill the gaps with zeros, a seal forbids
-/// freeing stale pages, and the pages of `MADV_WIPEONFORK` must not reach a child.
+/// freeing stale pages, and the pages of `MADV_DONTFORK` and `MADV_WIPEONFORK` must not reach a child.
 pub(crate) fn areas(layout: &ProcessLayout) -> impl Iterator<Item = Span> {
-    let excluded = AreaFlags::LOCKED | AreaFlags::SEALED | AreaFlags::WIPE_ON_FORK;
+    let excluded = AreaFlags::LOCKED | AreaFlags::SEALED | AreaFlags::DONT_FORK | AreaFlags::WIPE_ON_FORK;
     let is_plain = move |area: &&Area| {
         area.has_own_pages() && area.backing == Backing::Anonymous && !area.flags.intersects(excluded)
     };

@@ -31,7 +31,6 @@ struct worker {
 };
 
 static struct worker workers[THREADS];
-static volatile char untouched[6][PAGE];
 static __thread const char *doing = "start";
 
 static void require(int condition, const char *what) {
@@ -102,11 +101,11 @@ static void step(struct worker *worker, int depth);
 
 static void fork_without(struct worker *worker, struct block *hidden, int depth) {
     size_t bytes = hidden ? (size_t)hidden->pages * PAGE : 0;
+    // This test has no shim, which would intercept the call and read the range first.
+    for (int page = 0; hidden && page < hidden->pages; page++) check(hidden, page);
     require(!hidden || madvise(hidden->words, bytes, MADV_DONTFORK) == 0, "MADV_DONTFORK");
     pid_t child = fork();
     if (child == 0) {
-        // This fault waits until the pager has found the ranges that the child lacks, into which a block may grow.
-        require(!untouched[2 + depth][0], "wrong content");
         for (struct block *block = worker->blocks; block < worker->blocks + BLOCKS; block++)
             if (block->kind == WIPED) clear(block, 0, block->pages);
         if (hidden) create(worker, hidden);

@@ -53,7 +53,9 @@ pub fn filter() -> Program {
     program.if_number(&[libc::SYS_landlock_restrict_self], |program| program.finish(Action::Notify));
     // A child must not get these pages, which a post-copy pager would supply if they were still missing.
     program.if_number(&[libc::SYS_madvise], |program| {
-        program.if_argument(2, u32::MAX, &[libc::MADV_WIPEONFORK], |program| program.finish(Action::Notify));
+        program.if_argument(2, u32::MAX, &[libc::MADV_DONTFORK, libc::MADV_WIPEONFORK], |program| {
+            program.finish(Action::Notify)
+        });
         program.finish(Action::Allow);
     });
     // splice, and sendfile without an offset, can take whole pages out of a socket: see `Bridge::note_splice`.
