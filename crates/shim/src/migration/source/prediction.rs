@@ -12,14 +12,14 @@ use super::convergence::{Convergence, Round, Step};
 use crate::job::Job;
 
 /// The pause of the smallest job, and what each further process, thread and socket adds.
-const BASE: Duration = Duration::from_micros(6000);
-const PER_PROCESS: Duration = Duration::from_micros(1100);
-const PER_THREAD: Duration = Duration::from_micros(80);
+const BASE: Duration = Duration::from_micros(8000);
+const PER_PROCESS: Duration = Duration::from_micros(1000);
+const PER_THREAD: Duration = Duration::from_micros(120);
 const PER_SOCKET: Duration = Duration::from_micros(6);
 /// The rates at which the pause scans the page tables of private and of shared memory, and hashes memory whose writes
 /// aren't tracked.
 const SCAN_BYTES_PER_SECOND: f64 = 400e9;
-const SHARED_SCAN_BYTES_PER_SECOND: f64 = 2500e9;
+const SHARED_SCAN_BYTES_PER_SECOND: f64 = 1250e9;
 const HASH_BYTES_PER_SECOND: f64 = 3e9;
 /// The rate at which one connection copies memory if the link is faster.
 const COPY_BYTES_PER_SECOND: u64 = 800_000_000;
@@ -59,7 +59,7 @@ impl Shape {
             + Duration::from_secs_f64(self.memory_bytes as f64 / SCAN_BYTES_PER_SECOND)
             + Duration::from_secs_f64(untracked.scanned_bytes as f64 / SHARED_SCAN_BYTES_PER_SECOND)
             + hash_time(untracked.shared_bytes)
-            + rtt * 3 / 2
+            + rtt * 2
     }
 }
 
