@@ -108,13 +108,13 @@ BASELINE ?= $(wildcard $(MIGD_SECOND))
 scenarios: build test-packages ## Measure downtime for real servers, writers and links, and update docs/benchmarks.md (needs root, an hour; SCENARIOS=a,b)
 	$(MIGD) bench downtime --scenario $(SCENARIOS) $(if $(BASELINE),--with-release $(BASELINE)) $(SCENARIO_OPTIONS) \
 		--save docs/benchmarks/scenarios.json
-	docs/benchmarks/update docs/benchmarks/scenarios.md && rm docs/benchmarks/scenarios.md
+	cd docs/benchmarks && ./update scenarios.md && rm scenarios.md
 
 MIGRATIONS ?= 10000
 
 soak-migrations: build demo-packages ## Migrate a redis under load 10,000 times, look for leaks, and update docs/benchmarks.md (needs root; MIGRATIONS=N)
 	$(MIGD) bench soak --migrations $(MIGRATIONS) --save docs/benchmarks/soak-migrations.json
-	docs/benchmarks/update docs/benchmarks/soak-migrations.md && rm docs/benchmarks/soak-migrations.md
+	cd docs/benchmarks && ./update soak-migrations.md && rm soak-migrations.md
 
 reference: ## Regenerate the command and configuration reference from the source
 	UPDATE_REFERENCE=1 $(CARGO) test --package migd --test reference
