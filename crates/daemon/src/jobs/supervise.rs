@@ -82,6 +82,14 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
                     tracing::warn!(path = %paths.spec().display(), %error, "the job's file is unusable, and is restored from its shim");
                     *file
                 }
+                // The job was created just before a power failure, so none of its files had reached the disk.
+                Recovered::Absent if ids::is_job(&name) && is_unwritten(&paths.spec()) => {
+                    tracing::warn!(path = %paths.root().display(), "removing the directory of a job whose file is empty");
+                    if let Err(error) = std::fs::remove_dir_all(paths.root()) {
+                        tracing::warn!(path = %paths.root().display(), %error, "can't remove it");
+                    }
+                    continue;
+                }
                 Recovered::Absent => {
                     tracing::warn!(path = %paths.root().display(), %error, "not the directory of a job, ignored");
                     continue;
@@ -113,6 +121,11 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
         spawn(Arc::clone(node), job, None);
     }
     Ok(())
+}
+
+/// Whether a file exists, but is empty or has only zeros.
+fn is_unwritten(path: &std::path::Path) -> bool {
+    std::fs::read(path).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0))
 }
 
 /// The result of an attempt to recover a job's file.

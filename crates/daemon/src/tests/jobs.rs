@@ -115,6 +115,21 @@ async fn a_corrupt_job_file_is_recovered_from_the_shim() {
 }
 
 #[tokio::test]
+async fn a_job_directory_that_never_reached_the_disk_is_removed() {
+    let cluster = TestCluster::new();
+    let (a, b) = cluster.pair().await;
+    let peer = b.kill();
+    let [unwritten, damaged] = ["a", "b"].map(|digit| cluster.dir.path().join("B/jobs").join(digit.repeat(24)));
+    for (directory, content) in [(&unwritten, ""), (&damaged, "{")] {
+        std::fs::create_dir_all(directory).unwrap();
+        std::fs::write(directory.join("job.json"), content).unwrap();
+    }
+    let _b = cluster.daemon("B", Some(peer), JoinMode::Join(a.peer)).await;
+    until(async || (!unwritten.exists()).then_some(())).await;
+    assert!(damaged.exists());
+}
+
+#[tokio::test]
 async fn a_job_whose_shim_dies_is_lost_and_its_name_free() {
     let cluster = TestCluster::new();
     let (a, b) = cluster.pair().await;
