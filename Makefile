@@ -142,10 +142,12 @@ lint: quick-lint ## Check formatting, links, Clippy and rustdoc, with warnings a
 check: quick-lint test-packages ## Check formatting, links and Clippy, and run the quick tests (needs root)
 	PROPTEST_RNG_SEED=1 $(CARGO) test --workspace --exclude tests --lib -- --skip tests::replicas::
 
-# The demo runs first, so that the output ends with the test count.
-test: lint quick test-packages ## Run the lints, the demo, and all unit, property and system tests (needs root)
+# The unit tests leave the CPUs idle for minutes, in which the quick binary is built. The system tests run last, so that
+# the output ends with a test count.
+test: lint test-packages ## Run the lints, the demo, and all unit, property and system tests (needs root)
+	$(CARGO) test --workspace --exclude tests --no-run
+	nice -n 19 $(MAKE) quick & build=$$!; $(MAKE) unit; status=$$?; wait $$build && exit $$status
 	$(QUICK) demo
-	$(MAKE) unit
 	$(MAKE) system
 	@if [ -e $(MACHINES)/disk.img ]; then $(MAKE) machines CASES=alike PACKAGE_PROFILE=quick; \
 		else echo "skipping the VM tests: run make machines once to create their image"; fi
