@@ -35,7 +35,7 @@ use crate::storage::{attach, snapshot};
 const OFFER_TIMEOUT: Duration = Duration::from_secs(15);
 /// After a copy of the files that took longer than this, the job is asked again which files it holds.
 const LONG_COPY: Duration = Duration::from_millis(200);
-/// How long the file copy may take to stop by itself after a cancellation, before its connection is closed.
+/// How long the file copy may take to stop after a cancellation, before its connection is closed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Begins to migrate a job, and returns its progress events. The migration continues even if the receiver is dropped.
