@@ -208,7 +208,7 @@ fn writes_through_mappings_are_tracked() {
 type Operation = fn(&Sharing);
 
 /// Changes to an object that leave no dirty page table entry. The last ones need a descriptor.
-const UNTRACKED_WRITES: [(&str, Operation); 11] = [
+const UNTRACKED_WRITES: [(&str, Operation); 12] = [
     ("exit", |sharing| {
         sharing.write(7, 1, 2);
         sharing.puppet.exit();
@@ -242,13 +242,20 @@ const UNTRACKED_WRITES: [(&str, Operation); 11] = [
         sharing.puppet.truncate(FILLED - 5);
         sharing.puppet.truncate(PAGES);
     }),
+    ("a brief mapping without an access time", |sharing| {
+        let file = sharing.puppet.open(&format!("/proc/self/fd/{MEMFD}"), libc::O_RDWR | libc::O_NOATIME);
+        let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+        let address = sharing.puppet.call(libc::SYS_mmap, &[0, BYTES, protection, MAP_SHARED as u64, file, 0]);
+        sharing.puppet.call(libc::SYS_close, &[file]);
+        sharing.write_and_unmap(address);
+    }),
 ];
 
 #[test]
 fn other_writes_in_the_last_interval_are_found() {
     let scratch = Scratch::new();
     // The first writes are detected in the same way for all kinds.
-    for (kind, writes) in KINDS.into_iter().zip([0..8, 4..11, 4..11, 3..8]) {
+    for (kind, writes) in KINDS.into_iter().zip([0..8, 4..12, 4..12, 3..8]) {
         for (name, write) in &UNTRACKED_WRITES[writes] {
             let what = format!("{kind:?}, {name}");
             let (sharing, mut transfer) = Sharing::start(&scratch, kind);

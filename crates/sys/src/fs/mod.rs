@@ -1,5 +1,5 @@
 //! Files and file systems: [`inodes`] and their metadata, [`extents`], [`leases`], disk images on a [`loop_device`],
-//! and changes as [`fanotify`] and [`tracepoints`] report them.
+//! [`opens`] of a file, and changes as [`fanotify`] and [`tracepoints`] report them.
 
 mod btf;
 pub mod extents;
@@ -7,4 +7,5 @@ pub mod fanotify;
 pub mod inodes;
 pub mod leases;
 pub mod loop_device;
+pub mod opens;
 pub mod tracepoints;

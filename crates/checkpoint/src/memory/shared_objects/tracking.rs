@@ -9,14 +9,15 @@
 //!
 //! | cause | detected by |
 //! | --- | --- |
-//! | write(2), truncate(2), fallocate(2), mmap(2) or shmat(2), in any process | the [`Tripwire`] |
+//! | write(2), truncate(2), fallocate(2), open(2), mmap(2) or shmat(2), in any process | the [`Tripwire`] |
 //! | fork(2), munmap(2), mremap(2), `MADV_DONTNEED`, exit or execve(2) in a process with a view | its [`Watch`] |
 //! | shmdt(2), or growing a view in place | [`Tracking::has_views`] |
 //!
 //! An object that is mapped outside the job isn't tracked.
 //!
 //! **Limit:** a write is lost if its mapping is created without updating the access time, and is gone again by the next
-//! round. That takes a descriptor that gets `O_NOATIME` after tracking has started, or a second mount with `noatime`.
+//! round. That takes a descriptor that was open before tracking started, and is on a second mount with `noatime` or gets
+//! `O_NOATIME` from fcntl(2) later.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -93,7 +94,8 @@ pub(super) fn start(
     watchers: &mut Watchers,
     inject: &mut dyn FnMut(Pid) -> io::Result<Option<OwnedFd>>,
 ) -> io::Result<Vec<Option<Tracking>>> {
-    let tripwires: Vec<Option<Tripwire>> = files.iter().map(|file| Tripwire::set(file).ok()).collect();
+    let opens = watchers.opens();
+    let tripwires: Vec<Option<Tripwire>> = files.iter().map(|file| Tripwire::set(file, opens?).ok()).collect();
     let (files, set): (Vec<&File>, Vec<&Tripwire>) =
         files.iter().zip(&tripwires).filter_map(|(file, tripwire)| Some((*file, tripwire.as_ref()?))).unzip();
     let writers = if set.is_empty() { Vec::new() } else { find_writers(&files, &set, job, watchers, inject)? };

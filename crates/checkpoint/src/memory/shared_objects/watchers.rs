@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use sys::Pid;
 use sys::fd::epoll::{Epoll, EventFd, Events, Interest};
+use sys::fs::opens::OpenWatcher;
 use sys::memory::pagemap::Pagemap;
 use sys::memory::uffd::WriteTracker;
 
@@ -27,6 +28,8 @@ const STOP: u64 = u64::MAX;
 pub(super) struct Watchers {
     /// Created, with its thread, for the first watcher.
     listener: Option<Arc<Listener>>,
+    /// Outlives the tripwires, which end in the pause, because closing it is slow.
+    opens: Option<OpenWatcher>,
 }
 
 #[derive(Debug)]
@@ -84,6 +87,14 @@ impl Watchers {
         // A private mapping may have been registered by mistake, and would pass for tracked.
         watch.watcher.close();
         Ok(None)
+    }
+
+    /// The inotify instance for all tripwires, unless the user has too many.
+    pub fn opens(&mut self) -> Option<&OpenWatcher> {
+        if self.opens.is_none() {
+            self.opens = OpenWatcher::new().ok();
+        }
+        self.opens.as_ref()
     }
 
     /// Closes the watchers that no [`Watch`] refers to.
