@@ -27,6 +27,8 @@ const COPY_BYTES_PER_SECOND: u64 = 800_000_000;
 const SETUP: Duration = Duration::from_millis(40);
 const ROUND: Duration = Duration::from_millis(1);
 const SETUP_ROUND_TRIPS: u32 = 10;
+/// The rate at which a round scans the page tables. The pages that are dirtied meanwhile are left for the pause.
+const ROUND_SCAN_BYTES_PER_SECOND: f64 = 80e9;
 /// A dry run counts the dirty pages after both intervals. The first gives the rate, the second the working set.
 const SAMPLE_SHORT: Duration = Duration::from_millis(100);
 const SAMPLE_LONG: Duration = Duration::from_millis(900);
@@ -111,8 +113,9 @@ impl Workload {
         let mut convergence = Convergence::new(limits);
         let fixed = self.fixed + time(self.untracked);
         let (mut sent, mut dirty_rate) = (self.memory.saturating_sub(self.untracked), self.dirty_rate);
+        let scan = Duration::from_secs_f64(self.memory as f64 / ROUND_SCAN_BYTES_PER_SECOND);
         loop {
-            let duration = time(sent) + ROUND + link.rtt;
+            let duration = time(sent) + scan + ROUND + link.rtt;
             let dirty = ((dirty_rate as f64 * duration.as_secs_f64()) as u64).min(self.working_set);
             prediction.bytes += sent;
             prediction.duration += duration;
@@ -160,10 +163,18 @@ mod tests {
                     assert!(found.downtime <= Duration::from_millis(50), "{case}");
                     // A small job gets more rounds to converge without throttling.
                     assert!(found.bytes <= 3 * memory.max(200 * MB), "{case}");
-                    assert!(!found.needs_throttling || 2 * dirty_rate > found.link_bytes_per_second, "{case}");
+                    // In a huge job, even a slow writer dirties too much while a round scans the page tables.
+                    let is_heavy = 2 * dirty_rate > found.link_bytes_per_second || memory > 1000 * MB;
+                    assert!(!found.needs_throttling || is_heavy && dirty_rate > 0, "{case}");
                 }
             }
         }
+    }
+
+    #[test]
+    fn the_pause_of_a_throttled_job_includes_what_it_writes_during_the_last_scan() {
+        let found = simulate(1000 * MB, 500 * MB, GIGABIT, |_| {});
+        assert!(found.needs_throttling && found.downtime > FIXED + Duration::from_millis(5), "{found:?}");
     }
 
     #[test]
