@@ -44,12 +44,16 @@ struct PostCopy {
 }
 
 impl PostCopy {
-    /// Returns once the job runs on node B with pages missing, and keeps checking them.
     fn begin() -> PostCopy {
+        PostCopy::begin_by(&["move", "job", "B"])
+    }
+
+    /// Returns once the job runs on node B with pages missing, and keeps checking them.
+    fn begin_by(arguments: &[&str]) -> PostCopy {
         let fixture = Fixture::new();
         let mut job = Python::start(&fixture, "A", "job", &[]);
         job.run(PROGRAM);
-        let mut command = fixture.migd("A", &["move", "job", "B", "--post-copy", "--bandwidth", "3M", "--json"]);
+        let mut command = fixture.migd("A", &[arguments, &["--post-copy", "--bandwidth", "3M", "--json"]].concat());
         let mut command = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("migd starts");
         wait_until(&fixture, "the post-copy phase", || {
             command.try_wait().expect("its status").is_some()
@@ -111,6 +115,17 @@ entry[7] >> 7";
     fixture.wait_until_empty("A");
     assert!(!fixture.file_on("B", fixture.path("alarm")).exists(), "the job read a wrong page");
     fixture.move_job("job", "B", "A");
+    assert_eq!(job.run("all(map(is_right, range(PAGES)))"), "True");
+}
+
+#[test]
+fn a_drain_waits_for_the_last_page() {
+    let PostCopy { mut job, command, fixture } = PostCopy::begin_by(&["drain", "A"]);
+    job.run("threading.Thread(target=lambda: all(map(is_right, range(PAGES)))).start()");
+    let output = command.wait_with_output().expect("its output");
+    assert!(output.status.success(), "{output:?}\n{}", fixture.state_logs());
+    // As a reboot of the drained node would.
+    fixture.shims("A").into_iter().for_each(processes::kill);
     assert_eq!(job.run("all(map(is_right, range(PAGES)))"), "True");
 }
 
