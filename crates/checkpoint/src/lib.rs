@@ -36,6 +36,7 @@ pub mod memory;
 pub mod namespaces;
 pub mod obstacles;
 mod parallel;
+mod pause_heap;
 pub mod postcopy;
 pub mod preflight;
 pub mod process;

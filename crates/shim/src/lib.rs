@@ -285,9 +285,10 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
 fn live(shared: &Arc<Shared>, mut queue: Commands) -> anyhow::Result<Option<Box<Leftovers>>> {
     // Do this before creating any process of the job, which would otherwise stay in the daemon's cgroup.
     shared.enter_cgroup()?;
-    let job = if shared.file.receive { migration::receive(shared, &mut queue)? } else { job::launch(shared)? };
-    let mut job = job;
+    let mut job = if shared.file.receive { migration::receive(shared, &mut queue)? } else { job::launch(shared)? };
     loop {
+        // The image of a job that has just arrived is no longer needed.
+        sys::memory::heap::trim();
         job = match job.serve(&mut queue)? {
             Left::Gone(leftovers) => return Ok(leftovers),
             Left::Home(home) => match home.serve(&mut queue)? {

@@ -34,13 +34,24 @@ impl Spare {
     /// Starts a thread with this name. If that fails, [`Spare::run`] tries again.
     pub fn start(name: &str) -> Spare {
         let (sender, receiver) = mpsc::channel::<Work>();
-        let wait = move || receiver.recv().map_or((), |work| work());
+        let wait = move || receiver.into_iter().for_each(|work| work());
         Spare(thread::Builder::new().name(name.into()).spawn(wait).ok().map(|thread| (sender, thread)))
     }
 
     /// Whether the thread is waiting for its task.
     pub fn is_started(&self) -> bool {
         self.0.is_some()
+    }
+
+    /// Has the waiting thread [prefault](crate::memory::heap::prefault) the memory that its task will allocate.
+    pub fn prefault(&self, bytes: usize) {
+        let Some((sender, _)) = &self.0 else { return };
+        let (done, wait) = mpsc::channel::<()>();
+        let _ = sender.send(Box::new(move || {
+            crate::memory::heap::prefault(bytes);
+            drop(done);
+        }));
+        let _ = wait.recv();
     }
 
     /// Runs `work` in the thread, which then exits.
@@ -74,6 +85,7 @@ mod tests {
     #[test]
     fn a_spare_runs_its_task_whether_or_not_it_was_started() {
         for spare in [Spare::start("t"), Spare::default()] {
+            spare.prefault(1 << 20);
             assert_ne!(spare.call(nix::unistd::gettid).unwrap().recv().unwrap(), nix::unistd::gettid());
         }
     }

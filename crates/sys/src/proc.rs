@@ -5,9 +5,9 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -89,8 +89,12 @@ impl Proc {
 
     /// Content of a file.
     pub fn read(&self, task: Task, file: &str) -> io::Result<Vec<u8>> {
-        let Some(directory) = &self.directory else { return read_file(&self.path(task, file)) };
-        read_all(crate::fd::open_at(Some(directory.as_fd()), task.path(file).as_ref(), libc::O_RDONLY, 0)?.into())
+        read_all(self.open(task, file)?)
+    }
+
+    fn open(&self, task: Task, file: &str) -> io::Result<File> {
+        let Some(directory) = &self.directory else { return File::open(self.path(task, file)) };
+        Ok(crate::fd::open_at(Some(directory.as_fd()), task.path(file).as_ref(), libc::O_RDONLY, 0)?.into())
     }
 
     /// Content of a file that is text.
@@ -150,6 +154,12 @@ impl Proc {
     /// `status`.
     pub fn status(&self, task: Task) -> io::Result<Status> {
         Status::parse(&self.read_text(task, "status")?).ok_or_else(|| malformed("status"))
+    }
+
+    /// Opens `status` for later reads, and has the kernel allocate its buffer.
+    pub fn open_status(&self, task: Task) -> io::Result<StatusFile> {
+        let file = self.open(task, "status")?;
+        file.read_at(&mut [0], 0).map(|_| StatusFile(file))
     }
 
     /// `timers`.
@@ -304,6 +314,26 @@ pub struct Status {
     pub group_numbers: Vec<u32>,
     /// `NSsid`: the session ID in each namespace.
     pub session_numbers: Vec<u32>,
+}
+
+/// An open `status` file.
+#[derive(Debug)]
+pub struct StatusFile(File);
+
+impl StatusFile {
+    /// Reads the task's current status. Fails if it has exited, or has so many groups that the text exceeds a page.
+    pub fn read(&self) -> io::Result<Status> {
+        let mut buffer = [0; 4096];
+        let length = self.0.read_at(&mut buffer, 0)?;
+        let text = (length < buffer.len()).then(|| String::from_utf8_lossy(&buffer[..length]));
+        text.and_then(|text| Status::parse(&text)).ok_or_else(|| malformed("status"))
+    }
+}
+
+impl AsFd for StatusFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
 }
 
 impl Status {

@@ -51,6 +51,7 @@ impl Source {
         let reader = Reader::start(
             &self.inside,
             self.frozen.iter().map(|held| &held.frozen),
+            Arc::clone(&self.statuses),
             self.spares.pop().unwrap_or_default(),
         )?;
         self.leave_vdso()?;

@@ -38,9 +38,11 @@ use crate::namespaces::settings::Settings;
 use crate::obstacles::blocker::{self, Blocker};
 use crate::obstacles::landlock;
 use crate::obstacles::move_obstacle::MoveObstacle;
+use crate::pause_heap::ItemCounts;
 use crate::preflight::offer::{Clocks, Offer};
 use crate::preflight::survey;
 use crate::process::deadline::Deadline;
+use crate::process::dump::StatusFiles;
 use crate::process::early_threads;
 use crate::process::freeze;
 use crate::process::lineage::Lineage;
@@ -115,6 +117,7 @@ pub struct Source {
     spares: Vec<Spare>,
     /// The TIDs of the threads that were idle at the last preview.
     idle_threads: FxHashSet<u32>,
+    statuses: Arc<StatusFiles>,
     // A ptrace tracer is a thread, so a `Source` must not be `Send`.
     thread_bound: PhantomData<*const ()>,
 }
@@ -168,6 +171,7 @@ impl Source {
             deadline: Deadline::default(),
             spares: Vec::new(),
             idle_threads: FxHashSet::default(),
+            statuses: Arc::default(),
             thread_bound: PhantomData,
         })
     }
@@ -344,8 +348,20 @@ impl Source {
         let (mut parts, epolls) = descriptors::preview(&job, external, most)?;
         self.epolls = epolls;
         self.idle_threads = freeze::idle_threads(&self.inside, &living);
+        self.prepare_dump(&living, parts.iter().map(|part| part.slots.len()).sum());
         parts.extend(early_threads::preview(&self.inside, &living));
         Ok(parts)
+    }
+
+    /// Opens files and allocates memory for the dump.
+    fn prepare_dump(&mut self, living: &[TrackedProcess], sockets: usize) {
+        let proc = &self.inside.proc;
+        let threads_of = |process| proc.threads(process).unwrap_or_default().into_iter().map(move |tid| (process, tid));
+        let threads: Vec<_> = living.iter().flat_map(|next| threads_of(next.process)).collect();
+        self.statuses = Arc::new(StatusFiles::open(proc, &threads));
+        let counts = ItemCounts { processes: living.len(), threads: threads.len(), sockets };
+        self.spares.iter().for_each(|spare| spare.prefault(counts.reader_bytes()));
+        sys::memory::heap::prefault(counts.tracer_bytes());
     }
 
     /// Pre-copies the unmapped files of the job's tmpfs mounts, as messages for [`crate::Target::take_early_files`].

@@ -33,6 +33,7 @@ use crate::namespaces::nested::restore::CreatedNamespaces;
 use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::settings;
 use crate::namespaces::unshared;
+use crate::pause_heap::ItemCounts;
 use crate::preflight::offer::Offer;
 use crate::process::early_threads;
 use crate::process::exited;
@@ -83,6 +84,8 @@ pub struct Target {
     /// See [`Target::anticipate_image`].
     settings: settings::Current,
     spare: Spare,
+    /// The number of threads that the source offered.
+    threads: usize,
     ready: Option<Ready>,
     // A ptrace tracer is a thread, so a `Target` must not be `Send`.
     thread_bound: PhantomData<*const ()>,
@@ -138,6 +141,7 @@ impl Target {
             xstate_components: offer.xstate_components.clone(),
             settings: settings::Current::default(),
             spare: Spare::default(),
+            threads: offer.processes.iter().map(|process| process.threads as usize).sum(),
             ready: None,
             thread_bound: PhantomData,
         })
@@ -254,6 +258,8 @@ impl Target {
         self.settings.refresh(self.stubs.inside.init);
         if !self.spare.is_started() {
             self.spare = Spare::start("in the job");
+            let (processes, sockets) = (self.stubs.numbers().len(), self.early.slots.len());
+            sys::memory::heap::prefault(ItemCounts { processes, threads: self.threads, sockets }.tracer_bytes());
         }
         // The first call executes CPUID, which is slow in a virtual machine.
         sys::process::xstate_components();

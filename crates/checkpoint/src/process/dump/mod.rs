@@ -5,6 +5,7 @@
 
 mod query;
 mod reader;
+mod status_files;
 mod thread;
 
 use std::fs::File;
@@ -34,6 +35,7 @@ use crate::sandbox::{INIT, SandboxView};
 use crate::terminals;
 pub(crate) use query::{PendingQuery, QueryResults};
 pub(crate) use reader::Reader;
+pub(crate) use status_files::StatusFiles;
 use thread::ThreadInfo;
 
 /// Signals are numbered from 1 to this.

@@ -1,12 +1,14 @@
 //! Reads process and thread state that needs no ptrace, on background threads, while the tracer continues the dump.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 
 use sys::helper_thread::Spare;
 use sys::proc::Task;
 
 use super::ProcessInfo;
+use super::status_files::StatusFiles;
 use super::thread::ThreadInfo;
 use crate::error::{Error, Result};
 use crate::namespaces::unshared::ThreadNamespaces;
@@ -26,7 +28,12 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Starts reading thread state. It comes first because there may be thousands of threads.
-    pub fn start<'a>(inside: &SandboxView, frozen: impl Iterator<Item = &'a Frozen>, thread: Spare) -> Result<Reader> {
+    pub fn start<'a>(
+        inside: &SandboxView,
+        frozen: impl Iterator<Item = &'a Frozen>,
+        statuses: Arc<StatusFiles>,
+        thread: Spare,
+    ) -> Result<Reader> {
         let (mut processes, mut all) = (Vec::new(), Vec::new());
         for frozen in frozen {
             let (sender, receiver) = mpsc::channel();
@@ -41,11 +48,11 @@ impl Reader {
                 let namespaces = (2..=THREADS_COMPARED).contains(&threads.len()).then(|| ThreadNamespaces::of(first));
                 for (number, tid) in threads {
                     let namespaces = namespaces.as_ref().filter(|_| tid != first);
+                    let info = statuses.read(&theirs.proc, process, number).and_then(|status| {
+                        ThreadInfo::read(&theirs, Task::Thread(process, number), status, tid, first, namespaces)
+                    });
                     // The receiver is dropped if the dump has failed.
-                    if sender
-                        .send(ThreadInfo::read(&theirs, Task::Thread(process, number), tid, first, namespaces))
-                        .is_err()
-                    {
+                    if sender.send(info).is_err() {
                         return;
                     }
                 }

@@ -128,11 +128,11 @@ impl ThreadInfo {
     pub fn read(
         inside: &SandboxView,
         task: Task,
+        status: Status,
         tid: Pid,
         first: Pid,
         namespaces: Option<&ThreadNamespaces>,
     ) -> io::Result<ThreadInfo> {
-        let status = inside.proc.status(task)?;
         let has_own_fs_context =
             tid != first && fd::kcmp(Compare::Directories, (first, 0), (tid, 0))? != Ordering::Equal;
         Ok(ThreadInfo {

@@ -1,0 +1,48 @@
+//! Opens the `status` files of a job's threads before the pause, because opening one takes as long as reading it.
+
+use std::os::fd::{AsFd, AsRawFd};
+
+use rustc_hash::FxHashMap;
+use sys::proc::{Proc, Status, StatusFile, Task};
+use sys::{Pid, libc};
+
+/// By TID in the job, the files of the threads that existed at the preview.
+#[derive(Debug, Default)]
+pub(crate) struct StatusFiles(FxHashMap<u32, StatusFile>);
+
+impl StatusFiles {
+    /// Opens the files of these threads, each a PID and a TID. At least half of the caller's fds stay available.
+    pub fn open(proc: &Proc, threads: &[(u32, u32)]) -> StatusFiles {
+        let (limit, _) = sys::process::limit(Pid::this(), libc::RLIMIT_NOFILE).unwrap_or_default();
+        let open =
+            |&(process, thread): &(u32, u32)| Some((thread, proc.open_status(Task::Thread(process, thread)).ok()?));
+        let is_spare = |(_, file): &(u32, StatusFile)| u64::from(file.as_fd().as_raw_fd().unsigned_abs()) < limit / 2;
+        StatusFiles(threads.iter().filter_map(open).take_while(is_spare).collect())
+    }
+
+    /// Reads a thread's current status.
+    pub fn read(&self, proc: &Proc, process: u32, thread: u32) -> std::io::Result<Status> {
+        // The read fails if the thread has exited, even if another one has its TID now.
+        let read = self.0.get(&thread).and_then(|file| file.read().ok());
+        read.map_or_else(|| proc.status(Task::Thread(process, thread)), Ok)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_is_current_whether_or_not_its_file_was_opened_early() {
+        let proc = Proc::own();
+        let own = std::fs::read_link("/proc/thread-self").unwrap();
+        let (process, thread) = (std::process::id(), own.file_name().unwrap().to_str().unwrap().parse().unwrap());
+        for files in [StatusFiles::open(&proc, &[(process, thread)]), StatusFiles::default()] {
+            let before = files.read(&proc, process, thread).unwrap();
+            std::thread::sleep(std::time::Duration::from_millis(1));
+            let after = files.read(&proc, process, thread).unwrap();
+            assert_eq!(after.numbers.first(), Some(&thread));
+            assert!(after.voluntary_switches > before.voluntary_switches);
+        }
+    }
+}
