@@ -279,7 +279,7 @@ impl MemorySink for Target {
 /// The limit for every wait in the tests.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Obtains a userfaultfd from a program that handles SIGUSR1 (see `fixtures/churn.c`).
+/// Obtains a userfaultfd from a program that handles SIGUSR1 (see `fixtures/inject.h`).
 pub fn inject(pid: Pid, mailbox: &mut UnixStream) -> io::Result<OwnedFd> {
     let process = sys::process::pidfd_open(pid)?;
     mailbox.set_read_timeout(Some(TIMEOUT))?;
