@@ -1,4 +1,4 @@
-//! Estimates the memory that a dump or a restore allocates, so that it can be [prefaulted](sys::memory::heap) before the
+//! Estimates the memory that a dump or a restore allocates, so that it can be [prefaulted](sys::heap) before the
 //! pause.
 
 /// For each item: its part of the image, encoded and decoded, and the system calls that are injected for it. Most of a

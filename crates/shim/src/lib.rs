@@ -288,7 +288,7 @@ fn live(shared: &Arc<Shared>, mut queue: Commands) -> anyhow::Result<Option<Box<
     let mut job = if shared.file.receive { migration::receive(shared, &mut queue)? } else { job::launch(shared)? };
     loop {
         // The image of a job that has just arrived is no longer needed.
-        sys::memory::heap::trim();
+        sys::heap::trim();
         job = match job.serve(&mut queue)? {
             Left::Gone(leftovers) => return Ok(leftovers),
             Left::Home(home) => match home.serve(&mut queue)? {

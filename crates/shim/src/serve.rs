@@ -74,7 +74,7 @@ impl Job {
                             Outcome::Left(left) => return Ok(left),
                         }
                         self.relays.clear();
-                        sys::memory::heap::trim();
+                        sys::heap::trim();
                     }
                     Command::Relay { relay, peer, reply } if self.home.is_none() => {
                         self.relays.push((relay, peer));

@@ -43,12 +43,12 @@ impl Spare {
         self.0.is_some()
     }
 
-    /// Has the waiting thread [prefault](crate::memory::heap::prefault) the memory that its task will allocate.
+    /// Has the waiting thread [prefault](crate::heap::prefault) the memory that its task will allocate.
     pub fn prefault(&self, bytes: usize) {
         let Some((sender, _)) = &self.0 else { return };
         let (done, wait) = mpsc::channel::<()>();
         let _ = sender.send(Box::new(move || {
-            crate::memory::heap::prefault(bytes);
+            crate::heap::prefault(bytes);
             drop(done);
         }));
         let _ = wait.recv();

@@ -14,9 +14,11 @@
 //! | [`ipc`] | System V IPC and POSIX message queues |
 //! | [`net`] | netlink, TUN devices, packet sockets, eBPF |
 //! | [`helper_thread`] | running code that changes per-thread state |
+//! | [`heap`] | prefaulting and trimming the caller's heap |
 
 pub mod fd;
 pub mod fs;
+pub mod heap;
 pub mod helper_thread;
 pub mod inject;
 pub mod ipc;

@@ -361,7 +361,7 @@ impl Source {
         self.statuses = Arc::new(StatusFiles::open(proc, &threads));
         let counts = ItemCounts { processes: living.len(), threads: threads.len(), sockets };
         self.spares.iter().for_each(|spare| spare.prefault(counts.reader_bytes()));
-        sys::memory::heap::prefault(counts.tracer_bytes());
+        sys::heap::prefault(counts.tracer_bytes());
     }
 
     /// Pre-copies the unmapped files of the job's tmpfs mounts, as messages for [`crate::Target::take_early_files`].

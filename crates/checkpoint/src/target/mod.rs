@@ -259,7 +259,7 @@ impl Target {
         if !self.spare.is_started() {
             self.spare = Spare::start("in the job");
             let (processes, sockets) = (self.stubs.numbers().len(), self.early.slots.len());
-            sys::memory::heap::prefault(ItemCounts { processes, threads: self.threads, sockets }.tracer_bytes());
+            sys::heap::prefault(ItemCounts { processes, threads: self.threads, sockets }.tracer_bytes());
         }
         // The first call executes CPUID, which is slow in a virtual machine.
         sys::process::xstate_components();

@@ -1,7 +1,6 @@
 //! Process memory: mappings and their content ([`vm`]), dirty page tracking ([`pagemap`], [`uffd`]), memory files
-//! ([`memfd`]), paging on demand ([`missing`], [`keeper`]), [`zero_copy`] sends, and the caller's own [`heap`].
+//! ([`memfd`]), paging on demand ([`missing`], [`keeper`]), and [`zero_copy`] sends.
 
-pub mod heap;
 pub mod keeper;
 pub mod memfd;
 pub mod missing;
