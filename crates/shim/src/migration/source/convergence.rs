@@ -12,7 +12,8 @@ use api::MigrationLimits;
 use checkpoint::RoundStats;
 use checkpoint::memory::{Budget, Next, Policy};
 
-/// A round has shrunk if it leaves at most this fraction of what it sent. All rounds then send 2.5 times the first.
+/// A round has shrunk if it leaves at most this fraction of what was dirty before it. All rounds then send about 2.5
+/// times the first.
 const SHRINKING: f64 = 0.6;
 /// With `--post-copy`, only rounds that shrink to this fraction are repeated.
 const SHRINKING_FAST: f64 = 0.25;
@@ -100,12 +101,15 @@ impl Convergence {
     }
 
     pub fn after_round(&mut self, round: Round) -> Step {
+        // A round also sends the pages that are dirtied ahead of it. Measured against those too, the rounds of a job that
+        // writes as fast as it is copied would seem to halve forever.
+        let before = if self.fallback.is_some() { round.sent.min(self.latest.dirty) } else { round.sent };
         let best_moment = self.record(round);
         let is_spent = best_moment == Next::Freeze(checkpoint::memory::Reason::BudgetSpent);
         let transfer = self.transfer_time();
         let goal = self.limits.downtime_goal;
         let fits = transfer.mul_f64(MARGIN) <= goal.saturating_sub(round.fixed).max(goal / 5);
-        let ratio = round.dirty as f64 / round.sent.max(1) as f64;
+        let ratio = round.dirty as f64 / before.max(1) as f64;
         let negligible = NEGLIGIBLE.max(round.fixed / 10);
         let shrinks = ratio <= SHRINKING && transfer > negligible;
         self.stalled = if ratio <= SHRINKING { 0 } else { self.stalled + 1 };
@@ -208,5 +212,20 @@ impl Convergence {
     fn throttle(&mut self, share: f64) -> Step {
         self.share = Some(share);
         Step::Throttle { bytes_per_second: (self.rate() * share) as u64 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_that_writes_at_random_as_fast_as_it_is_copied_is_throttled() {
+        let mut convergence = Convergence::new(MigrationLimits::default());
+        let second = Duration::from_secs(1);
+        // Half of its writes land ahead of the round, and half behind it.
+        let round = Round { sent: 500 << 20, dirty: 250 << 20, duration: second, sending: second, ..Round::default() };
+        assert_eq!(convergence.after_round(round), Step::Copy);
+        assert!(matches!(convergence.after_round(round), Step::Throttle { .. }));
     }
 }
