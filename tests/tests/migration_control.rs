@@ -37,7 +37,10 @@ fn a_migration_is_predicted_limited_and_cancelled() {
 
     let is_moving = || fixture.lab.jobs("A").is_ok_and(|jobs| jobs[0].state == JobState::Moving);
     assert_says(&cancel(&fixture, &[], is_moving), &["it was cancelled", "still running on node A"]);
-    assert_says(&expect(&fixture, "B", &["move", "job", "B", "--timeout", "1"], 4), &["time limit of 1s"]);
+    // The first abort leaves pages in the send queue, which must not keep the target from accepting the job again.
+    for _ in 0..2 {
+        assert_says(&expect(&fixture, "B", &["move", "job", "B", "--timeout", "1"], 4), &["time limit of 1s"]);
+    }
 
     fixture.sh("A", &format!("mkdir /srv/data && head -c {BYTES} /dev/urandom > /srv/data/file"));
     let dry_run = fixture.migd_output("B", &["move", "job", "B", "--volume", "/srv/data", "--dry-run", "--json"]);

@@ -31,7 +31,9 @@ impl Watchdog {
         let thread = thread::Builder::new().name("watchdog".into()).spawn(move || {
             while stopped.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 if let Some(reason) = reason() {
-                    // The connection may already be broken.
+                    // Closing the connection must drop the queued pages. At a low bandwidth, the target would otherwise
+                    // keep receiving them for seconds, and refuse the job meanwhile. Both calls fail if it is broken.
+                    let _ = rustix::net::sockopt::set_socket_linger(&connection, Some(Duration::ZERO));
                     let _ = connection.shutdown(Shutdown::Both);
                     return Some(reason);
                 }
