@@ -66,6 +66,31 @@ pub(crate) fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<OwnedFd
     owned(unsafe { libc::syscall(libc::SYS_bpf, command, &raw const *attributes, size_of::<T>()) })
 }
 
+/// The IDs of the programs at a device's tcx ingress hook, which run before all tc filters. Empty before Linux 6.6.
+pub fn tcx_programs(device: u32) -> Vec<u32> {
+    const BPF_PROG_QUERY: libc::c_int = 16;
+    const BPF_TCX_INGRESS: u32 = 46;
+    /// The fields of `union bpf_attr` for a query. The kernel also writes to those that follow `count`.
+    #[repr(C)]
+    #[derive(Default)]
+    struct Query {
+        device: u32,
+        kind: u32,
+        flags: [u32; 2],
+        ids: u64,
+        count: u32,
+        rest: [u32; 9],
+    }
+    // A hook holds at most 64 programs.
+    let mut ids = vec![0_u32; 64];
+    let address = ids.as_mut_ptr().expose_provenance() as u64;
+    let mut query = Query { device, kind: BPF_TCX_INGRESS, ids: address, count: 64, ..Query::default() };
+    // SAFETY: the kernel writes at most `count` IDs, and otherwise only within the structure.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_QUERY, &raw mut query, size_of::<Query>()) };
+    ids.truncate(if result == 0 { query.count as usize } else { 0 });
+    ids
+}
+
 /// An array of 64-bit words, initially zero, that eBPF programs and this process share through an mmapped map.
 #[derive(Debug)]
 pub struct SharedWords {
@@ -242,6 +267,18 @@ pub enum Helper {
     FibLookup = 69,
     /// `bpf_redirect_neigh`
     RedirectNeigh = 152,
+    /// `bpf_clone_redirect`
+    CloneRedirect = 13,
+    /// `bpf_skb_load_bytes`
+    SkbLoadBytes = 26,
+    /// `bpf_skb_change_type`
+    SkbChangeType = 32,
+    /// `bpf_sk_lookup_tcp`
+    SkLookupTcp = 84,
+    /// `bpf_sk_lookup_udp`
+    SkLookupUdp = 85,
+    /// `bpf_sk_release`
+    SkRelease = 86,
 }
 
 /// A forward jump whose target isn't set yet.

@@ -1,10 +1,10 @@
-//! Packet sockets: for sending gratuitous ARP and neighbour advertisements, for exchanging frames with a custom
-//! EtherType, and for mapping a socket's ring.
+//! Packet sockets: for sending gratuitous ARP and neighbour advertisements, for sending with offloads, for exchanging
+//! selected frames, and for mapping a socket's ring.
 //!
 //! See packet(7). A [`PacketSocket`] receives nothing (protocol 0), so it costs nothing while it is open.
 
-use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::io::{self, IoSlice};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout};
 use nix::sys::time::TimeVal;
 
 use crate::errno::{counted, owned};
+use crate::socket;
 
 /// A packet socket that only sends, in the network namespace in which it was opened.
 #[derive(Debug)]
@@ -43,6 +44,61 @@ impl PacketSocket {
     }
 }
 
+/// A packet socket that sends frames with a virtio-net header, so that checksums and segmentation are offloaded as on a
+/// TUN device. It keeps using the network namespace in which it was opened.
+#[derive(Debug)]
+pub struct OffloadSocket {
+    socket: OwnedFd,
+    device: &'static str,
+    /// The device's index, or 0 until it is looked up.
+    index: u32,
+}
+
+impl OffloadSocket {
+    /// Opens a socket for the named device, which need not exist yet.
+    ///
+    /// # Errors
+    /// As socket(2); EPERM without CAP_NET_RAW and CAP_NET_ADMIN.
+    pub fn open(device: &'static str) -> io::Result<OffloadSocket> {
+        const PACKET_VNET_HDR: i32 = 15;
+        /// Frames count against the send buffer until the network interface has sent them.
+        const SEND_BUFFER_BYTES: i32 = 16 << 20;
+        let socket = socket::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_NONBLOCK, 0)?;
+        socket::set_int_option(socket.as_fd(), libc::SOL_PACKET, PACKET_VNET_HDR, 1)?;
+        socket::set_int_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, SEND_BUFFER_BYTES)?;
+        Ok(OffloadSocket { socket, device, index: 0 })
+    }
+
+    /// Sends one frame: a virtio-net header, an Ethernet header with this EtherType, and the packet.
+    ///
+    /// # Errors
+    /// As sendmsg(2); ENODEV if the device doesn't exist.
+    pub fn send(&mut self, ethertype: u16, parts: &[IoSlice<'_>]) -> io::Result<()> {
+        match self.send_once(ethertype, parts) {
+            // The index is unknown, or the device was recreated.
+            Err(error) if error.raw_os_error() == Some(libc::ENXIO) => {
+                let index = socket::interfaces::interface_index(self.socket.as_fd(), self.device.as_bytes())?;
+                self.index = index.cast_unsigned();
+                self.send_once(ethertype, parts)
+            }
+            other => other,
+        }
+    }
+
+    fn send_once(&self, ethertype: u16, parts: &[IoSlice<'_>]) -> io::Result<()> {
+        let mut address = address_of(self.index, ethertype)?;
+        // SAFETY: an all-zero `msghdr` is a valid one.
+        let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
+        message.msg_name = (&raw mut address).cast();
+        message.msg_namelen = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+        // `IoSlice` has the layout of `iovec`.
+        message.msg_iov = parts.as_ptr().cast_mut().cast();
+        message.msg_iovlen = parts.len();
+        // SAFETY: the kernel only reads the address and the slices, which outlive the call.
+        counted(unsafe { libc::sendmsg(self.socket.as_raw_fd(), &raw const message, 0) }).map(drop)
+    }
+}
+
 /// A packet socket for one EtherType on one device.
 #[derive(Debug)]
 pub struct FrameSocket(OwnedFd);
@@ -54,8 +110,38 @@ impl FrameSocket {
     /// # Errors
     /// As socket(2) and bind(2); EPERM without CAP_NET_RAW.
     pub fn open(link: u32, ethertype: u16, timeout: Duration) -> io::Result<FrameSocket> {
-        // SAFETY: no pointer is passed.
-        let socket = owned(unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) })?;
+        FrameSocket::bind(socket::socket(libc::AF_PACKET, libc::SOCK_RAW, 0)?, link, ethertype, timeout)
+    }
+
+    /// Like [`FrameSocket::open`], but receives only incoming frames that have one of the big-endian `words`, given as
+    /// (offset, value) in ascending order of offset. `link` 0 means all devices. With `ETH_P_ALL`, the socket gets a
+    /// frame before any tc filter; with another EtherType, after all of them.
+    ///
+    /// # Errors
+    /// As [`FrameSocket::open`].
+    pub fn open_matching(
+        link: u32,
+        ethertype: u16,
+        timeout: Duration,
+        words: &[(u32, u32)],
+    ) -> io::Result<FrameSocket> {
+        const PACKET_IGNORE_OUTGOING: i32 = 23;
+        // Classic BPF opcodes (linux/bpf_common.h).
+        const LOAD_WORD: u16 = 0x20;
+        const JUMP_EQUAL: u16 = 0x15;
+        const RETURN: u16 = 0x06;
+        let test = |&(offset, value): &(u32, u32)| [(LOAD_WORD, 0, offset), (JUMP_EQUAL, 1, value), (RETURN, 0, 256)];
+        let encode = |(code, if_false, operand): (u16, u8, u32)| {
+            [&code.to_ne_bytes()[..], &[0, if_false], &operand.to_ne_bytes()].concat()
+        };
+        let program: Vec<u8> = words.iter().flat_map(test).chain([(RETURN, 0, 0)]).flat_map(encode).collect();
+        let socket = socket::socket(libc::AF_PACKET, libc::SOCK_RAW, 0)?;
+        socket::set_filter(socket.as_fd(), &program)?;
+        socket::set_int_option(socket.as_fd(), libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)?;
+        FrameSocket::bind(socket, link, ethertype, timeout)
+    }
+
+    fn bind(socket: OwnedFd, link: u32, ethertype: u16, timeout: Duration) -> io::Result<FrameSocket> {
         setsockopt(
             &socket,
             ReceiveTimeout,

@@ -11,10 +11,11 @@ use super::messages::{Attributes, Request, encode_attribute, terminated, word};
 use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, Netlink, ignore_absent};
 use crate::net::ebpf::Classifier;
 
-// linux/pkt_sched.h: the clsact qdisc and its ingress hook.
+// linux/pkt_sched.h: the clsact qdisc and its hooks.
 const TC_H_CLSACT: u32 = 0xffff_fff1;
 const CLSACT_HANDLE: u32 = 0xffff_0000;
 const INGRESS: u32 = 0xffff_fff2;
+const EGRESS: u32 = 0xffff_fff3;
 // linux/rtnetlink.h and linux/pkt_cls.h
 const TCA_KIND: u16 = 1;
 const TCA_OPTIONS: u16 = 2;
@@ -26,6 +27,17 @@ const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
 const ALL_PROTOCOLS: u32 = 0x0300;
 /// The filter handle. It is constant because each priority has only one program.
 const HANDLE: u32 = 1;
+
+/// A hook of the clsact qdisc.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+#[non_exhaustive]
+pub enum TcHook {
+    /// Received packets.
+    Ingress = INGRESS,
+    /// Packets that are about to be sent.
+    Egress = EGRESS,
+}
 
 /// `struct tcmsg`
 fn message(device: u32, handle: u32, parent: u32, info: u32) -> [u8; 20] {
@@ -76,7 +88,22 @@ impl Netlink {
         name: &str,
         program: &Classifier,
     ) -> io::Result<()> {
-        let body = message(device, HANDLE, INGRESS, info(priority));
+        self.attach_classifier_at(TcHook::Ingress, device, priority, name, program)
+    }
+
+    /// Like [`Netlink::attach_classifier`], for either hook.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn attach_classifier_at(
+        &mut self,
+        hook: TcHook,
+        device: u32,
+        priority: u16,
+        name: &str,
+        program: &Classifier,
+    ) -> io::Result<()> {
+        let body = message(device, HANDLE, hook as u32, info(priority));
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         let mut request = Request::new(libc::RTM_NEWTFILTER, flags, &body);
         request.attribute(TCA_KIND, b"bpf\0");
@@ -102,6 +129,17 @@ impl Netlink {
         Ok(found)
     }
 
+    /// The priority and kind, such as `bpf` or `flower`, of each of the device's filters at a hook.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn filters(&mut self, hook: TcHook, device: u32) -> io::Result<Vec<(u16, String)>> {
+        let mut found = Vec::new();
+        let request = Request::new(libc::RTM_GETTFILTER, NLM_F_DUMP, &message(device, 0, hook as u32, 0));
+        ignore_missing_filter(self.exchange(request, |_, body| found.extend(parse_kind(body))))?;
+        Ok(found)
+    }
+
     /// Detaches the ingress program with this priority; a missing program is not an error.
     ///
     /// # Errors
@@ -122,9 +160,15 @@ fn ignore_missing_filter(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
+fn parse_kind(body: &[u8]) -> Option<(u16, String)> {
+    let priority = u16::try_from(word(body, 16)? >> 16).ok()?;
+    let kind = Attributes(body.get(20..)?).find(|(kind, _)| *kind == TCA_KIND)?.1;
+    Some((priority, String::from_utf8_lossy(kind.strip_suffix(&[0]).unwrap_or(kind)).into_owned()))
+}
+
 /// Priority and name of a program; `None` for filters of other kinds.
 fn parse(body: &[u8]) -> Option<(u16, String)> {
-    let priority = u16::try_from(word(body, 16)? >> 16).ok()?;
+    let (priority, _) = parse_kind(body).filter(|(_, kind)| kind == "bpf")?;
     let options = Attributes(body.get(20..)?).find(|(kind, _)| *kind == TCA_OPTIONS)?.1;
     let name = Attributes(options).find(|(kind, _)| *kind == TCA_BPF_NAME)?.1;
     Some((priority, String::from_utf8_lossy(name.strip_suffix(&[0]).unwrap_or(name)).into_owned()))

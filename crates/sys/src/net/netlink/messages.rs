@@ -20,6 +20,7 @@ const HEADER: usize = 16;
 
 pub(super) struct MessageHeader {
     pub(super) kind: u16,
+    pub(super) flags: u16,
     pub(super) sequence: u32,
 }
 
@@ -28,7 +29,8 @@ pub(super) fn split_message(bytes: &[u8]) -> Option<(MessageHeader, &[u8], &[u8]
     let length = usize::try_from(word(bytes, 0)?).ok()?;
     let body = bytes.get(HEADER..length)?;
     let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
-    let header = MessageHeader { kind, sequence: word(bytes, 8)? };
+    let flags = u16::from_ne_bytes(bytes.get(6..8)?.try_into().ok()?);
+    let header = MessageHeader { kind, flags, sequence: word(bytes, 8)? };
     let next = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
     Some((header, body, next))
 }
@@ -80,12 +82,17 @@ pub(super) fn parse_master_and_kind(body: &[u8]) -> Option<(u32, Option<u32>, St
 /// Parses an address message into interface index and prefix; `None` for link scope.
 pub(super) fn parse_network(body: &[u8]) -> Option<(u32, (IpAddr, u8))> {
     let (_, value) = Attributes(body.get(8..)?).find(|(kind, _)| *kind == libc::IFA_ADDRESS)?;
-    let address = match <[u8; 4]>::try_from(value) {
-        Ok(octets) => IpAddr::from(octets),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(value).ok()?),
-    };
+    let address = ip_address(value)?;
     let is_local = body[3] == libc::RT_SCOPE_LINK;
     (!is_local).then_some((word(body, 4)?, (address, body[1])))
+}
+
+/// Parses an attribute that holds an IPv4 or IPv6 address.
+pub(super) fn ip_address(value: &[u8]) -> Option<IpAddr> {
+    match <[u8; 4]>::try_from(value) {
+        Ok(octets) => Some(octets.into()),
+        Err(_) => <[u8; 16]>::try_from(value).ok().map(IpAddr::from),
+    }
 }
 
 /// The first fields of `struct rtnl_link_stats64`.
@@ -142,6 +149,7 @@ impl<'a> Iterator for Attributes<'a> {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Request(pub(super) Vec<u8>);
 
 impl Request {

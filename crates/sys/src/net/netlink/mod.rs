@@ -11,7 +11,9 @@ mod forwarding_filter;
 mod messages;
 mod monitor;
 mod netfilter;
+mod nftables;
 mod policy_routing;
+mod routes;
 mod tables;
 mod vxlan;
 
@@ -33,10 +35,13 @@ use messages::{
     proxy_request, route_request, split_message, word,
 };
 
+pub use classifiers::TcHook;
 pub use forwarding_filter::ForwardingFilter;
 pub use monitor::{Monitor, Notice};
 pub use netfilter::{Netfilter, SourceNat};
+pub use nftables::{Chain, Hook, Rule};
 pub use policy_routing::PolicyRoute;
+pub use routes::Path;
 pub use tables::{Entry, Table};
 pub use vxlan::Vxlan;
 
@@ -45,6 +50,8 @@ const NLM_F_DUMP: u16 = 0x300;
 const NLM_F_REPLACE: u16 = 0x100;
 const NLM_F_EXCL: u16 = 0x200;
 const NLM_F_CREATE: u16 = 0x400;
+/// Marks a message of a dump during which the table changed, so that entries may be missing.
+const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 
@@ -52,6 +59,8 @@ const NLMSG_DONE: u16 = 3;
 const IFA_F_NODAD: u8 = 0x02;
 /// The receive timeout in seconds. The kernel normally responds immediately.
 const RESPONSE_TIMEOUT_S: i64 = 5;
+/// How often an interrupted dump is attempted.
+const DUMP_ATTEMPTS: usize = 1000;
 
 /// A network device.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -366,8 +375,21 @@ impl Netlink {
         ignore_absent(self.exchange(request, |_, _| {}))
     }
 
-    /// Sends one request and reads until its acknowledgement or the end of its dump.
+    /// Sends one request, and passes the messages of its response to `each`. An interrupted dump is repeated.
     fn exchange(&mut self, request: Request, mut each: impl FnMut(u16, &[u8])) -> io::Result<()> {
+        for _ in 0..DUMP_ATTEMPTS {
+            let mut messages = Vec::new();
+            if self.exchange_once(request.clone(), &mut messages)? {
+                messages.iter().for_each(|(kind, body)| each(*kind, body));
+                return Ok(());
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::ResourceBusy, "a kernel table keeps changing while it is read"))
+    }
+
+    /// Reads until the request's acknowledgement or the end of its dump. Returns whether the response is consistent.
+    fn exchange_once(&mut self, request: Request, messages: &mut Vec<(u16, Vec<u8>)>) -> io::Result<bool> {
+        let mut is_consistent = true;
         self.sequence = self.sequence.wrapping_add(1);
         let bytes = request.finish(self.sequence);
         send(self.fd.as_raw_fd(), &bytes, MsgFlags::empty())?;
@@ -384,13 +406,13 @@ impl Netlink {
                 if header.sequence != self.sequence {
                     continue;
                 }
+                is_consistent &= header.flags & NLM_F_DUMP_INTR == 0;
                 match header.kind {
-                    NLMSG_DONE => return Ok(()),
-                    NLMSG_ERROR => {
+                    NLMSG_DONE | NLMSG_ERROR => {
                         let code = word(body, 0).map_or(0, u32::cast_signed);
-                        return if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(-code)) };
+                        return if code >= 0 { Ok(is_consistent) } else { Err(io::Error::from_raw_os_error(-code)) };
                     }
-                    kind => each(kind, body),
+                    kind => messages.push((kind, body.to_vec())),
                 }
             }
         }
@@ -659,6 +681,31 @@ mod tests {
             netlink.delete_neighbour(link.index, peer).unwrap();
             assert_eq!(fdb(), "");
             assert_eq!(netlink.neighbours(link.index).unwrap(), []);
+        });
+    }
+
+    #[test]
+    fn a_dump_is_complete_although_entries_come_and_go() {
+        in_new_namespace(|| {
+            let mut netlink = Netlink::open().unwrap();
+            let lo = netlink.link("lo").unwrap().index;
+            let address = |first, number: u16| IpAddr::from([10, first, (number >> 8) as u8, number as u8]);
+            // The kernel resumes a dump at an index, so removing an earlier entry makes it skip one.
+            (0..300).for_each(|number| netlink.add_address(lo, address(1, number), 32).unwrap());
+            (0..1500).for_each(|number| netlink.add_address(lo, address(2, number), 32).unwrap());
+            let mut remover = Netlink::open().unwrap();
+            std::thread::scope(|scope| {
+                let removing = scope.spawn(move || {
+                    for number in 0..300 {
+                        remover.delete_address(lo, address(1, number), 32).unwrap();
+                        std::thread::sleep(std::time::Duration::from_micros(500));
+                    }
+                });
+                while !removing.is_finished() {
+                    let networks = netlink.networks().unwrap();
+                    assert_eq!(networks.iter().filter(|(_, (found, _))| *found >= address(2, 0)).count(), 1500);
+                }
+            });
         });
     }
 

@@ -10,6 +10,8 @@ use super::messages::{Attributes, parse_link, split_message, word};
 /// The multicast groups for links, tc, addresses, routes, rules and netconf, of IPv4 and IPv6 (linux/rtnetlink.h).
 const GROUPS: u32 = 1 | 1 << 3 | 1 << 4 | 1 << 6 | 1 << 7 | 1 << 8 | 1 << 10 | 1 << 18 | 1 << 23 | 1 << 24;
 const RTM_NEWNETCONF: u16 = 80;
+/// `NFT_MSG_DELRULE` of the nftables subsystem, which a deleted table sends for each of its rules.
+const NFT_DELETE_RULE: u16 = 10 << 8 | 8;
 
 /// A change that may have undone network configuration that the caller depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,10 +33,15 @@ pub enum Notice {
     RuleRemoved,
     /// A tc filter or a qdisc was removed.
     ProgramRemoved,
-    /// A device's settings were changed, such as `forwarding`.
+    /// A device's settings were changed, such as `forwarding`, a tc filter was added, or nftables rules were removed.
     Settings,
     /// The socket's buffer overflowed, and notifications were lost.
     Lost,
+    /// A unicast route was added or replaced.
+    RouteAdded {
+        /// The route's metric.
+        metric: u32,
+    },
 }
 
 /// Reports changes in a network namespace.
@@ -49,6 +56,17 @@ impl Monitor {
     pub fn open() -> io::Result<Monitor> {
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkRoute)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, GROUPS))?;
+        Ok(Monitor(fd))
+    }
+
+    /// Watches the nftables rules of the calling thread's network namespace.
+    ///
+    /// # Errors
+    /// As socket(2) and bind(2).
+    pub fn open_nftables() -> io::Result<Monitor> {
+        let protocol = SockProtocol::NetlinkNetFilter;
+        let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
+        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 1 << (libc::NFNLGRP_NFTABLES - 1)))?;
         Ok(Monitor(fd))
     }
 
@@ -74,16 +92,18 @@ impl Monitor {
 }
 
 fn parse(kind: u16, body: &[u8]) -> Option<Notice> {
+    let metric = || {
+        let metric = Attributes(body.get(12..)?).find(|(kind, _)| *kind == libc::RTA_PRIORITY);
+        Some(metric.and_then(|(_, value)| word(value, 0)).unwrap_or(0))
+    };
     match kind {
         libc::RTM_NEWLINK | libc::RTM_DELLINK => Some(Notice::Device { name: parse_link(body)?.name }),
         libc::RTM_NEWADDR | libc::RTM_DELADDR => Some(Notice::Address),
-        libc::RTM_DELROUTE => {
-            let metric = Attributes(body.get(12..)?).find(|(kind, _)| *kind == libc::RTA_PRIORITY);
-            Some(Notice::RouteRemoved { metric: metric.and_then(|(_, value)| word(value, 0)).unwrap_or(0) })
-        }
+        libc::RTM_DELROUTE => Some(Notice::RouteRemoved { metric: metric()? }),
+        libc::RTM_NEWROUTE if *body.get(7)? == libc::RTN_UNICAST => Some(Notice::RouteAdded { metric: metric()? }),
         libc::RTM_DELRULE => Some(Notice::RuleRemoved),
         libc::RTM_DELTFILTER | libc::RTM_DELQDISC => Some(Notice::ProgramRemoved),
-        RTM_NEWNETCONF => Some(Notice::Settings),
+        RTM_NEWNETCONF | libc::RTM_NEWTFILTER | NFT_DELETE_RULE => Some(Notice::Settings),
         _ => None,
     }
 }

@@ -1,13 +1,14 @@
-//! nftables and conntrack over nfnetlink: listing tables, installing SNAT rules, and deleting conntrack entries. See
+//! nftables and conntrack over nfnetlink: listing tables, installing rules, and deleting conntrack entries. See
 //! linux/netfilter/nf_tables.h and linux/netfilter/nfnetlink_conntrack.h.
 
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
-use nix::sys::socket::{MsgFlags, SockProtocol, recv, send};
+use nix::sys::socket::{MsgFlags, SockProtocol, recv, send, setsockopt, sockopt};
 
 use super::messages::{Attributes, Request, encode_attribute, octets, split_message, terminated, word};
+use super::nftables::{Chain, Hook, Rule};
 use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLMSG_ERROR, Netlink, Network, ignore_absent};
 
 // linux/netfilter/nfnetlink.h
@@ -17,6 +18,8 @@ const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 const NLA_F_NESTED: u16 = 0x8000;
 const NLM_F_APPEND: u16 = 0x800;
+/// The buffer space that one acknowledgement takes, with the kernel's overhead.
+const ACK_BYTES: usize = 2048;
 
 // linux/netfilter/nf_tables.h: message types, then attribute types.
 const NEW_TABLE: u16 = TABLES;
@@ -28,28 +31,14 @@ const NEW_RULE: u16 = TABLES | 6;
 const GET_RULE: u16 = TABLES | 7;
 const TABLE_NAME: u16 = 1;
 const CHAIN_TABLE: u16 = 1;
-const CHAIN_NAME: u16 = 3;
-const CHAIN_HOOK: u16 = 4;
 const CHAIN_POLICY: u16 = 5;
-const CHAIN_TYPE: u16 = 7;
-const HOOK_NUMBER: u16 = 1;
-const HOOK_PRIORITY: u16 = 2;
 const RULE_TABLE: u16 = 1;
-const RULE_CHAIN: u16 = 2;
-const RULE_EXPRESSIONS: u16 = 4;
-const ELEMENT: u16 = 1;
-const EXPRESSION_NAME: u16 = 1;
-const EXPRESSION_DATA: u16 = 2;
-const DATA_VALUE: u16 = 1;
-const NF_INET_POST_ROUTING: u32 = 4;
-/// The chain's priority. The first matching NAT rule wins, so it precedes `srcnat` (100), which other software uses.
-const PRIORITY: u32 = 90;
-const REGISTER: u32 = 1;
 
 // linux/netfilter/nfnetlink_conntrack.h
 const GET_CONNECTION: u16 = CONNTRACK | 1;
 const DELETE_CONNECTION: u16 = CONNTRACK | 2;
 const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const CTA_TUPLE_IP: u16 = 1;
 /// `IPS_SRC_NAT | IPS_DST_NAT`
@@ -85,6 +74,17 @@ impl Netfilter {
     /// # Errors
     /// The kernel's netlink error.
     pub fn set_source_nat(&mut self, name: &str, rules: &[SourceNat]) -> io::Result<()> {
+        let rule = |nat: &SourceNat| Rule::default().source(nat.from).destination(nat.to).snat(nat.address, None);
+        let hook = Some(Hook::SourceNat);
+        self.set_tables(name, &[Chain { name: name.to_owned(), hook, rules: rules.iter().map(rule).collect() }])
+    }
+
+    /// Replaces the IPv4 and IPv6 tables called `name` with these chains, each atomically. A rule goes into the table
+    /// of its addresses' family, or into both if it has no address. A table without a rule of its family is deleted.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn set_tables(&mut self, name: &str, chains: &[Chain]) -> io::Result<()> {
         let table = encode_attribute(TABLE_NAME, &terminated(name));
         for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
             let message = |kind, flags, content: &[u8]| {
@@ -94,15 +94,27 @@ impl Netfilter {
             };
             // Create the table first, so that deleting it can't fail.
             let mut batch = vec![message(NEW_TABLE, NLM_F_CREATE, &table), message(DELETE_TABLE, 0, &table)];
-            let mut own = rules.iter().filter(|rule| super::family(rule.address) == family).peekable();
-            if own.peek().is_some() {
+            if chains.iter().flat_map(|chain| &chain.rules).any(|rule| rule.family() == Some(family)) {
                 batch.push(message(NEW_TABLE, NLM_F_CREATE, &table));
-                batch.push(message(NEW_CHAIN, NLM_F_CREATE, &chain(name)));
+                batch.extend(chains.iter().map(|chain| message(NEW_CHAIN, NLM_F_CREATE, &chain.encode(name))));
+                let rules = chains.iter().flat_map(|chain| chain.encode_rules(name, family));
+                batch.extend(rules.map(|rule| message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, &rule)));
             }
-            batch.extend(own.map(|own| message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, &rule(name, own))));
             self.transact(batch)?;
         }
         Ok(())
+    }
+
+    /// The number of rules in the table `name` for the family of `address`.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn count_rules(&mut self, name: &str, address: IpAddr) -> io::Result<usize> {
+        let mut request = Request::new(GET_RULE, NLM_F_DUMP, &[super::family(address), 0, 0, 0]);
+        request.attribute(RULE_TABLE, &terminated(name));
+        let mut count = 0;
+        ignore_absent(self.0.exchange(request, |_, _| count += 1))?;
+        Ok(count)
     }
 
     /// Whether there is a table `name` for the family of `address`.
@@ -149,6 +161,9 @@ impl Netfilter {
         for request in std::iter::once(mark(BATCH_BEGIN)).chain(requests).chain([mark(BATCH_END)]) {
             bytes.extend(request.finish(0));
         }
+        // The batch must fit into one message, and all its acknowledgements into the receive buffer.
+        setsockopt(&self.0.fd, sockopt::SndBufForce, &bytes.len().max(1 << 17))?;
+        setsockopt(&self.0.fd, sockopt::RcvBufForce, &(unanswered * ACK_BYTES).max(1 << 17))?;
         send(self.0.fd.as_raw_fd(), &bytes, MsgFlags::empty())?;
         let mut buffer = vec![0; 64 << 10];
         let mut result = Ok(());
@@ -173,10 +188,22 @@ impl Netfilter {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_conntrack_entries(&mut self, addresses: &[IpAddr]) -> io::Result<usize> {
+        self.delete_entries(CTA_TUPLE_ORIG, addresses, false)
+    }
+
+    /// Deletes the NATed conntrack entries whose replies come from or go to these addresses, and returns their number.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn delete_translations(&mut self, addresses: &[IpAddr]) -> io::Result<usize> {
+        self.delete_entries(CTA_TUPLE_REPLY, addresses, true)
+    }
+
+    fn delete_entries(&mut self, direction: u16, addresses: &[IpAddr], translated: bool) -> io::Result<usize> {
         let mut found = Vec::new();
         for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
             let request = Request::new(GET_CONNECTION, NLM_F_DUMP, &[family, 0, 0, 0]);
-            self.0.exchange(request, |_, body| found.extend(connection_of(body, addresses)))?;
+            self.0.exchange(request, |_, body| found.extend(connection_of(body, direction, addresses, translated)))?;
         }
         for (family, tuple) in &found {
             let mut request = Request::new(DELETE_CONNECTION, NLM_F_ACK, &[*family, 0, 0, 0]);
@@ -198,8 +225,9 @@ fn family_name(family: u8) -> &'static str {
     }
 }
 
-/// The family and original tuple of a conntrack entry, if it involves one of these addresses and is not NATed.
-fn connection_of(body: &[u8], addresses: &[IpAddr]) -> Option<(u8, Vec<u8>)> {
+/// The family and original tuple of a conntrack entry, if its tuple for `direction` has one of these addresses and it
+/// is NATed as `translated` says.
+fn connection_of(body: &[u8], direction: u16, addresses: &[IpAddr], translated: bool) -> Option<(u8, Vec<u8>)> {
     let find = |attributes, wanted| {
         Attributes(attributes).find(|(kind, _)| kind & !NLA_F_NESTED == wanted).map(|(_, value)| value)
     };
@@ -207,76 +235,9 @@ fn connection_of(body: &[u8], addresses: &[IpAddr]) -> Option<(u8, Vec<u8>)> {
     let body = body.get(4..)?;
     let status = u32::from_be_bytes(find(body, CTA_STATUS)?.try_into().ok()?);
     let tuple = find(body, CTA_TUPLE_ORIG)?;
-    let is_theirs = Attributes(find(tuple, CTA_TUPLE_IP)?)
+    let is_theirs = Attributes(find(find(body, direction)?, CTA_TUPLE_IP)?)
         .any(|(_, value)| addresses.iter().any(|address| octets(*address) == value));
-    (is_theirs && status & TRANSLATED == 0).then(|| (family, tuple.to_vec()))
-}
-
-fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
-    encode_attribute(kind | NLA_F_NESTED, &parts.concat())
-}
-
-fn number(kind: u16, value: u32) -> Vec<u8> {
-    encode_attribute(kind, &value.to_be_bytes())
-}
-
-fn text(kind: u16, value: &str) -> Vec<u8> {
-    encode_attribute(kind, &terminated(value))
-}
-
-/// The table's only chain has the table's name.
-fn chain(name: &str) -> Vec<u8> {
-    let hook = [number(HOOK_NUMBER, NF_INET_POST_ROUTING), number(HOOK_PRIORITY, PRIORITY)];
-    [text(CHAIN_TABLE, name), text(CHAIN_NAME, name), nested(CHAIN_HOOK, &hook), text(CHAIN_TYPE, "nat")].concat()
-}
-
-fn rule(name: &str, rule: &SourceNat) -> Vec<u8> {
-    let (source, destination) = if rule.address.is_ipv4() { (12, 16) } else { (8, 24) };
-    let mut expressions = matches(source, rule.from);
-    expressions.extend(matches(destination, rule.to));
-    let address = nested(2, &[encode_attribute(DATA_VALUE, &octets(rule.address))]);
-    expressions.push(expression("immediate", &[number(1, REGISTER), address]));
-    let family = u32::from(super::family(rule.address));
-    // Type (0: source), family, register with the address.
-    expressions.push(expression("nat", &[number(1, 0), number(2, family), number(3, REGISTER)]));
-    [text(RULE_TABLE, name), text(RULE_CHAIN, name), nested(RULE_EXPRESSIONS, &expressions)].concat()
-}
-
-/// Expressions that match if the address at `offset` in the IP header is in the network.
-fn matches(offset: u32, (address, length): Network) -> Vec<Vec<u8>> {
-    const NETWORK_HEADER: u32 = 1;
-    let address = octets(address);
-    let len = address.len() as u32;
-    let mask: Vec<u8> = (0..address.len())
-        .map(|at| {
-            let bits = usize::from(length).saturating_sub(at * 8).min(8);
-            // Shift a u16, because shifting a u8 by eight bits overflows.
-            (0xff00_u16 >> bits) as u8
-        })
-        .collect();
-    let masked: Vec<u8> = address.iter().zip(&mask).map(|(byte, mask)| byte & mask).collect();
-    let value = |kind, bytes: &[u8]| nested(kind, &[encode_attribute(DATA_VALUE, bytes)]);
-    vec![
-        // Register, base, offset, length.
-        expression("payload", &[number(1, REGISTER), number(2, NETWORK_HEADER), number(3, offset), number(4, len)]),
-        // Source register, destination register, length, mask, XOR value.
-        expression(
-            "bitwise",
-            &[
-                number(1, REGISTER),
-                number(2, REGISTER),
-                number(3, len),
-                value(4, &mask),
-                value(5, &vec![0; address.len()]),
-            ],
-        ),
-        // Register, operator (0: equal), value.
-        expression("cmp", &[number(1, REGISTER), number(2, 0), value(3, &masked)]),
-    ]
-}
-
-fn expression(name: &str, parts: &[Vec<u8>]) -> Vec<u8> {
-    nested(ELEMENT, &[text(EXPRESSION_NAME, name), nested(EXPRESSION_DATA, parts)])
+    (is_theirs && (status & TRANSLATED != 0) == translated).then(|| (family, tuple.to_vec()))
 }
 
 #[cfg(test)]

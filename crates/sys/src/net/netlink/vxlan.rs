@@ -5,7 +5,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use super::messages::{Attributes, RTA_VIA, Request, family, neighbour, new_link, octets, word};
+use super::messages::{Attributes, RTA_VIA, Request, family, ip_address, neighbour, new_link, octets, word};
 use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, Netlink, ignore_absent};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo};
@@ -134,9 +134,5 @@ fn parse(body: &[u8], device: u32) -> Option<(IpAddr, [u8; 6])> {
     }
     let attribute = |wanted| Attributes(body.get(12..).unwrap_or_default()).find(|(kind, _)| *kind == wanted);
     let (_, address) = attribute(NDA_DST)?;
-    let address = match <[u8; 4]>::try_from(address) {
-        Ok(octets) => IpAddr::from(octets),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(address).ok()?),
-    };
-    Some((address, attribute(NDA_LLADDR)?.1.try_into().ok()?))
+    Some((ip_address(address)?, attribute(NDA_LLADDR)?.1.try_into().ok()?))
 }
