@@ -18,6 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::configuration::args::{Args, host_name};
 use crate::configuration::legacy_state;
+use crate::configuration::network::NetworkArgs;
 use crate::jobs::registry::Registry;
 use crate::jobs::{failover, supervise};
 use crate::machine::{self, Linux, Machine};
@@ -48,14 +49,14 @@ const NETWORK_FILE: &str = "network.json";
 /// # Errors
 /// If the daemon can't start.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
-    main_with_limits(args, RequestedLimits::default())
+    main_with_options(args, NetworkArgs::default(), RequestedLimits::default())
 }
 
-/// As [`main`], with default limits for the migrations from this node.
+/// As [`main`], with more network options, and with default limits for the migrations from this node.
 ///
 /// # Errors
 /// As [`main`].
-pub fn main_with_limits(args: Args, limits: RequestedLimits) -> anyhow::Result<ExitCode> {
+pub fn main_with_options(args: Args, network: NetworkArgs, limits: RequestedLimits) -> anyhow::Result<ExitCode> {
     let terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(args.log).with_ansi(terminal);
     // Reporting a failed log write, for example on a full disk, would panic.
@@ -66,7 +67,7 @@ pub fn main_with_limits(args: Args, limits: RequestedLimits) -> anyhow::Result<E
         log.init()
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let result = runtime.block_on(run(args, limits));
+    let result = runtime.block_on(run(args, network, limits));
     // No task needs a graceful shutdown.
     runtime.shutdown_background();
     result.map(|()| ExitCode::SUCCESS)
@@ -80,7 +81,7 @@ fn logs_to_journal() -> bool {
     })
 }
 
-async fn run(args: Args, limits: RequestedLimits) -> anyhow::Result<()> {
+async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits) -> anyhow::Result<()> {
     let name = args.name.unwrap_or_else(host_name);
     let enrollment = match (args.token, args.secured) {
         (Some(token), _) => Enrollment::Token(token),
@@ -140,6 +141,7 @@ async fn run(args: Args, limits: RequestedLimits) -> anyhow::Result<()> {
         cpu_baseline: args.cpu_baseline,
         reach: args.reach,
         entry: args.entry,
+        network,
         mode,
         etcd: args.directory,
         enrollment,
@@ -184,6 +186,7 @@ pub(crate) struct Settings {
     pub cpu_baseline: Option<CpuBaseline>,
     pub reach: Reach,
     pub entry: Option<IpNet>,
+    pub network: NetworkArgs,
     pub mode: JoinMode,
     pub etcd: Option<EtcdLocation>,
     pub enrollment: Enrollment,
@@ -205,6 +208,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
         cpu_baseline,
         reach,
         entry,
+        network,
         mode,
         etcd,
         enrollment,
@@ -252,7 +256,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
         members: Members::new(&name, &store, &peers),
         jobs: Registry::default(),
         job_cache: JobCache::default(),
-        network: NetworkState::new(uplinks, reach),
+        network: NetworkState::new(uplinks, reach, network),
         migrations: Migrations::new(limits),
         storage: volumes::Storage::new(&name, Path::new("/"), &paths.volumes()),
         name,

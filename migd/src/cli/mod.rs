@@ -110,8 +110,9 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
     let Arguments { command, target } = arguments;
     match command {
         Command::Daemon(args) => {
-            let limits = matches.subcommand_matches("daemon").map(daemon::LimitArgs::from_arg_matches).transpose()?;
-            daemon::main_with_limits(args, limits.unwrap_or_default().to_limits())
+            let matches = matches.subcommand_matches("daemon").unwrap_or(matches);
+            let limits = daemon::LimitArgs::from_arg_matches(matches)?.to_limits();
+            daemon::main_with_options(args, daemon::NetworkArgs::from_arg_matches(matches)?, limits)
         }
         Command::Shim(args) => {
             // Signals to the daemon's terminal or session must not reach the job.

@@ -12,11 +12,13 @@ use node_net::node_settings::Firewall;
 use tracing::level_filters::LevelFilter;
 
 use super::limits::LimitArgs;
+use super::network::NetworkArgs;
 use crate::network::topology::Reach;
 
-/// Arguments of `migd daemon`. The command also accepts the options of [`LimitArgs`], which is parsed separately.
+/// Arguments of `migd daemon`. The command also accepts the options of [`NetworkArgs`] and [`LimitArgs`], which are
+/// parsed separately.
 #[derive(Debug, Clone, clap::Args)]
-#[command(args = LimitArgs::arguments())]
+#[command(args = NetworkArgs::arguments(), args = LimitArgs::arguments())]
 pub struct Args {
     /// Read options from this TOML file, whose keys are the long option names. Command-line options win. Options set in
     /// neither place are detected: the cluster from the state directory, --listen and --uplink from the default route

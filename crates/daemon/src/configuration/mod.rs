@@ -8,6 +8,7 @@ pub(crate) mod args;
 mod file;
 pub(crate) mod legacy_state;
 pub(crate) mod limits;
+pub(crate) mod network;
 
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr, UdpSocket};

@@ -104,7 +104,12 @@ impl Damage {
             | Notice::Settings => {
                 self.to_node = true;
             }
-            Notice::RouteRemoved { metric } => self.to_jobs |= [ANNOUNCED_METRIC, OWN_METRIC].contains(metric),
+            Notice::RouteRemoved { metric: ANNOUNCED_METRIC | OWN_METRIC } => self.to_jobs = true,
+            Notice::RouteAdded {
+                metric: ANNOUNCED_METRIC | OWN_METRIC | PROXY_METRIC | REMOTE_METRIC | EXIT_PRIORITY,
+            } => {}
+            // The gateway mirrors the node's own routes.
+            Notice::RouteAdded { .. } | Notice::RouteRemoved { .. } => self.to_node = true,
         }
     }
 }

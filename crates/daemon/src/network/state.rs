@@ -7,12 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ipnet::IpNet;
 
 use super::topology::{Reach, Topology};
+use crate::configuration::network::NetworkArgs;
 
 /// The network state that a daemon's tasks share.
 #[derive(Debug)]
 pub struct NetworkState {
     uplinks: Vec<String>,
     reach: Reach,
+    options: NetworkArgs,
     setup_lock: Mutex<()>,
     view: Mutex<View>,
 }
@@ -26,8 +28,12 @@ struct View {
 }
 
 impl NetworkState {
-    pub fn new(uplinks: Vec<String>, reach: Reach) -> Self {
-        Self { uplinks, reach, setup_lock: Mutex::default(), view: Mutex::default() }
+    pub fn new(uplinks: Vec<String>, reach: Reach, options: NetworkArgs) -> Self {
+        Self { uplinks, reach, options, setup_lock: Mutex::default(), view: Mutex::default() }
+    }
+
+    pub fn options(&self) -> &NetworkArgs {
+        &self.options
     }
 
     /// The network interfaces on which job addresses are announced (`--uplink`).

@@ -23,7 +23,7 @@ use crate::store::restore_record::RestoreRecord;
 pub const PROTOCOL: u32 = 1;
 /// Incremented when requests are added. A node sends another only requests that the other's revision has; release 0.1.0
 /// has revision 0.
-pub const REVISION: u32 = LIMITS;
+pub const REVISION: u32 = NETWORK;
 /// The revision with [`PeerRequest::Ask`].
 pub const ASK: u32 = 1;
 /// The revision with [`PeerRequest::Doctor`] and [`PeerRequest::Compare`].
@@ -40,6 +40,8 @@ pub const CHECKPOINT: u32 = 7;
 pub const STORAGE: u32 = 8;
 /// The revision with [`MigrationOptions::limits`], and with [`PeerRequest::Channel`] and the requests after it.
 pub const LIMITS: u32 = 9;
+/// The revision with gateways, published ports, path probes and the jobs' resolver.
+pub const NETWORK: u32 = 10;
 /// Maximum size of a hello, in bytes. It is small, because the sender may be unauthenticated.
 pub const HELLO_MAX: usize = 256 << 10;
 /// Maximum size of a request, in bytes. The largest ones carry a job's arguments and environment, which the kernel

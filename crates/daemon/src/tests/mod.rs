@@ -136,6 +136,7 @@ impl TestCluster {
             cpu_baseline: None,
             reach: Reach::Auto,
             entry: None,
+            network: crate::NetworkArgs::default(),
             mode,
             etcd: None,
             enrollment,
