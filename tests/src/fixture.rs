@@ -9,7 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use api::{Exit, JobView, SocketPlacement};
-use lab::{Disks, Lab, Moved, Spec, Storage, remove_abandoned, unique_name};
+use lab::{Disks, Lab, Moved, Network, Spec, Storage, remove_abandoned, unique_name};
 use sys::namespaces::netns::NetNamespace;
 
 use crate::processes;
@@ -79,7 +79,16 @@ impl Fixture {
     /// As [`Fixture::new`].
     #[must_use]
     pub fn of_on(spec: Spec, disks: Disks) -> Fixture {
-        Fixture::with_binary(Spec { binary: binary(), ..spec }, disks.into(), directory())
+        Fixture::with_binary(Spec { binary: binary(), ..spec }, disks.into(), Network::Routed, directory())
+    }
+
+    /// As [`Fixture::of`] on a network of this kind.
+    ///
+    /// # Panics
+    /// As [`Fixture::new`].
+    #[must_use]
+    pub fn on_network(spec: Spec, network: Network) -> Fixture {
+        Fixture::with_binary(Spec { binary: binary(), ..spec }, Disks::Separate.into(), network, directory())
     }
 
     /// As [`Fixture::new`] with further arguments for the daemons.
@@ -122,20 +131,29 @@ impl Fixture {
     /// As [`Fixture::new`].
     #[must_use]
     pub fn of_script_on(spec: Spec, script: &str, storage: impl Into<Storage>) -> Fixture {
+        Fixture::of_script_on_network(spec, script, storage, Network::Routed)
+    }
+
+    /// As [`Fixture::of_script_on`] on a network of this kind.
+    ///
+    /// # Panics
+    /// As [`Fixture::new`].
+    #[must_use]
+    pub fn of_script_on_network(spec: Spec, script: &str, storage: impl Into<Storage>, network: Network) -> Fixture {
         let directory = directory();
         let program = directory.path().join("migd");
         std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).expect("the directory is writable");
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(&program, mode).expect("the test owns it");
-        Fixture::with_binary(Spec { binary: program, ..spec }, storage.into(), directory)
+        Fixture::with_binary(Spec { binary: program, ..spec }, storage.into(), network, directory)
     }
 
-    fn with_binary(spec: Spec, storage: Storage, directory: tempfile::TempDir) -> Fixture {
+    fn with_binary(spec: Spec, storage: Storage, network: Network, directory: tempfile::TempDir) -> Fixture {
         remove_abandoned(PURPOSE);
         let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
         let test = std::env::current_exe().expect("the path of the test");
         let storage = storage.share(directory.path()).share(checkout).share(binary()).share(test);
-        let lab = Lab::up_with(&Spec { name: unique_name(PURPOSE), ..spec }, &storage);
+        let lab = Lab::up_on(&Spec { name: unique_name(PURPOSE), ..spec }, &storage, network);
         Fixture { lab: lab.unwrap_or_else(|error| panic!("no lab: {error:#}")), directory }
     }
 

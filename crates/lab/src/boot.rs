@@ -64,7 +64,8 @@ pub(super) fn boot(
 ) -> anyhow::Result<Child> {
     // A reboot replaces a node's network namespace, and another node must not keep the old one alive.
     let networks = layout.members().filter(|member| member.kind != Kind::Node || *member == node);
-    let networks: Vec<_> = networks.map(|member| member.namespace.as_str()).collect();
+    // A cloud's entry hook changes the routes in the switch's namespace.
+    let networks: Vec<_> = networks.map(|member| member.namespace.as_str()).chain([layout.switch.as_str()]).collect();
     let mut command = Command::new(binary);
     command.args(["lab", "syslog"]).current_dir("/").process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

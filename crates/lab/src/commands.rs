@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::disks::{Disks, Storage, namespace};
 use super::layout::{Kind, Member};
 use super::shaping::{self, Shaping};
-use super::{Lab, Spec, down, send_request, syslog};
+use super::{Lab, Network, Spec, cloud, down, send_request, syslog};
 use api::{DaemonRequest, DaemonStatus};
 use host::lab_paths::LabNames;
 
@@ -64,6 +64,9 @@ enum LabCommand {
         /// Number of subnets, connected by a router; nodes and clients are assigned to them round-robin
         #[arg(long, value_name = "N", default_value_t = 1)]
         subnets: usize,
+        /// Network between the members
+        #[arg(long, value_name = "KIND", default_value = "routed")]
+        network: Network,
         /// Storage of the nodes
         #[arg(long, value_name = "KIND", default_value = "shared")]
         disks: Disks,
@@ -86,6 +89,14 @@ enum LabCommand {
     Reboot {
         /// Node to reboot
         node: String,
+    },
+    /// Show or change the route table of a lab with --network cloud
+    Route {
+        /// Node to route the prefixes to [default: show the table]
+        node: Option<String>,
+        /// Prefixes to route [default: those of the lab]
+        #[arg(value_name = "PREFIX")]
+        prefixes: Vec<ipnet::IpNet>,
     },
     /// Serve a node's /dev/log and journald's sockets
     #[command(hide = true)]
@@ -129,16 +140,18 @@ impl StoreBackend {
 /// Any failure, to be shown to the user.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
-        LabCommand::Up { nodes, clients, prefix, store, unencrypted, subnets, disks, share, shaping } => {
+        LabCommand::Up { nodes, clients, prefix, store, unencrypted, subnets, network, disks, share, shaping } => {
             let etcd = store.members();
             up(
                 &Spec { nodes, clients, prefix, etcd, plain: unencrypted, subnets, ..Spec::new(args.lab)? },
                 Storage { shared: share, ..Storage::new(disks) },
+                network,
                 shaping,
             )
         }
         LabCommand::Exec { place, command } => exec(&args.lab, &place, &command),
         LabCommand::Reboot { node } => reboot(&args.lab, &node),
+        LabCommand::Route { node, prefixes } => route(&args.lab, node.as_deref(), &prefixes),
         LabCommand::Syslog => syslog::serve().map(|()| ExitCode::SUCCESS),
         LabCommand::Delay { rtt_ms } => match shaping::delay(rtt_ms)? {},
         LabCommand::Status { json } => status(&args.lab, json),
@@ -146,12 +159,12 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn up(spec: &Spec, mut storage: Storage, shaping: Shaping) -> anyhow::Result<ExitCode> {
+fn up(spec: &Spec, mut storage: Storage, network: Network, shaping: Shaping) -> anyhow::Result<ExitCode> {
     // `migd run` starts a job in the caller's working directory, and a developer's programs are in a checkout.
     let directory = std::env::current_dir().ok();
     storage.shared.extend(directory.iter().chain([&spec.binary]).filter_map(|path| checkout_around(path)));
     storage.directories.extend(directory.filter(|path| namespace::is_private(path)));
-    let lab = Lab::up_with(spec, &storage)?;
+    let lab = Lab::up_on(spec, &storage, network)?;
     lab.shape(shaping)?;
     print(&describe(&lab), false)?;
     lab.keep();
@@ -171,6 +184,18 @@ fn reboot(lab: &str, node: &str) -> anyhow::Result<ExitCode> {
             "migd: node {node} was restarted, but kept /run and its unsynced data, because it uses this machine's files; \
              for a full power cut, create the lab with --disks separate"
         );
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn route(lab: &str, node: Option<&str>, prefixes: &[ipnet::IpNet]) -> anyhow::Result<ExitCode> {
+    let lab = Lab::open(lab)?;
+    lab.require_cloud()?;
+    if let Some(node) = node {
+        cloud::route(lab.names(), lab.layout(), node, prefixes)?;
+    }
+    for (prefix, node) in cloud::routes(lab.names())? {
+        host::stdout::print(&format!("{prefix} via node {node}\n"))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -207,6 +232,7 @@ struct Status {
     prefix: String,
     prefix6: ipnet::Ipv6Net,
     switch: String,
+    network: Network,
     disks: Disks,
     /// The paths below /tmp, /run, /var and /srv that nodes with their own disks share.
     shared: Vec<PathBuf>,
@@ -238,6 +264,7 @@ fn describe(lab: &Lab) -> Status {
         prefix: layout.prefix.clone(),
         prefix6: layout.prefix6,
         switch: layout.switch.clone(),
+        network: lab.network(),
         disks: lab.disks(),
         shared: lab.disks.iter().flat_map(|disks| disks.storage.shared.clone()).collect(),
         nodes: layout.nodes.iter().map(node).collect(),

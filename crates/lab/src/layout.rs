@@ -121,10 +121,6 @@ impl Layout {
         if clients > CLIENTS_MAX {
             bail!("a lab has at most {CLIENTS_MAX} clients, not {clients}");
         }
-        let (address, length) = parse_prefix(prefix)?;
-        if contains(address, length, host(0, 0)) || contains(host(0, 0), Layout::SUBNET_LENGTH, address) {
-            bail!("the prefix {prefix} overlaps the lab's own subnet {}/{}", host(0, 0), Layout::SUBNET_LENGTH);
-        }
         let member = |name: String, kind, number| Member {
             namespace: names.namespace(&name),
             name,
@@ -135,7 +131,7 @@ impl Layout {
         let letters = ('A'..='Z').map(String::from);
         let nodes = letters.zip(1..).take(nodes).map(|(name, number)| member(name, Kind::Node, number));
         let clients = (1..=clients).zip(101..).map(|(n, number)| member(format!("client{n}"), Kind::Client, number));
-        Ok(Layout {
+        Layout {
             lab: names.lab().to_owned(),
             prefix: prefix.to_owned(),
             prefix6: Ipv6Net::new_assert(Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0), 64),
@@ -144,24 +140,34 @@ impl Layout {
             clients: clients.collect(),
             etcd: Vec::new(),
             router: None,
-        })
+        }
+        .check_prefix()
+    }
+
+    /// Refuses a prefix that contains the address of a member or of the router. A free range of a subnet is allowed.
+    fn check_prefix(self) -> anyhow::Result<Layout> {
+        let (address, length) = self.parsed_prefix()?;
+        let members = self.members().map(|member| (member.address, member.name.as_str()));
+        let gateways = (0..self.subnets()).map(|subnet| (Layout::gateway(subnet).0, "the router"));
+        if let Some((used, name)) = members.chain(gateways).find(|(used, _)| contains(address, length, *used)) {
+            bail!(
+                "the prefix {} contains {used}, the address of {name}; a free range of the lab's subnet is 10.99.0.64/27",
+                self.prefix
+            );
+        }
+        Ok(self)
     }
 
     /// Assigns nodes and clients to `subnets` subnets round-robin, and adds a router.
     ///
     /// # Errors
-    /// When there are too many subnets, or one of them overlaps the prefix.
+    /// When there are too many subnets, or the prefix contains one of the new addresses.
     pub fn with_subnets(mut self, names: &LabNames, subnets: usize) -> anyhow::Result<Layout> {
         if subnets == 0 || subnets > SUBNETS_MAX {
             bail!("a lab has 1 to {SUBNETS_MAX} subnets, not {subnets}");
         }
         if subnets == 1 {
             return Ok(self);
-        }
-        let (address, length) = self.parsed_prefix()?;
-        let overlaps = |subnet| contains(address, length, host(subnet, 0)) || contains(host(subnet, 0), 24, address);
-        if let Some(subnet) = (0..=u8::MAX).take(subnets).find(|subnet| overlaps(*subnet)) {
-            bail!("the prefix {} overlaps the lab's subnet {}/{}", self.prefix, host(subnet, 0), Layout::SUBNET_LENGTH);
         }
         for members in [&mut self.nodes, &mut self.clients] {
             for (member, subnet) in members.iter_mut().zip((0..=u8::MAX).take(subnets).cycle()) {
@@ -176,7 +182,7 @@ impl Layout {
             address: Layout::gateway(0).0,
             address6: Layout::gateway(0).1,
         });
-        Ok(self)
+        self.check_prefix()
     }
 
     /// The number of subnets.
@@ -205,7 +211,7 @@ impl Layout {
             Member { namespace, name, kind: Kind::Etcd, address: host(0, number), address6: host6(0, number) }
         };
         self.etcd = (1..=members).zip(241..).map(member).collect();
-        Ok(self)
+        self.check_prefix()
     }
 
     /// The nodes, then the clients, then the members of the etcd, then the router.
@@ -321,6 +327,14 @@ mod tests {
             "router 10.99.0.254",
         ];
         assert_eq!((seen, layout.subnets()), (expected.map(String::from).into(), 2));
+    }
+
+    #[test]
+    fn a_prefix_may_be_a_free_range_of_the_subnet() {
+        let names = LabNames::new("lab").expect("a name");
+        assert!(Layout::plan(&names, 26, 100, "10.99.0.64/27").is_ok());
+        assert!(Layout::plan(&names, 2, 1, "10.99.0.96/27").is_err(), "client1 is in it");
+        assert!(Layout::plan(&names, 2, 1, "10.99.0.240/29").and_then(|plan| plan.with_etcd(&names, 3)).is_err());
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub mod bench;
 mod boot;
 mod cgroups;
 mod cleanup;
+mod cloud;
 mod commands;
 #[doc(hidden)]
 mod compat;
@@ -27,6 +28,7 @@ mod nodes;
 mod processes;
 mod reboot;
 mod shaping;
+mod sysctl;
 mod syslog;
 
 use std::collections::BTreeMap;
@@ -53,6 +55,7 @@ pub use host::lab_paths::{LabNames, state_directory};
 pub use jobs::{Moved, require};
 pub use layout::{Kind, Layout, Member};
 pub use link::{Bursts, DuplexFaults, EmulatedLink, Faults, Rate};
+pub use network::Network;
 
 /// A link in the lab's directory to the `migd` that its nodes run.
 const BINARY_LINK: &str = "migd";
@@ -102,6 +105,7 @@ impl Spec {
 #[derive(Debug)]
 pub struct Lab {
     layout: Layout,
+    network: Network,
     names: LabNames,
     daemons: Vec<nodes::Daemon>,
     /// `None` for shared disks.
@@ -129,10 +133,23 @@ impl Lab {
     /// # Errors
     /// As [`Lab::up`].
     pub fn up_with(spec: &Spec, storage: &Storage) -> anyhow::Result<Lab> {
+        Lab::up_on(spec, storage, Network::default())
+    }
+
+    /// As [`Lab::up_with`], with the choice of the network.
+    ///
+    /// # Errors
+    /// As [`Lab::up`].
+    pub fn up_on(spec: &Spec, storage: &Storage, network: Network) -> anyhow::Result<Lab> {
         let names = LabNames::new(&spec.name)?;
-        let layout = Layout::plan(&names, spec.nodes, spec.clients, &spec.prefix)?
+        let mut layout = Layout::plan(&names, spec.nodes, spec.clients, &spec.prefix)?
             .with_etcd(&names, spec.etcd)?
             .with_subnets(&names, spec.subnets)?;
+        if network == Network::Cloud {
+            require("nft", "nftables")?;
+            // The switch routes between the subnets.
+            layout.router = None;
+        }
         let ca = (!spec.plain).then(|| CertificateAuthority::create(&layout.lab)).transpose()?;
         // A node with its own disk may lack the links that lead to the binary. A bare name is looked up in PATH.
         let has_directory = spec.binary.components().nth(1).is_some();
@@ -152,6 +169,7 @@ impl Lab {
         // From here on, a failure drops `lab`, which removes it. That takes the lock, so it must be released first.
         let mut lab = Lab {
             layout,
+            network,
             names,
             daemons: Vec::new(),
             disks,
@@ -174,6 +192,7 @@ impl Lab {
         let binary = std::fs::read_link(names.root().join(BINARY_LINK)).or_else(|_| std::env::current_exe())?;
         Ok(Lab {
             layout,
+            network: Network::load(&names)?,
             disks: DiskSet::load(&names)?,
             names,
             daemons: Vec::new(),
@@ -188,7 +207,11 @@ impl Lab {
     fn build(&mut self) -> anyhow::Result<()> {
         self.layout.save(&self.names)?;
         std::os::unix::fs::symlink(&self.binary, self.names.root().join(BINARY_LINK))?;
-        network::build(&self.layout).context("can't build the lab's network")?;
+        self.network.save(&self.names)?;
+        network::build(&self.layout, self.network).context("can't build the lab's network")?;
+        if self.network == Network::Cloud {
+            self.route_to(&self.layout.nodes[0].name)?;
+        }
         if let Some(disks) = &self.disks {
             let nodes: Vec<_> = self.layout.nodes.iter().map(|node| node.name.as_str()).collect();
             disks.create(&self.names, &nodes)?;
@@ -216,6 +239,34 @@ impl Lab {
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
+    }
+
+    /// The kind of the lab's network.
+    #[must_use]
+    pub fn network(&self) -> Network {
+        self.network
+    }
+
+    /// The node to which the route table of a [`Network::Cloud`] sends the jobs' IPv4 prefix.
+    #[must_use]
+    pub fn routed_to(&self) -> Option<String> {
+        cloud::routes(&self.names).ok()?.remove(&self.layout.prefix.parse().ok()?)
+    }
+
+    /// Routes the jobs' prefixes to a node, as its entry hook does.
+    ///
+    /// # Errors
+    /// When the network is no [`Network::Cloud`], or the lab has no such node.
+    pub fn route_to(&self, node: &str) -> anyhow::Result<()> {
+        self.require_cloud()?;
+        cloud::route(&self.names, &self.layout, node, &[])
+    }
+
+    fn require_cloud(&self) -> anyhow::Result<()> {
+        if self.network != Network::Cloud {
+            bail!("lab {} has no route table; only a lab with --network cloud has one", self.layout.lab);
+        }
+        Ok(())
     }
 
     /// The names of the lab's parts.
@@ -300,7 +351,7 @@ impl Lab {
     pub fn degrade(&self, client: &str, faults: DuplexFaults, seed: u64) -> anyhow::Result<EmulatedLink> {
         let member = self.layout.member(client).filter(|member| member.kind == Kind::Client);
         let member = member.with_context(|| format!("the lab has no client {client}"))?;
-        let (near, far) = network::replace_uplink(&self.names, &self.layout, member)
+        let (near, far) = network::replace_uplink(&self.names, &self.layout, self.network, member)
             .with_context(|| format!("can't replace the link of {client}"))?;
         EmulatedLink::start(near, far, faults, seed).context("can't start an emulated link")
     }
@@ -346,7 +397,8 @@ impl Lab {
             self.log_services.insert(node.clone(), service).into_iter().for_each(kill);
         }
         let booted = self.booted(node)?;
-        let daemon = nodes::Daemon::start(&self.binary, &self.names, &self.layout, index, booted.as_ref())?;
+        let hook = (self.network == Network::Cloud).then(|| cloud::entry_hook(&self.binary, &self.names));
+        let daemon = nodes::Daemon::start(&self.binary, &self.names, &self.layout, index, booted.as_ref(), hook)?;
         self.daemons.push(daemon);
         let daemon = self.daemons.last_mut().expect("just pushed");
         nodes::wait_until_ready(daemon, &self.names)

@@ -33,13 +33,14 @@ pub(super) struct Daemon {
 impl Daemon {
     /// Starts the daemon of the node with this index. The first node creates the cluster, and the others join it.
     ///
-    /// `binary` may be an earlier release, so only options that every release knows are passed.
+    /// `binary` may be an earlier release, so only options that every release knows are passed, and `entry_hook`.
     pub(super) fn start(
         binary: &Path,
         names: &LabNames,
         layout: &Layout,
         index: usize,
         booted: Option<&Booted>,
+        entry_hook: Option<String>,
     ) -> anyhow::Result<Daemon> {
         let member = &layout.nodes[index];
         let state = names.state(&member.name);
@@ -71,6 +72,7 @@ impl Daemon {
         if let Some(url) = layout.store_url() {
             command.arg("--directory").arg(url);
         }
+        command.args(entry_hook.map(|hook| format!("--entry-hook={hook}")));
         processes::mark(&mut command, names, &member.name);
         command.env_remove("MIGD_SOCKET").current_dir("/").process_group(0);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);

@@ -4,7 +4,7 @@ use anyhow::{Context, bail};
 use sys::namespaces::netns::NetNamespace;
 
 use super::processes::ProcessSelector;
-use super::{Lab, boot, cgroups, disks, lock, network, nodes};
+use super::{Lab, Network, boot, cgroups, cloud, disks, lock, network, nodes};
 
 impl Lab {
     /// Cuts a node's power and boots it again. Returns when its daemon responds and is in contact with the other
@@ -21,7 +21,7 @@ impl Lab {
         let index = self.index_of(node)?;
         let member = self.layout.nodes[index].clone();
         let _lock = lock(&self.names)?;
-        let ethernet = network::disconnect(&self.layout, &member).context("can't disconnect the node")?;
+        let ethernet = network::disconnect(&self.layout, self.network, &member).context("can't disconnect the node")?;
         // Before the kill, because a process that exits may unmount a file system and so sync it.
         let device = disks::cut_power(&self.names, node).context("can't stop the node's disk")?;
         let network = NetNamespace::open_named(&member.namespace).and_then(|network| network.id());
@@ -39,7 +39,10 @@ impl Lab {
             disks.unmount(&self.names, node)?;
             disks.mount(&self.names, node)?;
         }
-        network::recreate(&self.layout, &member, ethernet)?;
+        network::recreate(&self.layout, self.network, &member, ethernet)?;
+        if self.network == Network::Cloud {
+            cloud::restore_routes(&self.names, &self.layout)?;
+        }
         self.apply_shaping()?;
         self.start_daemon_of(index)?;
         nodes::wait_until_known(self, node)

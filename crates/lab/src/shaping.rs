@@ -75,6 +75,7 @@ impl Lab {
         require("tc", "iproute2")?;
         if let Some(rtt_ms) = shaping.rtt_ms {
             ensure!(self.layout.router.is_none(), "a lab with several subnets can't have a round-trip time");
+            ensure!(self.network != network::Network::Cloud, "a lab with --network cloud can't have a round-trip time");
             self.start_delay(rtt_ms).context("can't start the process that delays packets")?;
         }
         fs::write(self.shaping_record(), serde_json::to_vec(&shaping)?)?;
