@@ -153,6 +153,11 @@ impl JobCgroup {
         let Limits { memory_bytes, milli_cpus, pids } = self.limits;
         if let Some(bytes) = memory_bytes {
             fs::write(self.group.join("memory.max"), bytes.to_string())?;
+            // As in Docker, the job may use as much swap again. A kernel without swap accounting lacks the file.
+            let swap = self.group.join("memory.swap.max");
+            if swap.exists() {
+                fs::write(swap, bytes.to_string())?;
+            }
         }
         if let Some(share) = milli_cpus {
             let quota_us = share * CPU_PERIOD_US / 1000;
@@ -311,6 +316,21 @@ mod tests {
         let part = MOUNTS.replace("0:26 / ", "0:26 /outer ");
         assert_eq!(group("0::/outer/x\n", &part).as_deref(), Some("/sys/fs/cgroup/x"));
         assert_eq!(group("0::/other\n", &part), None);
+    }
+
+    #[test]
+    fn the_memory_limit_also_limits_swap() {
+        let group = std::env::temp_dir().join(format!("migd-cgroup-{}", std::process::id()));
+        let swap = group.join("memory.swap.max");
+        fs::create_dir_all(&group).unwrap();
+        let job = JobCgroup { group, limits: Limits { memory_bytes: Some(1 << 26), ..Limits::default() } };
+        job.limit().unwrap();
+        assert!(!swap.exists());
+        fs::write(&swap, "max").unwrap();
+        job.limit().unwrap();
+        let limit = fs::read_to_string(swap).unwrap();
+        fs::remove_dir_all(job.group).unwrap();
+        assert_eq!(limit, "67108864");
     }
 
     #[test]
