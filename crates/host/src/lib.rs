@@ -6,6 +6,7 @@
 //! - [`CpuBaseline`]: restricts the CPU features that a job uses.
 //! - [`NodeAddress`]: a node's name and network addresses.
 //! - [`stdout`]: prints a command's results.
+//! - [`text_file`]: reads a file that a user wrote.
 //! - [`units`]: parses sizes.
 
 pub mod cgroups;
@@ -18,6 +19,7 @@ mod limits;
 mod node_address;
 pub mod paths;
 pub mod stdout;
+pub mod text_file;
 pub mod units;
 
 pub use cpu_baseline::CpuBaseline;

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::Target;
-use super::arguments::{LogsArgs, RunArgs, parse_variable};
+use super::arguments::{LogsArgs, RunArgs};
 use api::{
     ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, DaemonRequest, ErrorKind, Exit, Isolation,
     JobView, Limits, Output, Receiver, RunRequest, Sender, Stream,
@@ -101,7 +101,7 @@ fn environment(
         own.iter().filter(|(key, _)| is_inherited(key)).map(|(key, value)| (key.clone(), value.clone())).collect();
     let mut settings = Vec::new();
     for file in files {
-        settings.extend(read_variables(file)?);
+        settings.extend(super::env_file::read(file)?);
     }
     settings.extend(options);
     for (key, value) in settings {
@@ -111,18 +111,6 @@ fn environment(
         }
     }
     Ok(variables.into_iter().collect())
-}
-
-/// Reads an `--env-file`: one variable per line, no quoting, and comment lines that start with `#`.
-fn read_variables(path: &Path) -> anyhow::Result<Vec<(String, Option<String>)>> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("can't read --env-file {}", path.display()))?;
-    let lines =
-        text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
-    let variable = |(index, line): (usize, &str)| {
-        parse_variable(line.trim_start())
-            .map_err(|error| anyhow::anyhow!("line {} of --env-file {}: {error}", index + 1, path.display()))
-    };
-    lines.map(variable).collect()
 }
 
 fn cwd(workdir: Option<PathBuf>) -> anyhow::Result<String> {

@@ -12,6 +12,7 @@ mod cluster;
 mod doctor;
 mod drain;
 mod duration;
+mod env_file;
 mod failure;
 mod foreground;
 mod help;
