@@ -354,7 +354,10 @@ impl Cluster {
 }
 
 /// Checks that a job, a node or a reservation can have this name.
-fn check_name(name: &str) -> Result<(), ClusterError> {
+///
+/// # Errors
+/// [`ClusterError::BadName`].
+pub fn check_name(name: &str) -> Result<(), ClusterError> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let starts = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
     if starts && name.len() <= NAME_MAX && name.bytes().all(good) {

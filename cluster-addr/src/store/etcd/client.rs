@@ -13,8 +13,8 @@ use tonic_prost::ProstCodec;
 use super::connection::{Connection, Transport};
 use super::failure::CallError;
 use super::messages::{
-    MemberAddRequest, MemberIdRequest, MemberListResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
-    WatchCreateRequest, WatchRequest, WatchResponse,
+    MemberAddRequest, MemberIdRequest, MemberListResponse, RangeRequest, RangeResponse, StatusResponse, TxnRequest,
+    TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 
 /// A client of one member. Clones share the connection.
@@ -27,7 +27,9 @@ impl Client {
     }
 
     pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, CallError> {
-        self.unary("/etcdserverpb.KV/Range", request.clone()).await
+        // A serializable read is meant to work without a leader.
+        let wrap = if request.serializable { Request::new } else { require_leader };
+        self.send("/etcdserverpb.KV/Range", wrap(request.clone())).await
     }
 
     pub(super) async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, CallError> {
@@ -50,6 +52,14 @@ impl Client {
         self.unary("/etcdserverpb.Cluster/MemberPromote", MemberIdRequest { id }).await
     }
 
+    pub(super) async fn status(&self) -> Result<StatusResponse, CallError> {
+        self.unary("/etcdserverpb.Maintenance/Status", ()).await
+    }
+
+    pub(super) async fn move_leader(&self, id: u64) -> Result<(), CallError> {
+        self.unary("/etcdserverpb.Maintenance/MoveLeader", MemberIdRequest { id }).await
+    }
+
     /// Starts a watch, which lasts until the stream is dropped or the connection fails.
     pub(super) async fn watch(&self, create_request: WatchCreateRequest) -> Result<WatchStream, CallError> {
         let (sender, receiver) = mpsc::channel(1);
@@ -67,9 +77,17 @@ impl Client {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
+        self.send(path, require_leader(request)).await
+    }
+
+    async fn send<Q, R>(&self, path: &'static str, request: Request<Q>) -> Result<R, CallError>
+    where
+        Q: Message + 'static,
+        R: Message + Default + 'static,
+    {
         let mut grpc = self.0.grpc().await?;
         grpc.ready().await?;
-        let response = grpc.unary(require_leader(request), PathAndQuery::from_static(path), ProstCodec::default());
+        let response = grpc.unary(request, PathAndQuery::from_static(path), ProstCodec::default());
         Ok(response.await?.into_inner())
     }
 }

@@ -62,12 +62,28 @@ impl Failure {
         {
             return Self::Final(StoreError::Invalid(text));
         }
+        if is_future_revision(&text) {
+            return Self::Final(StoreError::Invalid(text));
+        }
+        if contains_any(&["etcdserver: permission denied", "user name is empty", "invalid auth token"]) {
+            let remedy = "migd logs in only as the common name of its client certificate, whose role needs read and \
+                          write access to the key prefix";
+            return Self::Final(StoreError::Invalid(format!("{text}; {remedy}")));
+        }
+        if contains_any(&["etcdserver: corrupt cluster"]) {
+            return Self::Final(StoreError::Storage(text));
+        }
         if contains_any(&["etcdserver: no leader", "not capable", "too many requests", "rpc not supported for learner"])
         {
             return Self::NotApplied(text);
         }
         Self::MaybeApplied(text)
     }
+}
+
+/// Whether an error message says that etcd has not reached the requested revision.
+pub(super) fn is_future_revision(message: &str) -> bool {
+    message.contains("required revision is a future revision")
 }
 
 /// Whether an error message says that etcd has exceeded its space quota.
@@ -96,6 +112,10 @@ mod tests {
         assert!(matches!(of("etcdserver: request timed out"), Failure::MaybeApplied(_)));
         assert!(matches!(of("etcdserver: leader changed"), Failure::MaybeApplied(_)));
         assert!(matches!(of("transport is closing"), Failure::MaybeApplied(_)));
+        for certain in ["permission denied", "user name is empty", "mvcc: required revision is a future revision"] {
+            assert!(matches!(of(&format!("etcdserver: {certain}")), Failure::Final(StoreError::Invalid(_))));
+        }
+        assert!(matches!(of("etcdserver: corrupt cluster"), Failure::Final(StoreError::Storage(_))));
         let full = of("etcdserver: mvcc: database space exceeded");
         assert!(matches!(full, Failure::Final(StoreError::Unknown(_))), "{full:?}");
     }

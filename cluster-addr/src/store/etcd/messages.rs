@@ -209,7 +209,29 @@ pub(super) enum EventType {
     Delete = 1,
 }
 
-/// Both `MemberRemoveRequest` and `MemberPromoteRequest`, which have the same single field.
+#[derive(Clone, Copy, Message)]
+pub(super) struct StatusResponse {
+    #[prost(message, required, tag = "1")]
+    pub header: MemberHeader,
+    /// The ID of the leader that this member knows; 0 for none.
+    #[prost(uint64, tag = "4")]
+    pub leader: u64,
+}
+
+impl StatusResponse {
+    pub(super) fn is_leader(&self) -> bool {
+        self.leader == self.header.member_id
+    }
+}
+
+/// The field of a `ResponseHeader` that identifies the responding member.
+#[derive(Clone, Copy, Message)]
+pub(super) struct MemberHeader {
+    #[prost(uint64, tag = "2")]
+    pub member_id: u64,
+}
+
+/// `MemberRemoveRequest`, `MemberPromoteRequest` and `MoveLeaderRequest`, which have the same single field.
 #[derive(Clone, Copy, Message)]
 pub(super) struct MemberIdRequest {
     #[prost(uint64, tag = "1")]

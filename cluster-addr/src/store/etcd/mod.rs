@@ -17,11 +17,12 @@
 //! | `connection`, `client`, `messages` | gRPC calls to one member |
 //! | `failure` | whether a failed request may be retried |
 //! | `watch` | watches that survive the failure of a member |
-//! | `replicas` | adding and removing the members that the cluster's own nodes run |
+//! | `replicas`, `leader` | adding, removing and stopping the members that the cluster's own nodes run |
 
 mod client;
 mod connection;
 mod failure;
+mod leader;
 mod location;
 mod messages;
 mod replicas;

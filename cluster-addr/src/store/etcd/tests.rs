@@ -21,7 +21,7 @@ enum Behavior {
     Disconnect,
     /// Receives requests and never responds.
     Ignore,
-    /// Responds with this error message.
+    /// Responds with this error message to requests that need a leader.
     Reject(&'static str),
     Succeed,
     /// Succeeds, but stops all I/O once it has confirmed a watch.
@@ -54,13 +54,13 @@ impl Members {
         let mut connection = h2::server::handshake(stream).await.unwrap();
         let mut ignored = Vec::new();
         while let Some(Ok((request, mut respond))) = connection.accept().await {
-            assert_eq!(request.headers()["hasleader"], "true");
+            let needs_leader = request.headers().contains_key("hasleader");
             let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
             self.received.lock().unwrap().push((index, method.clone()));
             match self.behaviors[index] {
                 Behavior::Disconnect => return,
                 Behavior::Ignore => ignored.push((request, respond)),
-                Behavior::Reject(message) => {
+                Behavior::Reject(message) if needs_leader => {
                     let response = Response::builder().header("grpc-status", "14").header("grpc-message", message);
                     respond.send_response(response.body(()).unwrap(), true).unwrap();
                 }
@@ -157,6 +157,23 @@ async fn read_fails_over_after_any_failure() {
         assert_eq!(etcd.get("key").await, Ok(None), "{behavior:?}");
         assert_eq!(members.receivers_of("Range"), [0, 1], "{behavior:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn serializable_read_needs_no_leader() {
+    let (_, etcd) = Members::start(&[Behavior::Reject("etcdserver: no leader")]).await;
+    assert!(matches!(etcd.list("").await, Err(StoreError::Unreachable(_))));
+    assert!(etcd.list_serializable("").await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_from_a_future_revision_makes_the_caller_list_again() {
+    let restored = Behavior::Reject("etcdserver: mvcc: required revision is a future revision");
+    let (members, etcd) = Members::start(&[Behavior::HangAfterWatch, restored]).await;
+    assert_eq!(etcd.watch("", 9).await.unwrap().next().await, None);
+    assert_eq!(members.receivers_of("Watch"), [0]);
+    let (_, etcd) = Members::start(&[restored]).await;
+    assert_eq!(etcd.watch("", 9).await.unwrap_err(), StoreError::Compacted(9));
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use serde_bytes::ByteBuf;
 use tokio::sync::mpsc;
 
 use super::client::{Client, WatchStream};
-use super::failure::{CallError, Failure};
+use super::failure::{CallError, Failure, is_future_revision};
 use super::location::end_of_prefix;
 use super::messages::{EventType, RangeRequest, WatchCreateRequest};
 use super::{Access, Etcd, EtcdLocation, READ_TIMEOUT, RETRY_DELAY, unsigned};
@@ -54,17 +54,22 @@ impl Etcd {
     }
 
     /// Fails if the revision has been compacted. etcd itself would first confirm such a watch and only then cancel it.
+    /// Also fails if etcd has not reached the revision, as after a restore from a snapshot. It would accept that watch
+    /// and skip all changes until then.
     async fn check_not_compacted(&self, after: Revision) -> Result<(), StoreError> {
-        // Revision 1 is that of an empty etcd.
-        let revision = i64::try_from(after.max(1)).unwrap_or(i64::MAX);
-        let key = self.location.key("");
-        match self.range(RangeRequest { key, revision, count_only: true, ..RangeRequest::default() }).await {
+        match self.range(read_at(&self.location, after)).await {
             Err(StoreError::Compacted(_)) => Err(StoreError::Compacted(after)),
-            // The revision is available or in the future, so no change was missed.
-            Ok(_) | Err(StoreError::Invalid(_)) => Ok(()),
-            Err(error) => Err(error),
+            Err(StoreError::Invalid(reason)) if is_future_revision(&reason) => Err(StoreError::Compacted(after)),
+            other => other.map(drop),
         }
     }
+}
+
+/// A read that fails unless etcd has this revision.
+fn read_at(location: &EtcdLocation, revision: Revision) -> RangeRequest {
+    // Revision 1 is that of an empty etcd.
+    let revision = i64::try_from(revision.max(1)).unwrap_or(i64::MAX);
+    RangeRequest { key: location.key(""), revision, count_only: true, ..RangeRequest::default() }
 }
 
 /// Creates a watch and waits until the member confirms it.
@@ -137,8 +142,13 @@ impl Watcher {
         loop {
             self.turn = (self.turn + 1) % self.clients.len().max(1);
             let client = self.clients.get(self.turn)?.clone();
+            let resume = async {
+                // etcd may have been restored from a snapshot meanwhile.
+                client.range(&read_at(&self.location, self.seen)).await?;
+                open(&client, self.prefix.clone(), self.seen).await
+            };
             let opened = tokio::select! {
-                opened = tokio::time::timeout(READ_TIMEOUT, open(&client, self.prefix.clone(), self.seen)) => opened,
+                opened = tokio::time::timeout(READ_TIMEOUT, resume) => opened,
                 () = self.sender.closed() => return None,
             };
             match opened {
