@@ -252,7 +252,25 @@ impl CertificateAuthority {
         key: &[u8],
         not_after: SystemTime,
     ) -> Result<CertificateDer<'static>, CaError> {
-        let mut params = parameters(node, not_after);
+        self.certify_with(node, key, parameters(node, not_after))
+    }
+
+    /// As [`CertificateAuthority::certify`], with a certificate that becomes valid at this time.
+    ///
+    /// # Errors
+    /// As [`CertificateAuthority::certify`].
+    pub fn certify_from(&self, node: &str, key: &[u8], start: SystemTime) -> Result<CertificateDer<'static>, CaError> {
+        let mut params = parameters(node, start + CERTIFICATE_LIFETIME);
+        params.not_before = start.into();
+        self.certify_with(node, key, params)
+    }
+
+    fn certify_with(
+        &self,
+        node: &str,
+        key: &[u8],
+        mut params: CertificateParams,
+    ) -> Result<CertificateDer<'static>, CaError> {
         params.subject_alt_names = vec![SanType::URI(Subject::uri(&self.cluster, node).try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];

@@ -1,38 +1,38 @@
-//! Reads a certificate's expiry time, which rustls doesn't expose.
+//! Reads a certificate's validity period, which rustls doesn't expose.
 
+use std::ops::Range;
 use std::time::SystemTime;
 
 use rustls::pki_types::CertificateDer;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReaderSeq, Tag};
 
-/// The field `notAfter` (RFC 5280, section 4.1.2.5); `None` if this isn't a certificate.
-pub fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+/// The fields `notBefore` and `notAfter` (RFC 5280, section 4.1.2.5); `None` if this isn't a certificate.
+pub fn validity(certificate: &CertificateDer<'_>) -> Option<Range<SystemTime>> {
     yasna::parse_der(certificate, |reader| {
         reader.read_sequence(|certificate| {
-            let expiry = certificate.next().read_sequence(|fields| {
+            let validity = certificate.next().read_sequence(|fields| {
                 fields.read_optional(|version| version.read_tagged(Tag::context(0), |version| version.read_u8()))?;
                 for _serial_algorithm_issuer in 0..3 {
                     fields.next().read_der()?;
                 }
-                let expiry = fields.next().read_sequence(validity)?;
+                let validity = fields.next().read_sequence(|times| Ok(time(times)?..time(times)?))?;
                 skip(fields)?;
-                Ok(expiry)
+                Ok(validity)
             })?;
             skip(certificate)?;
-            Ok(expiry)
+            Ok(validity)
         })
     })
     .ok()
 }
 
-fn validity(fields: &mut BERReaderSeq<'_, '_>) -> ASN1Result<SystemTime> {
-    fields.next().read_der()?;
-    let expiry = fields.next();
+fn time(fields: &mut BERReaderSeq<'_, '_>) -> ASN1Result<SystemTime> {
+    let time = fields.next();
     // Dates from 2050 on are encoded as GeneralizedTime.
-    Ok(match expiry.lookahead_tag()? {
-        TAG_UTCTIME => (*expiry.read_utctime()?.datetime()).into(),
-        _ => (*expiry.read_generalized_time()?.datetime()).into(),
+    Ok(match time.lookahead_tag()? {
+        TAG_UTCTIME => (*time.read_utctime()?.datetime()).into(),
+        _ => (*time.read_generalized_time()?.datetime()).into(),
     })
 }
 
@@ -55,9 +55,9 @@ mod tests {
             let time = SystemTime::UNIX_EPOCH + Duration::from_hours(24 * 365 * (year - 1970));
             let key = crate::ca::NodeKey::generate().unwrap();
             let certificate = ca.certify_until("a", &key.public(), time).unwrap();
-            assert_eq!(expiry(&certificate), Some(time));
+            assert_eq!(validity(&certificate).map(|validity| validity.end), Some(time));
             for end in 0..certificate.len() {
-                assert_eq!(expiry(&certificate[..end].into()), None);
+                assert_eq!(validity(&certificate[..end].into()), None);
             }
         }
     }

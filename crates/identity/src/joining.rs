@@ -8,7 +8,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, ClientConfig, Error, OtherError};
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::credentials::Fingerprint;
+use crate::credentials::{Fingerprint, Rejection, Subject};
 use crate::provider::provider;
 use crate::verifier::{PeerVerifier, Verifier};
 
@@ -47,9 +47,10 @@ impl PeerVerifier for ClusterVerifier {
         let ca = others.iter().find(|other| Fingerprint::of(other) == self.0).ok_or_else(other_cluster)?;
         let anchor = webpki::anchor_from_trusted_cert(ca).map_err(|_| CertificateError::BadEncoding)?;
         let parsed = EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let subject = Subject::of(certificate).map_err(Rejection::from)?;
         parsed
             .verify_for_usage(provider().signature_verification_algorithms.all, &[anchor], &[], now, usage, None, None)
-            .map_err(|error| CertificateError::Other(OtherError(Arc::new(error))))?;
+            .map_err(|reason| Rejection::of(subject.node, reason))?;
         Ok(())
     }
 }
@@ -80,6 +81,18 @@ mod tests {
         }
         assert!(crate::credentials::peer(&server).is_none(), "the machine has no certificate");
         Ok(())
+    }
+
+    #[test]
+    fn a_certificate_from_the_future_is_explained() {
+        let ca = CertificateAuthority::create("c1").unwrap();
+        let node = ca.issue("a").unwrap();
+        let early = node.not_before().duration_since(std::time::UNIX_EPOCH).unwrap() / 2;
+        let (early, chain) = (UnixTime::since_unix_epoch(early), [ca.certificate().clone()]);
+        let verifier = ClusterVerifier(node.ca_fingerprint());
+        let error = verifier.verify_certificate(node.certificate(), &chain, early, KeyUsage::server_auth());
+        let refusal = crate::credentials::describe_handshake_error(&error.unwrap_err());
+        assert!(refusal.contains("node a is not valid yet") && refusal.contains("clocks"), "{refusal}");
     }
 
     #[test]

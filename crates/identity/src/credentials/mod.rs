@@ -11,6 +11,7 @@ use std::collections::HashSet;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::str::FromStr;
@@ -24,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::expiry::expiry;
+use crate::expiry::validity;
 use crate::provider::provider;
 use crate::verifier::{PeerVerifier, Verifier};
 
@@ -213,7 +214,7 @@ impl Expelled {
 #[derive(Debug)]
 pub struct Credentials {
     subject: Subject,
-    not_after: SystemTime,
+    validity: Range<SystemTime>,
     certificate: CertificateDer<'static>,
     key: PrivatePkcs8KeyDer<'static>,
     ca: CertificateDer<'static>,
@@ -241,7 +242,7 @@ impl Credentials {
         expelled: Expelled,
     ) -> Result<Self, CredentialsError> {
         let subject = Subject::of(&certificate)?;
-        let not_after = expiry(&certificate).ok_or(SubjectError::Damaged)?;
+        let validity = validity(&certificate).ok_or(SubjectError::Damaged)?;
         let verifier = MemberVerifier::new(&ca, &subject.cluster, None, &expelled);
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -251,7 +252,7 @@ impl Credentials {
             .with_single_cert(vec![certificate.clone(), ca.clone()], PrivateKeyDer::Pkcs8(key.clone_key()))
             .map_err(CredentialsError::Key)?;
         server.send_tls13_tickets = 0;
-        Ok(Self { subject, not_after, certificate, key, ca, expelled, server: Arc::new(server) })
+        Ok(Self { subject, validity, certificate, key, ca, expelled, server: Arc::new(server) })
     }
 
     /// Makes these credentials use an existing list of expelled nodes, for example after a renewal.
@@ -322,7 +323,12 @@ impl Credentials {
 
     /// When the certificate expires.
     pub fn not_after(&self) -> SystemTime {
-        self.not_after
+        self.validity.end
+    }
+
+    /// When the certificate becomes valid. This is in the future if the issuer's clock was ahead.
+    pub fn not_before(&self) -> SystemTime {
+        self.validity.start
     }
 
     /// The list of expelled nodes, which every handshake checks.
@@ -421,19 +427,35 @@ pub fn describe_handshake_error(error: &Error) -> String {
 
 /// Why a certificate isn't accepted.
 #[derive(Debug, thiserror::Error)]
-enum Rejection {
+pub(crate) enum Rejection {
     #[error(transparent)]
     Subject(#[from] SubjectError),
     #[error("the certificate of node {node} was not issued by this cluster's CA: {reason}")]
     Untrusted { node: String, reason: webpki::Error },
     #[error("the certificate of node {0} has expired; check the clocks of both machines")]
     Expired(String),
+    #[error(
+        "the certificate of node {0} is not valid yet; correct the clocks of both machines (timedatectl set-ntp true), \
+         and the node renews it"
+    )]
+    NotYetValid(String),
     #[error("the certificate is for cluster {theirs}, not for cluster {own}")]
     OtherCluster { theirs: String, own: String },
     #[error("the certificate is for node {theirs}, not for node {expected}")]
     OtherNode { theirs: String, expected: String },
     #[error("node {0} was expelled from the cluster")]
     Expelled(String),
+}
+
+impl Rejection {
+    /// Explains why the certificate of this node failed verification.
+    pub(crate) fn of(node: String, reason: webpki::Error) -> Self {
+        match reason {
+            webpki::Error::CertExpired { .. } => Self::Expired(node),
+            webpki::Error::CertNotValidYet { .. } => Self::NotYetValid(node),
+            reason => Self::Untrusted { node, reason },
+        }
+    }
 }
 
 impl From<Rejection> for Error {
@@ -469,11 +491,7 @@ impl PeerVerifier for MemberVerifier {
         let parsed = EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
         let subject = Subject::of(certificate).map_err(Rejection::from)?;
         let verified = parsed.verify_for_usage(self.algorithms.all, &anchors, &[], now, usage, None, None);
-        match verified {
-            Ok(_) => {}
-            Err(webpki::Error::CertExpired { .. }) => return Err(Rejection::Expired(subject.node).into()),
-            Err(reason) => return Err(Rejection::Untrusted { node: subject.node, reason }.into()),
-        }
+        verified.map_err(|reason| Rejection::of(subject.node.clone(), reason))?;
         if subject.cluster != self.cluster {
             return Err(Rejection::OtherCluster { theirs: subject.cluster, own: self.cluster.clone() }.into());
         }
