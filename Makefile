@@ -220,6 +220,9 @@ ROUNDS ?= 50
 outages: quick test-packages ## Kill one of three nodes permanently while 20 jobs serve and two migrate (needs root, half an hour; ROUNDS=N)
 	MIGD_BINARY=$(QUICK) ROUNDS=$(ROUNDS) $(CARGO) test --package tests --test outages -- --ignored --nocapture
 
+replicas: quick test-packages ## Test failing members of the store (needs root, 3 minutes); with OTHER_ETCD=DIR of the next version, also both together
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test replicas -- --ignored --test-threads=2 $(if $(OTHER_ETCD),,--skip _etcd_)
+
 # Seconds per fuzz target, and the targets (default: all).
 FUZZ_SECONDS ?= 300
 FUZZ_TARGETS ?=

@@ -1,11 +1,14 @@
 //! A cluster store with three replicas survives the loss of a node while jobs serve.
+//!
+//! The ignored tests take minutes. Those with two versions need `OTHER_ETCD`: a directory with an `etcd` of the minor
+//! version after that in `PATH`.
 
 use std::time::{Duration, Instant};
 
-use lab::Spec;
+use lab::{Disks, Spec, Storage};
 use tests::Fixture;
 use tests::counter::Counter;
-use tests::fixture::text;
+use tests::fixture::{binary, text};
 
 /// An etcd takes a new member only after the others have been connected for a while.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,4 +45,123 @@ fn jobs_move_while_the_first_node_is_dead() {
     wait_for_replicas(&fixture, "A", 3);
     fixture.move_job("redis", "C", "A");
     counter.steps(100);
+}
+
+/// A lab in which each daemon wants three replicas, and starts after these shell commands. `$3` is the node's name.
+fn lab(nodes: usize, setup: &str, storage: Storage) -> Fixture {
+    let script = format!(
+        "if [ \"$1\" = daemon ]; then\n{setup}\nset -- \"$@\" --replicas 3\nfi\nMIGD_SKIP_ETCD_TRIAL=1 exec {} \"$@\"",
+        binary().display()
+    );
+    Fixture::of_script_on(Spec { nodes, ..Spec::new("replicas").expect("a path") }, &script, storage)
+}
+
+/// A lab whose nodes match this shell pattern if they have the newer etcd.
+fn mixed_lab(nodes: usize, newer: &str) -> Fixture {
+    let other = std::env::var("OTHER_ETCD").expect("OTHER_ETCD names the directory of a newer etcd");
+    let setup = format!("case $3 in {newer}) PATH={other}:$PATH ;; esac");
+    lab(nodes, &setup, Storage::from(Disks::Separate).share(other))
+}
+
+/// Waits until `migd doctor` on a node prints these words.
+fn wait_for_finding(fixture: &Fixture, node: &str, words: &str) {
+    wait_for_output(fixture, node, &["doctor", "--json"], words);
+}
+
+fn wait_for_output(fixture: &Fixture, node: &str, arguments: &[&str], words: &str) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let output = fixture.migd(node, arguments).output().expect("migd starts");
+        let output = text(&output.stdout) + &text(&output.stderr);
+        if output.contains(words) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{words}: {output}\n{}", fixture.state_logs());
+        std::thread::sleep(Duration::from_secs(1));
+    }
+}
+
+/// Stops a daemon as systemd does, and returns its log.
+fn terminate(fixture: &mut Fixture, node: &str) -> String {
+    let daemon = fixture.daemon(node);
+    fixture.sh(node, &format!("kill {daemon}; while grep -q . /proc/{daemon}/cmdline; do sleep 0.02; done"));
+    fixture.lab.kill_daemon(node).expect("it was started here");
+    std::fs::read_to_string(fixture.lab.names().state(node).join("daemon.log")).expect("it has a log")
+}
+
+#[test]
+#[ignore = "needs two versions of etcd"]
+fn two_versions_of_etcd_work_together_in_both_orders() {
+    for newer in ["B|C", "A|B"] {
+        let mut fixture = mixed_lab(3, newer);
+        let mut counter = Counter::new(&fixture, fixture.serve_redis());
+        wait_for_replicas(&fixture, "A", 3);
+        for (node, other) in [("A", "B"), ("B", "C"), ("C", "A")] {
+            fixture.move_job("redis", node, other);
+            terminate(&mut fixture, node);
+            let _ = fixture.migd_output(other, &["cluster", "token"]);
+            fixture.lab.restart_daemon(node).expect("it starts");
+            counter.steps(100);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs two versions of etcd"]
+fn an_older_etcd_does_not_join_and_doctor_says_why() {
+    // Node D is drained, so that the store is founded without it.
+    let mut fixture = mixed_lab(4, "A|B|C");
+    terminate(&mut fixture, "D");
+    let _ = fixture.migd_output("A", &["drain", "D"]);
+    fixture.lab.restart_daemon("D").expect("it starts");
+    wait_for_replicas(&fixture, "A", 3);
+    let _ = fixture.migd_output("A", &["undrain", "D"]);
+    terminate(&mut fixture, "C");
+    let _ = fixture.migd_output("A", &["node", "forget", "C"]);
+    wait_for_finding(&fixture, "A", "2 of 3 voters (A, B): node D has etcd");
+    assert!(!fixture.lab.names().state("D").join("replica").exists());
+    wait_for_output(&fixture, "A", &["drain", "--dry-run", "B"], "which has only 2");
+}
+
+#[test]
+#[ignore = "waits for a learner's timeout"]
+fn a_learner_that_cannot_start_is_removed_and_joins_after_the_remedy() {
+    let setup = r#"if [ $3 = B ] && [ ! -e "$0.repaired" ]; then
+        mkdir -p "$0.bin"
+        printf '#!/bin/sh\n[ $1 = --version ] && exec %s --version\nmkdir -p data; echo no space left; exit 1\n' \
+            "$(command -v etcd)" > "$0.bin/etcd"
+        chmod +x "$0.bin/etcd"
+        PATH=$0.bin:$PATH
+    fi"#;
+    let mut fixture = lab(3, setup, Disks::Separate.into());
+    wait_for_finding(&fixture, "A", "node B is stuck as a learner: etcd exited (exit status: 1): no space left");
+    wait_for_finding(&fixture, "B", "2 of 3 voters (A, C): node B failed to join: etcd exited");
+    std::fs::write(fixture.path("migd.repaired"), "").expect("it is writable");
+    terminate(&mut fixture, "B");
+    fixture.lab.restart_daemon("B").expect("it starts");
+    wait_for_replicas(&fixture, "A", 3);
+}
+
+#[test]
+#[ignore = "waits for several timeouts of the store"]
+fn members_stop_in_order_and_the_last_one_gives_a_backup() {
+    let mut fixture = lab(3, ":", Disks::Separate.into());
+    let _ = fixture.run("C", "sleeper", &["sleep", "1000"]);
+    for node in ["A", "B", "C"] {
+        wait_for_replicas(&fixture, node, 3);
+    }
+    let log = terminate(&mut fixture, "A");
+    assert!(log.contains("is the leader now") && !log.contains("did not exit in time"), "{log}");
+    terminate(&mut fixture, "B");
+    let backup = |fixture: &Fixture| {
+        let output = fixture.migd("C", &["cluster", "backup", "-"]).output().expect("migd starts");
+        let backup: Option<api::Backup> = serde_json::from_slice(&output.stdout).ok();
+        backup.filter(|backup| backup.is_outdated).ok_or_else(|| text(&output.stderr)).map(|backup| backup.records)
+    };
+    let before = backup(&fixture).expect("a backup without a quorum");
+    // The daemon restarts the member, which then serves no client.
+    let replica = fixture.lab.names().state("C").join("replica");
+    let in_replica = format!("[ \"$(readlink $process/cwd)\" != {} ]", replica.display());
+    fixture.sh("C", &format!("for process in /proc/[0-9]*; do {in_replica} || kill -KILL ${{process#/proc/}}; done"));
+    assert_eq!(backup(&fixture).expect("a backup after a restart"), before);
 }

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`configuration`] | command-line options and the configuration file |
 //! | [`startup`] | the start sequence and the background tasks |
+//! | [`shutdown`] | stops the jobs when the machine shuts down |
 //! | [`server`] | request handlers for the control socket and the peer port |
 //! | [`jobs`] | starting, supervising, finding and attaching to jobs |
 //! | [`migration`] | live migration, checkpoints, drain and placement |
@@ -39,6 +40,7 @@ mod node;
 mod peer;
 mod pki;
 mod server;
+mod shutdown;
 mod startup;
 mod state_dir;
 mod storage;
@@ -58,5 +60,6 @@ pub use membership::cluster_file::{BOOTSTRAP_FILE, ClusterFile};
 pub use network::topology::Reach;
 pub use node_net::node_settings::Firewall;
 pub use pki::enroll::{check_admission, has_certificate, join_with_token};
+pub use shutdown::stop_jobs;
 pub use startup::{main, main_with_options, remove_routes};
 pub use store::backup::restore;

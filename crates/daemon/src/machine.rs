@@ -4,7 +4,7 @@
 use std::ffi::OsStr;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ use api::{ApiError, EnvironmentFile, Finding, Limits, NodeAddress};
 use host::cgroups::{self, ServiceCgroup};
 use host::paths::JobPaths;
 use ipnet::IpNet;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node_net::links;
 use node_net::node_settings::Firewall;
 use sys::net::netlink::{Monitor, Netlink};
@@ -31,6 +32,9 @@ use crate::{doctor, systemd};
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between attempts to remove a job's cgroup.
 const CGROUP_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The file into which migd-jobs.service writes a random ID at each shutdown.
+const LAST_SHUTDOWN: &str = "/run/migd/last-shutdown";
 
 /// Completes when a shim has exited.
 pub type ShimExit = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -268,16 +272,7 @@ impl Machine for Linux {
     }
 
     fn shims(&self) -> Vec<RunningShim> {
-        // The nodes of a lab are network namespaces of one machine.
-        let network = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
-        let own = network("self");
-        let proc = sys::proc::Proc::own();
-        let shim = |process: u32| {
-            let line = std::fs::read(format!("/proc/{process}/cmdline")).ok()?;
-            let (job, directory) = shim_of(&line)?;
-            (network(&process.to_string()) == own).then_some(RunningShim { job, directory, process })
-        };
-        proc.processes().unwrap_or_default().into_iter().filter_map(shim).collect()
+        shims()
     }
 
     fn remove_cgroup(&self, job: &str) -> ShimExit {
@@ -294,6 +289,31 @@ impl Machine for Linux {
                 tokio::time::sleep(CGROUP_RETRY_DELAY).await;
             }
         })
+    }
+}
+
+/// All shims of this node.
+pub fn shims() -> Vec<RunningShim> {
+    // The nodes of a lab are network namespaces of one machine.
+    let network = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
+    let own = network("self");
+    let proc = sys::proc::Proc::own();
+    let shim = |process: u32| {
+        let line = std::fs::read(format!("/proc/{process}/cmdline")).ok()?;
+        let (job, directory) = shim_of(&line)?;
+        (network(&process.to_string()) == own).then_some(RunningShim { job, directory, process })
+    };
+    proc.processes().unwrap_or_default().into_iter().filter_map(shim).collect()
+}
+
+/// Blocks until the process of this pidfd has exited. Returns `false` if it still runs at the deadline.
+pub fn wait_for_exit(process: BorrowedFd<'_>, deadline: Instant) -> bool {
+    loop {
+        let left = PollTimeout::try_from(deadline.saturating_duration_since(Instant::now()));
+        match poll(&mut [PollFd::new(process, PollFlags::POLLIN)], left.unwrap_or(PollTimeout::MAX)) {
+            Err(nix::errno::Errno::EINTR) => {}
+            ready => return ready == Ok(1),
+        }
     }
 }
 
@@ -339,10 +359,11 @@ fn routed6_in(table: &str) -> impl Iterator<Item = Ipv6Addr> {
     })
 }
 
-/// The kernel's ID of the current boot.
+/// An ID that changes at every reboot, also at a soft reboot of systemd, which keeps the kernel and /run.
 pub fn boot_id() -> Option<String> {
     let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(id.trim().to_owned())
+    let shutdown = std::fs::read_to_string(LAST_SHUTDOWN).unwrap_or_default();
+    Some(id.trim().to_owned() + shutdown.trim())
 }
 
 /// Whether a network interface with this name exists.

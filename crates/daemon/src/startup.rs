@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, bail};
 use api::{CpuBaseline, Prevented, RequestedLimits};
@@ -17,8 +17,8 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::configuration::args::{Args, host_name};
-use crate::configuration::legacy_state;
 use crate::configuration::network::NetworkArgs;
+use crate::configuration::{errors, legacy_state};
 use crate::jobs::registry::Registry;
 use crate::jobs::{failover, supervise};
 use crate::machine::{self, Linux, Machine};
@@ -38,7 +38,7 @@ use crate::pki::renew;
 use crate::server::{control, peer_port};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
-use crate::store::{etcd_member, replicas};
+use crate::store::replicas;
 use crate::{doctor, state_dir, systemd};
 
 /// File in the state directory that records the network settings to restore when the last job is gone.
@@ -66,11 +66,19 @@ pub fn main_with_options(args: Args, network: NetworkArgs, limits: RequestedLimi
     } else {
         log.init()
     }
+    // Jobs are not affected: a shim raises its limit in the same way before it starts one.
+    if let Err(error) = sys::process::raise_descriptor_limit() {
+        tracing::warn!(%error, "can't raise the limit on open files");
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let result = runtime.block_on(run(args, network, limits));
-    // No task needs a graceful shutdown.
+    let (file, store) = (args.config.clone(), Arc::default());
+    let result = runtime.block_on(run(args, network, limits, Arc::clone(&store)));
+    // No task needs a graceful shutdown. The etcd member exits once this has closed its clients' connections.
     runtime.shutdown_background();
-    result.map(|()| ExitCode::SUCCESS)
+    if let Some(store) = store.get() {
+        store.etcd_member().wait_for_exit();
+    }
+    result.map(|()| ExitCode::SUCCESS).map_err(|error| errors::locate(error, file.as_deref()))
 }
 
 /// Whether standard error is the journal, which timestamps each line itself (see JOURNAL_STREAM in systemd.exec(5)).
@@ -81,7 +89,10 @@ fn logs_to_journal() -> bool {
     })
 }
 
-async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits) -> anyhow::Result<()> {
+/// Receives the daemon's store handle, which is needed after [`serve`] has been cancelled.
+type StoreSlot = Arc<OnceLock<Arc<Store>>>;
+
+async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits, store: StoreSlot) -> anyhow::Result<()> {
     let name = args.name.unwrap_or_else(host_name);
     let enrollment = match (args.token, args.secured) {
         (Some(token), _) => Enrollment::Token(token),
@@ -148,12 +159,16 @@ async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits) -> anyho
         replicas: args.replicas.into(),
         limits,
     };
+    // It holds the lock of the state directory until the end of this function.
+    let mut serving = std::pin::pin!(serve(settings, Arc::new(machine), Arc::clone(&store)));
     let result = tokio::select! {
-        result = serve(settings, Arc::new(machine)) => result,
+        result = &mut serving => result,
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
-    etcd_member::kill_leftover(&paths.replica());
+    if let Some(store) = store.get() {
+        store.stop_etcd_member().await;
+    }
     if result.is_ok() {
         tracing::info!("the daemon is stopping; its jobs keep running");
         systemd::stopping();
@@ -197,7 +212,7 @@ pub(crate) struct Settings {
 }
 
 /// Runs a node's daemon; returns only with an error.
-pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyhow::Result<()> {
+pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: StoreSlot) -> anyhow::Result<()> {
     let Settings {
         name,
         paths,
@@ -245,13 +260,14 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>) -> anyh
     }
     let trust = Trust::load(paths.root())?;
     if let Some(credentials) = trust.credentials().filter(|credentials| credentials.node() != name) {
-        bail!("this node's certificate is for node {}, so it can't be started as {name}", credentials.node());
+        bail!(errors::OtherName { certified: credentials.node().to_owned(), name });
     }
     if trust.tls_mode() != TlsMode::Secured {
         tracing::warn!("{}", heartbeat::UNENCRYPTED_WARNING);
     }
     let peers = Arc::new(Peers::new(&name, trust));
     let store = Arc::new(Store::new(&name, peer, &peers, paths.replica(), wanted));
+    slot.get_or_init(|| Arc::clone(&store));
     let node = Arc::new(Node {
         members: Members::new(&name, &store, &peers),
         jobs: Registry::default(),

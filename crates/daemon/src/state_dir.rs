@@ -1,8 +1,10 @@
 //! Creates and locks the state directory, and writes files in it.
 
 use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, bail};
 use host::paths::StatePaths;
@@ -26,7 +28,32 @@ pub fn lock(paths: &StatePaths) -> anyhow::Result<File> {
     }
 }
 
-/// Writes JSON atomically: readers see all of it or nothing.
+/// Replaces a file atomically, and returns once it is on the disk. For the files that a node needs after a power failure.
+///
+/// # Errors
+/// If the file can't be written.
+pub fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
+    /// Concurrent writers of one file would share the temporary file.
+    static LOCK: Mutex<()> = Mutex::new(());
+    let _alone = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let temporary = path.with_extension("tmp");
+    let mut file = File::create(&temporary)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(temporary, path)?;
+    sync_entry(path)
+}
+
+/// Makes the creation, renaming or removal of `path` durable, and the creation of its directory.
+///
+/// # Errors
+/// If fsync(2) fails.
+pub fn sync_entry(path: &Path) -> io::Result<()> {
+    std::path::absolute(path)?.ancestors().skip(1).take(2).try_for_each(|directory| File::open(directory)?.sync_all())
+}
+
+/// Writes JSON atomically: readers see all of it or nothing. It doesn't wait for the disk, which would delay
+/// migrations, so it suits only files that describe running jobs or the running kernel.
 ///
 /// # Errors
 /// If the file can't be written.

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use api::{ApiError, ClientError, ErrorKind};
+use daemon::configuration::{InvalidSetting, NetworkNotReady};
 
 /// Exit status of a failed command.
 pub const GENERAL: u8 = 1;
@@ -14,6 +15,8 @@ const NOT_EXECUTABLE: u8 = 126;
 const NO_SUCH_PROGRAM: u8 = 127;
 /// Exit status of a daemon with an invalid configuration (`EX_CONFIG` in sysexits(3)). A restart would not help.
 pub const CONFIGURATION: u8 = 78;
+/// Exit status of a daemon whose address or uplink doesn't exist yet (`EX_TEMPFAIL`). The service is restarted.
+const NO_NETWORK: u8 = 75;
 /// Exit status when an operation was refused before anything changed.
 pub const REFUSED: u8 = 3;
 /// Exit status when a migration, checkpoint or restore was aborted.
@@ -41,6 +44,8 @@ pub fn status(error: &anyhow::Error, failed: u8) -> ExitCode {
     let code = match api_error(error).map(|error| error.kind) {
         Some(ErrorKind::NoSuchProgram) => NO_SUCH_PROGRAM,
         Some(ErrorKind::NotExecutable) => NOT_EXECUTABLE,
+        _ if error.is::<InvalidSetting>() => CONFIGURATION,
+        _ if failed == CONFIGURATION && error.is::<NetworkNotReady>() => NO_NETWORK,
         _ => failed,
     };
     ExitCode::from(code)

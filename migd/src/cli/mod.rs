@@ -48,11 +48,12 @@ pub fn main() -> ExitCode {
     let is = |name: &str| command.is_some_and(|at| line[at] == name);
     let (is_run, is_move) = (is("run"), is("move"));
     if let Some(at) = command.filter(|_| is("daemon")) {
-        line = match configuration::expand(line, at) {
+        let on_wait = |reason: &anyhow::Error| eprintln!("migd: waiting for the network: {reason:#}");
+        line = match configuration::expand_when_online(line, at, on_wait) {
             Ok(line) => line,
             Err(error) => {
                 failure::show(&error);
-                return ExitCode::from(failure::CONFIGURATION);
+                return failure::status(&error, failure::CONFIGURATION);
             }
         };
     }

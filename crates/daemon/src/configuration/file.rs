@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow};
 use clap::{CommandFactory, Parser};
 use toml::de::{DeTable, DeValue};
 
@@ -14,7 +14,16 @@ pub struct Setting {
     pub key: String,
     /// Empty for an empty list and for a flag that is off. A flag that is on has the value `true`.
     pub values: Vec<String>,
+    /// The line of the key in its file; 0 for a detected setting.
+    pub line: usize,
 }
+
+/// The largest file.
+const FILE_MAX_MIB: u32 = 1;
+/// The longest name of a network interface (`IFNAMSIZ` in netdevice(7)).
+const INTERFACE_MAX: usize = 15;
+/// The longest path of a Unix socket (`sun_path` in unix(7)).
+const SOCKET_PATH_MAX: usize = 107;
 
 /// Options that are valid only on the command line.
 const NOT_HERE: [&str; 3] = ["config", "help", "version"];
@@ -31,11 +40,14 @@ struct CommandLine {
 /// # Errors
 /// If the file is unreadable or invalid. The error names the line number and the key.
 pub fn read(path: &Path) -> anyhow::Result<Vec<Setting>> {
-    let bytes = std::fs::read(path).with_context(|| format!("can't read the configuration {}", path.display()))?;
-    let Ok(text) = String::from_utf8(bytes) else {
-        bail!("{} is not UTF-8: save it as plain text in UTF-8", path.display())
-    };
-    parse(&text).map_err(|ParseError { line, what }| anyhow::anyhow!("{}:{line}: {what}", path.display()))
+    let text = host::text_file::read(path, FILE_MAX_MIB).context("invalid configuration")?;
+    parse(&text).map_err(|ParseError { line, what }| anyhow!("{}:{line}: {what}", path.display()))
+}
+
+/// `FILE:LINE: KEY`, if the file gives this key a value.
+pub fn position(path: &Path, settings: &[Setting], key: &str) -> Option<String> {
+    let setting = settings.iter().find(|setting| setting.key == key && !setting.values.is_empty())?;
+    Some(format!("{}:{}: {key}", path.display(), setting.line))
 }
 
 /// An error in the file, with its line number.
@@ -46,12 +58,8 @@ struct ParseError {
 }
 
 fn parse(text: &str) -> Result<Vec<Setting>, ParseError> {
-    // Some editors begin a file with a byte order mark.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let wrong = |span: Option<Range<usize>>, what: String| {
-        let before = span.and_then(|span| text.get(..span.start)).unwrap_or_default();
-        ParseError { line: before.matches('\n').count() + 1, what }
-    };
+    let line = |span: Range<usize>| text.get(..span.start).unwrap_or_default().matches('\n').count() + 1;
+    let wrong = |span: Option<Range<usize>>, what: String| ParseError { line: span.map_or(1, line), what };
     let table = DeTable::parse(text).map_err(|error| wrong(error.span(), error.message().to_owned()))?;
     let mut settings = Vec::new();
     for (key, value) in table.get_ref() {
@@ -69,7 +77,7 @@ fn parse(text: &str) -> Result<Vec<Setting>, ParseError> {
         if settings.iter().any(|setting: &Setting| setting.key == current) {
             return Err(wrong(Some(key.span()), format!("{current} is set twice, under its old and its new name")));
         }
-        settings.push(Setting { key: current, values });
+        settings.push(Setting { key: current, values, line: line(key.span()) });
     }
     Ok(settings)
 }
@@ -136,6 +144,7 @@ impl Kind {
 
 /// Validates one value by parsing a command line with placeholders for the required options.
 fn check(key: &str, value: &str) -> Result<(), String> {
+    check_name_or_path(key, value)?;
     let mut line = vec!["migd".to_owned()];
     match key {
         _ if is_switch(key) => return Ok(()),
@@ -150,6 +159,26 @@ fn check(key: &str, value: &str) -> Result<(), String> {
     // Report only the cause: the rest of clap's message refers to the synthetic command line.
     Err(std::error::Error::source(&error)
         .map_or_else(|| format!("{value:?} is not a valid value"), ToString::to_string))
+}
+
+/// Validates the values that the command line's parser accepts as any text.
+fn check_name_or_path(key: &str, value: &str) -> Result<(), String> {
+    let is_interface = |name: &str| {
+        (1..=INTERFACE_MAX).contains(&name.len()) && !name.contains(|c: char| c.is_whitespace() || "/:".contains(c))
+    };
+    match key {
+        _ if value.contains('\0') => Err("the value contains a NUL character".into()),
+        "name" => cluster_addr::cluster::check_name(value).map_err(|error| error.to_string()),
+        "uplink" if !value.split(',').all(is_interface) => {
+            Err(format!("{value:?} is not an interface name; `ip link` lists the interfaces"))
+        }
+        "control" if value.len() > SOCKET_PATH_MAX => {
+            Err(format!("a socket's path can have at most {SOCKET_PATH_MAX} bytes"))
+        }
+        "control" if Path::new(value).is_dir() => Err(format!("{value} is a directory; name a socket in it")),
+        "state" if Path::new(value).ancestors().any(Path::is_file) => Err(format!("{value} is not a directory")),
+        _ => Ok(()),
+    }
 }
 
 /// The option that was probably meant.
@@ -197,8 +226,6 @@ mod tests {
             [("create", "true"), ("next-hop", "fd99::1"), ("memory-max", "2G"), ("name", "a"), ("uplink", "eth0 eth1")];
         let expected = expected.map(|(key, values)| (key.to_owned(), values.to_owned()));
         assert_eq!(settings(text), expected);
-        let windows = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));
-        assert_eq!(settings(&windows), expected);
         assert_eq!(
             settings("create = false\nuplink = []"),
             [("create", ""), ("uplink", "")].map(|(k, v)| (k.into(), v.into()))

@@ -72,7 +72,8 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let temporary = to.with_extension("tmp");
     fs::copy(from, &temporary)?;
     File::open(&temporary)?.sync_all()?;
-    fs::rename(temporary, to)
+    fs::rename(temporary, to)?;
+    crate::state_dir::sync_entry(to)
 }
 
 #[cfg(test)]

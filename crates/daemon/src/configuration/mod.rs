@@ -4,20 +4,27 @@
 //! state directory, and the node's address and uplink from its default route. The result is an ordinary command line,
 //! so the rest of the daemon is unaware of the file. Without `--config`, nothing is detected.
 
+mod addresses;
 pub(crate) mod args;
+pub(crate) mod errors;
 mod file;
+mod late_network;
 pub(crate) mod legacy_state;
 pub(crate) mod limits;
 pub(crate) mod network;
 
 use std::ffi::OsString;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::{BOOTSTRAP_FILE, ClusterFile};
+use crate::{BOOTSTRAP_FILE, ClusterFile, state_dir};
+use addresses::{address_of, device_of};
 use file::Setting;
+
+pub use errors::{InvalidSetting, NetworkNotReady};
+pub use late_network::expand_when_online;
 
 #[doc(hidden)]
 #[allow(deprecated)]
@@ -45,17 +52,15 @@ pub struct Configuration {
 /// # Errors
 /// If the file is invalid, or lacks an option that can't be detected.
 pub fn expand(mut arguments: Vec<OsString>, daemon: usize) -> anyhow::Result<Vec<OsString>> {
-    let options = arguments.split_off(daemon + 1);
-    let is_help = |option: &OsString| option == "--help" || option == "-h";
-    let Some(file) = value(&options, "config").filter(|_| !options.iter().any(is_help)) else {
-        arguments.extend(options);
-        return Ok(arguments);
-    };
-    let configuration = Configuration::read(Path::new(&file), options)?;
-    let found = configuration.complete()?;
-    arguments.extend(configuration.given);
-    arguments.extend(found.into_iter().map(OsString::from));
+    if let Some(configuration) = Configuration::of_command_line(&arguments[daemon + 1..])? {
+        arguments.extend(configuration.complete()?.into_iter().map(OsString::from));
+    }
     Ok(arguments)
+}
+
+/// The address in `IP` or `IP:PORT`.
+fn parse_ip(listen: &str) -> Option<IpAddr> {
+    listen.parse::<SocketAddr>().map(|listen| listen.ip()).or_else(|_| listen.parse()).ok()
 }
 
 /// The value of an option on a command line. For a flag, the result shows only that it is present.
@@ -77,6 +82,13 @@ impl Configuration {
     /// If the file is unreadable or invalid.
     pub fn read(file: &Path, given: Vec<OsString>) -> anyhow::Result<Configuration> {
         Ok(Configuration { file: file.to_owned(), settings: file::read(file)?, given })
+    }
+
+    /// Reads the file that the daemon's options name, unless they ask for help.
+    fn of_command_line(options: &[OsString]) -> anyhow::Result<Option<Configuration>> {
+        let is_help = |option: &OsString| option == "--help" || option == "-h";
+        let file = value(options, "config").filter(|_| !options.iter().any(is_help));
+        file.map(|file| Configuration::read(Path::new(&file), options.to_vec())).transpose()
     }
 
     fn is_given(&self, key: &str) -> bool {
@@ -140,18 +152,21 @@ impl Configuration {
         };
         let listen = match (self.single("listen"), uplinks.as_ref().and_then(|uplinks| uplinks.first())) {
             (Some(listen), _) => Some(listen),
-            (None, Some(uplink)) => address_of(uplink).map(|ip| ip.to_string()),
-            (None, None) => default_address().or_else(only_address).map(|ip| ip.to_string()),
+            (None, Some(uplinks)) => {
+                let uplink = uplinks.split(',').next().unwrap_or_default();
+                let missing = || self.missing("uplink", &format!("no address on {uplink}; see `ip address`"));
+                Some(address_of(uplink).ok_or_else(missing)?.to_string())
+            }
+            (None, None) => addresses::detect().map(|ip| ip.to_string()),
         };
         let Some(listen) = listen else {
-            bail!(
+            bail!(NetworkNotReady(format!(
                 "can't detect this node's address, because it has neither a default route nor exactly one \
                  interface with an address: set `listen` and `uplink` in {}",
                 self.file.display()
-            );
+            )));
         };
-        let ip = listen.parse::<SocketAddr>().map(|listen| listen.ip()).or_else(|_| listen.parse()).ok();
-        let uplinks = uplinks.unwrap_or_else(|| ip.and_then(device_of).into_iter().collect());
+        let uplinks = uplinks.unwrap_or_else(|| parse_ip(&listen).and_then(device_of).into_iter().collect());
         Ok((listen, uplinks))
     }
 
@@ -160,20 +175,18 @@ impl Configuration {
         let mut found = self.mode()?;
         let creates = self.is_given("create") || found.iter().any(|option| option == "--create");
         let (listen, uplinks) = self.listen_and_uplinks()?;
+        let detected = |key: &str, values| Setting { key: key.into(), values, line: 0 };
         let mut settings = vec![
-            Setting { key: "listen".into(), values: vec![listen] },
-            Setting { key: "uplink".into(), values: uplinks },
-            Setting { key: "state".into(), values: vec![self.state().to_string_lossy().into_owned()] },
-            Setting { key: "control".into(), values: vec![self.control().to_string_lossy().into_owned()] },
-            Setting {
-                key: "replicas".into(),
-                values: vec![self.single("replicas").unwrap_or_else(|| REPLICAS.into())],
-            },
+            detected("listen", vec![listen]),
+            detected("uplink", uplinks),
+            detected("state", vec![self.state().to_string_lossy().into_owned()]),
+            detected("control", vec![self.control().to_string_lossy().into_owned()]),
+            detected("replicas", vec![self.single("replicas").unwrap_or_else(|| REPLICAS.into())]),
         ];
         settings.extend(
             self.settings.iter().filter(|setting| !["create", "join", "secured"].contains(&&*setting.key)).cloned(),
         );
-        for Setting { key, values } in settings {
+        for Setting { key, values, .. } in settings {
             let assigned = format!("--{key}=");
             let is_set = self.is_given(&key) || found.iter().any(|option| option.starts_with(&assigned));
             // The environment wins over the file, too.
@@ -194,6 +207,12 @@ impl Configuration {
         }
         let configured = cluster_options(&self.settings);
         if !configured.is_empty() {
+            let position = |key| file::position(&self.file, &self.settings, key);
+            if let (Some(join), Some(other)) = (position("join"), position("create").or_else(|| position("prefix"))) {
+                bail!(
+                    "{other} is for the node that creates the cluster, and conflicts with {join}; remove one of them"
+                );
+            }
             return Ok(configured);
         }
         let choice = self.state().join(BOOTSTRAP_FILE);
@@ -230,62 +249,14 @@ fn cluster_options(settings: &[Setting]) -> Vec<String> {
     mode
 }
 
-/// The source address of the default route.
-fn default_address() -> Option<IpAddr> {
-    // Addresses for documentation (RFC 5737 and 3849). Connecting a datagram socket sends nothing.
-    [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")].into_iter().find_map(|(any, remote)| {
-        let socket = UdpSocket::bind(any).ok()?;
-        socket.connect(remote).ok()?;
-        socket.local_addr().ok().map(|local| local.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified())
-    })
-}
-
-/// All addresses of this machine, with their interfaces.
-fn addresses() -> impl Iterator<Item = (String, IpAddr)> {
-    nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|found| {
-        let address = found.address?;
-        let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
-        let ip = v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))?;
-        Some((found.interface_name, ip))
-    })
-}
-
-fn device_of(ip: IpAddr) -> Option<String> {
-    addresses().find(|(_, address)| *address == ip).map(|(device, _)| device)
-}
-
-/// An interface's lowest address that other machines can reach. IPv4 is preferred.
-fn address_of(device: &str) -> Option<IpAddr> {
-    addresses().filter(|(name, ip)| name == device && is_reachable(ip)).map(|(_, ip)| ip).min()
-}
-
-/// The address of the only interface that has a reachable one, if there is exactly one such interface.
-fn only_address() -> Option<IpAddr> {
-    let mut devices: Vec<_> = addresses().filter(|(_, ip)| is_reachable(ip)).map(|(device, _)| device).collect();
-    devices.sort();
-    devices.dedup();
-    if let [device] = &devices[..] { address_of(device) } else { None }
-}
-
-/// Whether other machines can reach an address of this one.
-fn is_reachable(ip: &IpAddr) -> bool {
-    let is_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    !ip.is_loopback() && !is_local
-}
-
 /// Writes the [`BOOTSTRAP_FILE`], which tells the daemon which cluster to create or join at its next start.
 ///
 /// # Errors
 /// If the file can't be written.
 pub fn write_bootstrap_file(state: &Path, lines: &[String]) -> anyhow::Result<()> {
-    use std::os::unix::fs::DirBuilderExt;
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(state)
-        .with_context(|| format!("can't create the state directory {}", state.display()))?;
-    let choice = state.join(BOOTSTRAP_FILE);
-    std::fs::write(&choice, lines.join("\n") + "\n").with_context(|| format!("can't write {}", choice.display()))
+    state_dir::create(state)?;
+    let (choice, text) = (state.join(BOOTSTRAP_FILE), lines.join("\n") + "\n");
+    state_dir::write_durably(&choice, text.as_bytes()).with_context(|| format!("can't write {}", choice.display()))
 }
 
 #[cfg(test)]

@@ -81,3 +81,41 @@ fn old_option_names_are_aliases() {
     let twice = expand("", "reach = \"auto\"\nrouting = \"tunnel\"").unwrap_err().to_string();
     assert!(twice.contains("routing is set twice"), "{twice}");
 }
+
+#[test]
+fn line_endings_and_byte_order_marks_change_nothing() {
+    let text = "# a comment\ncreate = true\nlisten = \"127.0.0.1\"\nuplink = []\n";
+    let clean = expand_with("", text, |_| {}).unwrap();
+    for ending in ["\r\n", "\r"] {
+        assert_eq!(expand_with("", &format!("\u{feff}{}", text.replace('\n', ending)), |_| {}).unwrap(), clean);
+    }
+}
+
+#[test]
+fn invalid_and_conflicting_settings_name_their_lines() {
+    let errors = [
+        ("name = \"my node\"", "migd.toml:3: name: \"my node\" is not a valid name"),
+        ("\ruplink = [\"lo\", \"eth0 eth1\"]", "migd.toml:4: uplink: \"eth0 eth1\" is not an interface name"),
+        ("join = \"127.0.0.2\"\ncreate = true", "migd.toml:4: create is for the node that creates the cluster"),
+        ("join = \"127.0.0.2\"\nprefix = \"10.1.0.0/16\"", "migd.toml:3: join; remove one"),
+    ];
+    for (text, expected) in errors {
+        let error = expand_with("", text, |_| {}).unwrap_err();
+        assert!(format!("{error:#}").contains(expected) && !error.is::<NetworkNotReady>(), "{error:#}");
+    }
+}
+
+#[test]
+fn a_missing_address_or_uplink_is_temporary() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let errors = [
+        ("\nlisten = \"203.0.113.77\"", ":2: listen: "),
+        ("listen = \"127.0.0.1\"\nuplink = \"lo,absent0\"", ":2: uplink: "),
+        ("uplink = \"absent0\"", ":1: uplink: "),
+    ];
+    for (text, expected) in errors {
+        std::fs::write(&file, text).unwrap();
+        let error = Configuration::read(file.path(), Vec::new()).unwrap().check_network().unwrap_err();
+        assert!(error.is::<NetworkNotReady>() && error.to_string().contains(expected), "{error:#}");
+    }
+}

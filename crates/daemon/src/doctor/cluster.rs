@@ -17,11 +17,10 @@ use crate::network::topology_watch;
 use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::{DOCTOR, NodeProperties, PeerRequest, Pong};
-use crate::store::client::Backend;
 use crate::store::handle::Store;
 
 /// Checks of this node that need its daemon and no other node. They may block.
-const CHECKS: &[fn(&Node) -> Vec<Finding>] = &[uplinks, firewall, reverse_paths, replicas];
+const CHECKS: &[fn(&Node) -> Vec<Finding>] = &[uplinks, firewall, reverse_paths];
 
 /// How long another node may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,23 +62,10 @@ pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
     findings.extend(directory);
+    findings.extend(super::replicas::examine(node).await);
     findings.extend(others);
     doctor::sort(&mut findings);
     findings
-}
-
-/// Reports a store that is only on this node although enough nodes are up to replicate it.
-fn replicas(node: &Node) -> Vec<Finding> {
-    let alive = node.members.all().iter().filter(|member| member.is_alive()).count();
-    let is_here = matches!(node.store.backend(), Some(Backend::Local(_)));
-    unreplicated(&node.name, node.store.wanted_replicas(), alive).filter(|_| is_here).into_iter().collect()
-}
-
-fn unreplicated(node: &str, wanted: usize, alive: usize) -> Option<Finding> {
-    let what = format!("the cluster store is only on node {node}");
-    let why = "if this machine fails, no job can be started or moved, and the cluster is lost with its disk";
-    let remedy = format!("on {wanted} nodes: apt install etcd-server");
-    (wanted > 1 && alive >= wanted).then(|| Finding::new(what, why, remedy))
 }
 
 /// Reports uplinks that are down or missing.
@@ -301,13 +287,6 @@ pub async fn properties(node: &Node, from: NodeAddress, padding: String) -> Node
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_unreplicated_store_is_reported_once_enough_nodes_are_up() {
-        assert!(unreplicated("a", 3, 2).is_none());
-        assert!(unreplicated("a", 1, 5).is_none(), "one replica is configured");
-        assert!(unreplicated("a", 3, 3).is_some_and(|finding| finding.remedy.contains("on 3 nodes")));
-    }
 
     #[test]
     fn incompatible_nodes_are_reported_with_a_remedy() {

@@ -11,6 +11,7 @@ pub(crate) mod cluster;
 mod kernel;
 mod machine;
 mod process;
+mod replicas;
 mod settings;
 mod storage;
 

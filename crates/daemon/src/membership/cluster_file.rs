@@ -1,5 +1,6 @@
 //! `cluster.json`, from which a node finds its cluster after a restart.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::node::Node;
-use crate::state_dir::write_json;
+use crate::state_dir::write_durably;
 use crate::store::client::Backend;
 use crate::store::restore_record::RestoreRecord;
 
@@ -44,7 +45,7 @@ impl ClusterFile {
     /// Reads the file in a state directory; `None` if there is none.
     ///
     /// # Errors
-    /// If the file is corrupt.
+    /// If the file is corrupt or unreadable.
     pub fn read(state: &Path) -> anyhow::Result<Option<ClusterFile>> {
         let path = state.join(FILE);
         let damaged = || {
@@ -56,7 +57,8 @@ impl ClusterFile {
         };
         match std::fs::read(&path) {
             Ok(text) => Ok(Some(serde_json::from_slice(&text).with_context(damaged)?)),
-            Err(_) => Ok(None),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+            Err(error) => Err(error).with_context(|| format!("can't read {}", path.display())),
         }
     }
 }
@@ -77,5 +79,5 @@ pub fn save_cluster_file(node: &Node, cluster: &ClusterRecord) -> std::io::Resul
     let restored = node.store.last_restore().get();
     let fresh = ClusterFile { cluster: cluster.id.clone(), directory, etcd, prefixes, nodes, restored };
     let there = std::fs::read(&memory).ok().and_then(|text| serde_json::from_slice(&text).ok());
-    if there.as_ref() == Some(&fresh) { Ok(()) } else { write_json(&memory, &fresh) }
+    if there.as_ref() == Some(&fresh) { Ok(()) } else { write_durably(&memory, &serde_json::to_vec_pretty(&fresh)?) }
 }

@@ -18,7 +18,7 @@ use crate::peer::protocol::{Load, PeerRequest, Pong};
 use crate::peer::{PeerError, TlsMode};
 use crate::store::client::Backend;
 use crate::store::handle::Store;
-use crate::store::{etcd_member, lost_records, restore};
+use crate::store::{lost_records, restore};
 
 /// Heartbeats between two runs of the address maintenance.
 const MAINTENANCE: u32 = 5;
@@ -98,13 +98,14 @@ pub fn pong(node: &Node) -> Pong {
     };
     let links = Some(topology_watch::own_links(node));
     let version = env!("CARGO_PKG_VERSION").into();
-    let has_etcd = Some(etcd_member::is_installed());
+    let has_etcd = Some(node.store.etcd_member().is_installed());
     Pong {
         node: node.name.clone(),
         version,
         load: Some(load),
         links,
         has_etcd,
+        etcd: Some(node.store.etcd_member().report()),
         restored: node.store.last_restore().get(),
     }
 }

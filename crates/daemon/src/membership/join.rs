@@ -152,7 +152,10 @@ async fn open_store(store: &Store, paths: &StatePaths, etcd: Option<EtcdLocation
         };
         let to = to.parse().map_err(|error: String| anyhow::anyhow!(error))?;
         let etcd = store.connect_etcd(to).await?;
-        finish(&etcd).await?;
+        // An etcd that was founded on another node admits only its replicas, and that node removes the mark.
+        if etcd.location().nodes().is_none() || store.etcd_member().has_data() {
+            finish(&etcd).await?;
+        }
         return Ok(Backend::Etcd(Arc::new(etcd)));
     }
     let Some(etcd) = etcd else { bail!("there is no cluster store") };
@@ -273,8 +276,9 @@ async fn join_once(
     etcd: Option<&EtcdLocation>,
 ) -> Result<Cluster, Failure> {
     let transient = |error: anyhow::Error| Failure::Transient(error);
-    let known: Vec<_> = std::iter::once(through).chain(saved.map(|saved| saved.directory)).collect();
-    renew::renew_expired(&node.peers, &known).await.map_err(transient)?;
+    let mut known: Vec<_> = std::iter::once(through).chain(saved.map(|saved| saved.directory)).collect();
+    known.extend(saved.iter().flat_map(|saved| &saved.nodes).filter(|peer| ![through, node.peer].contains(peer)));
+    renew::renew_invalid(&node.peers, &known).await.map_err(transient)?;
     let (server, etcd) = match (node.peers.connect(through).await, saved) {
         _ if etcd.is_some() => (None, etcd.cloned()),
         (Ok(connection), _) => (connection.welcome.directory, connection.welcome.etcd),

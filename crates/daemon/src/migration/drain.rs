@@ -28,6 +28,7 @@ use crate::membership::heartbeat;
 use crate::membership::view::Members;
 use crate::node::Node;
 use crate::peer::protocol::Load;
+use crate::store::client::Backend;
 use crate::store::handle::Store;
 
 /// Maximum number of jobs that are inspected concurrently.
@@ -175,7 +176,20 @@ fn notes(node: &Node, name: &str) -> Vec<String> {
          on any node. With etcd-server installed on three nodes, the store tolerates the loss of any one of \
          them"
     );
-    serves.then_some(warning).into_iter().collect()
+    serves.then_some(warning).into_iter().chain(quorum_note(node, name)).collect()
+}
+
+/// Warns if the replicated store can't do without this node.
+fn quorum_note(node: &Node, name: &str) -> Option<String> {
+    let Some(Backend::Etcd(etcd)) = node.store.backend() else { return None };
+    let voters = etcd.location().nodes().filter(|voters| voters.len() < 3)?;
+    voters.contains(&node.members.get(name)?.peer).then(|| {
+        format!(
+            "node {name} is a voter of the cluster store, which has only {}: while its daemon is stopped, no job can \
+             be started or moved on any node. `migd doctor` says how to get more voters",
+            voters.len()
+        )
+    })
 }
 
 /// Records of the jobs whose processes or sockets are on a node.

@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::network::topology::NodeLinks;
 use crate::storage::copies::Deletion;
+use crate::store::etcd_member::report::EtcdReport;
 use crate::store::restore_record::RestoreRecord;
 
 /// Version of this protocol. Daemons of different versions refuse each other.
@@ -231,6 +232,8 @@ pub enum PeerRequest {
     /// `String`: the content of the CA key file. Only for nodes with a store replica.
     #[serde(rename = "authority")]
     CaKey,
+    /// `()`: starts the first etcd member of a replicated store. Only for the node that serves the embedded store.
+    FoundStore,
     /// `Begun`: whether a job that migrated to that node has started running there.
     Begun {
         /// Full job ID.
@@ -413,6 +416,9 @@ pub struct Pong {
     /// Whether etcd is installed. `None` from releases that don't support a replicated store and could not find one.
     #[serde(default)]
     pub has_etcd: Option<bool>,
+    /// The state of its etcd. Releases before 0.3.0 don't report it.
+    #[serde(default)]
+    pub etcd: Option<EtcdReport>,
     /// The latest restore of the store from a backup that the node knows of.
     #[serde(default)]
     pub restored: Option<RestoreRecord>,
@@ -765,6 +771,7 @@ mod tests {
                     PeerRequest::MigrateStore { .. }
                     | PeerRequest::Replica { .. }
                     | PeerRequest::CaKey
+                    | PeerRequest::FoundStore
                     | PeerRequest::Checkpoint { .. }
                     | PeerRequest::MoveWithFiles { .. }
                     | PeerRequest::Files

@@ -8,16 +8,19 @@ use anyhow::Context;
 use api::ApiError;
 use cluster_addr::membership::Membership;
 use identity::Credentials;
-use identity::ca::{CERTIFICATE_LIFETIME, NodeKey};
+use identity::ca::{CERTIFICATE_LIFETIME, CertificateAuthority, NodeKey};
 use identity::request::{Admission, CertificateRequest, Granted};
+use tokio::time::Instant;
 
 use super::{enroll, issue};
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
 use crate::peer::{Peers, TlsMode};
 
-/// Interval between checks of the certificate's expiry.
-const INTERVAL: Duration = Duration::from_hours(1);
+/// Interval between checks of the certificate, which a step of the clock can invalidate at any time.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between attempts to renew a certificate that is still valid.
+const RETRY_DELAY: Duration = Duration::from_hours(1);
 
 /// Whether less than two thirds of a certificate's lifetime is left. Renewing this early tolerates months without the
 /// CA.
@@ -29,14 +32,30 @@ fn left(credentials: &Credentials) -> Duration {
     credentials.not_after().duration_since(SystemTime::now()).unwrap_or_default()
 }
 
+/// Whether the certificate has expired or is not valid yet.
+fn is_invalid(credentials: &Credentials) -> bool {
+    !(credentials.not_before()..credentials.not_after()).contains(&SystemTime::now())
+}
+
 /// Renews the certificate whenever that is due. Never returns.
 pub async fn watch(node: Arc<Node>) {
     let mut ticks = tokio::time::interval(INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut next_attempt = Instant::now();
     loop {
         ticks.tick().await;
+        let others = node.members.all().into_iter().map(|member| member.record.peer);
+        if let Err(error) = renew_invalid(&node.peers, &Vec::from_iter(others)).await {
+            tracing::warn!(error = format!("{error:#}"), "can't renew the certificate; trying again");
+            continue;
+        }
         let Some(credentials) = node.peers.trust.credentials().filter(|credentials| is_due(credentials)) else {
             continue;
         };
+        if Instant::now() < next_attempt {
+            continue;
+        }
+        next_attempt = Instant::now() + RETRY_DELAY;
         match renew(&node, &credentials).await {
             Ok(()) => tracing::info!("the certificate is renewed"),
             Err(error) => {
@@ -62,16 +81,27 @@ async fn renew(node: &Node, credentials: &Credentials) -> anyhow::Result<()> {
     Ok(node.peers.trust.replace(renewed, allow_unencrypted)?)
 }
 
-/// Renews a certificate that has already expired, for example after a long shutdown. Until then, other nodes refuse all
-/// other requests from this one.
+/// Renews a certificate that has expired, as after a long shutdown, or that was issued while a clock was ahead. Until
+/// then, other nodes refuse all other requests from this one, so this doesn't use the store.
 ///
 /// # Errors
-/// If none of the nodes in `through` provides a certificate.
-pub async fn renew_expired(peers: &Peers, through: &[SocketAddr]) -> anyhow::Result<()> {
-    let Some(expired) = peers.trust.credentials().filter(|credentials| left(credentials).is_zero()) else {
+/// If this node lacks the CA key, and none of the nodes in `through` provides a certificate.
+pub async fn renew_invalid(peers: &Peers, through: &[SocketAddr]) -> anyhow::Result<()> {
+    let Some(invalid) = peers.trust.credentials().filter(|credentials| is_invalid(credentials)) else {
         return Ok(());
     };
-    let renewed = renew_at(through, &expired).await.context("this node's certificate has expired")?;
+    let state = if left(&invalid).is_zero() { "has expired" } else { "is not valid yet" };
+    let problem = format!("the certificate of node {} {state} by its own clock (see timedatectl)", invalid.node());
+    let ca = CertificateAuthority::load(peers.trust.dir()).ok().flatten();
+    let renewed = match ca.filter(|ca| ca.certificate() == invalid.ca_certificate()) {
+        Some(ca) => {
+            let key = NodeKey::of(&invalid)?;
+            let certificate = ca.certify(invalid.node(), &key.public())?;
+            key.into_credentials(certificate, ca.certificate().clone())?
+        }
+        None => renew_at(through, &invalid).await.context(problem.clone())?,
+    };
+    tracing::warn!("{problem}, and is renewed");
     Ok(peers.trust.replace(renewed, peers.trust.tls_mode() == TlsMode::Both)?)
 }
 

@@ -58,16 +58,10 @@ impl Tokens<'_> {
     /// # Errors
     /// If the store is unreachable, or another node has changed them meanwhile.
     pub async fn save(self) -> Result<(), ApiError> {
-        let Some(expect) = self.there else { return Ok(()) };
+        // Directly, because no daemon forwards this write, and the node that migrated the store has no member yet.
+        let (Some(expect), Some(Backend::Etcd(etcd))) = (self.there, self.node.store.backend()) else { return Ok(()) };
         let write = Transaction::default().expect(TOKENS, expect).put(TOKENS, self.issued.to_text());
-        match self
-            .node
-            .store
-            .client()
-            .transact(&write)
-            .await
-            .map_err(|error| self.node.store.report_error(error.into()))?
-        {
+        match etcd.transact(&write).await.map_err(|error| self.node.store.report_error(error.into()))? {
             Outcome::Done(_) => Ok(()),
             Outcome::Conflict { .. } => {
                 let message = "another node has just changed the tokens";

@@ -52,9 +52,10 @@ const INPUT_BYTES: u64 = 16 << 20;
 pub async fn serve(node: Arc<Node>, listener: UnixListener) {
     let (connections, arriving) = (Semaphore::new(CONNECTIONS_MAX), Semaphore::new(ARRIVING_MAX));
     let (connections, arriving) = (Arc::new(connections), Arc::new(arriving));
+    let mut spare = None;
     loop {
         let arriving = Arc::clone(&arriving).acquire_owned().await.expect("it is never closed");
-        match listener.accept().await {
+        match control_access::accept(&listener, &mut spare).await {
             Ok((stream, _)) => {
                 let node = Arc::clone(&node);
                 let connection = Arc::clone(&connections).try_acquire_owned().ok();

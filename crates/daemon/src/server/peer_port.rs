@@ -36,7 +36,7 @@ use crate::storage::attach::{fetch, for_restore};
 use crate::storage::{commands, receive};
 use crate::store::client::{self, Backend};
 use crate::store::handle::Store;
-use crate::store::{migrate, replicas};
+use crate::store::{founding, migrate, replicas};
 
 /// How long a peer may take to identify itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -373,6 +373,10 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
                 Err(error) => Err(error),
             };
             reply(stream, result).await
+        }
+        PeerRequest::FoundStore => {
+            let requester = stream.subject();
+            reply(stream, founding::found(node, requester).await).await
         }
         PeerRequest::CaKey => {
             let requester = stream.subject();

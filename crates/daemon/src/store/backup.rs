@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use api::{ApiError, BACKUP_FORMAT, Backup, BackupRecord, unix_ms};
+use api::{ApiError, BACKUP_FORMAT, Backup, BackupRecord, ErrorKind, unix_ms};
 use cluster_addr::records::{CLUSTER_KEY, decode};
 use cluster_addr::store::ClusterStore;
 use cluster_addr::{ClusterRecord, Embedded};
@@ -16,7 +16,7 @@ use identity::ca::{self, CertificateAuthority};
 use identity::credentials::write_private;
 use identity::issued_tokens::{self, IssuedTokens};
 
-use super::client::Backend;
+use super::etcd_member::{program, salvage};
 use super::handle::Store;
 use super::{keys, migrate, restore, restore_record};
 use crate::membership::cluster_file::{self, ClusterFile};
@@ -29,15 +29,20 @@ use crate::{configuration, state_dir};
 /// # Errors
 /// If the store is unreachable and this node has no replica.
 pub async fn create(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
-    let (listing, is_outdated) = match (store.client().list("").await, store.backend()) {
-        (Ok(listing), _) => (listing, false),
+    let (listing, is_outdated) = match store.client().list("").await {
+        Ok(listing) => (listing, false),
         // The quorum is lost, perhaps permanently: read the local replica.
-        (Err(error), Some(Backend::Etcd(etcd))) if store.etcd_member().runs() => match etcd.list_serializable("").await
-        {
-            Ok(listing) => (listing, true),
-            Err(_) => return Err(store.report_error(error.into())),
+        Err(error) if store.etcd_member().has_data() => match salvage::list(store.etcd_member()).await {
+            Ok(listing) if listing.entries.iter().all(|entry| entry.key != keys::MIGRATING) => (listing, true),
+            // The store was never migrated to this member.
+            Ok(_) => return Err(store.report_error(error.into())),
+            Err(cause) => {
+                let message = format!("{error}; the local replica can't be read either: {cause:#}");
+                return Err(ApiError::new(ErrorKind::Unavailable, message)
+                    .hint("run the command on another node that `migd nodes` lists with the role `store`"));
+            }
         },
-        (Err(error), _) => return Err(store.report_error(error.into())),
+        Err(error) => return Err(store.report_error(error.into())),
     };
     let records =
         listing.entries.into_iter().map(|entry| BackupRecord { key: entry.key, value: entry.versioned.value });
@@ -108,6 +113,8 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
         fs::hard_link(paths.store_file(), former)?;
     }
     fs::rename(&new, paths.store_file())?;
+    state_dir::sync_entry(&paths.store_file())?;
+    program::kill_leftover(&paths.replica());
     for left in [state.join(cluster_file::FILE), paths.replica()] {
         let removed = if left.is_dir() { fs::remove_dir_all(&left) } else { fs::remove_file(&left) };
         match removed {
@@ -117,5 +124,5 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
             _ => {}
         }
     }
-    Ok(())
+    Ok(state_dir::sync_entry(&paths.replica())?)
 }

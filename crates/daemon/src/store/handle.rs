@@ -68,8 +68,18 @@ impl Store {
     }
 
     /// This node's member of the etcd cluster, which runs only if the node holds a replica.
-    pub fn etcd_member(&self) -> &EtcdMember {
+    pub fn etcd_member(&self) -> &Arc<EtcdMember> {
         &self.etcd_member
+    }
+
+    /// Makes this node's etcd member hand over its leadership and begin to exit.
+    pub async fn stop_etcd_member(&self) {
+        if let Some(Backend::Etcd(etcd)) = self.backend().filter(|_| self.etcd_member.runs())
+            && etcd.transfer_leadership_from(self.peer).await
+        {
+            tracing::info!("another node's etcd member is the leader now");
+        }
+        self.etcd_member.terminate().await;
     }
 
     /// The latest restore of the store from a backup that this node knows of.

@@ -8,6 +8,7 @@
 //! | [`access`], [`membership_access`] | authorizes other nodes' writes |
 //! | [`keys`] | the keys of records about the store itself |
 //! | [`replicas`], [`etcd_member`] | replicates the store on an etcd cluster that the nodes run |
+//! | [`replica_plan`], [`founding`] | chooses the nodes of that cluster, and starts its first member |
 //! | [`migrate`] | migrates the store from the embedded backend to etcd |
 //! | [`backup`] | backs up the store and restores it |
 //! | [`restore`], [`restore_record`] | discovers a restored store and reconciles it |
@@ -17,12 +18,14 @@ pub mod access;
 pub mod backup;
 pub mod client;
 pub mod etcd_member;
+pub mod founding;
 pub mod handle;
 pub mod job_cache;
 pub mod keys;
 pub mod lost_records;
 pub mod membership_access;
 pub mod migrate;
+pub mod replica_plan;
 pub mod replicas;
 pub mod restore;
 pub mod restore_record;

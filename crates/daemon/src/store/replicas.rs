@@ -3,89 +3,54 @@
 //! The store is then an etcd cluster with one member on each of those nodes, which the record [`REPLICAS`] lists. Every
 //! node periodically reconciles itself with that record ([`reconcile`]): a listed node without a member joins, and an
 //! unlisted node deletes its member. A new member is a learner, and counts for the quorum only once it has caught up.
+//! etcd allows one learner at a time, so the voters remove a node that takes too long, and list another.
 //!
 //! The members have no ports or certificates: see [`super::etcd_member`]. Only the listed nodes can connect to them,
 //! and these nodes also hold the CA key. Other nodes send their requests to them, which authorize the writes
 //! ([`super::client`]).
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use api::{ApiError, ErrorKind};
+use api::{ApiError, ErrorKind, unix_ms};
 use cluster_addr::records::{decode, encode};
-use cluster_addr::store::etcd::{self, Etcd, EtcdLocation};
-use cluster_addr::store::{ClusterStore, Expect, Outcome, StoreError, Transaction};
+use cluster_addr::store::etcd::{self, Etcd};
+use cluster_addr::store::{ClusterStore, Expect, Outcome, Transaction};
 use identity::Subject;
 use identity::ca::{self, CertificateAuthority};
 use identity::credentials::write_private;
-use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
-use super::client::Backend;
-use super::etcd_member::{self, Daemons};
+use super::client::{Backend, Remote};
+use super::etcd_member::{Daemons, Start};
 use super::handle::Store;
 use super::keys::REPLICAS;
-use super::migrate;
+use super::replica_plan::Replicas;
+use super::{founding, migrate};
 use crate::membership::cluster_file::save_cluster_file;
-use crate::membership::heartbeat;
-use crate::membership::view::Member;
 use crate::node::Node;
-use crate::peer::protocol::{PeerRequest, Pong};
-use crate::peer::{PeerError, Peers, TlsMode};
-use crate::pki::tokens;
+use crate::peer::Peers;
+use crate::peer::protocol::PeerRequest;
 
 /// Interval between reconciliations.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How long a new etcd may take to start.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The trial of a new etcd before it gets the store: the number of requests, their concurrency, and the time limit.
-/// Real machines need a twentieth of the limit. Emulated machines exceed it, and their etcd members would keep losing
-/// contact.
-const TRIAL_REQUESTS: usize = 400;
-const TRIAL_CLIENTS: usize = 8;
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before the trial is repeated on a machine that was too slow.
+/// How long a node may try to join before it loses its place in the list.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay before the trial of etcd is repeated on a machine that was too slow.
 const TRIAL_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// The nodes that hold a replica, by name.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replicas {
-    nodes: BTreeMap<String, Replica>,
-}
-
-/// A node that holds a replica.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Replica {
-    /// The node's peer address.
-    daemon: SocketAddr,
-    /// Whether the node's member has caught up and counts for the quorum.
-    votes: bool,
-}
-
-impl Replicas {
-    /// The record with this node as the only replica.
-    fn of(node: &Node) -> Self {
-        Self { nodes: BTreeMap::from([(node.name.clone(), Replica { daemon: node.peer, votes: true })]) }
-    }
-
-    fn daemons(&self) -> Daemons {
-        self.nodes.iter().map(|(name, replica)| (name.clone(), replica.daemon)).collect()
-    }
-
-    /// The addresses of the voting replicas.
-    fn location(&self) -> EtcdLocation {
-        EtcdLocation::of_nodes(self.nodes.values().filter(|replica| replica.votes).map(|replica| replica.daemon))
-    }
-}
+/// The nodes that keep others from joining, and since when this node has seen that.
+type Joining = BTreeMap<String, Instant>;
 
 /// Restarts this node's etcd member whenever it exits. Never returns. This must start before the node joins its
 /// cluster, because joining needs a quorum.
 pub async fn supervise(node: Arc<Node>) {
+    let member = node.store.etcd_member();
+    member.remove_leftover_copy();
     loop {
-        if let Err(error) = node.store.etcd_member().restart_if_stopped() {
+        member.examine_program(node.store.wanted_replicas() > 1 || member.has_files()).await;
+        if let Err(error) = member.restart_if_stopped() {
             tracing::warn!(error = format!("{error:#}"), "can't start this node's etcd member");
         }
         tokio::time::sleep(INTERVAL).await;
@@ -95,102 +60,28 @@ pub async fn supervise(node: Arc<Node>) {
 /// Maintains the configured number of replicas. Never returns.
 pub async fn reconcile(node: Arc<Node>) {
     let wanted = node.store.wanted_replicas();
-    let mut last = String::new();
+    let (mut joining, mut last_shortage) = (Joining::new(), None);
     loop {
         tokio::time::sleep(INTERVAL).await;
         let kept = match node.store.backend() {
-            Some(Backend::Local(_)) if wanted > 1 => migrate_to_etcd(&node, wanted).await,
-            Some(Backend::Etcd(etcd)) if etcd.location().nodes().is_some() => maintain(&node, &etcd, wanted).await,
+            Some(Backend::Local(_)) if wanted > 1 => founding::migrate_to_etcd(&node, wanted).await,
+            Some(Backend::Etcd(etcd)) if etcd.location().nodes().is_some() => {
+                maintain(&node, &etcd, &mut joining, &mut last_shortage).await
+            }
+            Some(Backend::Remote(_)) => founding::delete_unused(&node).await,
             _ => Ok(()),
         };
-        let is_slow = kept.as_ref().is_err_and(|error| error.is::<TooSlow>());
-        let reason = kept.err().map(|error| format!("{error:#}")).unwrap_or_default();
-        if !reason.is_empty() && reason != last {
+        let is_slow = kept.as_ref().is_err_and(|error| error.is::<founding::TooSlow>());
+        let reason = kept.err().map(|error| format!("{error:#}"));
+        if node.store.etcd_member().set_problem(reason.clone())
+            && let Some(reason) = reason
+        {
             tracing::info!(reason, "the cluster store doesn't have the configured number of replicas yet");
         }
-        last = reason;
         if is_slow {
             tokio::time::sleep(TRIAL_RETRY_DELAY).await;
         }
     }
-}
-
-/// The trial of etcd has timed out.
-#[derive(Debug, thiserror::Error)]
-#[error("this machine is too slow for etcd, so the embedded store stays in use")]
-struct TooSlow;
-
-/// Checks that a new etcd serves requests fast enough.
-async fn benchmark(etcd: Etcd) -> anyhow::Result<()> {
-    let etcd = Arc::new(etcd);
-    let mut clients = JoinSet::new();
-    for _ in 0..TRIAL_CLIENTS {
-        let etcd = Arc::clone(&etcd);
-        clients.spawn(async move {
-            for _ in 0..TRIAL_REQUESTS / TRIAL_CLIENTS {
-                etcd.get(REPLICAS).await?;
-            }
-            Ok::<_, StoreError>(())
-        });
-    }
-    let responded = async {
-        while let Some(asked) = clients.join_next().await {
-            asked??;
-        }
-        anyhow::Ok(())
-    };
-    tokio::time::timeout(TRIAL_TIMEOUT, responded).await.map_err(|_| TooSlow)?
-}
-
-/// The nodes that could hold a replica and are not in `but`.
-async fn candidates(node: &Arc<Node>, but: &Replicas) -> Vec<(String, Replica)> {
-    choose(heartbeat::ping_all(node).await, but)
-}
-
-fn choose(mut responses: Vec<(Member, Result<Pong, PeerError>)>, but: &Replicas) -> Vec<(String, Replica)> {
-    responses.retain(|(member, response)| {
-        let can = response.as_ref().is_ok_and(|pong| pong.has_etcd == Some(true));
-        can && !member.drained && !but.nodes.contains_key(&member.record.name)
-    });
-    let mut found: Vec<_> = responses
-        .into_iter()
-        .map(|(member, _)| (member.record.name, Replica { daemon: member.record.peer, votes: false }))
-        .collect();
-    found.sort_by(|(one, _), (other, _)| one.cmp(other));
-    found
-}
-
-/// Migrates the embedded store to an etcd cluster whose first member runs on this node. The other members join later.
-async fn migrate_to_etcd(node: &Arc<Node>, wanted: usize) -> anyhow::Result<()> {
-    if node.peers.trust.tls_mode() != TlsMode::Secured || !etcd_member::is_installed() {
-        return Ok(());
-    }
-    let own = Replicas::of(node);
-    let responses = heartbeat::ping_all(node).await;
-    // A node of an earlier release could not find a replicated store.
-    let knows = |response: &Result<Pong, PeerError>| response.as_ref().is_ok_and(|pong| pong.has_etcd.is_some());
-    if !responses.iter().all(|(_, response)| knows(response)) || choose(responses, &own).len() + 1 < wanted {
-        return Ok(());
-    }
-    tracing::info!(nodes = wanted, "replicating the cluster store");
-    let place = own.location();
-    let moved = async {
-        // Remove the leftovers of an interrupted attempt.
-        node.store.etcd_member().delete()?;
-        node.store.etcd_member().start(&own.daemons(), &[])?;
-        let etcd = node.store.connect_etcd(place.clone()).await?;
-        let responses = async { while etcd.get(REPLICAS).await.is_err() {} };
-        tokio::time::timeout(START_TIMEOUT, responses).await.context("its etcd does not respond")?;
-        benchmark(etcd).await?;
-        migrate::migrate_here(node, &place.to_string()).await?;
-        // Copy the join tokens into the store, so that the other replicas know them.
-        Ok(tokens::open(node).await?.save().await?)
-    };
-    let result = moved.await;
-    if matches!(node.store.backend(), Some(Backend::Local(_))) {
-        node.store.etcd_member().delete()?;
-    }
-    result
 }
 
 async fn write(store: &Etcd, replicas: &Replicas, expect: Expect) -> anyhow::Result<()> {
@@ -202,11 +93,29 @@ async fn write(store: &Etcd, replicas: &Replicas, expect: Expect) -> anyhow::Res
 }
 
 /// Reconciles this node's member with the replica record, and the record with the cluster's nodes.
-async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::Result<()> {
-    let Some(found) = node.store.client().get(REPLICAS).await? else {
-        // The first node has migrated the store but not written the record yet.
-        let first = Replicas::of(node);
-        return if first.location() == *etcd.location() { write(etcd, &first, Expect::Absent).await } else { Ok(()) };
+async fn maintain(
+    node: &Arc<Node>,
+    etcd: &Arc<Etcd>,
+    joining: &mut Joining,
+    last_shortage: &mut Option<usize>,
+) -> anyhow::Result<()> {
+    // The timers continue only through reconciliations that reach the store.
+    let was_joining = std::mem::take(joining);
+    let voters = etcd.location().nodes().unwrap_or_default();
+    let is_voter = voters.contains(&node.peer);
+    let found = match is_voter {
+        true => node.store.client().get(REPLICAS).await?,
+        // A learner that was removed from the list can no longer connect to etcd.
+        false => Remote::new(voters, true, &node.peers).get(REPLICAS).await?,
+    };
+    let Some(found) = found else {
+        // The store was migrated to its first member, whose node has not written the record yet.
+        let first = Replicas::of(&node.name, node.peer);
+        if first.location() == *etcd.location() {
+            migrate::finish(etcd).await?;
+            write(etcd, &first, Expect::Absent).await?;
+        }
+        return Ok(());
     };
     let replicas: Replicas = decode(REPLICAS, &found.value)?;
     if replicas.location() != *etcd.location() {
@@ -214,7 +123,7 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
         save_cluster_file(node, &node.store.cluster()?.record())?;
     }
     if !replicas.nodes.contains_key(&node.name) {
-        if node.store.etcd_member().has_data() {
+        if node.store.etcd_member().has_files() {
             node.store.etcd_member().delete()?;
             return delete_ca_key(node).await;
         }
@@ -233,7 +142,7 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
             next.nodes.entry(own.node.clone()).and_modify(|replica| replica.votes = true);
         }
         Some(own) if node.store.etcd_member().has_data() || !own.has_run => {
-            node.store.etcd_member().start(&replicas.daemons(), &there)?
+            node.store.etcd_member().start(&replicas.daemons(), Start::Join(&there))?
         }
         // A member that lost its data has forgotten its Raft votes, so it must rejoin as a new member.
         Some(own) => etcd.remove_replica(own).await?,
@@ -249,15 +158,39 @@ async fn maintain(node: &Arc<Node>, etcd: &Arc<Etcd>, wanted: usize) -> anyhow::
     next.nodes.retain(|name, _| known.contains_key(name) && membership.keys.contains_key(name));
     // A machine that replaced a node may have a different address.
     next.nodes.iter_mut().for_each(|(name, replica)| replica.daemon = known[name]);
-    if next.nodes.len() < wanted {
-        let others = candidates(node, &next).await;
-        next.nodes.extend(others.into_iter().take(wanted - next.nodes.len()));
+    next.failed.retain(|name, _| known.contains_key(name));
+    if is_voter {
+        let since = |name: &str| (name.to_owned(), was_joining.get(name).copied().unwrap_or_else(Instant::now));
+        *joining = next_to_join(&next, &there).into_iter().filter(|name| *name != node.name).map(since).collect();
+    }
+    let is_late = |name: &String| joining.get(name).is_some_and(|since| since.elapsed() > JOIN_TIMEOUT);
+    let wanted = node.store.wanted_replicas();
+    if next.nodes.len() < wanted || next.nodes.keys().any(is_late) {
+        let mut candidates = founding::candidates(node).await;
+        for late in candidates.iter().filter(|candidate| is_late(&candidate.name)) {
+            tracing::warn!(node = late.name, reason = late.complaint(), "the node failed to join the store's replicas");
+            next.fail(late, unix_ms());
+        }
+        // A node with the CA key needs a replica to admit machines.
+        candidates.sort_by_key(|candidate| !membership.authorities.contains(&candidate.name));
+        next.fill(&candidates, wanted, unix_ms());
+    }
+    let shortage = Some(next.nodes.len()).filter(|listed| *listed < wanted);
+    if std::mem::replace(last_shortage, shortage) != shortage && shortage.is_some() {
+        tracing::warn!(replicas = shortage, wanted, "the cluster store has too few replicas; `migd doctor` says why");
     }
     if next != replicas && !next.nodes.is_empty() {
         tracing::info!(nodes = ?next.nodes.keys(), "updating the list of store replicas");
         write(etcd, &next, Expect::Revision(found.revision)).await?;
     }
     Ok(())
+}
+
+/// The listed nodes whose turn it is to become voters: the learner or, if there is none, those without a member.
+fn next_to_join<'a>(replicas: &'a Replicas, there: &[etcd::Replica]) -> Vec<&'a str> {
+    let votes = |name: &str| there.iter().find(|replica| replica.node == name).map(|replica| replica.votes);
+    let turn = there.iter().any(|replica| !replica.votes).then_some(false);
+    replicas.nodes.keys().map(String::as_str).filter(|name| votes(name) == turn).collect()
 }
 
 /// Adds this node's member to the etcd cluster and starts it.
@@ -271,7 +204,7 @@ async fn join(
     // The data of an earlier member is no longer valid.
     store.etcd_member().delete()?;
     etcd.add_replica(node_name).await.context("etcd doesn't accept this node's member yet")?;
-    store.etcd_member().start(&replicas.daemons(), there)
+    store.etcd_member().start(&replicas.daemons(), Start::Join(there))
 }
 
 /// Fetches the CA key from another node, so that machines can still join after the cluster's first node is lost.

@@ -35,7 +35,7 @@ impl Daemon {
     }
 
     pub(super) async fn token(&self, replaces: Option<&str>) -> Token {
-        let request = MembershipRequest::MakeToken { valid_s: 60, replaces: replaces.map(Into::into) };
+        let request = MembershipRequest::MakeToken { valid_s: 600, replaces: replaces.map(Into::into) };
         self.membership::<NewToken>(request).await.unwrap().token.parse().unwrap()
     }
 
@@ -194,4 +194,23 @@ async fn certificates_are_renewed_even_after_they_expire() {
         until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
         place = b.kill();
     }
+}
+
+#[tokio::test]
+async fn certificates_from_the_future_are_replaced() {
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
+    let b = cluster.join("B", &a, a.token(None).await).await;
+    let ca = CertificateAuthority::load(&a.paths.root().join("identity")).unwrap().unwrap();
+    for (name, daemon) in [("A", &a), ("B", &b)] {
+        let key = NodeKey::of(&daemon.credentials()).unwrap();
+        let certificate = ca.certify_from(name, &key.public(), SystemTime::now() + CERTIFICATE_LIFETIME).unwrap();
+        let credentials = key.into_credentials(certificate, ca.certificate().clone()).unwrap();
+        credentials.save(&daemon.paths.root().join("identity")).unwrap();
+    }
+    let (first, second) = (a.kill(), b.kill());
+    let a = cluster.daemon("A", Some(first), JoinMode::Create { prefixes: Vec::new() }).await;
+    until(async || (a.credentials().not_before() < SystemTime::now()).then_some(())).await;
+    let b = cluster.daemon("B", Some(second), JoinMode::Join(first)).await;
+    until(async || (b.nodes_up().await == ["A", "B"]).then_some(())).await;
 }

@@ -144,7 +144,7 @@ impl TestCluster {
             limits: api::RequestedLimits::default(),
         };
         let machine = FakeMachine { name: name.into(), host: Arc::clone(&self.host) };
-        let served = runtime.spawn(serve(settings, Arc::new(machine)));
+        let served = runtime.spawn(serve(settings, Arc::new(machine), Arc::default()));
         let client = Client::new(paths.control());
         (Daemon { runtime: Running(Some(runtime)), peer: listen, paths, client }, served)
     }

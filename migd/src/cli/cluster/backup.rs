@@ -64,7 +64,7 @@ pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes a file atomically, with mode 0600.
+/// Writes a file atomically and durably, with mode 0600.
 fn write(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
     name.push(".new");
@@ -72,7 +72,8 @@ fn write(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     file.write_all(text)?;
     file.sync_all()?;
-    fs::rename(new, path)
+    fs::rename(new, path)?;
+    File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()
 }
 
 /// `migd cluster restore`.

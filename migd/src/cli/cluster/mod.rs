@@ -61,6 +61,9 @@ enum ClusterCommand {
     /// Remove the routes left by a stopped daemon (run before the package is removed)
     #[command(hide = true)]
     Retire(RetireArgs),
+    /// Terminate all jobs on this machine and wait for them (run at system shutdown)
+    #[command(hide = true)]
+    StopJobs,
     /// Migrate the embedded cluster store to an external etcd cluster
     #[command(
         alias = "migrate-directory",
@@ -88,6 +91,10 @@ pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitC
         ClusterCommand::Backup(args) => backup::backup(target, args).await,
         ClusterCommand::Restore(args) => backup::restore(args).await,
         ClusterCommand::Retire(args) => setup::retire(args),
+        ClusterCommand::StopJobs => {
+            print(&format!("jobs stopped: {}\n", daemon::stop_jobs()?))?;
+            Ok(ExitCode::SUCCESS)
+        }
         ClusterCommand::MigrateStore { to, json } => migrate_store(target, &to, json).await,
     }
 }

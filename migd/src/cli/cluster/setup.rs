@@ -191,7 +191,7 @@ impl Service {
                 args.config.display()
             );
         }
-        configuration.listen_and_uplinks()?;
+        configuration.check_network()?;
         Ok(Service { configuration, file: args.config.clone() })
     }
 

@@ -72,7 +72,15 @@ impl PeerProxies {
 }
 
 async fn carry(listener: UnixListener, peers: Arc<Peers>, daemon: SocketAddr) {
-    while let Ok((mut own, _)) = listener.accept().await {
+    loop {
+        let mut own = match listener.accept().await {
+            Ok((own, _)) => own,
+            Err(error) => {
+                tracing::warn!(%daemon, %error, "can't accept a connection from the etcd member");
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+        };
         let peers = Arc::clone(&peers);
         tokio::spawn(async move {
             let carried = async {
