@@ -208,7 +208,9 @@ impl Bridge {
             Reply::Proceed => self.listener.proceed(call.id),
             Reply::Done(result) => {
                 let sent = self.listener.respond(call.id, result);
-                if sent.is_err() && has_lasting_effect(call) {
+                // These errors mean that the call was cancelled before it took effect, so its restart must execute it.
+                let was_cancelled = matches!(result, Err(libc::EINTR | libc::ENOENT | libc::ESRCH));
+                if sent.is_err() && has_lasting_effect(call) && !was_cancelled {
                     let socket = key.and_then(|key| self.sockets.get_mut(&key));
                     if let Some(socket) = socket {
                         socket.undelivered = Some(Undelivered::of(call, result));
