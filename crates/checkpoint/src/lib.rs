@@ -63,6 +63,7 @@ pub use preflight::machine::Machine;
 pub use preflight::mismatch::Mismatch;
 pub use preflight::offer::Offer;
 pub use sandbox::mount::Mount;
+pub use sandbox::name_server::NameServer;
 pub use sandbox::{ClockOffsets, Event, ExitStatus, Sandbox, SandboxSpec};
 pub use source::Source;
 pub use sys::process::clone::Launch;

@@ -8,7 +8,7 @@
 //!
 //! Standard input is the socket for requests, standard output the one for events. Init is never part of an image.
 
-mod hosts;
+mod generated_files;
 mod mounts;
 pub(crate) mod protocol;
 
@@ -26,9 +26,11 @@ use sys::namespaces::{self, Namespaces};
 use sys::process;
 use sys::process::seccomp::Listener;
 
+use self::generated_files::GeneratedFiles;
 use self::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, receive, send};
 use crate::files::tmpfs;
 use crate::sandbox::exit_status::ExitStatus;
+use crate::sandbox::name_server::BYPASSES;
 use crate::terminals;
 
 /// The entry point for `/proc/self/exe init`. Must be called while the process is single-threaded. Returns when the
@@ -121,14 +123,15 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     let owner = process::take_inherited(owner).map_err(during("inheriting the owner's pidfd"))?;
 
     namespaces::make_mounts_slave().map_err(during("detaching mounts"))?;
-    let job_mounts = mounts::Detached::open(&begin.mounts, &begin.hidden)?;
+    let job_mounts = mounts::Detached::open(&begin)?;
     namespaces::mount_virtual("proc", Path::new("/proc"), "").map_err(during("mounting /proc"))?;
     for place in &begin.hidden {
         namespaces::hide(place).map_err(during(&format!("hiding {}", place.display())))?;
     }
-    if let Err(error) = hosts::mount(&begin.hostname, &begin.addresses, Path::new(tmpfs::PLACE)) {
-        // Not fatal: many hosts lack such an entry too.
-        log(&format!("failed to add the job's host name to its /etc/hosts: {error}"));
+    let mut generated = GeneratedFiles::mount(&begin, Path::new(tmpfs::PLACE)).map_err(during("opening mountinfo"))?;
+    // After the node's resolv.conf was read, which may be a link into one of these.
+    for place in BYPASSES.iter().filter(|_| begin.name_server.is_some()) {
+        namespaces::hide(Path::new(place)).map_err(during(&format!("hiding {place}")))?;
     }
     if Path::new(tmpfs::PLACE).is_dir() {
         namespaces::mount_tmpfs(Path::new(tmpfs::PLACE)).map_err(during("mounting /dev/shm"))?;
@@ -145,6 +148,7 @@ fn run(channels: &Channels) -> Result<(), Failure> {
         log(&format!("failed to mount a private /dev/pts: {error}"));
     }
     let mount_points = job_mounts.attach()?;
+    generated.forget_covered(&mount_points);
     if !begin.hostname.is_empty() {
         namespaces::set_hostname(&begin.hostname).map_err(during("setting the host name"))?;
     }
@@ -155,6 +159,10 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     epoll.add(channels.requests.as_fd(), REQUESTS, Interest::IN).map_err(during("watching requests"))?;
     epoll.add(child_exits.as_fd(), CHILD_EXITS, Interest::IN).map_err(during("watching children"))?;
 
+    if let Some(changes) = generated.changes() {
+        epoll.add(changes, MOUNT_CHANGES, Interest::ERROR).map_err(during("watching mounts"))?;
+        generated.repair();
+    }
     let listener = match &begin.filter {
         // From now on init must avoid the system calls that the filter intercepts: they would block without a
         // supervisor.
@@ -164,11 +172,12 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     let number = listener.as_ref().map(|listener| listener.as_fd().as_raw_fd());
     send(&channels.requests, &Reply::Ready { listener: number, owner: owner.as_raw_fd(), mount_points })
         .map_err(during("reporting ready"))?;
-    Init { channels, owner, child_exits: child_exits.into(), listener, root: None }.serve(&epoll)
+    Init { channels, owner, child_exits: child_exits.into(), listener, root: None, generated }.serve(&epoll)
 }
 
 const REQUESTS: u64 = 0;
 const CHILD_EXITS: u64 = 1;
+const MOUNT_CHANGES: u64 = 2;
 /// For kill(2): every process of the namespace but init.
 const ALL_PROCESSES: Pid = Pid::from_raw(-1);
 
@@ -181,13 +190,18 @@ struct Init<'a> {
     listener: Option<Listener>,
     /// `None` before a job is started, and after all its processes have exited.
     root: Option<Root>,
+    generated: GeneratedFiles,
 }
 
 impl Init<'_> {
     fn serve(mut self, epoll: &Epoll) -> Result<(), Failure> {
-        let mut events = Events::with_capacity(2);
+        let mut events = Events::with_capacity(3);
         loop {
-            epoll.wait(&mut events, None).map_err(during("waiting"))?;
+            let retry = self.generated.timeout();
+            epoll.wait(&mut events, retry).map_err(during("waiting"))?;
+            if retry.is_some() || events.iter().any(|event| event.token == MOUNT_CHANGES) {
+                self.generated.repair();
+            }
             // Requests come first: one of them may identify the main process, whose exit has to be reported.
             if events.iter().any(|event| event.token == REQUESTS) && !self.handle_request()? {
                 // The owner has exited. When PID 1 exits, the kernel kills every process in the namespace.

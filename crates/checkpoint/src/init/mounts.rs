@@ -15,16 +15,18 @@ use std::path::{Component, Path, PathBuf};
 use sys::namespaces::mounts::{self, Attributes, Propagation};
 use sys::{fd, libc, namespaces};
 
+use super::protocol::Begin;
 use super::{Failure, during};
 use crate::files::tmpfs;
 use crate::sandbox::mount::{Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE};
+use crate::sandbox::name_server::RESOLV_CONF;
 
 /// The options with which the daemon mounts a volume. Only the first mount of a device applies them.
 const EXT4_OPTIONS: &[u8] = b"discard,noinit_itable";
 /// Mounts of the sandbox itself, which a job's mount may not cover.
 const RESERVED: [&str; 3] = ["/proc", tmpfs::PLACE, "/dev/pts"];
 /// Files through which programs reach services of the node. They often are symbolic links into /run.
-const NODE_SERVICES: [&str; 3] = ["/etc/resolv.conf", "/dev/log", "/run/systemd/journal/socket"];
+const NODE_SERVICES: [&str; 3] = [RESOLV_CONF, "/dev/log", "/run/systemd/journal/socket"];
 /// As the kernel's MAXSYMLINKS.
 const LINKS_MAX: usize = 40;
 
@@ -75,12 +77,14 @@ pub(super) struct Detached {
 }
 
 impl Detached {
-    /// Opens the sources. The `hidden` directories are hidden from the job even within a bind.
-    pub fn open(mounts: &[Mount], hidden: &[PathBuf]) -> Result<Detached, Failure> {
+    /// Opens the sources. The hidden directories are hidden from the job even within a bind.
+    pub fn open(begin: &Begin) -> Result<Detached, Failure> {
+        let Begin { mounts, hidden, name_server, .. } = begin;
         let open = |mount: &Mount| Pending::open(mount.clone(), hidden).map_err(during(&describe(mount)));
         let pending = mounts.iter().map(open).collect::<Result<_, _>>()?;
         let has_tmpfs = mounts.iter().any(|mount| mount.source == MountSource::Tmpfs);
-        let names = NODE_SERVICES.iter().filter(|_| has_tmpfs).flat_map(|path| link_chain(Path::new(path)));
+        let is_used = |path: &&&str| has_tmpfs && (**path != RESOLV_CONF || name_server.is_none());
+        let names = NODE_SERVICES.iter().filter(is_used).flat_map(|path| link_chain(Path::new(path)));
         let names: Vec<PathBuf> = names.collect();
         // Directories are preferred: they also expose the service's other sockets, and files that it recreates.
         let shown = names.iter().filter_map(|name| name.parent()).chain(names.iter().map(PathBuf::as_path));

@@ -14,6 +14,7 @@ use sys::process::identity::Identity;
 use crate::preflight::offer::ClockOffsets;
 use crate::sandbox::exit_status::ExitStatus;
 use crate::sandbox::mount::Mount;
+use crate::sandbox::name_server::NameServer;
 
 /// The maximum message size. It exceeds the kernel's limit on a program's arguments and environment.
 const MAX_BYTES: usize = 16 << 20;
@@ -31,6 +32,7 @@ pub(crate) struct Begin {
     pub addresses: Vec<IpAddr>,
     pub hidden: Vec<PathBuf>,
     pub mounts: Vec<Mount>,
+    pub name_server: Option<NameServer>,
     pub filter: Option<sys::process::seccomp::Program>,
 }
 

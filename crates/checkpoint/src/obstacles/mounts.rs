@@ -11,7 +11,8 @@ use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 
 /// Mount points that init sets up after the sandbox was created.
-const INIT_MOUNTS: [&str; 6] = ["/proc", "/dev/shm", "/dev/pts", "/dev/ptmx", "/dev/mqueue", "/etc/hosts"];
+const INIT_MOUNTS: [&str; 7] =
+    ["/proc", "/dev/shm", "/dev/pts", "/dev/ptmx", "/dev/mqueue", "/etc/hosts", "/etc/resolv.conf"];
 /// The mount option that identifies the tmpfs mounts which hide directories from a job.
 const HIDING_OPTION: &str = "size=4k";
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod exit_status;
 pub(crate) mod mount;
+pub(crate) mod name_server;
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -30,6 +31,7 @@ use crate::preflight::offer::Clocks;
 use crate::process::state::timed_syscalls::InterruptedCalls;
 pub use crate::sandbox::exit_status::ExitStatus;
 use crate::sandbox::mount::Mount;
+use crate::sandbox::name_server::NameServer;
 
 /// How long to wait for a killed sandbox to exit. A process that takes longer is blocked in the kernel, for example on
 /// an unresponsive file server, and will execute no more user code.
@@ -155,18 +157,28 @@ impl Sandbox {
     /// [`Error::Init`] names a mount that failed, such as one that would cover `/proc` or `/dev`, or a second one on
     /// the same target.
     pub fn create_with_mounts(spec: SandboxSpec, mounts: &[Mount]) -> Result<Sandbox> {
-        Sandbox::create_with(spec, mounts, PidNamespace::of, sys::process::can_choose_timer_ids())
+        Sandbox::create_with(spec, mounts, None, PidNamespace::of, sys::process::can_choose_timer_ids())
+    }
+
+    /// [`Sandbox::create_with_mounts`] for a job that gets its own `/etc/resolv.conf`, if the node has that file. The
+    /// sockets of systemd-resolved and nscd are hidden, so that all lookups go to `server`.
+    ///
+    /// # Errors
+    /// As [`Sandbox::create_with_mounts`].
+    pub fn create_with_name_server(spec: SandboxSpec, mounts: &[Mount], server: NameServer) -> Result<Sandbox> {
+        Sandbox::create_with(spec, mounts, Some(server), PidNamespace::of, sys::process::can_choose_timer_ids())
     }
 
     /// [`Sandbox::create`] restricted to the kernel features of Linux 6.7, for testing the fallbacks.
     #[doc(hidden)]
     pub fn create_as_on_linux_6_7(spec: SandboxSpec) -> Result<Sandbox> {
-        Sandbox::create_with(spec, &[], PidNamespace::using_procfs, false)
+        Sandbox::create_with(spec, &[], None, PidNamespace::using_procfs, false)
     }
 
     fn create_with(
         spec: SandboxSpec,
         mounts: &[Mount],
+        name_server: Option<NameServer>,
         pids_of: fn(Pid) -> io::Result<PidNamespace>,
         chooses_timer_ids: bool,
     ) -> Result<Sandbox> {
@@ -182,7 +194,7 @@ impl Sandbox {
             .spawn()
             .map_err(|error| Error::system("starting init", error))?;
 
-        let started = configure_init(&requests, spec.clone(), mounts.to_vec());
+        let started = configure_init(&requests, spec.clone(), mounts.to_vec(), name_server);
         let ended = launcher.wait().map_err(|error| Error::system("waiting for init's launcher", error))?;
         let StartedInit { init, listener, owner, mount_points } = started?;
         if !ended.success() {
@@ -474,11 +486,16 @@ struct StartedInit {
 }
 
 /// Sends the configuration to init's launcher and to init, and waits until init is ready.
-fn configure_init(requests: &File, spec: SandboxSpec, mounts: Vec<Mount>) -> Result<StartedInit> {
+fn configure_init(
+    requests: &File,
+    spec: SandboxSpec,
+    mounts: Vec<Mount>,
+    name_server: Option<NameServer>,
+) -> Result<StartedInit> {
     let lost = |error: io::Error| Error::Init(format!("it exited during setup ({error})"));
     send(requests, &Setup { clock_offsets: spec.clock_offsets }).map_err(lost)?;
     let SandboxSpec { hostname, addresses, hidden, filter, clock_offsets: _ } = spec;
-    send(requests, &Begin { hostname, addresses, hidden, mounts, filter }).map_err(lost)?;
+    send(requests, &Begin { hostname, addresses, hidden, mounts, name_server, filter }).map_err(lost)?;
     let mut init = None;
     let mut ready = None;
     let failure = loop {

@@ -20,6 +20,7 @@ use super::{DumpContext, DumpError, Handler, ScanContext, directories, locks};
 use crate::files::tmpfs;
 use crate::obstacles::cause::Cause;
 use crate::sandbox::INIT;
+use crate::sandbox::name_server::{HOSTS, RESOLV_CONF};
 
 /// An O_PATH descriptor.
 pub(in super::super) struct PathOnly;
@@ -78,6 +79,17 @@ pub(in super::super) fn is_generated(seen: &ScannedFile) -> io::Result<bool> {
     Ok(matches!(fd::file_system(seen.file()?.as_fd())?, PROC | SYSFS | CGROUP | CGROUP2))
 }
 
+/// The file's path, if init has generated it. The target's init generates its own, whose size may differ.
+fn path_if_of_init(seen: &ScannedFile, view: &ScanContext<'_>) -> Option<&'static str> {
+    let status = seen.status.filter(|status| status.file_type() == libc::S_IFREG)?;
+    let is_same = |found: Status| (found.device, found.inode) == (status.device, status.inode);
+    // The link is "/" if the file was opened through a mount that has since been detached.
+    let mut candidates =
+        [HOSTS, RESOLV_CONF].into_iter().filter(|path| seen.link == path.as_bytes() || seen.link == b"/");
+    let path = candidates.find(|path| view.status_of(path.as_bytes()).is_ok_and(is_same))?;
+    (fd::file_system(seen.file().ok()?.as_fd()).ok()? == libc::TMPFS_MAGIC).then_some(path)
+}
+
 /// The file's path relative to the job's cgroup, if it is inside it. Some runtimes keep `cpu.max` open.
 fn in_own_group(seen: &ScannedFile, view: &ScanContext<'_>) -> Option<ByteBuf> {
     if !seen.link.starts_with(b"/sys/fs/cgroup") {
@@ -121,7 +133,7 @@ fn obstacle(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cau
         libc::S_IFREG | libc::S_IFDIR | libc::S_IFCHR => {}
         _ => return Ok(Some(Cause::UnsupportedDescriptor { kind: seen.display_name() })),
     }
-    if is_generated(seen)? {
+    if is_generated(seen)? || path_if_of_init(seen, view).is_some() {
         return Ok(None);
     }
     // Directory offsets differ on the target's tmpfs.
@@ -149,8 +161,9 @@ impl Handler for Path {
             return Err(DumpError::Blocked(cause));
         }
         let status = seen.status.ok_or(DumpError::Blocked(Cause::DescriptorChanged))?;
+        let of_init = path_if_of_init(seen, dump.view);
         let what = match status.file_type() {
-            _ if is_generated(seen)? => PathKind::Generated,
+            _ if of_init.is_some() || is_generated(seen)? => PathKind::Generated,
             libc::S_IFREG => PathKind::Regular { size: status.size },
             libc::S_IFDIR => PathKind::Directory,
             _ => {
@@ -161,7 +174,7 @@ impl Handler for Path {
         let info = seen.info()?;
         let path = match what {
             // The inode number may change between lookups, so don't compare it.
-            PathKind::Generated => dump.view.path_for(seen),
+            PathKind::Generated => of_init.map_or_else(|| dump.view.path_for(seen), Vec::from),
             _ => path_of(seen, dump.view).unwrap_or_else(|| seen.link.clone()),
         };
         Ok(Kind::Path(PathImage {
