@@ -257,6 +257,14 @@ pub enum DaemonRequest {
         /// The connection's purpose.
         channel: super::Channel,
     },
+    /// Connects to a TCP port on a job's loopback, on any node. Reply: the job's name, with a socket that carries the
+    /// connection (see [`crate::port_forward`]).
+    PortForward {
+        /// The job's name, ID or unique ID prefix.
+        job: String,
+        /// The port. Without one, the daemon only checks that the job's ports can be forwarded, and passes no socket.
+        port: Option<u16>,
+    },
     /// Aborts a job's migration. Reply: `ResolvedMove`, once the job is known to stay on its source.
     CancelMigration {
         /// The job's name, ID or unique ID prefix.

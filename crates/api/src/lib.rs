@@ -19,6 +19,7 @@
 //! | `status`, [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
+//! | [`port_forward`] | connections to a job's loopback |
 //! | `addresses`, `membership`, `backup` | cluster administration |
 
 mod addresses;
@@ -41,6 +42,7 @@ mod migration;
 mod migration_figures;
 mod migration_limits;
 mod move_progress;
+pub mod port_forward;
 mod reply;
 mod shim;
 pub mod sockets;

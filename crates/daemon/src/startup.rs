@@ -30,7 +30,7 @@ use crate::migration::state::Migrations;
 use crate::network::kernel_setup::NodeNetwork;
 use crate::network::state::NetworkState;
 use crate::network::topology::Reach;
-use crate::network::{repair, routes, topology_watch};
+use crate::network::{names, repair, routes, topology_watch};
 use crate::node::Node;
 use crate::peer::{Peers, TlsMode, Trust};
 use crate::pki::enroll::{self, Enrollment};
@@ -288,6 +288,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     supervise::adopt(&node).await.context("can't read the jobs in the state directory")?;
     tokio::spawn(control::serve(Arc::clone(&node), control));
     tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
+    tokio::spawn(names::serve(Arc::clone(&node), node.network.options().dns_listen.clone()));
     let is_first_or_old = matches!(mode, JoinMode::Create { .. }) || ClusterFile::read(node.paths.root())?.is_some();
     join::join(&node, mode, etcd).await?;
     topology_watch::record_entry(&node, entry, is_first_or_old).await;

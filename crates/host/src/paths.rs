@@ -55,6 +55,11 @@ impl StatePaths {
         if self.root == Path::new(DEFAULT_STATE) { "/var/lib/migd/volumes".into() } else { self.root.join("volumes") }
     }
 
+    /// The names and addresses of the cluster's jobs, which the daemon writes for the shims' resolvers.
+    pub fn names(&self) -> PathBuf {
+        self.root.join("names.json")
+    }
+
     /// Parent of the jobs' directories.
     pub fn jobs(&self) -> PathBuf {
         self.root.join("jobs")

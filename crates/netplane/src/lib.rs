@@ -15,6 +15,8 @@
 //! | `filters` | the seccomp filter ([`filter()`]) and flood protection |
 //! | `eth0` | forwards non-TCP traffic |
 //! | `home` | home-routed sockets and their relay connection |
+//! | `resolver` | intercepts the job's DNS queries |
+//! | `port_forward` | connections from outside the job to its loopback |
 //! | `capture` | packet capture |
 //! | `image` | the state that a migration transfers |
 //!
@@ -34,8 +36,10 @@ mod filters;
 mod home;
 mod image;
 mod plane;
+mod port_forward;
 mod pump;
 mod random;
+mod resolver;
 mod stack;
 
 pub use api::sockets::{Protocol, SocketDescription, TcpDetail};
@@ -51,7 +55,9 @@ pub use filters::seccomp::filter;
 pub use home::{HomeConnection, HomeState, PeerNode, RelayStats, RemoteStackImage, SharedHomeState};
 pub use image::NetImage;
 pub use image::preview::{NetPreview, Precopied};
-pub use plane::{NetPlane, PacketInlet, PendingFreeze};
+pub use plane::{NetPlane, PacketInlet, PendingFreeze, PortForwarder};
+pub use port_forward::ForwardError;
+pub use resolver::{DnsQuery, RESOLVER};
 
 #[doc(hidden)]
 #[allow(deprecated)]

@@ -19,8 +19,10 @@ use crate::error::NetError;
 use crate::home::{HomeConnection, PeerNode, SharedHomeState};
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
+use crate::port_forward::{self, ForwardError};
 use crate::pump::commands::{Command, Mailbox};
 use crate::pump::{Pump, Start};
+use crate::resolver::DnsQuery;
 use api::sockets::SocketDescription;
 
 /// A running net plane. Dropping it stops the thread and discards every connection without notifying the peers.
@@ -45,6 +47,28 @@ impl PacketInlet {
         if !packets.is_empty() && self.commands.send(Command::Deliver(packets)).is_ok() {
             self.wake.signal();
         }
+    }
+}
+
+/// Opens connections to the job's loopback from any thread. See [`NetPlane::port_forwarder`].
+#[derive(Clone, Debug)]
+pub struct PortForwarder {
+    commands: Sender<Command>,
+    wake: Arc<EventFd>,
+}
+
+impl PortForwarder {
+    /// Connects to a TCP port on the job's loopback or, failing that, on its addresses. The Unix stream socket `client`
+    /// then carries the connection, as [`api::port_forward`] describes, until the plane is frozen.
+    ///
+    /// # Errors
+    /// See [`ForwardError`].
+    pub async fn connect(&self, port: u16, client: OwnedFd) -> Result<(), ForwardError> {
+        let (reply, outcome) = tokio::sync::oneshot::channel();
+        let request = port_forward::Request { port, client, reply };
+        self.commands.send(Command::Forward(request)).map_err(|_| ForwardError::Absent)?;
+        self.wake.signal();
+        outcome.await.unwrap_or(Err(ForwardError::Absent))
     }
 }
 
@@ -218,6 +242,16 @@ impl NetPlane {
     /// for the plane.
     pub fn begin_resume(&self) {
         self.command(Command::Resume(bounded(1).0));
+    }
+
+    /// Sends the job's queries to [`crate::RESOLVER`] to this channel. Until then they get no response.
+    pub fn resolve_with(&self, queries: tokio::sync::mpsc::UnboundedSender<DnsQuery>) {
+        self.command(Command::ResolveWith(queries));
+    }
+
+    /// Returns a handle for connecting to the job's loopback.
+    pub fn port_forwarder(&self) -> PortForwarder {
+        PortForwarder { commands: self.commands.clone(), wake: Arc::clone(&self.wake) }
     }
 
     /// Returns a handle for passing packets to the plane.

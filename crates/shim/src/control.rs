@@ -85,6 +85,8 @@ async fn serve(
     mut stopped: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     let listener = UnixListener::from_std(listener)?;
+    let resolving = Arc::clone(&shared);
+    tokio::spawn(async move { resolving.services.resolve(&resolving.file.control).await });
     let (open, mut all_closed) = mpsc::channel(1);
     let server = Server { shared, commands, cancel: Arc::default(), _open: open };
     let mut terminate = signal(SignalKind::terminate())?;
@@ -125,6 +127,7 @@ async fn serve(
 enum Request {
     General(ShimRequest),
     Departure(DepartureRequest),
+    Forward(api::port_forward::ForwardRequest),
 }
 
 impl Server {
@@ -132,6 +135,9 @@ impl Server {
         let (request, keys, nodes) = match connection.receive::<Request>().await? {
             None => return Ok(()),
             Some(Request::Departure(request)) => return self.handle_departure(connection, request).await,
+            Some(Request::Forward(request)) => {
+                return self.shared.services.forward(connection, &self.shared.file.spec.name, request).await;
+            }
             Some(Request::General(ShimRequest::Encrypted { keys, nodes, request })) => (*request, keys, nodes),
             Some(Request::General(request)) => (request, Vec::new(), Vec::new()),
         };

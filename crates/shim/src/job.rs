@@ -109,7 +109,8 @@ impl JobEnvironment {
             filter: Some(netplane::filter()),
         };
         let mounts = mounts(&StorageFile::read(&shared.paths).context("can't read the list of the job's volumes")?)?;
-        let mut sandbox = Sandbox::create_with_mounts(spec, &mounts).context("can't create the job's namespaces")?;
+        let mut sandbox = Sandbox::create_with_name_server(spec, &mounts, super::services::name_server())
+            .context("can't create the job's namespaces")?;
         if let Some(group) = shared.group.get() {
             group.admit(sandbox.init_pid()).context("can't move the job into its cgroup")?;
         }
@@ -194,6 +195,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     let launch = command(shared, ends)?;
     shared.limit()?;
     let plane = NetPlane::start(config, tun, listener).context("can't start the job's network")?;
+    shared.services.attach(&plane);
     links.add_routes()?;
     links.announce();
     let root = match sandbox.spawn_as(launch, identity(&shared.file.spec)) {

@@ -5,7 +5,7 @@
 //! | thread | purpose |
 //! | --- | --- |
 //! | main | launches and migrates the [`job::Job`], or serves its [`home::Home`]; makes all ptrace calls |
-//! | control | a tokio runtime that serves `shim.sock` ([`control`]) and sends [`commands`] to the main thread |
+//! | control | a tokio runtime that serves `shim.sock` ([`control`]) and the job's DNS ([`services`]), and sends [`commands`] to the main thread |
 //! | stdio | copies the job's standard input and output ([`stdio`]) |
 //! | net | the packet pump and the bridge ([`netplane`]) |
 //! | pager, page fetcher, page server | transfer missing pages during post-copy |
@@ -35,6 +35,7 @@ mod obstacles;
 mod peers;
 mod queries;
 mod serve;
+mod services;
 mod stdio;
 
 use std::net::{Shutdown, TcpStream};
@@ -105,6 +106,8 @@ struct Shared {
     channels: Channels,
     /// The fetching of pages that the job's migration left on its source.
     paging: migration::Paging,
+    /// The job's DNS resolver and forwarded ports.
+    services: services::Services,
 }
 
 #[derive(Debug, Clone)]
@@ -138,6 +141,7 @@ impl Shared {
             peers,
             channels: Channels::default(),
             paging: migration::Paging::default(),
+            services: services::Services::default(),
         }
     }
 

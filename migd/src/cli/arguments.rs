@@ -8,7 +8,10 @@ use clap::{Parser, Subcommand};
 use host::units::parse_size;
 use nix::sys::signal::Signal;
 
-use super::help::{CHECKPOINT_HELP, DOCTOR_HELP, DRAIN_HELP, KILL_HELP, MOVE_HELP, PCAP_HELP, RESTORE_HELP, RUN_HELP};
+use super::help::{
+    CHECKPOINT_HELP, DOCTOR_HELP, DRAIN_HELP, KILL_HELP, MOVE_HELP, PCAP_HELP, PORT_FORWARD_HELP, RESTORE_HELP,
+    RUN_HELP,
+};
 use super::limits::LimitOverrides;
 use super::storage::{MigrationArgs, StaleArgs, StorageArgs};
 
@@ -50,6 +53,9 @@ pub enum Command {
     /// Capture a job's network packets
     #[command(after_help = PCAP_HELP)]
     Pcap(PcapArgs),
+    /// Forward local TCP ports to ports on a job's loopback
+    #[command(after_help = PORT_FORWARD_HELP)]
+    PortForward(super::port_forward::PortForwardArgs),
     /// Print a job's output
     Logs(LogsArgs),
     /// Send a signal to one or more jobs

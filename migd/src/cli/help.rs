@@ -15,6 +15,14 @@ Writes pcapng for tcpdump and Wireshark. The capture continues across migrations
 can exceed the MTU (segmentation and receive offload), and outgoing checksums can be incomplete (checksum offload). If \
 the output is read too slowly, packets are dropped and counted in the file. A job can have eight captures at a time.";
 
+pub const PORT_FORWARD_HELP: &str = "\
+Runs until Ctrl-C, on any node. The job sees the connections as coming from its own loopback. A migration resets the \
+open connections, and new ones reach the job on its new node. A job can have 256 forwarded connections at a time.
+
+Examples:
+  migd port-forward db 5432
+  migd port-forward web 8080:80 :9090";
+
 pub const KILL_HELP: &str = "\
 The signal is sent to the job's main process. If that process has exited, for example because the program daemonized, \
 the signal is sent to its orphaned children. KILL is sent to all processes of the job.";

@@ -23,6 +23,7 @@ mod migrate;
 mod node;
 mod output;
 mod pcap;
+mod port_forward;
 mod sockets;
 mod storage;
 mod table;
@@ -129,6 +130,7 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Ps(args) => block_on(listing::ps(&target, args)),
         Command::Nodes(args) => block_on(listing::nodes(&target, args)),
         Command::Inspect(args) if args.sockets => block_on(sockets::list(&target, args)),
+        Command::PortForward(args) => block_on(port_forward::forward(&target, args)),
         Command::Pcap(args) => block_on(pcap::capture(&target, args)),
         Command::Inspect(args) => block_on(jobs::inspect(&target, args)),
         Command::Kill(args) => block_on(jobs::kill(&target, args)),

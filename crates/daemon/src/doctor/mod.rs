@@ -8,6 +8,7 @@
 //! determine the result. No check changes the machine.
 
 pub(crate) mod cluster;
+mod dns;
 mod kernel;
 mod machine;
 mod process;

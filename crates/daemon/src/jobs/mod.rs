@@ -10,6 +10,7 @@
 //! | [`signals`] | `migd kill` |
 //! | [`attach`] | a job's output and input, across migrations |
 //! | [`capture`] | a job's packets, across migrations |
+//! | [`port_forward`] | connections to a job's loopback |
 //! | [`failover`], [`restart_record`] | restarts `--restart` jobs whose node was lost |
 //! | [`reassigned_addresses`] | handles jobs whose addresses the cluster has reassigned |
 //! | [`upgrade_shim`] | replaces an old shim by migrating the job away and back |
@@ -21,6 +22,7 @@ pub mod capture;
 pub mod failover;
 pub mod launch;
 pub mod locate;
+pub mod port_forward;
 pub mod query;
 pub mod reassigned_addresses;
 pub mod registry;

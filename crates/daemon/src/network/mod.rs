@@ -9,11 +9,13 @@
 //! | [`reconcile`], [`kernel_setup`] | derives the node-wide kernel configuration, and applies it |
 //! | [`repair`] | repairs what other programs have changed |
 //! | [`firewall`] | finds firewall rules that drop job traffic |
+//! | [`names`] | publishes the jobs' names for DNS |
 //! | [`addresses`] | `migd addr` |
 
 pub mod addresses;
 pub mod firewall;
 pub mod kernel_setup;
+pub mod names;
 pub mod path_mtu;
 pub mod reconcile;
 pub mod repair;

@@ -12,6 +12,7 @@ use api::NodeAddress;
 use cluster_addr::store::{Change, StoreError};
 use cluster_addr::{Cluster, ClusterError, JobRecord};
 
+use super::names::Publisher;
 use super::reconcile;
 use crate::machine::Machine;
 use crate::node::Node;
@@ -24,9 +25,10 @@ const ANNOUNCEMENTS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(30),
 
 /// Watches the job records and updates the routes. Never returns.
 pub async fn watch(node: Arc<Node>) {
+    let names = Publisher::start(&node.paths);
     loop {
         if let Ok(cluster) = node.store.cluster()
-            && let Err(error) = watch_once(&node, cluster).await
+            && let Err(error) = watch_once(&node, cluster, &names).await
         {
             match error {
                 ClusterError::Directory(StoreError::Compacted(_)) => continue,
@@ -38,7 +40,7 @@ pub async fn watch(node: Arc<Node>) {
 }
 
 /// Lists the jobs, then applies changes until the watch ends.
-async fn watch_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterError> {
+async fn watch_once(node: &Arc<Node>, cluster: &Cluster, names: &Publisher) -> Result<(), ClusterError> {
     let mut changes = node.store.location().changes();
     migrate::after_change(node).await;
     let (records, mut revision) = cluster.jobs().await?;
@@ -51,6 +53,7 @@ async fn watch_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterEr
     for gone in node.job_cache.replace_all(&records) {
         unroute(node, &gone);
     }
+    names.replace_all(&records);
     // Addresses may have been released while no watch was running.
     cluster.reconcile().await?;
     // Before the routes, which may lead through the tunnel.
@@ -69,13 +72,14 @@ async fn watch_once(node: &Arc<Node>, cluster: &Cluster) -> Result<(), ClusterEr
         let Some(change) = change else { return Ok(()) };
         revision = change.revision;
         tracing::trace!(revision, key = change.key, "change");
-        take(node, cluster, change).await;
+        take(node, cluster, change, names).await;
     }
 }
 
-async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change) {
+async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change, names: &Publisher) {
     let id = change.key.trim_start_matches(cluster_addr::records::JOBS).to_owned();
     let Some(value) = change.value else {
+        names.update(&id, None);
         if let Some(gone) = node.job_cache.update(&id, None) {
             cluster.note_released(&gone, change.revision);
             unroute(node, &gone);
@@ -87,6 +91,7 @@ async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change) {
     };
     match cluster_addr::records::decode::<JobRecord>(&change.key, &value) {
         Ok(record) => {
+            names.update(&id, Some(&record));
             let is_first = node.job_cache.all().is_empty();
             node.job_cache.update(&id, Some(record.clone()));
             if is_first {

@@ -166,6 +166,13 @@ pub enum PeerRequest {
         /// Maximum number of bytes captured from each packet.
         snap_length: u32,
     },
+    /// `()`. After that the connection carries the chunks of [`api::port_forward`].
+    PortForward {
+        /// Full job ID.
+        id: String,
+        /// The port on the job's loopback. Without one, the node only checks that it can forward the job's ports.
+        port: Option<u16>,
+    },
     /// `Vec<Finding>`: the results of `migd doctor` on that node.
     Doctor,
     /// `NodeProperties`.
@@ -697,6 +704,7 @@ mod tests {
                     PeerRequest::Ask { .. }
                     | PeerRequest::ReplicatedStore(_)
                     | PeerRequest::ReplicatedWatch { .. }
+                    | PeerRequest::PortForward { .. }
                     | PeerRequest::Doctor
                     | PeerRequest::Compare { .. }
                     | PeerRequest::Begun { .. }

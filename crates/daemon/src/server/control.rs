@@ -24,7 +24,7 @@ use crate::doctor::cluster;
 use crate::jobs::attach::{self, Attachment};
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::Registry;
-use crate::jobs::{capture, launch, query, signals, supervise, upgrade_shim};
+use crate::jobs::{capture, launch, port_forward, query, signals, supervise, upgrade_shim};
 use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
 use crate::migration::{cancel, channels, checkpoints, drain, ownership, prediction, resolve, source};
@@ -148,6 +148,7 @@ async fn handle(
             };
             stream_packets(node, connection, begin.await, number, snap_length).await
         }
+        DaemonRequest::PortForward { job, port } => port_forward::serve_client(node, connection, &job, port).await,
         DaemonRequest::Kill { job, signal } => {
             let result = async { signals::kill(node, &locate::find(node, &job).await?.id, signal).await };
             reply(&mut connection, result.await).await

@@ -19,7 +19,9 @@ use super::connection_limits::{ConnectionLimits, Ticket};
 use super::join_requests;
 use crate::doctor::cluster;
 use crate::jobs::registry::Registry;
-use crate::jobs::{attach, capture, launch, locate, query, reassigned_addresses, signals, supervise, upgrade_shim};
+use crate::jobs::{
+    attach, capture, launch, locate, port_forward, query, reassigned_addresses, signals, supervise, upgrade_shim,
+};
 use crate::membership::{foreign_jobs, heartbeat, key_sync};
 use crate::migration::source::{self, Destination};
 use crate::migration::{
@@ -221,6 +223,7 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
                 let request = capture::Request { id, number, snap_length };
                 return serve_capture(&node.jobs, stream, request).await;
             }
+            PeerRequest::PortForward { id, port } => return port_forward::serve_peer(node, stream, &id, port).await,
             PeerRequest::Move { id, node: to, sockets } => {
                 return serve_move(node, stream, &id, &to, &MigrationOptions::with_sockets(sockets)).await;
             }
@@ -405,6 +408,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         | PeerRequest::ReplicatedWatch { .. }
         | PeerRequest::Attach { .. }
         | PeerRequest::Capture { .. }
+        | PeerRequest::PortForward { .. }
         | PeerRequest::Move { .. }
         | PeerRequest::Relay { .. }
         | PeerRequest::Replica { .. }

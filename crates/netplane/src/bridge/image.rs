@@ -33,6 +33,7 @@ use super::{Bridge, PAIR_BUFFER};
 use crate::error::NetError;
 
 use super::queued_data::{QueuedData, peek, peek_from_start, write_queued};
+use crate::resolver::ResolverImage;
 use crate::stack::Stack;
 use api::sockets::SocketKey;
 
@@ -44,6 +45,9 @@ pub struct BridgeImage {
     /// Sockets that are omitted because they haven't changed since pre-copy.
     #[serde(rename = "told")]
     precopied: Vec<SocketKey>,
+    /// The job's DNS queries, which migrate with its processes, as the bridge does. The pump fills this in.
+    #[serde(default, skip_serializing_if = "ResolverImage::is_empty")]
+    pub(crate) resolver: ResolverImage,
 }
 
 /// The bridge's state of one socket.
@@ -130,7 +134,12 @@ impl Bridge {
         keys.sort_unstable();
         precopied.sort_unstable();
         let sockets = keys.into_iter().map(|key| self.image(key, &places)).collect::<Result<Vec<_>, _>>()?;
-        Ok(BridgeImage { next_key: self.next_key, sockets: sockets.into_iter().flatten().collect(), precopied })
+        Ok(BridgeImage {
+            next_key: self.next_key,
+            sockets: sockets.into_iter().flatten().collect(),
+            precopied,
+            resolver: ResolverImage::default(),
+        })
     }
 
     /// Returns images of the sockets in `keys` that have no data queued in the stack or the pair, and marks them as

@@ -78,6 +78,8 @@ pub(crate) struct Eth0Forwarder {
     pub(crate) readable: bool,
     /// Forward TCP packets too, because the job has packet or raw sockets that can send them.
     pub(crate) sends_tcp: bool,
+    /// The packets that were addressed to the job's resolver, instead of the network.
+    pub(crate) to_resolver: Vec<Vec<u8>>,
     refused: u64,
     stray: u64,
     pub(crate) groups: MulticastForwarder,
@@ -99,6 +101,7 @@ impl Eth0Forwarder {
             buffer,
             readable: true,
             sends_tcp: false,
+            to_resolver: Vec::new(),
             refused: 0,
             stray: 0,
             groups,
@@ -152,6 +155,9 @@ impl Eth0Forwarder {
         }
         if captures.is_on() {
             captures.packet(Direction::Out, &[packet]);
+        }
+        if crate::resolver::is_to_resolver(packet) {
+            return self.to_resolver.push(packet.to_vec());
         }
         let mut header = *header;
         tun::shift(&mut header, -(ETHERNET_LEN as isize));

@@ -14,6 +14,8 @@ use crate::error::NetError;
 use crate::home::{PeerNode, SharedHomeState};
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
+use crate::port_forward;
+use crate::resolver::DnsQuery;
 
 /// A command to the net thread.
 pub(crate) enum Command {
@@ -61,6 +63,8 @@ pub(crate) enum Command {
     Describe(Sender<Vec<SocketDescription>>),
     Keys(Sender<(DescriptorKeys, u64)>),
     IsQuiet(Sender<bool>),
+    ResolveWith(tokio::sync::mpsc::UnboundedSender<DnsQuery>),
+    Forward(port_forward::Request),
     RefusedAsyncIo(Sender<Option<RefusedAsyncIo>>),
     Stop,
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use sys::fd::epoll::{Events, Interest};
 
 use super::commands::Command;
+use super::resolving::from_home;
 use super::{EVENTS_PER_ROUND, Pump, TOKEN_LISTENER, TOKEN_RELAYS};
 use crate::error::NetError;
 use crate::eth0::forwarder::Amount;
@@ -39,6 +40,7 @@ impl Pump {
                     // The job's syscalls are now handled on the process's node.
                     drop(self.epoll.remove(self.bridge.listener().as_fd()));
                     self.forwarder = None;
+                    self.resolver.leave();
                     let home = HomeServer::new(epoch, ids.into_iter(), Rc::clone(&self.epoll), shared);
                     self.bridge.stack.become_home(home);
                     self.unpark();
@@ -94,8 +96,15 @@ impl Pump {
                 Command::RefusedAsyncIo(reply) => _ = reply.send(self.bridge.refused_async_io()),
                 Command::IsQuiet(reply) => {
                     let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());
-                    let quiet = !home_works && self.bridge.is_quiet();
+                    let quiet = !home_works && self.bridge.is_quiet() && self.forwards.is_quiet();
                     let _ = reply.send(quiet);
+                }
+                Command::ResolveWith(queries) => self.resolver.queries = Some(queries),
+                // Dropping the request tells its sender that the job doesn't run here.
+                Command::Forward(_) if self.parked || self.bridge.stack.as_home().is_some() => {}
+                Command::Forward(request) => {
+                    self.forwards.open(request, &mut self.bridge.stack, &self.epoll, self.clock.now());
+                    self.round();
                 }
                 Command::Stop => return std::ops::ControlFlow::Break(()),
             }
@@ -108,7 +117,8 @@ impl Pump {
         self.bridge.set_now(now);
         self.note_all().map_err(NetError::io("read the events of the sockets"))?;
         let changed_only = changed_only && !stays;
-        let bridge = self.bridge.freeze(changed_only)?;
+        let mut bridge = self.bridge.freeze(changed_only)?;
+        bridge.resolver = self.freeze_resolver(now);
         let stack = match (stays, changed_only) {
             (true, _) => None,
             (false, true) => self.bridge.stack.freeze_changed(now),
@@ -141,6 +151,10 @@ impl Pump {
     fn park(&mut self) {
         if !self.parked {
             self.parked = true;
+            let now = self.clock.now();
+            if self.forwards.reset(&mut self.bridge.stack, now) {
+                self.transmit(now);
+            }
             // Flush `eth0`, because packets queued there aren't part of the image.
             self.send_from_job(Amount::Everything);
             drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::empty()));
@@ -165,7 +179,7 @@ impl Pump {
             self.tun_readable = true;
             if let Some(forwarder) = &mut self.forwarder {
                 forwarder.readable = true;
-                self.late_packets.drain(..).for_each(|(header, packet)| forwarder.receive(&header, &packet));
+                self.late_packets.drain(..).for_each(|packet| from_home(forwarder, &mut self.resolver, packet));
             }
             drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::IN));
             let now = self.clock.now();

@@ -5,6 +5,7 @@
 //! received packets.
 //!
 //! * [`packets`] is the packet path; [`busy_poll`], [`cpu_pinning`] and [`packet_steering`] tune it.
+//! * [`resolving`] diverts the packets to and from the job's resolver.
 //! * [`commands`] defines the commands from other threads, and [`control`] executes them.
 
 mod busy_poll;
@@ -13,6 +14,7 @@ mod control;
 mod cpu_pinning;
 mod packet_steering;
 mod packets;
+mod resolving;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
@@ -42,7 +44,9 @@ use crate::filters::flood::FloodFilter;
 use crate::filters::syn_limiter::SynLimiter;
 use crate::home::{HomeConnection, Packet, RemoteStack};
 use crate::image::NetImage;
+use crate::port_forward::{self, Forwards};
 use crate::random::random;
+use crate::resolver::{Resolver, is_segment_of_resolver};
 use crate::stack::Stack;
 
 const TOKEN_TUN: u64 = u64::MAX;
@@ -76,6 +80,8 @@ pub(crate) struct Pump {
     clock: Clock,
     slots: SlotPool,
     captures: Captures,
+    resolver: Resolver,
+    forwards: Forwards,
     /// Non-TCP packets that the former home node received during the migration, to be delivered on resume.
     late_packets: Vec<Packet>,
     /// Packets that were taken from a TUN device during a pause. They precede those in this one.
@@ -160,13 +166,15 @@ impl Pump {
 
         let mut captures = Captures::new(config.site);
         let mut late_packets = Vec::new();
+        let mut resolver = Resolver::new(std::sync::Arc::clone(&mailbox.wake));
         let (bridge, programs_ends) = match start {
             None => {
                 let stack = netstack::Stack::new(stack_config, Secrets(random()?), clock.now());
                 (Bridge::new(Stack::here(stack), listener, Rc::clone(&epoll), config.init_pid), BTreeMap::new())
             }
             Some((image, home)) => {
-                let NetImage { stack, away, inner, bridge, recordings, packets } = *image;
+                let NetImage { stack, away, inner, mut bridge, recordings, packets } = *image;
+                resolver.thaw(std::mem::take(&mut bridge.resolver), clock.now())?;
                 if let Some(remote) = &away {
                     let lacking = packets.into_iter().filter(|(number, _)| *number >= remote.packet());
                     late_packets = lacking.map(|(_, packet)| packet).collect();
@@ -199,6 +207,8 @@ impl Pump {
             clock,
             slots,
             captures,
+            resolver,
+            forwards: Forwards::new(&config.addresses),
             late_packets,
             delivered: VecDeque::new(),
             busy_poll: BusyPoll::new(),
@@ -285,6 +295,7 @@ impl Pump {
                     home.note_ready(relay - TOKEN_RELAYS);
                 }
             }
+            client if port_forward::TOKENS.contains(&client) => self.forwards.note(client),
             key => self.bridge.handle_event(SocketKey(key), ready),
         }
     }
@@ -304,13 +315,19 @@ impl Pump {
         self.bridge.set_now(now);
         if let Some(remote) = self.bridge.stack.as_remote() {
             remote.receive();
-            while let Some((header, packet)) = remote.poll_packet() {
-                self.forwarder.iter_mut().for_each(|forwarder| forwarder.receive(&header, &packet));
+            while let Some(packet) = remote.poll_packet() {
+                if let Some(forwarder) = &mut self.forwarder {
+                    resolving::from_home(forwarder, &mut self.resolver, packet);
+                }
             }
         }
         if let Some((home, stack)) = self.bridge.stack.as_home() {
             home.receive(stack, now);
             while let Some((header, packet)) = home.poll_packet() {
+                if is_segment_of_resolver(&packet) {
+                    stack.handle_packet(now, resolving::received(&packet));
+                    continue;
+                }
                 // A write error is treated as packet loss.
                 let _ = self.tun.send(&[IoSlice::new(&header), IoSlice::new(&packet)]);
             }
@@ -337,6 +354,7 @@ impl Pump {
             self.bridge.stack.handle_timeout(now);
         }
         self.bridge.handle_deadlines();
+        self.forwards.serve(&mut self.bridge.stack, now);
         self.serve(now);
         loop {
             self.transmit(now);
@@ -351,6 +369,7 @@ impl Pump {
         // Sending over loopback inside the stack changes sockets without a packet, and these may have more to send.
         self.serve(now);
         self.transmit(now);
+        self.serve_resolver(now);
         if let Some(remote) = self.bridge.stack.as_remote() {
             remote.transmit();
         }
@@ -395,7 +414,15 @@ impl Pump {
         if self.tun_readable || from_job || self.bridge.has_work() || home_works {
             return Some(Duration::ZERO);
         }
-        let due = [self.bridge.stack.poll_timeout(), self.bridge.next_deadline(), self.flood_filter.due()];
+        if self.forwards.has_work(&self.bridge.stack) {
+            return Some(Duration::ZERO);
+        }
+        let due = [
+            self.bridge.stack.poll_timeout(),
+            self.bridge.next_deadline(),
+            self.flood_filter.due(),
+            self.resolver.due(),
+        ];
         let due = due.into_iter().flatten().min()?;
         Some(due.since(self.clock.now()))
     }

@@ -132,6 +132,10 @@ impl Pump {
             if self.captures.is_on() {
                 self.captures.packet(Direction::Out, &[packet.header, packet.payload[0], packet.payload[1]]);
             }
+            if crate::resolver::is_to_resolver(packet.header) {
+                self.resolver.inbox.push_back(packet.to_vec());
+                continue;
+            }
             if self.bridge.packet_sockets.any()
                 && let Some(forwarder) = &mut self.forwarder
             {

@@ -120,6 +120,7 @@ impl Parts<'_> {
         pair_pool.retain(|key| placed.contains(&ExternalKey::Socket(key.0)));
         let (sockets, relay) = find_sockets(origin, &mut image, shared.file.epoch + 1, steps)?;
         let (plane, ends) = NetPlane::thaw(config, image, tun, listener, pair_pool, relay)?;
+        shared.services.attach(&plane);
         steps.end("thaw");
         let stdio = scopeguard::ScopeGuard::into_inner(stdio);
         Ok((Network { links, plane, stdio, sockets }, ProgramEnds { streams, sockets: ends }))

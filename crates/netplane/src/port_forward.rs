@@ -1,0 +1,297 @@
+//! Connections from outside the job to ports on its loopback, for `migd port-forward`.
+//!
+//! Each is a socket in the job's stack that no program holds. Its data passes through a Unix socket to the *client*,
+//! in the chunks that [`api::port_forward`] defines. The connections aren't part of an image: they are reset before a
+//! freeze, so they never hinder a migration.
+
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+
+use api::port_forward::{CHUNK_MAX, HEADER_LEN};
+use netstack::{Instant, Shutdown, SocketId, State, TcpOption};
+use rustc_hash::FxHashMap;
+use sys::fd::epoll::{Epoll, Interest};
+use sys::socket::unix::{self, Receive};
+use tokio::sync::oneshot;
+
+use crate::stack::Stack;
+
+/// The epoll tokens of the clients' sockets. They are above all socket keys.
+pub(crate) const TOKENS: Range<u64> = 1 << 60..1 << 61;
+/// Maximum number of connections. Each round of the pump looks at all of them.
+const CONNECTIONS_MAX: usize = 256;
+
+/// The reason why a port can't be forwarded.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ForwardError {
+    /// No socket of the job accepts the connection.
+    #[error("nothing listens on that port")]
+    Refused,
+    /// The job is paused, or doesn't run on this node.
+    #[error("the job is paused or has left")]
+    Absent,
+    /// The job has too many forwarded connections.
+    #[error("the job already has {CONNECTIONS_MAX} forwarded connections")]
+    Limit,
+    /// The client's socket can't be watched.
+    #[error(transparent)]
+    Io(io::Error),
+}
+
+/// A request for a connection.
+pub(crate) struct Request {
+    pub port: u16,
+    pub client: OwnedFd,
+    pub reply: oneshot::Sender<Result<(), ForwardError>>,
+}
+
+/// The forwarded connections of a job.
+pub(crate) struct Forwards {
+    /// The addresses to try, in order: a server may listen on only one of them.
+    addresses: Vec<IpAddr>,
+    connections: FxHashMap<u64, Connection>,
+    next_token: u64,
+}
+
+struct Connection {
+    id: SocketId,
+    client: OwnedFd,
+    /// `None` once the connection is established.
+    attempt: Option<Attempt>,
+    is_readable: bool,
+    is_writable: bool,
+    /// The part of the client's next header that has arrived.
+    header: Vec<u8>,
+    /// The bytes of the client's current chunk that are still to be read.
+    remaining: usize,
+    /// The part of a chunk that the client's socket hasn't accepted yet.
+    unsent: Vec<u8>,
+    has_client_finished: bool,
+    has_job_finished: bool,
+}
+
+struct Attempt {
+    untried: std::vec::IntoIter<SocketAddr>,
+    reply: oneshot::Sender<Result<(), ForwardError>>,
+}
+
+/// One side has failed or disappeared, so the other is reset.
+struct Broken;
+
+impl Forwards {
+    /// `own` are the job's addresses.
+    pub(crate) fn new(own: &[IpAddr]) -> Forwards {
+        let addresses = [&[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], own].concat();
+        Forwards { addresses, connections: FxHashMap::default(), next_token: TOKENS.start }
+    }
+
+    /// Starts a connection. The reply is sent once it is established or has failed.
+    pub(crate) fn open(&mut self, request: Request, stack: &mut Stack, epoll: &Epoll, now: Instant) {
+        let Request { port, client, reply } = request;
+        let mut untried = Vec::from_iter(self.addresses.iter().map(|ip| SocketAddr::new(*ip, port))).into_iter();
+        let id = if self.connections.len() < CONNECTIONS_MAX {
+            let watched = epoll.add(client.as_fd(), self.next_token, Interest::IN | Interest::OUT | Interest::EDGE);
+            watched.map_err(ForwardError::Io).and_then(|()| connect(stack, now, &mut untried))
+        } else {
+            Err(ForwardError::Limit)
+        };
+        let id = match id {
+            Ok(id) => id,
+            Err(error) => return drop(reply.send(Err(error))),
+        };
+        let connection = Connection {
+            id,
+            client,
+            attempt: Some(Attempt { untried, reply }),
+            is_readable: true,
+            is_writable: true,
+            header: Vec::new(),
+            remaining: 0,
+            unsent: Vec::new(),
+            has_client_finished: false,
+            has_job_finished: false,
+        };
+        self.connections.insert(self.next_token, connection);
+        self.next_token += 1;
+    }
+
+    /// Records an epoll event on a client's socket.
+    pub(crate) fn note(&mut self, token: u64) {
+        if let Some(connection) = self.connections.get_mut(&token) {
+            (connection.is_readable, connection.is_writable) = (true, true);
+        }
+    }
+
+    pub(crate) fn has_work(&self, stack: &Stack) -> bool {
+        self.connections.values().any(|connection| connection.has_work(stack))
+    }
+
+    /// Whether the clients have received all that the job sent, and its end of stream.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.connections.values().all(|connection| connection.has_job_finished && connection.unsent.is_empty())
+    }
+
+    /// Advances each connection by at most one chunk in each direction.
+    pub(crate) fn serve(&mut self, stack: &mut Stack, now: Instant) {
+        self.connections.retain(|_, connection| {
+            if !connection.has_work(stack) {
+                return true;
+            }
+            match connection.serve(stack, now) {
+                Ok(()) if !connection.is_finished() => return true,
+                Ok(()) => stack.tcp_close(now, connection.id),
+                Err(Broken) => stack.tcp_abort(now, connection.id),
+            }
+            false
+        });
+    }
+
+    /// Resets all connections. Returns whether there were any.
+    pub(crate) fn reset(&mut self, stack: &mut Stack, now: Instant) -> bool {
+        self.connections.drain().map(|(_, connection)| stack.tcp_abort(now, connection.id)).count() > 0
+    }
+}
+
+/// Starts connecting to the next address that the stack can reach.
+fn connect(
+    stack: &mut Stack,
+    now: Instant,
+    untried: &mut impl Iterator<Item = SocketAddr>,
+) -> Result<SocketId, ForwardError> {
+    for address in untried {
+        let id = stack.tcp_open(0).map_err(|_| ForwardError::Refused)?;
+        let _ = stack.tcp_set(now, id, TcpOption::NoDelay(true));
+        match stack.tcp_connect(now, id, address) {
+            Ok(()) => return Ok(id),
+            Err(_) => stack.tcp_close(now, id),
+        }
+    }
+    Err(ForwardError::Refused)
+}
+
+impl Connection {
+    fn is_finished(&self) -> bool {
+        self.has_client_finished && self.has_job_finished && self.unsent.is_empty()
+    }
+
+    /// Whether [`Connection::serve`] would make progress.
+    fn has_work(&self, stack: &Stack) -> bool {
+        if !stack.is_settled(self.id) {
+            return false;
+        }
+        let status = stack.status(self.id);
+        let is_closed = status.state == State::Closed;
+        if let Some(attempt) = &self.attempt {
+            return attempt.reply.is_closed() || !matches!(status.state, State::SynSent | State::SynReceived);
+        }
+        let has_ended = (status.peer_closed || is_closed) && !self.has_job_finished;
+        let is_broken = is_closed && !self.has_client_finished;
+        let can_send = !self.unsent.is_empty() || status.readable > 0 || has_ended || is_broken;
+        self.is_writable && can_send || self.can_receive(stack)
+    }
+
+    fn can_receive(&self, stack: &Stack) -> bool {
+        let status = stack.status(self.id);
+        self.is_readable && (self.remaining == 0 || status.send_space > 0 && status.state != State::Closed)
+    }
+
+    fn serve(&mut self, stack: &mut Stack, now: Instant) -> Result<(), Broken> {
+        if let Some(attempt) = self.attempt.take() {
+            return self.finish_attempt(attempt, stack, now);
+        }
+        if self.is_writable {
+            self.send(stack, now)?;
+        }
+        if !self.is_finished() && self.can_receive(stack) { self.receive(stack, now) } else { Ok(()) }
+    }
+
+    fn finish_attempt(&mut self, mut attempt: Attempt, stack: &mut Stack, now: Instant) -> Result<(), Broken> {
+        if stack.status(self.id).error != Some(netstack::SocketError::ConnectionRefused) {
+            return attempt.reply.send(Ok(())).map_err(|_| Broken);
+        }
+        match connect(stack, now, &mut attempt.untried) {
+            Ok(id) => {
+                stack.tcp_close(now, std::mem::replace(&mut self.id, id));
+                self.attempt = Some(attempt);
+                Ok(())
+            }
+            Err(error) => {
+                let _ = attempt.reply.send(Err(error));
+                Err(Broken)
+            }
+        }
+    }
+
+    /// Passes the job's data to the client.
+    fn send(&mut self, stack: &mut Stack, now: Instant) -> Result<(), Broken> {
+        if self.unsent.is_empty() {
+            let status = stack.status(self.id);
+            let is_closed = status.state == State::Closed;
+            if status.readable > 0 {
+                let taken = stack.tcp_recv_with(now, self.id, |[data, rest]| {
+                    let data = if data.is_empty() { rest } else { data };
+                    let data = &data[..data.len().min(CHUNK_MAX)];
+                    self.unsent = [&api::port_forward::header(data.len()), data].concat();
+                    data.len()
+                });
+                taken.ok().filter(|count| *count > 0).ok_or(Broken)?;
+            } else if status.peer_closed && status.error.is_none() && !self.has_job_finished {
+                self.has_job_finished = true;
+                self.unsent = api::port_forward::header(0).into();
+            } else {
+                return if is_closed { Err(Broken) } else { Ok(()) };
+            }
+        }
+        let sent = unix::send(self.client.as_fd(), &[IoSlice::new(&self.unsent)]);
+        self.unsent.drain(..progress(sent, &mut self.is_writable)?);
+        Ok(())
+    }
+
+    /// Passes the client's data to the job.
+    fn receive(&mut self, stack: &mut Stack, now: Instant) -> Result<(), Broken> {
+        let client = self.client.as_fd();
+        let read = |buffer: &mut [u8]| unix::receive(client, &mut [IoSliceMut::new(buffer)], Receive::empty());
+        if self.remaining > 0 {
+            let mut received = Ok(0);
+            let sent = stack.tcp_send_with(now, self.id, |[room, rest]| {
+                let room = if room.is_empty() { rest } else { room };
+                let length = room.len().min(self.remaining);
+                received = read(&mut room[..length]);
+                *received.as_ref().unwrap_or(&0)
+            });
+            sent.map_err(|_| Broken)?;
+            self.remaining -= progress(received, &mut self.is_readable)?;
+            return Ok(());
+        }
+        let mut buffer = [0; HEADER_LEN];
+        let count = progress(read(&mut buffer[self.header.len()..]), &mut self.is_readable)?;
+        self.header.extend_from_slice(&buffer[self.header.len()..][..count]);
+        if let Ok(header) = self.header[..].try_into() {
+            self.remaining = api::port_forward::length(header).filter(|_| !self.has_client_finished).ok_or(Broken)?;
+            self.header.clear();
+            if self.remaining == 0 {
+                self.has_client_finished = true;
+                // If the connection has failed, `send` notices that.
+                let _ = stack.tcp_shutdown(now, self.id, Shutdown::Write);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The number of bytes that a read or write on the client's socket has transferred. Clears `is_ready` if the call would
+/// have blocked.
+fn progress(result: io::Result<usize>, is_ready: &mut bool) -> Result<usize, Broken> {
+    match result {
+        Ok(count @ 1..) => Ok(count),
+        Err(error) if error.kind() == ErrorKind::Interrupted => Ok(0),
+        Err(error) if error.kind() == ErrorKind::WouldBlock => {
+            *is_ready = false;
+            Ok(0)
+        }
+        _ => Err(Broken),
+    }
+}
