@@ -200,6 +200,9 @@ DATABASE_MIGRATIONS ?= 20
 databases: quick test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 times each between separate and between cloned disks, and check every write (needs root)
 	MIGD_BINARY=$(QUICK) MIGRATIONS=$(DATABASE_MIGRATIONS) $(CARGO) test --package tests --test databases -- --test-threads=2 --nocapture
 
+stack: quick test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test names -- --ignored --test-threads=1 --nocapture
+
 # The binaries of the earlier releases. By default they are built from their commits.
 MIGD_FORMER ?= $(TARGET_DIR)/releases/4a4840d/release/migd
 MIGD_SECOND ?= $(TARGET_DIR)/releases/b9b7d21/release/migd
@@ -228,7 +231,7 @@ FUZZ_SECONDS ?= 300
 FUZZ_TARGETS ?=
 FUZZ_PACKAGES := g++
 
-fuzz: ## Fuzz packets, options, fragments, images and frames, 5 minutes each (FUZZ_SECONDS=N, FUZZ_TARGETS=...)
+fuzz: ## Fuzz packets, options, fragments, images, frames and DNS messages, 5 minutes each (FUZZ_SECONDS=N, FUZZ_TARGETS=...)
 	@.ci/packages $(FUZZ_PACKAGES)
 	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_WORK=$(TARGET_DIR)/fuzz .ci/fuzz $(FUZZ_TARGETS)
 

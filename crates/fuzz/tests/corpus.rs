@@ -87,6 +87,11 @@ fn write_seeds() {
         if name == "options" {
             std::fs::write(directory.join("offers"), offers()).expect("writing succeeds");
         }
+        if name == "dns" {
+            for (file, query) in queries() {
+                std::fs::write(directory.join(file), query).expect("writing succeeds");
+            }
+        }
         if name == "stack_image" {
             for family in ["ipv4", "ipv6"] {
                 let image = std::fs::read(images.join(format!("v1-{family}.image"))).expect("it is there");
@@ -94,6 +99,30 @@ fn write_seeds() {
             }
         }
     }
+}
+
+/// DNS queries of each kind that the zone distinguishes, with and without EDNS.
+fn queries() -> Vec<(String, Vec<u8>)> {
+    let questions = [
+        ("db.migd.internal", 1),
+        ("db", 28),
+        ("many.migd.internal", 255),
+        ("migd.internal", 6),
+        ("missing.migd.internal", 15),
+        ("2.0.77.10.in-addr.arpa", 12),
+        ("example.test", 16),
+    ];
+    let mut queries = Vec::new();
+    for (name, kind) in questions {
+        let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+        name.split('.').for_each(|label| query.extend([&[label.len() as u8], label.as_bytes()].concat()));
+        query.extend([0, 0, kind, 0, 1]);
+        queries.push((format!("query-{kind}"), query.clone()));
+        query[11] = 1;
+        query.extend([0, 0, 41, 4, 208, 0, 0, 0, 0, 0, 12, 0, 10, 0, 8, 1, 2, 3, 4, 5, 6, 7, 8]);
+        queries.push((format!("query-{kind}-edns"), query));
+    }
+    queries
 }
 
 /// TCP options for a SYN, followed by options with timestamps and an increasing number of SACK blocks.
