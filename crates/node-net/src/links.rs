@@ -101,12 +101,14 @@ impl Links {
             let link = all.iter().find(|link| link.name == *name).cloned();
             found.push(context(link.ok_or(io::ErrorKind::NotFound.into()), || format!("there is no uplink {name}"))?);
         }
-        let mtu = found.iter().map(|link| link.mtu).chain(packet_max).min().unwrap_or(1500);
+        // The device takes all that the uplinks do: connections may have begun before the cluster had a tunnel.
+        let device_mtu = found.iter().map(|link| link.mtu).min().unwrap_or(1500);
+        let mtu = packet_max.map_or(device_mtu, |max| max.min(device_mtu));
         let (tun, name) = context(create_tun(&all), || "can't create a TUN device".into())?;
         prepare_tun(&name);
         prepare_tun6(&name, addresses.iter().any(IpAddr::is_ipv6))?;
         let link = context(netlink.link(&name), || format!("can't find {name}"))?;
-        context(netlink.set_up(link.index, Some(mtu), Some(QUEUE_PACKETS)), || format!("can't bring {name} up"))?;
+        context(netlink.set_up(link.index, Some(device_mtu), Some(QUEUE_PACKETS)), || format!("can't bring {name} up"))?;
         match firewall {
             Firewall::Bypass => {
                 let tunnel = all.iter().filter(|link| link.name == tunnel::DEVICE);
@@ -131,7 +133,7 @@ impl Links {
         ))
     }
 
-    /// The MTU of the TUN device, in bytes.
+    /// The job's MTU, in bytes.
     pub fn mtu(&self) -> u32 {
         self.mtu
     }
