@@ -134,8 +134,17 @@ impl Cluster {
                 return Ok(());
             }
         };
-        let lease = Transaction::default().expect(&key, before).put(&key, encode(&self.lease_of(net)));
+        // The block's prefix may have been removed.
+        let identity = self.state().identity.clone();
+        if self.prefix_of(net.addr()).is_none() {
+            return Ok(());
+        }
+        let lease = Transaction::default()
+            .expect(CLUSTER_KEY, Expect::value(identity))
+            .expect(&key, before)
+            .put(&key, encode(&self.lease_of(net)));
         match self.store.transact(&lease).await? {
+            Outcome::Conflict { key, .. } if key == CLUSTER_KEY => self.refresh_cluster_record().await,
             Outcome::Done(revision) => self.load_block(net, revision).await,
             Outcome::Conflict { found, .. } => self.update_lease(net, found.as_ref()).await,
         }

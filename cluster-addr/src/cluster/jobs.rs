@@ -226,15 +226,19 @@ impl Cluster {
     /// Claims a specific address.
     pub(super) async fn claim_address(&self, address: IpAddr) -> Result<Claim, ClusterError> {
         let unavailable = |why: String| Err(ClusterError::AddressUnavailable { address, why });
-        let record = self.record();
-        let Some(prefix) = record.prefix_of(address) else {
-            return unavailable(format!("it is outside the cluster's prefixes ({})", record.format_prefixes()));
-        };
-        let block = match IpNet::new(address, prefix.block_length) {
-            Ok(net) => net.trunc(),
-            Err(_) => return Err(StoreError::Storage("the cluster's record is corrupt".to_owned()).into()),
-        };
+        if self.prefix_of(address).is_none() {
+            // Another node may have just added the prefix.
+            self.refresh_cluster_record().await?;
+        }
         for _ in 0..RACES_MAX {
+            let record = self.record();
+            let Some(prefix) = record.prefix_of(address) else {
+                return unavailable(format!("it is outside the cluster's prefixes ({})", record.format_prefixes()));
+            };
+            let block = match IpNet::new(address, prefix.block_length) {
+                Ok(net) => net.trunc(),
+                Err(_) => return Err(StoreError::Storage("the cluster's record is corrupt".to_owned()).into()),
+            };
             let taken = self.state().allocator.take(address, self.now());
             match taken {
                 Ok(pick) => return Ok(Claim::of(pick)),
@@ -265,7 +269,22 @@ impl Cluster {
 
     /// Adds the claims to a transaction: their conditions, the addresses' new records, and leases of free blocks.
     pub(super) fn with_claims(&self, mut transaction: Transaction, claims: &[Claim], record: &[u8]) -> Transaction {
-        let identity = self.state().identity.clone();
+        let (identity, is_in_prefixes) = {
+            let state = self.state();
+            let has =
+                |claim: &Claim| state.record.as_ref().is_some_and(|(it, _)| it.prefix_of(claim.address).is_some());
+            (state.identity.clone(), claims.iter().all(has))
+        };
+        // An address that no lease covers may be assigned only while the cluster has its prefix.
+        let is_uncovered = |claim: &Claim| match &claim.pick {
+            Some(pick) => pick.lease.is_none(),
+            None => claim.before == Expect::Absent,
+        };
+        if claims.iter().any(is_uncovered) {
+            // If the removal of a prefix became known after the claim, the transaction must fail.
+            let expected = if is_in_prefixes { Expect::value(identity) } else { Expect::Absent };
+            transaction = transaction.expect(CLUSTER_KEY, expected);
+        }
         for claim in claims {
             // The block comes first: if its lease was lost, the new holder may have assigned the address as well, and
             // the conflict should then report the block.
@@ -273,10 +292,7 @@ impl Cluster {
                 let block = block_key(pick.block);
                 transaction = match pick.lease {
                     Some(lease) => transaction.expect(block, Expect::Revision(lease)),
-                    None => transaction
-                        .expect(CLUSTER_KEY, Expect::value(identity.clone()))
-                        .expect(&block, Expect::Absent)
-                        .put(&block, encode(&self.lease_of(pick.block))),
+                    None => transaction.expect(&block, Expect::Absent).put(&block, encode(&self.lease_of(pick.block))),
                 };
             }
             let key = address_key(claim.address);

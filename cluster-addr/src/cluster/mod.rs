@@ -9,7 +9,7 @@
 //! | modules | contents |
 //! | --- | --- |
 //! | `jobs`, `lost`, `restore` | creating, transferring, releasing and recovering jobs |
-//! | `blocks`, `claim`, `reservations` | prefixes, block leases and addresses |
+//! | `blocks`, `claim`, `reservations`, `prefix_removal` | prefixes, block leases and addresses |
 //! | `drain`, `membership`, `entry` | nodes, their keys, and the entry link |
 //! | `volumes` | volume records |
 //! | `snapshot` | consistency checks of the whole store |
@@ -21,6 +21,7 @@ mod entry;
 mod jobs;
 mod lost;
 mod membership;
+mod prefix_removal;
 mod reservations;
 mod restore;
 mod snapshot;
@@ -178,7 +179,7 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Creates a cluster, or opens the existing one if it contains all of `prefixes`.
+    /// Creates a cluster, or opens the existing one if each of `prefixes` is part of it or was removed from it.
     ///
     /// # Errors
     /// [`ClusterError::OtherCluster`], [`ClusterError::BadPrefix`], [`ClusterError::Directory`].
@@ -203,7 +204,9 @@ impl Cluster {
         let create = Transaction::default().expect(CLUSTER_KEY, Expect::Absent).put(CLUSTER_KEY, encode(&record));
         if let Outcome::Conflict { found: Some(found), .. } = store.transact(&create).await? {
             let stored: ClusterRecord = decode(CLUSTER_KEY, &found.value)?;
-            let known = |net: &IpNet| stored.prefixes.iter().any(|prefix| prefix.net.contains(net));
+            let mut nets = prefix_removal::removed(&*store).await?;
+            nets.extend(stored.prefixes.iter().map(|prefix| prefix.net));
+            let known = |net: &IpNet| nets.iter().any(|known| known.contains(net));
             if !prefixes.iter().all(known) {
                 return Err(ClusterError::OtherCluster(stored.format_prefixes()));
             }

@@ -31,8 +31,8 @@ impl Cluster {
                 return Err(ClusterError::AddressUnavailable { address: *second, why });
             }
         }
-        let families: Vec<_> = self.record().families().collect();
         for _ in 0..RACES_MAX {
+            let families: Vec<_> = self.record().families().collect();
             let mut claims = Vec::new();
             let claimed = async {
                 for address in wanted {

@@ -621,3 +621,28 @@ async fn updates_preserve_unknown_fields() {
     let record = a.job(&record.id).await.expect("a response").expect("a job");
     assert!(a.release(&JobRecord { owner: record.owner.clone(), ..record }).await.expect("released"));
 }
+
+#[tokio::test]
+async fn nodes_with_outdated_caches_assign_no_address_of_a_removed_prefix() {
+    let (_dir, store) = store();
+    let a = create(&store, "10.77.0.0/24 10.78.0.0/24", "a").await;
+    let [old, new] = nets("10.77.0.0/24 10.78.0.0/24")[..] else { unreachable!() };
+    let mut others = Vec::new();
+    for name in ["leases", "picks", "asks"] {
+        others.push(Cluster::open(store.clone(), node(name)).await.expect("joined"));
+    }
+    let record = others[0].create_job(job(1)).await.expect("an address");
+    let refusal = a.remove_prefix(old).await.expect_err("it is in use").to_string();
+    assert!(refusal.contains("migd kill job1"), "{refusal}");
+    others[0].release(&record).await.expect("released");
+    a.remove_prefix(old).await.expect("removed");
+    for (number, cluster) in (2..).zip(&others[..2]) {
+        assert!(new.contains(&IpAddr::V4(cluster.create_job(job(number)).await.expect("an address").address)));
+    }
+    let asked = others[2].create_job(wanting(9, AddressChoice::Address([10, 77, 0, 200].into()))).await;
+    assert!(matches!(asked, Err(ClusterError::AddressUnavailable { .. })), "{asked:?}");
+    assert_consistent(&a).await;
+    a.remove_prefix(old).await.expect("repeating it is harmless");
+    assert_eq!(create(&store, "10.77.0.0/24", "a").await.record().format_prefixes(), "10.78.0.0/24");
+    assert!(matches!(a.remove_prefix(nets("10.79.0.0/24")[0]).await, Err(ClusterError::NotFound(_))));
+}
