@@ -20,7 +20,7 @@ BENCH_PACKAGES := redis-server redis-tools nginx-light wrk fonts-dejavu-core lib
 TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk dnsmasq-base postgresql postfix gunicorn \
 	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap
 # The tests' infrastructure: store, firewalls, BGP, clock jumps, a debugger, certificates.
-TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl iproute2
+TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl iproute2 jq
 
 # The benchmarks compare with the CRIU that `make criu` builds, or else with the one on the PATH.
 CRIU := $(TARGET_DIR)/criu/criu
@@ -225,6 +225,9 @@ outages: quick test-packages ## Kill one of three nodes permanently while 20 job
 
 replicas: quick test-packages ## Test failing members of the store (needs root, 3 minutes); with OTHER_ETCD=DIR of the next version, also both together
 	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test replicas -- --ignored --test-threads=2 $(if $(OTHER_ETCD),,--skip _etcd_)
+
+cloud: quick test-packages ## Drain, reboot and cut off the nodes of an imitated cloud under load (needs root)
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test cloud -- --include-ignored --test-threads=2 --nocapture
 
 # Seconds per fuzz target, and the targets (default: all).
 FUZZ_SECONDS ?= 300

@@ -47,6 +47,11 @@ pub enum AddressRequest {
         /// Whether to repair leaked addresses and names.
         repair: bool,
     },
+    /// Removes a prefix of which no address is in use or reserved. Reply: `Vec<PrefixView>`, the remaining prefixes.
+    RemovePrefix {
+        /// The prefix.
+        net: IpNet,
+    },
 }
 
 /// Response to [`AddressRequest::ForgetNode`].

@@ -57,6 +57,7 @@ pub use configuration::limits::LimitArgs;
 pub use configuration::network::NetworkArgs;
 pub use configuration::{Configuration, write_bootstrap_file};
 pub use membership::cluster_file::{BOOTSTRAP_FILE, ClusterFile};
+pub use network::conflicts::check_prefix;
 pub use network::topology::Reach;
 pub use node_net::node_settings::Firewall;
 pub use pki::enroll::{check_admission, has_certificate, join_with_token};

@@ -30,7 +30,7 @@ use crate::migration::state::Migrations;
 use crate::network::kernel_setup::NodeNetwork;
 use crate::network::state::NetworkState;
 use crate::network::topology::Reach;
-use crate::network::{names, repair, routes, topology_watch};
+use crate::network::{conflicts, entry, names, path_state, paths, repair, routes, topology_watch};
 use crate::node::Node;
 use crate::peer::{Peers, TlsMode, Trust};
 use crate::pki::enroll::{self, Enrollment};
@@ -250,6 +250,11 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     // If the port was 0, the kernel has chosen one.
     let peer = peer_listener.local_addr()?;
     if ClusterFile::read(paths.root())?.is_none() {
+        if let JoinMode::Create { prefixes } = &mode
+            && !paths.store_file().exists()
+        {
+            prefixes.iter().try_for_each(|prefix| conflicts::check_prefix(*prefix, &uplinks))?;
+        }
         match (&enrollment, &mode) {
             (Enrollment::NewCa, JoinMode::Create { .. }) => enroll::create_ca(paths.root(), &name)?,
             (Enrollment::Token(token), JoinMode::Join(through)) => {
@@ -285,6 +290,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         store,
     });
     tracing::info!(node = node.name, %peer, state = %node.paths.root().display(), "started");
+    node.network.paths().load(node.paths.root().join(path_state::FILE));
     supervise::adopt(&node).await.context("can't read the jobs in the state directory")?;
     tokio::spawn(control::serve(Arc::clone(&node), control));
     tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
@@ -299,6 +305,8 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         routes::watch(Arc::clone(&node)),
         repair::watch(Arc::clone(&node)),
         topology_watch::measure(Arc::clone(&node)),
+        paths::watch(Arc::clone(&node)),
+        entry::watch(Arc::clone(&node)),
         heartbeat::run(Arc::clone(&node)),
         key_sync::watch(Arc::clone(&node)),
         renew::watch(Arc::clone(&node)),

@@ -54,9 +54,15 @@ enum AddrCommand {
         #[arg(long, requires = "holder")]
         gone: bool,
     },
-    /// Add an address prefix; it replaces any existing prefixes that it contains
+    /// Add an address prefix; it replaces any existing prefixes that it contains. A range of a node's subnet is checked
+    /// for other hosts first
     Add {
         /// Prefix in CIDR notation, such as 10.78.0.0/16 or fd78::/64
+        prefix: IpNet,
+    },
+    /// Remove a prefix of which no address is in use or reserved
+    Rm {
+        /// Prefix in CIDR notation, as `migd addr ls` lists it
         prefix: IpNet,
     },
     /// Check for duplicate, misplaced and leaked addresses; exit with status 1 if any are found
@@ -121,6 +127,10 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
         AddrCommand::Release { .. } => bail!("specify a reservation, a block or --holder NODE to release"),
         AddrCommand::Add { prefix } => {
             let prefixes: Vec<PrefixView> = client.request(&wrap(AddressRequest::AddPrefix { net: prefix })).await?;
+            if json { print_json(&prefixes)? } else { print_prefixes(&prefixes)? }
+        }
+        AddrCommand::Rm { prefix } => {
+            let prefixes: Vec<PrefixView> = client.request(&wrap(AddressRequest::RemovePrefix { net: prefix })).await?;
             if json { print_json(&prefixes)? } else { print_prefixes(&prefixes)? }
         }
         AddrCommand::Check { repair } => {

@@ -228,6 +228,11 @@ fn print_outcome(report: &DrainReport, outcome: DrainOutcome, args: &DrainArgs) 
             }
         }
         DrainOutcome::Planned => {}
+        DrainOutcome::Remaining if left == 0 => {
+            eprintln!(
+                "migd: node {node} is empty, but is still the entry node; `migd doctor` shows why the hooks fail"
+            );
+        }
         DrainOutcome::Remaining => {
             eprintln!(
                 "migd: {} left on node {node}, which accepts no new jobs; fix the obstacles, then run: migd drain {node}",

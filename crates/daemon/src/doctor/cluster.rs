@@ -13,7 +13,6 @@ use tokio::task::JoinSet;
 
 use crate::doctor;
 use crate::membership::view::Member;
-use crate::network::topology_watch;
 use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::{DOCTOR, NodeProperties, PeerRequest, Pong};
@@ -64,6 +63,7 @@ pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     findings.extend(directory);
     findings.extend(super::replicas::examine(node).await);
     findings.extend(others);
+    findings.extend(super::paths::entry_node(node).await);
     doctor::sort(&mut findings);
     findings
 }
@@ -147,7 +147,7 @@ async fn others(node: &Arc<Node>) -> Vec<Finding> {
             if let Err(error) = node.peers.request_within::<Pong>(peer, &PeerRequest::Ping, RESPONSE_TIMEOUT).await {
                 return vec![unresponsive(&record.name, &peer.to_string(), &error)];
             }
-            let mut findings = Vec::from_iter(topology_watch::obstacle(&node.network, &*node.machine, &record.name));
+            let mut findings = Vec::from_iter(super::paths::between(&node, &record).await);
             if !matches!(node.peers.revision(peer).await, Ok(DOCTOR..)) {
                 return findings;
             }

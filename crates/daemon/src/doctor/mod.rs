@@ -11,6 +11,7 @@ pub(crate) mod cluster;
 mod dns;
 mod kernel;
 mod machine;
+mod paths;
 mod process;
 mod replicas;
 mod settings;

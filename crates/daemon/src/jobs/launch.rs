@@ -20,7 +20,7 @@ use super::registry::{LocalJob, Phase};
 use super::restart_record::Restart;
 use super::{supervise, truncate, users};
 use crate::ids;
-use crate::network::reconcile;
+use crate::network::{lan_prefixes, reconcile};
 use crate::node::Node;
 use crate::peer::client::LAUNCH_TIMEOUT;
 use crate::peer::protocol::{ISOLATION, PeerRequest, RESTART, STORAGE};
@@ -120,8 +120,7 @@ async fn run_locally(
     let new =
         NewJob { id, name, command: truncate::command(&request.argv, truncate::COMMAND_BYTES), started_ms, wanted };
     node.store.last_restore().settle().await;
-    let record =
-        node.store.cluster()?.recreate_job(new, restart).await.map_err(|error| node.store.report_error(error))?;
+    let record = lan_prefixes::create_job(node, new, restart).await?;
     // Check after creating the record: a drain lists the records after it marks the node, so it either finds this job
     // or the job is refused here.
     if let Err(error) = node.members.refuse_if_drained().await {

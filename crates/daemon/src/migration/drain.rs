@@ -26,6 +26,7 @@ use crate::jobs::query;
 use crate::machine;
 use crate::membership::heartbeat;
 use crate::membership::view::Members;
+use crate::network::entry;
 use crate::node::Node;
 use crate::peer::protocol::Load;
 use crate::store::client::Backend;
@@ -39,6 +40,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 const RETRIES_MAX: u32 = 20;
 /// How long to wait for the cleanup of the last migrations.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a drain that must keep going waits for the entry node's role to move before it begins to migrate jobs.
+const HANDOVER_WAIT: Duration = Duration::from_secs(3);
 
 /// A job on the list, with the memory that it needs.
 #[derive(Debug, Clone)]
@@ -69,7 +73,8 @@ struct Drain {
 /// others begin.
 ///
 /// # Errors
-/// If there is no such node or the store is unreachable. The node's previous mark is then restored.
+/// If there is no such node, the store is unreachable, or the entry node's role can't move. The node's previous mark is
+/// then restored.
 pub async fn begin(
     node: &Arc<Node>,
     request: DrainRequest,
@@ -96,14 +101,25 @@ pub async fn begin(
         Ok(listed) if refused(listed) => Some(DrainOutcome::Refused),
         _ => None,
     };
+    let handover = match outcome {
+        None if listed.is_ok() => begin_handover(node, &name, request.keep_going).await,
+        Some(DrainOutcome::Planned) => Ok(match entry::plan_handover(node, &name) {
+            Ok(able) => {
+                able.first().map(|next| format!("the entry node's role would move to node {}", next.record.name))
+            }
+            Err(warning) => Some(warning),
+        }),
+        _ => Ok(None),
+    };
     if let Some(before) = before
-        && (listed.is_err() || outcome == Some(DrainOutcome::Refused))
+        && (listed.is_err() || handover.is_err() || outcome == Some(DrainOutcome::Refused))
     {
         set_mark(&node.store, &node.members, &name, before).await?;
     }
     let listed = listed?;
     let jobs = listed.iter().map(|listed| listed.job.clone()).collect();
-    let report = DrainReport { node: name.clone(), outcome, jobs, notes: notes(node, &name) };
+    let mut report = DrainReport { node: name.clone(), outcome, jobs, notes: notes(node, &name) };
+    report.notes.extend(handover?);
     if outcome.is_some() {
         return Ok((report, None));
     }
@@ -111,8 +127,15 @@ pub async fn begin(
     let (events, receiver) = mpsc::unbounded_channel();
     let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events, in_progress: Mutex::default() });
     tokio::spawn(async move {
+        let conduct = async {
+            let outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)).await;
+            // The role may still be moving, or may have come to the node meanwhile. The task outlives a timeout.
+            let hand_over = || tokio::spawn(entry::hand_over(Arc::clone(&drain.node), drain.name.clone()));
+            let keeps_role = outcome == DrainOutcome::Empty && !matches!(hand_over().await, Ok(Ok(_)));
+            if keeps_role { DrainOutcome::Remaining } else { outcome }
+        };
         let outcome = tokio::select! {
-            outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)) => outcome,
+            outcome = conduct => outcome,
             () = sleep_until(deadline) => DrainOutcome::TimedOut,
             // Migrations that have begun run in their own tasks and continue.
             () = drain.events.closed() => return tracing::info!(node = drain.name, "the client has disconnected; the drain stops"),
@@ -121,6 +144,19 @@ pub async fn begin(
         let _ = drain.events.send(DrainEvent::Done(outcome));
     });
     Ok((report, Some(receiver)))
+}
+
+/// Moves the entry node's role away from the drained node, and returns a note for the operator. With `keep_going`, the
+/// jobs neither wait long for that nor depend on it.
+async fn begin_handover(node: &Arc<Node>, name: &str, keep_going: bool) -> Result<Option<String>, ApiError> {
+    let handover = tokio::spawn(entry::hand_over(Arc::clone(node), name.to_owned()));
+    if !keep_going {
+        return handover.await.map_err(ApiError::internal)?;
+    }
+    Ok(match tokio::time::timeout(HANDOVER_WAIT, handover).await {
+        Ok(ended) => ended.map_err(ApiError::internal)?.unwrap_or_else(|error| Some(error.message)),
+        Err(_) => Some(format!("the entry node's role is moving away from node {name}")),
+    })
 }
 
 /// Removes a node's drain mark. Returns whether it was drained.

@@ -21,7 +21,7 @@ use super::placement::{self, Candidate};
 use super::{legacy_files, legacy_obstacles, limits, relay};
 use crate::jobs::locate;
 use crate::jobs::registry::{LocalJob, Phase};
-use crate::network::topology_watch;
+use crate::network;
 use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::client::LAUNCH_TIMEOUT;
@@ -62,10 +62,10 @@ pub struct Checked {
 ///
 /// # Errors
 /// If there is no such node, or a problem on this node or in the tunnel prevents migrations.
-pub async fn find_target(node: &Node, to: &str) -> Result<NodeAddress, ApiError> {
+pub async fn find_target(node: &Arc<Node>, to: &str) -> Result<NodeAddress, ApiError> {
     node.refuse_if_faulty(Prevented::Move)?;
     let target = node.members.find(to).await?;
-    if let Some(finding) = topology_watch::obstacle(&node.network, &*node.machine, to) {
+    if let Some(finding) = network::paths::prove(node, to).await {
         return Err(crate::doctor::refusal(&finding));
     }
     Ok(NodeAddress { name: target.name, peer: target.peer, hops: target.hops })

@@ -12,7 +12,7 @@ use super::shim_link::{self, Link};
 use crate::ids;
 use crate::jobs::registry::{JobStatus, LocalJob, Phase};
 use crate::jobs::{launch, supervise};
-use crate::network::topology_watch;
+use crate::network::paths;
 use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, Admission, MoveOffer, OfferResponse};
@@ -114,9 +114,12 @@ async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
     };
     node.refuse_if_faulty(Prevented::Run).map_err(faulty)?;
     node.machine.refuse_limits(&offer.spec.isolation.limits).map_err(faulty)?;
-    // The source has checked the tunnel between source and target, but not the one to this node's exit node.
+    // The source has checked only the path from this node.
+    if let Some(finding) = paths::prove(node, &offer.source.name).await {
+        return Err(Reason::Fault(finding));
+    }
     if let Some(exit) = &node.network.topology().exit
-        && let Some(finding) = topology_watch::obstacle(&node.network, &*node.machine, &exit.name)
+        && let Some(finding) = paths::confirm_tunnel(node, &exit.name).await
     {
         return Err(Reason::Fault(finding));
     }

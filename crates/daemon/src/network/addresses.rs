@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    AddressList, AddressRequest, ApiError, BlockList, BlockView, CheckFinding, CheckReport, ForgottenNode, PrefixView,
-    ReservationView, unix_ms,
+    AddressList, AddressRequest, ApiError, BlockList, BlockView, CheckFinding, CheckReport, ErrorKind, ForgottenNode,
+    PrefixView, ReservationView, unix_ms,
 };
-use cluster_addr::ClusterRecord;
 use cluster_addr::cluster::Snapshot;
 use cluster_addr::records::{AddressRecord, ReservationRecord};
+use cluster_addr::{ClusterError, ClusterRecord};
 use ipnet::IpNet;
 use serde::Serialize;
 
+use super::lan_prefixes;
 use crate::jobs::failover;
 use crate::node::Node;
 use crate::store::handle::Store;
@@ -63,7 +64,17 @@ pub async fn handle(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
             json(ForgottenNode { forgotten, restarted, waiting })
         }
         AddressRequest::AddPrefix { net } => {
+            lan_prefixes::check_new(node, net).await?;
             cluster.add_prefix(net).await.map_err(|error| node.store.report_error(error))?;
+            json(prefixes(&snapshot(&node.store).await?))
+        }
+        AddressRequest::RemovePrefix { net } => {
+            cluster.remove_prefix(net).await.map_err(|error| match error {
+                ClusterError::AddressUnavailable { why, .. } => {
+                    ApiError::new(ErrorKind::Conflict, format!("can't remove the prefix: {why}"))
+                }
+                error => node.store.report_error(error),
+            })?;
             json(prefixes(&snapshot(&node.store).await?))
         }
         AddressRequest::Check { repair } => json(check(&node.store, repair).await?),

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use sys::net::netlink::{ForwardingFilter, Link, Netfilter, Netlink, PolicyRoute, SourceNat};
 use sys::net::receive_offload;
 
+use super::node_routes::NodeRoutes;
 use crate::state_dir::write_json;
 
 /// The name of migd's nftables table.
@@ -100,6 +101,8 @@ struct UndoLog {
     tunnel: bool,
     /// The policy route to the exit node.
     detour: Option<PolicyRoute>,
+    /// The routes from jobs to the addresses of nodes behind the tunnel.
+    node_routes: NodeRoutes,
 }
 
 impl NodeNetwork {
@@ -179,6 +182,7 @@ impl NodeNetwork {
         let result = result.and(self.prepare(state, networks));
         let result = result.and(self.translate(state, networks));
         let result = result.and(self.apply_exit_route(state, needs));
+        let result = result.and(state.before.node_routes.apply(networks, needs.tunnel.as_ref(), EXIT_PRIORITY));
         if state.before != known {
             self.save(&state.before);
         }
@@ -343,6 +347,7 @@ impl NodeNetwork {
         if let Some(detour) = state.before.detour.take() {
             netlink.delete_policy_route(&detour)?;
         }
+        state.before.node_routes.apply(&[], None, EXIT_PRIORITY)?;
         detach(state, &mut netlink)?;
         if std::mem::take(&mut state.before.tunnel) {
             tunnel::remove(&mut netlink)?;

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use node_net::tunnel::Tunnel;
 
 use super::kernel_setup::{Exit, Requirements};
-use super::topology::Reach;
 use crate::jobs::registry::Phase;
 use crate::node::Node;
 use crate::store::handle::Store;
@@ -47,7 +46,7 @@ fn between_nodes(node: &Node) -> Requirements {
     let exit = topology
         .exit
         .clone()
-        .map(|node_there| Exit { node: node_there, even_to_neighbours: node.network.reach() == Reach::Tunnel });
+        .map(|node_there| Exit { node: node_there, even_to_neighbours: topology.exit_to_neighbours });
     Requirements { networks: Vec::new(), tunnel: is_needed.then(tunnel), packet_max: topology.packet_max, exit }
 }
 

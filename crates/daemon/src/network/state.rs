@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ipnet::IpNet;
 
+use super::path_state::PathState;
 use super::topology::{Reach, Topology};
 use crate::configuration::network::NetworkArgs;
 
@@ -15,6 +16,8 @@ pub struct NetworkState {
     uplinks: Vec<String>,
     reach: Reach,
     options: NetworkArgs,
+    paths: PathState,
+    topology_lock: Mutex<()>,
     setup_lock: Mutex<()>,
     view: Mutex<View>,
 }
@@ -29,7 +32,15 @@ struct View {
 
 impl NetworkState {
     pub fn new(uplinks: Vec<String>, reach: Reach, options: NetworkArgs) -> Self {
-        Self { uplinks, reach, options, setup_lock: Mutex::default(), view: Mutex::default() }
+        Self {
+            uplinks,
+            reach,
+            options,
+            paths: PathState::default(),
+            topology_lock: Mutex::default(),
+            setup_lock: Mutex::default(),
+            view: Mutex::default(),
+        }
     }
 
     pub fn options(&self) -> &NetworkArgs {
@@ -55,8 +66,16 @@ impl NetworkState {
         Arc::clone(&self.view().topology)
     }
 
-    /// Replaces the topology, and returns whether it has changed.
-    pub fn set_topology(&self, topology: Topology) -> bool {
+    /// The results of path probes.
+    pub fn paths(&self) -> &PathState {
+        &self.paths
+    }
+
+    /// Replaces the topology by the result of `find`, and returns whether it has changed.
+    pub fn update_topology(&self, find: impl FnOnce() -> Option<Topology>) -> bool {
+        // A result from older facts must not replace a newer one.
+        let _one_at_a_time = self.topology_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(topology) = find() else { return false };
         let mut view = self.view();
         let changed = *view.topology != topology;
         if changed {

@@ -7,9 +7,13 @@
 //!
 //! Packets that a job sends beyond its node's subnets leave through the *entry* link, on which routers resolve the
 //! cluster's addresses. From any other link, reverse path filtering or a stateful firewall would drop them.
+//!
+//! Two nodes between which [probes](super::paths) are lost don't share a link, whatever their subnets are. Where the
+//! network routes the cluster's prefixes to one node, all packets leave through that [entry node](super::entry).
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use api::NodeAddress;
@@ -55,11 +59,59 @@ impl fmt::Display for Reach {
 
 /// The links that a node reports being attached to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct NodeLinks {
     /// The subnets of the node's uplinks.
     pub networks: Vec<IpNet>,
     /// Whether the node can be a carrier, which proxies ARP and NDP for jobs on other links.
     pub carries: bool,
+    /// Whether the node's release has path probes and the fields below.
+    pub probes: bool,
+    /// Whether the node has not joined its cluster yet, and so forwards nothing.
+    pub is_joining: bool,
+    /// The neighbours whose probes don't reach the node.
+    pub unheard: Vec<String>,
+    /// See [`Topology::is_isolated`].
+    pub is_isolated: bool,
+    /// See [`Topology::is_mute`].
+    pub is_mute: bool,
+    /// The latest claim to the entry node's role that the node knows.
+    pub entry: EntryClaim,
+    /// Whether the network routes a prefix to the node; `None` if it hasn't probed that.
+    pub is_routed: Option<bool>,
+    /// Whether the node has an entry hook.
+    pub has_hook: bool,
+    /// Why the last run of that hook failed.
+    pub hook_failure: Option<String>,
+}
+
+/// A claim to the entry node's role. The greatest claim is valid.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EntryClaim {
+    /// One more than the term of the claim that this one supersedes.
+    pub term: u64,
+    /// The entry node; `None` if the network needs none.
+    pub node: Option<String>,
+    /// The prefixes for which that node has run its hook.
+    pub hooked: Vec<IpNet>,
+}
+
+/// The results of the probes on the link to another node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkProof {
+    /// Whether that node's probes arrive; `None` before the first result.
+    pub is_heard: Option<bool>,
+    /// Whether that node reports that this node's probes are lost.
+    pub is_deaf: bool,
+}
+
+impl LinkProof {
+    /// Whether probes are lost in either direction.
+    pub fn is_filtered(self) -> bool {
+        self.is_heard == Some(false) || self.is_deaf
+    }
 }
 
 impl NodeLinks {
@@ -68,9 +120,10 @@ impl NodeLinks {
         self.networks.iter().any(|network| other.networks.contains(network))
     }
 
-    /// Whether one of the node's subnets lies within one of `networks`.
-    fn is_in(&self, networks: &[IpNet]) -> bool {
-        networks.iter().any(|whole| self.networks.iter().any(|network| whole.contains(network)))
+    /// Whether one of the node's subnets lies within one of `networks`, or one of these is just the node's `address`.
+    fn is_in(&self, address: IpAddr, networks: &[IpNet]) -> bool {
+        networks.contains(&address.into())
+            || networks.iter().any(|whole| self.networks.iter().any(|network| whole.contains(network)))
     }
 }
 
@@ -86,6 +139,7 @@ pub struct OtherNode {
     pub on_link: bool,
     /// The path MTU to the node, once it is measured.
     pub path_mtu: Option<u32>,
+    pub proof: LinkProof,
 }
 
 /// The cluster's topology as seen from one node.
@@ -97,44 +151,88 @@ pub struct Topology {
     pub carried: BTreeSet<String>,
     /// The node on the entry link through which local jobs' packets leave, if this node is not on that link.
     pub exit: Option<NodeAddress>,
+    /// Whether packets to the uplinks' own subnets also leave through that node.
+    pub exit_to_neighbours: bool,
+    /// Whether this node has neighbours, and the links to all of them are filtered.
+    pub is_isolated: bool,
+    /// Whether, moreover, none of them receives this node's probes.
+    pub is_mute: bool,
     /// The largest packet, in bytes, known to pass through the tunnel to every node without fragmentation.
     pub packet_max: Option<u32>,
 }
 
+/// The facts about this node from which the topology is computed.
+#[derive(Debug, Clone, Copy)]
+pub struct OwnNode<'a> {
+    pub name: &'a str,
+    /// The IP address at which other daemons connect.
+    pub address: IpAddr,
+    pub links: &'a NodeLinks,
+}
+
 impl Topology {
-    /// Computes the topology for node `name`, which is on the links `own`. `entry` lists the entry link's subnets.
-    pub fn find(reach: Reach, name: &str, own: &NodeLinks, others: &[OtherNode], entry: &[IpNet]) -> Topology {
+    /// Computes the topology for one node. `entry` lists the entry link's subnets.
+    pub fn find(reach: Reach, own: OwnNode<'_>, others: &[OtherNode], entry: &[IpNet]) -> Topology {
         let mut others: Vec<_> = others.iter().collect();
         others.sort_by(|a, b| a.address.name.cmp(&b.address.name));
+        let is_filtered = |other: &OtherNode| other.on_link && other.proof.is_filtered();
         let shares_link = |other: &OtherNode| match &other.links {
-            Some(links) => own.shares_link(links),
+            _ if is_filtered(other) => false,
+            Some(links) => own.links.shares_link(links),
             None => other.on_link,
         };
-        let tunnelled = others.iter().filter(|other| reach == Reach::Tunnel || !other.on_link);
+        let probed = || others.iter().filter(|other| other.on_link && other.proof != LinkProof::default());
+        let is_isolated = probed().next().is_some() && probed().all(|other| other.proof.is_filtered());
+        let is_mute = is_isolated && probed().all(|other| other.proof.is_deaf);
+
+        let claimant = own.links.entry.node.as_deref();
+        let claimed = others.iter().copied().find(|other| Some(&*other.address.name) == claimant);
+        // Of a filtered pair, the node whose packets are lost is the more likely one to be behind the filter.
+        let rank = |other: &'_ OtherNode| other.links.as_ref().map(|links| (links.is_isolated, links.is_mute));
+        let is_at_entry = |other: &&OtherNode| {
+            other.alive && other.links.as_ref().is_some_and(|links| links.is_in(other.address.peer.ip(), entry))
+        };
+        let first_at_entry = others.iter().copied().filter(is_at_entry).min_by_key(|other| rank(other));
+        let exit = if reach == Reach::Routed || claimant == Some(own.name) {
+            None
+        } else if claimed.is_some() {
+            // Even if its daemon is down: the network still routes to it.
+            claimed
+        } else if !own.links.is_in(own.address, entry) {
+            first_at_entry
+        } else if reach == Reach::Tunnel || is_isolated {
+            // Only one node may send packets with job addresses.
+            first_at_entry
+                .filter(|other| (rank(other), &*other.address.name) < (Some((is_isolated, is_mute)), own.name))
+        } else {
+            None
+        };
+        // An entry that is given as one node includes that node's link.
+        let is_named = |exit: &OtherNode| claimed.is_some() || entry.contains(&exit.address.peer.ip().into());
+        let exit = exit.filter(|exit| !(is_named(exit) && shares_link(exit)));
+
+        let tunnelled = others.iter().filter(|other| reach == Reach::Tunnel || !other.on_link || is_filtered(other));
         let carries = |other: &OtherNode| other.links.as_ref().is_some_and(|links| links.carries);
-        let precedes = |other: &&OtherNode| other.address.name.as_str() < name;
-        let is_carrier = own.carries
+        let precedes = |other: &&OtherNode| other.address.name.as_str() < own.name;
+        let is_carrier = own.links.carries
+            && !(is_isolated && exit.is_some())
             && !others
                 .iter()
                 .copied()
                 .filter(precedes)
                 .any(|other| other.alive && carries(other) && shares_link(other));
         let carried = others.iter().filter(|other| is_carrier && !shares_link(other));
-        let is_at_entry =
-            |other: &&&OtherNode| other.alive && other.links.as_ref().is_some_and(|links| links.is_in(entry));
-        let exit = others.iter().find(is_at_entry).map(|other| &other.address);
-        let is_exit = match reach {
-            Reach::Auto => own.is_in(entry),
-            // Only one node may send packets with job addresses.
-            Reach::Tunnel => own.is_in(entry) && exit.is_none_or(|exit| name < exit.name.as_str()),
-            Reach::Routed => true,
-        };
         let packet_max = |other: &&OtherNode| Some(tunnel::inner_mtu(other.path_mtu?, other.address.peer.ip()));
+        let is_alone = !others.iter().any(|other| shares_link(other));
         Topology {
             packet_max: tunnelled.clone().copied().filter_map(|other| packet_max(&other)).min(),
             tunnelled: tunnelled.map(|other| other.address.clone()).collect(),
             carried: carried.map(|other| other.address.name.clone()).collect(),
-            exit: exit.filter(|_| !is_exit).cloned(),
+            exit_to_neighbours: exit.is_some()
+                && (reach == Reach::Tunnel || is_isolated || claimed.is_some() && is_alone),
+            exit: exit.map(|exit| exit.address.clone()),
+            is_isolated,
+            is_mute,
         }
     }
 
@@ -159,13 +257,31 @@ mod tests {
     use super::*;
 
     fn at(network: &str) -> NodeLinks {
-        NodeLinks { networks: vec![network.parse().unwrap()], carries: true }
+        NodeLinks { networks: vec![network.parse().unwrap()], carries: true, ..NodeLinks::default() }
     }
 
     fn node(name: &str, network: &str, on_link: bool) -> OtherNode {
         let peer = format!("10.99.{}.{}:7070", network.split('.').nth(2).unwrap(), name.as_bytes()[0]);
         let address = NodeAddress { name: name.into(), peer: peer.parse().unwrap(), hops: Vec::new() };
-        OtherNode { address, links: Some(at(network)), alive: true, on_link, path_mtu: None }
+        OtherNode {
+            address,
+            links: Some(at(network)),
+            alive: true,
+            on_link,
+            path_mtu: None,
+            proof: LinkProof::default(),
+        }
+    }
+
+    fn find_for(reach: Reach, name: &str, links: &NodeLinks, others: &[OtherNode], entry: &[IpNet]) -> Topology {
+        let address = [10, 99, 200, name.as_bytes()[0]].into();
+        Topology::find(reach, OwnNode { name, address, links }, others, entry)
+    }
+
+    /// A node in this subnet with the results of probes, and with what it reports about itself.
+    fn probed(name: &str, is_heard: bool, is_deaf: bool, (is_isolated, is_mute): (bool, bool)) -> OtherNode {
+        let links = Some(NodeLinks { is_isolated, is_mute, ..at(HERE) });
+        OtherNode { proof: LinkProof { is_heard: Some(is_heard), is_deaf }, links, ..node(name, HERE, true) }
     }
 
     const HERE: &str = "10.99.0.0/24";
@@ -178,7 +294,7 @@ mod tests {
     #[test]
     fn a_single_link_needs_no_tunnel_or_carrier() {
         let others = [node("b", HERE, true), node("c", HERE, true)];
-        let topology = Topology::find(Reach::Auto, "a", &at(HERE), &others, &[HERE.parse().unwrap()]);
+        let topology = find_for(Reach::Auto, "a", &at(HERE), &others, &[HERE.parse().unwrap()]);
         assert_eq!(topology, Topology::default());
     }
 
@@ -186,7 +302,7 @@ mod tests {
     fn the_first_node_of_a_link_carries_until_it_is_gone() {
         let entry = [HERE.parse().unwrap()];
         let mut others = vec![node("a", HERE, true), node("b", THERE, false), node("d", THERE, false)];
-        let find = |others: &[OtherNode]| Topology::find(Reach::Auto, "c", &at(HERE), others, &entry);
+        let find = |others: &[OtherNode]| find_for(Reach::Auto, "c", &at(HERE), others, &entry);
         assert_eq!((names(&find(&others).tunnelled), find(&others).carried.len()), (vec!["b", "d"], 0));
         others[0].alive = false;
         assert_eq!(find(&others).carried, ["b", "d"].map(String::from).into());
@@ -197,9 +313,8 @@ mod tests {
     fn packets_leave_at_the_entry_unless_the_network_has_routes() {
         let entry = [HERE.parse().unwrap()];
         let mut others = vec![node("c", HERE, false), node("a", HERE, false), node("d", THERE, true)];
-        let exit = |reach, others: &[OtherNode]| {
-            Topology::find(reach, "b", &at(THERE), others, &entry).exit.map(|node| node.name)
-        };
+        let exit =
+            |reach, others: &[OtherNode]| find_for(reach, "b", &at(THERE), others, &entry).exit.map(|node| node.name);
         assert_eq!(exit(Reach::Auto, &others).as_deref(), Some("a"));
         assert_eq!(exit(Reach::Routed, &others), None);
         others[1].alive = false;
@@ -211,7 +326,7 @@ mod tests {
     #[test]
     fn without_common_links_packets_leave_at_one_node() {
         let exit = |name: &str, own: &str, others: &[OtherNode]| {
-            Topology::find(Reach::Tunnel, name, &at(own), others, &[HERE.parse().unwrap()]).exit.map(|node| node.name)
+            find_for(Reach::Tunnel, name, &at(own), others, &[HERE.parse().unwrap()]).exit.map(|node| node.name)
         };
         let [a, b] = [node("a", "10.99.0.1/32", true), node("b", "10.99.0.2/32", true)];
         assert_eq!(exit("a", "10.99.0.1/32", &[b]), None);
@@ -222,7 +337,49 @@ mod tests {
     fn a_node_without_reported_links_is_placed_by_its_route() {
         let others =
             [OtherNode { links: None, ..node("b", HERE, true) }, OtherNode { links: None, ..node("d", THERE, false) }];
-        let topology = Topology::find(Reach::Auto, "a", &at(HERE), &others, &[]);
+        let topology = find_for(Reach::Auto, "a", &at(HERE), &others, &[]);
         assert_eq!((names(&topology.tunnelled), topology.carried), (vec!["d"], BTreeSet::from(["d".to_owned()])));
+    }
+
+    #[test]
+    fn in_a_cloud_packets_leave_at_the_node_that_has_claimed_the_entry() {
+        let entry = [HERE.parse().unwrap()];
+        let mut others = ["a", "c"].map(|name| probed(name, false, true, (true, true)));
+        let find = |claimant: Option<&str>, others: &[OtherNode]| {
+            let claim = EntryClaim { term: 1, node: claimant.map(Into::into), hooked: Vec::new() };
+            let found = find_for(Reach::Auto, "b", &NodeLinks { entry: claim, ..at(HERE) }, others, &entry);
+            assert_eq!(names(&found.tunnelled), ["a", "c"]);
+            assert_eq!(
+                (found.exit_to_neighbours, found.carried.is_empty()),
+                (found.exit.is_some(), found.exit.is_some())
+            );
+            found.exit.map(|exit| exit.name)
+        };
+        assert_eq!(find(None, &others).as_deref(), Some("a"));
+        assert_eq!(find(Some("gone"), &others).as_deref(), Some("a"));
+        assert_eq!(find(Some("b"), &others), None);
+        others[1].alive = false;
+        assert_eq!(find(Some("c"), &others).as_deref(), Some("c"));
+    }
+
+    #[test]
+    fn a_node_behind_a_filter_is_neither_exit_nor_carrier() {
+        let entry = [HERE.parse().unwrap()];
+        let of_a = find_for(Reach::Auto, "a", &at(HERE), &[probed("b", true, true, (true, false))], &entry);
+        assert_eq!((of_a.exit.map(|exit| exit.name).as_deref(), of_a.carried.len()), (Some("b"), 0));
+        let of_b = find_for(Reach::Auto, "b", &at(HERE), &[probed("a", false, false, (true, true))], &entry);
+        assert_eq!((names(&of_b.tunnelled), of_b.carried.len(), &of_b.exit), (vec!["a"], 1, &None));
+        let others = [probed("a", false, true, (true, true)), probed("b", true, false, (false, false))];
+        let of_c = find_for(Reach::Auto, "c", &at(HERE), &others, &entry);
+        assert_eq!((names(&of_c.tunnelled), of_c.carried.len(), &of_c.exit), (vec!["a"], 0, &None));
+    }
+
+    #[test]
+    fn the_entry_can_be_a_nodes_address() {
+        let entry = ["10.99.0.99/32".parse().unwrap()];
+        let exit =
+            |others: &[OtherNode]| find_for(Reach::Auto, "a", &at(HERE), others, &entry).exit.map(|exit| exit.name);
+        assert_eq!(exit(&["b", "c"].map(|name| probed(name, false, true, (true, true)))).as_deref(), Some("c"));
+        assert_eq!(exit(&[node("c", HERE, true)]), None);
     }
 }

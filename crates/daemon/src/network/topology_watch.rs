@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{Finding, NodeAddress};
+use api::NodeAddress;
 use cluster_addr::records::EntryRecord;
 use ipnet::IpNet;
 use tokio::task::JoinSet;
 
 use super::state::NetworkState;
-use super::topology::{NodeLinks, OtherNode, Reach, Topology};
-use super::{path_mtu, reconcile, routes, tunnel_check};
+use super::topology::{NodeLinks, OtherNode, OwnNode, Reach, Topology};
+use super::{path_mtu, reconcile, routes};
 use crate::machine::Machine;
 use crate::membership::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member};
 use crate::node::Node;
@@ -26,19 +26,41 @@ pub fn own_links(node: &Node) -> NodeLinks {
         Reach::Tunnel => vec![IpNet::from(node.peer.ip())],
         Reach::Auto | Reach::Routed => node.machine.uplink_networks(),
     };
-    NodeLinks { networks, carries: node.network.reach() == Reach::Auto && !node.network.uplinks().is_empty() }
+    let (paths, topology) = (node.network.paths(), node.network.topology());
+    NodeLinks {
+        networks,
+        carries: node.network.reach() == Reach::Auto && !node.network.uplinks().is_empty(),
+        probes: true,
+        is_joining: node.store.cluster().is_err(),
+        unheard: paths.unheard(),
+        is_isolated: topology.is_isolated,
+        is_mute: topology.is_mute,
+        entry: paths.entry(),
+        is_routed: paths.is_routed(),
+        has_hook: node.network.options().entry_hook.is_some() && node.network.reach() != Reach::Routed,
+        hook_failure: paths.hook_failure(),
+    }
 }
 
 /// Recomputes the topology. If it has changed, updates the kernel's network configuration and the routes to jobs.
 pub async fn update(node: &Arc<Node>) {
-    let others = node.members.all().into_iter().filter(|member| member.record.name != node.name);
-    let others: Vec<_> = others.map(|member| describe(&node.network, &*node.machine, member)).collect();
-    let topology = Topology::find(node.network.reach(), &node.name, &own_links(node), &others, &node.network.entry());
-    if node.network.set_topology(topology) {
+    if node.network.update_topology(|| find(node)) {
         tracing::info!(topology = %node.network.topology(), "the network topology has changed");
         reconcile::apply(node);
         routes::refresh(node).await;
     }
+}
+
+fn find(node: &Node) -> Option<Topology> {
+    let mut others = node.members.all();
+    // Until the node list is read, the saved state is all there is.
+    others.first()?;
+    others.retain(|member| member.record.name != node.name);
+    let reports: Vec<_> = others.iter().map(|member| (member.record.name.as_str(), member.links.as_ref())).collect();
+    node.network.paths().absorb(&node.name, &reports);
+    let others: Vec<_> = others.into_iter().map(|member| describe(&node.network, &*node.machine, member)).collect();
+    let own = OwnNode { name: &node.name, address: node.peer.ip(), links: &own_links(node) };
+    Some(Topology::find(node.network.reach(), own, &others, &node.network.entry()))
 }
 
 fn describe(network: &NetworkState, machine: &dyn Machine, member: Member) -> OtherNode {
@@ -46,16 +68,11 @@ fn describe(network: &NetworkState, machine: &dyn Machine, member: Member) -> Ot
     let alive = member.last_seen.is_some_and(|heard| heard.elapsed() < HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT);
     let Member { record, links, path_mtu, .. } = member;
     // If there is no route, as while an uplink is down, keep the previous result.
-    let on_link = machine.is_on_link(record.peer.ip()).unwrap_or(!network.topology().is_tunnelled(&record.name));
+    let proof = network.paths().link(&record.name);
+    let was_on_link = proof.is_filtered() || !network.topology().is_tunnelled(&record.name);
+    let on_link = machine.is_on_link(record.peer.ip()).unwrap_or(was_on_link);
     let address = NodeAddress { name: record.name, peer: record.peer, hops: record.hops };
-    OtherNode { address, links, alive, on_link, path_mtu }
-}
-
-/// The problem with the tunnel to node `to`, if that node is reached through the tunnel and the tunnel drops packets.
-pub fn obstacle(network: &NetworkState, machine: &dyn Machine, to: &str) -> Option<Finding> {
-    let topology = network.topology();
-    let there = topology.tunnelled.iter().find(|other| other.name == to)?;
-    tunnel_check::finding(there, machine.tunnel_state(there))
+    OtherNode { address, links, alive, on_link, path_mtu, proof }
 }
 
 /// Measures the path MTU to each other node periodically. Never returns.

@@ -16,6 +16,8 @@ use sys::net::packet::FrameSocket;
 
 /// Interval between probes.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the small and large probes to a node that has not echoed them yet, for which a migration may wait.
+const FIRST_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of consecutive lost probes after which the tunnel counts as broken.
 const LOST_PROBES_MAX: u32 = 4;
 /// IEEE 802 "Local Experimental EtherType 1".
@@ -31,8 +33,10 @@ const ECHO: u8 = 2;
 /// The state of the tunnel to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TunnelState {
-    /// No failure is known.
+    /// Probes are echoed.
     Open,
+    /// The tunnel is new: no probe was echoed yet, and too few were lost to call it broken.
+    Unconfirmed,
     /// Only small packets pass.
     ShortOnly,
     /// No probe is echoed.
@@ -48,8 +52,26 @@ pub struct TunnelCheck(Arc<Mutex<ProbeState>>);
 #[derive(Debug, Default)]
 struct ProbeState {
     runs: bool,
-    /// The number of small and of large probes since the last echo, by the node's MAC address.
-    lost_probes: BTreeMap<[u8; 6], [u32; 2]>,
+    /// The small and the large probes, by the node's MAC address.
+    probes: BTreeMap<[u8; 6], [Probes; 2]>,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Probes {
+    /// The number of intervals since the last echo.
+    lost: u32,
+    was_echoed: bool,
+}
+
+impl ProbeState {
+    fn of(&self, node: [u8; 6]) -> TunnelState {
+        match self.probes.get(&node) {
+            Some([short, _]) if short.lost >= LOST_PROBES_MAX => TunnelState::Closed,
+            Some([_, long]) if long.lost >= LOST_PROBES_MAX => TunnelState::ShortOnly,
+            Some([short, long]) if short.was_echoed && long.was_echoed => TunnelState::Open,
+            _ => TunnelState::Unconfirmed,
+        }
+    }
 }
 
 fn lock(state: &Mutex<ProbeState>) -> MutexGuard<'_, ProbeState> {
@@ -65,7 +87,10 @@ impl TunnelCheck {
         }
         let state = Arc::clone(&self.0);
         let check = move || {
-            let ended = run(&state);
+            let mut ended = Ok(());
+            while ended.is_ok() {
+                ended = run(&state);
+            }
             tracing::debug!(?ended, "the checks of the tunnel have ended");
             *lock(&state) = ProbeState::default();
         };
@@ -77,44 +102,59 @@ impl TunnelCheck {
 
     /// The state of the tunnel to a node.
     pub fn tunnel_state(&self, node: &NodeAddress) -> TunnelState {
-        match lock(&self.0).lost_probes.get(&mac_address(node.peer.ip())) {
-            Some([short, _]) if *short >= LOST_PROBES_MAX => TunnelState::Closed,
-            Some([_, long]) if *long >= LOST_PROBES_MAX => TunnelState::ShortOnly,
-            _ => TunnelState::Open,
-        }
+        lock(&self.0).of(mac_address(node.peer.ip()))
     }
 }
 
-/// Sends and echoes probes until the tunnel device is gone.
+/// Sends and echoes probes until the tunnel device has changed. Fails when it is gone.
 fn run(state: &Mutex<ProbeState>) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
-    let link = netlink.link(DEVICE)?;
-    let socket = FrameSocket::open(link.index, ETHERTYPE, INTERVAL / 4)?;
+    let link = Some(netlink.link(DEVICE)?).filter(|link| link.up).ok_or(ErrorKind::NetworkDown)?;
+    let socket = FrameSocket::open(link.index, ETHERTYPE, FIRST_INTERVAL)?;
     let mut buffer = vec![0; HEADER_LEN + link.mtu as usize];
-    let mut next = Instant::now();
+    let (mut next, mut next_first) = (Instant::now(), Instant::now());
     loop {
-        if next <= Instant::now() {
+        let is_regular = next <= Instant::now();
+        if is_regular {
             next = Instant::now() + INTERVAL;
-            send_probes(&mut netlink, &link, &socket, state)?;
+            // The device may have been recreated, or its MTU changed.
+            let now = netlink.link(DEVICE)?;
+            if (now.index, now.mtu) != (link.index, link.mtu) {
+                return Ok(());
+            }
+            let nodes: BTreeSet<_> =
+                netlink.neighbours(link.index)?.into_iter().map(|(_, ethernet)| ethernet).collect();
+            let probes = &mut lock(state).probes;
+            probes.retain(|node, _| nodes.contains(node));
+            for node in nodes {
+                probes
+                    .entry(node)
+                    .or_default()
+                    .iter_mut()
+                    .for_each(|probes| probes.lost = probes.lost.saturating_add(1));
+            }
+        }
+        if is_regular || next_first <= Instant::now() {
+            next_first = Instant::now() + FIRST_INTERVAL;
+            send_probes(&link, &socket, state, is_regular);
         }
         match socket.receive(&mut buffer) {
             Ok(frame) => handle_frame(frame.len(), &mut buffer, &socket, state),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+            // The device was removed, and may exist again.
+            Err(error) if error.kind() == ErrorKind::NetworkDown => return Ok(()),
             Err(error) => return Err(error),
         }
     }
 }
 
-fn send_probes(netlink: &mut Netlink, link: &Link, socket: &FrameSocket, state: &Mutex<ProbeState>) -> io::Result<()> {
-    // The device may have been recreated, or its MTU changed.
-    let now = netlink.link(DEVICE)?;
-    if (now.index, now.mtu) != (link.index, link.mtu) {
-        return Err(ErrorKind::NotFound.into());
-    }
-    let nodes: BTreeSet<_> = netlink.neighbours(link.index)?.into_iter().map(|(_, ethernet)| ethernet).collect();
-    lock(state).lost_probes.retain(|node, _| nodes.contains(node));
+/// Probes all nodes, or only those to which the tunnel is unconfirmed.
+fn send_probes(link: &Link, socket: &FrameSocket, state: &Mutex<ProbeState>, to_all: bool) {
+    let nodes: Vec<_> = {
+        let state = lock(state);
+        state.probes.keys().copied().filter(|node| to_all || state.of(*node) == TunnelState::Unconfirmed).collect()
+    };
     for node in nodes {
-        lock(state).lost_probes.entry(node).or_default().iter_mut().for_each(|count| *count = count.saturating_add(1));
         for len in [SHORT_LEN, HEADER_LEN + link.mtu as usize] {
             let mut frame = vec![0; len];
             frame[..6].copy_from_slice(&node);
@@ -125,7 +165,6 @@ fn send_probes(netlink: &mut Netlink, link: &Link, socket: &FrameSocket, state: 
             let _ = socket.send(&frame);
         }
     }
-    Ok(())
 }
 
 /// Echoes a probe with a frame of the same length, or records an echo.
@@ -141,8 +180,8 @@ fn handle_frame(len: usize, frame: &mut [u8], socket: &FrameSocket, state: &Mute
             let _ = socket.send(frame);
         }
         ECHO => {
-            if let Some(lost_probes) = lock(state).lost_probes.get_mut(&sender) {
-                lost_probes[usize::from(len > SHORT_LEN)] = 0;
+            if let Some(probes) = lock(state).probes.get_mut(&sender) {
+                probes[usize::from(len > SHORT_LEN)] = Probes { lost: 0, was_echoed: true };
             }
         }
         _ => {}
@@ -154,7 +193,7 @@ pub fn finding(node: &NodeAddress, tunnel_state: TunnelState) -> Option<Finding>
     let NodeAddress { name, peer, .. } = node;
     let port = peer.port();
     match tunnel_state {
-        TunnelState::Open => None,
+        TunnelState::Open | TunnelState::Unconfirmed => None,
         TunnelState::Missing(reason) => Some(Finding::new(
             format!("this node has no tunnel to node {name}: {reason}"),
             "clients on each of the two nodes' links can't reach the jobs on the other node",

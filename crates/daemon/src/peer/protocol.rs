@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
+use crate::network::path_protocol::PathRequest;
 use crate::network::topology::NodeLinks;
 use crate::storage::copies::Deletion;
 use crate::store::etcd_member::report::EtcdReport;
@@ -383,6 +384,8 @@ pub enum PeerRequest {
         /// The options.
         options: MigrationOptions,
     },
+    /// A request about paths or the entry node, which names its reply.
+    Path(PathRequest),
     /// `()`. After that the connection carries a measurement of the link.
     Probe,
 }

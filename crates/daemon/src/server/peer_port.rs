@@ -27,6 +27,8 @@ use crate::migration::source::{self, Destination};
 use crate::migration::{
     cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, resolve, rollback, target,
 };
+use crate::network::path_protocol::PathRequest;
+use crate::network::{entry, paths};
 use crate::node::Node;
 use crate::peer::client::{describe_error, other_cluster, set_options};
 use crate::peer::protocol::{
@@ -265,6 +267,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
         PeerRequest::Channel { from, .. } => from,
+        PeerRequest::Path(request) => request.sender(),
         _ => return Ok(()),
     };
     if named == certified {
@@ -388,6 +391,13 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         PeerRequest::Released { key, jobs } => {
             reply(stream, reassigned_addresses::released_jobs(&node.store, &key, jobs).await).await
         }
+        PeerRequest::Path(PathRequest::Probe { from, kind, nonce }) => {
+            reply(stream, paths::send_probe(node, &from, kind, nonce).await).await
+        }
+        PeerRequest::Path(PathRequest::Announce { from, links }) => {
+            reply(stream, paths::take_announcement(node, &from, links).await).await
+        }
+        PeerRequest::Path(PathRequest::TakeEntry { .. }) => reply(stream, entry::take(node).await).await,
         PeerRequest::Doctor => reply(stream, Ok(cluster::examine(node).await)).await,
         PeerRequest::Compare { from, padding } => {
             reply(stream, Ok(cluster::properties(node, from, padding).await)).await

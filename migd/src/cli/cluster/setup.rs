@@ -28,8 +28,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Arguments of `migd cluster init`.
 #[derive(Debug, clap::Args)]
 pub struct InitArgs {
-    /// Prefix for the IP addresses of jobs, IPv4 or IPv6 (repeatable) [default: 10.77.0.0/16 and a random unique local
-    /// /64]
+    /// Prefix for the IP addresses of jobs, IPv4 or IPv6 (repeatable). With a free range of the local network, clients
+    /// need no route [default: 10.77.0.0/16 and a random unique local /64]
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<IpNet>,
     /// Keep the cluster store in an external etcd cluster: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEY-PREFIX]`
@@ -70,6 +70,8 @@ struct ServiceArgs {
 /// `migd cluster init`.
 pub async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     let service = Service::new(&args.service)?;
+    let (_, uplinks) = service.configuration.listen_and_uplinks()?;
+    args.prefixes.iter().try_for_each(|prefix| daemon::check_prefix(*prefix, &uplinks))?;
     let mut lines = vec!["create = true".to_owned(), "secured = true".to_owned()];
     if !args.prefixes.is_empty() {
         let prefixes: Vec<_> = args.prefixes.iter().map(|prefix| format!("\"{prefix}\"")).collect();
