@@ -9,7 +9,7 @@ use lab::Spec;
 use tests::Fixture;
 use tests::fixture::{binary, text};
 
-/// Runs a script in new network and mount namespaces, with `$dir/migd.toml` beginning with these lines.
+/// Runs a script in a new network namespace, with `$dir/migd.toml` beginning with these lines.
 fn configured(lines: &str, script: &str) -> (Option<i32>, String) {
     let dir = tempfile::tempdir().expect("a directory");
     let (state, control) = (dir.path().join("state"), dir.path().join("run/control.sock"));
@@ -38,7 +38,7 @@ fn the_daemon_waits_for_its_address_and_ignores_dockers() {
         ip address add 172.17.0.1/16 dev docker0
         ip link set docker0 up
         : > $dir/log
-        $migd daemon --config $dir/migd.toml 2> $dir/log &
+        cat $dir/migd.toml | $migd daemon --config /dev/stdin 2> $dir/log &
         trap "kill $!; wait; cat $dir/log" EXIT
         until grep -q 'waiting for the network' $dir/log; do kill -0 $!; sleep 0.02; done
         ip address add 192.0.2.7/24 dev eth0

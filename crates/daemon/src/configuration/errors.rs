@@ -33,7 +33,11 @@ pub(crate) fn locate(error: anyhow::Error, configuration: Option<&Path>) -> anyh
         _ if error.is::<OtherName>() => "name",
         _ => return error,
     };
-    match configuration.and_then(|path| file::position(path, &file::read(path).ok()?, key)) {
+    // A pipe can't be read again.
+    match configuration
+        .filter(|path| path.is_file())
+        .and_then(|path| file::position(path, &file::read(path).ok()?, key))
+    {
         Some(position) => error.context(InvalidSetting(position)),
         None => error,
     }

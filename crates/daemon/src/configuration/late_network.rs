@@ -8,17 +8,17 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::errors::NetworkNotReady;
-use super::{Configuration, addresses, expand, file, parse_ip};
+use super::{Configuration, addresses, file, parse_ip};
 
 /// How long one run of the daemon waits. The service manager then restarts it, and meanwhile continues the boot.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// As [`expand`], but first waits until the machine has the node's address and uplinks. `on_wait` is called once, with
+/// As [`super::expand`], but first waits until the machine has the node's address and uplinks. `on_wait` is called once, with
 /// the reason, if there is a delay.
 ///
 /// # Errors
-/// As [`expand`]; [`NetworkNotReady`] after 20 seconds.
+/// As [`super::expand`]; [`NetworkNotReady`] after 20 seconds.
 pub fn expand_when_online(
     arguments: Vec<OsString>,
     daemon: usize,
@@ -31,7 +31,10 @@ pub fn expand_when_online(
         let checked = configuration.complete().and_then(|_| configuration.check_network());
         // An address that is still different at the end has changed permanently.
         match checked.and_then(|ip| if is_last { Ok(()) } else { configuration.check_unchanged(ip) }) {
-            Ok(()) => return expand(arguments, daemon),
+            // The file may be a pipe, so it is not read again.
+            Ok(()) => {
+                return Ok(arguments.into_iter().chain(configuration.complete()?.into_iter().map(Into::into)).collect());
+            }
             Err(error) if is_last || !error.is::<NetworkNotReady>() => return Err(error),
             Err(error) => on_wait.take().into_iter().for_each(|on_wait| on_wait(&error)),
         }
