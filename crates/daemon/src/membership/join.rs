@@ -228,9 +228,9 @@ fn local_prefix(random: [u8; 8]) -> IpNet {
 
 async fn join_until(
     node: &Arc<Node>,
-    through: SocketAddr,
+    mut through: SocketAddr,
     saved: Option<&ClusterFile>,
-    etcd: Option<&EtcdLocation>,
+    mut etcd: Option<&EtcdLocation>,
 ) -> anyhow::Result<Cluster> {
     let began = Instant::now();
     let mut pause = RETRY;
@@ -249,6 +249,12 @@ async fn join_until(
             let others = std::iter::once(through).chain(saved.nodes.iter().copied());
             let others = others.filter(|peer| *peer != node.peer).collect();
             reassigned_addresses::query_peers(node, others).await;
+            // An etcd that has lost its quorum permanently is replaced by a restored store.
+            if etcd.is_some_and(|etcd| etcd.nodes().is_some())
+                && let Some(at) = restore::find_restored_store(node, saved).await?
+            {
+                (through, etcd) = (at, None);
+            }
         }
         if saved.is_none() && began.elapsed() > FIRST_JOIN_TIMEOUT {
             return Err(error.context(format!("no cluster at {through}; is its daemon running?")));
