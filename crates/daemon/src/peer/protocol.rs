@@ -783,6 +783,7 @@ mod tests {
                     | PeerRequest::Replica { .. }
                     | PeerRequest::CaKey
                     | PeerRequest::FoundStore
+                    | PeerRequest::Path(_)
                     | PeerRequest::Checkpoint { .. }
                     | PeerRequest::MoveWithFiles { .. }
                     | PeerRequest::Files
