@@ -4,6 +4,7 @@ use api::{MigrationOutcome, MigrationSummary, Obstacle};
 use tests::Fixture;
 use tests::fixture::text;
 use tests::programs::memory_writer;
+use tests::python::Python;
 
 /// The size of the writer's memory.
 const MEMORY_BYTES: u64 = 16 << 20;
@@ -48,4 +49,39 @@ fn a_fast_writer_is_throttled_without_noticing() {
         [Obstacle::DOWNTIME_LIMIT]
     );
     check();
+}
+
+/// Keeps writing to a shared file through short-lived mappings that leave its access time unchanged.
+const HIDDEN_WRITER: &str = "
+import threading, time
+SIZE = 8 << 20
+file = os.open('/dev/shm/data', os.O_RDWR | os.O_CREAT)
+os.write(file, b'x' * SIZE)
+whole, expected, running = mmap.mmap(file, SIZE), bytearray(b'x' * SIZE), True
+if USE_MOUNT:
+    libc = ctypes.CDLL(None)
+    assert libc.unshare(0x20000) == libc.mount(b'/dev/shm', b'/mnt', None, 0x1000, None) == 0
+    assert libc.mount(None, b'/mnt', None, 0x1000 | 0x20 | 0x400, None) == 0
+    file = os.open('/mnt/data', os.O_RDWR)
+def write():
+    count = 0
+    while running:
+        count += 1
+        USE_MOUNT or fcntl.fcntl(file, fcntl.F_SETFL, os.O_NOATIME)
+        with mmap.mmap(file, SIZE) as brief:
+            brief[count * 4099 % SIZE] = expected[count * 4099 % SIZE] = count % 100
+        fcntl.fcntl(file, fcntl.F_SETFL, 0)
+        time.sleep(0.002)
+thread = threading.Thread(target=write)
+thread.start()";
+
+#[test]
+fn writes_through_mappings_without_access_times_are_copied() {
+    let fixture = Fixture::new();
+    for (name, use_mount) in [("flag", "False"), ("mount", "True")] {
+        let mut job = Python::start(&fixture, "A", name, &[]);
+        job.run(&HIDDEN_WRITER.replace("USE_MOUNT", use_mount));
+        fixture.back_and_forth(name, 1, |_| ());
+        assert_eq!(job.run("running = False\nthread.join()\nwhole[:] == expected"), "True", "{name}");
+    }
 }

@@ -5,36 +5,42 @@
 //! waits for such reads. Pinned pages can't be detected, so a process with an `O_DIRECT` file isn't pre-copied.
 
 use std::fs;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use sys::{Pid, libc};
 
 pub(super) const O_DIRECT: u32 = libc::O_DIRECT.cast_unsigned();
 pub(super) const O_NOATIME: u32 = libc::O_NOATIME.cast_unsigned();
 
-/// Whether the process has a file open with `O_DIRECT`; false if it has exited.
-pub(super) fn is_used_by(pid: Pid) -> bool {
-    open_flags(pid) & O_DIRECT != 0
+/// A file that a process has open.
+#[derive(Debug)]
+pub(super) struct OpenFile {
+    /// Its link in `/proc/PID/fd`.
+    pub link: PathBuf,
+    pub flags: u32,
+    pub inode: u64,
 }
 
-/// The union of the flags of the files that the process has open.
-pub(super) fn open_flags(pid: Pid) -> u32 {
+/// Whether the process has a file open with `O_DIRECT`; false if it has exited.
+pub(super) fn is_used_by(pid: Pid) -> bool {
+    open_files(pid).iter().any(|file| file.flags & O_DIRECT != 0)
+}
+
+/// The files that the process has open.
+pub(super) fn open_files(pid: Pid) -> Vec<OpenFile> {
     let directory = format!("/proc/{pid}");
-    let Ok(descriptors) = fs::read_dir(format!("{directory}/fd")) else { return 0 };
+    let Ok(descriptors) = fs::read_dir(format!("{directory}/fd")) else { return Vec::new() };
     // Skip sockets and pipes: there may be thousands, and on a pipe O_DIRECT only selects packet mode.
     let is_file =
         |entry: &fs::DirEntry| fs::read_link(entry.path()).is_ok_and(|to| to.as_os_str().as_bytes().starts_with(b"/"));
-    let files = descriptors.flatten().filter(is_file);
-    let each = files.filter_map(|entry| flags(&Path::new(&directory).join("fdinfo").join(entry.file_name())).ok());
-    each.fold(0, |all, flags| all | flags)
-}
-
-fn flags(information: &Path) -> io::Result<u32> {
-    let text = fs::read_to_string(information)?;
-    let octal = text.lines().find_map(|line| line.strip_prefix("flags:")).map(str::trim);
-    octal.and_then(|octal| u32::from_str_radix(octal, 8).ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    let describe = |entry: fs::DirEntry| {
+        let text = fs::read_to_string(Path::new(&directory).join("fdinfo").join(entry.file_name())).ok()?;
+        let field = |name| text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let flags = u32::from_str_radix(field("flags:")?, 8).ok()?;
+        Some(OpenFile { link: entry.path(), flags, inode: field("ino:")?.parse().ok()? })
+    };
+    descriptors.flatten().filter(is_file).filter_map(describe).collect()
 }
 
 #[cfg(test)]

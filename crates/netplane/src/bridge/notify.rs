@@ -1,7 +1,8 @@
 //! Receives the syscalls that the seccomp filter intercepts, finds their sockets, and replies.
 
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::unix::fs::OpenOptionsExt;
 
 use netstack::{Shutdown, SocketError, TcpOption};
 use sys::fd;
@@ -72,6 +73,12 @@ impl Bridge {
         }
         if call.number == libc::SYS_landlock_restrict_self {
             self.landlock_calls += 1;
+            self.reply(call, None, Reply::Proceed);
+            return;
+        }
+        if call.number == libc::SYS_fcntl {
+            // If this fails, so does the call.
+            let _ = self.note_no_atime(call);
             self.reply(call, None, Reply::Proceed);
             return;
         }
@@ -161,6 +168,19 @@ impl Bridge {
             }
             _ => Reply::Proceed,
         }
+    }
+
+    /// Handles a call that sets `O_NOATIME`. The tracking of shared memory relies on access times to notice new mappings,
+    /// but also stops when the file is opened. The flag is set first, so that tracking that starts later finds it.
+    fn note_no_atime(&mut self, call: &Notification) -> std::io::Result<()> {
+        let file = std::fs::File::from(self.processes.duplicate(call.thread, int(call.args[0]))?);
+        // Only files in memory have seals.
+        if nix::fcntl::fcntl(&file, nix::fcntl::FcntlArg::F_GET_SEALS).is_ok() {
+            sys::fd::set_status_flags(file.as_fd(), sys::fd::status_flags(file.as_fd())? | libc::O_NOATIME)?;
+            let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+            std::fs::File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
+        }
+        Ok(())
     }
 
     /// Handles splice(2) and sendfile(2). If the input is a bridge socket, zero-copy pages can leave the pair and stay

@@ -58,6 +58,15 @@ pub fn filter() -> Program {
         });
         program.finish(Action::Allow);
     });
+    // This flag hides mappings from the tracking of shared memory: see `Bridge::note_no_atime`.
+    program.if_number(&[libc::SYS_fcntl], |program| {
+        program.if_argument(1, u32::MAX, &[libc::F_SETFL], |program| {
+            program.if_argument(2, libc::O_NOATIME.cast_unsigned(), &[libc::O_NOATIME], |program| {
+                program.finish(Action::Notify)
+            });
+        });
+        program.finish(Action::Allow);
+    });
     // splice, and sendfile without an offset, can take whole pages out of a socket: see `Bridge::note_splice`.
     program.if_number(&[libc::SYS_splice], |program| program.finish(Action::Notify));
     program.if_number(&[libc::SYS_sendfile], |program| {
@@ -186,6 +195,13 @@ mod tests {
             // The third argument is a length, a pointer to an offset, or flags.
             assert_eq!(action(number, &[3, 2, 0x1000]), ALLOW, "{number}");
         }
+    }
+
+    #[test]
+    fn fcntl_is_notified_only_if_it_disables_access_times() {
+        assert_eq!(action(libc::SYS_fcntl, &[3, libc::F_SETFL, libc::O_NOATIME | libc::O_NONBLOCK]), NOTIFY);
+        assert_eq!(action(libc::SYS_fcntl, &[3, libc::F_SETFL, libc::O_NONBLOCK]), ALLOW);
+        assert_eq!(action(libc::SYS_fcntl, &[3, libc::F_SETLK, libc::O_NOATIME]), ALLOW);
     }
 
     #[test]

@@ -13,28 +13,27 @@
 //! | fork(2), munmap(2), mremap(2), `MADV_DONTNEED`, exit or execve(2) in a process with a view | its [`Watch`] |
 //! | shmdt(2), or growing a view in place | [`Tracking::has_views`] |
 //!
-//! An object that is mapped outside the job isn't tracked.
-//!
-//! **Limit:** a write is lost if its mapping is created without updating the access time, and is gone again by the next
-//! round. That takes a descriptor that was open before tracking started, and is on a second mount with `noatime` or gets
-//! `O_NOATIME` from fcntl(2) later.
+//! An object isn't tracked if it is mapped outside the job, or if the job has a descriptor of it whose mappings don't
+//! update the access time. The caller must reopen the file when the job sets `O_NOATIME` later, as the net plane does.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sys::Pid;
+use sys::memory::memfd;
 use sys::memory::pagemap::{self, Category, Entry, Pagemap, Query};
+use sys::{Pid, libc};
 
 use super::content::data_within;
 use super::tripwire::{self, Tripwire};
 use super::views::{self, View};
 use super::watchers::{Watch, Watchers, lock};
 use crate::memory::clean_ranges::TABLE;
+use crate::memory::direct_io::OpenFile;
 use crate::memory::ranges::{Span, SpanSet};
 use crate::memory::{PAGE, direct_io};
 use crate::parallel;
@@ -115,17 +114,15 @@ fn find_writers(
     inject: &mut dyn FnMut(Pid) -> io::Result<Option<OwnedFd>>,
 ) -> io::Result<Vec<Option<BTreeMap<Pid, Writer>>>> {
     let listed: Vec<(Pid, Vec<Vec<View>>)> = job.iter().map(|pid| (*pid, list_views(*pid, tripwires))).collect();
-    let flags: Vec<u32> = job.iter().map(|pid| direct_io::open_flags(*pid)).collect();
-    // A mapping of a descriptor with O_NOATIME doesn't set off the tripwire.
-    let hides_mappings = flags.iter().any(|flags| flags & direct_io::O_NOATIME != 0);
+    let open: Vec<Vec<OpenFile>> = job.iter().map(|pid| direct_io::open_files(*pid)).collect();
     let mut all = Vec::new();
     for (index, file) in files.iter().enumerate() {
         let data = data_within(file, Span { start: 0, end: file.metadata()?.len() }, TABLE)?;
         let views = listed.iter().flat_map(|(_, views)| &views[index]);
-        let bypasses_faults = listed
-            .iter()
-            .zip(&flags)
-            .any(|((_, views), flags)| !views[index].is_empty() && flags & direct_io::O_DIRECT != 0);
+        let bypasses_faults = listed.iter().zip(&open).any(|((_, views), open)| {
+            !views[index].is_empty() && open.iter().any(|file| file.flags & direct_io::O_DIRECT != 0)
+        });
+        let hides_mappings = open.iter().flatten().any(|open| hides_mappings(open, tripwires[index]));
         all.push((!hides_mappings && !bypasses_faults && is_affordable(file, &data, views)?).then(BTreeMap::new));
     }
     for (pid, views) in &listed {
@@ -151,6 +148,14 @@ fn find_writers(
             }
         });
     Ok(all.into_iter().map(|writers| writers.filter(|_| is_complete)).collect())
+}
+
+/// Whether a mapping of this descriptor could write to the tripwire's file without setting the tripwire off.
+fn hides_mappings(open: &OpenFile, tripwire: &Tripwire) -> bool {
+    // Unlike a real open(2), `O_PATH` doesn't set the tripwire off.
+    let path = || File::options().read(true).custom_flags(libc::O_PATH).open(&open.link);
+    let is_on_noatime_mount = || path().and_then(memfd::has_access_times).is_ok_and(|has| !has);
+    open.inode == tripwire.identity().1 && (open.flags & direct_io::O_NOATIME != 0 || is_on_noatime_mount())
 }
 
 /// Lists a process's views, including one whose mmap(2) has updated the access time but not yet returned.
