@@ -196,6 +196,10 @@ pub enum DaemonRequest {
     },
     /// [`DaemonRequest::Run`] for a job with volumes or private directories.
     RunWithStorage(Box<RunRequest>, super::StorageRequest),
+    /// [`DaemonRequest::RunWithStorage`] for a job with published ports or access rules.
+    RunWithNetwork(Box<RunRequest>, super::StorageRequest, super::NetworkRules),
+    /// A request about the cluster's gateways.
+    Gateways(super::GatewayRequest),
     /// [`DaemonRequest::Move`] with any options.
     Migrate {
         /// The job's name, ID or unique ID prefix.

@@ -15,7 +15,7 @@
 //! | --- | --- |
 //! | [`frame`], `connection`, `client` | framing, file descriptor passing, [`Client`] |
 //! | `daemon`, `shim`, `reply` | requests and the reply |
-//! | `job`, `isolation`, `storage` | the description of a job |
+//! | `job`, `isolation`, `storage`, `network` | the description of a job |
 //! | `status`, [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
@@ -42,6 +42,7 @@ mod migration;
 mod migration_figures;
 mod migration_limits;
 mod move_progress;
+mod network;
 pub mod port_forward;
 mod reply;
 mod shim;
@@ -51,6 +52,7 @@ mod storage;
 mod streams;
 
 pub use cluster_addr::records::IN_FILE;
+pub use host::gateway::{DEVICE as GATEWAY_DEVICE, GatewayId};
 pub use host::job_log::Stream;
 pub use host::{CpuBaseline, Limits};
 
@@ -78,6 +80,10 @@ pub use migration::{
 pub use migration_figures::{LinkQuality, MigrationSummary, PostCopySummary, Prediction, Rates};
 pub use migration_limits::{MigrationLimits, RequestedLimits};
 pub use move_progress::{MoveEvent, MoveOutcome, MovePhase, MoveSummary};
+pub use network::{
+    AllowRule, ConnectionCounts, GatewayConnections, GatewayRequest, GatewayView, JobNetwork, NetworkRules,
+    PublishedPort, Transport,
+};
 pub use reply::{ApiError, ErrorKind, Reply};
 pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener};
 pub use status::{

@@ -411,6 +411,10 @@ pub struct Survey {
     pub memory_bytes: u64,
     /// Whether the shim applies [`MigrationLimits`], and can predict and cancel a migration.
     pub applies_limits: bool,
+    /// Whether the job has published ports, access rules or translated connections.
+    pub has_network_rules: bool,
+    /// Whether the job has published ports or translated connections.
+    pub needs_gateway: bool,
 }
 
 /// The daemons' plan for making a job's files available on the target.

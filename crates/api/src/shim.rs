@@ -32,6 +32,8 @@ pub enum ShimRequest {
     Inspect,
     /// Lists the job's sockets. Reply: `Vec<SocketDescription>`.
     Sockets,
+    /// Reports the job's published ports, access rules and connections through gateways. Reply: `JobNetwork`.
+    Network,
     /// Reinstalls the job's routes and proxy neighbour entries, in case they were removed. Reply: `()`.
     RepairLinks {
         /// Whether to also announce the job's addresses to neighbours again.

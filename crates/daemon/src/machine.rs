@@ -24,6 +24,7 @@ use tokio::process::Command;
 use tracing::level_filters::LevelFilter;
 
 use crate::network::firewall::{self, Obstacle};
+use crate::network::gateway::kernel::GatewayStatus;
 use crate::network::kernel_setup::{NodeNetwork, Requirements};
 use crate::network::tunnel_check::{TunnelCheck, TunnelState};
 use crate::{doctor, systemd};
@@ -116,11 +117,20 @@ pub trait Machine: Send + Sync + 'static {
     /// The state of the tunnel to a node.
     fn tunnel_state(&self, node: &NodeAddress) -> TunnelState;
 
+    /// The state of the gateway, while the cluster has jobs.
+    fn gateway_status(&self) -> Option<GatewayStatus> {
+        None
+    }
+
+    /// The filters of other programs that keep migd's eBPF programs from running.
+    fn shadowing_filters(&self) -> Option<String> {
+        None
+    }
+
     /// Subscribes to netlink notifications of changes that may undo the configuration.
-    ///
-    /// # Errors
-    /// If the kernel refuses.
-    fn watch_network(&self) -> io::Result<Monitor>;
+    fn watch_network(&self) -> Vec<io::Result<Monitor>> {
+        Vec::new()
+    }
 
     /// Removes the routes and proxy entries that a dead shim left behind.
     ///
@@ -248,8 +258,16 @@ impl Machine for Linux {
         self.network.undo()
     }
 
-    fn watch_network(&self) -> io::Result<Monitor> {
-        Monitor::open()
+    fn gateway_status(&self) -> Option<GatewayStatus> {
+        self.network.gateway_status()
+    }
+
+    fn shadowing_filters(&self) -> Option<String> {
+        self.network.shadowing_filters()
+    }
+
+    fn watch_network(&self) -> Vec<io::Result<Monitor>> {
+        vec![Monitor::open(), Monitor::open_nftables()]
     }
 
     fn clean_up(&self, addresses: &[IpAddr], uplinks: &[String]) -> io::Result<()> {

@@ -13,6 +13,7 @@ use crate::jobs::registry::Registry;
 use crate::machine::Machine;
 use crate::membership::view::Members;
 use crate::migration::state::Migrations;
+use crate::network::gateway::state::Gateways;
 use crate::network::state::NetworkState;
 use crate::peer::Peers;
 use crate::store::handle::Store;
@@ -44,6 +45,8 @@ pub struct Node {
     pub job_cache: JobCache,
     /// Network options and topology.
     pub network: NetworkState,
+    /// The cluster's NAT setting and published ports.
+    pub gateways: Gateways,
     /// Migrations in progress.
     pub migrations: Migrations,
     /// The node's file systems and its copies of volumes.

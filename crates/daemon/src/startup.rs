@@ -30,7 +30,7 @@ use crate::migration::state::Migrations;
 use crate::network::kernel_setup::NodeNetwork;
 use crate::network::state::NetworkState;
 use crate::network::topology::Reach;
-use crate::network::{conflicts, entry, names, path_state, paths, repair, routes, topology_watch};
+use crate::network::{conflicts, entry, gateway, names, path_state, paths, repair, routes, topology_watch};
 use crate::node::Node;
 use crate::peer::{Peers, TlsMode, Trust};
 use crate::pki::enroll::{self, Enrollment};
@@ -180,11 +180,16 @@ async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits, store: S
     result
 }
 
-/// Removes the routes to other nodes' jobs, which a stopped daemon leaves in place.
+/// Removes the routes to other nodes' jobs, which a stopped daemon leaves in place, and the gateway unless local jobs
+/// still run.
 ///
 /// # Errors
 /// If the kernel refuses to remove a route.
 pub fn remove_routes(saved: &ClusterFile) -> std::io::Result<()> {
+    let mut netlink = sys::net::netlink::Netlink::open()?;
+    if !netlink.links()?.iter().any(|link| node_net::links::is_job_device(&link.name)) {
+        node_net::gateway::remove(&mut netlink)?;
+    }
     let is_ours = |address: &IpAddr| saved.prefixes.iter().any(|prefix| prefix.contains(address));
     machine::routed_addresses().into_iter().filter(is_ours).try_for_each(node_net::links::remove_remote_route)
 }
@@ -278,6 +283,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         jobs: Registry::default(),
         job_cache: JobCache::default(),
         network: NetworkState::new(uplinks, reach, network),
+        gateways: gateway::state::Gateways::default(),
         migrations: Migrations::new(limits),
         storage: volumes::Storage::new(&name, Path::new("/"), &paths.volumes()),
         name,
@@ -304,6 +310,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     tokio::join!(
         routes::watch(Arc::clone(&node)),
         repair::watch(Arc::clone(&node)),
+        gateway::watch(Arc::clone(&node)),
         topology_watch::measure(Arc::clone(&node)),
         paths::watch(Arc::clone(&node)),
         entry::watch(Arc::clone(&node)),

@@ -2,6 +2,7 @@
 //!
 //! - [`cgroups`]: the cgroups of the daemon and the jobs, which enforce [`Limits`].
 //! - [`paths`] and [`lab_paths`]: the layout of a daemon's state directory and of a lab's.
+//! - [`gateway`]: the addresses of a node's gateway.
 //! - [`job_log`]: the log file of a job's output.
 //! - [`CpuBaseline`]: restricts the CPU features that a job uses.
 //! - [`NodeAddress`]: a node's name and network addresses.
@@ -13,6 +14,7 @@ pub mod cgroups;
 #[doc(hidden)]
 mod compat;
 mod cpu_baseline;
+pub mod gateway;
 pub mod job_log;
 pub mod lab_paths;
 mod limits;

@@ -13,6 +13,7 @@
 //! | `bridge` | emulates socket syscalls, and copies data between socket pairs and the stack |
 //! | `stack` | one interface to local, home-routed and nested stacks |
 //! | `filters` | the seccomp filter ([`filter()`]) and flood protection |
+//! | `edge` | selects the gateway of outgoing packets, and applies the access rules to incoming ones |
 //! | `eth0` | forwards non-TCP traffic |
 //! | `home` | home-routed sockets and their relay connection |
 //! | `resolver` | intercepts the job's DNS queries |
@@ -30,6 +31,7 @@ mod capture;
 mod compat;
 mod config;
 mod cpus;
+mod edge;
 mod error;
 mod eth0;
 mod filters;

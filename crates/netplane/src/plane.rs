@@ -24,6 +24,7 @@ use crate::pump::commands::{Command, Mailbox};
 use crate::pump::{Pump, Start};
 use crate::resolver::DnsQuery;
 use api::sockets::SocketDescription;
+use api::{GatewayView, JobNetwork, NetworkRules};
 
 /// A running net plane. Dropping it stops the thread and discards every connection without notifying the peers.
 #[derive(Debug)]
@@ -278,6 +279,21 @@ impl NetPlane {
     /// [`NetError::Stopped`], [`NetError::Recordings`].
     pub fn capture(&self, number: u64, snap_length: u32) -> Result<PacketStream, NetError> {
         self.request(|reply| Command::Capture { number, snap_length, reply })?.ok_or(NetError::Recordings)
+    }
+
+    /// Sets the published ports and access rules of a new job. A thawed plane has those of its image.
+    pub fn set_rules(&self, rules: NetworkRules) {
+        self.command(Command::SetRules(rules));
+    }
+
+    /// Tells the plane about the gateways as its node sees them. Until then it uses none for new connections.
+    pub fn set_gateways(&self, view: GatewayView) {
+        self.command(Command::SetGateways(view));
+    }
+
+    /// The job's rules, and its connections through gateways. Returns after all earlier settings have taken effect.
+    pub fn network(&self) -> JobNetwork {
+        self.request(Command::Network).unwrap_or_default()
     }
 
     /// All sockets of the job's programs.

@@ -4,12 +4,18 @@
 //! | --- | --- |
 //! | [`links`] | a job's TUN device, its routes, and address announcements |
 //! | [`bypass`] | eBPF programs that redirect jobs' packets past the node's firewall |
+//! | [`shadowing`] | tests whether other programs' filters keep those from running |
+//! | [`gateway`] | translates outgoing connections and published ports |
 //! | [`node_settings`] | applies and reverts the sysctls for forwarding |
 //! | [`tunnel`] | the VXLAN tunnel to nodes on other links |
 
 pub mod bypass;
 #[doc(hidden)]
 mod compat;
+mod emit;
+pub mod gateway;
 pub mod links;
+mod metrics;
 pub mod node_settings;
+pub mod shadowing;
 pub mod tunnel;

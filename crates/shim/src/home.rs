@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::commands::{Command, Commands};
-use super::job::{Job, LINGER, LINGER_STEP, Leftovers, wait_for};
+use super::job::{Job, LINGER, Leftovers, linger, wait_for};
 use super::migration::{self, LocalHome};
 use super::{Shared, daemon};
 use api::{ApiError, ErrorKind, MigrationEvent, NodeAddress, ShimEvent, ShimRequest, ShimState};
@@ -92,7 +92,7 @@ impl Home {
                     }
                 }
                 HomeState::Finished | HomeState::Lost { .. } => {
-                    self.linger();
+                    linger(&self.plane, LINGER);
                     self.links.remove_routes();
                     self.end();
                     return Ok(None);
@@ -119,7 +119,13 @@ impl Home {
                         // The client may have disconnected.
                         let _ = reply.send(Ok(self.describe()));
                     }
-                    Command::RepairLinks { announce } => self.links.repair(announce),
+                    Command::Query { query: ShimRequest::Network, reply } => {
+                        let _ = reply.send(serde_json::to_value(self.plane.network()).map_err(ApiError::internal));
+                    }
+                    Command::RepairLinks { announce } => {
+                        self.plane.set_gateways(self.shared.gateways());
+                        self.links.repair(announce);
+                    }
                     Command::RelinquishAddresses => self.links.relinquish(),
                     Command::Relay { relay, peer, reply } => {
                         self.plane.add_relay(relay, peer);
@@ -185,13 +191,6 @@ impl Home {
             }
         }
         false
-    }
-
-    fn linger(&self) {
-        let until = Instant::now() + LINGER;
-        while Instant::now() < until && !self.plane.is_quiet() {
-            std::thread::sleep(LINGER_STEP);
-        }
     }
 
     /// Shuts this home down after the sockets migrated to `node`: reroutes the job's address and forwards queued

@@ -14,7 +14,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::stdio::{ProgramEnds, Stdio};
 use super::{Shared, daemon};
-use api::{DaemonRequest, EnvironmentFile, Exit, ExitFile, JobSpec, NodeSource, ShimEvent, StorageFile};
+use api::{DaemonRequest, EnvironmentFile, Exit, ExitFile, JobSpec, NetworkRules, NodeSource, ShimEvent, StorageFile};
 use host::cgroups::JobCgroup;
 use identity::LinkEnd;
 use netplane::{CaptureSite, NetConfig, NetPlane, PeerNode, configure_namespace};
@@ -27,8 +27,10 @@ const REPEAT_ANNOUNCEMENT: [Duration; 3] =
 const ASYNC_IO_HINT_WINDOW: Duration = Duration::from_secs(2);
 /// How long the stack keeps running after the job's exit to deliver unacknowledged data.
 pub(super) const LINGER: Duration = Duration::from_secs(20);
+/// How long data that passes through a gateway may delay the report that the job was killed.
+const LINGER_AFTER_SIGNAL: Duration = Duration::from_secs(2);
 /// Interval between checks whether the stack has delivered all data.
-pub(super) const LINGER_STEP: Duration = Duration::from_millis(50);
+const LINGER_STEP: Duration = Duration::from_millis(10);
 
 /// A job that runs on this node.
 #[derive(Debug)]
@@ -196,6 +198,11 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     shared.limit()?;
     let plane = NetPlane::start(config, tun, listener).context("can't start the job's network")?;
     shared.services.attach(&plane);
+    let rules = NetworkRules::read(&shared.paths).context("can't read the job's published ports and access rules")?;
+    plane.set_rules(rules);
+    plane.set_gateways(shared.gateways());
+    // No packet may arrive before the rules apply.
+    plane.network();
     links.add_routes()?;
     links.announce();
     let root = match sandbox.spawn_as(launch, identity(&shared.file.spec)) {
@@ -264,6 +271,10 @@ impl Job {
             None => Exit::Signal(nix::libc::SIGKILL),
         };
         tracing::info!(%exit, out_of_memory, "the job has exited");
+        // The report of the exit releases the job's address and ports, and the gateways then stop serving it.
+        if self.plane.network().gateways.iter().any(|(_, counts)| counts.outgoing + counts.published > 0) {
+            linger(&self.plane, if matches!(exit, Exit::Code(_)) { LINGER } else { LINGER_AFTER_SIGNAL });
+        }
         let ended = ExitFile { out_of_memory, ..ExitFile::now(exit) };
         if let Err(error) = write_exit(&self.shared, &ended) {
             // Continue: clients still get the exit status, and the job's last data must be delivered.
@@ -274,11 +285,7 @@ impl Job {
             status.root = None;
         });
         self.shared.publish(ShimEvent::Exited(exit));
-        // Deliver the data that the job sent before it exited, as the kernel would.
-        let until = Instant::now() + LINGER;
-        while Instant::now() < until && !self.plane.is_quiet() {
-            std::thread::sleep(LINGER_STEP);
-        }
+        linger(&self.plane, LINGER);
         if self.home.is_none() {
             self.links.remove_routes();
         }
@@ -323,6 +330,14 @@ impl External for Externals {
 
     fn landlock_calls(&self) -> u64 {
         self.landlock_calls
+    }
+}
+
+/// Delivers the data that the job sent before it exited, as the kernel would, for at most `limit`.
+pub(super) fn linger(plane: &NetPlane, limit: Duration) {
+    let until = Instant::now() + limit;
+    while Instant::now() < until && !plane.is_quiet() {
+        std::thread::sleep(LINGER_STEP);
     }
 }
 

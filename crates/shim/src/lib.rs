@@ -216,6 +216,15 @@ impl Shared {
         }
     }
 
+    /// The gateways, as the node's daemon last described them.
+    fn gateways(&self) -> api::GatewayView {
+        let state = self.file.control.parent().unwrap_or(&self.file.control);
+        api::GatewayView::read(state).unwrap_or_else(|error| {
+            tracing::warn!(%error, "can't read the description of the gateways; new connections are not translated");
+            api::GatewayView::default()
+        })
+    }
+
     /// The node that still has pages of the job, during post-copy.
     fn pages_at(&self) -> Option<String> {
         self.paging.source()

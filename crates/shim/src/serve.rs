@@ -47,6 +47,7 @@ impl Job {
                         let _ = reply.send(queries::handle(&self, &query));
                     }
                     Command::RepairLinks { announce } => {
+                        self.plane.set_gateways(self.shared.gateways());
                         if self.home.is_none() {
                             self.links.repair(announce);
                         }

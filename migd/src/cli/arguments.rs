@@ -121,6 +121,12 @@ pub struct RunArgs {
     /// IP address of the job, or the name of a reservation from `migd addr reserve` [default: any free address]
     #[arg(long, value_name = "NAME|IP")]
     pub address: Option<String>,
+    /// Publish a port of the job on every node's addresses, such as 8080:80 or 53/udp (repeatable)
+    #[arg(short, long, value_name = "[NODE_PORT:]PORT[/udp]")]
+    pub publish: Vec<api::PublishedPort>,
+    /// Admit only these clients, and the cluster's nodes, to this port of the job or to all (repeatable)
+    #[arg(long, value_name = "CIDR[:PORT]")]
+    pub allow: Vec<api::AllowRule>,
     /// Restart the job on another node, with the same name and address, if its node is removed with `migd node forget`.
     /// Saves the job's arguments and environment in the cluster store
     #[arg(long)]

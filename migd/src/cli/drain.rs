@@ -64,6 +64,7 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         eprintln!("migd: note: {note}");
     }
     if args.dry_run {
+        note_connections(&client, &mut report).await;
         let predictions = tokio::select! {
             predictions = predict(&client, &report, &options) => predictions,
             () = &mut deadline => HashMap::new(),
@@ -97,6 +98,9 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         }
     }
     list.end()?;
+    if !args.dry_run && report.outcome != Some(DrainOutcome::TimedOut) {
+        note_connections(&client, &mut report).await;
+    }
     if args.json && !args.dry_run {
         print_json(&report)?;
     }
@@ -110,6 +114,18 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         DrainOutcome::Remaining | DrainOutcome::Undrained => ExitCode::from(failure::REMAINING),
         DrainOutcome::TimedOut => ExitCode::from(failure::TIMED_OUT),
     })
+}
+
+/// Names the connections that a reboot of the node would cut, because they still pass through its gateway.
+async fn note_connections(client: &Client, report: &mut DrainReport) {
+    let request = DaemonRequest::Gateways(api::GatewayRequest::Connections { node: report.node.clone() });
+    // A daemon of an earlier release has no gateway.
+    for through in client.request::<Vec<api::GatewayConnections>>(&request).await.unwrap_or_default() {
+        let (job, node, counts) = (sanitize(&through.job), &report.node, through.counts);
+        let note = format!("job {job} has {counts} through node {node}, which a reboot of that node would cut");
+        eprintln!("migd: note: {note}");
+        report.notes.push(note);
+    }
 }
 
 /// Predicts the migration of each job that can move, by job ID.

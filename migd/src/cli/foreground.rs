@@ -57,7 +57,9 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         in_place_of: None,
     };
     let storage = args.storage.into_request();
+    let network = api::NetworkRules::new(args.publish, args.allow);
     let request = match request.is_restricted() {
+        _ if !network.is_empty() => DaemonRequest::RunWithNetwork(Box::new(request), storage, network),
         _ if storage != api::StorageRequest::default() => DaemonRequest::RunWithStorage(Box::new(request), storage),
         true => DaemonRequest::RunRestricted(request),
         false => DaemonRequest::Run(request),

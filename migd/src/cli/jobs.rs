@@ -11,7 +11,10 @@ use super::duration::age;
 use super::failure;
 use super::listing::state;
 use super::output::sanitize;
-use api::{Capabilities, Client, DaemonRequest, JobInspection, JobState, JobStorage, Limits, Mount, Source, unix_ms};
+use api::{
+    Capabilities, Client, DaemonRequest, GatewayConnections, JobInspection, JobState, JobStorage, Limits, Mount,
+    Source, unix_ms,
+};
 use host::stdout::{print, print_json};
 
 /// `migd inspect`.
@@ -85,6 +88,13 @@ fn describe(inspection: &JobInspection) -> String {
         }
         if storage.ship {
             line("ship", "migrations copy the job's open files");
+        }
+        let mut take = |key| detail.as_object_mut().and_then(|detail| detail.remove(key)).unwrap_or_default();
+        for key in ["publish", "allow"] {
+            take(key).as_array().into_iter().flatten().for_each(|rule| line(key, &show(rule)));
+        }
+        for through in serde_json::from_value::<Vec<GatewayConnections>>(take("depends_on")).unwrap_or_default() {
+            line("depends", &format!("on node {} for {}", through.node, through.counts));
         }
         storage.close_sockets.iter().for_each(|socket| line("closes", &sanitize(socket)));
         outline(&mut text, &detail, 0);

@@ -44,6 +44,9 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).as_deref() == Some(OsStr::new("init")) {
         return checkpoint::init::main();
     }
+    if std::env::args_os().nth(1).as_deref() == Some(OsStr::new(node_net::gateway::KEEPER_COMMAND)) {
+        return node_net::gateway::keeper_main();
+    }
     let mut line: Vec<OsString> = std::env::args_os().collect();
     let command = command_at(&line);
     let is = |name: &str| command.is_some_and(|at| line[at] == name);

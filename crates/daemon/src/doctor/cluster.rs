@@ -64,6 +64,7 @@ pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     findings.extend(super::replicas::examine(node).await);
     findings.extend(others);
     findings.extend(super::paths::entry_node(node).await);
+    findings.extend(super::reachability::examine(node).await);
     doctor::sort(&mut findings);
     findings
 }

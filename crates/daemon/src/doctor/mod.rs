@@ -13,6 +13,7 @@ mod kernel;
 mod machine;
 mod paths;
 mod process;
+mod reachability;
 mod replicas;
 mod settings;
 mod storage;

@@ -111,13 +111,14 @@ async fn find(store: &Store) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
 
 /// Starts a lost job on the best node that accepts it, and returns that node's name.
 async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8]) -> Result<String, String> {
-    let Restart { request, storage } = Restart::decode(with).map_err(|error| error.to_string())?;
+    let Restart { request, storage, network } = Restart::decode(with).map_err(|error| error.to_string())?;
     let mut candidates = heartbeat::candidates(node).await;
     let mut failures = Vec::new();
     while let Some(target) = placement::choose(&candidates, 0).map(|target| target.name.clone()) {
         candidates.retain(|candidate| candidate.name != target);
         let (at, of) = (Some(target.clone()), Some(lost.job.id.to_string()));
-        match launch::run(node, RunRequest { node: at, in_place_of: of, ..request.clone() }, storage.clone()).await {
+        let request = RunRequest { node: at, in_place_of: of, ..request.clone() };
+        match launch::run(node, request, storage.clone(), network.clone()).await {
             Ok(job) => {
                 tracing::warn!(job = job.id, name = job.name, on = target, "restarted a lost job");
                 if let Ok(cluster) = node.store.cluster()

@@ -9,8 +9,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use api::{
-    ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobStorage, JobView, Prevented, RunRequest, StorageRequest,
-    unix_ms,
+    ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobStorage, JobView, NetworkRules, Prevented, RunRequest,
+    StorageRequest, unix_ms,
 };
 use cluster_addr::cluster::RestartSpec;
 use cluster_addr::store::VALUE_MAX;
@@ -20,10 +20,10 @@ use super::registry::{LocalJob, Phase};
 use super::restart_record::Restart;
 use super::{supervise, truncate, users};
 use crate::ids;
-use crate::network::{lan_prefixes, reconcile};
+use crate::network::{gateway, lan_prefixes, reconcile};
 use crate::node::Node;
 use crate::peer::client::LAUNCH_TIMEOUT;
-use crate::peer::protocol::{ISOLATION, PeerRequest, RESTART, STORAGE};
+use crate::peer::protocol::{ISOLATION, NETWORK, PeerRequest, RESTART, STORAGE};
 use crate::state_dir::write_json;
 use crate::storage::attach;
 use crate::storage::mounts::{self, Prepared};
@@ -38,7 +38,13 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// Why the job did not start. Nothing is left behind.
-pub async fn run(node: &Arc<Node>, mut request: RunRequest, storage: StorageRequest) -> Result<JobView, ApiError> {
+pub async fn run(
+    node: &Arc<Node>,
+    mut request: RunRequest,
+    storage: StorageRequest,
+    network: NetworkRules,
+) -> Result<JobView, ApiError> {
+    network.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
     match request.node.take() {
         Some(name) if name != node.name => {
             let target = node.members.find(&name).await?;
@@ -47,6 +53,13 @@ pub async fn run(node: &Arc<Node>, mut request: RunRequest, storage: StorageRequ
             }
             if request.restart && node.peers.revision(target.peer).await? < RESTART {
                 return Err(too_old(&name, "doesn't support --restart"));
+            }
+            if !network.is_empty() {
+                if node.peers.revision(target.peer).await? < NETWORK {
+                    return Err(too_old(&name, "doesn't support --publish or --allow"));
+                }
+                let request = PeerRequest::RunWithNetwork(Box::new(request), storage, network);
+                return Ok(node.peers.request_without_timeout(target.peer, &request).await?);
             }
             if storage == StorageRequest::default() {
                 return Ok(node.peers.request_within(target.peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await?);
@@ -59,7 +72,7 @@ pub async fn run(node: &Arc<Node>, mut request: RunRequest, storage: StorageRequ
                 .await
                 .map_err(Into::into)
         }
-        _ => run_locally(node, request, &storage).await,
+        _ => run_locally(node, request, &storage, &network).await,
     }
 }
 
@@ -73,6 +86,7 @@ async fn run_locally(
     node: &Arc<Node>,
     request: RunRequest,
     wanted_storage: &StorageRequest,
+    network: &NetworkRules,
 ) -> Result<JobView, ApiError> {
     let Some(program) = request.argv.first().filter(|program| !program.is_empty()) else {
         return Err(ApiError::new(ErrorKind::Invalid, "there is no program to run"));
@@ -113,8 +127,8 @@ async fn run_locally(
             attach::fetch::find_sharing(node, volume).await;
         }
     }
-    let restart = Restart { request: request.clone(), storage: wanted_storage.clone() }.with(&resolved.storage);
-    let restart = restart_spec(&node.store, restart, &name).await?;
+    let restart = Restart { request: request.clone(), storage: wanted_storage.clone(), network: network.clone() };
+    let restart = restart_spec(&node.store, restart.with(&resolved.storage), &name).await?;
     let started_ms = unix_ms();
     let wanted = wanted(request.address);
     let new =
@@ -143,9 +157,10 @@ async fn run_locally(
     };
     node.job_cache.update(&spec.id, Some(record.clone()));
     let started = async {
+        gateway::commands::publish(node, &record, network).await?;
         let mut mounts = prepare_mounts(node, attach::claim(&node.store, resolved, &record.id).await?).await?;
         mounts::hide(&mut mounts, &node.paths.volumes(), &stale).map_err(ApiError::internal)?;
-        start(node, spec, &record, mounts, false)
+        start(node, spec, &record, mounts, Origin::New(network))
     };
     let job = match started.await {
         Ok(job) => job,
@@ -175,13 +190,17 @@ async fn run_locally(
 /// The data that the store needs to restart the job if its node is lost (see [`super::failover`]).
 async fn restart_spec(
     store: &Store,
-    Restart { request, storage }: Restart,
+    Restart { request, storage, network }: Restart,
     name: &str,
 ) -> Result<RestartSpec, ApiError> {
     let mut restart = RestartSpec::default();
     if request.restart {
         let name = Some(name.to_owned());
-        let with = Restart { request: RunRequest { name, node: None, in_place_of: None, ..request.clone() }, storage };
+        let with = Restart {
+            request: RunRequest { name, node: None, in_place_of: None, ..request.clone() },
+            storage,
+            network,
+        };
         let with = with.encode().map_err(ApiError::internal)?;
         if with.len() > VALUE_MAX {
             let (bytes, most) = (with.len() >> 10, VALUE_MAX >> 10);
@@ -241,6 +260,15 @@ pub fn give_mounts(job: &Arc<LocalJob>, Prepared { file, images }: Prepared) -> 
     Ok(())
 }
 
+/// Where a starting shim's job comes from.
+#[derive(Debug, Clone, Copy)]
+pub enum Origin<'a> {
+    /// The shim starts it, with these rules.
+    New(&'a NetworkRules),
+    /// The shim receives it in a migration.
+    Migration,
+}
+
 /// Creates the job's directory, starts its shim and begins to supervise it.
 ///
 /// # Errors
@@ -250,7 +278,7 @@ pub fn start(
     spec: JobSpec,
     record: &JobRecord,
     mounts: Prepared,
-    receive: bool,
+    origin: Origin<'_>,
 ) -> Result<Arc<LocalJob>, ApiError> {
     let paths = node.paths.job(&spec.id);
     let cluster = node.store.cluster()?;
@@ -265,7 +293,7 @@ pub fn start(
         prefix_length6: record.address6.map_or(0, |address| prefix_length(address.into())),
         node: node.address(),
         epoch: record.owner.epoch,
-        receive,
+        receive: matches!(origin, Origin::Migration),
         uplinks: node.network.uplinks().to_vec(),
         control: node.paths.control(),
     };
@@ -279,6 +307,11 @@ pub fn start(
     reconcile::apply(node);
     let started = prepare(&job).and_then(|listener| {
         give_mounts(&job, mounts)?;
+        if let Origin::New(rules) = origin
+            && !rules.is_empty()
+        {
+            write_json(&NetworkRules::path(&job.paths), rules)?;
+        }
         let environment = EnvironmentFile::create(&job.file.spec.env)?;
         node.machine.start_shim(&job.paths, listener, environment)
     });

@@ -11,6 +11,7 @@ use super::locate::{self, Located, local};
 use super::registry::Phase;
 use crate::membership::heartbeat;
 use crate::migration::{obstacles, preflight};
+use crate::network::gateway;
 use crate::node::Node;
 use crate::peer::protocol::{ASK, PeerRequest};
 
@@ -47,6 +48,9 @@ pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<J
 pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobInspection, ApiError> {
     let found = locate::find(node, selector).await?;
     let mut inspection = inspect_located(node, &found).await?;
+    if let Some(detail) = &mut inspection.detail {
+        gateway::commands::add_details(node, &found.id, detail).await;
+    }
     let mut others = heartbeat::candidates(node).await;
     others.retain(|other| other.name != found.node);
     let is_free =

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use api::{JobStorage, RunRequest, StorageRequest};
+use api::{JobStorage, NetworkRules, RunRequest, StorageRequest};
 use serde::{Deserialize, Serialize};
 
 /// How to start a job again.
@@ -12,6 +12,9 @@ pub struct Restart {
     pub request: RunRequest,
     /// Its volumes, by their IDs.
     pub storage: StorageRequest,
+    /// Its published ports and access rules.
+    #[serde(default)]
+    pub network: NetworkRules,
 }
 
 impl Restart {
@@ -23,13 +26,13 @@ impl Restart {
         self
     }
 
-    /// A job without storage is stored as its bare request, which earlier releases can start. They fail to read any
-    /// other, and so don't start it without its volumes.
+    /// A job without storage and network rules is stored as its bare request, which earlier releases can start. They
+    /// fail to read any other, and so don't start it without its volumes or rules.
     ///
     /// # Errors
     /// Never, since it is plain data.
     pub fn encode(&self) -> serde_json::Result<Vec<u8>> {
-        if self.storage == StorageRequest::default() {
+        if self.storage == StorageRequest::default() && self.network.is_empty() {
             serde_json::to_vec(&self.request)
         } else {
             serde_json::to_vec(self)
@@ -41,7 +44,8 @@ impl Restart {
     /// # Errors
     /// If it is neither.
     pub fn decode(bytes: &[u8]) -> io::Result<Restart> {
-        let bare = |_| Ok(Restart { request: serde_json::from_slice(bytes)?, storage: StorageRequest::default() });
+        let (storage, network) = Default::default();
+        let bare = |_| Ok(Restart { request: serde_json::from_slice(bytes)?, storage, network });
         serde_json::from_slice(bytes).or_else(bare)
     }
 }

@@ -18,6 +18,8 @@ use super::{foreign_jobs, key_sync};
 use crate::ids::random;
 use crate::jobs::{reassigned_addresses, supervise};
 use crate::machine::{self, RunningShim};
+use crate::network::gateway;
+use crate::network::topology::Reach;
 use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::{PeerRequest, Pong, Welcome};
@@ -215,7 +217,11 @@ async fn create(
     if !exists && !prefixes.iter().any(|net| net.addr().is_ipv6()) {
         prefixes.push(local_prefix(bytes));
     }
-    Ok(Cluster::create(backend, id, &prefixes, own_record(node)).await?)
+    let cluster = Cluster::create(backend, id, &prefixes, own_record(node)).await?;
+    if !exists {
+        gateway::records::set_nat(&*node.store.client(), node.network.reach() != Reach::Routed).await?;
+    }
+    Ok(cluster)
 }
 
 /// A prefix of unique local addresses (RFC 4193 section 3.1): 40 random bits after fd00::/8, and subnet 0.

@@ -21,11 +21,13 @@ use super::placement::{self, Candidate};
 use super::{legacy_files, legacy_obstacles, limits, relay};
 use crate::jobs::locate;
 use crate::jobs::registry::{LocalJob, Phase};
-use crate::network;
+use crate::network::{self, gateway};
 use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::client::LAUNCH_TIMEOUT;
-use crate::peer::protocol::{Admission, Arriving, CHECKPOINT, ISOLATION, LIMITS, MoveOffer, PeerRequest, STORAGE};
+use crate::peer::protocol::{
+    Admission, Arriving, CHECKPOINT, ISOLATION, LIMITS, MoveOffer, NETWORK, PeerRequest, STORAGE,
+};
 use crate::storage::plan::Subject;
 use crate::storage::send::{self, Departure};
 use crate::storage::{attach, paths};
@@ -147,6 +149,15 @@ pub async fn check(
         }
     };
     let revision = node.peers.revision(target.peer).await.map_err(unreachable)?;
+    if survey.has_network_rules && revision < NETWORK {
+        let reason = Reason::OldTarget("can't keep the job's published ports, access rules or translated connections");
+        checked.report.obstacles.push(participants.obstacle(reason));
+    } else if survey.needs_gateway
+        && let Some(failure) = gateway::commands::sync_node(node, target).await?.and_then(|health| health.failure)
+    {
+        let reason = Reason::Fault(gateway::failure_finding(&target.name, &failure));
+        checked.report.obstacles.push(participants.obstacle(reason));
+    }
     if revision < STORAGE {
         let reason = check_legacy_target(&node.peers, job, target, revision, &checked.storage, &survey).await?;
         checked.report.obstacles.extend(reason.map(|reason| participants.obstacle(reason)));

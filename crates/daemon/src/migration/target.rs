@@ -12,7 +12,7 @@ use super::shim_link::{self, Link};
 use crate::ids;
 use crate::jobs::registry::{JobStatus, LocalJob, Phase};
 use crate::jobs::{launch, supervise};
-use crate::network::paths;
+use crate::network::{gateway, paths};
 use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, Admission, MoveOffer, OfferResponse};
@@ -99,8 +99,9 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, R
         }
     }
     judge(node, offer).await?;
+    gateway::ensure_synced(node).await.map_err(Reason::Failed)?;
     let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
-    launch::start(node, offer.spec.clone(), &offer.record, mounts, true).map_err(Reason::Failed)
+    launch::start(node, offer.spec.clone(), &offer.record, mounts, launch::Origin::Migration).map_err(Reason::Failed)
 }
 
 /// Whether the node's state allows it to take a job.

@@ -10,18 +10,23 @@ use std::{fs, io};
 use api::NodeAddress;
 use ipnet::IpNet;
 use node_net::bypass::{self, Network};
+use node_net::gateway::{self, GatewayRecord, GatewaySpec, Paths};
 use node_net::links::is_job_device;
 use node_net::node_settings::{self, Change, Firewall};
+use node_net::shadowing;
 use node_net::tunnel::{self, Tunnel};
 use serde::{Deserialize, Serialize};
-use sys::net::netlink::{ForwardingFilter, Link, Netfilter, Netlink, PolicyRoute, SourceNat};
+use sys::net::netlink::{Chain, ForwardingFilter, Link, Netfilter, Netlink, PolicyRoute, SourceNat, TcHook};
 use sys::net::receive_offload;
 
+use super::gateway::kernel::{GatewayNeeds, GatewayStatus, KernelGateway};
 use super::node_routes::NodeRoutes;
 use crate::state_dir::write_json;
 
 /// The name of migd's nftables table.
 const TABLE: &str = "migd";
+/// The nftables table that restricts the tunnel to the cluster's nodes.
+const TUNNEL_TABLE: &str = "migd-tunnel";
 
 /// Priority of the routing rules that restrict forwarding. They follow the local table's rule and precede all others.
 const FILTER_PRIORITY: u32 = 7070;
@@ -42,6 +47,10 @@ pub struct Requirements {
     pub packet_max: Option<u32>,
     /// The node through which jobs' packets leave, if that is not this one.
     pub exit: Option<Exit>,
+    /// The other nodes, and whether each is reached through the tunnel.
+    pub peers: Vec<(NodeAddress, bool)>,
+    /// The gateway's configuration; `None` while it is unknown.
+    pub gateway: Option<GatewayNeeds>,
 }
 
 /// Another node through which packets of jobs leave.
@@ -78,6 +87,13 @@ struct State {
     packet_max: Option<u32>,
     /// Why there is no tunnel although one is needed.
     tunnel_failure: Option<String>,
+    /// The tunnel's input filter that this daemon has installed.
+    tunnel_filter: Option<Chain>,
+    /// The interfaces on which these filters of other programs were found to let migd's run.
+    harmless_filters: Vec<(u32, Vec<String>)>,
+    /// The filters of other programs that caused the fallback to `Respect`.
+    shadowing_filters: Option<String>,
+    gateway: KernelGateway,
 }
 
 /// The changes to undo. Saved as JSON.
@@ -103,6 +119,7 @@ struct UndoLog {
     detour: Option<PolicyRoute>,
     /// The routes from jobs to the addresses of nodes behind the tunnel.
     node_routes: NodeRoutes,
+    gateway: Option<GatewayRecord>,
 }
 
 impl NodeNetwork {
@@ -111,6 +128,8 @@ impl NodeNetwork {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let saved = fs::read(&file).ok().and_then(|text| serde_json::from_slice::<UndoLog>(&text).ok());
         let before = saved.filter(|before| before.boot == boot).unwrap_or(UndoLog { boot, ..UndoLog::default() });
+        let own = addresses.first().copied().unwrap_or([0; 4].into());
+        let gateway = KernelGateway::new(own, file.parent().unwrap_or(&file));
         NodeNetwork {
             file,
             uplinks,
@@ -123,6 +142,10 @@ impl NodeNetwork {
                 translations: Vec::new(),
                 packet_max: None,
                 tunnel_failure: None,
+                tunnel_filter: None,
+                harmless_filters: Vec::new(),
+                shadowing_filters: None,
+                gateway,
             }),
         }
     }
@@ -150,6 +173,16 @@ impl NodeNetwork {
     /// Why there is no tunnel to other nodes, although one is needed.
     pub fn tunnel_failure(&self) -> Option<String> {
         self.state().tunnel_failure.clone()
+    }
+
+    /// The state of the gateway, while the cluster has jobs.
+    pub fn gateway_status(&self) -> Option<GatewayStatus> {
+        self.state().gateway.status()
+    }
+
+    /// The filters of other programs that keep migd's from running.
+    pub fn shadowing_filters(&self) -> Option<String> {
+        self.state().shadowing_filters.clone()
     }
 
     /// The subnets of the uplinks or, without uplinks, those of the interface that has the peer address.
@@ -180,6 +213,8 @@ impl NodeNetwork {
         let result = self.apply_tunnel(state, needs);
         state.tunnel_failure = result.as_ref().err().map(ToString::to_string);
         let result = result.and(self.prepare(state, networks));
+        let result = result.and(filter_tunnel(state, needs));
+        let result = result.and(self.apply_gateway(state, needs));
         let result = result.and(self.translate(state, networks));
         let result = result.and(self.apply_exit_route(state, needs));
         let result = result.and(state.before.node_routes.apply(networks, needs.tunnel.as_ref(), EXIT_PRIORITY));
@@ -193,9 +228,7 @@ impl NodeNetwork {
     fn apply_tunnel(&self, state: &mut State, needs: &Requirements) -> io::Result<()> {
         let mut netlink = Netlink::open()?;
         let Some(tunnel) = &needs.tunnel else {
-            if std::mem::take(&mut state.before.tunnel) {
-                tunnel::remove(&mut netlink)?;
-            }
+            remove_tunnel(state, &mut netlink)?;
             state.packet_max = None;
             return Ok(());
         };
@@ -203,6 +236,24 @@ impl NodeNetwork {
         state.before.tunnel = true;
         state.packet_max = needs.packet_max.into_iter().chain([tunnel::inner_mtu(mtu, tunnel.local.ip())]).min();
         tunnel::ensure(&mut netlink, tunnel, mtu).map(drop)
+    }
+
+    fn apply_gateway(&self, state: &mut State, needs: &Requirements) -> io::Result<()> {
+        let Some(wanted) = &needs.gateway else { return Ok(()) };
+        let mut netlink = Netlink::open()?;
+        let ingress_links = self.ingress_links(&mut netlink)?;
+        let mut spec = GatewaySpec::default();
+        spec.jobs = needs.networks.iter().filter_map(|(address, length)| IpNet::new(*address, *length).ok()).collect();
+        spec.job_mtu = ingress_links.iter().map(|link| link.mtu).min().unwrap_or(1500);
+        spec.cluster_links = ingress_links.iter().map(|link| link.index).collect();
+        spec.captures = state.firewall == Firewall::Bypass;
+        spec.translates = wanted.translates && spec.captures;
+        (spec.peers, spec.ports) = (needs.peers.clone(), wanted.ports.clone());
+        let paths = Paths::read(&mut netlink, &spec.jobs)?;
+        if spec.captures && (wanted.is_used || state.before.gateway.is_some()) {
+            paths.interfaces().iter().try_for_each(|link| prepare_link(state, &mut netlink, link))?;
+        }
+        state.gateway.apply(&mut state.before.gateway, wanted, &spec, &paths)
     }
 
     /// Installs or removes the policy route that sends jobs' packets through the exit node.
@@ -240,7 +291,9 @@ impl NodeNetwork {
         ingress_links.extend(netlink.links()?.into_iter().filter(|link| link.name == tunnel::DEVICE));
         if state.firewall == Firewall::Bypass {
             make_settings(state, &ingress_links);
-            if self.attach(state, &mut netlink, &ingress_links, &uplinks, networks)? {
+            if self.attach(state, &mut netlink, &ingress_links, &uplinks, networks)?
+                && !is_shadowed(state, &mut netlink, &ingress_links, networks)?
+            {
                 attach_to_jobs(state, &mut netlink, &ingress_links)?;
                 undo_outdated_settings(state, &ingress_links);
                 return restrict_forwarding(state, &mut netlink, &[], &[], networks);
@@ -282,14 +335,7 @@ impl NodeNetwork {
             if is_current && bypass::is_attached(netlink, link)? {
                 continue;
             }
-            if netlink.add_clsact(link.index)? {
-                note(&mut state.before.hooks, link);
-            }
-            note(&mut state.before.programs, link);
-            // Most interfaces don't support large receive offload, so errors are ignored.
-            if receive_offload::set(&link.name, false).unwrap_or(false) {
-                note(&mut state.before.receive_offload, link);
-            }
+            prepare_link(state, netlink, link)?;
             let attached = if link.name == tunnel::DEVICE {
                 bypass::attach_to_tunnel(netlink, link, networks, uplinks)
             } else {
@@ -349,9 +395,11 @@ impl NodeNetwork {
         }
         state.before.node_routes.apply(&[], None, EXIT_PRIORITY)?;
         detach(state, &mut netlink)?;
-        if std::mem::take(&mut state.before.tunnel) {
-            tunnel::remove(&mut netlink)?;
+        remove_tunnel(state, &mut netlink)?;
+        if state.before.gateway.take().is_some() {
+            gateway::remove(&mut netlink)?;
         }
+        state.gateway.forget();
         if state.before.translations {
             Netfilter::open()?.set_source_nat(TABLE, &[])?;
             state.before.translations = false;
@@ -377,6 +425,71 @@ impl NodeNetwork {
             tracing::warn!(path = %path.display(), %error, "can't save the previous network configuration");
         }
     }
+}
+
+/// Prepares an interface for a program that redirects its packets.
+fn prepare_link(state: &mut State, netlink: &mut Netlink, link: &Link) -> io::Result<()> {
+    if netlink.add_clsact(link.index)? {
+        note(&mut state.before.hooks, link);
+    }
+    note(&mut state.before.programs, link);
+    // Most interfaces don't support large receive offload, so errors are ignored.
+    if receive_offload::set(&link.name, false).unwrap_or(false) {
+        note(&mut state.before.receive_offload, link);
+    }
+    Ok(())
+}
+
+/// Whether filters of other programs keep migd's from running on one of the interfaces. Tests each set of filters once.
+fn is_shadowed(state: &mut State, netlink: &mut Netlink, links: &[Link], networks: &[Network]) -> io::Result<bool> {
+    let Some(&(IpAddr::V4(job), _)) = networks.first() else { return Ok(false) };
+    for link in links.iter().filter(|link| link.up) {
+        let found = (link.index, shadowing::earlier_filters(netlink, link)?);
+        if found.1.is_empty() || state.harmless_filters.contains(&found) {
+            continue;
+        }
+        let tested = shadowing::is_shadowed(netlink, link, job);
+        if tested
+            .inspect_err(|error| tracing::warn!(%error, "can't test the tc filters of other programs"))
+            .unwrap_or(false)
+        {
+            let filters = format!("{}: {}", link.name, found.1.join(", "));
+            tracing::warn!(
+                filters,
+                "other programs keep the eBPF program for job traffic from running; falling back to kernel forwarding"
+            );
+            state.shadowing_filters = Some(filters);
+            return Ok(true);
+        }
+        state.harmless_filters.retain(|(device, _)| *device != link.index);
+        state.harmless_filters.push(found);
+    }
+    Ok(false)
+}
+
+/// Restricts the tunnel to the cluster's nodes, and restores the rules after a flush of the rule set.
+fn filter_tunnel(state: &mut State, needs: &Requirements) -> io::Result<()> {
+    let Some(Tunnel { local, .. }) = needs.tunnel else { return Ok(()) };
+    let wanted = tunnel::input_filter(local, needs.peers.iter().map(|(node, _)| node.peer.ip()));
+    let mut netfilter = Netfilter::open()?;
+    if state.tunnel_filter.as_ref() != Some(&wanted)
+        || netfilter.count_rules(TUNNEL_TABLE, local.ip())? != wanted.rules.len()
+    {
+        netfilter.set_tables(TUNNEL_TABLE, std::slice::from_ref(&wanted))?;
+        state.tunnel_filter = Some(wanted);
+    }
+    Ok(())
+}
+
+fn remove_tunnel(state: &mut State, netlink: &mut Netlink) -> io::Result<()> {
+    if std::mem::take(&mut state.before.tunnel) {
+        tunnel::remove(netlink)?;
+        state.tunnel_filter = None;
+        if let Err(error) = Netfilter::open().and_then(|mut netfilter| netfilter.set_tables(TUNNEL_TABLE, &[])) {
+            tracing::debug!(%error, "can't remove the tunnel's filter");
+        }
+    }
+    Ok(())
 }
 
 fn make_settings(state: &mut State, ingress_links: &[Link]) {
@@ -461,7 +574,12 @@ fn restrict_forwarding(
 fn detach(state: &mut State, netlink: &mut Netlink) -> io::Result<()> {
     for link in netlink.links()? {
         bypass::detach(netlink, &link)?;
-        if state.before.hooks.contains(&link.name) && netlink.classifiers(link.index)?.is_empty() {
+        gateway::detach(netlink, &link)?;
+        // Removing the qdisc would remove the operator's filters with it.
+        if state.before.hooks.contains(&link.name)
+            && netlink.filters(TcHook::Ingress, link.index)?.is_empty()
+            && netlink.filters(TcHook::Egress, link.index)?.is_empty()
+        {
             netlink.remove_clsact(link.index)?;
         }
     }

@@ -10,6 +10,7 @@
 //! | [`node_routes`] | routes from jobs to the nodes behind the tunnel |
 //! | [`routes`] | routes to the jobs on other nodes |
 //! | [`reconcile`], [`kernel_setup`] | derives the node-wide kernel configuration, and applies it |
+//! | [`gateway`] | translates outgoing connections, and publishes ports |
 //! | [`repair`] | repairs what other programs have changed |
 //! | [`firewall`] | finds firewall rules that drop job traffic |
 //! | [`names`] | publishes the jobs' names for DNS |
@@ -21,6 +22,7 @@ pub mod conflicts;
 pub mod entry;
 pub mod entry_hook;
 pub mod firewall;
+pub mod gateway;
 pub mod kernel_setup;
 pub mod lan_prefixes;
 pub mod names;

@@ -2,10 +2,12 @@
 
 use std::net::IpAddr;
 
+use api::ShimRequest;
 use node_net::tunnel::Tunnel;
 
+use super::gateway::needs;
 use super::kernel_setup::{Exit, Requirements};
-use crate::jobs::registry::Phase;
+use crate::jobs::registry::{Phase, Registry};
 use crate::node::Node;
 use crate::store::handle::Store;
 
@@ -31,10 +33,29 @@ pub fn apply(node: &Node) {
         networks.extend(addresses.into_iter().filter(|address| !is_known(address)).map(own));
         networks.sort();
         networks.dedup();
-        node.machine.configure_network(&Requirements { networks, ..between_nodes(node) })
+        let view = || node.machine.gateway_status().map(|status| status.view);
+        let before = view();
+        let configured = node.machine.configure_network(&Requirements { networks, ..between_nodes(node) });
+        if view() != before {
+            repair_jobs(&node.jobs, false);
+        }
+        configured
     };
     if let Err(error) = done {
         tracing::warn!(%error, "can't configure the network for jobs");
+    }
+}
+
+/// Tells the shims to restore their jobs' routes and announcements, and to read the description of the gateways again.
+pub fn repair_jobs(jobs: &Registry, announce: bool) {
+    let has_links = |phase: &Phase| matches!(phase, Phase::Running | Phase::Home { .. });
+    for job in jobs.all().into_iter().filter(|job| has_links(&job.status().phase)) {
+        tokio::spawn(async move {
+            // A shim of an earlier release doesn't know the request.
+            if let Err(error) = job.request::<()>(&ShimRequest::RepairLinks { announce }).await {
+                tracing::debug!(job = job.label(), %error, "can't check the job's routes");
+            }
+        });
     }
 }
 
@@ -47,7 +68,14 @@ fn between_nodes(node: &Node) -> Requirements {
         .exit
         .clone()
         .map(|node_there| Exit { node: node_there, even_to_neighbours: topology.exit_to_neighbours });
-    Requirements { networks: Vec::new(), tunnel: is_needed.then(tunnel), packet_max: topology.packet_max, exit }
+    Requirements {
+        networks: Vec::new(),
+        tunnel: is_needed.then(tunnel),
+        packet_max: topology.packet_max,
+        exit,
+        peers: needs::peers(node),
+        gateway: needs::of_gateway(node),
+    }
 }
 
 /// The VXLAN network identifier: 24 bits of the cluster's random ID.

@@ -8,15 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ShimRequest;
 use node_net::links::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METRIC};
-use sys::net::netlink::Notice;
+use sys::net::netlink::{Monitor, Notice};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::kernel_setup::EXIT_PRIORITY;
 use super::state::NetworkState;
 use super::{reconcile, routes};
-use crate::jobs::registry::{Phase, Registry};
 use crate::machine::Machine;
 use crate::node::Node;
 
@@ -49,15 +47,16 @@ pub async fn watch(node: Arc<Node>) {
             routes::repair(&node).await;
         }
         if damage.to_jobs {
-            repair_jobs(&node.jobs, damage.to_neighbours);
+            reconcile::repair_jobs(&node.jobs, damage.to_neighbours);
         }
     }
 }
 
-/// Netlink notifications, read by a dedicated thread.
+/// Netlink notifications, read by dedicated threads.
 fn notices(machine: &dyn Machine) -> UnboundedReceiver<Notice> {
     let (sender, receiver) = unbounded_channel();
-    let started = machine.watch_network().and_then(|monitor| {
+    let start = |monitor: Monitor| {
+        let sender = sender.clone();
         let forward = move || {
             while let Ok(notices) = monitor.next() {
                 if notices.into_iter().any(|notice| sender.send(notice).is_err()) {
@@ -66,9 +65,11 @@ fn notices(machine: &dyn Machine) -> UnboundedReceiver<Notice> {
             }
         };
         std::thread::Builder::new().name("network".into()).spawn(forward)
-    });
-    if let Err(error) = started {
-        tracing::debug!(%error, "can't subscribe to network notifications");
+    };
+    for monitor in machine.watch_network() {
+        if let Err(error) = monitor.and_then(start) {
+            tracing::debug!(%error, "can't subscribe to network notifications");
+        }
     }
     receiver
 }
@@ -111,18 +112,5 @@ impl Damage {
             // The gateway mirrors the node's own routes.
             Notice::RouteAdded { .. } | Notice::RouteRemoved { .. } => self.to_node = true,
         }
-    }
-}
-
-/// Tells the shims to restore their jobs' routes and announcements.
-fn repair_jobs(jobs: &Registry, announce: bool) {
-    let has_links = |phase: &Phase| matches!(phase, Phase::Running | Phase::Home { .. });
-    for job in jobs.all().into_iter().filter(|job| has_links(&job.status().phase)) {
-        tokio::spawn(async move {
-            // A shim of an earlier release doesn't know the request.
-            if let Err(error) = job.request::<()>(&ShimRequest::RepairLinks { announce }).await {
-                tracing::debug!(job = job.label(), %error, "can't check the job's routes");
-            }
-        });
     }
 }

@@ -84,6 +84,7 @@ async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change, names: &Publi
             cluster.note_released(&gone, change.revision);
             unroute(node, &gone);
         }
+        node.gateways.note_released(&id);
         if node.job_cache.all().is_empty() {
             reconcile::apply(node);
         }

@@ -386,6 +386,10 @@ pub enum PeerRequest {
     },
     /// A request about paths or the entry node, which names its reply.
     Path(PathRequest),
+    /// [`PeerRequest::RunWithStorage`] for a job with published ports or access rules.
+    RunWithNetwork(Box<RunRequest>, StorageRequest, api::NetworkRules),
+    /// `GatewayHealth`, once that node has applied the store's NAT setting and published ports.
+    SyncGateway,
     /// `()`. After that the connection carries a measurement of the link.
     Probe,
 }
@@ -727,6 +731,8 @@ mod tests {
                     | PeerRequest::CancelMigration { .. }
                     | PeerRequest::PredictMigration { .. }
                     | PeerRequest::Probe
+                    | PeerRequest::RunWithNetwork(..)
+                    | PeerRequest::SyncGateway
                     | PeerRequest::Certify(_) => {
                         panic!("release 0.1.0 doesn't send this request")
                     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use api::{
     ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DaemonRequest, DaemonStatus, DrainReport,
-    DrainRequest, ErrorKind, JobInspection, JobResponse, JobView, MigrationEvent, MigrationOptions, Reply,
-    RestoreBegun, ShimRequest, SocketListing, StorageRequest,
+    DrainRequest, ErrorKind, JobInspection, JobResponse, JobView, MigrationEvent, MigrationOptions, NetworkRules,
+    Reply, RestoreBegun, ShimRequest, SocketListing, StorageRequest,
 };
 use cluster_addr::Owner;
 use cluster_addr::records::IN_FILE;
@@ -28,7 +28,7 @@ use crate::jobs::{capture, launch, port_forward, query, signals, supervise, upgr
 use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
 use crate::migration::{cancel, channels, checkpoints, drain, ownership, prediction, resolve, source};
-use crate::network::addresses;
+use crate::network::{addresses, gateway};
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
 use crate::storage::{commands, send};
@@ -128,10 +128,17 @@ async fn handle(
         DaemonRequest::CancelMigration { job } => reply(&mut connection, cancel::cancel(node, &job).await).await,
         DaemonRequest::Status => reply(&mut connection, status(node)).await,
         DaemonRequest::Run(request) | DaemonRequest::RunRestricted(request) => {
-            reply(&mut connection, launch::run(node, request, StorageRequest::default()).await).await
+            reply(&mut connection, launch::run(node, request, StorageRequest::default(), NetworkRules::default()).await)
+                .await
         }
         DaemonRequest::RunWithStorage(request, storage) => {
-            reply(&mut connection, launch::run(node, *request, storage).await).await
+            reply(&mut connection, launch::run(node, *request, storage, NetworkRules::default()).await).await
+        }
+        DaemonRequest::RunWithNetwork(request, storage, rules) => {
+            reply(&mut connection, launch::run(node, *request, storage, rules).await).await
+        }
+        DaemonRequest::Gateways(request) => {
+            reply(&mut connection, gateway::commands::handle(node, request).await).await
         }
         DaemonRequest::Volumes(request) => reply(&mut connection, commands::handle(node, request).await).await,
         DaemonRequest::Jobs { all } => reply(&mut connection, Ok(locate::list(node, all).await)).await,

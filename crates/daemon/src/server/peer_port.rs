@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, MigrationEvent, MigrationOptions, NodeAddress, Reply, RunRequest, ShimRequest, StorageRequest,
+    ApiError, ErrorKind, MigrationEvent, MigrationOptions, NetworkRules, NodeAddress, Reply, RunRequest, ShimRequest,
+    StorageRequest,
 };
 use cluster_addr::store::StoreError;
 use serde::Serialize;
@@ -28,7 +29,7 @@ use crate::migration::{
     cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, resolve, rollback, target,
 };
 use crate::network::path_protocol::PathRequest;
-use crate::network::{entry, paths};
+use crate::network::{entry, gateway, paths};
 use crate::node::Node;
 use crate::peer::client::{describe_error, other_cluster, set_options};
 use crate::peer::protocol::{
@@ -338,11 +339,16 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         PeerRequest::Run(mut request) => {
             // Another node has chosen this one.
             request.node = None;
-            reply(stream, launch::run(node, request, StorageRequest::default()).await).await
+            reply(stream, launch::run(node, request, StorageRequest::default(), NetworkRules::default()).await).await
         }
         PeerRequest::RunWithStorage(request, storage) => {
-            reply(stream, launch::run(node, RunRequest { node: None, ..*request }, storage).await).await
+            let request = RunRequest { node: None, ..*request };
+            reply(stream, launch::run(node, request, storage, NetworkRules::default()).await).await
         }
+        PeerRequest::RunWithNetwork(request, storage, rules) => {
+            reply(stream, launch::run(node, RunRequest { node: None, ..*request }, storage, rules).await).await
+        }
+        PeerRequest::SyncGateway => reply(stream, gateway::sync(node).await).await,
         PeerRequest::CheckMigration { id, node: to, options } => {
             let checked = async {
                 preflight::dry_run(node, &locate::Located::of_local(&*locate::local(&node.jobs, &id)?), &to, &options)

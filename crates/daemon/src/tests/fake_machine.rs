@@ -93,10 +93,6 @@ impl Machine for FakeMachine {
         Ok(())
     }
 
-    fn watch_network(&self) -> io::Result<Monitor> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
     fn clean_up(&self, _: &[IpAddr], _: &[String]) -> io::Result<()> {
         Ok(())
     }
@@ -206,6 +202,7 @@ impl Shim {
                 let error = ApiError::new(ErrorKind::Internal, "not supported by the fake shim");
                 let _ = connection.send(&Reply::<()>::Error(error)).await;
             }
+            ShimRequest::Network => drop(connection.send(&Reply::Ok(api::JobNetwork::default())).await),
             ShimRequest::File => drop(connection.send(&Reply::Ok(&self.file)).await),
             ShimRequest::Kill { signal } => {
                 let _ = connection.send(&Reply::Ok(())).await;

@@ -23,7 +23,6 @@ use api::*;
 use cluster_addr::store::{Outcome, Transaction};
 use host::paths::{JobPaths, StatePaths};
 use ipnet::IpNet;
-use sys::net::netlink::Monitor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;

@@ -21,6 +21,7 @@ mod output;
 mod pauses;
 mod procfs;
 mod programs;
+mod published;
 mod report;
 mod resident;
 mod results;
@@ -78,6 +79,8 @@ enum BenchCommand {
         #[arg(long, value_name = "MS", default_value_t = 1000)]
         interval_ms: u64,
     },
+    /// Measure bulk throughput through a published port, relative to the job's own address
+    Published(published::Args),
     /// Measure goodput of kernel TCP and migd over links with loss and delay
     Loss(loss::Args),
     /// Measure throughput and new connections of kernel TCP and migd under floods of forged segments
@@ -131,6 +134,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
         BenchCommand::Timeline(args) => timeline::main(&args),
         BenchCommand::Resident(args) => resident::main(&args),
         BenchCommand::Smoltcp { address } => smoltcp::main(address),
+        BenchCommand::Published(args) => published::main(&args),
         BenchCommand::Loss(args) => loss::main(&args),
         BenchCommand::Flood(args) => flood::main(&args),
         BenchCommand::Peer { port, congestion } => peer::main(port, congestion.as_deref()),

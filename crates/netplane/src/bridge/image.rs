@@ -30,6 +30,7 @@ use super::pair_pool::Reserved;
 use super::sockaddr::Family;
 use super::socket::{BridgeOptions, Connected, Connecting, End, Ended, Listening, Phase, Socket, Undelivered};
 use super::{Bridge, PAIR_BUFFER};
+use crate::edge::EdgeImage;
 use crate::error::NetError;
 
 use super::queued_data::{QueuedData, peek, peek_from_start, write_queued};
@@ -48,6 +49,9 @@ pub struct BridgeImage {
     /// The job's DNS queries, which migrate with its processes, as the bridge does. The pump fills this in.
     #[serde(default, skip_serializing_if = "ResolverImage::is_empty")]
     pub(crate) resolver: ResolverImage,
+    /// The job's rules and translated flows. They are here because [`crate::NetImage`] can't get another field.
+    #[serde(default)]
+    pub(crate) edge: EdgeImage,
 }
 
 /// The bridge's state of one socket.
@@ -139,6 +143,7 @@ impl Bridge {
             sockets: sockets.into_iter().flatten().collect(),
             precopied,
             resolver: ResolverImage::default(),
+            edge: EdgeImage::default(),
         })
     }
 

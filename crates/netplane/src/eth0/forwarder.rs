@@ -179,15 +179,19 @@ impl Eth0Forwarder {
         self.note(sent);
     }
 
-    /// Delivers multicast and broadcast packets from the uplinks to the job.
-    pub(crate) fn receive_from_groups(&mut self) {
+    /// Delivers multicast and broadcast packets from the uplinks to the job, if `admits` accepts them.
+    pub(crate) fn receive_from_groups(&mut self, mut admits: impl FnMut(&[u8]) -> bool) {
         if !self.groups.readable {
             return;
         }
         let mut groups = std::mem::take(&mut self.groups);
         let mut buffer = std::mem::take(&mut self.buffer);
         let addresses = std::mem::take(&mut self.addresses);
-        groups.receive(&mut buffer, &addresses, |header, packet| self.receive(header, packet));
+        groups.receive(&mut buffer, &addresses, |header, packet| {
+            if admits(packet) {
+                self.receive(header, packet);
+            }
+        });
         (self.groups, self.buffer, self.addresses) = (groups, buffer, addresses);
     }
 

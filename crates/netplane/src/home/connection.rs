@@ -11,6 +11,9 @@ use netstack::StackImage;
 use super::frame::{Call, Frame};
 use super::relay::{Packet, Relay};
 use super::state::RelayStats;
+use crate::edge::FlowsImage;
+
+type Fetched = (StackImage, Vec<(u64, Packet)>, FlowsImage);
 
 /// An unused relay connection to a job's home node. Dropping it tells the home that the process won't move to this
 /// node.
@@ -49,9 +52,14 @@ impl HomeConnection {
     /// # Errors
     /// The home refuses, the connection fails, or `limit` expires.
     pub fn fetch(&self, epoch: u64, packet: u64, limit: Duration) -> io::Result<(StackImage, Vec<(u64, Packet)>)> {
+        self.fetch_with_flows(epoch, packet, limit).map(|(stack, packets, _)| (stack, packets))
+    }
+
+    /// Like [`HomeConnection::fetch`], and also returns the job's translated flows.
+    pub(crate) fn fetch_with_flows(&self, epoch: u64, packet: u64, limit: Duration) -> io::Result<Fetched> {
         let mut relay = self.relay.lock().unwrap_or_else(PoisonError::into_inner);
         relay.outgoing.push(&Frame::Call { number: 0, call: Call::Image { epoch, packet } });
-        let mut image = Vec::new();
+        let (mut image, mut flows) = (Vec::new(), Vec::new());
         let mut packets = Vec::new();
         let deadline = Instant::now() + limit;
         loop {
@@ -60,12 +68,15 @@ impl HomeConnection {
                 while let Some(frame) = relay.incoming.next() {
                     match frame.map_err(invalid)? {
                         Frame::Piece { bytes } => image.extend_from_slice(bytes),
+                        Frame::Flows { bytes } => flows.extend_from_slice(bytes),
                         Frame::Packet { number, header, packet } => packets.push((number, (header, packet.to_vec()))),
                         Frame::Response { response, .. } => {
-                            return match response.refusal {
-                                None => codec::from_slice(&image).map(|image| (image, packets)).map_err(invalid),
-                                Some(refusal) => Err(io::Error::other(refusal)),
-                            };
+                            if let Some(refusal) = response.refusal {
+                                return Err(io::Error::other(refusal));
+                            }
+                            let flows = (!flows.is_empty()).then(|| codec::from_slice(&flows)).transpose();
+                            let stack = codec::from_slice(&image).map_err(invalid)?;
+                            return Ok((stack, packets, flows.map_err(invalid)?.unwrap_or_default()));
                         }
                         other => return Err(invalid(format!("the home sent an unexpected frame: {other:?}"))),
                     }

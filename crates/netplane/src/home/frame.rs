@@ -57,6 +57,9 @@ pub(super) enum Frame<'a> {
     Response { number: u64, response: Box<Response> },
     /// From home: a chunk of the result of [`Call::Image`] or [`Call::Report`], sent before the response.
     Piece { bytes: &'a [u8] },
+    /// From home: a chunk of the job's translated flows, sent before the response to [`Call::Image`] if there are any.
+    /// A release without gateways rejects this frame, which aborts the migration.
+    Flows { bytes: &'a [u8] },
     /// To home: the process now runs on the sender's node under `epoch`, so close the previously active connection. The
     /// process's kernel has received all non-TCP packets numbered below `packet`.
     Activate { epoch: u64, packet: u64 },
@@ -185,6 +188,7 @@ const ACTIVATE: u8 = 12;
 const INHERIT: u8 = 13;
 const RESUME: u8 = 14;
 const PACKET: u8 = 15;
+const FLOWS: u8 = 16;
 
 /// A decoded header.
 #[derive(Clone, Copy, Debug)]
@@ -231,6 +235,7 @@ impl Header {
             CALL => Frame::Call { number, call: self.unpack(payload)? },
             RESPONSE => Frame::Response { number, response: self.unpack(payload)? },
             PIECE => Frame::Piece { bytes: payload },
+            FLOWS => Frame::Flows { bytes: payload },
             ACTIVATE => Frame::Activate { epoch: number, packet: value()? },
             INHERIT => Frame::Inherit { epoch: number },
             RESUME => Frame::Resume,
@@ -269,6 +274,7 @@ impl Frame<'_> {
             Frame::Call { number, call } => append(out, CALL, *number, &pack(call)),
             Frame::Response { number, response } => append(out, RESPONSE, *number, &pack(response)),
             Frame::Piece { bytes } => append(out, PIECE, 0, bytes),
+            Frame::Flows { bytes } => append(out, FLOWS, 0, bytes),
             Frame::Activate { epoch, packet } => append(out, ACTIVATE, *epoch, &packet.to_be_bytes()),
             Frame::Inherit { epoch } => append(out, INHERIT, *epoch, &[]),
             Frame::Resume => append(out, RESUME, 0, &[]),

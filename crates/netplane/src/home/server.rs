@@ -21,6 +21,7 @@ use super::recent_packets::RecentPackets;
 use super::relay::{PACKETS_MAX, Packet, Relay};
 use super::socket_image;
 use super::state::{HomeState, PeerNode, RelayId, SharedHomeState};
+use crate::edge::{Edge, FlowsImage};
 
 /// Maximum bytes read from one relay connection per round.
 const READ_BYTES_PER_ROUND: u64 = 4 << 20;
@@ -131,14 +132,14 @@ impl HomeServer {
     }
 
     /// Handles the frames received on all relay connections.
-    pub(crate) fn receive(&mut self, stack: &mut Stack, now: Instant) {
+    pub(crate) fn receive(&mut self, stack: &mut Stack, edge: &mut Edge, now: Instant) {
         let ids: Vec<RelayId> = self.peers.keys().copied().collect();
         for id in ids {
-            self.receive_from(id, stack, now);
+            self.receive_from(id, stack, edge, now);
         }
     }
 
-    fn receive_from(&mut self, id: RelayId, stack: &mut Stack, now: Instant) {
+    fn receive_from(&mut self, id: RelayId, stack: &mut Stack, edge: &mut Edge, now: Instant) {
         // Removed from the map meanwhile, because handling its frames needs `self`.
         let Some(mut relay_peer) = self.peers.remove(&id) else {
             return;
@@ -146,7 +147,7 @@ impl HomeServer {
         let before = relay_peer.relay.totals().1;
         let mut keep = true;
         while keep && relay_peer.relay.fill() {
-            keep = self.handle_frames(id, &mut relay_peer, stack, now);
+            keep = self.handle_frames(id, &mut relay_peer, stack, edge, now);
             if relay_peer.relay.totals().1 - before > READ_BYTES_PER_ROUND {
                 break;
             }
@@ -167,7 +168,14 @@ impl HomeServer {
     }
 
     /// Handles the buffered frames. Returns `false` if the connection is no longer needed.
-    fn handle_frames(&mut self, id: RelayId, relay_peer: &mut RelayPeer, stack: &mut Stack, now: Instant) -> bool {
+    fn handle_frames(
+        &mut self,
+        id: RelayId,
+        relay_peer: &mut RelayPeer,
+        stack: &mut Stack,
+        edge: &mut Edge,
+        now: Instant,
+    ) -> bool {
         let RelayPeer { relay, peer } = relay_peer;
         loop {
             let frame = match relay.incoming.next() {
@@ -195,7 +203,7 @@ impl HomeServer {
                 Frame::Resume if active => self.thaw(),
                 Frame::Call { number, call: Call::Image { epoch, packet } } => {
                     let target = (id, PeerNode { node: peer.node.clone(), epoch });
-                    let response = self.freeze(target, packet, stack, now, relay);
+                    let response = self.freeze(target, packet, stack, &edge.freeze(now).flows, now, relay);
                     relay.outgoing.push(&Frame::Response { number, response: Box::new(response) });
                 }
                 Frame::Call { number, call: Call::Finish } if active => {
@@ -249,6 +257,7 @@ impl HomeServer {
                 | Frame::SocketSnapshot { .. }
                 | Frame::Response { .. }
                 | Frame::Piece { .. }
+                | Frame::Flows { .. }
                 | Frame::Resume => {
                     relay.end("the process's node sent a frame that only a home sends");
                     return true;
@@ -295,6 +304,7 @@ impl HomeServer {
         target: (RelayId, PeerNode),
         packet: u64,
         stack: &Stack,
+        flows: &FlowsImage,
         now: Instant,
         relay: &mut Relay,
     ) -> Response {
@@ -303,8 +313,10 @@ impl HomeServer {
             let refusal = format!("epoch {epoch} is not after {}", self.epoch);
             return Response { refusal: Some(refusal), ..Response::of(Ok(())) };
         }
-        match codec::to_vec(&stack.freeze(now)) {
-            Ok(image) => {
+        let flows = if flows.has_flows() { codec::to_vec(flows) } else { Ok(Vec::new()) };
+        match flows.and_then(|flows| Ok((codec::to_vec(&stack.freeze(now))?, flows))) {
+            Ok((image, flows)) => {
+                flows.chunks(PAYLOAD_MAX).for_each(|bytes| relay.outgoing.push(&Frame::Flows { bytes }));
                 self.frozen = Some(target);
                 for (number, (header, packet)) in self.recent.since(packet) {
                     relay.outgoing.push(&Frame::Packet { number, header: *header, packet });

@@ -157,7 +157,7 @@ fn accept(
     let accepting = std::thread::spawn(move || (remote.tcp_accept(listener), remote));
     while stack.status(listener).acceptable == 1 {
         server.note_ready(1);
-        server.receive(stack, NOW);
+        server.receive(stack, &mut edge(), NOW);
         std::thread::yield_now();
     }
     accepting
@@ -180,7 +180,7 @@ fn a_connection_that_arrives_during_an_accept_is_reported() {
     remote.activate();
     remote.transmit();
     connect(&mut stack, address);
-    server.receive(&mut stack, NOW);
+    server.receive(&mut stack, &mut edge(), NOW);
     server.serve(&mut stack, NOW);
     remote.note_ready();
     remote.receive();
@@ -213,7 +213,7 @@ fn an_inactive_relay_gets_responses() {
     relay.outgoing.push(&Frame::Call { number: 3, call: Call::Image { epoch: 5, packet: 0 } });
     relay.flush();
     server.note_ready(1);
-    server.receive(&mut stack, NOW);
+    server.receive(&mut stack, &mut edge(), NOW);
     assert!(relay.fill(), "there is a response");
     let response = relay.incoming.next().expect("a frame").expect("that is sound");
     assert!(matches!(response, Frame::Response { number: 3, response } if response.refusal.is_some()));
@@ -250,14 +250,14 @@ fn packets_that_come_while_the_process_moves_reach_it() {
         remote.activate();
         remote.transmit();
         server.note_ready(relay);
-        server.receive(&mut stack, NOW);
+        server.receive(&mut stack, &mut edge(), NOW);
         send(&mut server, &mut stack, 2);
         arrived.extend(packets(&mut remote));
         send(&mut server, &mut stack, 2);
         let freezing = std::thread::spawn(move || remote.freeze());
         while !freezing.is_finished() {
             server.note_ready(relay);
-            server.receive(&mut stack, NOW);
+            server.receive(&mut stack, &mut edge(), NOW);
             server.serve(&mut stack, NOW);
         }
         image = freezing.join().expect("no panic").expect("an image");
@@ -281,4 +281,8 @@ fn a_frame_that_is_too_long_is_refused_by_its_header() {
     let mut header = [0; HEADER_LEN];
     header[..4].copy_from_slice(&u32::try_from(PAYLOAD_MAX + 1).expect("a megabyte").to_be_bytes());
     assert!(Header::decode(&header).is_err());
+}
+
+fn edge() -> crate::edge::Edge {
+    crate::edge::Edge::thaw(crate::edge::EdgeImage::default(), NOW)
 }

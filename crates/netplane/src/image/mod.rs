@@ -2,11 +2,14 @@
 
 pub(crate) mod preview;
 
+use std::io;
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BridgeImage;
 use crate::capture::CaptureImage;
-use crate::home::{Packet, RemoteStackImage};
+use crate::home::{HomeConnection, Packet, RemoteStackImage};
 use crate::stack::InnerImage;
 
 /// The saved state of a job's network: the stacks, the bridge and the packet captures.
@@ -29,6 +32,23 @@ pub struct NetImage {
 }
 
 impl NetImage {
+    /// Completes the image of a job that returns to its home node with the image of that home.
+    pub fn take_sockets_from(&mut self, home: NetImage) {
+        (self.stack, self.packets, self.bridge.edge.flows) = (home.stack, home.packets, home.bridge.edge.flows);
+    }
+
+    /// Completes the image of a home-routed job with the sockets from its home node, which freezes them for the owner
+    /// with `epoch`.
+    ///
+    /// # Errors
+    /// As [`HomeConnection::fetch`].
+    pub fn fetch_sockets(&mut self, home: &HomeConnection, epoch: u64, limit: Duration) -> io::Result<()> {
+        let packet = self.away.as_ref().map_or(0, RemoteStackImage::packet);
+        let (stack, packets, flows) = home.fetch_with_flows(epoch, packet, limit)?;
+        (self.stack, self.packets, self.bridge.edge.flows) = (Some(Box::new(stack)), packets, flows);
+        Ok(())
+    }
+
     /// Encodes the image. Being non-generic, the encoder is compiled once, with this crate's optimisation level.
     ///
     /// # Errors

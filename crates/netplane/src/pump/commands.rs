@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use api::sockets::{SocketDescription, SocketKey};
+use api::{GatewayView, JobNetwork, NetworkRules};
 use crossbeam::channel::{Receiver, Sender};
 use identity::LinkEnd;
 use sys::fd::epoll::EventFd;
@@ -61,6 +62,9 @@ pub(crate) enum Command {
         reply: Sender<Option<PacketStream>>,
     },
     Describe(Sender<Vec<SocketDescription>>),
+    SetRules(NetworkRules),
+    SetGateways(GatewayView),
+    Network(Sender<JobNetwork>),
     Keys(Sender<(DescriptorKeys, u64)>),
     IsQuiet(Sender<bool>),
     ResolveWith(tokio::sync::mpsc::UnboundedSender<DnsQuery>),

@@ -92,6 +92,11 @@ impl Pump {
                     }
                     let _ = reply.send(self.bridge.describe());
                 }
+                Command::SetRules(rules) => self.edge.rules = rules,
+                Command::SetGateways(view) => self.edge.view = view,
+                Command::Network(reply) => {
+                    let _ = reply.send(self.edge.describe(self.bridge.stack.as_here().as_deref(), self.clock.now()));
+                }
                 Command::Keys(reply) => _ = reply.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
                 Command::RefusedAsyncIo(reply) => _ = reply.send(self.bridge.refused_async_io()),
                 Command::IsQuiet(reply) => {
@@ -119,6 +124,7 @@ impl Pump {
         let changed_only = changed_only && !stays;
         let mut bridge = self.bridge.freeze(changed_only)?;
         bridge.resolver = self.freeze_resolver(now);
+        bridge.edge = self.edge.freeze(now);
         let stack = match (stays, changed_only) {
             (true, _) => None,
             (false, true) => self.bridge.stack.freeze_changed(now),

@@ -17,7 +17,7 @@ mod packets;
 mod resolving;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
@@ -37,6 +37,7 @@ use crate::bridge::zero_copy::SlotPool;
 use crate::bridge::{Bridge, SOCKETS_PER_ROUND, SocketKey};
 use crate::capture::Captures;
 use crate::config::NetConfig;
+use crate::edge::{Edge, EdgeImage};
 use crate::error::NetError;
 use crate::eth0::forwarder::{Amount, Eth0Forwarder};
 use crate::eth0::multicast::MulticastForwarder;
@@ -74,6 +75,7 @@ pub(crate) enum Start {
 pub(crate) struct Pump {
     bridge: Bridge,
     tun: Tun,
+    edge: Edge,
     forwarder: Option<Eth0Forwarder>,
     epoll: Rc<Epoll>,
     mailbox: Mailbox,
@@ -167,6 +169,7 @@ impl Pump {
         let mut captures = Captures::new(config.site);
         let mut late_packets = Vec::new();
         let mut resolver = Resolver::new(std::sync::Arc::clone(&mailbox.wake));
+        let mut edge = EdgeImage::default();
         let (bridge, programs_ends) = match start {
             None => {
                 let stack = netstack::Stack::new(stack_config, Secrets(random()?), clock.now());
@@ -175,6 +178,7 @@ impl Pump {
             Some((image, home)) => {
                 let NetImage { stack, away, inner, mut bridge, recordings, packets } = *image;
                 resolver.thaw(std::mem::take(&mut bridge.resolver), clock.now())?;
+                edge = std::mem::take(&mut bridge.edge);
                 if let Some(remote) = &away {
                     let lacking = packets.into_iter().filter(|(number, _)| *number >= remote.packet());
                     late_packets = lacking.map(|(_, packet)| packet).collect();
@@ -201,6 +205,7 @@ impl Pump {
         let pump = Pump {
             bridge,
             tun,
+            edge: Edge::thaw(edge, clock.now()),
             forwarder,
             epoll,
             mailbox,
@@ -322,14 +327,14 @@ impl Pump {
             }
         }
         if let Some((home, stack)) = self.bridge.stack.as_home() {
-            home.receive(stack, now);
+            home.receive(stack, &mut self.edge, now);
             while let Some((header, packet)) = home.poll_packet() {
                 if is_segment_of_resolver(&packet) {
                     stack.handle_packet(now, resolving::received(&packet));
                     continue;
                 }
                 // A write error is treated as packet loss.
-                let _ = self.tun.send(&[IoSlice::new(&header), IoSlice::new(&packet)]);
+                let _ = self.edge.send(&self.tun, &header, [&packet, &[], &[]], now);
             }
             if home.is_frozen() {
                 home.flush();
@@ -348,7 +353,9 @@ impl Pump {
             self.receive_packets();
             self.note_more_packets();
         }
-        self.forwarder.iter_mut().for_each(Eth0Forwarder::receive_from_groups);
+        if let Some(forwarder) = &mut self.forwarder {
+            forwarder.receive_from_groups(|packet| self.edge.admits(packet, || now));
+        }
         self.send_from_job(Amount::OneRound);
         if self.bridge.stack.poll_timeout().is_some_and(|due| due <= now) {
             self.bridge.stack.handle_timeout(now);
@@ -372,6 +379,9 @@ impl Pump {
         self.serve_resolver(now);
         if let Some(remote) = self.bridge.stack.as_remote() {
             remote.transmit();
+        }
+        if let Some(stack) = self.bridge.stack.as_here() {
+            self.edge.sweep(stack);
         }
         self.update_flood_filter(now);
         self.packet_steering.note_sockets(self.bridge.sockets_made());

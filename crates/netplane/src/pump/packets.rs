@@ -1,6 +1,6 @@
 //! The packet path: reads packets from the TUN device into the stack, and writes outgoing packets to the device.
 
-use std::io::{self, IoSlice};
+use std::io;
 
 use netstack::{Checksum, Handled, Instant, RxPacket};
 use sys::net::tun;
@@ -63,6 +63,7 @@ impl Pump {
     fn handle_packet(&mut self, place: usize) {
         let Pump {
             bridge,
+            edge,
             forwarder,
             slots,
             captures,
@@ -91,6 +92,9 @@ impl Pump {
         let gso_size = header.segmentation.map(|segmentation| segmentation.size);
         if captures.is_on() {
             captures.packet(Direction::In, &[data]);
+        }
+        if !edge.admits(data, || clock.now()) {
+            return;
         }
         if !syn_limiter.admits(data, || clock.now()) {
             *is_flooded = true;
@@ -159,16 +163,11 @@ impl Pump {
                 }),
             }
             .encode();
-            let slices = [
-                IoSlice::new(&header),
-                IoSlice::new(packet.header),
-                IoSlice::new(packet.payload[0]),
-                IoSlice::new(packet.payload[1]),
-            ];
+            let parts = [packet.header, packet.payload[0], packet.payload[1]];
             // A write error is treated as packet loss, which TCP retransmits.
-            if let Err(error) = self.tun.send(&slices) {
+            if let Err(error) = self.edge.send(&self.tun, &header, parts, now) {
                 if self.refused_packets.is_power_of_two() || self.refused_packets == 0 {
-                    tracing::warn!(%error, count = self.refused_packets + 1, "the TUN device refuses packets");
+                    tracing::warn!(%error, count = self.refused_packets + 1, "the node refuses the job's packets");
                 }
                 self.refused_packets += 1;
             }
@@ -177,7 +176,7 @@ impl Pump {
 
     /// Forwards packets from the job's `eth0` to the TUN device, or to the home node.
     pub(super) fn send_from_job(&mut self, amount: Amount) {
-        let Pump { bridge, forwarder, tun, captures, .. } = self;
+        let Pump { bridge, forwarder, tun, edge, captures, clock, .. } = self;
         let Some(forwarder) = forwarder else { return };
         forwarder.sends_tcp = bridge.packet_sockets.any();
         match bridge.stack.as_remote() {
@@ -186,7 +185,7 @@ impl Pump {
                 Ok(())
             }),
             None => forwarder.send_outward(amount, captures, &mut |header, packet| {
-                tun.send(&[IoSlice::new(header), IoSlice::new(packet)])
+                edge.send(tun, header, [packet, &[], &[]], clock.now())
             }),
         }
     }

@@ -26,66 +26,35 @@
 //! A packet that exceeds the next link's MTU is also left to the kernel, which drops it (docs/reference/limits.md).
 
 use std::io;
-use std::net::IpAddr;
 
 use sys::net::ebpf::{Arithmetic, Assembler, Condition, Helper, Jump, Register, Size, SkbField, Width};
 pub use sys::net::netlink::Network;
 use sys::net::netlink::{Link, Netlink};
 
-use self::Arithmetic::{Add, And, Set, ShiftLeft, ShiftRight, Subtract, Xor};
-use self::Condition::{AtLeast, Equal, Greater, NotEqual};
+use self::Arithmetic::{Add, And, Set, ShiftLeft, ShiftRight, Xor};
+use self::Condition::{AtLeast, Equal, NotEqual};
 use self::Register::{R0, R1, R2, R3, R4, R5, R6, R7, R8, R10};
+use crate::emit::{
+    BPF_F_RECOMPUTE_CSUM, ETH_HLEN, FIB_DST, FIB_IFINDEX, FIB_RT_METRIC, FIB_SRC, FRAME, Header, IPPROTO_ICMPV6,
+    PACKET_HOST, TC_ACT_UNSPEC, V4, V6, copy, fib_lookup, forward, init_fib_params, match_networks, put_bytes,
+    redirect, stack_address, store,
+};
+pub use crate::metrics::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METRIC};
 
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::{CARRIED_METRIC, FOLLOW_METRIC};
-
-/// Metric of a second route to a job's TUN device. It marks the address as announced, so that the eBPF programs reply
-/// to ARP requests and neighbour solicitations for it.
-pub const ANNOUNCED_METRIC: u32 = 49;
-/// Metric of the route to a job's TUN device on the node where the job runs. It isn't 0, because deleting a route with
-/// metric 0 matches any metric and could remove the daemon's route.
-pub const OWN_METRIC: u32 = 50;
-/// Metric of the route to the node that owns a job. Every node's daemon maintains it.
-pub const REMOTE_METRIC: u32 = 100;
-/// Metric of a second route to the owner's node. It marks this node as the ARP and NDP proxy for a job on another link.
-pub const PROXY_METRIC: u32 = 99;
 
 /// The tc filter priority of the programs. An administrator's filters with a lower number run first and can drop
 /// packets.
 pub const PRIORITY: u16 = 7070;
 /// The name that `tc filter show` displays.
 const NAME: &str = "migd";
-/// Index of the loopback device in every network namespace.
-const LOOPBACK_IFINDEX: i32 = 1;
 
-const ETH_HLEN: i32 = 14;
-/// Continue with the next filter, and after the last one with the network stack.
-const TC_ACT_UNSPEC: i32 = -1;
-const PACKET_HOST: i32 = 0;
 const PACKET_OTHERHOST: i32 = 3;
-const IPPROTO_TCP: i32 = 6;
-const IPPROTO_ICMPV6: i32 = 58;
 const NEIGHBOUR_SOLICITATION: i32 = 135;
 const NEIGHBOUR_ADVERTISEMENT: i32 = 136;
-/// A route exists, but the next hop's MAC address isn't resolved yet.
-const BPF_FIB_LKUP_RET_NO_NEIGH: i32 = 7;
-/// `BPF_F_RECOMPUTE_CSUM`
-const BPF_F_RECOMPUTE_CSUM: i32 = 1;
-
-// The program's stack layout, as offsets from the frame pointer. First `struct bpf_fib_lookup`:
-const FIB: i16 = -64;
-const FIB_LEN: i32 = 64;
-const FIB_TOT_LEN: i16 = FIB + 6;
-const FIB_IFINDEX: i16 = FIB + 8;
-const FIB_RT_METRIC: i16 = FIB + 12;
-const FIB_SRC: i16 = FIB + 16;
-const FIB_DST: i16 = FIB + 32;
-/// `struct bpf_redir_neigh`
-const NEIGH: i16 = -88;
-const NEIGH_LEN: i32 = 20;
-/// Buffer for building a reply. The frame starts two bytes in, so that its IP addresses are aligned.
-const FRAME: i16 = -176;
+/// The start of a reply in its buffer, two bytes in, so that its IP addresses are aligned.
 const FRAME_START: i16 = FRAME + 2;
 
 /// Attaches the program for an uplink or other ingress device, for jobs in `networks`, replacing any earlier one. With
@@ -136,35 +105,6 @@ pub fn detach(netlink: &mut Netlink, device: &Link) -> io::Result<()> {
     if is_attached(netlink, device)? { netlink.detach_classifier(device.index, PRIORITY) } else { Ok(()) }
 }
 
-/// The constants and header offsets that differ between IPv4 and IPv6.
-struct Header {
-    ethertype: u16,
-    family: i32,
-    source: i32,
-    destination: i32,
-    address_len: i32,
-    next_protocol: i32,
-    hop_limit: i32,
-}
-
-const V4: Header = Header {
-    ethertype: 0x0800,
-    family: libc::AF_INET,
-    source: 12,
-    destination: 16,
-    address_len: 4,
-    next_protocol: 9,
-    hop_limit: 8,
-};
-const V6: Header = Header {
-    ethertype: 0x86dd,
-    family: libc::AF_INET6,
-    source: 8,
-    destination: 24,
-    address_len: 16,
-    next_protocol: 6,
-    hop_limit: 7,
-};
 const ARP: u16 = 0x0806;
 
 /// Assembles the program for an uplink or the tunnel. Packets from remote jobs may leave through the devices `out`.
@@ -300,195 +240,6 @@ fn job_program(uplinks: &[u32]) -> Assembler {
     code
 }
 
-/// Emits a test that jumps to `next` unless the address at `offset` in the packet is in one of the `networks` of this
-/// IP version.
-fn match_networks(code: &mut Assembler, next: &mut Vec<Jump>, networks: &[Network], v4: bool, offset: i32) {
-    let mut hits = Vec::new();
-    for (address, length) in networks.iter().filter(|(address, _)| address.is_ipv4() == v4) {
-        let words: Vec<u32> = match address {
-            IpAddr::V4(address) => vec![address.to_bits()],
-            IpAddr::V6(address) => {
-                let bits = address.to_bits();
-                // The cast keeps the low 32 bits.
-                [96, 64, 32, 0].map(|shift| (bits >> shift) as u32).into()
-            }
-        };
-        let mut misses = Vec::new();
-        let mut left = u32::from(*length);
-        for (word, at) in words.into_iter().zip((offset..).step_by(4)) {
-            let bits = left.min(32);
-            left -= bits;
-            if bits == 0 {
-                break;
-            }
-            code.load_packet(Size::Word, None, at);
-            // At most 31.
-            code.apply(ShiftRight, R0, (32 - bits) as i32);
-            code.set(R1, u64::from(word >> (32 - bits)));
-            misses.push(code.jump_if(NotEqual, R0, R1));
-        }
-        hits.push(code.jump());
-        code.patch_jumps(misses);
-    }
-    next.push(code.jump());
-    code.patch_jumps(hits);
-}
-
-/// Emits code that zeroes `struct bpf_fib_lookup`, and sets its `family` and `ifindex`.
-fn init_fib_params(code: &mut Assembler, family: i32) {
-    for offset in (0..FIB_LEN as i16).step_by(8) {
-        code.store_memory(Width::Double, R10, FIB + offset, 0);
-    }
-    code.store_memory(Width::Byte, R10, FIB, family);
-    code.store_memory(Width::Word, R10, FIB_IFINDEX, LOOPBACK_IFINDEX);
-}
-
-/// Sets `to` to an address on the stack.
-fn stack_address(code: &mut Assembler, to: Register, offset: i16) {
-    code.apply(Set, to, R10);
-    code.apply(Add, to, i32::from(offset));
-}
-
-/// Emits `bpf_skb_load_bytes`, which copies `len` bytes of the packet to the stack. Jumps to `next` on failure.
-fn copy(code: &mut Assembler, next: &mut Vec<Jump>, from: i32, to: i16, len: i32) {
-    stack_address(code, R3, to);
-    code.apply(Set, R4, len);
-    code.copy_packet(from);
-    next.push(code.jump_if(NotEqual, R0, 0));
-}
-
-/// Emits `bpf_fib_lookup`, and a jump to `next` if there is no route.
-fn fib_lookup(code: &mut Assembler, next: &mut Vec<Jump>) {
-    code.apply(Set, R1, R6);
-    stack_address(code, R2, FIB);
-    code.apply(Set, R3, FIB_LEN);
-    code.apply(Set, R4, 0);
-    code.call(Helper::FibLookup);
-    let found = code.jump_if(Equal, R0, 0);
-    next.push(code.jump_if(NotEqual, R0, BPF_FIB_LKUP_RET_NO_NEIGH));
-    code.patch_jumps([found]);
-}
-
-/// Emits code that redirects the packet, whose IP header is at `start`, along one of migd's routes or out of one of
-/// `devices`. In C:
-///
-/// ```c
-/// fib.tot_len = segment_length(skb);
-/// if (!fib_lookup(&fib, saddr, daddr))
-///     return TC_ACT_UNSPEC;
-/// if (!contains(devices, fib.ifindex) && fib.rt_metric != ANNOUNCED_METRIC && fib.rt_metric != OWN_METRIC) {
-///     if ((fib.rt_metric != PROXY_METRIC && fib.rt_metric != REMOTE_METRIC) || ttl <= 1)
-///         return TC_ACT_UNSPEC;
-///     ttl--;
-/// }
-/// if (start == 0)
-///     bpf_skb_change_head(skb, ETH_HLEN, 0);
-/// struct bpf_redir_neigh neigh = { fib.family, fib.dst };
-/// return bpf_redirect_neigh(fib.ifindex, &neigh, sizeof(neigh), 0);
-/// ```
-fn forward(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i32, devices: &[u32]) {
-    init_fib_params(code, header.family);
-    copy(code, next, start + header.source, FIB_SRC, header.address_len);
-    copy(code, next, start + header.destination, FIB_DST, header.address_len);
-    packet_length(code, header, start);
-    code.store_memory(Width::Half, R10, FIB_TOT_LEN, R7);
-    fib_lookup(code, next);
-    code.load_memory(Width::Word, R7, R10, FIB_IFINDEX);
-    let out = devices.iter().map(|device| code.jump_if(Equal, R7, device.cast_signed())).collect::<Vec<_>>();
-    code.load_memory(Width::Word, R7, R10, FIB_RT_METRIC);
-    let here = [ANNOUNCED_METRIC, OWN_METRIC].map(|metric| code.jump_if(Equal, R7, metric.cast_signed()));
-    let elsewhere = code.jump_if(Equal, R7, PROXY_METRIC.cast_signed());
-    next.push(code.jump_if(NotEqual, R7, REMOTE_METRIC.cast_signed()));
-    code.patch_jumps([elsewhere]);
-    // Two nodes may briefly route the job to each other, so the packet must not loop forever.
-    decrement_hop_limit(code, next, header, start);
-    code.patch_jumps(here);
-    code.patch_jumps(out);
-    code.load_memory(Width::Byte, R7, R10, FIB);
-    code.store_memory(Width::Word, R10, NEIGH, R7);
-    for offset in (0..16).step_by(4) {
-        code.load_memory(Width::Word, R7, R10, FIB_DST + offset);
-        code.store_memory(Width::Word, R10, NEIGH + 4 + offset, R7);
-    }
-    if start == 0 {
-        // `bpf_redirect_neigh` expects an Ethernet header, but ignores its content.
-        code.apply(Set, R1, R6);
-        code.apply(Set, R2, ETH_HLEN);
-        code.apply(Set, R3, 0);
-        code.call(Helper::SkbChangeHead);
-        next.push(code.jump_if(NotEqual, R0, 0));
-    }
-    code.load_memory(Width::Word, R1, R10, FIB_IFINDEX);
-    stack_address(code, R2, NEIGH);
-    code.apply(Set, R3, NEIGH_LEN);
-    code.apply(Set, R4, 0);
-    code.call(Helper::RedirectNeigh);
-    code.finish_with_result();
-}
-
-/// Emits code that sets `R7` to the packet's length on the wire. For a GSO packet that is the length of one segment.
-fn packet_length(code: &mut Assembler, header: &Header, start: i32) {
-    code.load_field(R7, SkbField::GsoSize);
-    let whole = code.jump_if(Equal, R7, 0);
-    if header.family == libc::AF_INET {
-        code.load_packet(Size::Byte, None, start);
-        code.apply(And, R0, 15);
-        code.apply(ShiftLeft, R0, 2);
-        code.apply(Set, R8, R0);
-    } else {
-        code.apply(Set, R8, 40);
-    }
-    code.apply(Add, R7, R8);
-    code.load_packet(Size::Byte, None, start + header.next_protocol);
-    let tcp = code.jump_if(Equal, R0, IPPROTO_TCP);
-    code.apply(Add, R7, 8);
-    let datagram = code.jump();
-    code.patch_jumps([tcp]);
-    code.load_packet(Size::Byte, Some(R8), start + 12);
-    code.apply(ShiftRight, R0, 4);
-    code.apply(ShiftLeft, R0, 2);
-    code.apply(Add, R7, R0);
-    let segment = code.jump();
-    code.patch_jumps([whole]);
-    code.load_field(R7, SkbField::Len);
-    code.apply(Subtract, R7, start);
-    code.patch_jumps([datagram, segment]);
-}
-
-/// Emits code that decrements the TTL or hop limit, or jumps to `next` if it would reach zero.
-fn decrement_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i32) {
-    let at = start + header.hop_limit;
-    // For IPv4, load the whole 16-bit word, which the checksum update needs.
-    let (width, len) = if header.family == libc::AF_INET { (Width::Half, 2) } else { (Width::Byte, 1) };
-    code.load_packet(Size::Byte, None, at);
-    let lives = code.jump_if(Greater, R0, 1);
-    next.push(code.jump());
-    code.patch_jumps([lives]);
-    copy(code, next, at, FRAME, len);
-    code.load_memory(width, R3, R10, FRAME);
-    code.apply(Set, R4, R3);
-    code.apply(Subtract, R4, 1);
-    code.store_memory(width, R10, FRAME, R4);
-    if header.family == libc::AF_INET {
-        code.apply(Set, R1, R6);
-        code.apply(Set, R2, start + 10);
-        code.apply(Set, R5, 2);
-        code.call(Helper::L3CsumReplace);
-    }
-    // For IPv4, `skb->csum` needs no update: the change of the header checksum cancels that of the TTL.
-    store(code, at, FRAME, 1, if header.family == libc::AF_INET { 0 } else { BPF_F_RECOMPUTE_CSUM });
-}
-
-/// Emits `bpf_skb_store_bytes`, which copies bytes from the stack into the packet.
-fn store(code: &mut Assembler, to: i32, from: i16, len: i32, flags: i32) {
-    code.apply(Set, R1, R6);
-    code.apply(Set, R2, to);
-    stack_address(code, R3, from);
-    code.apply(Set, R4, len);
-    code.apply(Set, R5, flags);
-    code.call(Helper::SkbStoreBytes);
-}
-
 /// Emits a route lookup, and a jump to `next` unless this node announces or proxies the address in `FIB_DST`.
 fn require_announced(code: &mut Assembler, next: &mut Vec<Jump>) {
     fib_lookup(code, next);
@@ -506,19 +257,10 @@ fn move_halves(code: &mut Assembler, from: i16, to: i16, len: i16) {
     }
 }
 
-fn put_address(code: &mut Assembler, at: i16, address: [u8; 6]) {
-    for (pair, offset) in address.chunks_exact(2).zip((at..).step_by(2)) {
-        code.store_memory(Width::Half, R10, offset, i32::from(u16::from_ne_bytes([pair[0], pair[1]])));
-    }
-}
-
 /// Emits code that replaces the packet with the frame on the stack, and sends it out of `device`.
 fn send_back(code: &mut Assembler, device: u32, len: i32) {
     store(code, 0, FRAME_START, len, BPF_F_RECOMPUTE_CSUM);
-    code.apply(Set, R1, device.cast_signed());
-    code.apply(Set, R2, 0);
-    code.call(Helper::Redirect);
-    code.finish_with_result();
+    redirect(code, device);
 }
 
 /// Emits the reply to an ARP request (RFC 826) for a job's address. Offsets are relative to the Ethernet frame. In C:
@@ -556,8 +298,8 @@ fn reply_to_arp(code: &mut Assembler, next: &mut Vec<Jump>, device: u32, address
     code.load_memory(Width::Word, R8, R10, target_ip);
     move_halves(code, sender, to, 6);
     move_halves(code, sender, target, 10);
-    put_address(code, from, address);
-    put_address(code, sender, address);
+    put_bytes(code, from, &address);
+    put_bytes(code, sender, &address);
     code.store_memory(Width::Half, R10, sender_ip, R8);
     code.apply(ShiftRight, R8, 16);
     code.store_memory(Width::Half, R10, sender_ip + 2, R8);
@@ -616,17 +358,17 @@ fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32
     code.apply(Arithmetic::Or, R7, R8);
     let has_address = code.jump_if(NotEqual, R7, 0);
     code.store_memory(Width::Word, R10, flags, TO_ALL_FLAGS);
-    put_address(code, to, [0x33, 0x33, 0, 0, 0, 1]);
+    put_bytes(code, to, &[0x33, 0x33, 0, 0, 0, 1]);
     code.store_memory(Width::Word, R10, destination, i32::from(0xff02_u16.to_be()));
     code.store_memory(Width::Word, R10, destination + 12, 1_i32.to_be());
     code.patch_jumps([has_address]);
-    put_address(code, from, address);
+    put_bytes(code, from, &address);
     move_halves(code, target, source, 16);
     code.store_memory(Width::Half, R10, length, i32::from(MESSAGE_LEN.to_be()));
     // Store the type, and zero the code and checksum.
     code.store_memory(Width::Word, R10, message, NEIGHBOUR_ADVERTISEMENT);
     code.store_memory(Width::Half, R10, option, i32::from(u16::from_ne_bytes(TARGET_HARDWARE_ADDRESS)));
-    put_address(code, option + 2, address);
+    put_bytes(code, option + 2, &address);
 
     code.apply(Set, R1, 0);
     code.apply(Set, R2, 0);
@@ -654,4 +396,4 @@ fn reply_to_solicitation(code: &mut Assembler, next: &mut Vec<Jump>, device: u32
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -1,7 +1,7 @@
 use super::*;
 
 /// Runs `test` in a thread with a new network namespace.
-fn in_new_namespace(test: impl FnOnce() + Send) {
+pub(crate) fn in_new_namespace(test: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             sys::namespaces::unshare(sys::namespaces::Namespaces::NETWORK).expect("these tests need root");

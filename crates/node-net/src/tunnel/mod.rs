@@ -14,7 +14,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use host::NodeAddress;
-use sys::net::netlink::{Hop, Link, Netlink, Vxlan};
+use sys::net::netlink::{Chain, Hook, Hop, Link, Netlink, Rule, Vxlan};
 
 use crate::node_settings::set;
 
@@ -103,6 +103,18 @@ fn set_nodes(netlink: &mut Netlink, link: &Link, nodes: &[NodeAddress]) -> io::R
         netlink.set_neighbour(link.index, address, ethernet)?;
     }
     Ok(())
+}
+
+/// The nftables chain that drops the tunnel's datagrams, unless one of `nodes` sent them to `local`. The kernel's VXLAN
+/// socket listens on all addresses, and accepts any sender that knows the network identifier.
+pub fn input_filter(local: SocketAddr, nodes: impl IntoIterator<Item = IpAddr>) -> Chain {
+    const UDP: u8 = 17;
+    let host = |address: IpAddr| (address, if address.is_ipv4() { 32 } else { 128 });
+    let datagrams = || Rule::default().port(UDP, local.port());
+    let nodes = nodes.into_iter().filter(|node| node.is_ipv4() == local.is_ipv4());
+    let accepted = nodes.map(|node| datagrams().source(host(node)).destination(host(local.ip())).accept());
+    let everywhere = (if local.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }, 0);
+    Chain::new("input", Some(Hook::Input), accepted.chain([datagrams().source(everywhere).discard()]))
 }
 
 /// Removes the device and the routes through it.

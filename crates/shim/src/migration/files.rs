@@ -32,6 +32,9 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     tree.close_connections_to(&close_sockets(plan));
     tree.mark_copied(plan.covered.iter().map(|path| path.to_path_buf()));
     let mut survey = Survey::default();
+    let network = job.plane.network();
+    survey.needs_gateway = !network.gateways.is_empty() || !network.rules.publish.is_empty();
+    survey.has_network_rules = survey.needs_gateway || !network.rules.is_empty();
     survey.obstacles = tree.blockers(&job.externals())?.iter().map(obstacles::of_blocker).collect();
     survey.files = convert(tree.held_files()?);
     settle_all_but_libraries(&mut tree, &survey.files);

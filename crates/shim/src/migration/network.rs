@@ -9,9 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use checkpoint::{ExternalKey, Preview};
-use netplane::{
-    HomeConnection, NetConfig, NetImage, NetPlane, Precopied, RelayStats, RemoteStackImage, SocketKey, SocketPairPool,
-};
+use netplane::{HomeConnection, NetConfig, NetImage, NetPlane, Precopied, RelayStats, SocketKey, SocketPairPool};
 use node_net::links::Links;
 
 use super::sections::OutputCopy;
@@ -121,6 +119,7 @@ impl Parts<'_> {
         let (sockets, relay) = find_sockets(origin, &mut image, shared.file.epoch + 1, steps)?;
         let (plane, ends) = NetPlane::thaw(config, image, tun, listener, pair_pool, relay)?;
         shared.services.attach(&plane);
+        plane.set_gateways(shared.gateways());
         steps.end("thaw");
         let stdio = scopeguard::ScopeGuard::into_inner(stdio);
         Ok((Network { links, plane, stdio, sockets }, ProgramEnds { streams, sockets: ends }))
@@ -137,18 +136,15 @@ fn find_sockets(
 ) -> anyhow::Result<(Sockets, Option<(HomeConnection, u64)>)> {
     match origin {
         Origin::Here(plane) => {
-            let home = plane.freeze()?;
-            (image.stack, image.packets) = (home.stack, home.packets);
+            image.take_sockets_from(plane.freeze()?);
             Ok((Sockets::Rejoined, None))
         }
         _ if image.stack.is_some() => Ok((Sockets::Here, None)),
         Origin::Source => anyhow::bail!("there is no relay connection to the job's sockets"),
         Origin::Home { node, relay } => Ok((Sockets::Home(node, relay.stats()), Some((relay, epoch)))),
         Origin::Former { node, relay } => {
-            let packet = image.away.as_ref().map_or(0, RemoteStackImage::packet);
-            let fetched = relay.fetch(epoch, packet, FETCH_TIMEOUT);
-            let (stack, packets) = fetched.with_context(|| format!("node {node} did not send the job's sockets"))?;
-            (image.stack, image.packets) = (Some(Box::new(stack)), packets);
+            let fetched = image.fetch_sockets(&relay, epoch, FETCH_TIMEOUT);
+            fetched.with_context(|| format!("node {node} did not send the job's sockets"))?;
             steps.end("fetch");
             Ok((Sockets::Fetched(relay), None))
         }

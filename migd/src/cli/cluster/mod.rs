@@ -14,7 +14,7 @@ use self::backup::{BackupArgs, RestoreArgs};
 use self::membership::{ExpelArgs, SecureArgs, TokenArgs};
 use self::setup::{InitArgs, JoinArgs, RetireArgs};
 use crate::cli::Target;
-use api::{DaemonRequest, StoreMigrationReport};
+use api::{DaemonRequest, GatewayRequest, StoreMigrationReport};
 use host::stdout::{print, print_json};
 
 /// Arguments of `migd cluster`.
@@ -58,6 +58,17 @@ enum ClusterCommand {
         must be down; if they return, they discard their store."
     )]
     Restore(RestoreArgs),
+    /// Show or set whether jobs' outgoing connections are translated to their node's address
+    #[command(
+        after_help = "Turn translation off if the network routes the cluster's prefixes; connections then don't depend on \
+        the node on which they began. Established connections are not affected, and traffic between jobs and nodes is \
+        never translated."
+    )]
+    Nat {
+        /// The new setting
+        #[arg(value_name = "STATE", value_parser = ["on", "off"])]
+        state: Option<String>,
+    },
     /// Remove the routes left by a stopped daemon (run before the package is removed)
     #[command(hide = true)]
     Retire(RetireArgs),
@@ -90,6 +101,7 @@ pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitC
         ClusterCommand::Secure(args) => membership::secure(target, args).await,
         ClusterCommand::Backup(args) => backup::backup(target, args).await,
         ClusterCommand::Restore(args) => backup::restore(args).await,
+        ClusterCommand::Nat { state } => nat(target, state.map(|state| state == "on")).await,
         ClusterCommand::Retire(args) => setup::retire(args),
         ClusterCommand::StopJobs => {
             print(&format!("jobs stopped: {}\n", daemon::stop_jobs()?))?;
@@ -97,6 +109,12 @@ pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitC
         }
         ClusterCommand::MigrateStore { to, json } => migrate_store(target, &to, json).await,
     }
+}
+
+async fn nat(target: &Target, enabled: Option<bool>) -> anyhow::Result<ExitCode> {
+    let enabled: bool = target.client()?.request(&DaemonRequest::Gateways(GatewayRequest::Nat(enabled))).await?;
+    print(if enabled { "on\n" } else { "off\n" })?;
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn migrate_store(target: &Target, to: &EtcdLocation, json: bool) -> anyhow::Result<ExitCode> {

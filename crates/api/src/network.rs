@@ -1,0 +1,326 @@
+//! Published ports, access rules, and the gateways that translate jobs' connections.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::{fmt, fs, io};
+
+use host::gateway::GatewayId;
+use host::paths::JobPaths;
+use ipnet::IpNet;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// A request about the cluster's gateways. Each variant names its reply.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum GatewayRequest {
+    /// Turns the translation of outgoing connections on or off, or only reads the setting. Reply: `bool`.
+    Nat(Option<bool>),
+    /// Lists the connections that pass through a node's gateway. Reply: `Vec<GatewayConnections>`.
+    Connections {
+        /// The node's name.
+        node: String,
+    },
+}
+
+/// The protocol of a published port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[repr(u8)]
+#[non_exhaustive]
+pub enum Transport {
+    /// TCP.
+    Tcp = 6,
+    /// UDP.
+    Udp = 17,
+}
+
+/// A port of every node that leads to a job's port: `[NODE_PORT:]PORT[/tcp|/udp]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PublishedPort {
+    /// The protocol.
+    pub transport: Transport,
+    /// The port on the nodes.
+    pub node_port: u16,
+    /// The job's port.
+    pub job_port: u16,
+}
+
+/// Clients that may reach a job: `CIDR[:PORT]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AllowRule {
+    /// The clients' addresses.
+    pub network: IpNet,
+    /// The job's TCP and UDP port; `None` for all ports and protocols.
+    pub port: Option<u16>,
+}
+
+/// The options `--publish` and `--allow` of a job. They are part of its network image, and so move with it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct NetworkRules {
+    /// The published ports.
+    pub publish: Vec<PublishedPort>,
+    /// The clients that may reach the job, besides the cluster's nodes. If empty, all may.
+    pub allow: Vec<AllowRule>,
+}
+
+/// Response to [`crate::ShimRequest::Network`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct JobNetwork {
+    /// The job's rules.
+    pub rules: NetworkRules,
+    /// The connections through each gateway. Only the shim that has the job's sockets knows them.
+    pub gateways: Vec<(GatewayId, ConnectionCounts)>,
+}
+
+/// The numbers of a job's connections that pass through one gateway.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ConnectionCounts {
+    /// Outgoing TCP connections.
+    pub outgoing: usize,
+    /// TCP connections to published ports.
+    pub published: usize,
+    /// Outgoing UDP flows that were active in the last minutes.
+    pub udp: usize,
+}
+
+/// The connections of a job that break if a node goes down, because its gateway translates them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GatewayConnections {
+    /// The job's name.
+    pub job: String,
+    /// The node's name.
+    pub node: String,
+    /// The connections.
+    #[serde(flatten)]
+    pub counts: ConnectionCounts,
+}
+
+/// The daemon's description of the gateways for its shims, a file in its state directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct GatewayView {
+    /// The gateway that translates new connections; `None` if they leave untranslated.
+    pub translator: Option<GatewayId>,
+    /// Whether connections to each network are translated. The first match applies, and the default is not to.
+    pub destinations: Vec<(IpNet, bool)>,
+    /// Prefixes of jobs that the network routes, so that their connections need no translation.
+    pub routed: Vec<IpNet>,
+    /// The gateways of all nodes.
+    pub gateways: Vec<GatewayId>,
+    /// The gateways of nodes that have not responded for a while.
+    pub down: Vec<GatewayId>,
+    /// The addresses of the cluster's nodes, which [`NetworkRules::allow`] doesn't restrict.
+    pub nodes: Vec<IpAddr>,
+}
+
+impl GatewayView {
+    /// The file in the state directory `state`.
+    pub fn path(state: &Path) -> PathBuf {
+        state.join("gateways.json")
+    }
+
+    /// Reads the file in the state directory `state`. A missing file means that there are no gateways.
+    ///
+    /// # Errors
+    /// The file is unreadable.
+    pub fn read(state: &Path) -> io::Result<GatewayView> {
+        read_or_default(&GatewayView::path(state))
+    }
+
+    /// The gateway for a new connection between these addresses, if it needs one.
+    pub fn translator_for(&self, job: IpAddr, remote: IpAddr) -> Option<GatewayId> {
+        let translator = self.translator.filter(|_| !self.routed.iter().any(|prefix| prefix.contains(&job)))?;
+        let (_, is_translated) = self.destinations.iter().find(|(network, _)| network.contains(&remote))?;
+        is_translated.then_some(translator)
+    }
+
+    /// The gateway that has this address.
+    pub fn gateway_at(&self, address: IpAddr) -> Option<GatewayId> {
+        GatewayId::of_address(address).filter(|id| self.gateways.contains(id))
+    }
+}
+
+impl NetworkRules {
+    /// The maximum number of published ports. One transaction of the store claims them all.
+    pub const PORTS_MAX: usize = 60;
+    /// The maximum number of access rules.
+    pub const RULES_MAX: usize = 256;
+
+    /// Rules with these ports and clients.
+    pub fn new(publish: Vec<PublishedPort>, allow: Vec<AllowRule>) -> NetworkRules {
+        NetworkRules { publish, allow }
+    }
+
+    /// Whether there are no rules.
+    pub fn is_empty(&self) -> bool {
+        self.publish.is_empty() && self.allow.is_empty()
+    }
+
+    /// Checks the limits, and that no port of the nodes is published twice.
+    ///
+    /// # Errors
+    /// A message that describes the first problem.
+    pub fn check(&self) -> Result<(), String> {
+        if self.publish.len() > Self::PORTS_MAX || self.allow.len() > Self::RULES_MAX {
+            let (ports, rules) = (Self::PORTS_MAX, Self::RULES_MAX);
+            return Err(format!("a job can have at most {ports} published ports and {rules} --allow rules"));
+        }
+        let mut seen = std::collections::BTreeSet::new();
+        match self.publish.iter().find(|port| !seen.insert((port.transport, port.node_port))) {
+            Some(port) => Err(format!("port {}/{} is published twice", port.node_port, port.transport)),
+            None => Ok(()),
+        }
+    }
+
+    /// The file from which the shim of a new job reads the rules.
+    pub fn path(job: &JobPaths) -> PathBuf {
+        job.root().join("network.json")
+    }
+
+    /// Reads that file. A missing file means that there are no rules.
+    ///
+    /// # Errors
+    /// The file is unreadable.
+    pub fn read(job: &JobPaths) -> io::Result<NetworkRules> {
+        read_or_default(&NetworkRules::path(job))
+    }
+}
+
+impl AllowRule {
+    /// Whether the rule applies to this port of the job, or with `None` to a protocol without ports.
+    pub fn covers(&self, port: Option<u16>) -> bool {
+        self.port.is_none() || self.port == port
+    }
+}
+
+fn read_or_default<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        Err(error) => Err(error),
+    }
+}
+
+fn parse_port(text: &str) -> Result<u16, String> {
+    text.parse().ok().filter(|port| *port != 0).ok_or_else(|| format!("{text:?} is not a port from 1 to 65535"))
+}
+
+impl FromStr for PublishedPort {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<PublishedPort, String> {
+        let (ports, transport) = match text.split_once('/') {
+            None => (text, Transport::Tcp),
+            Some((ports, "tcp")) => (ports, Transport::Tcp),
+            Some((ports, "udp")) => (ports, Transport::Udp),
+            Some((_, other)) => return Err(format!("{other:?} is neither tcp nor udp")),
+        };
+        let (node_port, job_port) = ports.rsplit_once(':').unwrap_or((ports, ports));
+        if node_port.contains([':', '.']) {
+            return Err("a port is published on all addresses of all nodes; to limit its clients, use --allow".into());
+        }
+        Ok(PublishedPort { transport, node_port: parse_port(node_port)?, job_port: parse_port(job_port)? })
+    }
+}
+
+impl FromStr for AllowRule {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<AllowRule, String> {
+        let network = |text: &str| {
+            let text = text.replace(['[', ']'], "");
+            text.parse::<IpNet>().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from)).map(|net| net.trunc())
+        };
+        // A colon in an IPv6 address starts a port only after the prefix length or a bracket.
+        let ends_address = |before: &str| !before.contains(':') || before.contains(['/', ']']);
+        let (address, port) = match text.rsplit_once(':').filter(|(before, _)| ends_address(before)) {
+            Some((address, port)) => (address, Some(parse_port(port)?)),
+            None => (text, None),
+        };
+        let expected = "expected an address or prefix with an optional port, such as 10.0.0.0/8 or 10.0.0.0/8:5432";
+        Ok(AllowRule { network: network(address).ok_or(expected)?, port })
+    }
+}
+
+impl fmt::Display for Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Transport::Tcp => "tcp",
+            Transport::Udp => "udp",
+        })
+    }
+}
+
+impl fmt::Display for PublishedPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}/{}", self.node_port, self.job_port, self.transport)
+    }
+}
+
+impl fmt::Display for AllowRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.network)?;
+        self.port.map_or(Ok(()), |port| write!(f, ":{port}"))
+    }
+}
+
+impl fmt::Display for ConnectionCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kinds = [
+            (self.outgoing, "outgoing connection", ""),
+            (self.published, "connection", " to a published port"),
+            (self.udp, "UDP flow", ""),
+        ];
+        let describe = |(count, noun, rest)| format!("{count} {noun}{}{rest}", if count == 1 { "" } else { "s" });
+        let parts: Vec<_> = kinds.into_iter().filter(|(count, ..)| *count > 0).map(describe).collect();
+        f.write_str(&parts.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_are_parsed_as_in_docker() {
+        for (text, shown) in [("8080:80", "8080:80/tcp"), ("53/udp", "53:53/udp"), ("1:65535/tcp", "1:65535/tcp")] {
+            assert_eq!(text.parse::<PublishedPort>().unwrap().to_string(), shown);
+        }
+        for invalid in ["", "0:80", "80:", "80/sctp", "65536", "127.0.0.1:80:80", "[::1]:80:80", "80-90"] {
+            assert!(invalid.parse::<PublishedPort>().is_err(), "{invalid}");
+        }
+        let twice = ["80:1", "80:2/udp", "80:3"].map(|text| text.parse().unwrap());
+        assert_eq!(NetworkRules::new(twice[..2].into(), Vec::new()).check(), Ok(()));
+        assert!(NetworkRules::new(twice.into(), Vec::new()).check().is_err());
+    }
+
+    #[test]
+    fn the_port_of_a_rule_is_not_confused_with_ipv6() {
+        for (text, shown) in [
+            ("10.1.2.3/8", "10.0.0.0/8"),
+            ("10.1.2.3:80", "10.1.2.3/32:80"),
+            ("fd00::/8:80", "fd00::/8:80"),
+            ("fd00::1:80", "fd00::1:80/128"),
+            ("[fd00::1]:80", "fd00::1/128:80"),
+            ("::/0", "::/0"),
+        ] {
+            assert_eq!(text.parse::<AllowRule>().unwrap().to_string(), shown);
+        }
+        for invalid in ["", ":80", "web", "10.0.0.0/33", "10.0.0.0/8:0", "10.0.0.0/8:http"] {
+            assert!(invalid.parse::<AllowRule>().is_err(), "{invalid}");
+        }
+    }
+}

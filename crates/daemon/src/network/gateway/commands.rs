@@ -1,0 +1,153 @@
+//! Publishes a job's ports, changes the NAT setting, and reports the connections that depend on a node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{
+    ApiError, ErrorKind, GatewayConnections, GatewayId, GatewayRequest, JobNetwork, NetworkRules, NodeAddress,
+    ShimRequest,
+};
+use cluster_addr::JobRecord;
+use serde_json::Value;
+use tokio::task::JoinSet;
+
+use super::{GatewayHealth, records};
+use crate::jobs::launch::too_old;
+use crate::jobs::locate;
+use crate::membership::view::Member;
+use crate::node::Node;
+use crate::peer::protocol::{NETWORK, PeerRequest};
+
+/// How long another node may take to apply the settings, or to report a job's connections.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Handles a request. The response has the type that the request's documentation names.
+///
+/// # Errors
+/// Why the request failed.
+pub async fn handle(node: &Arc<Node>, request: GatewayRequest) -> Result<Value, ApiError> {
+    match request {
+        GatewayRequest::Nat(wanted) => {
+            node.store.cluster()?;
+            if let Some(enabled) = wanted {
+                let written = records::set_nat(&*node.store.client(), enabled).await;
+                written.map_err(|error| node.store.report_error(error.into()))?;
+                sync_all(node).await;
+            }
+            super::sync(node).await?;
+            Ok(node.gateways.settings().is_some_and(|settings| settings.nat == Some(true)).into())
+        }
+        GatewayRequest::Connections { node: name } => {
+            let mut asked = JoinSet::new();
+            // A cluster without gateways needn't ask its jobs.
+            if node.machine.gateway_status().is_some_and(|status| !status.view.gateways.is_empty()) {
+                for record in node.job_cache.all() {
+                    let node = Arc::clone(node);
+                    asked.spawn(
+                        async move { network_of(&node, &record).await.map(|found| named(&node, &record, &found)) },
+                    );
+                }
+            }
+            let all = asked.join_all().await.into_iter().flatten().flatten();
+            let mut through_node: Vec<_> = all.filter(|connections| connections.node == name).collect();
+            through_node.sort_by(|a, b| a.job.cmp(&b.job));
+            serde_json::to_value(through_node).map_err(ApiError::internal)
+        }
+        _ => Err(ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")),
+    }
+}
+
+/// Adds a job's rules and its connections through gateways to the details of `migd inspect`.
+pub async fn add_details(node: &Node, job: &str, detail: &mut Value) {
+    let (Some(record), Some(detail)) = (node.job_cache.get(job), detail.as_object_mut()) else { return };
+    let Some(network) = network_of(node, &record).await else { return };
+    let gateways = named(node, &record, &network).into_iter().map(|through| serde_json::json!(through));
+    let lists = [
+        ("publish", network.rules.publish.iter().map(|port| port.to_string().into()).collect::<Vec<Value>>()),
+        ("allow", network.rules.allow.iter().map(|rule| rule.to_string().into()).collect()),
+        ("depends_on", gateways.collect()),
+    ];
+    detail.extend(lists.into_iter().filter(|(_, list)| !list.is_empty()).map(|(key, list)| (key.into(), list.into())));
+}
+
+/// Asks the shim that has the job's sockets. `None` if it doesn't respond, or is of an earlier release.
+async fn network_of(node: &Node, job: &JobRecord) -> Option<JobNetwork> {
+    if job.address_node() == node.name {
+        return locate::local(&node.jobs, job.id.as_str()).ok()?.request(&ShimRequest::Network).await.ok();
+    }
+    let peer = node.members.get(job.address_node())?.peer;
+    let request = PeerRequest::Ask { id: job.id.to_string(), question: serde_json::json!(ShimRequest::Network) };
+    serde_json::from_value(node.peers.request_within(peer, &request, RESPONSE_TIMEOUT).await.ok()?).ok()
+}
+
+/// A job's connections by the name of their gateway's node.
+fn named(node: &Node, job: &JobRecord, network: &JobNetwork) -> Vec<GatewayConnections> {
+    let members = node.members.all();
+    let name = |(id, counts): &(GatewayId, _)| {
+        let member = members.iter().find(|member| GatewayId::of_node(member.record.peer.ip()) == *id)?;
+        let mut through = GatewayConnections::default();
+        (through.job, through.node, through.counts) = (job.name.clone(), member.record.name.clone(), *counts);
+        Some(through)
+    };
+    network.gateways.iter().filter_map(name).collect()
+}
+
+/// Publishes the ports of a new job on all nodes that respond. The others follow when they are back.
+///
+/// # Errors
+/// If another job or a program on a node has one of the ports. Releasing the job's record frees the rest.
+pub async fn publish(node: &Arc<Node>, job: &JobRecord, rules: &NetworkRules) -> Result<(), ApiError> {
+    if rules.publish.is_empty() {
+        return super::ensure_synced(node).await;
+    }
+    let refusal = |record: &records::PortRecord, cause: String| {
+        let (port, transport) = (record.port.node_port, record.port.transport);
+        ApiError::new(
+            ErrorKind::Conflict,
+            format!("can't publish port {port}/{transport} of job {}: {cause}", job.name),
+        )
+    };
+    let claimed = records::claim(&*node.store.client(), job, rules).await;
+    if let Some(holder) = claimed.map_err(|error| node.store.report_error(error.into()))? {
+        let hint = format!("choose another port, or stop that job: migd kill {}", holder.name);
+        return Err(refusal(&holder, format!("job {} has it", holder.name)).hint(hint));
+    }
+    for (name, health) in sync_all(node).await {
+        let Some(health) = health else { return Err(too_old(&name, "can't publish ports")) };
+        if let Some((record, error)) = health.unbound.iter().find(|(record, _)| record.job == job.id) {
+            let port = record.port.node_port;
+            let hint = format!("choose another port, or find its program on node {name}: ss -tulpn sport = {port}");
+            return Err(refusal(record, format!("node {name} can't bind it: {error}")).hint(hint));
+        }
+    }
+    Ok(())
+}
+
+/// Makes all live nodes apply the settings. Returns the responses by node, with `None` for an earlier release.
+pub async fn sync_all(node: &Arc<Node>) -> Vec<(String, Option<GatewayHealth>)> {
+    let mut asked = JoinSet::new();
+    let is_up = |member: &Member| member.last_seen.is_none() || member.is_alive();
+    for member in node.members.all().into_iter().filter(|member| member.record.name == node.name || is_up(member)) {
+        let node = Arc::clone(node);
+        let other = NodeAddress { name: member.record.name, peer: member.record.peer, hops: member.record.hops };
+        asked.spawn(async move {
+            let health = tokio::time::timeout(RESPONSE_TIMEOUT, sync_node(&node, &other)).await.ok()?.ok()?;
+            Some((other.name, health))
+        });
+    }
+    asked.join_all().await.into_iter().flatten().collect()
+}
+
+/// Makes one node apply the settings. `None` if it runs an earlier release.
+///
+/// # Errors
+/// If the node or the store doesn't respond.
+pub async fn sync_node(node: &Arc<Node>, other: &NodeAddress) -> Result<Option<GatewayHealth>, ApiError> {
+    if other.name == node.name {
+        return super::sync(node).await.map(Some);
+    }
+    if node.peers.revision(other.peer).await? < NETWORK {
+        return Ok(None);
+    }
+    Ok(Some(node.peers.request_within(other.peer, &PeerRequest::SyncGateway, RESPONSE_TIMEOUT).await?))
+}

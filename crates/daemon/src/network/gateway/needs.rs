@@ -1,0 +1,51 @@
+//! Derives the gateway's required configuration from the cached settings and the cluster's nodes.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use api::{GatewayId, NodeAddress};
+use cluster_addr::NodeRecord;
+use node_net::gateway::PortForward;
+
+use super::kernel::GatewayNeeds;
+use super::records::PortRecord;
+use crate::membership::view::Member;
+use crate::node::Node;
+
+/// UDP flows move to another gateway when theirs has not responded for this long. That changes their source address, so
+/// a restart of a daemon must not cause it.
+const DOWN_AFTER: Duration = Duration::from_secs(30);
+
+/// The other nodes, and whether each is reached through the tunnel.
+pub fn peers(node: &Node) -> Vec<(NodeAddress, bool)> {
+    let topology = node.network.topology();
+    let others = node.members.all().into_iter().map(|member| member.record).filter(|record| record.name != node.name);
+    let describe = |NodeRecord { name, peer, hops }| {
+        let is_tunnelled = topology.is_tunnelled(&name);
+        (NodeAddress { name, peer, hops }, is_tunnelled)
+    };
+    others.map(describe).collect()
+}
+
+/// The required state of the gateway; `None` until the store has been read.
+pub fn of_gateway(node: &Node) -> Option<GatewayNeeds> {
+    let forward = |record: &PortRecord, address| {
+        let to = SocketAddr::new(address, record.port.job_port);
+        let mut forward = PortForward::new(record.port.transport as u8, record.port.node_port, to);
+        forward.clients = record.clients();
+        forward
+    };
+    let is_down = |member: &Member| member.last_seen.unwrap_or(node.gateways.started).elapsed() > DOWN_AFTER;
+    let down = node.members.all().into_iter().filter(|member| member.record.name != node.name).filter(is_down);
+    let state = node.gateways.state();
+    let settings = state.settings.as_ref()?;
+    // The gateway must not take the packets of a program that has the port.
+    let bound = settings.ports.iter().filter(|(port, _)| !state.unbound.contains_key(port)).map(|(_, record)| record);
+    Some(GatewayNeeds {
+        is_used: settings.nat.is_some() || !settings.ports.is_empty(),
+        translates: settings.nat == Some(true),
+        ports: bound.flat_map(|record| record.addresses.iter().map(|address| forward(record, *address))).collect(),
+        routed: node.network.entry(),
+        down: down.map(|member| GatewayId::of_node(member.record.peer.ip())).collect(),
+    })
+}

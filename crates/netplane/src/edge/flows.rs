@@ -1,0 +1,206 @@
+//! Remembers the gateway of each outgoing flow, and decides which packets a job's access rules admit.
+//!
+//! A peer knows a translated flow by the address of the node on which the flow began. All its packets must therefore
+//! keep passing that node's gateway, wherever the job runs. Connections to a published port need no entry, because
+//! their peer address is that of the gateway.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+
+use api::{ConnectionCounts, GatewayId, GatewayView, NetworkRules};
+use netstack::Instant;
+use rustc_hash::FxHashMap;
+use serde::{Deserialize, Serialize};
+
+use super::packet::{Kind, Packet};
+use super::recent::Recent;
+
+/// Entries of closed connections are removed once the table has doubled, and has at least this size.
+const SWEEP_MIN: usize = 1024;
+/// The number of fragmented datagrams that may be in transmission at once.
+const FRAGMENTED_MAX: usize = 64;
+
+/// The job's port and the remote end.
+pub(super) type FlowKey = (u16, SocketAddr);
+/// The job's port and a remote host.
+type PeerKey = (u16, IpAddr);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct TcpFlow {
+    gateway: GatewayId,
+    /// Tells a retransmitted SYN from a new connection with the same ports.
+    initial_sequence: u32,
+}
+
+/// The saved state of [`Flows`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FlowsImage {
+    tcp: Vec<(FlowKey, TcpFlow)>,
+    udp: Vec<(FlowKey, GatewayId)>,
+    udp_clients: Vec<(PeerKey, ())>,
+    udp_servers: Vec<(PeerKey, ())>,
+}
+
+impl FlowsImage {
+    /// Whether a flow would break on a node that doesn't know this image.
+    pub(crate) fn has_flows(&self) -> bool {
+        !(self.tcp.is_empty() && self.udp.is_empty() && self.udp_servers.is_empty())
+    }
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(super) struct Flows {
+    tcp: FxHashMap<FlowKey, TcpFlow>,
+    sweep_at: usize,
+    udp: Recent<FlowKey, GatewayId>,
+    /// Hosts that sent datagrams to the job's own address. They expect replies from that address.
+    udp_clients: Recent<PeerKey, ()>,
+    /// Hosts to which a job with access rules sent datagrams. Their replies are admitted.
+    udp_servers: Recent<PeerKey, ()>,
+    /// The destination, identification and gateway of the latest fragmented datagrams.
+    fragmented: VecDeque<(IpAddr, u32, Option<GatewayId>)>,
+}
+
+impl Flows {
+    pub(super) fn thaw(image: FlowsImage, now: Instant) -> Flows {
+        let FlowsImage { tcp, udp, udp_clients, udp_servers } = image;
+        Flows {
+            sweep_at: SWEEP_MIN.max(tcp.len()),
+            tcp: tcp.into_iter().collect(),
+            udp: Recent::new(udp, now),
+            udp_clients: Recent::new(udp_clients, now),
+            udp_servers: Recent::new(udp_servers, now),
+            fragmented: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn freeze(&mut self, now: Instant) -> FlowsImage {
+        let Flows { tcp, sweep_at: _, udp, udp_clients, udp_servers, fragmented: _ } = self;
+        FlowsImage {
+            tcp: tcp.iter().map(|(key, flow)| (*key, *flow)).collect(),
+            udp: udp.entries(now),
+            udp_clients: udp_clients.entries(now),
+            udp_servers: udp_servers.entries(now),
+        }
+    }
+
+    /// The gateway through which an outgoing packet leaves, if any.
+    pub(super) fn route(
+        &mut self,
+        packet: &Packet,
+        view: &GatewayView,
+        rules: &NetworkRules,
+        now: Instant,
+    ) -> Option<GatewayId> {
+        let remote = packet.destination.ip();
+        if let Some(gateway) = view.gateway_at(remote) {
+            return Some(gateway);
+        }
+        let key = (packet.source.port(), packet.destination);
+        let translator = || view.translator_for(packet.source.ip(), remote);
+        let gateway = match packet.kind {
+            Kind::Tcp => self.tcp.get(&key).map(|flow| flow.gateway),
+            Kind::Syn { sequence } => self.route_syn(key, sequence, translator()),
+            // Only a simultaneous open keeps its entry.
+            Kind::SynAck { sequence } => self.route_syn(key, sequence, None),
+            Kind::Udp => {
+                if !rules.allow.is_empty() {
+                    self.udp_servers.insert((key.0, remote), (), now);
+                }
+                let is_up = |gateway: &GatewayId| view.gateways.contains(gateway) && !view.down.contains(gateway);
+                self.udp.get(key, now).filter(is_up).or_else(|| {
+                    let gateway = translator().filter(|_| self.udp_clients.get((key.0, remote), now).is_none())?;
+                    self.udp.insert(key, gateway, now);
+                    Some(gateway)
+                })
+            }
+            Kind::EchoRequest => translator(),
+            Kind::LaterFragment => {
+                let mut latest = self.fragmented.iter();
+                return latest.find(|(to, id, _)| (*to, Some(*id)) == (remote, packet.fragment))?.2;
+            }
+            Kind::Icmp | Kind::Other => None,
+        };
+        if let Some(id) = packet.fragment {
+            self.fragmented.truncate(FRAGMENTED_MAX - 1);
+            self.fragmented.push_front((remote, id, gateway));
+        }
+        gateway
+    }
+
+    fn route_syn(&mut self, key: FlowKey, initial_sequence: u32, translator: Option<GatewayId>) -> Option<GatewayId> {
+        if let Some(flow) = self.tcp.get(&key).filter(|flow| flow.initial_sequence == initial_sequence) {
+            return Some(flow.gateway);
+        }
+        match translator {
+            Some(gateway) => self.tcp.insert(key, TcpFlow { gateway, initial_sequence }),
+            None => self.tcp.remove(&key),
+        };
+        translator
+    }
+
+    /// Whether an incoming packet may reach the job. A dropped first fragment keeps its datagram from being reassembled.
+    pub(super) fn admit(&mut self, packet: &Packet, view: &GatewayView, rules: &NetworkRules, now: Instant) -> bool {
+        let (remote, port) = (packet.source.ip(), packet.destination.port());
+        let is_allowed = |port| {
+            let is_published = || rules.publish.iter().any(|published| Some(published.job_port) == port);
+            rules.allow.is_empty()
+                || rules.allow.iter().any(|rule| rule.network.contains(&remote) && rule.covers(port))
+                || view.nodes.contains(&remote)
+                // The gateway has applied the rules to the client's address.
+                || (view.gateway_at(remote).is_some() && is_published())
+        };
+        match packet.kind {
+            Kind::Syn { .. } => is_allowed(Some(port)),
+            Kind::Udp if self.udp.get((port, packet.source), now).is_some() => true,
+            Kind::Udp => {
+                let is_admitted = is_allowed(Some(port)) || self.udp_servers.get((port, remote), now).is_some();
+                if is_admitted && view.translator_for(packet.destination.ip(), remote).is_some() {
+                    self.udp_clients.insert((port, remote), (), now);
+                }
+                is_admitted
+            }
+            Kind::EchoRequest => is_allowed(None) || rules.allow.iter().any(|rule| rule.network.contains(&remote)),
+            Kind::Other => is_allowed(None),
+            // Without a SYN, these belong to no connection, and the stack rejects them.
+            Kind::SynAck { .. } | Kind::Tcp | Kind::Icmp | Kind::LaterFragment => true,
+        }
+    }
+
+    pub(super) fn has_tcp(&self) -> bool {
+        !self.tcp.is_empty()
+    }
+
+    pub(super) fn needs_sweep(&self) -> bool {
+        self.tcp.len() > self.sweep_at
+    }
+
+    /// Removes the entries of all but the `open` TCP connections.
+    pub(super) fn sweep(&mut self, open: impl Iterator<Item = FlowKey>) {
+        self.tcp = open.filter_map(|key| Some((key, *self.tcp.get(&key)?))).collect();
+        self.sweep_at = SWEEP_MIN.max(self.tcp.len() * 2);
+    }
+
+    /// Counts the UDP flows and the `open` TCP connections that pass through each gateway.
+    pub(super) fn count(
+        &mut self,
+        open: impl Iterator<Item = FlowKey>,
+        view: &GatewayView,
+        now: Instant,
+    ) -> BTreeMap<GatewayId, ConnectionCounts> {
+        let mut counts = BTreeMap::<_, ConnectionCounts>::new();
+        for key in open {
+            if let Some(gateway) = view.gateway_at(key.1.ip()) {
+                counts.entry(gateway).or_default().published += 1;
+            } else if let Some(flow) = self.tcp.get(&key) {
+                counts.entry(flow.gateway).or_default().outgoing += 1;
+            }
+        }
+        for (_, gateway) in self.udp.entries(now) {
+            counts.entry(gateway).or_default().udp += 1;
+        }
+        counts
+    }
+}
