@@ -245,12 +245,12 @@ system: quick test-packages ## Run the system tests in labs (needs root)
 # The directory of the VM image, and the cases to run (default: all).
 MACHINES ?= $(HOME)/.cache/migd/machines
 CASES ?=
-MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2
+MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server
 
 machines: deb ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, an hour; CASES="alike update")
 	@.ci/packages $(MACHINE_PACKAGES)
 	[ -e $(MACHINES)/disk.img ] || tests/machines/image $(MACHINES) redis-server haproxy nginx-light postgresql python3 nftables \
-		kernel@trixie-backports kernel@bookworm
+		systemd-resolved libnss-resolve kernel@trixie-backports kernel@bookworm
 	tests/machines/run $(MACHINES) $(PACKAGE_DIR)/migd_$(PACKAGE_VERSION)_amd64.deb $(CASES)
 
 demo-packages:
