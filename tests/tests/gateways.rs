@@ -215,7 +215,7 @@ fn gateways_are_reached_through_the_tunnel_which_admits_only_nodes() {
     }
     let counted = || fixture.sh("A", "nft list table ip late");
     wait_until("the node's datagram arrives", || !counted().contains("packets 0"));
-    exchange(&connect(&fixture, "A", server).unwrap(), 9);
+    exchange(&connect(&fixture, "B", server).unwrap(), 9);
     assert_says(&counted(), &["packets 1 "]);
 }
 

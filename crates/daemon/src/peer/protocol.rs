@@ -733,6 +733,7 @@ mod tests {
                     | PeerRequest::Probe
                     | PeerRequest::RunWithNetwork(..)
                     | PeerRequest::SyncGateway
+                    | PeerRequest::Path(_)
                     | PeerRequest::Certify(_) => {
                         panic!("release 0.1.0 doesn't send this request")
                     }
