@@ -733,7 +733,6 @@ mod tests {
                     | PeerRequest::Probe
                     | PeerRequest::RunWithNetwork(..)
                     | PeerRequest::SyncGateway
-                    | PeerRequest::Path(_)
                     | PeerRequest::Certify(_) => {
                         panic!("release 0.1.0 doesn't send this request")
                     }
