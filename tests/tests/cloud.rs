@@ -93,8 +93,11 @@ fn the_entry_role_moves_at_a_drain_and_connections_survive_the_reboot() {
     let mut fixture = cloud(spec(2), BREAKABLE_HOOK);
     let servers = serve_redis(&fixture, "A", "redis");
     let mut outside = counters(&fixture, &["client1"], &servers);
+    let mut on_entry_node = counters(&fixture, &["A"], &servers);
     // The first migration must not depend on the periodic probes.
     fixture.move_job("redis", "A", "B");
+    // These packets must not lower the path MTU for the packets that node A forwards.
+    step(&mut on_entry_node);
     step(&mut outside);
     step(&mut counters(&fixture, &["A", "B"], &servers));
     assert_eq!(path(&fixture, "A", "B"), Some(NodeRoute::Tunnel));

@@ -108,7 +108,9 @@ impl Links {
         prepare_tun(&name);
         prepare_tun6(&name, addresses.iter().any(IpAddr::is_ipv6))?;
         let link = context(netlink.link(&name), || format!("can't find {name}"))?;
-        context(netlink.set_up(link.index, Some(device_mtu), Some(QUEUE_PACKETS)), || format!("can't bring {name} up"))?;
+        context(netlink.set_up(link.index, Some(device_mtu), Some(QUEUE_PACKETS)), || {
+            format!("can't bring {name} up")
+        })?;
         match firewall {
             Firewall::Bypass => {
                 let tunnel = all.iter().filter(|link| link.name == tunnel::DEVICE);
@@ -316,8 +318,16 @@ fn route_to_node_with(netlink: &mut Netlink, address: IpAddr, node: &NodeAddress
         let message = format!("node {} has no {version} address; start its daemon with --hop IP", node.name);
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, message));
     };
-    netlink.replace_route(Route::host(address, REMOTE_METRIC), hop)?;
+    replace_node_route(netlink, Route::host(address, REMOTE_METRIC), hop)?;
     Ok(hop)
+}
+
+/// A route through the tunnel has a locked MTU. Otherwise a large packet of a local client would make the kernel lower
+/// the route's path MTU, and the eBPF programs would stop forwarding other clients' full-sized packets along it.
+fn replace_node_route(netlink: &mut Netlink, route: Route, hop: Hop) -> io::Result<()> {
+    let Hop::Neighbour { .. } = hop else { return netlink.replace_route(route, hop) };
+    let mtu = netlink.link(tunnel::DEVICE)?.mtu;
+    netlink.replace_route_in(libc::RT_TABLE_MAIN.into(), route, hop, Some(mtu))
 }
 
 /// Drops packets to a job that isn't running anywhere, until [`route_to_node`] or [`remove_remote_route`].
@@ -342,9 +352,7 @@ pub fn start_proxying(address: IpAddr, node: &NodeAddress, uplinks: &[String]) -
     let hop = route_to_node_with(&mut netlink, address, node)?;
     let route = Route::host(address, PROXY_METRIC);
     let is_new = netlink.add_route(route, hop)?;
-    if !is_new {
-        netlink.replace_route(route, hop)?;
-    }
+    replace_node_route(&mut netlink, route, hop)?;
     for link in netlink.links()?.iter().filter(|link| uplinks.contains(&link.name)) {
         netlink.add_proxy(link.index, address)?;
     }
