@@ -10,7 +10,7 @@ use tests::Fixture;
 use tests::load::{Load, echo};
 use tests::nodes::{STATEFUL, harden, nft};
 use tests::pattern::Pattern;
-use tests::python::{assert_says, expect};
+use tests::python::{Python, assert_says, expect};
 
 /// Echoes TCP and UDP on port 7000. For each address among its arguments, it also connects there and echoes, and
 /// exchanges datagrams that need fragmentation with the same port.
@@ -248,6 +248,13 @@ fn access_rules_and_ports_move_with_the_job() {
     expect(&fixture, "A", &["logs", "-f", "db"], 0);
     run_server(&fixture, "next", &["-p", "8080:7000"], &[]);
     exchange(&connect(&fixture, "client2", published).unwrap(), 2);
+    assert_says(&expect(&fixture, "B", &["ps"], 0), &["PORTS", "8080:7000/tcp"]);
+
+    // A job's own connections to the port survive its migration to the port's node, and away from it.
+    let mut client = Python::start(&fixture, "A", "client", &[]);
+    client.run("streams = [socket.create_connection((f'10.99.0.{node}', 8080), 20) for node in (1, 2)]");
+    fixture.move_job("client", "A", "B");
+    assert_eq!(client.run("[stream.send(b'x') and stream.recv(1) for stream in streams]"), "[b'x', b'x']");
 }
 
 #[test]
@@ -278,14 +285,21 @@ fn the_last_data_of_a_job_passes_its_gateway_and_the_node_is_left_as_it_was() {
 
 #[test]
 fn doctor_finds_a_missing_route_and_filters_that_shadow_migd() {
-    let fixture = lab(Network::Routed, 1, 1, 1);
-    let server = run_server(&fixture, "web", &[], &[]);
+    let fixture = lab(Network::Routed, 2, 1, 1);
     let doctor = || tests::fixture::text(&fixture.migd("A", &["doctor"]).output().unwrap().stdout);
     let client = fixture.client_address();
     fixture.sh("A", &format!("ip route add default via {client}"));
-    assert!(!doctor().contains("replies to"), "{}", doctor());
-    fixture.sh("client1", "ip route del 10.77.0.0/16");
-    assert_says(&doctor(), &["no route to the jobs' prefix 10.77.0.0/16", "migd run -p 7000:7000"]);
+    // First without a job: the route is on-link, leads to the other node, or is missing.
+    expect(&fixture, "A", &["cluster", "nat", "off"], 0);
+    for (change, is_missing) in
+        [("show", false), ("replace 10.77.0.0/16 via 10.99.0.2", false), ("del 10.77.0.0/16", true)]
+    {
+        fixture.sh("client1", &format!("ip route {change}"));
+        assert_eq!(doctor().contains("migd cluster nat on"), is_missing, "{change}");
+    }
+    expect(&fixture, "A", &["cluster", "nat", "on"], 0);
+    let server = run_server(&fixture, "web", &[], &[]);
+    assert_says(&doctor(), &["no route to the jobs' prefix 10.77.0.0/16", "migd run -p 7000"]);
     expect(&fixture, "A", &["cluster", "nat", "off"], 0);
     let report = doctor();
     assert_says(&report, &["jobs can't reach hosts outside the cluster", "migd cluster nat on"]);

@@ -1,6 +1,6 @@
 //! Published ports, access rules, and the gateways that translate jobs' connections.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, fs, io};
@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 pub enum GatewayRequest {
     /// Turns the translation of outgoing connections on or off, or only reads the setting. Reply: `bool`.
     Nat(Option<bool>),
+    /// Lists the published ports with their jobs' IDs, as last read from the store. Reply: `Vec<(String, PublishedPort)>`.
+    Ports,
     /// Lists the connections that pass through a node's gateway. Reply: `Vec<GatewayConnections>`.
     Connections {
         /// The node's name.
@@ -124,6 +126,9 @@ pub struct GatewayView {
     pub down: Vec<GatewayId>,
     /// The addresses of the cluster's nodes, which [`NetworkRules::allow`] doesn't restrict.
     pub nodes: Vec<IpAddr>,
+    /// The published ports on this node's own addresses, with its gateway. A job's connection to one must pass that
+    /// gateway, as it does from any other node.
+    pub own_ports: Vec<(Transport, SocketAddr, GatewayId)>,
 }
 
 impl GatewayView {
@@ -145,6 +150,11 @@ impl GatewayView {
         let translator = self.translator.filter(|_| !self.routed.iter().any(|prefix| prefix.contains(&job)))?;
         let (_, is_translated) = self.destinations.iter().find(|(network, _)| network.contains(&remote))?;
         is_translated.then_some(translator)
+    }
+
+    /// This node's gateway, if `to` is a published port on one of the node's addresses.
+    pub fn gateway_of_port(&self, transport: Transport, to: SocketAddr) -> Option<GatewayId> {
+        self.own_ports.iter().find(|(known, port, _)| (*known, *port) == (transport, to)).map(|(.., gateway)| *gateway)
     }
 
     /// The gateway that has this address.

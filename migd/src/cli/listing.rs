@@ -11,8 +11,8 @@ use super::duration::age;
 use super::output::{sanitize, warn};
 use super::table::print_table;
 use api::{
-    Client, DaemonRequest, JobList, JobResponse, JobState, JobView, NodeList, NodeRoute, NodeView, ShimReport,
-    ShimRequest, unix_ms,
+    Client, DaemonRequest, GatewayRequest, JobList, JobResponse, JobState, JobView, NodeList, NodeRoute, NodeView,
+    PublishedPort, ShimReport, ShimRequest, unix_ms,
 };
 
 /// Maximum width of the COMMAND column, in characters.
@@ -34,9 +34,25 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
         for job in &list.jobs {
             rows.push(row(job, pages_at(&client, job).await.as_deref(), now));
         }
-        print_table(header, rows.into_iter())?;
+        // A daemon of an earlier release has no published ports.
+        let ports: Vec<(String, PublishedPort)> =
+            client.request(&DaemonRequest::Gateways(GatewayRequest::Ports)).await.unwrap_or_default();
+        if ports.is_empty() {
+            print_table(header, rows.into_iter())?;
+        } else {
+            let of_job = |job: &JobView| {
+                let own = ports.iter().filter(|(id, _)| *id == job.id);
+                own.map(|(_, port)| port.to_string()).collect::<Vec<_>>().join(",")
+            };
+            let rows = rows.into_iter().zip(&list.jobs).map(|(row, job)| with_column(row, of_job(job)));
+            print_table(with_column(header, "PORTS".into()), rows)?;
+        }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn with_column([a, b, c, d, e, f, g]: [String; 7], last: String) -> [String; 8] {
+    [a, b, c, d, e, f, g, last]
 }
 
 /// The node that still has pages of a job in post-copy.

@@ -9,6 +9,7 @@
 
 pub(crate) mod cluster;
 mod dns;
+pub(crate) mod echo;
 mod kernel;
 mod machine;
 mod paths;

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
+use crate::doctor::echo::EchoProbe;
 use crate::network::path_protocol::PathRequest;
 use crate::network::topology::NodeLinks;
 use crate::storage::copies::Deletion;
@@ -390,6 +391,8 @@ pub enum PeerRequest {
     RunWithNetwork(Box<RunRequest>, StorageRequest, api::NetworkRules),
     /// `GatewayHealth`, once that node has applied the store's NAT setting and published ports.
     SyncGateway,
+    /// `bool`: whether a reply to this probe of `migd doctor` arrives at that node within a second.
+    WatchEcho(EchoProbe),
     /// `()`. After that the connection carries a measurement of the link.
     Probe,
 }
@@ -733,6 +736,7 @@ mod tests {
                     | PeerRequest::Probe
                     | PeerRequest::RunWithNetwork(..)
                     | PeerRequest::SyncGateway
+                    | PeerRequest::WatchEcho(_)
                     | PeerRequest::Certify(_) => {
                         panic!("release 0.1.0 doesn't send this request")
                     }

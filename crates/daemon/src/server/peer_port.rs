@@ -348,6 +348,10 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         PeerRequest::RunWithNetwork(request, storage, rules) => {
             reply(stream, launch::run(node, RunRequest { node: None, ..*request }, storage, rules).await).await
         }
+        PeerRequest::WatchEcho(probe) => {
+            let has_seen = tokio::task::spawn_blocking(move || probe.watch()).await?;
+            reply(stream, has_seen.map_err(ApiError::internal)).await
+        }
         PeerRequest::SyncGateway => reply(stream, gateway::sync(node).await).await,
         PeerRequest::CheckMigration { id, node: to, options } => {
             let checked = async {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
-use api::{ConnectionCounts, GatewayId, GatewayView, NetworkRules};
+use api::{ConnectionCounts, GatewayId, GatewayView, NetworkRules, Transport};
 use netstack::Instant;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
@@ -100,7 +100,10 @@ impl Flows {
         }
         let key = (packet.source.port(), packet.destination);
         let translator = || view.translator_for(packet.source.ip(), remote);
+        let transport = if packet.kind == Kind::Udp { Transport::Udp } else { Transport::Tcp };
+        let publisher = view.gateway_of_port(transport, packet.destination);
         let gateway = match packet.kind {
+            _ if publisher.is_some() => publisher,
             Kind::Tcp => self.tcp.get(&key).map(|flow| flow.gateway),
             Kind::Syn { sequence } => self.route_syn(key, sequence, translator()),
             // Only a simultaneous open keeps its entry.

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use super::{GatewayHealth, records};
 use crate::jobs::launch::too_old;
 use crate::jobs::locate;
+use crate::membership::heartbeat;
 use crate::membership::view::Member;
 use crate::node::Node;
 use crate::peer::protocol::{NETWORK, PeerRequest};
@@ -36,6 +37,11 @@ pub async fn handle(node: &Arc<Node>, request: GatewayRequest) -> Result<Value, 
             }
             super::sync(node).await?;
             Ok(node.gateways.settings().is_some_and(|settings| settings.nat == Some(true)).into())
+        }
+        GatewayRequest::Ports => {
+            let ports = node.gateways.settings().unwrap_or_default().ports.into_values();
+            serde_json::to_value(Vec::from_iter(ports.map(|record| (record.job, record.port))))
+                .map_err(ApiError::internal)
         }
         GatewayRequest::Connections { node: name } => {
             let mut asked = JoinSet::new();
@@ -125,6 +131,8 @@ pub async fn publish(node: &Arc<Node>, job: &JobRecord, rules: &NetworkRules) ->
 
 /// Makes all live nodes apply the settings. Returns the responses by node, with `None` for an earlier release.
 pub async fn sync_all(node: &Arc<Node>) -> Vec<(String, Option<GatewayHealth>)> {
+    // A node may have joined since the last heartbeat.
+    heartbeat::refresh(&node.store, &node.members).await;
     let mut asked = JoinSet::new();
     let is_up = |member: &Member| member.last_seen.is_none() || member.is_alive();
     for member in node.members.all().into_iter().filter(|member| member.record.name == node.name || is_up(member)) {

@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use api::{GatewayId, GatewayView, NodeAddress};
+use api::{GatewayId, GatewayView, NodeAddress, Transport};
 use ipnet::IpNet;
 use node_net::gateway::{Gateway, GatewayRecord, GatewaySpec, Paths, PortForward};
 
@@ -75,6 +75,11 @@ impl KernelGateway {
             view.routed =
                 spec.jobs.iter().filter(|job| needs.routed.iter().any(|net| net.contains(*job))).copied().collect();
             view.down.clone_from(&needs.down);
+            for port in spec.ports.iter().filter(|_| spec.captures && result.is_ok()) {
+                let transport = if port.protocol == Transport::Udp as u8 { Transport::Udp } else { Transport::Tcp };
+                let own = paths.own_addresses().iter().filter(|own| own.is_ipv4() == port.to.is_ipv4());
+                view.own_ports.extend(own.map(|own| (transport, (*own, port.port).into(), id)));
+            }
         }
         if self.status.as_ref().is_none_or(|status| status.view != view) {
             write_json(&self.file, &view)?;
