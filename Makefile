@@ -129,10 +129,12 @@ fuzz-seeds: ## Regenerate the seeds of the fuzz corpus
 fmt: ## Format the source
 	$(CARGO) fmt --all
 
-quick-lint:
+text-lint:
 	$(CARGO) fmt --all --check
 	@.ci/packages python3
 	.ci/links
+
+quick-lint: text-lint
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
 lint: quick-lint ## Check formatting, links, Clippy and rustdoc, with warnings as errors
@@ -142,13 +144,15 @@ lint: quick-lint ## Check formatting, links, Clippy and rustdoc, with warnings a
 check: quick-lint test-packages ## Check formatting, links and Clippy, and run the quick tests (needs root)
 	PROPTEST_RNG_SEED=1 $(CARGO) test --workspace --exclude tests --lib -- --skip tests::replicas::
 
-# The unit tests leave the CPUs idle for minutes, in which the quick binary is built. The system tests run last, so that
-# the output ends with a test count.
-test: lint test-packages ## Run the lints, the demo, and all unit, property and system tests (needs root)
+# The tests leave the CPUs idle for minutes. So the quick binary is built during the unit tests, and Clippy and rustdoc
+# run during the system tests, once Cargo has unlocked the target directory. The output ends with a test count.
+test: text-lint test-packages ## Run the lints, the demo, and all unit, property and system tests (needs root)
 	$(CARGO) test --workspace --exclude tests --no-run
 	nice -n 19 $(MAKE) quick & build=$$!; $(MAKE) unit; status=$$?; wait $$build && exit $$status
 	$(QUICK) demo
-	$(MAKE) system
+	$(CARGO) test --package tests --tests --no-run
+	(sleep 5; nice -n 19 $(MAKE) lint) > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; $(MAKE) system; status=$$?; \
+		wait $$lint || { cat $(TARGET_DIR)/lint.log; exit 1; }; exit $$status
 	@if [ -e $(MACHINES)/disk.img ]; then $(MAKE) machines CASES=alike PACKAGE_PROFILE=quick; \
 		else echo "skipping the VM tests: run make machines once to create their image"; fi
 
