@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use api::{ConnectionCounts, GatewayId, GatewayView, NetworkRules, Transport};
 use netstack::Instant;
@@ -17,6 +18,9 @@ use super::recent::Recent;
 
 /// Entries of closed connections are removed once the table has doubled, and has at least this size.
 const SWEEP_MIN: usize = 1024;
+/// When translation begins for a running job, its datagrams may be replies to requests that weren't recorded. For this
+/// long, all count as replies.
+const LEARNING: Duration = Duration::from_secs(5);
 /// The number of fragmented datagrams that may be in transmission at once.
 const FRAGMENTED_MAX: usize = 64;
 
@@ -40,12 +44,14 @@ pub(crate) struct FlowsImage {
     udp: Vec<(FlowKey, GatewayId)>,
     udp_clients: Vec<(PeerKey, ())>,
     udp_servers: Vec<(PeerKey, ())>,
+    /// Whether `udp_clients` is complete.
+    knows_clients: bool,
 }
 
 impl FlowsImage {
-    /// Whether a flow would break on a node that doesn't know this image.
-    pub(crate) fn has_flows(&self) -> bool {
-        !(self.tcp.is_empty() && self.udp.is_empty() && self.udp_servers.is_empty())
+    /// The flows of a job that has not run yet.
+    pub(super) fn of_new_job() -> FlowsImage {
+        FlowsImage { knows_clients: true, ..FlowsImage::default() }
     }
 }
 
@@ -57,6 +63,8 @@ pub(super) struct Flows {
     udp: Recent<FlowKey, GatewayId>,
     /// Hosts that sent datagrams to the job's own address. They expect replies from that address.
     udp_clients: Recent<PeerKey, ()>,
+    /// From when on `udp_clients` is complete. `None` while they aren't recorded, because nothing is translated.
+    knows_clients_from: Option<Instant>,
     /// Hosts to which a job with access rules sent datagrams. Their replies are admitted.
     udp_servers: Recent<PeerKey, ()>,
     /// The destination, identification and gateway of the latest fragmented datagrams.
@@ -65,8 +73,9 @@ pub(super) struct Flows {
 
 impl Flows {
     pub(super) fn thaw(image: FlowsImage, now: Instant) -> Flows {
-        let FlowsImage { tcp, udp, udp_clients, udp_servers } = image;
+        let FlowsImage { tcp, udp, udp_clients, udp_servers, knows_clients } = image;
         Flows {
+            knows_clients_from: knows_clients.then_some(now),
             sweep_at: SWEEP_MIN.max(tcp.len()),
             tcp: tcp.into_iter().collect(),
             udp: Recent::new(udp, now),
@@ -77,13 +86,19 @@ impl Flows {
     }
 
     pub(super) fn freeze(&mut self, now: Instant) -> FlowsImage {
-        let Flows { tcp, sweep_at: _, udp, udp_clients, udp_servers, fragmented: _ } = self;
+        let Flows { tcp, sweep_at: _, udp, udp_clients, knows_clients_from, udp_servers, fragmented: _ } = self;
         FlowsImage {
+            knows_clients: knows_clients_from.is_some_and(|from| from <= now),
             tcp: tcp.iter().map(|(key, flow)| (*key, *flow)).collect(),
             udp: udp.entries(now),
             udp_clients: udp_clients.entries(now),
             udp_servers: udp_servers.entries(now),
         }
+    }
+
+    /// Notes whether new flows are translated from now on.
+    pub(super) fn set_translating(&mut self, is_translating: bool, now: Instant) {
+        self.knows_clients_from = is_translating.then(|| self.knows_clients_from.unwrap_or(now + LEARNING));
     }
 
     /// The gateway through which an outgoing packet leaves, if any.
@@ -115,6 +130,10 @@ impl Flows {
                 let is_up = |gateway: &GatewayId| view.gateways.contains(gateway) && !view.down.contains(gateway);
                 self.udp.get(key, now).filter(is_up).or_else(|| {
                     let gateway = translator().filter(|_| self.udp_clients.get((key.0, remote), now).is_none())?;
+                    if self.knows_clients_from.is_none_or(|from| now < from) {
+                        self.udp_clients.insert((key.0, remote), (), now);
+                        return None;
+                    }
                     self.udp.insert(key, gateway, now);
                     Some(gateway)
                 })

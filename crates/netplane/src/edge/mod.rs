@@ -30,11 +30,18 @@ pub(crate) struct EdgeImage {
     pub(crate) flows: FlowsImage,
 }
 
+impl EdgeImage {
+    /// The state of a job that has not run yet. The default is that of a job from a release without gateways.
+    pub(crate) fn of_new_job() -> EdgeImage {
+        EdgeImage { rules: NetworkRules::default(), flows: FlowsImage::of_new_job() }
+    }
+}
+
 /// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Edge {
     pub(crate) rules: NetworkRules,
-    pub(crate) view: GatewayView,
+    view: GatewayView,
     flows: Flows,
     /// Opened on first use, because closing a packet socket takes milliseconds.
     socket: Option<OffloadSocket>,
@@ -47,6 +54,11 @@ impl Edge {
 
     pub(crate) fn freeze(&mut self, now: Instant) -> EdgeImage {
         EdgeImage { rules: self.rules.clone(), flows: self.flows.freeze(now) }
+    }
+
+    pub(crate) fn set_view(&mut self, view: GatewayView, now: Instant) {
+        self.flows.set_translating(view.translator.is_some(), now);
+        self.view = view;
     }
 
     /// Whether an incoming packet may reach the job.

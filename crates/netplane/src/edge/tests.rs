@@ -21,12 +21,16 @@ fn edge_on(node: u8, image: EdgeImage) -> Edge {
     edge.view.nodes = vec![[10, 99, 0, 1].into()];
     let destinations = [("10.77.0.0/16", false), ("0.0.0.0/0", true), ("::/0", true)];
     edge.view.destinations = destinations.map(|(network, translated)| (network.parse().unwrap(), translated)).into();
+    edge.set_view(edge.view.clone(), START);
     edge
 }
 
 fn restricted(rules: &[&str]) -> Edge {
     let allow = rules.iter().map(|rule| rule.parse().unwrap()).collect();
-    edge_on(1, EdgeImage { rules: NetworkRules::new(vec!["8080:80".parse().unwrap()], allow), ..EdgeImage::default() })
+    edge_on(
+        1,
+        EdgeImage { rules: NetworkRules::new(vec!["8080:80".parse().unwrap()], allow), ..EdgeImage::of_new_job() },
+    )
 }
 
 fn ip(protocol: u8, from: &str, to: &str, rest: &[u8]) -> Vec<u8> {
@@ -55,7 +59,7 @@ fn udp(from: &str, to: &str) -> Vec<u8> {
 
 #[test]
 fn a_connection_keeps_its_gateway_and_a_new_one_takes_the_local_one() {
-    let mut first = edge_on(1, EdgeImage::default());
+    let mut first = edge_on(1, EdgeImage::of_new_job());
     assert_eq!(first.route(&tcp(JOB, SERVER, SYN, 1), START), Some(gateway(1)));
     assert_eq!(first.route(&tcp(JOB, "10.77.0.6:80", SYN, 1), START), None);
     let mut second = edge_on(2, first.freeze(START));
@@ -71,7 +75,7 @@ fn a_connection_keeps_its_gateway_and_a_new_one_takes_the_local_one() {
 
 #[test]
 fn datagrams_are_translated_unless_they_are_replies() {
-    let mut first = edge_on(1, EdgeImage::default());
+    let mut first = edge_on(1, EdgeImage::of_new_job());
     assert!(first.admits(&udp("198.51.100.8:1", JOB), || START));
     assert_eq!(first.route(&udp(JOB, SERVER), START), Some(gateway(1)));
     assert!(first.admits(&udp(SERVER, JOB), || START));
@@ -80,12 +84,20 @@ fn datagrams_are_translated_unless_they_are_replies() {
     assert_eq!(second.route(&udp(JOB, SERVER), START), Some(gateway(1)));
     second.view.down = vec![gateway(1)];
     assert_eq!(second.route(&udp(JOB, SERVER), START), Some(gateway(2)));
-    assert!(!second.freeze(START + Duration::from_secs(400)).flows.has_flows());
+    assert_eq!(second.freeze(START + Duration::from_secs(400)).flows, FlowsImage::of_new_job());
+}
+
+#[test]
+fn replies_to_requests_from_before_translation_began_are_not_translated() {
+    let mut edge = edge_on(1, EdgeImage::default());
+    assert_eq!(edge.route(&udp(JOB, SERVER), START), None);
+    let later = START + Duration::from_secs(60);
+    assert_eq!([SERVER, "198.51.100.8:1"].map(|to| edge.route(&udp(JOB, to), later)), [None, Some(gateway(1))]);
 }
 
 #[test]
 fn fragments_follow_the_first() {
-    let mut edge = edge_on(1, EdgeImage::default());
+    let mut edge = edge_on(1, EdgeImage::of_new_job());
     let (mut first, mut later) = (udp(JOB, SERVER), udp("10.77.0.5:1", "198.51.100.7:1"));
     (first[6], later[7]) = (0x20, 1);
     assert_eq!(

@@ -313,7 +313,7 @@ impl HomeServer {
             let refusal = format!("epoch {epoch} is not after {}", self.epoch);
             return Response { refusal: Some(refusal), ..Response::of(Ok(())) };
         }
-        let flows = if flows.has_flows() { codec::to_vec(flows) } else { Ok(Vec::new()) };
+        let flows = if *flows == FlowsImage::default() { Ok(Vec::new()) } else { codec::to_vec(flows) };
         match flows.and_then(|flows| Ok((codec::to_vec(&stack.freeze(now))?, flows))) {
             Ok((image, flows)) => {
                 flows.chunks(PAYLOAD_MAX).for_each(|bytes| relay.outgoing.push(&Frame::Flows { bytes }));

@@ -93,7 +93,7 @@ impl Pump {
                     let _ = reply.send(self.bridge.describe());
                 }
                 Command::SetRules(rules) => self.edge.rules = rules,
-                Command::SetGateways(view) => self.edge.view = view,
+                Command::SetGateways(view) => self.edge.set_view(view, self.clock.now()),
                 Command::Network(reply) => {
                     let _ = reply.send(self.edge.describe(self.bridge.stack.as_here().as_deref(), self.clock.now()));
                 }

@@ -169,7 +169,7 @@ impl Pump {
         let mut captures = Captures::new(config.site);
         let mut late_packets = Vec::new();
         let mut resolver = Resolver::new(std::sync::Arc::clone(&mailbox.wake));
-        let mut edge = EdgeImage::default();
+        let mut edge = EdgeImage::of_new_job();
         let (bridge, programs_ends) = match start {
             None => {
                 let stack = netstack::Stack::new(stack_config, Secrets(random()?), clock.now());
