@@ -289,14 +289,15 @@ fn doctor_finds_a_missing_route_and_filters_that_shadow_migd() {
     let doctor = || tests::fixture::text(&fixture.migd("A", &["doctor"]).output().unwrap().stdout);
     let client = fixture.client_address();
     fixture.sh("A", &format!("ip route add default via {client}"));
-    // First without a job: the route is on-link, leads to the other node, or is missing.
+    // First without a job: the route is missing, leads to the other node, or is on-link.
     expect(&fixture, "A", &["cluster", "nat", "off"], 0);
-    for (change, is_missing) in
-        [("show", false), ("replace 10.77.0.0/16 via 10.99.0.2", false), ("del 10.77.0.0/16", true)]
+    for (change, path, is_missing) in
+        [("del", "", true), ("add", "via 10.99.0.2", false), ("replace", "dev eth0", false)]
     {
-        fixture.sh("client1", &format!("ip route {change}"));
+        fixture.sh("client1", &format!("ip route {change} 10.77.0.0/16 {path}"));
         assert_eq!(doctor().contains("migd cluster nat on"), is_missing, "{change}");
     }
+    fixture.sh("client1", "ip route del 10.77.0.0/16");
     expect(&fixture, "A", &["cluster", "nat", "on"], 0);
     let server = run_server(&fixture, "web", &[], &[]);
     assert_says(&doctor(), &["no route to the jobs' prefix 10.77.0.0/16", "migd run -p 7000"]);

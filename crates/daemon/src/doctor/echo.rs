@@ -13,12 +13,13 @@ use sys::net::tun;
 
 const ROUNDS: u32 = 3;
 const ROUND: Duration = Duration::from_millis(300);
-/// Offsets in an Ethernet frame: of an echo reply, and of an ARP request's target.
+/// Offsets in an Ethernet frame: of an echo reply, and of an ARP request's addresses.
 const ETHERTYPE_AT: usize = 12;
 const SOURCE_AT: usize = 26;
 const DESTINATION_AT: usize = 30;
 const TYPE_AT: usize = 34;
 const NONCE_AT: usize = 42;
+const SENDER_AT: usize = 28;
 const TARGET_AT: usize = 38;
 const IPV4: [u8; 2] = [8, 0];
 const ARP: [u8; 2] = [8, 6];
@@ -105,8 +106,9 @@ impl EchoProbe {
     fn parse(&self, frame: &[u8]) -> Option<(Sender, Ipv4Addr)> {
         let address = |at: usize| Some(Ipv4Addr::from(*frame.get(at..)?.first_chunk::<4>()?));
         if *frame.get(ETHERTYPE_AT..)?.first_chunk()? == ARP {
-            return (self.is_unused && address(TARGET_AT)? == self.address)
-                .then_some((Sender::Job, address(TARGET_AT - 10)?));
+            // The nodes' own probes have no sender address.
+            let host = address(SENDER_AT).filter(|host| !host.is_unspecified())?;
+            return (self.is_unused && address(TARGET_AT)? == self.address).then_some((Sender::Job, host));
         }
         let (nonce, rest) = frame.get(NONCE_AT..)?.split_first_chunk()?;
         let sender = *[Sender::Node, Sender::Job, Sender::Gateway].get(usize::from(*rest.first()?))?;
