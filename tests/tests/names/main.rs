@@ -98,9 +98,16 @@ fn a_job_resolves_what_its_current_node_resolves() {
              (cat /srv/resolve/stub.conf; echo search new{round}.test) > /etc/new; mv /etc/new /etc/resolv.conf"
         );
         fixture.sh("A", &script);
-        eventually(&mut job, "open('/etc/resolv.conf').readlines()[2].strip()", &format!("search migd.internal new{round}.test"));
+        eventually(
+            &mut job,
+            "open('/etc/resolv.conf').readlines()[2].strip()",
+            &format!("search migd.internal new{round}.test"),
+        );
         eventually(&mut job, "open('/etc/hosts').read().split()[-1]", "app");
-        assert_eq!(job.run(&format!("lookup('added{round}'), lookup('outside.test')")), format!("('192.0.2.9', '{a}')"));
+        assert_eq!(
+            job.run(&format!("lookup('added{round}'), lookup('outside.test')")),
+            format!("('192.0.2.9', '{a}')")
+        );
     }
 
     // Node A's name server never responds to these, and the job doesn't repeat them.

@@ -36,7 +36,8 @@ fn assert_echoes(mut stream: TcpStream, size: usize) {
     let mut received = Vec::new();
     std::thread::scope(|scope| {
         let (mut writer, sent) = (stream.try_clone().expect("a duplicate"), &sent);
-        scope.spawn(move || writer.write_all(sent).and_then(|()| writer.shutdown(Shutdown::Write)).expect("it is sent"));
+        scope
+            .spawn(move || writer.write_all(sent).and_then(|()| writer.shutdown(Shutdown::Write)).expect("it is sent"));
         stream.read_to_end(&mut received).expect("the stream ends with a FIN");
     });
     assert!(received.strip_suffix(b"bye") == Some(&sent), "{} bytes of {size} came back", received.len());
@@ -54,7 +55,8 @@ fn forwarded_ports_follow_the_job() {
     assert_says(&expect(&fixture, "A", &["port-forward", "other", "80"], 1), &["there is no job"]);
 
     let mut command = fixture.migd("A", &["port-forward", "web", "8001:7001", ":7002", "7003"]);
-    let mut child = fixture.client().run(|| command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()).expect("migd");
+    let mut child =
+        fixture.client().run(|| command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()).expect("migd");
     let (output, errors) = (child.stdout.take().expect("a pipe"), child.stderr.take().expect("a pipe"));
     let _command = Process::from(child);
     let local = |line: io::Result<String>| line.ok()?.split_once(" -> web:")?.0.parse().ok();

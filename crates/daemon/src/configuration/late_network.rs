@@ -33,7 +33,10 @@ pub fn expand_when_online(
         match checked.and_then(|ip| if is_last { Ok(()) } else { configuration.check_unchanged(ip) }) {
             // The file may be a pipe, so it is not read again.
             Ok(()) => {
-                return Ok(arguments.into_iter().chain(configuration.complete()?.into_iter().map(Into::into)).collect());
+                return Ok(arguments
+                    .into_iter()
+                    .chain(configuration.complete()?.into_iter().map(Into::into))
+                    .collect());
             }
             Err(error) if is_last || !error.is::<NetworkNotReady>() => return Err(error),
             Err(error) => on_wait.take().into_iter().for_each(|on_wait| on_wait(&error)),
