@@ -16,6 +16,7 @@
 //! | [`frame`], `connection`, `client` | framing, file descriptor passing, [`Client`] |
 //! | `daemon`, `shim`, `reply` | requests and the reply |
 //! | `job`, `isolation`, `storage`, `network` | the description of a job |
+//! | `definition`, `lifecycle`, `health` | how a job is started, stopped, restarted and checked |
 //! | `status`, [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
@@ -31,11 +32,14 @@ mod client;
 mod compat;
 mod connection;
 mod daemon;
+mod definition;
 mod doctor;
 mod drain;
 pub mod frame;
+mod health;
 mod isolation;
 mod job;
+mod lifecycle;
 mod membership;
 mod micros;
 mod migration;
@@ -68,10 +72,13 @@ pub use client::{Client, ClientError};
 pub use compat::*;
 pub use connection::{Connection, Receiver, Sender};
 pub use daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, RunRequest, StoreMigrationReport, TransferReply};
+pub use definition::JobDefinition;
 pub use doctor::{DoctorReport, Finding, Prevented};
 pub use drain::{DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState};
+pub use health::{HealthCheck, Probe};
 pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
+pub use lifecycle::Lifecycle;
 pub use membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
 pub use migration::{
     Channel, Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,
