@@ -1,19 +1,16 @@
 //! The top-level commands and their options. Doc comments on commands and options are the help text.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use api::{Capabilities, SocketPlacement};
+use api::Capabilities;
 use clap::{Parser, Subcommand};
 use host::units::parse_size;
-use nix::sys::signal::Signal;
 
 use super::help::{
     CHECKPOINT_HELP, DOCTOR_HELP, DRAIN_HELP, KILL_HELP, MOVE_HELP, PCAP_HELP, PORT_FORWARD_HELP, RESTORE_HELP,
     RUN_HELP,
 };
-use super::limits::LimitOverrides;
-use super::storage::{MigrationArgs, StaleArgs, StorageArgs};
+use super::storage::StorageArgs;
 
 /// Live-migrate unmodified Linux servers between machines without dropping a connection
 #[derive(Debug, Parser)]
@@ -47,43 +44,43 @@ pub enum Command {
     /// Run a program as a job that can be migrated
     Run(RunArgs),
     /// List jobs
-    Ps(PsArgs),
+    Ps(super::listing::PsArgs),
     /// Show detailed information about a job
-    Inspect(InspectArgs),
+    Inspect(super::inspect::InspectArgs),
     /// Capture a job's network packets
     #[command(after_help = PCAP_HELP)]
-    Pcap(PcapArgs),
+    Pcap(super::pcap::PcapArgs),
     /// Forward local TCP ports to ports on a job's loopback
     #[command(after_help = PORT_FORWARD_HELP)]
     PortForward(super::port_forward::PortForwardArgs),
     /// Print a job's output
-    Logs(LogsArgs),
+    Logs(super::logs::LogsArgs),
     /// Send a signal to one or more jobs
     #[command(after_help = KILL_HELP)]
-    Kill(KillArgs),
+    Kill(super::jobs::KillArgs),
     /// Remove exited or checkpointed jobs and their logs
-    Rm(RmArgs),
+    Rm(super::jobs::RmArgs),
     /// Live-migrate a job to another node
     #[command(after_help = MOVE_HELP)]
-    Move(MoveArgs),
+    Move(super::migrate::MoveArgs),
     /// Save a job to a file, including its memory and connections
     #[command(after_help = CHECKPOINT_HELP)]
-    Checkpoint(CheckpointArgs),
+    Checkpoint(super::checkpoints::CheckpointArgs),
     /// Restore a job from a checkpoint file
     #[command(after_help = RESTORE_HELP)]
-    Restore(RestoreArgs),
+    Restore(super::checkpoints::RestoreArgs),
     /// Migrate all jobs off a node and stop placing jobs on it
     #[command(after_help = DRAIN_HELP)]
-    Drain(DrainArgs),
+    Drain(super::drain::DrainArgs),
     /// Allow a drained node to accept jobs again
-    Undrain(UndrainArgs),
+    Undrain(super::drain::UndrainArgs),
     /// Check a node for problems and suggest fixes
     #[command(after_help = DOCTOR_HELP)]
-    Doctor(DoctorArgs),
+    Doctor(super::doctor::DoctorArgs),
     /// List nodes (same as `migd node ls`)
-    Nodes(NodesArgs),
+    Nodes(super::listing::NodesArgs),
     /// Manage nodes
-    Node(NodeArgs),
+    Node(super::node::NodeArgs),
     /// Manage volumes
     Volume(super::volumes::VolumeArgs),
     /// Manage the IP addresses of jobs
@@ -166,257 +163,6 @@ pub struct RunArgs {
     pub storage: StorageArgs,
 }
 
-/// Arguments of `migd ps`.
-#[derive(Debug, clap::Args)]
-pub struct PsArgs {
-    /// Include exited jobs
-    #[arg(short, long)]
-    pub all: bool,
-    /// Print only job IDs
-    #[arg(short, long, conflicts_with = "json")]
-    pub quiet: bool,
-    /// Print as JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `migd inspect`.
-#[derive(Debug, clap::Args)]
-pub struct InspectArgs {
-    /// Job name, ID or unique ID prefix
-    #[arg(value_name = "JOB")]
-    pub job: String,
-    /// List the job's sockets with their queues and TCP state, like `ss -tiem`
-    #[arg(short, long)]
-    pub sockets: bool,
-    /// Print as JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `migd pcap`.
-#[derive(Debug, clap::Args)]
-pub struct PcapArgs {
-    /// Write the packets to this file, or to standard output with `-`
-    #[arg(short, long, value_name = "FILE")]
-    pub write: PathBuf,
-    /// Maximum number of bytes to capture per packet
-    #[arg(short, long, value_name = "BYTES", default_value_t = 262_144, value_parser = clap::value_parser!(u32).range(20..))]
-    pub snap_length: u32,
-    /// Stop after N packets [default: when the job exits, or on Ctrl-C]
-    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub count: Option<u64>,
-    /// Job name, ID or unique ID prefix
-    #[arg(value_name = "JOB")]
-    pub job: String,
-}
-
-/// Arguments of `migd logs`.
-#[derive(Debug, clap::Args)]
-pub struct LogsArgs {
-    /// Follow the output until the job exits
-    #[arg(short, long)]
-    pub follow: bool,
-    /// Print only the last N lines
-    #[arg(short = 'n', long, value_name = "N")]
-    pub tail: Option<u64>,
-    /// Job name, ID or unique ID prefix
-    #[arg(value_name = "JOB")]
-    pub job: String,
-}
-
-/// Arguments of `migd kill`.
-#[derive(Debug, clap::Args)]
-pub struct KillArgs {
-    /// Signal to send, by name or number
-    #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = parse_signal)]
-    pub signal: i32,
-    /// Job names, IDs or unique ID prefixes
-    #[arg(required = true, value_name = "JOB")]
-    pub jobs: Vec<String>,
-}
-
-/// Arguments of `migd rm`.
-#[derive(Debug, clap::Args)]
-pub struct RmArgs {
-    /// Job names, IDs or unique ID prefixes
-    #[arg(required = true, value_name = "JOB")]
-    pub jobs: Vec<String>,
-}
-
-/// Arguments of `migd move`.
-#[derive(Debug, clap::Args)]
-#[command(mut_arg("migration_timeout", |option| option.long("timeout").visible_alias("migration-timeout")))]
-pub struct MoveArgs {
-    /// Job name, ID or unique ID prefix
-    #[arg(value_name = "JOB")]
-    pub job: String,
-    /// Target node
-    // The ID `node` is taken by the global option.
-    #[arg(value_name = "NODE", id = "to", required_unless_present_any = ["resolve", "cancel"])]
-    pub to: Option<String>,
-    /// Abort the job's migration, so that it keeps running on its source. Works on any node
-    #[arg(long, conflicts_with_all = ["to", "resolve", "dry_run", "volume", "ship", "close_socket"])]
-    pub cancel: bool,
-    /// Resolve a migration that is stuck because the cluster store is unreachable. The job resumes on the source,
-    /// unless it is already running on the target
-    #[arg(long, conflicts_with_all = ["to", "ship", "close_socket"])]
-    pub resolve: bool,
-    /// With --resolve: confirm that this target node is permanently down, so that its response is not required
-    #[arg(long, value_name = "NODE", requires = "resolve")]
-    pub gone: Option<String>,
-    /// Migrate the job's sockets and IP address with it (`along`), or leave them on their current node, which then
-    /// relays all traffic (`home`)
-    #[arg(long, value_name = "MODE", value_enum, default_value_t, hide_possible_values = true)]
-    pub sockets: SocketPlacement,
-    /// Turn a directory on the source node into a volume that is copied in this and later migrations (repeatable).
-    /// `-v DIR` is the same if DIR contains a slash
-    #[arg(long, value_name = "DIR", conflicts_with = "resolve", help_heading = "Files")]
-    pub volume: Vec<PathBuf>,
-    /// File options that also apply to the job's later migrations.
-    #[command(flatten)]
-    pub files: MigrationArgs,
-    /// The limits of the migration.
-    #[command(flatten)]
-    pub limits: LimitOverrides,
-    /// Check whether the job can migrate to the target, and predict the duration, data and downtime, without migrating it
-    #[arg(long, conflicts_with = "resolve")]
-    pub dry_run: bool,
-    /// Also show the duration and data of each phase
-    #[arg(short, long)]
-    pub verbose: bool,
-    /// Print the result as JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `migd checkpoint`.
-#[derive(Debug, clap::Args)]
-pub struct CheckpointArgs {
-    /// Checkpoint file to write; an existing file is replaced atomically
-    #[arg(short, long, value_name = "FILE")]
-    pub output: PathBuf,
-    /// Keep the job running after the checkpoint
-    #[arg(long)]
-    pub leave_running: bool,
-    /// Job name, ID or unique ID prefix
-    #[arg(value_name = "JOB")]
-    pub job: String,
-    /// Print the result as JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `migd restore`.
-#[derive(Debug, clap::Args)]
-pub struct RestoreArgs {
-    /// Checkpoint file written by `migd checkpoint`
-    #[arg(value_name = "FILE")]
-    pub file: PathBuf,
-    /// The `--allow-stale` option.
-    #[command(flatten)]
-    pub stale: StaleArgs,
-    /// Print the result as JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `migd drain`.
-#[derive(Debug, clap::Args)]
-pub struct DrainArgs {
-    /// Node to drain
-    // The ID `node` is taken by the global option.
-    #[arg(value_name = "NODE", id = "to_empty", required_unless_present = "shutdown", conflicts_with = "shutdown")]
-    pub to_empty: Option<String>,
-    /// Number of concurrent migrations
-    #[arg(short, long, value_name = "N", default_value_t = 2, value_parser = parse_parallel)]
-    pub parallel: usize,
-    /// Migrate the jobs that can be migrated, even if others cannot
-    #[arg(short, long)]
-    pub keep_going: bool,
-    /// Stop after this duration, such as 90s or 1h30m; migrations in progress continue [default: no limit]
-    #[arg(short, long, value_name = "DURATION", value_parser = super::duration::parse)]
-    pub timeout: Option<Duration>,
-    /// Show the target and the predicted downtime, duration and data of each job, and the jobs that cannot migrate,
-    /// without changing anything
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Drain the local node until its next boot; implies --keep-going. Meant for use at system shutdown
-    #[arg(long)]
-    pub shutdown: bool,
-    /// File options that apply to every job.
-    #[command(flatten)]
-    pub files: MigrationArgs,
-    /// The limits of each migration.
-    #[command(flatten)]
-    pub limits: LimitOverrides,
-    /// Print the result as JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `migd undrain`.
-#[derive(Debug, clap::Args)]
-pub struct UndrainArgs {
-    /// Drained node
-    #[arg(value_name = "NODE", id = "to_use")]
-    pub to_use: String,
-}
-
-/// Arguments of `migd doctor`.
-#[derive(Debug, clap::Args)]
-pub struct DoctorArgs {
-    /// Node to check [default: the local node]
-    #[arg(value_name = "NODE", id = "patient")]
-    pub patient: Option<String>,
-    /// Print as JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `migd nodes`.
-#[derive(Debug, clap::Args)]
-pub struct NodesArgs {
-    /// Print as JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `migd node`.
-#[derive(Debug, clap::Args)]
-pub struct NodeArgs {
-    #[command(subcommand)]
-    pub(super) command: NodeCommand,
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum NodeCommand {
-    /// List nodes
-    Ls(NodesArgs),
-    /// Remove a permanently lost node from the cluster, and list its jobs
-    #[command(
-        after_help = "Releases the node's name and the addresses of its jobs. Jobs started with --restart are restarted \
-        on other nodes; `migd ps -a` lists the others as lost. A node that still responds cannot be removed: migrate \
-        its jobs with `migd drain NODE`, then run `migd cluster expel NODE`."
-    )]
-    Forget {
-        /// Lost node
-        // The ID `node` is taken by the global option.
-        #[arg(value_name = "NODE", id = "to_forget")]
-        to_forget: String,
-        /// Print as JSON
-        #[arg(long)]
-        json: bool,
-    },
-}
-
-fn parse_parallel(text: &str) -> Result<usize, String> {
-    match text.parse() {
-        Ok(number) if (1..=64).contains(&number) => Ok(number),
-        _ => Err("expected a number from 1 to 64".to_owned()),
-    }
-}
-
 /// Parses `NAME=VALUE` or `NAME`. The error does not quote the input, which may be a secret.
 pub(super) fn parse_variable(text: &str) -> Result<(String, Option<String>), String> {
     let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
@@ -444,22 +190,11 @@ fn parse_cpus(text: &str) -> Result<u64, String> {
         .ok_or_else(|| "expected a number of CPUs, such as 0.5 or 2".to_owned())
 }
 
-/// Parses a signal number, or a signal name with or without `SIG`.
-fn parse_signal(text: &str) -> Result<i32, String> {
-    // Real-time signals have numbers only.
-    const LAST: i32 = 64;
-    if let Ok(number) = text.parse::<i32>() {
-        return if (0..=LAST).contains(&number) { Ok(number) } else { Err(format!("unknown signal {number}")) };
-    }
-    let name = text.to_ascii_uppercase();
-    let name = if name.starts_with("SIG") { name } else { format!("SIG{name}") };
-    name.parse::<Signal>().map(|signal| signal as i32).map_err(|_| format!("unknown signal {text:?}"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use clap::CommandFactory;
+    use std::time::Duration;
 
     fn parse(line: &str) -> Result<Arguments, clap::Error> {
         Arguments::try_parse_from(line.split(' '))
@@ -567,15 +302,6 @@ mod tests {
             let help = parse(&format!("migd {command} --help")).unwrap_err().to_string();
             assert!(help.contains(new) && !help.contains(old), "{help}");
         }
-    }
-
-    #[test]
-    fn signals_have_names_and_numbers() {
-        for text in ["KILL", "SIGKILL", "sigkill", "9"] {
-            assert_eq!(parse_signal(text), Ok(9));
-        }
-        assert!(parse_signal("65").is_err());
-        assert!(parse_signal("NOPE").is_err());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -14,15 +14,46 @@ use shim::job_file::{self, FileError, Reader, RestoreOutcome, SaveOptions, Saved
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Target;
-use super::arguments::{CheckpointArgs, RestoreArgs};
 use super::failure;
 use super::migrate::{show_refusal, time};
 use super::output::size;
+use super::storage::StaleArgs;
 use api::{
     ApiError, CheckpointBegun, CheckpointSummary, Client, ClientError, Connection, DaemonRequest, ErrorKind, JobSpec,
     MigrationEvent, MigrationOutcome, RestoreBegun, RestoreRequest, RestoreSummary, StorageSnapshot,
 };
 use host::stdout::{print, print_json};
+
+/// Arguments of `migd checkpoint`.
+#[derive(Debug, clap::Args)]
+pub struct CheckpointArgs {
+    /// Checkpoint file to write; an existing file is replaced atomically
+    #[arg(short, long, value_name = "FILE")]
+    pub output: PathBuf,
+    /// Keep the job running after the checkpoint
+    #[arg(long)]
+    pub leave_running: bool,
+    /// Job name, ID or unique ID prefix
+    #[arg(value_name = "JOB")]
+    pub job: String,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Arguments of `migd restore`.
+#[derive(Debug, clap::Args)]
+pub struct RestoreArgs {
+    /// Checkpoint file written by `migd checkpoint`
+    #[arg(value_name = "FILE")]
+    pub file: PathBuf,
+    /// The `--allow-stale` option.
+    #[command(flatten)]
+    pub stale: StaleArgs,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// Metadata in a checkpoint file for the daemon that restores it.
 #[derive(Debug, Serialize, Deserialize)]

@@ -3,11 +3,21 @@
 use std::process::ExitCode;
 
 use super::Target;
-use super::arguments::DoctorArgs;
 use super::failure;
 use api::{ClientError, DaemonRequest, DoctorReport, Finding, Prevented};
 use daemon::doctor::{self, Machine};
 use host::stdout::{print, print_json};
+
+/// Arguments of `migd doctor`.
+#[derive(Debug, clap::Args)]
+pub struct DoctorArgs {
+    /// Node to check [default: the local node]
+    #[arg(value_name = "NODE", id = "patient")]
+    pub patient: Option<String>,
+    /// Print as JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// `migd doctor`.
 pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCode> {

@@ -6,10 +6,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use super::Target;
-use super::arguments::{DrainArgs, UndrainArgs};
 use super::failure;
+use super::limits::LimitOverrides;
 use super::migrate::{span, time};
 use super::output::{sanitize, size};
+use super::storage::MigrationArgs;
 use super::table::print_table;
 use api::{
     ApiError, Client, DaemonRequest, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState,
@@ -22,6 +23,55 @@ use tokio::task::JoinSet;
 const GRACE: Duration = Duration::from_secs(5);
 /// The number of jobs that a dry run samples at a time.
 const PREDICTIONS_MAX: usize = 8;
+
+/// Arguments of `migd drain`.
+#[derive(Debug, clap::Args)]
+pub struct DrainArgs {
+    /// Node to drain
+    // The ID `node` is taken by the global option.
+    #[arg(value_name = "NODE", id = "to_empty", required_unless_present = "shutdown", conflicts_with = "shutdown")]
+    pub to_empty: Option<String>,
+    /// Number of concurrent migrations
+    #[arg(short, long, value_name = "N", default_value_t = 2, value_parser = parse_parallel)]
+    pub parallel: usize,
+    /// Migrate the jobs that can be migrated, even if others cannot
+    #[arg(short, long)]
+    pub keep_going: bool,
+    /// Stop after this duration, such as 90s or 1h30m; migrations in progress continue [default: no limit]
+    #[arg(short, long, value_name = "DURATION", value_parser = super::duration::parse)]
+    pub timeout: Option<Duration>,
+    /// Show the target and the predicted downtime, duration and data of each job, and the jobs that cannot migrate,
+    /// without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Drain the local node until its next boot; implies --keep-going. Meant for use at system shutdown
+    #[arg(long)]
+    pub shutdown: bool,
+    /// File options that apply to every job.
+    #[command(flatten)]
+    pub files: MigrationArgs,
+    /// The limits of each migration.
+    #[command(flatten)]
+    pub limits: LimitOverrides,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Arguments of `migd undrain`.
+#[derive(Debug, clap::Args)]
+pub struct UndrainArgs {
+    /// Drained node
+    #[arg(value_name = "NODE", id = "to_use")]
+    pub to_use: String,
+}
+
+fn parse_parallel(text: &str) -> Result<usize, String> {
+    match text.parse() {
+        Ok(number) if (1..=64).contains(&number) => Ok(number),
+        _ => Err("expected a number from 1 to 64".to_owned()),
+    }
+}
 
 /// `migd drain`.
 pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode> {

@@ -1,35 +1,31 @@
-//! `migd run` and `migd logs`: stream a job's output from whichever node it runs on.
+//! `migd run`: streams a job's output from whichever node it runs on.
 //!
 //! The stream continues across migrations. After a daemon restart, the command reattaches at its last offset.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::Target;
-use super::arguments::{LogsArgs, RunArgs};
+use super::arguments::RunArgs;
+use super::streams::{Sink, open_with_retry};
 use api::{
     ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, DaemonRequest, ErrorKind, Exit, Isolation,
-    JobView, Limits, Output, Receiver, RunRequest, Sender, Stream,
+    JobView, Limits, Receiver, RunRequest, Sender,
 };
-use host::stdout::{print, write_error};
+use host::stdout::print;
 
-/// How long to wait for a daemon that is down. The job keeps running meanwhile.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between attempts to connect to the daemon.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes of standard input that may be sent before the job's shim has accepted them.
 const WINDOW: u64 = 256 << 10;
 /// Maximum size of one read from standard input.
 const CHUNK_BYTES: usize = 32 << 10;
 /// Variables that configure migd itself and are not passed to the job.
-const OWN_VARIABLES: [&str; 3] = ["MIGD_SOCKET", "MIGD_LOG", "MIGD_LAB"];
+const OWN_VARIABLES: [&str; 4] = ["MIGD_SOCKET", "MIGD_NODE", "MIGD_LOG", "MIGD_LAB"];
 /// Variables that describe the user account. With `--user`, the job's node sets them.
 const ACCOUNT_VARIABLES: [&str; 4] = ["HOME", "USER", "LOGNAME", "SHELL"];
 
@@ -356,83 +352,6 @@ fn read_stdin() -> mpsc::Receiver<Option<Vec<u8>>> {
         }
     });
     receiver
-}
-
-/// Prints output until its reader is gone.
-#[derive(Debug, Default)]
-struct Sink {
-    out_gone: bool,
-    err_gone: bool,
-}
-
-impl Sink {
-    /// Prints output; `true` when this write found that the reader is gone.
-    fn write(&mut self, output: &Output) -> io::Result<bool> {
-        let (gone, result) = match output.stream {
-            Stream::Out if self.out_gone => return Ok(false),
-            Stream::Err if self.err_gone => return Ok(false),
-            Stream::Out => (&mut self.out_gone, write_flush(&mut io::stdout().lock(), &output.bytes)),
-            Stream::Err => (&mut self.err_gone, write_flush(&mut io::stderr().lock(), &output.bytes)),
-        };
-        match result {
-            Ok(()) => Ok(false),
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                *gone = true;
-                Ok(true)
-            }
-            Err(error) => {
-                let what = if output.stream == Stream::Out { "standard output" } else { "standard error" };
-                Err(write_error(what, &error))
-            }
-        }
-    }
-}
-
-fn write_flush(out: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
-    out.write_all(bytes)?;
-    out.flush()
-}
-
-/// `migd logs`.
-pub async fn logs(target: &Target, args: LogsArgs) -> anyhow::Result<ExitCode> {
-    let client = target.client()?;
-    let LogsArgs { follow, tail, job } = args;
-    let (job, mut connection) = client.open::<JobView>(&DaemonRequest::Logs { job, follow, tail }).await?;
-    let mut sink = Sink::default();
-    let mut next = 0;
-    loop {
-        match connection.receive::<AttachEvent>().await {
-            Ok(Some(AttachEvent::Output(output))) => {
-                next = output.offset + output.bytes.len() as u64;
-                if sink.write(&output)? {
-                    return Ok(ExitCode::SUCCESS);
-                }
-            }
-            Ok(Some(AttachEvent::Accepted { .. } | AttachEvent::Moved { .. })) => {}
-            Ok(Some(AttachEvent::CaughtUp | AttachEvent::Exited(_))) => return Ok(ExitCode::SUCCESS),
-            Ok(Some(AttachEvent::Failed(error))) => return Err(ClientError::from(error).into()),
-            Ok(None) if follow => {
-                eprintln!("migd: lost the connection to the daemon; reconnecting");
-                let again = DaemonRequest::Attach { job: job.id.clone(), from_offset: next, input: false };
-                connection = open_with_retry(&client, &again).await?;
-            }
-            Ok(None) => return Err(client.broken(io::ErrorKind::UnexpectedEof.into()).into()),
-            Err(error) => return Err(client.broken(error).into()),
-        }
-    }
-}
-
-/// Opens a stream, retrying while the daemon restarts.
-pub(super) async fn open_with_retry(client: &Client, request: &DaemonRequest) -> Result<Connection, ClientError> {
-    let began = Instant::now();
-    loop {
-        match client.open::<JobView>(request).await {
-            Ok((_, connection)) => return Ok(connection),
-            Err(error @ ClientError::Api(_)) => return Err(error),
-            Err(error) if began.elapsed() > RECONNECT_TIMEOUT => return Err(error),
-            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
-        }
-    }
 }
 
 #[cfg(test)]

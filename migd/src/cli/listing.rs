@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use host::stdout::{print, print_json};
 
 use super::Target;
-use super::arguments::{NodesArgs, PsArgs};
 use super::duration::age;
 use super::output::{sanitize, warn};
 use super::table::print_table;
@@ -17,6 +16,28 @@ use api::{
 
 /// Maximum width of the COMMAND column, in characters.
 const COMMAND_MAX: usize = 60;
+
+/// Arguments of `migd ps`.
+#[derive(Debug, clap::Args)]
+pub struct PsArgs {
+    /// Include exited jobs
+    #[arg(short, long)]
+    pub all: bool,
+    /// Print only job IDs
+    #[arg(short, long, conflicts_with = "json")]
+    pub quiet: bool,
+    /// Print as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Arguments of `migd nodes`.
+#[derive(Debug, clap::Args)]
+pub struct NodesArgs {
+    /// Print as JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// `migd ps`.
 pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {

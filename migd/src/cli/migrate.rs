@@ -2,21 +2,69 @@
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use super::Target;
-use super::arguments::MoveArgs;
 use super::failure;
+use super::limits::LimitOverrides;
 use super::output::{sanitize, size};
+use super::storage::MigrationArgs;
 use api::{
     ApiError, Client, DaemonRequest, ErrorKind, JobView, MigrationCheck, MigrationEvent, MigrationOptions,
-    MigrationOutcome, MigrationSummary, MoveSummary, Obstacle, Prediction, Rates, ResolvedMove,
+    MigrationOutcome, MigrationSummary, MoveSummary, Obstacle, Prediction, Rates, ResolvedMove, SocketPlacement,
 };
 use host::stdout::{print, print_json};
 
 /// Maximum number of obstacles to print.
 const SHOWN_MAX: usize = 20;
+
+/// Arguments of `migd move`.
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("migration_timeout", |option| option.long("timeout").visible_alias("migration-timeout")))]
+pub struct MoveArgs {
+    /// Job name, ID or unique ID prefix
+    #[arg(value_name = "JOB")]
+    pub job: String,
+    /// Target node
+    // The ID `node` is taken by the global option.
+    #[arg(value_name = "NODE", id = "to", required_unless_present_any = ["resolve", "cancel"])]
+    pub to: Option<String>,
+    /// Abort the job's migration, so that it keeps running on its source. Works on any node
+    #[arg(long, conflicts_with_all = ["to", "resolve", "dry_run", "volume", "ship", "close_socket"])]
+    pub cancel: bool,
+    /// Resolve a migration that is stuck because the cluster store is unreachable. The job resumes on the source,
+    /// unless it is already running on the target
+    #[arg(long, conflicts_with_all = ["to", "ship", "close_socket"])]
+    pub resolve: bool,
+    /// With --resolve: confirm that this target node is permanently down, so that its response is not required
+    #[arg(long, value_name = "NODE", requires = "resolve")]
+    pub gone: Option<String>,
+    /// Migrate the job's sockets and IP address with it (`along`), or leave them on their current node, which then
+    /// relays all traffic (`home`)
+    #[arg(long, value_name = "MODE", value_enum, default_value_t, hide_possible_values = true)]
+    pub sockets: SocketPlacement,
+    /// Turn a directory on the source node into a volume that is copied in this and later migrations (repeatable).
+    /// `-v DIR` is the same if DIR contains a slash
+    #[arg(long, value_name = "DIR", conflicts_with = "resolve", help_heading = "Files")]
+    pub volume: Vec<PathBuf>,
+    /// File options that also apply to the job's later migrations.
+    #[command(flatten)]
+    pub files: MigrationArgs,
+    /// The limits of the migration.
+    #[command(flatten)]
+    pub limits: LimitOverrides,
+    /// Check whether the job can migrate to the target, and predict the duration, data and downtime, without migrating it
+    #[arg(long, conflicts_with = "resolve")]
+    pub dry_run: bool,
+    /// Also show the duration and data of each phase
+    #[arg(short, long)]
+    pub verbose: bool,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// `migd move`.
 pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCode> {

@@ -3,7 +3,7 @@
 //! Standard output carries only the result of a command; migd's own messages go to standard error.
 //!
 //! `arguments` and `help` define the top-level commands, and [`main`] dispatches each to its module. `duration`,
-//! `failure`, `limits`, `output`, `storage`, `table` and `target` are shared by the commands.
+//! `failure`, `limits`, `output`, `storage`, `streams`, `table` and `target` are shared by the commands.
 
 mod addr;
 mod arguments;
@@ -16,9 +16,11 @@ mod env_file;
 mod failure;
 mod foreground;
 mod help;
+mod inspect;
 mod jobs;
 mod limits;
 mod listing;
+mod logs;
 mod migrate;
 mod node;
 mod output;
@@ -26,6 +28,7 @@ mod pcap;
 mod port_forward;
 mod sockets;
 mod storage;
+mod streams;
 mod table;
 mod target;
 mod volumes;
@@ -129,13 +132,12 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Demo(args) => lab::demo::main(args),
         Command::Bench(args) => lab::bench::main(args),
         Command::Run(args) => block_on(foreground::run(&target, args)),
-        Command::Logs(args) => block_on(foreground::logs(&target, args)),
+        Command::Logs(args) => block_on(logs::logs(&target, args)),
         Command::Ps(args) => block_on(listing::ps(&target, args)),
         Command::Nodes(args) => block_on(listing::nodes(&target, args)),
-        Command::Inspect(args) if args.sockets => block_on(sockets::list(&target, args)),
         Command::PortForward(args) => block_on(port_forward::forward(&target, args)),
         Command::Pcap(args) => block_on(pcap::capture(&target, args)),
-        Command::Inspect(args) => block_on(jobs::inspect(&target, args)),
+        Command::Inspect(args) => block_on(inspect::inspect(&target, args)),
         Command::Kill(args) => block_on(jobs::kill(&target, args)),
         Command::Rm(args) => block_on(jobs::rm(&target, args)),
         Command::Node(args) => block_on(node::node(&target, args)),

@@ -2,11 +2,41 @@
 
 use std::process::ExitCode;
 
-use super::arguments::{NodeArgs, NodeCommand};
+use clap::Subcommand;
+
+use super::Target;
+use super::listing::{self, NodesArgs};
 use super::table::print_table;
-use super::{Target, listing};
 use api::{AddressRequest, ApiError, DaemonRequest, ErrorKind, ForgottenNode, JobList, JobView, NodeList};
 use host::stdout::{print, print_json};
+
+/// Arguments of `migd node`.
+#[derive(Debug, clap::Args)]
+pub struct NodeArgs {
+    #[command(subcommand)]
+    command: NodeCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum NodeCommand {
+    /// List nodes
+    Ls(NodesArgs),
+    /// Remove a permanently lost node from the cluster, and list its jobs
+    #[command(
+        after_help = "Releases the node's name and the addresses of its jobs. Jobs started with --restart are restarted \
+        on other nodes; `migd ps -a` lists the others as lost. A node that still responds cannot be removed: migrate \
+        its jobs with `migd drain NODE`, then run `migd cluster expel NODE`."
+    )]
+    Forget {
+        /// Lost node
+        // The ID `node` is taken by the global option.
+        #[arg(value_name = "NODE", id = "to_forget")]
+        to_forget: String,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
+    },
+}
 
 /// `migd node`.
 pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {

@@ -2,16 +2,32 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
 
 use super::Target;
-use super::arguments::PcapArgs;
-use super::foreground::open_with_retry;
+use super::streams::open_with_retry;
 use api::{CaptureEvent, ClientError, DaemonRequest, JobView};
 use netplane::{ENHANCED_PACKET, packet_block_header};
+
+/// Arguments of `migd pcap`.
+#[derive(Debug, clap::Args)]
+pub struct PcapArgs {
+    /// Write the packets to this file, or to standard output with `-`
+    #[arg(short, long, value_name = "FILE")]
+    pub write: PathBuf,
+    /// Maximum number of bytes to capture per packet
+    #[arg(short, long, value_name = "BYTES", default_value_t = 262_144, value_parser = clap::value_parser!(u32).range(20..))]
+    pub snap_length: u32,
+    /// Stop after N packets [default: when the job exits, or on Ctrl-C]
+    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub count: Option<u64>,
+    /// Job name, ID or unique ID prefix
+    #[arg(value_name = "JOB")]
+    pub job: String,
+}
 
 /// `migd pcap`.
 pub async fn capture(target: &Target, args: PcapArgs) -> anyhow::Result<ExitCode> {

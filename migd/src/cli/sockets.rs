@@ -5,17 +5,16 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use super::Target;
-use super::arguments::InspectArgs;
 use api::sockets::{SocketDescription, TcpDetail};
 use api::{DaemonRequest, JobResponse, ShimRequest, SocketListing};
 use host::stdout::{print, print_json};
 
 /// `migd inspect --sockets`.
-pub async fn list(target: &Target, args: InspectArgs) -> anyhow::Result<ExitCode> {
-    let request = DaemonRequest::Ask { job: args.job, question: serde_json::to_value(ShimRequest::Sockets)? };
+pub async fn list(target: &Target, job: String, json: bool) -> anyhow::Result<ExitCode> {
+    let request = DaemonRequest::Ask { job, question: serde_json::to_value(ShimRequest::Sockets)? };
     let JobResponse { job, node, answer } = target.client()?.request(&request).await?;
     let listing = SocketListing { job, node, sockets: serde_json::from_value(answer)? };
-    if args.json {
+    if json {
         print_json(&listing)?;
     } else {
         print(&table(&listing.sockets))?;
