@@ -42,6 +42,7 @@ pub struct Receiver {
     max_frame: usize,
     buffer: BytesMut,
     descriptors: VecDeque<OwnedFd>,
+    takes_descriptors: bool,
 }
 
 /// The sending direction. The connection is closed when both halves are dropped.
@@ -54,8 +55,13 @@ impl From<UnixStream> for Connection {
     fn from(stream: UnixStream) -> Self {
         let stream = Arc::new(stream);
         let sender = Sender { stream: Arc::clone(&stream) };
-        let receiver =
-            Receiver { stream, max_frame: frame::MAX_FRAME, buffer: BytesMut::new(), descriptors: VecDeque::new() };
+        let receiver = Receiver {
+            stream,
+            max_frame: frame::MAX_FRAME,
+            buffer: BytesMut::new(),
+            descriptors: VecDeque::new(),
+            takes_descriptors: true,
+        };
         Self { receiver, sender }
     }
 }
@@ -95,6 +101,11 @@ impl Connection {
     /// As recvmsg(2), or [`io::ErrorKind::InvalidData`].
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
         self.receiver.receive().await
+    }
+
+    /// Closes the descriptors that the peer passes from now on, so that it can't exhaust this process's.
+    pub fn discard_descriptors(&mut self) {
+        self.receiver.takes_descriptors = false;
     }
 
     /// Takes a file descriptor that was passed with a received message; see [`Receiver::take_descriptor`].
@@ -232,7 +243,9 @@ impl Receiver {
         self.buffer.truncate(start + result.as_ref().map_or(0, |message| message.bytes));
         let message = result?;
         for ancillary in control.drain() {
-            if let RecvAncillaryMessage::ScmRights(descriptors) = ancillary {
+            if let RecvAncillaryMessage::ScmRights(descriptors) = ancillary
+                && self.takes_descriptors
+            {
                 self.descriptors.extend(descriptors);
             }
         }

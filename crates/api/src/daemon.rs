@@ -74,6 +74,13 @@ pub enum DaemonRequest {
         /// Return only this many lines from the end.
         tail: Option<u64>,
     },
+    /// Looks up when a job wrote its output. Reply: [`host::job_log::Times`].
+    LogTimes {
+        /// The job's name, ID or unique ID prefix.
+        job: String,
+        /// Where in the output to begin.
+        from: host::job_log::Cursor,
+    },
     /// Sends a signal to a job. Reply: `()`.
     Kill {
         /// The job's name, ID or unique ID prefix.

@@ -332,6 +332,9 @@ fn listen_control(path: &Path, paths: &StatePaths) -> anyhow::Result<UnixListene
     }
     let listener = UnixListener::bind(path).with_context(|| format!("can't listen at {}", path.display()))?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
+    if let Err(error) = crate::server::control_group::open(path, paths) {
+        tracing::warn!(%error, "can't open the control socket to the group migd; only root can connect");
+    }
     if path != known {
         std::os::unix::fs::symlink(path, &known).with_context(|| format!("can't create {}", known.display()))?;
     }

@@ -16,7 +16,7 @@
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -38,6 +38,9 @@ const RESERVED_BYTES: u64 = 64 << 20;
 pub const FILE_TOO_LARGE: SignalKind = SignalKind::from_raw(libc::SIGXFSZ);
 /// Maximum number of output bytes in one frame.
 pub const MAX_PIECE: usize = 64 << 10;
+
+/// Maximum number of entries in [`Times`].
+const TIMES_MAX: usize = 1 << 15;
 
 /// One of the job's two output streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -302,6 +305,26 @@ impl Reader {
     }
 }
 
+/// A place in a log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Cursor {
+    /// The offset in the job's output.
+    pub offset: u64,
+    /// The probable position of that offset's frame in a log file. It saves a search, and is ignored if it is wrong.
+    position: u64,
+}
+
+/// When consecutive parts of a job's output were written.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Times {
+    /// For each part, the offset of its end and its [`Frame::time_ms`]. Empty at the end of the log.
+    pub parts: Vec<(u64, u64)>,
+    /// The end of the last part.
+    pub next: Cursor,
+}
+
 /// The content of the log at one moment. Later writes and rotations don't change it.
 #[derive(Debug)]
 pub struct Snapshot {
@@ -343,6 +366,40 @@ impl Snapshot {
             }
             None
         })
+    }
+
+    /// The times of the output from `from` on. A long log takes several calls.
+    ///
+    /// # Errors
+    /// As read(2), or [`io::ErrorKind::InvalidData`] when the log is damaged.
+    pub fn times(&self, from: Cursor) -> io::Result<Times> {
+        let mut header = [0; HEADER];
+        let resumed = self.files.iter().position(|(file, _)| {
+            file.read_exact_at(&mut header, from.position).is_ok()
+                && decode_header(&header).is_ok_and(|(frame, _)| frame.offset == from.offset)
+        });
+        let mut times = Times { parts: Vec::new(), next: from };
+        for (index, (file, end)) in self.files.iter().enumerate().skip(resumed.unwrap_or(0)) {
+            let mut position = if resumed == Some(index) { from.position } else { 0 };
+            let mut reader = BufReader::with_capacity(MAX_PIECE, file);
+            reader.seek(SeekFrom::Start(position))?;
+            while position + HEADER as u64 <= *end && times.parts.len() < TIMES_MAX {
+                reader.read_exact(&mut header)?;
+                let (frame, length) = decode_header(&header)?;
+                position += (HEADER + length) as u64;
+                if position > *end {
+                    break;
+                }
+                reader.seek_relative(i64::try_from(length).expect("it is at most MAX_PIECE"))?;
+                let offset = frame.offset + length as u64;
+                if offset > from.offset {
+                    times.parts.pop_if(|(_, time_ms)| *time_ms == frame.time_ms);
+                    times.parts.push((offset, frame.time_ms));
+                    times.next = Cursor { offset, position };
+                }
+            }
+        }
+        Ok(times)
     }
 
     /// The offset at which the last `lines` lines begin.
@@ -518,6 +575,27 @@ mod tests {
         assert_eq!(tail(2).collect::<Vec<_>>(), b"three\nfour");
         assert_eq!(tail(0).count(), 0);
         assert_eq!(tail(u64::MAX).count() as u64, end);
+    }
+
+    #[test]
+    fn times_continue_at_a_cursor_whether_or_not_its_position_is_right() {
+        let directory = Directory::new("times");
+        let mut log = Log::create(&directory.log(), 0).unwrap();
+        let times = |from| Snapshot::take(&directory.log()).unwrap().times(from).unwrap();
+        for (time_ms, bytes) in [(5, "one"), (5, "two"), (7, "three")] {
+            log.append(Stream::Out, time_ms, bytes.as_bytes()).unwrap();
+        }
+        let first = times(Cursor::default());
+        assert_eq!(first.parts, [(6, 5), (11, 7)]);
+        assert_eq!(times(first.next), Times { parts: Vec::new(), next: first.next });
+        log.append(Stream::Err, 9, b"four").unwrap();
+        for position in [first.next.position, 0, 1, u64::MAX] {
+            assert_eq!(times(Cursor { offset: 11, position }).parts, [(15, 9)]);
+        }
+        while !rotated(&directory.log()).exists() {
+            log.append(Stream::Out, 10, &[7; MAX_PIECE]).unwrap();
+        }
+        assert_eq!(times(first.next).parts, [(15, 9), (log.next_offset(), 10)]);
     }
 
     #[test]

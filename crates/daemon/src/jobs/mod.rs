@@ -9,6 +9,7 @@
 //! | [`query`] | `migd inspect`, and queries to a job's shim |
 //! | [`signals`] | `migd kill` |
 //! | [`attach`] | a job's output and input, across migrations |
+//! | [`log_times`] | when a job wrote its output |
 //! | [`capture`] | a job's packets, across migrations |
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`failover`], [`restart_record`] | restarts `--restart` jobs whose node was lost |
@@ -22,6 +23,7 @@ pub mod capture;
 pub mod failover;
 pub mod launch;
 pub mod locate;
+pub mod log_times;
 pub mod port_forward;
 pub mod query;
 pub mod reassigned_addresses;

@@ -26,7 +26,7 @@ use crate::store::restore_record::RestoreRecord;
 pub const PROTOCOL: u32 = 1;
 /// Incremented when requests are added. A node sends another only requests that the other's revision has; release 0.1.0
 /// has revision 0.
-pub const REVISION: u32 = NETWORK;
+pub const REVISION: u32 = SERVICES;
 /// The revision with [`PeerRequest::Ask`].
 pub const ASK: u32 = 1;
 /// The revision with [`PeerRequest::Doctor`] and [`PeerRequest::Compare`].
@@ -45,6 +45,8 @@ pub const STORAGE: u32 = 8;
 pub const LIMITS: u32 = 9;
 /// The revision with gateways, published ports, path probes and the jobs' resolver.
 pub const NETWORK: u32 = 10;
+/// The revision with job definitions.
+pub const SERVICES: u32 = 11;
 /// Maximum size of a hello, in bytes. It is small, because the sender may be unauthenticated.
 pub const HELLO_MAX: usize = 256 << 10;
 /// Maximum size of a request, in bytes. The largest ones carry a job's arguments and environment, which the kernel
@@ -202,6 +204,13 @@ pub enum PeerRequest {
         id: String,
         /// The number of lines.
         lines: u64,
+    },
+    /// [`host::job_log::Times`] of the job's output.
+    LogTimes {
+        /// Full job ID.
+        id: String,
+        /// Where in the output to begin.
+        from: host::job_log::Cursor,
     },
     /// A stream of `AttachEvent`, and of `AttachInput` in the other direction. Ends the connection.
     Attach {
@@ -792,6 +801,7 @@ mod tests {
                     PeerRequest::MigrateStore { .. }
                     | PeerRequest::Replica { .. }
                     | PeerRequest::CaKey
+                    | PeerRequest::LogTimes { .. }
                     | PeerRequest::FoundStore
                     | PeerRequest::Path(_)
                     | PeerRequest::Checkpoint { .. }

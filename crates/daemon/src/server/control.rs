@@ -19,7 +19,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::control_access;
+use super::control_access::{self, Access};
 use crate::doctor::cluster;
 use crate::jobs::attach::{self, Attachment};
 use crate::jobs::locate::{self, Located};
@@ -38,6 +38,11 @@ use crate::store::{backup, migrate};
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of concurrent connections. Each foreground `migd run` and each `migd logs -f` keeps one open.
 const CONNECTIONS_MAX: usize = 4096;
+/// Maximum number of concurrent connections of users other than root. They count against no other limit, so that they
+/// can't delay root or the shims.
+const READERS_MAX: usize = 128;
+/// Maximum size of a request of such a user, in bytes.
+const READER_REQUEST_BYTES: usize = 64 << 10;
 /// Maximum number of requests that are being read at once. Further clients wait.
 const ARRIVING_MAX: usize = 32;
 /// How long a request may take to arrive.
@@ -52,13 +57,20 @@ const INPUT_BYTES: u64 = 16 << 20;
 pub async fn serve(node: Arc<Node>, listener: UnixListener) {
     let (connections, arriving) = (Semaphore::new(CONNECTIONS_MAX), Semaphore::new(ARRIVING_MAX));
     let (connections, arriving) = (Arc::new(connections), Arc::new(arriving));
+    let readers = Arc::new(Semaphore::new(READERS_MAX));
     let mut spare = None;
     loop {
         let arriving = Arc::clone(&arriving).acquire_owned().await.expect("it is never closed");
         match control_access::accept(&listener, &mut spare).await {
             Ok((stream, _)) => {
                 let node = Arc::clone(&node);
-                let connection = Arc::clone(&connections).try_acquire_owned().ok();
+                let arriving = control_access::is_privileged(&stream).then_some(arriving);
+                let slots = if arriving.is_some() { &connections } else { &readers };
+                let connection = Arc::clone(slots).try_acquire_owned().ok();
+                if connection.is_none() && arriving.is_none() {
+                    // Waiting for the request in order to respond would take a descriptor for each such client.
+                    continue;
+                }
                 tokio::spawn(async move {
                     if let Err(error) = handle(&node, stream, connection, arriving).await {
                         tracing::debug!(%error, "a control connection broke");
@@ -74,20 +86,24 @@ pub async fn serve(node: Arc<Node>, listener: UnixListener) {
 }
 
 /// Handles one request. `slot` is `None` if the connection limit is reached. `arriving` is released once the request
-/// has been read.
+/// has been read; only root has one.
 async fn handle(
     node: &Arc<Node>,
     stream: UnixStream,
     slot: Option<OwnedSemaphorePermit>,
-    arriving: OwnedSemaphorePermit,
+    arriving: Option<OwnedSemaphorePermit>,
 ) -> io::Result<()> {
-    let refused = match slot {
-        Some(_) => control_access::refuse(&stream),
+    let access = match slot {
+        Some(_) => control_access::admit(&stream),
         None => Err(ApiError::new(ErrorKind::Unavailable, format!("the daemon has {CONNECTIONS_MAX} clients already"))
             .hint("stop some of them: pgrep -af 'migd (run|logs)'")),
     };
     let mut connection = Connection::from(stream);
     connection.accept_up_to(REQUEST_BYTES);
+    if arriving.is_none() {
+        connection.accept_up_to(READER_REQUEST_BYTES);
+        connection.discard_descriptors();
+    }
     let request = tokio::time::timeout(ARRIVAL_TIMEOUT, connection.receive::<DaemonRequest>()).await;
     drop(arriving);
     let request = match request.unwrap_or_else(|late| Err(late.into())) {
@@ -112,9 +128,10 @@ async fn handle(
         Err(error) => return Err(error),
     };
     // Refuse only after reading the request: closing a socket with unread data would discard the response.
-    if let Err(error) = refused {
-        return reply::<()>(&mut connection, Err(error)).await;
-    }
+    let access = match access.and_then(|access| access.check(&request).map(|()| access)) {
+        Ok(access) => access,
+        Err(error) => return reply::<()>(&mut connection, Err(error)).await,
+    };
     let request = match request {
         DaemonRequest::Hold => match connection.receive().await? {
             Some(request) => request,
@@ -167,10 +184,13 @@ async fn handle(
                 let id = found.id.clone();
                 Ok((found, attach::Request { id, from_offset, follow: true, tail: None, input }))
             };
-            stream_job(node, connection, begin.await).await
+            stream_job(node, connection, access, begin.await).await
+        }
+        DaemonRequest::LogTimes { job, from } => {
+            reply(&mut connection, crate::jobs::log_times::find(node, &job, from).await).await
         }
         DaemonRequest::Logs { job, follow, tail } => {
-            stream_job(node, connection, logs(node, &job, follow, tail).await).await
+            stream_job(node, connection, access, logs(node, &job, follow, tail).await).await
         }
         DaemonRequest::Move { job, node: to, sockets } => {
             move_job(node, &mut connection, &job, &to, &MigrationOptions::with_sockets(sockets)).await
@@ -336,6 +356,7 @@ async fn inspect_view(jobs: &Registry, id: &str) -> Result<JobView, ApiError> {
 async fn stream_job(
     node: &Arc<Node>,
     mut connection: Connection,
+    access: Access,
     begin: Result<(Located, attach::Request), ApiError>,
 ) -> io::Result<()> {
     let begin = match begin {
@@ -362,6 +383,9 @@ async fn stream_job(
     let input = async {
         let mut first = None;
         while let Some(message) = receiver.receive::<AttachInput>().await? {
+            if access != Access::Full {
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, "a read-only client sends input"));
+            }
             if let AttachInput::Stdin { offset, bytes } = &message
                 // A client that reattaches continues at its previous offset.
                 && let accepted = accepted.load(Relaxed).max(*first.get_or_insert(*offset))

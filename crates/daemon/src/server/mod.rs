@@ -3,7 +3,8 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`control`] | the control socket, for the `migd` command and the shims |
-//! | [`control_access`] | restricts the control socket to root outside jobs |
+//! | [`control_access`] | decides which clients of the control socket may send which requests |
+//! | [`control_group`] | opens the control socket's file to the group `migd` |
 //! | [`peer_port`] | the TCP port for other daemons |
 //! | [`connection_limits`] | limits the connections on the peer port |
 //! | [`join_requests`] | serves machines that have no certificate yet |
@@ -11,5 +12,6 @@
 pub mod connection_limits;
 pub mod control;
 pub mod control_access;
+pub mod control_group;
 pub mod join_requests;
 pub mod peer_port;

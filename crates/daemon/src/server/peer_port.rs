@@ -420,6 +420,9 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             reply(stream, result).await
         }
         PeerRequest::Remove { id } => reply(stream, supervise::remove_ended(&node.jobs, &id)).await,
+        PeerRequest::LogTimes { id, from } => {
+            reply(stream, crate::jobs::log_times::local(&node.jobs, &id, from).await).await
+        }
         PeerRequest::TailOffset { id, lines } => {
             let result = locate::local(&node.jobs, &id).and_then(|job| attach::tail_offset(&job, lines));
             reply(stream, result).await
