@@ -187,7 +187,7 @@ fn data_of_the_target_is_never_overwritten() {
         &["volume     /var/lib/postgresql", "data on node B differs"],
     );
     assert_eq!(fixture.sh("B", "cat /var/lib/postgresql/data; rm /var/lib/postgresql/data"), "theirs\n");
-    assert_says(&expect(&fixture, "A", &["inspect", "db"], 0), &["can_move_to B"]);
+    assert_says(&expect(&fixture, "A", &["inspect", "db"], 0), &["can move   yes, to node B"]);
     expect(&fixture, "A", &["move", "db", "B", "--dry-run"], 0);
     fixture.sh("B", "test ! -e /var/lib/postgresql/data");
     expect(&fixture, "A", &["move", "db", "B"], 0);

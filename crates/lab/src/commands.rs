@@ -1,6 +1,6 @@
 //! The subcommands of `migd lab`.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -21,14 +21,15 @@ use host::lab_paths::LabNames;
 #[command(after_help = "\
 A lab is a cluster on one machine. Its nodes (A, B, ...), clients (client1, ...) and switch are network namespaces \
 named migd-LAB-MEMBER, which also work with `ip netns exec`. Each node runs a daemon, whose state and log are in \
-/run/migd-LAB/NODE. Select a node with --node NODE, or with --node LAB/NODE outside the default lab.
+/run/migd-LAB/NODE. MIGD_NODE or --node selects the node whose daemon receives commands: NODE, or LAB/NODE outside the default lab.
 
 Example:
   migd lab up
-  migd --node A run -d --name web -- python3 -m http.server 80
-  migd --node A ps
+  export MIGD_NODE=A
+  migd run -d --name web -- python3 -m http.server 80
+  migd ps
   migd lab exec client1 -- curl http://10.77.0.1/    # the address that ps shows
-  migd --node A move web B
+  migd move web B
   migd lab down
 
 With --disks separate or cloned, each node has its own /tmp, /run, /var, /srv and /dev/log, like a fresh installation \
@@ -37,8 +38,8 @@ Git checkout that contains it or the working directory. The sparse disk images a
 pub struct Args {
     #[command(subcommand)]
     command: LabCommand,
-    /// Name of the lab (letters and digits); several labs can run at once
-    #[arg(long = "lab", global = true, value_name = "NAME", default_value = LabNames::DEFAULT)]
+    /// Name of the lab (letters and digits); several labs can run at once [default: the lab in MIGD_NODE, or lab]
+    #[arg(long = "lab", global = true, value_name = "NAME", default_value = LabNames::DEFAULT, hide_default_value = true)]
     lab: String,
 }
 
@@ -75,6 +76,9 @@ enum LabCommand {
         share: Vec<PathBuf>,
         #[command(flatten)]
         shaping: Shaping,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
     },
     /// Run a command inside a node or client, with its network and files
     Exec {
@@ -97,6 +101,9 @@ enum LabCommand {
         /// Prefixes to route [default: those of the lab]
         #[arg(value_name = "PREFIX")]
         prefixes: Vec<ipnet::IpNet>,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
     },
     /// Serve a node's /dev/log and journald's sockets
     #[command(hide = true)]
@@ -140,18 +147,31 @@ impl StoreBackend {
 /// Any failure, to be shown to the user.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
-        LabCommand::Up { nodes, clients, prefix, store, unencrypted, subnets, network, disks, share, shaping } => {
+        LabCommand::Up {
+            nodes,
+            clients,
+            prefix,
+            store,
+            unencrypted,
+            subnets,
+            network,
+            disks,
+            share,
+            shaping,
+            json,
+        } => {
             let etcd = store.members();
             up(
                 &Spec { nodes, clients, prefix, etcd, plain: unencrypted, subnets, ..Spec::new(args.lab)? },
                 Storage { shared: share, ..Storage::new(disks) },
                 network,
                 shaping,
+                json,
             )
         }
         LabCommand::Exec { place, command } => exec(&args.lab, &place, &command),
         LabCommand::Reboot { node } => reboot(&args.lab, &node),
-        LabCommand::Route { node, prefixes } => route(&args.lab, node.as_deref(), &prefixes),
+        LabCommand::Route { node, prefixes, json } => route(&args.lab, node.as_deref(), &prefixes, json),
         LabCommand::Syslog => syslog::serve().map(|()| ExitCode::SUCCESS),
         LabCommand::Delay { rtt_ms } => match shaping::delay(rtt_ms)? {},
         LabCommand::Status { json } => status(&args.lab, json),
@@ -159,14 +179,18 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn up(spec: &Spec, mut storage: Storage, network: Network, shaping: Shaping) -> anyhow::Result<ExitCode> {
+fn up(spec: &Spec, mut storage: Storage, network: Network, shaping: Shaping, json: bool) -> anyhow::Result<ExitCode> {
     // `migd run` starts a job in the caller's working directory, and a developer's programs are in a checkout.
     let directory = std::env::current_dir().ok();
     storage.shared.extend(directory.iter().chain([&spec.binary]).filter_map(|path| checkout_around(path)));
     storage.directories.extend(directory.filter(|path| namespace::is_private(path)));
     let lab = Lab::up_on(spec, &storage, network)?;
     lab.shape(shaping)?;
-    print(&describe(&lab), false)?;
+    print(&describe(&lab), json)?;
+    if !json && std::io::stdout().is_terminal() {
+        let prefix = if spec.name == LabNames::DEFAULT { String::new() } else { format!("{}/", spec.name) };
+        host::stdout::print(&format!("to send commands to this lab: export MIGD_NODE={prefix}A\n"))?;
+    }
     lab.keep();
     Ok(ExitCode::SUCCESS)
 }
@@ -188,13 +212,19 @@ fn reboot(lab: &str, node: &str) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn route(lab: &str, node: Option<&str>, prefixes: &[ipnet::IpNet]) -> anyhow::Result<ExitCode> {
+fn route(lab: &str, node: Option<&str>, prefixes: &[ipnet::IpNet], json: bool) -> anyhow::Result<ExitCode> {
     let lab = Lab::open(lab)?;
     lab.require_cloud()?;
     if let Some(node) = node {
         cloud::route(lab.names(), lab.layout(), node, prefixes)?;
     }
-    for (prefix, node) in cloud::routes(lab.names())? {
+    let routes = cloud::routes(lab.names())?;
+    if json {
+        let routes = routes.iter().map(|(prefix, node)| serde_json::json!({ "prefix": prefix, "node": node }));
+        host::stdout::print_json(&routes.collect::<Vec<_>>())?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    for (prefix, node) in routes {
         host::stdout::print(&format!("{prefix} via node {node}\n"))?;
     }
     Ok(ExitCode::SUCCESS)

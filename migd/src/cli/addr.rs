@@ -20,7 +20,7 @@ them to their jobs. A released address is quarantined for five minutes before it
 
 Example:
   migd addr reserve web
-  migd run -d --address web nginx")]
+  migd run -d --address web -- python3 -m http.server 80")]
 pub struct AddrArgs {
     #[command(subcommand)]
     command: AddrCommand,
@@ -32,6 +32,7 @@ pub struct AddrArgs {
 #[derive(Debug, Subcommand)]
 enum AddrCommand {
     /// List the prefixes and all addresses that are in use, reserved or quarantined
+    #[command(visible_alias = "list")]
     Ls,
     /// List the address blocks leased by nodes, and their usage
     Blocks,

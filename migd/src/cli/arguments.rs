@@ -14,7 +14,7 @@ use super::storage::StorageArgs;
 
 /// Live-migrate unmodified Linux servers between machines without dropping a connection
 #[derive(Debug, Parser)]
-#[command(name = "migd", version, disable_help_subcommand = true)]
+#[command(name = "migd", version)]
 pub struct Arguments {
     /// The command to run.
     #[command(subcommand)]
@@ -28,11 +28,12 @@ pub struct Arguments {
 /// The global options, which select the daemon to connect to.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Target {
-    /// Control socket of the daemon [default: /run/migd/control.sock]
-    #[arg(long, global = true, value_name = "PATH", env = "MIGD_SOCKET", help_heading = "Global options")]
+    /// Control socket of the daemon [default: $MIGD_SOCKET, or /run/migd/control.sock]
+    #[arg(long, global = true, value_name = "PATH", help_heading = "Global options")]
     pub socket: Option<PathBuf>,
-    /// Connect to the daemon of this lab node. For `run` and `restore`, also any cluster node on which to start the job
-    #[arg(long, global = true, value_name = "NAME", help_heading = "Global options")]
+    /// Node on which `run` and `restore` start the job. In a lab, the node whose daemon any command connects to, as
+    /// NODE or LAB/NODE [default: $MIGD_NODE]
+    #[arg(long, global = true, value_name = "NODE", help_heading = "Global options")]
     pub node: Option<String>,
 }
 
@@ -44,8 +45,9 @@ pub enum Command {
     /// Run a program as a job that can be migrated
     Run(RunArgs),
     /// List jobs
+    #[command(visible_aliases = ["ls", "list"])]
     Ps(super::listing::PsArgs),
-    /// Show detailed information about a job
+    /// Show detailed information about jobs
     Inspect(super::inspect::InspectArgs),
     /// Capture a job's network packets
     #[command(after_help = PCAP_HELP)]
@@ -53,15 +55,15 @@ pub enum Command {
     /// Forward local TCP ports to ports on a job's loopback
     #[command(after_help = PORT_FORWARD_HELP)]
     PortForward(super::port_forward::PortForwardArgs),
-    /// Print a job's output
+    /// Print the output of jobs
     Logs(super::logs::LogsArgs),
     /// Send a signal to one or more jobs
     #[command(after_help = KILL_HELP)]
     Kill(super::jobs::KillArgs),
     /// Remove exited or checkpointed jobs and their logs
     Rm(super::jobs::RmArgs),
-    /// Live-migrate a job to another node
-    #[command(after_help = MOVE_HELP)]
+    /// Live-migrate jobs to another node
+    #[command(visible_aliases = ["migrate", "mv"], after_help = MOVE_HELP)]
     Move(super::migrate::MoveArgs),
     /// Save a job to a file, including its memory and connections
     #[command(after_help = CHECKPOINT_HELP)]
@@ -77,6 +79,9 @@ pub enum Command {
     /// Check a node for problems and suggest fixes
     #[command(after_help = DOCTOR_HELP)]
     Doctor(super::doctor::DoctorArgs),
+    /// Show the cluster at a glance
+    #[command(visible_alias = "info")]
+    Status(super::status::StatusArgs),
     /// List nodes (same as `migd node ls`)
     Nodes(super::listing::NodesArgs),
     /// Manage nodes
@@ -93,6 +98,17 @@ pub enum Command {
     Demo(lab::demo::Args),
     /// Run benchmarks in a temporary lab
     Bench(lab::bench::Args),
+    /// Show the versions of this program and of the daemon
+    Version,
+    /// Print the completion script for a shell
+    #[command(
+        after_help = "The package and `make install` install these scripts. They also complete the names of jobs, \
+        nodes and volumes."
+    )]
+    Completion(super::completion::CompletionArgs),
+    /// Write the man pages (run during installation)
+    #[command(hide = true)]
+    Manual(super::completion::ManualArgs),
     /// Supervise one job (started by the daemon)
     #[command(hide = true)]
     Shim(shim::Args),

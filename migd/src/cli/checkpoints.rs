@@ -15,8 +15,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::Target;
 use super::failure;
-use super::migrate::{show_refusal, time};
-use super::output::size;
+use super::migrate::{report_refusal, time};
+use super::output::{self, size};
 use super::storage::StaleArgs;
 use api::{
     ApiError, CheckpointBegun, CheckpointSummary, Client, ClientError, Connection, DaemonRequest, ErrorKind, JobSpec,
@@ -118,13 +118,12 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
             Ok(ExitCode::SUCCESS)
         }
         (Err(_), Ok(refusal @ MigrationOutcome::Refused { .. })) => {
-            show_refusal(&format!("job {} can't be checkpointed", job.name), &refusal);
-            Ok(ExitCode::from(failure::REFUSED))
+            Ok(report_refusal(&format!("job {} can't be checkpointed", job.name), &refusal))
         }
         (Err(reason), Ok(_)) => {
-            eprintln!("migd: the checkpoint of job {} was aborted: {reason}", job.name);
-            eprintln!("migd: the job is still running on node {}, and no file was written", job.node);
-            Ok(ExitCode::from(failure::ABORTED))
+            let message = format!("the checkpoint of job {} was aborted: {reason}", job.name);
+            let hint = format!("the job is still running on node {}, and no file was written", job.node);
+            Ok(failure::report(failure::ABORTED, &message, Some(&hint)))
         }
         (Err(_), Err(error)) => Err(error.into()),
     }
@@ -191,8 +190,11 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
             return Err(error).with_context(|| format!("can't read {}", args.file.display()));
         }
         Err(error) => {
-            eprintln!("migd: can't restore {}: {error}", args.file.display());
-            return Ok(ExitCode::from(failure::REFUSED));
+            return Ok(failure::report(
+                failure::REFUSED,
+                &format!("can't restore {}: {error}", args.file.display()),
+                None,
+            ));
         }
     };
     let request = Box::new(RestoreRequest { record, cluster, spec, node });
@@ -242,9 +244,8 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     if is_new {
         release_claim(&client, &record).await;
     }
-    eprintln!("migd: job {} was not restored on node {node}: {reason}", record.name);
-    eprintln!("migd: the file is unchanged, and can still be restored");
-    Ok(ExitCode::from(status))
+    let message = format!("job {} was not restored on node {node}: {reason}", record.name);
+    Ok(failure::report(status, &message, Some("the file is unchanged, and can still be restored")))
 }
 
 fn read(path: &Path) -> Result<(Reader, Metadata, JobSpec), FileError> {
@@ -260,9 +261,9 @@ fn read(path: &Path) -> Result<(Reader, Metadata, JobSpec), FileError> {
 async fn release_claim(client: &Client, record: &JobRecord) {
     let request = DaemonRequest::GiveUpRestore { job: record.id.to_string() };
     if let Err(error) = client.request::<()>(&request).await {
-        eprintln!(
-            "migd: warning: the job's name and address remain reserved ({error}); to release them: migd rm {}",
+        output::warning(&format!(
+            "the job's name and address remain reserved ({error}); to release them: migd rm {}",
             record.name
-        );
+        ));
     }
 }

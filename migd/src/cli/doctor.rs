@@ -21,8 +21,9 @@ pub struct DoctorArgs {
 
 /// `migd doctor`.
 pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCode> {
-    let request = DaemonRequest::Doctor { node: args.patient.clone() };
-    let report = match target.client()?.request::<DoctorReport>(&request).await {
+    let client = target.client()?;
+    let request = DaemonRequest::Doctor { node: args.patient.map(|name| super::target::node_name(&client, name)) };
+    let report = match client.request::<DoctorReport>(&request).await {
         Ok(report) => report,
         Err(error @ ClientError::NotRunning { .. }) => {
             DoctorReport { node: None, findings: check_without_daemon(error) }

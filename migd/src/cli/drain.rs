@@ -9,9 +9,10 @@ use super::Target;
 use super::failure;
 use super::limits::LimitOverrides;
 use super::migrate::{span, time};
-use super::output::{sanitize, size};
+use super::output::{self, sanitize, size};
 use super::storage::MigrationArgs;
 use super::table::print_table;
+use super::target::node_name;
 use api::{
     ApiError, Client, DaemonRequest, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState,
     ErrorKind, MigrationCheck, MigrationOptions, Prediction,
@@ -75,15 +76,15 @@ fn parse_parallel(text: &str) -> Result<usize, String> {
 
 /// `migd drain`.
 pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode> {
+    let client = target.client()?;
     let request = DrainRequest {
-        node: args.to_empty.clone(),
+        node: args.to_empty.clone().map(|name| node_name(&client, name)),
         parallel: args.parallel,
         keep_going: args.keep_going || args.shutdown,
         timeout_ms: args.timeout.map(|limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
         dry_run: args.dry_run,
         until_boot: args.shutdown,
     };
-    let client = target.client()?;
     let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
     let deadline = async {
         match args.timeout {
@@ -102,17 +103,15 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
     let (mut report, mut connection) = tokio::select! {
         opened = client.open::<DrainReport>(&request) => opened?,
         () = &mut deadline => {
-            eprintln!("migd: the daemon did not respond before the timeout; `migd nodes` shows whether the node is drained");
-            return Ok(ExitCode::from(failure::TIMED_OUT));
+            let message = "the daemon did not respond before the timeout; `migd nodes` shows whether the node is drained";
+            return Ok(failure::report(failure::TIMED_OUT, message, None));
         }
         _ = interrupt.recv() => {
-            eprintln!("migd: interrupted before any job was migrated; `migd nodes` shows whether the node is drained");
-            return Ok(ExitCode::from(failure::INTERRUPTED));
+            let message = "interrupted before any job was migrated; `migd nodes` shows whether the node is drained";
+            return Ok(failure::report(failure::INTERRUPTED, message, None));
         }
     };
-    for note in &report.notes {
-        eprintln!("migd: note: {note}");
-    }
+    report.notes.iter().for_each(|note| output::note(note));
     if args.dry_run {
         note_connections(&client, &mut report).await;
         let predictions = tokio::select! {
@@ -129,8 +128,7 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
             event = connection.receive::<DrainEvent>() => event.unwrap_or(None),
             _ = interrupt.recv() => {
                 list.end()?;
-                interrupted(&report);
-                return Ok(ExitCode::from(failure::INTERRUPTED));
+                return Ok(interrupted(&report));
             }
             () = &mut deadline => Some(DrainEvent::Done(DrainOutcome::TimedOut)),
         };
@@ -155,15 +153,7 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         print_json(&report)?;
     }
     let outcome = report.outcome.unwrap_or(DrainOutcome::Remaining);
-    print_outcome(&report, outcome, &args)?;
-    let is_blocked = report.jobs.iter().any(|job| job.state == DrainState::Stays);
-    Ok(match outcome {
-        DrainOutcome::Empty => ExitCode::SUCCESS,
-        DrainOutcome::Planned if !is_blocked => ExitCode::SUCCESS,
-        DrainOutcome::Planned | DrainOutcome::Refused => ExitCode::from(failure::REFUSED),
-        DrainOutcome::Remaining | DrainOutcome::Undrained => ExitCode::from(failure::REMAINING),
-        DrainOutcome::TimedOut => ExitCode::from(failure::TIMED_OUT),
-    })
+    Ok(print_outcome(&report, outcome, &args)?)
 }
 
 /// Names the connections that a reboot of the node would cut, because they still pass through its gateway.
@@ -173,7 +163,7 @@ async fn note_connections(client: &Client, report: &mut DrainReport) {
     for through in client.request::<Vec<api::GatewayConnections>>(&request).await.unwrap_or_default() {
         let (job, node, counts) = (sanitize(&through.job), &report.node, through.counts);
         let note = format!("job {job} has {counts} through node {node}, which a reboot of that node would cut");
-        eprintln!("migd: note: {note}");
+        output::note(&note);
         report.notes.push(note);
     }
 }
@@ -191,7 +181,7 @@ async fn predict(client: &Client, report: &DrainReport, options: &MigrationOptio
         }
         // The plan is useful without predictions, for example from a daemon of an earlier release.
         for (id, check) in checks.join_all().await.into_iter().filter_map(|(id, check)| Some((id, check.ok()?))) {
-            check.notes.iter().for_each(|note| eprintln!("migd: note: {}: {}", sanitize(&check.job), sanitize(note)));
+            check.notes.iter().for_each(|note| output::note(&sanitize(&format!("{}: {note}", check.job))));
             predictions.extend(check.prediction.map(|prediction| (id, prediction)));
         }
     }
@@ -236,12 +226,11 @@ fn cells(job: &DrainJob) -> [String; 4] {
 
 /// `migd undrain`.
 pub async fn undrain(target: &Target, args: UndrainArgs) -> anyhow::Result<ExitCode> {
-    let node = args.to_use.clone();
-    let was_drained: bool = target.client()?.request(&DaemonRequest::Undrain { node: Some(node.clone()) }).await?;
-    print(&match was_drained {
-        true => format!("node {node} accepts jobs again\n"),
-        false => format!("node {node} was not drained\n"),
-    })?;
+    let client = target.client()?;
+    let node = node_name(&client, args.to_use);
+    let was_drained: bool = client.request(&DaemonRequest::Undrain { node: Some(node.clone()) }).await?;
+    let text = format!("node {node} {}\n", if was_drained { "accepts jobs again" } else { "was not drained" });
+    output::result(&serde_json::json!({ "node": node, "was_drained": was_drained }), &text)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -253,16 +242,18 @@ fn jobs(count: usize) -> String {
     if count == 1 { "1 job".to_owned() } else { format!("{count} jobs") }
 }
 
-fn interrupted(report: &DrainReport) {
+fn interrupted(report: &DrainReport) -> ExitCode {
     let node = &report.node;
     let [moved, moving] = [DrainState::Moved, DrainState::Moving].map(|state| jobs(count(report, state)));
     let left = jobs(count(report, DrainState::Waiting) + count(report, DrainState::Stays));
-    eprintln!("migd: interrupted: {moved} migrated, {moving} still migrating, {left} left on node {node}");
-    eprintln!("migd: node {node} accepts no new jobs; continue with `migd drain {node}` or run `migd undrain {node}`");
+    let message = format!("interrupted: {moved} migrated, {moving} still migrating, {left} left on node {node}");
+    let hint =
+        format!("node {node} accepts no new jobs; continue with `migd drain {node}` or run `migd undrain {node}`");
+    failure::report(failure::INTERRUPTED, &message, Some(&hint))
 }
 
-/// Prints the outcome and the operator's next step.
-fn print_outcome(report: &DrainReport, outcome: DrainOutcome, args: &DrainArgs) -> std::io::Result<()> {
+/// Prints the outcome and the operator's next step, and returns the exit status.
+fn print_outcome(report: &DrainReport, outcome: DrainOutcome, args: &DrainArgs) -> std::io::Result<ExitCode> {
     let node = &report.node;
     let blocked: Vec<&DrainJob> = report.jobs.iter().filter(|job| job.state == DrainState::Stays).collect();
     // Jobs with the same obstacles are listed together.
@@ -273,48 +264,51 @@ fn print_outcome(report: &DrainReport, outcome: DrainOutcome, args: &DrainArgs) 
         }
         let names: Vec<_> = blocked.iter().filter(has_same_obstacles).map(|job| sanitize(&job.name)).collect();
         let noun = if names.len() == 1 { "job" } else { "jobs" };
-        eprintln!("migd: {noun} {} can't migrate from node {node}:", names.join(", "));
+        let mut message = format!("{noun} {} can't migrate from node {node}:", names.join(", "));
         for obstacle in &first.obstacles {
-            eprintln!("  {}\n    remedy: {}", sanitize(&obstacle.what), obstacle.remedy);
+            message += &format!("\n  {}\n    remedy: {}", sanitize(&obstacle.what), obstacle.remedy);
         }
+        failure::report(failure::REFUSED, &message, None);
     }
     let left = count(report, DrainState::Waiting) + count(report, DrainState::Moving) + blocked.len();
-    match outcome {
-        DrainOutcome::Empty if args.json => {}
-        DrainOutcome::Empty if args.shutdown => {
-            print(&format!("node {node} is empty and accepts no jobs until its next boot\n"))?
-        }
+    let (status, message, hint) = match outcome {
         DrainOutcome::Empty => {
-            print(&format!("node {node} is empty and accepts no jobs until you run: migd undrain {node}\n"))?
-        }
-        DrainOutcome::Refused => {
-            eprintln!("migd: no job was migrated, and node {node} is unchanged");
-            if blocked.len() < report.jobs.len() {
-                eprintln!("migd: to migrate the other jobs: migd drain --keep-going {node}");
+            let until = if args.shutdown { "its next boot".into() } else { format!("you run: migd undrain {node}") };
+            if !args.json {
+                print(&format!("node {node} is empty and accepts no jobs until {until}\n"))?;
             }
+            return Ok(ExitCode::SUCCESS);
         }
-        DrainOutcome::Planned => {}
+        DrainOutcome::Planned if blocked.is_empty() => return Ok(ExitCode::SUCCESS),
+        DrainOutcome::Planned => return Ok(ExitCode::from(failure::REFUSED)),
+        DrainOutcome::Refused => {
+            let hint = format!("to migrate the other jobs: migd drain --keep-going {node}");
+            let message = format!("no job was migrated, and node {node} is unchanged");
+            (failure::REFUSED, message, (blocked.len() < report.jobs.len()).then_some(hint))
+        }
         DrainOutcome::Remaining if left == 0 => {
-            eprintln!(
-                "migd: node {node} is empty, but is still the entry node; `migd doctor` shows why the hooks fail"
-            );
+            let message =
+                format!("node {node} is empty, but is still the entry node; `migd doctor` shows why the hooks fail");
+            (failure::REMAINING, message, None)
         }
         DrainOutcome::Remaining => {
-            eprintln!(
-                "migd: {} left on node {node}, which accepts no new jobs; fix the obstacles, then run: migd drain {node}",
+            let message = format!(
+                "{} left on node {node}, which accepts no new jobs; fix the obstacles, then run: migd drain {node}",
                 jobs(left)
             );
+            (failure::REMAINING, message, None)
         }
         DrainOutcome::TimedOut => {
             let moving = jobs(count(report, DrainState::Moving));
-            eprintln!("migd: timed out with {} left on node {node} ({moving} still migrating)", jobs(left));
-            eprintln!("migd: node {node} accepts no new jobs; continue with: migd drain {node}");
+            let message = format!("timed out with {} left on node {node} ({moving} still migrating)", jobs(left));
+            let hint = format!("node {node} accepts no new jobs; continue with: migd drain {node}");
+            (failure::TIMED_OUT, message, Some(hint))
         }
         DrainOutcome::Undrained => {
-            eprintln!("migd: stopped with {} left, because node {node} was undrained", jobs(left));
+            (failure::REMAINING, format!("stopped with {} left, because node {node} was undrained", jobs(left)), None)
         }
-    }
-    Ok(())
+    };
+    Ok(failure::report(status, &message, hint.as_deref()))
 }
 
 /// The progress table. On a terminal, migrating jobs are redrawn in place below the finished ones. Otherwise each job

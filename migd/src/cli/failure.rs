@@ -4,9 +4,15 @@ use std::process::ExitCode;
 
 use api::{ApiError, ClientError, ErrorKind};
 use daemon::configuration::{InvalidSetting, NetworkNotReady};
+use host::lab_paths::lab_root_of;
+use serde::Serialize;
+
+use super::output;
 
 /// Exit status of a failed command.
 pub const GENERAL: u8 = 1;
+/// Exit status after a usage error.
+pub const USAGE: u8 = 2;
 /// Exit status of `migd run` when migd itself failed, as in env(1) and timeout(1).
 pub const RUN: u8 = 125;
 /// Exit status of `migd run` when the program can't be executed.
@@ -33,10 +39,42 @@ pub const INTERRUPTED: u8 = 130;
 
 /// Prints an error and its hint.
 pub fn show(error: &anyhow::Error) {
-    eprintln!("migd: {error:#}");
-    if let Some(hint) = hint(error) {
-        eprintln!("migd: {hint}");
+    let kind = match api_error(error) {
+        Some(error) => error.kind,
+        None if error.is::<ClientError>() => ErrorKind::Unavailable,
+        None => ErrorKind::Internal,
+    };
+    print(kind, &format!("{error:#}"), hint(error).as_deref());
+}
+
+/// Prints a failure that has an exit status of its own, and returns that status. The message may have several lines.
+pub fn report(status: u8, message: &str, hint: Option<&str>) -> ExitCode {
+    let kind = match status {
+        REFUSED => "refused",
+        ABORTED => "aborted",
+        TIMED_OUT => "timed_out",
+        INTERRUPTED => "interrupted",
+        _ => "internal",
+    };
+    print(kind, message, hint);
+    ExitCode::from(status)
+}
+
+/// Prints a usage error.
+pub fn show_usage(error: &clap::Error) {
+    if !output::is_json() {
+        // If standard error is closed, nothing else can show the message.
+        let _ = error.print();
+        return;
     }
+    let text = error.to_string();
+    let (message, hint) = text.split_once("\n\n").unwrap_or((&text, ""));
+    print("usage", message.trim_start_matches("error: ").trim(), Some(hint.trim()));
+}
+
+fn print(kind: impl Serialize, message: &str, hint: Option<&str>) {
+    let text = format!("migd: {message}{}", hint.map(|hint| format!("\nmigd: {hint}")).unwrap_or_default());
+    output::message(&serde_json::json!({ "error": { "kind": kind, "message": message, "hint": hint } }), &text);
 }
 
 /// The exit status for an error; `failed` unless the error has a status of its own.
@@ -51,7 +89,8 @@ pub fn status(error: &anyhow::Error, failed: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-fn api_error(error: &anyhow::Error) -> Option<&ApiError> {
+/// The daemon's error in an error, if there is one.
+pub fn api_error(error: &anyhow::Error) -> Option<&ApiError> {
     match error.downcast_ref::<ClientError>() {
         Some(ClientError::Api(error)) => Some(error),
         _ => error.downcast_ref::<ApiError>(),
@@ -62,9 +101,16 @@ fn api_error(error: &anyhow::Error) -> Option<&ApiError> {
 pub fn hint(error: &anyhow::Error) -> Option<String> {
     if let Some(ClientError::NotRunning { path, source }) = error.downcast_ref::<ClientError>() {
         return Some(match source.kind() {
-            std::io::ErrorKind::PermissionDenied => "only root may connect; run the command with sudo".into(),
-            _ if path.starts_with(host::paths::LAB_STATE) => {
-                "is the lab up? `migd lab status` shows its state, `migd lab up` starts it".into()
+            std::io::ErrorKind::PermissionDenied => {
+                "run the command with sudo; members of the group migd may list, inspect and read logs without it".into()
+            }
+            _ if path.parent().and_then(lab_root_of).is_some() => {
+                "is the lab up? `migd lab status` shows its state, `migd lab up` starts it. To use this machine's \
+                 daemon, unset MIGD_NODE"
+                    .into()
+            }
+            _ if std::path::Path::new(host::paths::LAB_STATE).join("A").is_dir() && !path.exists() => {
+                "to use the lab that is up, pass --node A or run: export MIGD_NODE=A".into()
             }
             _ => {
                 "is the daemon running? Check with `systemctl status migd`. To set up a node, run `migd cluster init` \

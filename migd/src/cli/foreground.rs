@@ -18,7 +18,6 @@ use api::{
     ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, DaemonRequest, ErrorKind, Exit, Isolation,
     JobView, Limits, Receiver, RunRequest, Sender,
 };
-use host::stdout::print;
 
 /// Bytes of standard input that may be sent before the job's shim has accepted them.
 const WINDOW: u64 = 256 << 10;
@@ -64,7 +63,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     if args.detach {
         let print_failed =
             || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);
-        print(&format!("{}\n", job.id)).with_context(print_failed)?;
+        super::output::result(&job, &format!("{}\n", job.id)).with_context(print_failed)?;
         return Ok(ExitCode::SUCCESS);
     }
     let mut session = Session::new(client, job);

@@ -24,18 +24,19 @@ Examples:
   migd port-forward web 8080:80 :9090";
 
 pub const KILL_HELP: &str = "\
+As with kill(1), -9 and -HUP are short for --signal 9 and --signal HUP. \
 The signal is sent to the job's main process. If that process has exited, for example because the program daemonized, \
 the signal is sent to its orphaned children. KILL is sent to all processes of the job.";
 
 pub const MOVE_HELP: &str = "\
 The job's volumes and temporary files are copied with it. --volume, --ship and --close-socket also apply to the job's \
-later migrations.
+later migrations. Several jobs migrate one after the other; the exit status is that of the first failure.
 
 Limits that are not given are taken from the source node's configuration; the value `none` lifts one.
 
 Exit status:
   0    migrated (with --dry-run: the job can migrate; with --cancel: cancelled)
-  1    error
+  1    error, or the job is already on the target and --if-needed was not given
   3    refused; the job is still running on the source
   4    aborted, cancelled or over a limit; the job is still running on the source
   130  interrupted by Ctrl-C; the migration continues";

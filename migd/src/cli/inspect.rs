@@ -7,11 +7,11 @@ use serde_json::Value;
 
 use super::duration::age;
 use super::listing::state;
-use super::output::sanitize;
-use super::{Target, sockets};
+use super::output::{command_line, sanitize, size};
+use super::{Target, failure, sockets};
 use api::{
-    Capabilities, DaemonRequest, GatewayConnections, JobInspection, JobState, JobStorage, Limits, Mount, Source,
-    unix_ms,
+    Capabilities, Client, DaemonRequest, GatewayConnections, JobInspection, JobState, JobStorage, Limits, Mount,
+    Source, unix_ms,
 };
 use host::stdout::{print, print_json};
 
@@ -21,6 +21,9 @@ pub struct InspectArgs {
     /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
+    /// More jobs
+    #[arg(value_name = "JOB")]
+    pub(super) more: Vec<String>,
     /// List the job's sockets with their queues and TCP state, like `ss -tiem`
     #[arg(short, long)]
     pub sockets: bool,
@@ -31,16 +34,29 @@ pub struct InspectArgs {
 
 /// `migd inspect`.
 pub async fn inspect(target: &Target, args: InspectArgs) -> anyhow::Result<ExitCode> {
+    let client = target.client()?;
+    let mut code = ExitCode::SUCCESS;
+    for (index, job) in std::iter::once(&args.job).chain(&args.more).enumerate() {
+        if index > 0 && !args.json {
+            print("\n")?;
+        }
+        if let Err(error) = inspect_job(&client, job.clone(), &args).await {
+            failure::show(&error);
+            code = ExitCode::from(failure::GENERAL);
+        }
+    }
+    Ok(code)
+}
+
+async fn inspect_job(client: &Client, job: String, args: &InspectArgs) -> anyhow::Result<()> {
     if args.sockets {
-        return sockets::list(target, args.job, args.json).await;
+        if !args.json && !args.more.is_empty() {
+            print(&format!("{job}:\n"))?;
+        }
+        return sockets::list(client, job, args.json).await;
     }
-    let inspection: JobInspection = target.client()?.request(&DaemonRequest::Inspect { job: args.job }).await?;
-    if args.json {
-        print_json(&inspection)?;
-    } else {
-        print(&describe(&inspection))?;
-    }
-    Ok(ExitCode::SUCCESS)
+    let inspection: JobInspection = client.request(&DaemonRequest::Inspect { job }).await?;
+    Ok(if args.json { print_json(&inspection) } else { print(&describe(&inspection)) }?)
 }
 
 fn describe(inspection: &JobInspection) -> String {
@@ -52,7 +68,7 @@ fn describe(inspection: &JobInspection) -> String {
     };
     line("name", &job.name);
     line("id", &job.id);
-    line("command", &sanitize(&job.argv.join(" ")));
+    line("command", &command_line(&job.argv));
     line("node", &job.node);
     line("address", &job.address.to_string());
     if let Some(address) = job.address6 {
@@ -62,7 +78,6 @@ fn describe(inspection: &JobInspection) -> String {
     if let Some(release) = &job.shim_release {
         line("shim", &format!("release {release}; to upgrade it: migd move {} {}", job.name, job.node));
     }
-    line("epoch", &job.epoch.to_string());
     line("started", &format!("{} ago", age(now.saturating_sub(job.created_ms))));
     match job.pid {
         Some(pid) => line("pid", &pid.to_string()),
@@ -88,8 +103,8 @@ fn describe(inspection: &JobInspection) -> String {
         }
     }
     if let Some(mut detail) = detail.clone() {
-        // The typed obstacles repeat `stay_reasons`, and `pages_at` is part of the state.
-        let [_, _, storage] = ["obstacles", "pages_at", "storage"]
+        // The typed obstacles repeat `stay_reasons`, `pages_at` is part of the state, and `job.home` has the rest.
+        let [storage, ..] = ["storage", "obstacles", "pages_at", "home", "home_bytes"]
             .map(|key| detail.as_object_mut().and_then(|detail| detail.remove(key)));
         let storage: JobStorage = storage.and_then(|storage| serde_json::from_value(storage).ok()).unwrap_or_default();
         for Mount { source, target, read_only, .. } in &storage.mounts {
@@ -112,9 +127,45 @@ fn describe(inspection: &JobInspection) -> String {
             line("depends", &format!("on node {} for {}", through.node, through.counts));
         }
         storage.close_sockets.iter().for_each(|socket| line("closes", &sanitize(socket)));
+        if let Some(home) = &job.home {
+            let (node, relayed) = (&home.node, size(home.sent_bytes.saturating_add(home.received_bytes)));
+            let state = home.lost.as_ref().map_or(format!("{relayed} relayed"), |error| format!("lost: {error}"));
+            line("home", &format!("node {node}, {state}"));
+        }
+        if let Some(bytes) = take("memory_bytes").as_u64() {
+            line("memory", &size(bytes));
+        }
+        if let Value::Object(counts) = take("sockets") {
+            let counts: Vec<_> =
+                counts.iter().map(|(state, count)| format!("{count} {}", socket_state(state))).collect();
+            line("sockets", &if counts.is_empty() { "none".into() } else { counts.join(", ") });
+        }
+        match (take("stay_reasons_error"), take("stay_reasons"), take("can_move_to")) {
+            (Value::String(error), ..) => line("can move", &format!("unknown: {}", sanitize(&error))),
+            (_, Value::Array(reasons), _) if !reasons.is_empty() => {
+                line("can move", "no");
+                reasons.iter().for_each(|reason| line("obstacle", &show(reason)));
+            }
+            (.., Value::String(node)) => line("can move", &format!("yes, to node {node}")),
+            (_, Value::Array(_), _) => line("can move", "yes, but no other node accepts jobs"),
+            _ => {}
+        }
+        if let Some(rest) = detail.as_object_mut() {
+            rest.retain(|_, value| !value.is_null());
+        }
         outline(&mut text, &detail, 0);
     }
     text
+}
+
+/// Spells out a state that ss(8) abbreviates.
+fn socket_state(state: &str) -> String {
+    match state {
+        "LISTEN" => "listening".into(),
+        "ESTAB" => "established".into(),
+        "UNCONN" => "unconnected".into(),
+        other => other.to_lowercase(),
+    }
 }
 
 /// Formats JSON as an indented outline, with one line per scalar and per object in an array.
@@ -158,7 +209,7 @@ fn outline(text: &mut String, value: &Value, depth: usize) {
 
 fn show(value: &Value) -> String {
     match value {
-        Value::String(text) => text.clone(),
+        Value::String(text) => sanitize(text),
         Value::Null => "-".into(),
         other => other.to_string(),
     }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use nix::sys::signal::Signal;
 
-use super::{Target, failure};
+use super::{Target, failure, output};
 use api::{Client, DaemonRequest};
 
 /// Arguments of `migd kill`.
@@ -29,25 +29,29 @@ pub struct RmArgs {
 /// `migd kill`.
 pub async fn kill(target: &Target, args: KillArgs) -> anyhow::Result<ExitCode> {
     let signal = args.signal;
-    each(&target.client()?, args.jobs, |job| DaemonRequest::Kill { job, signal }).await
+    each(&target.client()?, args.jobs, |job| DaemonRequest::Kill { job, signal }, ("signal", signal.into())).await
 }
 
 /// `migd rm`.
 pub async fn rm(target: &Target, args: RmArgs) -> anyhow::Result<ExitCode> {
-    each(&target.client()?, args.jobs, |job| DaemonRequest::Remove { job }).await
+    each(&target.client()?, args.jobs, |job| DaemonRequest::Remove { job }, ("removed", true.into())).await
 }
 
-/// Sends one request per job. A failure sets the exit status but does not stop the remaining requests.
+/// Sends one request per job. A failure sets the exit status but does not stop the remaining requests. With
+/// `--json`, each success prints the job and the field `done`.
 async fn each(
     client: &Client,
     jobs: Vec<String>,
     request: impl Fn(String) -> DaemonRequest,
+    done: (&str, serde_json::Value),
 ) -> anyhow::Result<ExitCode> {
     let mut code = ExitCode::SUCCESS;
     for job in jobs {
-        if let Err(error) = client.request::<()>(&request(job)).await {
+        if let Err(error) = client.request::<()>(&request(job.clone())).await {
             failure::show(&error.into());
             code = ExitCode::from(failure::GENERAL);
+        } else {
+            output::result(&serde_json::json!({ "job": job, done.0: done.1 }), "")?;
         }
     }
     Ok(code)

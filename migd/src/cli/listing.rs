@@ -5,13 +5,15 @@ use std::process::ExitCode;
 
 use host::stdout::{print, print_json};
 
-use super::Target;
 use super::duration::age;
-use super::output::{sanitize, warn};
+use super::filter::{self, Filter};
+use super::output::{command_line, warn};
 use super::table::print_table;
+use super::target::node_name;
+use super::{Target, failure};
 use api::{
-    Client, DaemonRequest, GatewayRequest, JobList, JobResponse, JobState, JobView, NodeList, NodeRoute, NodeView,
-    PublishedPort, ShimReport, ShimRequest, unix_ms,
+    ApiError, Client, DaemonRequest, ErrorKind, Exit, GatewayRequest, JobList, JobResponse, JobState, JobView,
+    NodeList, NodeRoute, NodeView, PublishedPort, ShimReport, ShimRequest, unix_ms,
 };
 
 /// Maximum width of the COMMAND column, in characters.
@@ -26,9 +28,19 @@ pub struct PsArgs {
     /// Print only job IDs
     #[arg(short, long, conflicts_with = "json")]
     pub quiet: bool,
+    /// List only jobs that match: name=TEXT, id=PREFIX, node=NODE or state=STATE. A job must match one filter of each
+    /// key (repeatable)
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    filter: Vec<Filter>,
+    /// Don't truncate IDs and commands
+    #[arg(long)]
+    no_trunc: bool,
     /// Print as JSON
     #[arg(long)]
     pub json: bool,
+    /// List only these jobs, by name or ID prefix, even if they have exited
+    #[arg(value_name = "JOB")]
+    jobs: Vec<String>,
 }
 
 /// Arguments of `migd nodes`.
@@ -41,9 +53,28 @@ pub struct NodesArgs {
 
 /// `migd ps`.
 pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
-    let client = target.client()?;
-    let list: JobList = client.request(&DaemonRequest::Jobs { all: args.all }).await?;
+    let (client, node) = target.client_for_run();
+    let mut filters = args.filter;
+    filters.extend(node.map(Filter::Node));
+    check_nodes(&client, &mut filters).await?;
+    let all = args.all || !args.jobs.is_empty() || filters.iter().any(|filter| matches!(filter, Filter::State(_)));
+    let mut list: JobList = client.request(&DaemonRequest::Jobs { all }).await?;
     warn(&list.warnings);
+    let mut code = ExitCode::SUCCESS;
+    if !args.jobs.is_empty() {
+        let mut ids = Vec::new();
+        for selector in &args.jobs {
+            let found = select(&list.jobs, selector, args.all);
+            if found.is_empty() {
+                let error = ApiError::new(ErrorKind::NotFound, format!("there is no job {selector:?}"));
+                failure::show(&error.hint("`migd ps -a` lists the jobs").into());
+                code = ExitCode::from(failure::GENERAL);
+            }
+            ids.extend(found);
+        }
+        list.jobs.retain(|job| ids.contains(&job.id));
+    }
+    list.jobs.retain(|job| filter::passes(&filters, job, state_name(job)));
     if args.json {
         print_json(&list.jobs)?;
     } else if args.quiet {
@@ -53,7 +84,7 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
         let header = ["NAME", "ID", "NODE", "ADDRESS", "STATE", "STARTED", "COMMAND"].map(str::to_owned);
         let mut rows = Vec::new();
         for job in &list.jobs {
-            rows.push(row(job, pages_at(&client, job).await.as_deref(), now));
+            rows.push(row(job, pages_at(&client, job).await.as_deref(), now, args.no_trunc));
         }
         // A daemon of an earlier release has no published ports.
         let ports: Vec<(String, PublishedPort)> =
@@ -69,7 +100,32 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
             print_table(with_column(header, "PORTS".into()), rows)?;
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(code)
+}
+
+/// Checks that the filters name nodes of the cluster, so that a typo doesn't look like an empty node.
+async fn check_nodes(client: &Client, filters: &mut [Filter]) -> anyhow::Result<()> {
+    for filter in filters {
+        let Filter::Node(name) = filter else { continue };
+        *name = node_name(client, name.clone());
+        let NodeList { nodes, .. } = client.request(&DaemonRequest::Nodes).await?;
+        if !nodes.iter().any(|node| node.name == *name) {
+            let error = ApiError::new(ErrorKind::NotFound, format!("there is no node {name}"));
+            return Err(error.hint("`migd nodes` lists the nodes").into());
+        }
+    }
+    Ok(())
+}
+
+/// The IDs of the jobs that a name or ID prefix selects. Without `all`, a name selects only its latest job.
+fn select(jobs: &[JobView], selector: &str, all: bool) -> Vec<String> {
+    let mut found: Vec<_> = jobs.iter().filter(|job| job.name == selector).collect();
+    if found.is_empty() {
+        found.extend(jobs.iter().filter(|job| selector.len() > 1 && job.id.starts_with(selector)));
+    } else if !all {
+        found = Vec::from_iter(found.into_iter().max_by_key(|job| (job.state != JobState::Exited, job.created_ms)));
+    }
+    found.iter().map(|job| job.id.clone()).collect()
 }
 
 fn with_column([a, b, c, d, e, f, g]: [String; 7], last: String) -> [String; 8] {
@@ -86,15 +142,15 @@ async fn pages_at(client: &Client, job: &JobView) -> Option<String> {
     serde_json::from_value::<ShimReport>(response.answer).ok()?.pages_at
 }
 
-fn row(job: &JobView, pages_at: Option<&str>, now: u64) -> [String; 7] {
+fn row(job: &JobView, pages_at: Option<&str>, now: u64, whole: bool) -> [String; 7] {
     [
         job.name.clone(),
-        job.id.chars().take(12).collect(),
+        if whole { job.id.clone() } else { job.id.chars().take(12).collect() },
         location(job),
         job.address.to_string(),
         state(job, pages_at, now),
         format!("{} ago", age(now.saturating_sub(job.created_ms))),
-        command(&job.argv),
+        if whole { command_line(&job.argv) } else { command(&job.argv) },
     ]
 }
 
@@ -104,6 +160,19 @@ pub fn location(job: &JobView) -> String {
         None => job.node.clone(),
         Some(home) if home.lost.is_some() => format!("{} (home {} lost)", job.node, home.node),
         Some(home) => format!("{} (home {})", job.node, home.node),
+    }
+}
+
+/// The job's state in one word, for filters and counts.
+pub fn state_name(job: &JobView) -> &'static str {
+    match job.state {
+        JobState::Starting => "starting",
+        JobState::Running => "running",
+        JobState::Moving => "moving",
+        JobState::Unreachable => "unreachable",
+        JobState::InFile => "checkpointed",
+        JobState::Exited if job.exit == Some(Exit::Lost) => "lost",
+        JobState::Exited => "exited",
     }
 }
 
@@ -135,7 +204,7 @@ pub fn state(job: &JobView, pages_at: Option<&str>, now: u64) -> String {
 }
 
 fn command(argv: &[String]) -> String {
-    let text = sanitize(&argv.join(" "));
+    let text = command_line(argv);
     match text.char_indices().nth(COMMAND_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
@@ -148,8 +217,17 @@ pub async fn nodes(target: &Target, args: NodesArgs) -> anyhow::Result<ExitCode>
     warn(&list.warnings);
     if args.json {
         print_json(&list.nodes)?;
-        return Ok(ExitCode::SUCCESS);
+    } else {
+        print_nodes(&list.nodes)?;
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the table of nodes.
+///
+/// # Errors
+/// When standard output can't be written.
+pub fn print_nodes(nodes: &[NodeView]) -> io::Result<()> {
     let row = |node: &NodeView| {
         let state = match (node.alive, node.last_seen_ms) {
             (true, _) => "up".to_owned(),
@@ -172,8 +250,7 @@ pub async fn nodes(target: &Target, args: NodesArgs) -> anyhow::Result<ExitCode>
         ]
     };
     let header = ["NAME", "ADDRESS", "STATE", "JOBS", "ROUTE", "ROLE", "VERSION"].map(str::to_owned);
-    print_table(header, list.nodes.iter().map(row))?;
-    Ok(ExitCode::SUCCESS)
+    print_table(header, nodes.iter().map(row))
 }
 
 /// The route to a node (direct link or tunnel), with its MTU.
@@ -196,7 +273,7 @@ mod tests {
 
     #[test]
     fn commands_are_truncated_and_sanitized() {
-        assert_eq!(command(&["a\x1b[1m".into(), "b".into()]), "a?[1m b");
+        assert_eq!(command(&["a\x1b[1m".into(), "b".into()]), r"$'a\033[1m' b");
         assert_eq!(command(&["é".repeat(100)]).chars().count(), COMMAND_MAX + 1);
     }
 }

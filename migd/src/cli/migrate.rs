@@ -9,19 +9,22 @@ use std::time::Duration;
 use super::Target;
 use super::failure;
 use super::limits::LimitOverrides;
-use super::output::{sanitize, size};
+use super::output::{self, sanitize, size};
 use super::storage::MigrationArgs;
+use super::target::node_name;
 use api::{
     ApiError, Client, DaemonRequest, ErrorKind, JobView, MigrationCheck, MigrationEvent, MigrationOptions,
     MigrationOutcome, MigrationSummary, MoveSummary, Obstacle, Prediction, Rates, ResolvedMove, SocketPlacement,
 };
 use host::stdout::{print, print_json};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Maximum number of obstacles to print.
 const SHOWN_MAX: usize = 20;
 
 /// Arguments of `migd move`.
 #[derive(Debug, clap::Args)]
+#[command(override_usage = "migd move [OPTIONS] <JOB>... <NODE>\n       migd move --cancel|--resolve <JOB>")]
 #[command(mut_arg("migration_timeout", |option| option.long("timeout").visible_alias("migration-timeout")))]
 pub struct MoveArgs {
     /// Job name, ID or unique ID prefix
@@ -31,6 +34,12 @@ pub struct MoveArgs {
     // The ID `node` is taken by the global option.
     #[arg(value_name = "NODE", id = "to", required_unless_present_any = ["resolve", "cancel"])]
     pub to: Option<String>,
+    /// With several jobs, `to` is the second job, and the last of these is the target node.
+    #[arg(value_name = "NODE", hide = true, conflicts_with = "volume")]
+    more: Vec<String>,
+    /// Succeed if a job is already on the target
+    #[arg(long, conflicts_with_all = ["resolve", "cancel"])]
+    if_needed: bool,
     /// Abort the job's migration, so that it keeps running on its source. Works on any node
     #[arg(long, conflicts_with_all = ["to", "resolve", "dry_run", "volume", "ship", "close_socket"])]
     pub cancel: bool,
@@ -72,30 +81,76 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
     if args.cancel {
         return cancel(&client, args).await;
     }
-    let Some(to) = args.to else { return resolve(&client, args).await };
+    let mut jobs: Vec<_> = [&args.job].into_iter().chain(&args.to).chain(&args.more).cloned().collect();
+    let Some(to) = jobs.pop().filter(|_| args.to.is_some()) else { return resolve(&client, args).await };
+    let to = node_name(&client, to);
     let mut options = args.files.to_options(&args.volume)?;
     (options.sockets, options.limits) = (args.sockets, args.limits.to_limits());
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut first_failure = None;
+    for job in jobs {
+        let moved = match move_one(&client, job.clone(), to.clone(), options.clone(), &args, &mut interrupt).await {
+            Err(error) if is_already_there(&error, &to) && args.if_needed => {
+                let unchanged = serde_json::json!({ "unchanged": { "job": job, "node": to } });
+                output::result(&unchanged, &format!("{job} is already on node {to}\n"))?;
+                continue;
+            }
+            Err(error) if is_already_there(&error, &to) => {
+                let error = ApiError::new(ErrorKind::Invalid, error.to_string());
+                Err(error.hint("with --if-needed, this is not an error").into())
+            }
+            moved => moved,
+        };
+        let code = moved.inspect_err(failure::show).unwrap_or(ExitCode::from(failure::GENERAL));
+        if code == ExitCode::from(failure::INTERRUPTED) {
+            return Ok(code);
+        }
+        first_failure = first_failure.or(Some(code).filter(|code| *code != ExitCode::SUCCESS));
+    }
+    Ok(first_failure.unwrap_or(ExitCode::SUCCESS))
+}
+
+/// Whether the daemon refused because the job is on node `to`. No release has an [`ErrorKind`] for that.
+fn is_already_there(error: &anyhow::Error, to: &str) -> bool {
+    failure::api_error(error).is_some_and(|error| error.message.ends_with(&format!(" is on node {to} already")))
+}
+
+async fn move_one(
+    client: &Client,
+    job: String,
+    node: String,
+    options: MigrationOptions,
+    args: &MoveArgs,
+    interrupt: &mut Signal,
+) -> anyhow::Result<ExitCode> {
+    let hint = format!("the migration may have begun; to abort it: migd move --cancel {job}");
     if args.dry_run {
-        return dry_run(&client, &DaemonRequest::CheckMigration { job: args.job, node: to, options }, args.json).await;
+        let request = DaemonRequest::CheckMigration { job, node, options };
+        return tokio::select! {
+            checked = dry_run(client, &request, args.json) => checked,
+            _ = interrupt.recv() => Ok(ExitCode::from(failure::INTERRUPTED)),
+        };
     }
     // Use the oldest request that can express the options: daemons of earlier releases know only the first two.
     let request = if options.are_basic() {
-        DaemonRequest::Move { job: args.job, node: to, sockets: args.sockets }
+        DaemonRequest::Move { job, node, sockets: args.sockets }
     } else if options == MigrationOptions::shipping(options.volumes.clone()) {
-        DaemonRequest::MoveWithFiles { job: args.job, node: to, volumes: options.volumes }
+        DaemonRequest::MoveWithFiles { job, node, volumes: options.volumes }
     } else {
-        DaemonRequest::Migrate { job: args.job, node: to, options }
+        DaemonRequest::Migrate { job, node, options }
     };
-    let (job, mut connection) = client.open::<JobView>(&request).await?;
+    let (job, mut connection) = tokio::select! {
+        opened = client.open::<JobView>(&request) => opened?,
+        _ = interrupt.recv() => return Ok(failure::report(failure::INTERRUPTED, "interrupted", Some(&hint))),
+    };
     let mut progress = Progress::new();
-    let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
     let outcome = loop {
         let event = tokio::select! {
             event = connection.receive::<MigrationEvent>() => event.unwrap_or(None),
             _ = interrupt.recv() => {
                 progress.clear();
-                eprintln!("migd: job {0} is still migrating; to abort: migd move --cancel {0}", job.name);
-                return Ok(ExitCode::from(failure::INTERRUPTED));
+                let message = format!("job {0} is still migrating; to abort: migd move --cancel {0}", job.name);
+                return Ok(failure::report(failure::INTERRUPTED, &message, None));
             }
         };
         match event {
@@ -119,7 +174,11 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
     };
     progress.clear();
     if args.json {
-        print_json(&outcome)?;
+        let mut named = serde_json::to_value(&outcome)?;
+        for fields in named.as_object_mut().into_iter().flat_map(|variant| variant.values_mut()) {
+            fields["job"] = job.name.as_str().into();
+        }
+        print_json(&named)?;
     }
     match &outcome {
         MigrationOutcome::Moved(summary) => {
@@ -133,16 +192,16 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
         }
         MigrationOutcome::Aborted { phase, reason, obstacles } => {
             let cause = obstacles.first().map_or(reason, |first| &first.message);
-            eprintln!("migd: the migration of job {} was aborted in phase {phase}: {cause}", job.name);
-            show_remedy(obstacles.first());
-            show_obstacles(obstacles.get(1..).unwrap_or_default());
-            eprintln!("migd: the job is still running on node {}{}", job.node, retry_advice(obstacles));
-            Ok(ExitCode::from(failure::ABORTED))
+            let message = format!(
+                "the migration of job {} was aborted in phase {phase}: {cause}{}{}",
+                job.name,
+                obstacles.first().map(remedy_line).unwrap_or_default(),
+                obstacle_lines(obstacles.get(1..).unwrap_or_default()),
+            );
+            let hint = format!("the job is still running on node {}{}", job.node, retry_advice(obstacles));
+            Ok(failure::report(failure::ABORTED, &message, Some(&hint)))
         }
-        refusal => {
-            show_refusal(&format!("job {} can't migrate from node {}", job.name, job.node), refusal);
-            Ok(ExitCode::from(failure::REFUSED))
-        }
+        refusal => Ok(report_refusal(&format!("job {} can't migrate from node {}", job.name, job.node), refusal)),
     }
 }
 
@@ -166,23 +225,21 @@ async fn dry_run(client: &Client, request: &DaemonRequest, json: bool) -> anyhow
     if obstacles.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    show_refusal(&format!("job {job} can't migrate from node {from}"), &MigrationOutcome::refused(obstacles.clone()));
-    Ok(ExitCode::from(failure::REFUSED))
+    let refusal = MigrationOutcome::refused(obstacles.clone());
+    Ok(report_refusal(&format!("job {job} can't migrate from node {from}"), &refusal))
 }
 
-/// Prints the obstacles of a refusal under a headline.
-pub fn show_refusal(headline: &str, refusal: &MigrationOutcome) {
-    eprintln!("migd: {headline}:");
-    match refusal {
+/// Prints the obstacles of a refusal under a headline, and returns the exit status.
+pub fn report_refusal(headline: &str, refusal: &MigrationOutcome) -> ExitCode {
+    let lines = match refusal {
         // From a daemon of an earlier release.
         MigrationOutcome::Refused { reasons, obstacles } if obstacles.is_empty() => {
-            reasons.iter().for_each(|reason| eprintln!("  {reason}"))
+            reasons.iter().map(|reason| format!("\n  {reason}")).collect()
         }
-        _ => show_obstacles(refusal.obstacles()),
-    }
-    if api::are_transient(refusal.obstacles()) {
-        eprintln!("migd: this is temporary; trying again is safe");
-    }
+        _ => obstacle_lines(refusal.obstacles()),
+    };
+    let hint = api::are_transient(refusal.obstacles()).then_some("this is temporary; trying again is safe");
+    failure::report(failure::REFUSED, &format!("{headline}:{lines}"), hint)
 }
 
 /// A message suffix that recommends a retry if all obstacles are transient.
@@ -190,24 +247,24 @@ fn retry_advice(obstacles: &[Obstacle]) -> &'static str {
     if api::are_transient(obstacles) { "; trying again is safe" } else { "" }
 }
 
-fn show_obstacles(obstacles: &[Obstacle]) {
+/// The obstacles and their remedies, each after a line break.
+fn obstacle_lines(obstacles: &[Obstacle]) -> String {
+    let mut text = String::new();
     for obstacle in obstacles.iter().take(SHOWN_MAX) {
-        eprintln!("  {}", sanitize(&obstacle.message));
-        show_remedy(Some(obstacle));
+        let _ = write!(text, "\n  {}{}", sanitize(&obstacle.message), remedy_line(obstacle));
     }
     if obstacles.len() > SHOWN_MAX {
-        eprintln!("  and {} more, which --json lists", obstacles.len() - SHOWN_MAX);
+        let _ = write!(text, "\n  and {} more, which --json lists", obstacles.len() - SHOWN_MAX);
     }
+    text
 }
 
-fn show_remedy(obstacle: Option<&Obstacle>) {
-    if let Some(remedy) = obstacle.and_then(|obstacle| obstacle.remedy.as_ref()) {
-        eprintln!("    remedy: {}", sanitize(remedy));
-    }
+fn remedy_line(obstacle: &Obstacle) -> String {
+    obstacle.remedy.as_ref().map(|remedy| format!("\n    remedy: {}", sanitize(remedy))).unwrap_or_default()
 }
 
 fn show_notes(notes: &[String]) {
-    notes.iter().for_each(|note| eprintln!("migd: note: {}", sanitize(note)));
+    notes.iter().for_each(|note| output::note(&sanitize(note)));
 }
 
 /// `migd move --cancel`.
@@ -315,7 +372,7 @@ struct Progress {
 
 impl Progress {
     fn new() -> Self {
-        Self { terminal: std::io::stderr().is_terminal(), shown: false }
+        Self { terminal: std::io::stderr().is_terminal() && !output::is_json(), shown: false }
     }
 
     fn show(&mut self, line: &str) {

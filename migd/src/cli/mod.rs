@@ -2,18 +2,22 @@
 //!
 //! Standard output carries only the result of a command; migd's own messages go to standard error.
 //!
-//! `arguments` and `help` define the top-level commands, and [`main`] dispatches each to its module. `duration`,
+//! `arguments` lists the commands, and [`main`] dispatches each to its module, which also defines its options. `parser`
+//! adds the text of `help`, `examples` and `overview`. `duration`,
 //! `failure`, `limits`, `output`, `storage`, `streams`, `table` and `target` are shared by the commands.
 
 mod addr;
 mod arguments;
 mod checkpoints;
 mod cluster;
+mod completion;
 mod doctor;
 mod drain;
 mod duration;
 mod env_file;
+mod examples;
 mod failure;
+mod filter;
 mod foreground;
 mod help;
 mod inspect;
@@ -24,9 +28,12 @@ mod logs;
 mod migrate;
 mod node;
 mod output;
+mod overview;
+mod parser;
 mod pcap;
 mod port_forward;
 mod sockets;
+mod status;
 mod storage;
 mod streams;
 mod table;
@@ -36,10 +43,11 @@ mod volumes;
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 
-use clap::{ArgMatches, CommandFactory, FromArgMatches};
+use clap::{ArgMatches, FromArgMatches};
 
 pub use arguments::{Arguments, Command, Target};
 use daemon::configuration;
+pub use parser::{definition, parse};
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
@@ -50,12 +58,15 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).as_deref() == Some(OsStr::new(node_net::gateway::KEEPER_COMMAND)) {
         return node_net::gateway::keeper_main();
     }
+    completion::serve(definition);
     let mut line: Vec<OsString> = std::env::args_os().collect();
-    let command = command_at(&line);
+    // This holds only if the command line is invalid.
+    output::set_json(line.iter().take_while(|word| *word != "--").any(|word| word == "--json"));
+    let command = parser::command_at(&line);
     let is = |name: &str| command.is_some_and(|at| line[at] == name);
-    let (is_run, is_move) = (is("run"), is("move"));
+    let is_run = is("run");
     if let Some(at) = command.filter(|_| is("daemon")) {
-        let on_wait = |reason: &anyhow::Error| eprintln!("migd: waiting for the network: {reason:#}");
+        let on_wait = |reason: &anyhow::Error| output::inform(&format!("waiting for the network: {reason:#}"));
         line = match configuration::expand_when_online(line, at, on_wait) {
             Ok(line) => line,
             Err(error) => {
@@ -64,20 +75,16 @@ pub fn main() -> ExitCode {
             }
         };
     }
-    if is_move {
-        expand_short_volume(&mut line);
-    }
-    let parsed = Arguments::command().try_get_matches_from(line);
-    let (arguments, matches) = match parsed.and_then(|matches| Ok((Arguments::from_arg_matches(&matches)?, matches))) {
+    let (arguments, matches) = match parse(line) {
         Ok(parsed) => parsed,
-        // `migd run` exits with the job's status, so its own errors need a status that stands out.
-        Err(error) if error.use_stderr() && is_run => {
-            // If standard error is closed, nothing else can show the message.
-            let _ = error.print();
-            return ExitCode::from(failure::RUN);
+        Err(error) if error.use_stderr() => {
+            failure::show_usage(&error);
+            // `migd run` exits with the job's status, so its own errors need a status that stands out.
+            return ExitCode::from(if is_run { failure::RUN } else { failure::USAGE });
         }
-        Err(error) => error.exit(),
+        Err(help) => help.exit(),
     };
+    output::set_json(matches.get_flag("json"));
     let failed = match arguments.command {
         Command::Run(_) => failure::RUN,
         _ => failure::GENERAL,
@@ -87,30 +94,6 @@ pub fn main() -> ExitCode {
         Err(error) => {
             failure::show(&error);
             failure::status(&error, failed)
-        }
-    }
-}
-
-/// Returns the index of the subcommand, even if the rest of the command line is invalid.
-fn command_at(line: &[OsString]) -> Option<usize> {
-    let mut at = 1;
-    loop {
-        match line.get(at)?.to_str() {
-            // These options have a value.
-            Some("--socket" | "--node") => at += 2,
-            Some(option) if option.starts_with('-') => at += 1,
-            _ => return Some(at),
-        }
-    }
-}
-
-/// For `migd move`, `-v` means `--verbose`, and `--volume` as for `migd run` if a path follows. The names of jobs and
-/// nodes contain no slash.
-fn expand_short_volume(line: &mut [OsString]) {
-    for at in 1..line.len() {
-        let next = line[at].as_encoded_bytes();
-        if line[at - 1] == "-v" && next.contains(&b'/') && !next.starts_with(b"-") {
-            line[at - 1] = "--volume".into();
         }
     }
 }
@@ -134,6 +117,10 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Run(args) => block_on(foreground::run(&target, args)),
         Command::Logs(args) => block_on(logs::logs(&target, args)),
         Command::Ps(args) => block_on(listing::ps(&target, args)),
+        Command::Status(args) => block_on(status::status(&target, args)),
+        Command::Version => block_on(status::version(&target)),
+        Command::Completion(args) => completion::print_script(&args),
+        Command::Manual(args) => completion::write_manual(definition(), &args),
         Command::Nodes(args) => block_on(listing::nodes(&target, args)),
         Command::PortForward(args) => block_on(port_forward::forward(&target, args)),
         Command::Pcap(args) => block_on(pcap::capture(&target, args)),
@@ -156,23 +143,4 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
 fn block_on(future: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(future)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn subcommand_is_found_in_invalid_command_lines() {
-        let command = |line: &str| {
-            let line: Vec<_> = line.split(' ').map(OsString::from).collect();
-            command_at(&line).and_then(|at| line[at].clone().into_string().ok())
-        };
-        for line in ["migd run", "migd --node A run --bad", "migd --socket=/x run -e"] {
-            assert_eq!(command(line).as_deref(), Some("run"), "{line}");
-        }
-        assert_eq!(command("migd ps run").as_deref(), Some("ps"));
-        assert_eq!(command("migd --node run ps").as_deref(), Some("ps"));
-        assert_eq!(command("migd --node"), None);
-    }
 }

@@ -1,12 +1,15 @@
-//! `migd node`: lists nodes and removes lost ones.
+//! `migd node`: lists and drains nodes, and removes lost ones.
 
 use std::process::ExitCode;
 
 use clap::Subcommand;
 
 use super::Target;
+use super::drain::{self, DrainArgs, UndrainArgs};
 use super::listing::{self, NodesArgs};
+use super::output::{self, command_line};
 use super::table::print_table;
+use super::target::node_name;
 use api::{AddressRequest, ApiError, DaemonRequest, ErrorKind, ForgottenNode, JobList, JobView, NodeList};
 use host::stdout::{print, print_json};
 
@@ -20,7 +23,12 @@ pub struct NodeArgs {
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
     /// List nodes
+    #[command(visible_alias = "list")]
     Ls(NodesArgs),
+    /// Migrate all jobs off a node (same as `migd drain`)
+    Drain(Box<DrainArgs>),
+    /// Allow a drained node to accept jobs again (same as `migd undrain`)
+    Undrain(UndrainArgs),
     /// Remove a permanently lost node from the cluster, and list its jobs
     #[command(
         after_help = "Releases the node's name and the addresses of its jobs. Jobs started with --restart are restarted \
@@ -42,9 +50,12 @@ enum NodeCommand {
 pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
     let (name, json) = match args.command {
         NodeCommand::Ls(args) => return listing::nodes(target, args).await,
+        NodeCommand::Drain(args) => return drain::drain(target, *args).await,
+        NodeCommand::Undrain(args) => return drain::undrain(target, args).await,
         NodeCommand::Forget { to_forget, json } => (to_forget, json),
     };
     let client = target.client()?;
+    let name = node_name(&client, name);
     let NodeList { nodes, .. } = client.request(&DaemonRequest::Nodes).await?;
     if nodes.iter().any(|node| node.name == name && node.alive) {
         let remedy = format!("to migrate its jobs: migd drain {name}; to disconnect it: migd cluster expel {name}");
@@ -81,10 +92,10 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
             (None, false) => "lost".to_owned(),
         }
     };
-    let row = |job: &JobView| [job.name.clone(), outcome(job), job.address.to_string(), job.argv.join(" ")];
+    let row = |job: &JobView| [job.name.clone(), outcome(job), job.address.to_string(), command_line(&job.argv)];
     print_table(["NAME", "STATE", "ADDRESS", "COMMAND"].map(str::to_owned), jobs.iter().map(row))?;
     for job in waiting {
-        eprintln!("migd: job {} can't be restarted yet and will be retried: {}", job.name, job.reason);
+        output::inform(&format!("job {} can't be restarted yet and will be retried: {}", job.name, job.reason));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 
 use super::Target;
+use super::output::inform;
 use super::streams::open_with_retry;
 use api::{CaptureEvent, ClientError, DaemonRequest, JobView};
 use netplane::{ENHANCED_PACKET, packet_block_header};
@@ -37,7 +38,7 @@ pub async fn capture(target: &Target, args: PcapArgs) -> anyhow::Result<ExitCode
     let request = |job| DaemonRequest::Capture { job, number, snap_length };
     let (job, mut connection) = client.open::<JobView>(&request(job)).await?;
     let mut output = Output::create(&write, count)?;
-    eprintln!("migd: capturing the packets of job {} on node {}; press Ctrl-C to stop", job.name, job.node);
+    inform(&format!("capturing the packets of job {} on node {}; press Ctrl-C to stop", job.name, job.node));
     let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     loop {
@@ -52,16 +53,16 @@ pub async fn capture(target: &Target, args: PcapArgs) -> anyhow::Result<ExitCode
                     break;
                 }
             }
-            Ok(Some(CaptureEvent::Moved { node })) => eprintln!("migd: job {} migrated to node {node}", job.name),
+            Ok(Some(CaptureEvent::Moved { node })) => inform(&format!("job {} migrated to node {node}", job.name)),
             Ok(Some(CaptureEvent::Ended)) => break,
             Ok(Some(CaptureEvent::Failed(error))) => return Err(ClientError::from(error).into()),
             Ok(None) | Err(_) => {
-                eprintln!("migd: lost the connection to the daemon; reconnecting");
+                inform("lost the connection to the daemon; reconnecting");
                 connection = open_with_retry(&client, &request(job.id.clone())).await?;
             }
         }
     }
-    eprintln!("migd: {} packets captured, {} dropped", output.packets, output.dropped);
+    inform(&format!("{} packets captured, {} dropped", output.packets, output.dropped));
     Ok(ExitCode::SUCCESS)
 }
 

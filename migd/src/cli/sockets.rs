@@ -2,24 +2,22 @@
 
 use std::fmt::Write;
 use std::net::SocketAddr;
-use std::process::ExitCode;
 
-use super::Target;
 use api::sockets::{SocketDescription, TcpDetail};
-use api::{DaemonRequest, JobResponse, ShimRequest, SocketListing};
+use api::{Client, DaemonRequest, JobResponse, ShimRequest, SocketListing};
 use host::stdout::{print, print_json};
 
 /// `migd inspect --sockets`.
-pub async fn list(target: &Target, job: String, json: bool) -> anyhow::Result<ExitCode> {
+pub async fn list(client: &Client, job: String, json: bool) -> anyhow::Result<()> {
     let request = DaemonRequest::Ask { job, question: serde_json::to_value(ShimRequest::Sockets)? };
-    let JobResponse { job, node, answer } = target.client()?.request(&request).await?;
+    let JobResponse { job, node, answer } = client.request(&request).await?;
     let listing = SocketListing { job, node, sockets: serde_json::from_value(answer)? };
     if json {
         print_json(&listing)?;
     } else {
         print(&table(&listing.sockets))?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn table(sockets: &[SocketDescription]) -> String {

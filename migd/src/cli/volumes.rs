@@ -7,7 +7,7 @@ use api::{Client, CopyStatus, CopyView, DaemonRequest, VolumeList, VolumeRequest
 use host::stdout::{print, print_json};
 
 use super::duration::age;
-use super::output::{sanitize, size, warn};
+use super::output::{self, sanitize, size, warn};
 use super::table::print_table;
 use super::{Target, failure};
 
@@ -44,6 +44,7 @@ enum VolumeCommand {
     /// Show detailed information about a volume and its copies
     Inspect {
         /// Volume name, path or ID prefix
+        #[arg(value_name = "VOLUME")]
         volume: String,
         /// Print as JSON
         #[arg(long)]
@@ -63,6 +64,7 @@ enum VolumeCommand {
     /// Delete stale and partial copies on all nodes; current copies are never deleted
     Prune {
         /// Volume to prune, by name, path or ID prefix [default: all volumes]
+        #[arg(value_name = "VOLUME")]
         volume: Option<String>,
         /// Also delete copies of managed volumes that contain changes missing from the current copy
         #[arg(long)]
@@ -103,9 +105,12 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
         VolumeCommand::Rm { volumes } => {
             let mut code = ExitCode::SUCCESS;
             for volume in volumes {
-                if let Err(error) = send(&client, VolumeRequest::Remove { volume }).await {
-                    failure::show(&error);
-                    code = ExitCode::from(failure::GENERAL);
+                match send(&client, VolumeRequest::Remove { volume }).await {
+                    Ok(removed) => removed.iter().try_for_each(|volume| output::result(volume, ""))?,
+                    Err(error) => {
+                        failure::show(&error);
+                        code = ExitCode::from(failure::GENERAL);
+                    }
                 }
             }
             return Ok(code);

@@ -9,10 +9,9 @@ use std::process::ExitCode;
 use anyhow::Context;
 
 use super::service;
-use crate::cli::Target;
+use crate::cli::{Target, output};
 use api::{Backup, DaemonRequest};
 use daemon::configuration::{self, Configuration};
-use host::stdout::print;
 
 /// Arguments of `migd cluster backup`.
 #[derive(Debug, clap::Args)]
@@ -45,20 +44,17 @@ pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCod
         io::stdout().write_all(&text)?;
     } else {
         write(&args.file, &text).with_context(|| format!("can't write {}", args.file.display()))?;
-        print(&format!(
-            "saved {} records of cluster {} to {}\n",
-            backup.records.len(),
-            backup.cluster,
-            args.file.display()
-        ))?;
+        let (records, cluster, file) = (backup.records.len(), &backup.cluster, args.file.display().to_string());
+        let saved = serde_json::json!({ "cluster": cluster, "records": records, "file": file });
+        output::result(&saved, &format!("saved {records} records of cluster {cluster} to {file}\n"))?;
     }
     if backup.is_outdated {
-        eprintln!("migd: warning: the cluster store has no quorum, so the latest changes may be missing");
+        output::warning("the cluster store has no quorum, so the latest changes may be missing");
     }
     if backup.authority.is_none() {
-        eprintln!(
-            "migd: warning: the backup lacks the CA key, so no node could join a cluster restored from it; \
-             take the backup on a node that `migd nodes` lists with the role `store`"
+        output::warning(
+            "the backup lacks the CA key, so no node could join a cluster restored from it; \
+             take the backup on a node that `migd nodes` lists with the role `store`",
         );
     }
     Ok(ExitCode::SUCCESS)
@@ -99,6 +95,7 @@ pub async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     restored?;
     let next =
         if is_service { "the other nodes will find it automatically" } else { "now start the daemon with --create" };
-    print(&format!("restored the store of cluster {}; {next}\n", backup.cluster))?;
+    let restored = serde_json::json!({ "cluster": backup.cluster, "started": is_service });
+    output::result(&restored, &format!("restored the store of cluster {}; {next}\n", backup.cluster))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::cli::Target;
 use crate::cli::duration::{self, age};
 use crate::cli::table::print_table;
+use crate::cli::target::node_name;
+use crate::cli::{Target, output};
 use api::{DaemonRequest, Expelled, MembershipRequest, NewToken, Secured, TokenView, unix_ms};
 use daemon::PEER_PORT;
 use host::stdout::{print, print_json};
@@ -24,7 +25,7 @@ pub struct TokenArgs {
     #[arg(long, value_name = "NODE")]
     replace: Option<String>,
     /// Print as JSON
-    #[arg(long)]
+    #[arg(long, global = true)]
     json: bool,
 }
 
@@ -81,7 +82,10 @@ pub async fn token(target: &Target, args: TokenArgs) -> anyhow::Result<ExitCode>
             if json { print_json(&tokens)? } else { list(&tokens)? }
         }
         Some(TokenCommand::Rm { id }) => {
-            client.request::<()>(&DaemonRequest::Membership(MembershipRequest::WithdrawToken { id })).await?;
+            client
+                .request::<()>(&DaemonRequest::Membership(MembershipRequest::WithdrawToken { id: id.clone() }))
+                .await?;
+            output::result(&serde_json::json!({ "id": id, "revoked": true }), "")?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -113,8 +117,9 @@ fn list(tokens: &[TokenView]) -> std::io::Result<()> {
 
 /// `migd cluster expel`.
 pub async fn expel(target: &Target, args: ExpelArgs) -> anyhow::Result<ExitCode> {
-    let request = MembershipRequest::Expel { node: args.to_expel };
-    let expelled: Expelled = target.client()?.request(&DaemonRequest::Membership(request)).await?;
+    let client = target.client()?;
+    let request = MembershipRequest::Expel { node: node_name(&client, args.to_expel) };
+    let expelled: Expelled = client.request(&DaemonRequest::Membership(request)).await?;
     if args.json {
         print_json(&expelled)?;
         return Ok(ExitCode::SUCCESS);

@@ -13,7 +13,7 @@ use cluster_addr::store::etcd::EtcdLocation;
 use self::backup::{BackupArgs, RestoreArgs};
 use self::membership::{ExpelArgs, SecureArgs, TokenArgs};
 use self::setup::{InitArgs, JoinArgs, RetireArgs};
-use crate::cli::Target;
+use crate::cli::{Target, output, status};
 use api::{DaemonRequest, GatewayRequest, StoreMigrationReport};
 use host::stdout::{print, print_json};
 
@@ -30,6 +30,8 @@ enum ClusterCommand {
     Init(InitArgs),
     /// Join an existing cluster, and start the migd service
     Join(JoinArgs),
+    /// Show the cluster at a glance (same as `migd status`)
+    Status,
     /// Create a join token and print the join command for new nodes
     #[command(
         args_conflicts_with_subcommands = true,
@@ -96,6 +98,7 @@ pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitC
     match args.command {
         ClusterCommand::Init(args) => setup::init(args).await,
         ClusterCommand::Join(args) => setup::join(args).await,
+        ClusterCommand::Status => status::status(target, status::StatusArgs::default()).await,
         ClusterCommand::Token(args) => membership::token(target, args).await,
         ClusterCommand::Expel(args) => membership::expel(target, args).await,
         ClusterCommand::Secure(args) => membership::secure(target, args).await,
@@ -113,7 +116,7 @@ pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitC
 
 async fn nat(target: &Target, enabled: Option<bool>) -> anyhow::Result<ExitCode> {
     let enabled: bool = target.client()?.request(&DaemonRequest::Gateways(GatewayRequest::Nat(enabled))).await?;
-    print(if enabled { "on\n" } else { "off\n" })?;
+    output::result(&serde_json::json!({ "nat": enabled }), if enabled { "on\n" } else { "off\n" })?;
     Ok(ExitCode::SUCCESS)
 }
 

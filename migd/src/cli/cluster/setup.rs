@@ -14,11 +14,12 @@ use ipnet::IpNet;
 
 use super::membership;
 use super::service::{UNIT, is_systemd_managed, systemctl};
+use crate::cli::output;
 use api::{Client, DaemonRequest, DaemonStatus, MembershipRequest, NewToken};
 use daemon::configuration::{self, Configuration};
 use daemon::{self, BOOTSTRAP_FILE, PEER_PORT};
 use host::paths::StatePaths;
-use host::stdout::print;
+use serde_json::json;
 
 /// Lifetime of the join token that `migd cluster init` prints.
 const TOKEN_TTL: Duration = Duration::from_hours(1);
@@ -82,11 +83,9 @@ pub async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     let Some(status) = service.start(&lines).await? else { return Ok(ExitCode::SUCCESS) };
     let request = MembershipRequest::MakeToken { valid_s: TOKEN_TTL.as_secs(), replaces: None };
     let token: NewToken = service.client().request(&DaemonRequest::Membership(request)).await?;
-    print(&format!(
-        "{}\nto add another machine within the next hour, run there: {}\n",
-        describe(&status),
-        membership::command(&token)
-    ))?;
+    let join = membership::command(&token);
+    let text = format!("{}\nto add another machine within the next hour, run there: {join}\n", describe(&status));
+    output::result(&json!({ "daemon": status, "token": token, "join_command": join }), &text)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -95,7 +94,7 @@ pub async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
     if let Some(token) = &args.token
         && let Some(node) = rejoin(&args, token).await?
     {
-        print(&format!("node {node} has rejoined its cluster\n"))?;
+        output::result(&json!({ "rejoined": node }), &format!("node {node} has rejoined its cluster\n"))?;
         return Ok(ExitCode::SUCCESS);
     }
     let service = Service::new(&args.service)?;
@@ -106,7 +105,7 @@ pub async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
         None => daemon::check_admission(through, &name, &state).await?,
     }
     if let Some(status) = service.start(&[format!("join = \"{through}\"")]).await? {
-        print(&format!("{}\n", describe(&status)))?;
+        output::result(&json!({ "daemon": status }), &format!("{}\n", describe(&status)))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -203,7 +202,9 @@ impl Service {
         let state = self.configuration.state();
         configuration::write_bootstrap_file(&state, options)?;
         if !is_systemd_managed(&self.file) {
-            print(&format!("the cluster settings are saved; now run: migd daemon --config {}\n", self.file.display()))?;
+            let start = format!("migd daemon --config {}", self.file.display());
+            let text = format!("the cluster settings are saved; now run: {start}\n");
+            output::result(&json!({ "daemon": null, "start_command": start }), &text)?;
             return Ok(None);
         }
         let started = systemctl(&["enable", "--quiet", UNIT]).and_then(|()| systemctl(&["restart", UNIT]));

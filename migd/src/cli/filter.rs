@@ -1,0 +1,50 @@
+//! The filters of `migd ps`.
+
+use std::str::FromStr;
+
+use api::JobView;
+
+/// The states that a filter can name.
+const STATES: [&str; 7] = ["starting", "running", "moving", "exited", "lost", "checkpointed", "unreachable"];
+
+/// A condition on a job: `KEY=VALUE`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Filter {
+    /// The name contains this text.
+    Name(String),
+    /// The ID begins with this text.
+    Id(String),
+    /// The job is on this node.
+    Node(String),
+    /// The job is in this state.
+    State(&'static str),
+}
+
+impl FromStr for Filter {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Filter, String> {
+        match text.split_once('=').filter(|(_, value)| !value.is_empty()) {
+            Some(("name", value)) => Ok(Filter::Name(value.into())),
+            Some(("id", value)) => Ok(Filter::Id(value.into())),
+            Some(("node", value)) => Ok(Filter::Node(value.into())),
+            Some(("state" | "status", value)) => match STATES.into_iter().find(|state| *state == value) {
+                Some(state) => Ok(Filter::State(state)),
+                None => Err(format!("unknown state {value:?}; expected one of {}", STATES.join(", "))),
+            },
+            _ => Err("expected name=TEXT, id=PREFIX, node=NODE or state=STATE".into()),
+        }
+    }
+}
+
+/// Whether a job in this state passes the filters. As in Docker, it must match one filter of each key.
+pub fn passes(filters: &[Filter], job: &JobView, state: &str) -> bool {
+    let matches = |filter: &Filter| match filter {
+        Filter::Name(text) => job.name.contains(text),
+        Filter::Id(prefix) => job.id.starts_with(prefix),
+        Filter::Node(node) => job.node == *node,
+        Filter::State(wanted) => state == *wanted,
+    };
+    let key = std::mem::discriminant::<Filter>;
+    filters.iter().all(|filter| filters.iter().any(|other| key(other) == key(filter) && matches(other)))
+}
