@@ -42,8 +42,9 @@ build: ## Build the optimized binary
 quick: ## Build the less optimized binary for the demo and the tests
 	$(COMPILER_MEMORY) $(CARGO) build --profile quick --bin migd
 
-install: build ## Install migd into PREFIX/bin (default: /usr/local/bin)
+install: build ## Install migd, its man pages and shell completions under PREFIX (default: /usr/local)
 	install -D $(MIGD) $(DESTDIR)$(PREFIX)/bin/migd
+	packaging/install-help $(MIGD) $(DESTDIR)$(PREFIX)/share site-functions
 
 # `make deb PACKAGE_PROFILE=quick` is for trying out the packaging.
 PACKAGE_PROFILE ?= release
@@ -206,6 +207,9 @@ databases: quick test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 
 
 stack: quick test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)
 	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test names -- --ignored --test-threads=1 --nocapture
+
+examples: quick test-packages ## Run the examples of the help and the manual in labs (needs root, five minutes; EXAMPLES=TEXT selects by source)
+	MIGD_BINARY=$(QUICK) EXAMPLES='$(EXAMPLES)' $(CARGO) test --package tests --test command_line -- --ignored --nocapture
 
 # The binaries of the earlier releases. By default they are built from their commits.
 MIGD_FORMER ?= $(TARGET_DIR)/releases/4a4840d/release/migd
