@@ -18,7 +18,7 @@ fn wait_for_replicas(fixture: &Fixture, node: &str, count: usize) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let nodes = text(&fixture.migd(node, &["nodes"]).output().expect("migd starts").stdout);
-        if nodes.lines().filter(|line| line.contains(" store ")).count() == count {
+        if nodes.lines().filter(|line| line.contains(" directory ")).count() == count {
             return;
         }
         assert!(Instant::now() < deadline, "{nodes}\n{}", fixture.state_logs());

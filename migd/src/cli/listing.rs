@@ -245,7 +245,8 @@ pub fn print_nodes(nodes: &[NodeView]) -> io::Result<()> {
             state,
             node.jobs.to_string(),
             route(node),
-            if node.directory { "store".into() } else { "-".into() },
+            // Scripts look for this name of the store's role.
+            if node.directory { "directory".into() } else { "-".into() },
             node.version.clone().unwrap_or_else(|| "-".into()),
         ]
     };

@@ -39,7 +39,7 @@ pub async fn create(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
             Err(cause) => {
                 let message = format!("{error}; the local replica can't be read either: {cause:#}");
                 return Err(ApiError::new(ErrorKind::Unavailable, message)
-                    .hint("run the command on another node that `migd nodes` lists with the role `store`"));
+                    .hint("run the command on another node that `migd nodes` lists with the role `directory`"));
             }
         },
         Err(error) => return Err(store.report_error(error.into())),

@@ -54,7 +54,7 @@ pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCod
     if backup.authority.is_none() {
         output::warning(
             "the backup lacks the CA key, so no node could join a cluster restored from it; \
-             take the backup on a node that `migd nodes` lists with the role `store`",
+             take the backup on a node that `migd nodes` lists with the role `directory`",
         );
     }
     Ok(ExitCode::SUCCESS)

@@ -50,7 +50,7 @@ enum ClusterCommand {
     /// Back up the cluster store and the CA key to a file
     #[command(
         after_help = "The CA key can admit machines to the cluster, so the file is created with mode 0600. A backup can \
-        be taken at any time, on any node that `migd nodes` lists with the role `store`."
+        be taken at any time, on any node that `migd nodes` lists with the role `directory`."
     )]
     Backup(BackupArgs),
     /// Restore the cluster store on this node from a backup, after the store nodes were lost
