@@ -1,6 +1,10 @@
 //! File descriptors whose peer the caller holds: bridged sockets and the job's standard streams.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
+
+use crate::terminals::external::ExternalTerminal;
 
 /// The type of file that a descriptor refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -20,7 +24,7 @@ pub enum FdKind {
 pub enum ExternalKey {
     /// The program's end of a socket.
     Socket(u64),
-    /// A standard stream: 0, 1 or 2.
+    /// A standard stream: 0, 1 or 2 for the job's own, and higher numbers for those of auxiliary processes.
     Stdio(u8),
 }
 
@@ -33,5 +37,10 @@ pub trait External {
     /// Landlock rules only after this number has changed.
     fn landlock_calls(&self) -> u64 {
         0
+    }
+
+    /// The job's terminals whose master the caller holds.
+    fn terminals(&self) -> &[Arc<ExternalTerminal>] {
+        &[]
     }
 }

@@ -92,8 +92,8 @@ fn foreign_terminals(view: &ScanContext<'_>) -> Result<Vec<Blocker>> {
             continue;
         }
         let master = terminals::number(&stat).map_or(Ok(None), |number| kinds::terminals::master(number, view));
-        let session = match master.and_then(|master| master.map(ScannedFile::file).transpose()) {
-            Ok(master) => master.and_then(|master| tty::session(master.as_fd()).ok()),
+        let session = match master {
+            Ok(master) => master.and_then(|master| tty::session(master).ok()),
             Err(error) if is_gone(&error) => None,
             Err(error) => return Err(Error::process(process.process, "inspecting its terminal", error)),
         };
@@ -219,6 +219,13 @@ pub(crate) fn dump_for(
         let flags = reopen_flags(flags.get(index).copied().unwrap_or_default());
         let owner = owner(seen, key, flags, job).map_err(|error| failure(seen, error))?;
         files.push(OpenFile { flags, kind, owner });
+    }
+    match kinds::terminals::dump_unopened(&mut dump) {
+        Ok(()) => {}
+        Err(DumpError::Blocked(cause)) => {
+            reasons.extend(job.processes.first().map(|first| Blocker::process(first.process, cause)));
+        }
+        Err(DumpError::System(error)) => return Err(Error::system("reading a terminal", error)),
     }
     if !reasons.is_empty() {
         return Err(Error::Blocked(reasons));

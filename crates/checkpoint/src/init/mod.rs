@@ -8,6 +8,7 @@
 //!
 //! Standard input is the socket for requests, standard output the one for events. Init is never part of an image.
 
+mod auxiliary;
 mod generated_files;
 mod mounts;
 pub(crate) mod protocol;
@@ -24,8 +25,10 @@ use sys::Pid;
 use sys::fd::epoll::{Epoll, Events, Interest};
 use sys::namespaces::{self, Namespaces};
 use sys::process;
+use sys::process::clone::LaunchOptions;
 use sys::process::seccomp::Listener;
 
+use self::auxiliary::Auxiliaries;
 use self::generated_files::GeneratedFiles;
 use self::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, receive, send};
 use crate::files::tmpfs;
@@ -172,7 +175,9 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     let number = listener.as_ref().map(|listener| listener.as_fd().as_raw_fd());
     send(&channels.requests, &Reply::Ready { listener: number, owner: owner.as_raw_fd(), mount_points })
         .map_err(during("reporting ready"))?;
-    Init { channels, owner, child_exits: child_exits.into(), listener, root: None, generated }.serve(&epoll)
+    let auxiliaries = Auxiliaries::default();
+    Init { channels, owner, child_exits: child_exits.into(), listener, root: None, auxiliaries, generated }
+        .serve(&epoll)
 }
 
 const REQUESTS: u64 = 0;
@@ -190,6 +195,7 @@ struct Init<'a> {
     listener: Option<Listener>,
     /// `None` before a job is started, and after all its processes have exited.
     root: Option<Root>,
+    auxiliaries: Auxiliaries,
     generated: GeneratedFiles,
 }
 
@@ -222,15 +228,27 @@ impl Init<'_> {
         };
         self.listener = None;
         let reply = match request {
-            Request::Spawn(spawn) => match start(self.owner.as_fd(), spawn) {
+            Request::Spawn(spawn) => match start(self.owner.as_fd(), spawn, false) {
                 Ok(pid) => {
                     self.root = Some(Root::Runs(pid.as_raw()));
                     Reply::Spawned { pid: pid.as_raw() }
                 }
                 Err(source) => Reply::Failed { what: "starting the program".into(), errno: source.raw_os_error() },
             },
-            Request::Adopt(root) => {
+            Request::SpawnAuxiliary(spawn, status) => match self.start_auxiliary(spawn, status) {
+                Ok(pid) => Reply::Spawned { pid: pid.as_raw() },
+                Err(source) => Reply::Failed { what: "starting the program".into(), errno: source.raw_os_error() },
+            },
+            Request::Auxiliaries => {
+                self.reap_children()?;
+                // The job may have unmounted its /proc.
+                Reply::Auxiliaries(self.auxiliaries.children().unwrap_or_default())
+            }
+            Request::Adopt(root, watches) => {
                 self.root = Some(root);
+                for watch in watches {
+                    self.auxiliaries.adopt(self.owner.as_fd(), watch);
+                }
                 if let Root::Ended(status) = root {
                     self.notify(Notice::RootExited { status })?;
                 }
@@ -250,22 +268,40 @@ impl Init<'_> {
         Ok(true)
     }
 
-    /// Reaps all exited children.
+    /// Fails with `ESRCH` if the job has exited.
+    fn start_auxiliary(&mut self, spawn: Spawn, status: i32) -> io::Result<Pid> {
+        if self.root.is_none() {
+            return Err(io::Error::from_raw_os_error(sys::libc::ESRCH));
+        }
+        let status = process::pidfd_getfd(self.owner.as_fd(), status)?;
+        let pid = start(self.owner.as_fd(), spawn, true)?;
+        self.auxiliaries.insert(pid, status.into());
+        Ok(pid)
+    }
+
+    /// Reaps all exited children. Kills the auxiliary processes once the job's own have exited.
     fn reap_children(&mut self) -> Result<(), Failure> {
         let mut discarded = [0; 4096];
         while (&self.child_exits).read(&mut discarded).is_ok_and(|length| length > 0) {}
         loop {
             let notice = match process::reap_any() {
                 Ok(Some((pid, status))) if self.root == Some(Root::Runs(pid.as_raw())) => {
-                    let status = status
-                        .signal()
-                        .map_or_else(|| ExitStatus::Code(status.code().unwrap_or_default()), ExitStatus::Signal);
+                    let status = ExitStatus::of(status);
                     // Forget the PID, which may be reused.
                     self.root = Some(Root::Ended(status));
                     Notice::RootExited { status }
                 }
-                Ok(Some(_)) => continue,
-                Ok(None) => return Ok(()),
+                Ok(Some((pid, status))) => {
+                    self.auxiliaries.reaped(pid, status);
+                    continue;
+                }
+                Ok(None) => {
+                    if matches!(self.root, Some(Root::Ended(_))) && self.auxiliaries.are_alone() {
+                        // This fails only if they have just exited.
+                        let _ = process::kill(ALL_PROCESSES, sys::libc::SIGKILL);
+                    }
+                    return Ok(());
+                }
                 Err(error) if error.raw_os_error() == Some(sys::libc::ECHILD) => {
                     if self.root.take().is_some() {
                         self.notify(Notice::JobEmpty)?;
@@ -283,7 +319,10 @@ impl Init<'_> {
     }
 }
 
-fn start(owner: BorrowedFd<'_>, spawn: Spawn) -> io::Result<Pid> {
+fn start(owner: BorrowedFd<'_>, spawn: Spawn, is_auxiliary: bool) -> io::Result<Pid> {
+    let mut options = LaunchOptions::default();
+    options.controlling_terminal = spawn.terminal;
+    options.file_locks_max = is_auxiliary.then_some(auxiliary::FILE_LOCKS_MAX);
     let stdio = spawn.stdio;
     let [input, output, error] = stdio.map(|number| process::pidfd_getfd(owner, number));
     let text = |bytes: serde_bytes::ByteBuf| OsString::from_vec(bytes.into_vec());
@@ -293,5 +332,5 @@ fn start(owner: BorrowedFd<'_>, spawn: Spawn) -> io::Result<Pid> {
         cwd: text(spawn.cwd).into(),
         stdio: [input?, output?, error?],
     }
-    .start_as(spawn.identity)
+    .start_with(spawn.identity, options)
 }

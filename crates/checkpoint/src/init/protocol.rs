@@ -41,8 +41,12 @@ pub(crate) struct Begin {
 pub(crate) enum Request {
     /// Start the job's main process.
     Spawn(Spawn),
+    /// Start an auxiliary process. The number is the owner's fd of a pipe for its wait status.
+    SpawnAuxiliary(Spawn, i32),
     /// Take over a restored job whose processes are still stopped.
-    Adopt(Root),
+    Adopt(Root, Vec<Watch>),
+    /// Reap exited children, and list the auxiliary ones among the others.
+    Auxiliaries,
     /// Report the state of the main process.
     Root,
     /// Kill all processes of the job.
@@ -66,6 +70,16 @@ pub(crate) struct Spawn {
     pub identity: Identity,
     /// File descriptor numbers in the sandbox's owner.
     pub stdio: [i32; 3],
+    /// Whether standard input becomes the controlling terminal.
+    pub terminal: bool,
+}
+
+/// A restored auxiliary process whose exit init has to report.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Watch {
+    pub pid: i32,
+    /// The owner's fd of a pipe for its wait status.
+    pub status: i32,
 }
 
 /// Sent by the launcher, by PID 1 after its setup, and in response to each request.
@@ -88,6 +102,8 @@ pub(crate) enum Reply {
         pid: i32,
     },
     Adopted,
+    /// The PIDs of init's auxiliary children.
+    Auxiliaries(Vec<u32>),
     /// The state of the main process; `None` if no job was started or all its processes have exited.
     Root(Option<Root>),
     Killed,

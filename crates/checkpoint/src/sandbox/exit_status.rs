@@ -10,3 +10,9 @@ pub enum ExitStatus {
     /// A signal killed it.
     Signal(i32),
 }
+
+impl ExitStatus {
+    pub(crate) fn of(status: sys::process::WaitStatus) -> ExitStatus {
+        status.signal().map_or_else(|| ExitStatus::Code(status.code().unwrap_or_default()), ExitStatus::Signal)
+    }
+}

@@ -1,5 +1,6 @@
 //! The namespaces that a job runs in, and the caller's interface to their [init](crate::init).
 
+pub(crate) mod auxiliary;
 pub(crate) mod exit_status;
 pub(crate) mod mount;
 pub(crate) mod name_server;
@@ -24,14 +25,16 @@ use sys::process::identity::Identity;
 
 use crate::descriptors::namespace::enter_namespace;
 use crate::error::{Error, Obstacle, Result};
-use crate::init::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, receive, send};
+use crate::init::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, Watch, receive, send};
 use crate::obstacles::mounts::InitialMounts;
 pub use crate::preflight::offer::ClockOffsets;
 use crate::preflight::offer::Clocks;
 use crate::process::state::timed_syscalls::InterruptedCalls;
+use crate::sandbox::auxiliary::Auxiliary;
 pub use crate::sandbox::exit_status::ExitStatus;
 use crate::sandbox::mount::Mount;
 use crate::sandbox::name_server::NameServer;
+use crate::terminals::{self, external::ExternalTerminal};
 
 /// How long to wait for a killed sandbox to exit. A process that takes longer is blocked in the kernel, for example on
 /// an unresponsive file server, and will execute no more user code.
@@ -89,6 +92,8 @@ pub(crate) struct Control {
     requests: File,
     /// The host PID and a pidfd of the job's main process.
     root: Mutex<Option<(Pid, OwnedFd)>>,
+    /// The restored auxiliary processes, each with the write end of the pipe for its status, until init has fetched it.
+    watched: Mutex<Vec<(u32, OwnedFd)>>,
     inside: SandboxView,
 }
 
@@ -111,6 +116,8 @@ pub(crate) struct SandboxView {
     pub chooses_timer_ids: bool,
     /// The mounts that the job didn't create.
     pub initial_mounts: InitialMounts,
+    /// The sessions that [`crate::Source::ignore_sessions`] has named.
+    pub ignored_sessions: Vec<u32>,
 }
 
 impl SandboxView {
@@ -215,6 +222,7 @@ impl Sandbox {
             control: Arc::new(Control {
                 requests,
                 root: Mutex::new(None),
+                watched: Mutex::default(),
                 inside: SandboxView {
                     proc: Arc::new(Proc::new(open("root/proc")?)),
                     pids: Arc::new(pids_of(init).map_err(|error| Error::system("opening the PID namespace", error))?),
@@ -224,6 +232,7 @@ impl Sandbox {
                     clock_offsets: spec.clock_offsets.unwrap_or_default(),
                     chooses_timer_ids,
                     initial_mounts: InitialMounts::of(init, mount_points),
+                    ignored_sessions: Vec::new(),
                 },
             }),
             init_exited: false,
@@ -270,8 +279,9 @@ impl Sandbox {
         sys::process::pidfd_send_signal(handle.as_fd(), signal).map_err(signal_error)
     }
 
-    /// Sends a signal to the job's main process or, if that has exited, to all children of init, which covers programs
-    /// that daemonize. SIGKILL can't be forwarded by its recipient, so it is sent to every process.
+    /// Sends a signal to the job's main process or, if that has exited, to all children of init except auxiliary ones,
+    /// which covers programs that daemonize. SIGKILL can't be forwarded by its recipient, so it is sent to every
+    /// process.
     pub fn signal(&self, signal: i32) -> Result<()> {
         if signal == sys::libc::SIGKILL {
             return self.kill();
@@ -285,9 +295,10 @@ impl Sandbox {
     fn signal_orphans(&self, signal: i32) -> Result<()> {
         let inside = self.inside();
         let mut result = Err(Error::Gone);
+        let auxiliary = self.auxiliary_children()?;
         for process in inside.processes()? {
             let Ok(stat) = inside.proc.stat(Task::Process(process)) else { continue };
-            if stat.parent != INIT || stat.is_zombie() {
+            if stat.parent != INIT || stat.is_zombie() || auxiliary.contains(&process) {
                 continue;
             }
             let Ok(pid) = inside.pids.outside(process) else { continue };
@@ -317,18 +328,80 @@ impl Sandbox {
 
     /// [`Sandbox::spawn`] with the given user and privileges.
     pub fn spawn_as(&mut self, launch: Launch, identity: Identity) -> Result<Pid> {
+        self.control.record_root(self.start(launch, identity, false, Request::Spawn)?)
+    }
+
+    /// [`Sandbox::spawn_as`] for a program whose standard input becomes its controlling terminal.
+    pub fn spawn_on_terminal(&mut self, launch: Launch, identity: Identity) -> Result<Pid> {
+        self.control.record_root(self.start(launch, identity, true, Request::Spawn)?)
+    }
+
+    /// Starts an additional process in the running job. With `terminal`, its standard input becomes its controlling
+    /// terminal.
+    ///
+    /// The process and its descendants are *auxiliary*: they migrate with the job, but are killed once all of the job's
+    /// other processes have exited.
+    ///
+    /// # Errors
+    /// [`Error::Program`], or [`Error::Gone`] if the job has exited.
+    pub fn spawn_auxiliary(&self, launch: Launch, identity: Identity, terminal: bool) -> Result<Auxiliary> {
+        let (status, for_init) = Auxiliary::pipe()?;
+        let pid =
+            self.start(launch, identity, terminal, |spawn| Request::SpawnAuxiliary(spawn, for_init.as_raw_fd()))?;
+        Ok(Auxiliary::new(pid.cast_unsigned(), &self.inside().pids, &self.inside().proc, status))
+    }
+
+    /// The PIDs, in the job, of the auxiliary children of init. When this returns, [`Auxiliary::try_wait`] knows the
+    /// status of every process that had exited before the call.
+    pub fn auxiliary_children(&self) -> Result<Vec<u32>> {
+        match self.control.request(&Request::Auxiliaries)? {
+            Reply::Auxiliaries(children) => Ok(children),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The PIDs, in the job, of all auxiliary processes.
+    pub fn auxiliary_processes(&self) -> Result<Vec<u32>> {
+        let inside = self.inside();
+        let with_parent = |process| Some((process, inside.proc.stat(Task::Process(process)).ok()?.parent));
+        let mut others: Vec<(u32, u32)> = inside.processes()?.into_iter().filter_map(with_parent).collect();
+        let mut found = self.auxiliary_children()?;
+        let mut next = 0;
+        while let Some(&ancestor) = found.get(next) {
+            found.extend(others.extract_if(.., |(_, parent)| *parent == ancestor).map(|(process, _)| process));
+            next += 1;
+        }
+        Ok(found)
+    }
+
+    /// Creates a pseudo-terminal in the job's `/dev/pts`.
+    pub fn open_terminal(&self) -> Result<ExternalTerminal> {
+        enter_namespace(self.init_pidfd.as_fd(), sys::libc::CLONE_NEWNS, || ExternalTerminal::create(terminals::PTMX))
+            .map_err(|error| Error::system("creating a terminal", error))
+    }
+
+    /// Has init start a program. Returns its PID in the job.
+    fn start(
+        &self,
+        launch: Launch,
+        identity: Identity,
+        terminal: bool,
+        request: impl FnOnce(Spawn) -> Request,
+    ) -> Result<i32> {
         let bytes = |text: OsString| serde_bytes::ByteBuf::from(text.into_vec());
         let program = PathBuf::from(launch.argv.first().cloned().unwrap_or_default());
         let directory = launch.cwd.clone();
-        let request = Request::Spawn(Spawn {
+        let request = request(Spawn {
             argv: launch.argv.into_iter().map(bytes).collect(),
             env: launch.env.into_iter().map(|(name, value)| (bytes(name), bytes(value))).collect(),
             cwd: bytes(launch.cwd.into_os_string()),
             identity,
             stdio: launch.stdio.each_ref().map(AsRawFd::as_raw_fd),
+            terminal,
         });
         match self.control.request(&request)? {
-            Reply::Spawned { pid } => self.control.record_root(pid),
+            Reply::Spawned { pid } => Ok(pid),
+            Reply::Failed { errno: Some(sys::libc::ESRCH), .. } => Err(Error::Gone),
             Reply::Failed { errno: Some(errno), .. } => {
                 let error = || io::Error::from_raw_os_error(errno);
                 // The paths have to be resolved in the job's mount namespace.
@@ -403,12 +476,27 @@ impl Control {
         if let Root::Runs(root) = root {
             self.record_root(root)?;
         }
-        send(&self.requests, &Request::Adopt(root)).map_err(|_| Error::Gone)
+        let watch = |(pid, status): &(u32, OwnedFd)| Watch { pid: pid.cast_signed(), status: status.as_raw_fd() };
+        let watches = self.watched().iter().map(watch).collect();
+        send(&self.requests, &Request::Adopt(root, watches)).map_err(|_| Error::Gone)
+    }
+
+    /// Makes [`Control::adopt`] announce a restored auxiliary process.
+    pub(crate) fn watch(&self, pid: u32) -> Result<Auxiliary> {
+        let (status, for_init) = Auxiliary::pipe()?;
+        self.watched().push((pid, for_init));
+        Ok(Auxiliary::new(pid, &self.inside.pids, &self.inside.proc, status))
+    }
+
+    fn watched(&self) -> MutexGuard<'_, Vec<(u32, OwnedFd)>> {
+        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for init to acknowledge [`Control::adopt`].
     pub(crate) fn adopted(&self) -> Result<()> {
-        match receive(&self.requests).map_err(|_| Error::Gone)? {
+        let reply = receive(&self.requests);
+        self.watched().clear();
+        match reply.map_err(|_| Error::Gone)? {
             Reply::Adopted => Ok(()),
             other => Err(unexpected(&other)),
         }

@@ -186,6 +186,12 @@ impl Source {
         self.connections.closed.extend_from_slice(paths);
     }
 
+    /// Leaves the processes of these sessions out of the obstacles, the files and the offer. This is for inspecting a
+    /// job in which they will be killed before a migration; such a `Source` can't dump the job.
+    pub fn ignore_sessions(&mut self, sessions: Vec<u32>) {
+        self.inside.ignored_sessions = sessions;
+    }
+
     /// [`Source::blockers`] as text.
     pub fn obstacles(&mut self, external: &dyn External) -> Result<Vec<MoveObstacle>> {
         Ok(blocker::untyped(&self.blockers(external)?))

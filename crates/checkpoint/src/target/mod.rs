@@ -40,9 +40,11 @@ use crate::process::exited;
 use crate::process::restore::{self, alive};
 use crate::process::stubs::Stubs;
 use crate::process::vdso_proxy::VdsoProxies;
+use crate::sandbox::auxiliary::Auxiliary;
 use crate::sandbox::{Control, Sandbox};
 use crate::sysv;
 use crate::terminals::Terminals;
+use crate::terminals::external::ExternalTerminal;
 
 pub use resume::CompleteTree;
 
@@ -278,6 +280,20 @@ impl Target {
     /// Discards the descriptors from [`Target::place_early`] for which `is_kept` is false.
     pub fn keep_early(&mut self, is_kept: impl Fn(ExternalKey) -> bool) {
         self.early.slots.retain(|_, key| is_kept(*key));
+    }
+
+    /// Takes the master of a terminal that [`crate::External::terminals`] listed on the source; otherwise the terminal
+    /// is hung up. Call this before [`Target::restore`], and don't use the terminal until the job runs.
+    pub fn external_terminal(&mut self, number: u32) -> Result<ExternalTerminal> {
+        self.terminals.as_mut().ok_or_else(|| Error::Image("it was already restored".into()))?.external(number)
+    }
+
+    /// Returns a handle of the auxiliary process with this PID in the job. Call this before [`Target::complete`].
+    pub fn auxiliary(&mut self, pid: u32) -> Result<Auxiliary> {
+        if pid <= crate::sandbox::INIT || i32::try_from(pid).is_err() {
+            return Err(Error::Image(format!("{pid} is not the PID of an auxiliary process")));
+        }
+        self.control.watch(pid)
     }
 
     /// Restores all state other than memory contents, and leaves the processes stopped. The job's files must be final

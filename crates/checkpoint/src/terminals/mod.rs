@@ -1,18 +1,20 @@
 //! Pseudo-terminals and controlling terminals.
 //!
-//! A job has its own `/dev/pts`, so that its terminals keep their numbers on every node. Both ends of a terminal are in
-//! the job: a server such as sshd or tmux holds the master, and programs hold the slave. A terminal whose master was
-//! closed is recreated and hung up again.
+//! A job has its own `/dev/pts`, so that its terminals keep their numbers on every node. Programs hold the slave, and
+//! either a server in the job, such as sshd or tmux, or the caller holds the master. A terminal whose master was closed
+//! is recreated and hung up again.
 //!
 //! | module | content |
 //! | --- | --- |
 //! | `content` | dumps and restores queued data |
+//! | `external` | terminals whose master the caller holds |
 //! | `restore` | recreates terminals, including controlling ones |
 //!
 //! Not migrated: the kernel's cursor column (used to erase a tab during line editing), a pending literal-next character
 //! (^V), and echoes that are queued behind a full master.
 
 pub(crate) mod content;
+pub(crate) mod external;
 mod restore;
 
 #[doc(hidden)]
@@ -33,7 +35,7 @@ use sys::{Pid, libc, namespaces};
 pub(crate) use restore::Terminals;
 
 const PLACE: &str = "/dev/pts";
-const PTMX: &str = "/dev/ptmx";
+pub(crate) const PTMX: &str = "/dev/ptmx";
 /// The multiplexer node of the job's devpts instance.
 const INSTANCE_PTMX: &str = "/dev/pts/ptmx";
 /// Major device number of slaves; the minor one is the terminal's number.

@@ -15,6 +15,7 @@ use sys::proc::Task;
 use sys::{Pid, libc};
 
 use super::content::PtyPair;
+use super::external::ExternalTerminal;
 use super::{LiveTerminal, PTMX, TerminalEnd, TerminalImage, open_flags};
 use crate::descriptors::SyscallInjector;
 use crate::descriptors::image::{Kind, OpenFile, TerminalFile, TreeDescriptors};
@@ -81,6 +82,12 @@ impl Terminals {
 
     fn master(&self, number: u32) -> Result<&OwnedFd> {
         self.masters.get(&number).ok_or_else(|| Error::Image(format!("terminal {number} is missing")))
+    }
+
+    /// Creates the terminal with this number if necessary, and returns a duplicate of its master.
+    pub fn external(&mut self, number: u32) -> Result<ExternalTerminal> {
+        let number = self.make(Some(number))?;
+        self.master(number)?.try_clone().and_then(ExternalTerminal::of).map_err(failed("opening a terminal"))
     }
 
     /// Gives the leader of a session its controlling terminal.

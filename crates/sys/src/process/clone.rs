@@ -99,6 +99,16 @@ pub struct Launch {
     pub stdio: [OwnedFd; 3],
 }
 
+/// Further settings of a [`Launch`].
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct LaunchOptions {
+    /// Whether standard input becomes the controlling terminal of the new session.
+    pub controlling_terminal: bool,
+    /// The soft `RLIMIT_LOCKS`. It is capped at the hard limit.
+    pub file_locks_max: Option<u64>,
+}
+
 impl Launch {
     /// Starts the program as root, as a child of the caller. A failed exec is returned as the error of execve(2).
     pub fn start(self) -> io::Result<Pid> {
@@ -107,6 +117,11 @@ impl Launch {
 
     /// Like [`Launch::start`], with other credentials. The working directory is entered with the caller's privileges.
     pub fn start_as(self, identity: Identity) -> io::Result<Pid> {
+        self.start_with(identity, LaunchOptions::default())
+    }
+
+    /// Like [`Launch::start_as`], with further settings.
+    pub fn start_with(self, identity: Identity, options: LaunchOptions) -> io::Result<Pid> {
         let mut argv = self.argv.iter();
         let program = argv.next().ok_or_else(|| io::Error::from_raw_os_error(libc::EINVAL))?;
         if self.cwd.as_os_str().as_bytes().contains(&0) {
@@ -118,7 +133,7 @@ impl Launch {
         command.args(argv).env_clear().envs(self.env).current_dir(&self.cwd);
         command.stdin(input).stdout(output).stderr(error);
         // SAFETY: the function makes system calls only; it allocates nothing and takes no lock.
-        unsafe { command.pre_exec(move || become_leader(&identity)) };
+        unsafe { command.pre_exec(move || become_leader(&identity, options)) };
         let child = command.spawn().map_err(|error| {
             // execvp(3) also reports EACCES for a missing program if a directory in PATH is not searchable.
             let is_searched = error.raw_os_error() == Some(libc::EACCES) && !program.as_bytes().contains(&b'/');
@@ -131,9 +146,17 @@ impl Launch {
     }
 }
 
-fn become_leader(identity: &Identity) -> io::Result<()> {
+fn become_leader(identity: &Identity, options: LaunchOptions) -> io::Result<()> {
     // SAFETY: setsid takes nothing and touches no memory.
     check(unsafe { libc::setsid() })?;
+    if options.controlling_terminal {
+        // SAFETY: the argument of TIOCSCTTY is an integer.
+        check(unsafe { libc::ioctl(libc::STDIN_FILENO, libc::TIOCSCTTY, 0) })?;
+    }
+    if let Some(soft) = options.file_locks_max {
+        let (_, hard) = crate::process::limit(crate::process::CALLER, libc::RLIMIT_LOCKS)?;
+        crate::process::set_limit(crate::process::CALLER, libc::RLIMIT_LOCKS, soft.min(hard), hard)?;
+    }
     // Init blocks SIGCHLD, and the daemon may have inherited ignored signals.
     crate::process::reset_signals()?;
     // SAFETY: umask takes one integer.

@@ -1,7 +1,7 @@
 //! Ends of pseudo-terminals, see [`crate::terminals`].
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use sys::fd::{self, tty};
 use sys::libc;
@@ -39,14 +39,33 @@ fn is_hung_up(seen: &ScannedFile) -> io::Result<bool> {
 }
 
 /// Finds the master of one of the job's pseudo-terminals.
-pub(in super::super) fn master<'a>(wanted: u32, view: &ScanContext<'a>) -> io::Result<Option<&'a ScannedFile>> {
+pub(in super::super) fn master<'a>(wanted: u32, view: &ScanContext<'a>) -> io::Result<Option<BorrowedFd<'a>>> {
+    if let Some(master) = external_master(wanted, view) {
+        return Ok(Some(master));
+    }
     for seen in &view.scan.files {
         let is_own = || seen.status.map(|status| status.device) == view.terminals();
         if end(seen) == Some(TerminalEnd::Master) && is_own() && number(seen)? == Some(wanted) {
-            return Ok(Some(seen));
+            return Ok(Some(seen.file()?.as_fd()));
         }
     }
     Ok(None)
+}
+
+fn external_master<'a>(wanted: u32, view: &ScanContext<'a>) -> Option<BorrowedFd<'a>> {
+    view.external.terminals().iter().find(|terminal| terminal.number() == wanted).map(|terminal| terminal.master())
+}
+
+/// Dumps the external terminals that no fd of the job refers to. They may still be controlling terminals.
+pub(in super::super) fn dump_unopened(dump: &mut DumpContext<'_>) -> Result<(), DumpError> {
+    for terminal in dump.view.external.terminals() {
+        let number = Some(terminal.number());
+        if !dump.image.terminals.iter().any(|image| image.number == number) {
+            let live = Some(live(terminal.master(), terminal.number(), dump.view)?);
+            dump.image.terminals.push(TerminalImage { number, live });
+        }
+    }
+    Ok(())
 }
 
 impl Handler for Terminal {
@@ -62,7 +81,7 @@ impl Handler for Terminal {
             Some(TerminalEnd::Master) if is_own => Ok(Some(Cause::TerminalMasterOneWay { path: seen.path() })),
             Some(TerminalEnd::Slave) if !is_own => foreign(),
             Some(TerminalEnd::Slave | TerminalEnd::Controlling) => {
-                // A hung-up fd needs no master; a live terminal's master must be in the job.
+                // A hung-up fd needs no master; a live terminal's master must be in the job, or external.
                 if is_hung_up(seen)? || number(seen)?.map_or(Ok(None), |number| master(number, view))?.is_some() {
                     return Ok(None);
                 }
@@ -115,11 +134,10 @@ fn has_slave(wanted: u32, view: &ScanContext<'_>) -> io::Result<bool> {
 }
 
 /// Dumps a live terminal's state, and leaves it unchanged.
-fn live(master: &ScannedFile, number: u32, view: &ScanContext<'_>) -> Result<LiveTerminal, DumpError> {
-    let master = master.file()?.as_fd();
+fn live(master: BorrowedFd<'_>, number: u32, view: &ScanContext<'_>) -> Result<LiveTerminal, DumpError> {
     let events = fd::readiness(master, libc::POLLPRI)?;
     // Opening and closing a slave that has never been open would signal a hang-up to the master.
-    if events & libc::POLLHUP == 0 && !has_slave(number, view)? {
+    if events & libc::POLLHUP == 0 && external_master(number, view).is_none() && !has_slave(number, view)? {
         return Err(DumpError::Blocked(Cause::TerminalUnopened { number }));
     }
     let packet = tty::is_packet(master)?;

@@ -1,0 +1,69 @@
+//! Auxiliary processes: those that the owner starts in a running job, and their descendants.
+//!
+//! They don't keep the job alive, so init has to tell them from the job's own processes. Init knows the ones that it
+//! started by their PIDs. Their orphans are recognized by a marker that survives fork, exec, setsid and migrations: a
+//! soft `RLIMIT_LOCKS`, which Linux has not enforced since 2.4.25.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::BorrowedFd;
+
+use sys::proc::{Proc, Task};
+use sys::process::{self, WaitStatus};
+use sys::{Pid, libc};
+
+use super::protocol::Watch;
+
+/// The marker: "migd" in ASCII.
+pub(super) const FILE_LOCKS_MAX: u64 = 0x6d69_6764;
+
+/// The auxiliary processes that init started or adopted, each with the pipe that gets its wait status.
+#[derive(Debug, Default)]
+pub(super) struct Auxiliaries(HashMap<i32, File>);
+
+impl Auxiliaries {
+    /// Records a child of init.
+    pub fn insert(&mut self, pid: Pid, status: File) {
+        self.0.insert(pid.as_raw(), status);
+    }
+
+    /// Records a restored child of init. If it doesn't exist, the owner reads end of file instead of a status.
+    pub fn adopt(&mut self, owner: BorrowedFd<'_>, Watch { pid, status }: Watch) {
+        let pid = Pid::from_raw(pid);
+        if let Ok(status) = process::kill(pid, 0).and_then(|()| process::pidfd_getfd(owner, status)) {
+            self.insert(pid, status.into());
+        }
+    }
+
+    /// Reports the status of a reaped child, if it is a recorded one.
+    pub fn reaped(&mut self, pid: Pid, status: WaitStatus) {
+        if let Some(mut pipe) = self.0.remove(&pid.as_raw()) {
+            // The owner may have closed its end.
+            let _ = pipe.write_all(&status.0.to_le_bytes());
+        }
+    }
+
+    /// The children of init that are auxiliary.
+    pub fn children(&self) -> io::Result<Vec<u32>> {
+        Ok(children()?.into_iter().filter(|child| self.contains(*child)).collect())
+    }
+
+    /// Whether the job has no process of its own. Only init reaps its children, so every process descends from one of
+    /// the listed ones, even if that has just exited.
+    pub fn are_alone(&self) -> bool {
+        children().is_ok_and(|all| !all.is_empty() && all.into_iter().all(|child| self.contains(child)))
+    }
+
+    fn contains(&self, child: u32) -> bool {
+        let is_marked = |limits: Vec<(u64, u64)>| {
+            limits.get(libc::RLIMIT_LOCKS as usize).is_some_and(|(soft, _)| *soft == FILE_LOCKS_MAX)
+        };
+        self.0.contains_key(&child.cast_signed()) || Proc::own().limits(child).is_ok_and(is_marked)
+    }
+}
+
+fn children() -> io::Result<Vec<u32>> {
+    let listed = Proc::own().read_text(Task::Thread(1, 1), "children")?;
+    Ok(listed.split_whitespace().filter_map(|child| child.parse().ok()).collect())
+}
