@@ -276,6 +276,14 @@ pub enum DaemonRequest {
         /// The port. Without one, the daemon only checks that the job's ports can be forwarded, and passes no socket.
         port: Option<u16>,
     },
+    /// Starts or resumes a command in a job, or resizes the job's terminal, on any node. Reply:
+    /// [`crate::exec::ExecReply`].
+    Exec {
+        /// The job's name, ID or unique ID prefix.
+        job: String,
+        /// The request.
+        request: crate::exec::ExecRequest,
+    },
     /// Aborts a job's migration. Reply: `ResolvedMove`, once the job is known to stay on its source.
     CancelMigration {
         /// The job's name, ID or unique ID prefix.

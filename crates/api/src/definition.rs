@@ -33,13 +33,24 @@ pub struct JobDefinition {
     /// Whether the job's standard streams are a terminal.
     #[serde(default)]
     pub terminal: bool,
+    /// The initial size of that terminal.
+    #[serde(default)]
+    pub window: crate::exec::WindowSize,
 }
 
 impl JobDefinition {
     /// A definition with defaults for everything but the request.
     pub fn new(request: RunRequest) -> JobDefinition {
         let (storage, network, lifecycle) = Default::default();
-        JobDefinition { request, storage, network, lifecycle, health: None, terminal: false }
+        JobDefinition {
+            request,
+            storage,
+            network,
+            lifecycle,
+            health: None,
+            terminal: false,
+            window: Default::default(),
+        }
     }
 
     /// The file in which the job's node keeps the definition.

@@ -20,6 +20,7 @@
 //! | `status`, [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
+//! | [`exec`] | additional commands in a job, and terminals |
 //! | [`port_forward`] | connections to a job's loopback |
 //! | `addresses`, `membership`, `backup` | cluster administration |
 
@@ -35,6 +36,7 @@ mod daemon;
 mod definition;
 mod doctor;
 mod drain;
+pub mod exec;
 pub mod frame;
 mod health;
 mod isolation;

@@ -9,6 +9,7 @@ use std::sync::mpsc::{Receiver, Sender, channel as queue};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::exec::command::Client;
 use api::{
     ApiError, FilePlan, LinkQuality, MigrationEvent, MigrationLimits, NodeAddress, Prediction, ShimRequest,
     SocketPlacement, Survey,
@@ -35,6 +36,19 @@ pub struct Departure {
     pub limits: MigrationLimits,
     /// Set when the migration is to be aborted.
     pub cancel: CancelFlag,
+}
+
+/// An additional command to start in the job.
+#[derive(Debug)]
+pub struct ExecStart {
+    /// The ID that its client chose; `None` if the shim runs it itself.
+    pub id: Option<u64>,
+    /// The command.
+    pub command: api::exec::ExecCommand,
+    /// Its user, instead of the job's.
+    pub user: Option<api::User>,
+    /// Receives its streams, unless it is detached.
+    pub reply: oneshot::Sender<Result<Option<Client>, ApiError>>,
 }
 
 /// A request to abort a migration, which the control thread sets and the migration polls.
@@ -102,6 +116,8 @@ pub enum Command {
         /// Receives the prediction.
         reply: oneshot::Sender<Result<Prediction, ApiError>>,
     },
+    /// Start an additional command in the job.
+    Exec(Box<ExecStart>),
     /// Migrate the job.
     MoveOut(Box<Departure>),
     /// Receive the job over this connection.

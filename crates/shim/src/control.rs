@@ -128,6 +128,7 @@ enum Request {
     General(ShimRequest),
     Departure(DepartureRequest),
     Forward(api::port_forward::ForwardRequest),
+    Exec(api::exec::ShimExecRequest),
 }
 
 impl Server {
@@ -135,6 +136,9 @@ impl Server {
         let (request, keys, nodes) = match connection.receive::<Request>().await? {
             None => return Ok(()),
             Some(Request::Departure(request)) => return self.handle_departure(connection, request).await,
+            Some(Request::Exec(request)) => {
+                return super::exec::serve::handle(&self.shared, &self.commands, connection, request).await;
+            }
             Some(Request::Forward(request)) => {
                 return self.shared.services.forward(connection, &self.shared.file.spec.name, request).await;
             }

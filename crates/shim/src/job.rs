@@ -191,8 +191,10 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     let config = environment.net_config(shared)?;
     let JobEnvironment { mut sandbox, mut links, tun, listener, eth0: _ } = environment;
     let user = shared.file.spec.user.as_ref();
-    let (stdio, ends) =
-        Stdio::create(&shared.paths.output(), user).context("can't create the job's standard streams")?;
+    let definition = api::JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
+    let window = definition.filter(|definition| definition.terminal).map(|definition| definition.window);
+    let (stdio, ends) = Stdio::create(&shared.paths.output(), &sandbox, user, window)
+        .context("can't create the job's standard streams")?;
     shared.stdio.send_replace(Some(Arc::clone(&stdio)));
     let launch = command(shared, ends)?;
     shared.limit()?;
@@ -205,7 +207,8 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     plane.network();
     links.add_routes()?;
     links.announce();
-    let root = match sandbox.spawn_as(launch, identity(&shared.file.spec)) {
+    let spawn = if window.is_some() { Sandbox::spawn_on_terminal } else { Sandbox::spawn_as };
+    let root = match spawn(&mut sandbox, launch, identity(&shared.file.spec)) {
         Ok(root) => root,
         Err(error) => {
             links.remove_routes();
@@ -230,7 +233,7 @@ fn command(shared: &Shared, stdio: ProgramEnds) -> anyhow::Result<Launch> {
     })
 }
 
-fn identity(spec: &JobSpec) -> Identity {
+pub(super) fn identity(spec: &JobSpec) -> Identity {
     let JobSpec { user, isolation, .. } = spec;
     let (uid, gid, groups) = user.as_ref().map_or((0, 0, Vec::new()), |user| (user.uid, user.gid, user.groups.clone()));
     let (bounding, ambient) = (isolation.bounding().0, isolation.cap_add.0);
@@ -300,7 +303,8 @@ impl Job {
     /// Identifies the job's fds whose other end is in this shim: its sockets and standard streams.
     pub(super) fn externals(&self) -> Externals {
         let (sockets, landlock_calls) = self.plane.keys_and_landlock_calls();
-        Externals { sockets, stdio: Arc::clone(&self.stdio), landlock_calls }
+        let terminals = self.stdio.terminal().into_iter().chain(self.stdio.execs().terminals()).collect();
+        Externals { sockets, stdio: Arc::clone(&self.stdio), terminals, landlock_calls }
     }
 }
 
@@ -309,6 +313,7 @@ impl Job {
 pub struct Externals {
     sockets: netplane::DescriptorKeys,
     stdio: Arc<Stdio>,
+    terminals: Vec<Arc<checkpoint::ExternalTerminal>>,
     landlock_calls: u64,
 }
 
@@ -330,6 +335,10 @@ impl External for Externals {
 
     fn landlock_calls(&self) -> u64 {
         self.landlock_calls
+    }
+
+    fn terminals(&self) -> &[Arc<checkpoint::ExternalTerminal>] {
+        &self.terminals
     }
 }
 

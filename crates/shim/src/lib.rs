@@ -7,6 +7,7 @@
 //! | main | launches and migrates the [`job::Job`], or serves its [`home::Home`]; makes all ptrace calls |
 //! | control | a tokio runtime that serves `shim.sock` ([`control`]) and the job's DNS ([`services`]), and sends [`commands`] to the main thread |
 //! | stdio | copies the job's standard input and output ([`stdio`]) |
+//! | exec | one for each additional command in the job; copies its streams ([`exec`]) |
 //! | net | the packet pump and the bridge ([`netplane`]) |
 //! | pager, page fetcher, page server | transfer missing pages during post-copy |
 //!
@@ -28,6 +29,8 @@ mod commands;
 mod compat;
 mod control;
 mod daemon;
+mod ends;
+mod exec;
 mod home;
 mod job;
 mod migration;

@@ -18,7 +18,7 @@ pub fn handle(job: &Job, query: &ShimRequest) -> Result<serde_json::Value, ApiEr
     match query {
         ShimRequest::Inspect => Ok(describe(job)),
         ShimRequest::OpenFiles => {
-            let held = checkpoint::Source::attach(&job.sandbox).and_then(|source| source.held_files());
+            let held = job.inspect_processes().and_then(|source| source.held_files());
             let open = held.map_err(ApiError::internal)?.into_iter().filter_map(|file| {
                 let is_log = matches!(file.usage, Usage::Append { .. });
                 let path = file.path.into_os_string().into_string().ok()?;
@@ -41,7 +41,7 @@ fn sockets(job: &Job) -> Vec<SocketDescription> {
 /// The report for `migd inspect`.
 fn describe(job: &Job) -> serde_json::Value {
     let pending = job.shared.paging.obstacle();
-    let blockers = checkpoint::Source::attach(&job.sandbox).and_then(|mut source| {
+    let blockers = job.inspect_processes().and_then(|mut source| {
         let storage = StorageFile::read(&job.shared.paths).unwrap_or_default().storage;
         source.close_connections_to(&storage.close_sockets.iter().map(PathBuf::from).collect::<Vec<_>>());
         source.blockers(&job.externals())

@@ -69,6 +69,7 @@ impl Job {
                         // The client may have disconnected.
                         let _ = reply.send(migration::predict(&self, link, limits).map_err(api::ApiError::internal));
                     }
+                    Command::Exec(start) => self.start_exec(*start),
                     Command::MoveOut(departure) => {
                         match migration::move_out(self, *departure)? {
                             Outcome::Stayed(job) => self = *job,

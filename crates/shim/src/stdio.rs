@@ -1,4 +1,4 @@
-//! The job's standard streams: three pipes, with a log for stdout and stderr and a buffer for stdin.
+//! The job's standard streams: three pipes or a terminal, with a log for the output and a buffer for the input.
 //!
 //! One thread, the stdio pump, copies the data. Its state is behind one lock, so that a migration can take the lock,
 //! drain the paused job's pipes into the log, and park the pump. No data is copied until the job runs again.
@@ -12,16 +12,21 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use checkpoint::{ExternalTerminal, Sandbox};
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use nix::sys::stat::{Mode, fstat};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::ends::{Ends, OUTPUTS};
+use crate::exec::command::{ExecImage, Phase};
+use crate::exec::table::Execs;
+use api::exec::WindowSize;
 use api::{Stream, User, unix_ms};
 use host::job_log::{Log, MAX_PIECE};
+
+pub use crate::ends::ProgramEnds;
 
 /// Maximum bytes of standard input that are buffered for the job.
 const INPUT_BYTES: usize = 64 << 10;
@@ -42,6 +47,12 @@ pub struct StdioImage {
     input_ended: bool,
     /// Whether the job has closed its standard output and its standard error.
     closed: [bool; 2],
+    /// The number of the job's terminal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    terminal: Option<u32>,
+    /// The commands of `migd exec`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    execs: Vec<ExecImage>,
 }
 
 /// The shim's side of the job's standard streams.
@@ -52,38 +63,41 @@ pub struct Stdio {
     output_offset: watch::Sender<u64>,
     input_accepted: watch::Sender<u64>,
     path: PathBuf,
-    inodes: [u64; 3],
+    execs: Execs,
 }
 
 #[derive(Debug)]
 struct State {
     log: Log,
-    outputs: [Option<Arc<OwnedFd>>; 2],
-    input: Option<Arc<OwnedFd>>,
+    ends: Ends,
     buffer: VecDeque<u8>,
     input_accepted: u64,
     input_ended: bool,
     parked: bool,
     finished: bool,
+    has_left: bool,
     /// The log offset of each foreground reader, by reader ID.
     readers: BTreeMap<u64, u64>,
     next_reader: u64,
 }
 
-/// The program's ends, in the order of their descriptor numbers.
-pub type ProgramEnds = [OwnedFd; 3];
-
 impl Stdio {
-    /// Creates the pipes and an empty log at `path`. The job's user owns the pipes, so that it can reopen
-    /// `/dev/stdout`.
+    /// Creates an empty log at `path`, and a terminal if there is a `window`, otherwise pipes.
     ///
     /// # Errors
     /// As pipe(2) and open(2).
-    pub fn create(path: &Path, user: Option<&User>) -> io::Result<(Arc<Stdio>, ProgramEnds)> {
-        Stdio::with_log(Log::create(path, 0)?, path, user, false)
+    pub fn create(
+        path: &Path,
+        sandbox: &Sandbox,
+        user: Option<&User>,
+        window: Option<WindowSize>,
+    ) -> io::Result<(Arc<Stdio>, ProgramEnds)> {
+        let (ends, program) = Ends::create(sandbox, user, window)?;
+        Ok((Stdio::with_log(Log::create(path, 0)?, path, ends, false)?, program))
     }
 
-    /// Creates the pipes for an incoming job, with the pump parked. `log` holds the received output.
+    /// Creates the streams of an incoming job and its commands, with the pumps parked. `log` holds the received output.
+    /// Returns the program's ends of the pipes by their keys in the image.
     ///
     /// # Errors
     /// As pipe(2).
@@ -92,50 +106,41 @@ impl Stdio {
         path: &Path,
         user: Option<&User>,
         image: &StdioImage,
-    ) -> io::Result<(Arc<Stdio>, ProgramEnds)> {
+        tree: &mut checkpoint::Target,
+    ) -> io::Result<(Arc<Stdio>, BTreeMap<u8, OwnedFd>)> {
         log.skip_to(image.output_offset);
-        let (stdio, ends) = Stdio::with_log(log, path, user, true)?;
+        let (mut ends, program) = Ends::restore(tree, user.map(|user| user.uid), image.terminal)?;
+        ends.close_outputs(image.closed);
+        let stdio = Stdio::with_log(log, path, ends, true)?;
         {
             let mut state = stdio.lock();
             state.buffer.extend(&image.input_pending);
             state.input_accepted = image.input_accepted;
             state.input_ended = image.input_ended;
-            for (output, closed) in state.outputs.iter_mut().zip(image.closed) {
-                if closed {
-                    *output = None;
-                }
+            // The job may read before the pump runs, so its pending input must already be in the pipe. A terminal gets
+            // its own content first.
+            if image.terminal.is_none() {
+                state.feed_input();
             }
-            // The job may read before the pump runs, so its pending input must already be in the pipe.
-            state.feed_input();
             stdio.input_accepted.send_replace(image.input_accepted);
         }
-        Ok((stdio, ends))
+        let mut program = (0..).zip(program.into_iter().flatten()).collect();
+        stdio.execs.restore(&image.execs, tree, &mut program).inspect_err(|_| stdio.finish())?;
+        Ok((stdio, program))
     }
 
-    fn with_log(log: Log, path: &Path, user: Option<&User>, parked: bool) -> io::Result<(Arc<Stdio>, ProgramEnds)> {
-        let (input_program, input) = pipe()?;
-        let (output, output_program) = pipe()?;
-        let (error, error_program) = pipe()?;
-        if let Some(user) = user {
-            for end in [&input_program, &output_program, &error_program] {
-                nix::unistd::fchown(end, Some(user.uid.into()), None)?;
-            }
-        }
-        for end in [&input, &output, &error] {
-            fcntl(end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        }
-        let inodes = [fstat(&input)?.st_ino, fstat(&output)?.st_ino, fstat(&error)?.st_ino];
+    fn with_log(log: Log, path: &Path, ends: Ends, parked: bool) -> io::Result<Arc<Stdio>> {
         let (output_offset, _) = watch::channel(log.next_offset());
         let (input_accepted, _) = watch::channel(0);
         let state = State {
             log,
-            outputs: [Some(Arc::new(output)), Some(Arc::new(error))],
-            input: Some(Arc::new(input)),
+            ends,
             buffer: VecDeque::new(),
             input_accepted: 0,
             input_ended: false,
             parked,
             finished: false,
+            has_left: false,
             readers: BTreeMap::new(),
             next_reader: 0,
         };
@@ -145,16 +150,55 @@ impl Stdio {
             output_offset,
             input_accepted,
             path: path.to_owned(),
-            inodes,
+            execs: Execs::default(),
         });
         let pump = Arc::clone(&stdio);
         std::thread::Builder::new().name("stdio".into()).spawn(move || pump.run())?;
-        Ok((stdio, [input_program, output_program, error_program]))
+        Ok(stdio)
     }
 
-    /// The fd number of the standard stream whose pipe has this inode.
+    /// The job's additional commands. They are frozen, resumed and finished with the job's streams.
+    pub fn execs(&self) -> &Execs {
+        &self.execs
+    }
+
+    /// The image's key of the job's or a command's pipe with this inode.
     pub fn stream_of(&self, inode: u64) -> Option<u8> {
-        self.inodes.iter().position(|mine| *mine == inode).and_then(|index| u8::try_from(index).ok())
+        let own = self.lock().ends.stream_of(inode);
+        own.or_else(|| self.execs.key_of(inode))
+    }
+
+    /// The job's terminal, if it has one.
+    pub fn terminal(&self) -> Option<Arc<ExternalTerminal>> {
+        self.lock().ends.terminal().cloned()
+    }
+
+    /// Sets the size of the job's terminal, if it has one. Returns `false` while the job is paused.
+    pub fn resize(&self, window: WindowSize) -> bool {
+        let state = self.lock();
+        if !state.parked {
+            state.ends.resize(window);
+        }
+        !state.parked
+    }
+
+    /// Opens the program's ends again, for another process of the job.
+    ///
+    /// # Errors
+    /// As open(2).
+    pub fn program_ends(&self) -> io::Result<ProgramEnds> {
+        self.lock().ends.reopen()
+    }
+
+    /// Tells the commands' clients that the job has migrated to `node`.
+    pub fn leave(&self, node: &str) {
+        self.lock().has_left = true;
+        self.execs.enter(&Phase::Moved(node.to_owned()));
+    }
+
+    /// Whether [`Stdio::leave`] was called.
+    pub fn has_left(&self) -> bool {
+        self.lock().has_left
     }
 
     /// The path of the output log.
@@ -198,13 +242,14 @@ impl Stdio {
         Ok(accepted)
     }
 
-    /// Sends EOF after the accepted input. Returns `false` during a migration; the caller must retry on the target.
+    /// Sends EOF after the accepted input. A terminal has no EOF, and stays open for later clients. Returns `false`
+    /// during a migration; the caller must retry on the target.
     pub fn end_input(&self) -> bool {
         let mut state = self.lock();
         if state.parked {
             return false;
         }
-        state.input_ended = true;
+        state.input_ended = state.ends.terminal().is_none();
         drop(state);
         self.wake();
         true
@@ -223,21 +268,21 @@ impl Stdio {
     ///
     /// # Errors
     /// The input pipe can't be read.
-    pub fn freeze(&self) -> io::Result<StdioImage> {
+    pub fn freeze(&self, sandbox: &Sandbox) -> io::Result<StdioImage> {
+        let execs = self.execs.freeze(sandbox)?;
         let mut state = self.lock();
         state.parked = true;
         state.drain_outputs();
-        let mut input_pending = match &state.input {
-            Some(input) => peek_pipe(input)?,
-            None => Vec::new(),
-        };
+        let mut input_pending = state.ends.unread_input()?;
         input_pending.extend(&state.buffer);
         let image = StdioImage {
             output_offset: state.log.next_offset(),
             input_accepted: state.input_accepted,
             input_pending,
             input_ended: state.input_ended,
-            closed: [state.outputs[0].is_none(), state.outputs[1].is_none()],
+            closed: state.ends.closed(),
+            terminal: state.ends.terminal().map(|terminal| terminal.number()),
+            execs,
         };
         drop(state);
         self.publish();
@@ -247,6 +292,7 @@ impl Stdio {
     /// Resumes the pump after an aborted migration, or after [`Stdio::restore`].
     pub fn resume(&self) {
         self.lock().parked = false;
+        self.execs.enter(&Phase::Running);
         self.publish();
         self.wake();
     }
@@ -266,6 +312,7 @@ impl Stdio {
         state.drain_outputs();
         state.finished = true;
         drop(state);
+        self.execs.enter(&Phase::Ended);
         self.publish();
         self.wake();
     }
@@ -298,16 +345,8 @@ impl Stdio {
             if state.finished {
                 return;
             }
-            let mut watched: Vec<(Arc<OwnedFd>, PollFlags)> = Vec::with_capacity(3);
-            if !state.parked {
-                if !state.must_wait_for_readers() {
-                    let outputs = state.outputs.iter().flatten();
-                    watched.extend(outputs.map(|output| (Arc::clone(output), PollFlags::POLLIN)));
-                }
-                if !state.buffer.is_empty() {
-                    watched.extend(state.input.iter().map(|input| (Arc::clone(input), PollFlags::POLLOUT)));
-                }
-            }
+            let (reads, writes) = (!state.must_wait_for_readers(), !state.buffer.is_empty());
+            let watched = state.ends.watched(reads && !state.parked, writes && !state.parked);
             drop(state);
             let mut polled = vec![PollFd::new(self.wake.as_fd(), PollFlags::POLLIN)];
             polled.extend(watched.iter().map(|(fd, flags)| PollFd::new(fd.as_fd(), *flags)));
@@ -318,6 +357,8 @@ impl Stdio {
                     return;
                 }
             }
+            drop(polled);
+            drop(watched);
             // This read may fail: the next round checks everything anyway.
             let _ = self.wake.read();
             let mut state = self.lock();
@@ -349,53 +390,16 @@ impl State {
 
     /// Reads one piece of output. `true` if there may be more.
     fn read_output(&mut self, index: usize) -> bool {
-        let Some(pipe) = &self.outputs[index] else { return false };
         let mut buffer = vec![0; MAX_PIECE];
-        match nix::unistd::read(pipe, &mut buffer) {
-            Ok(0) => {
-                self.outputs[index] = None;
-                false
-            }
-            Ok(count) => {
-                let stream = if index == 0 { Stream::Out } else { Stream::Err };
-                if let Err(error) = self.log.append(stream, unix_ms(), &buffer[..count]) {
-                    tracing::error!(%error, count, "output of the job was lost: the log can't be written");
-                }
-                true
-            }
-            Err(Errno::EINTR) => true,
-            Err(Errno::EAGAIN) => false,
-            Err(error) => {
-                tracing::error!(%error, "an output pipe can't be read");
-                self.outputs[index] = None;
-                false
-            }
+        let Some(bytes) = self.ends.read(index, &mut buffer) else { return false };
+        if let Err(error) = self.log.append(OUTPUTS[index].1, unix_ms(), bytes) {
+            tracing::error!(%error, count = bytes.len(), "output of the job was lost: the log can't be written");
         }
+        true
     }
 
     fn feed_input(&mut self) {
-        while let Some(input) = &self.input {
-            if self.buffer.is_empty() {
-                if self.input_ended {
-                    self.input = None;
-                }
-                return;
-            }
-            let (bytes, _) = self.buffer.as_slices();
-            match nix::unistd::write(input, bytes) {
-                Ok(count) => drop(self.buffer.drain(..count)),
-                Err(Errno::EINTR) => {}
-                Err(Errno::EAGAIN) => return,
-                Err(error) => {
-                    if error != Errno::EPIPE {
-                        tracing::error!(%error, "the job's input can't be written");
-                    }
-                    self.input = None;
-                    self.buffer.clear();
-                }
-            }
-        }
-        self.buffer.clear();
+        self.ends.feed(&mut self.buffer, self.input_ended);
     }
 }
 
@@ -425,29 +429,4 @@ impl Drop for Hold {
         self.stdio.lock().readers.remove(&self.number);
         self.stdio.wake();
     }
-}
-
-fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
-    Ok(nix::unistd::pipe2(OFlag::O_CLOEXEC)?)
-}
-
-/// Copies the unread content of a pipe without consuming it, so that the job can still read it after an abort.
-fn peek_pipe(writing_end: &OwnedFd) -> io::Result<Vec<u8>> {
-    use std::os::fd::AsRawFd;
-    let path = format!("/proc/self/fd/{}", writing_end.as_raw_fd());
-    let reading_end = open(path.as_str(), OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC, Mode::empty())?;
-    let capacity = fcntl(&reading_end, FcntlArg::F_GETPIPE_SZ)?;
-    let (copy, copy_writing) = pipe()?;
-    fcntl(&copy_writing, FcntlArg::F_SETPIPE_SZ(capacity))?;
-    let length = usize::try_from(capacity).unwrap_or(usize::MAX);
-    let flags = nix::fcntl::SpliceFFlags::SPLICE_F_NONBLOCK;
-    let count = match nix::fcntl::tee(&reading_end, &copy_writing, length, flags) {
-        Ok(count) => count,
-        Err(Errno::EAGAIN) => 0,
-        Err(error) => return Err(error.into()),
-    };
-    drop(copy_writing);
-    let mut bytes = Vec::with_capacity(count);
-    io::Read::read_to_end(&mut std::fs::File::from(copy), &mut bytes)?;
-    Ok(bytes)
 }

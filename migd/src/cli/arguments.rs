@@ -6,6 +6,7 @@ use api::Capabilities;
 use clap::{Parser, Subcommand};
 use host::units::parse_size;
 
+use super::env_file::parse_variable;
 use super::help::{
     CHECKPOINT_HELP, DOCTOR_HELP, DRAIN_HELP, KILL_HELP, MOVE_HELP, PCAP_HELP, PORT_FORWARD_HELP, RESTORE_HELP,
     RUN_HELP,
@@ -49,6 +50,8 @@ pub enum Command {
     Ps(super::listing::PsArgs),
     /// Show detailed information about jobs
     Inspect(super::inspect::InspectArgs),
+    /// Run a command in a running job
+    Exec(super::exec::ExecArgs),
     /// Capture a job's network packets
     #[command(after_help = PCAP_HELP)]
     Pcap(super::pcap::PcapArgs),
@@ -177,15 +180,6 @@ pub struct RunArgs {
     /// Volumes and private directories.
     #[command(flatten)]
     pub storage: StorageArgs,
-}
-
-/// Parses `NAME=VALUE` or `NAME`. The error does not quote the input, which may be a secret.
-pub(super) fn parse_variable(text: &str) -> Result<(String, Option<String>), String> {
-    let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
-    if name.is_empty() || name.contains(char::is_whitespace) {
-        return Err("expected NAME=VALUE or NAME".to_owned());
-    }
-    Ok((name.to_owned(), value.map(str::to_owned)))
 }
 
 /// The smallest memory limit with which a program can start.

@@ -4,12 +4,19 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow};
 
-use super::arguments::parse_variable;
-
 /// The largest file. The kernel allows at most this much for a program's arguments and environment together.
 const FILE_MAX_MIB: u32 = 6;
 /// The size from which the kernel refuses a `NAME=VALUE` (`MAX_ARG_STRLEN` in execve(2)).
 const VARIABLE_MAX_BYTES: usize = 128 << 10;
+
+/// Parses `NAME=VALUE` or `NAME`. The error does not quote the input, which may be a secret.
+pub fn parse_variable(text: &str) -> Result<(String, Option<String>), String> {
+    let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
+    if name.is_empty() || name.contains(char::is_whitespace) {
+        return Err("expected NAME=VALUE or NAME".to_owned());
+    }
+    Ok((name.to_owned(), value.map(str::to_owned)))
+}
 
 /// The file's variables in order. A name without `=` has no value.
 pub fn read(path: &Path) -> anyhow::Result<Vec<(String, Option<String>)>> {

@@ -3,17 +3,16 @@
 //! The stream continues across migrations. After a daemon restart, the command reattaches at its last offset.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, Read};
+use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::Target;
 use super::arguments::RunArgs;
-use super::streams::{Sink, open_with_retry};
+use super::streams::{Sink, forwarded_signals, open_with_retry, read_stdin};
 use api::{
     ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, DaemonRequest, ErrorKind, Exit, Isolation,
     JobView, Limits, Receiver, RunRequest, Sender,
@@ -21,8 +20,6 @@ use api::{
 
 /// Bytes of standard input that may be sent before the job's shim has accepted them.
 const WINDOW: u64 = 256 << 10;
-/// Maximum size of one read from standard input.
-const CHUNK_BYTES: usize = 32 << 10;
 /// Variables that configure migd itself and are not passed to the job.
 const OWN_VARIABLES: [&str; 4] = ["MIGD_SOCKET", "MIGD_NODE", "MIGD_LOG", "MIGD_LAB"];
 /// Variables that describe the user account. With `--user`, the job's node sets them.
@@ -306,51 +303,6 @@ impl Input {
         let accepted = self.accepted;
         self.pending.retain(|(offset, bytes)| offset + bytes.len() as u64 > accepted);
     }
-}
-
-/// Returns the signals to forward to the job: those that a terminal or supervisor sends to stop or reload a program.
-fn forwarded_signals() -> anyhow::Result<mpsc::Receiver<i32>> {
-    let (sender, receiver) = mpsc::channel(16);
-    let kinds = [
-        SignalKind::interrupt(),
-        SignalKind::terminate(),
-        SignalKind::hangup(),
-        SignalKind::quit(),
-        SignalKind::user_defined1(),
-        SignalKind::user_defined2(),
-    ];
-    for kind in kinds {
-        let mut stream = signal(kind)?;
-        let sender = sender.clone();
-        tokio::spawn(async move {
-            while stream.recv().await.is_some() {
-                if sender.send(kind.as_raw_value()).await.is_err() {
-                    return;
-                }
-            }
-        });
-    }
-    Ok(receiver)
-}
-
-/// Reads standard input on a separate thread, because a blocking read can't be interrupted and must not delay exit.
-/// `None` means end of file.
-fn read_stdin() -> mpsc::Receiver<Option<Vec<u8>>> {
-    let (sender, receiver) = mpsc::channel(1);
-    std::thread::spawn(move || {
-        let mut buffer = vec![0; CHUNK_BYTES];
-        loop {
-            let chunk = match io::stdin().lock().read(&mut buffer) {
-                Ok(0) | Err(_) => None,
-                Ok(count) => Some(buffer[..count].to_vec()),
-            };
-            let last = chunk.is_none();
-            if sender.blocking_send(chunk).is_err() || last {
-                return;
-            }
-        }
-    });
-    receiver
 }
 
 #[cfg(test)]

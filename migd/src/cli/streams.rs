@@ -1,15 +1,19 @@
-//! Opens the event streams of a job, and prints its output.
+//! Opens the event streams of a job, prints its output, and collects its input and signals.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use api::{Client, ClientError, Connection, DaemonRequest, JobView, Output, Stream};
 use host::stdout::write_error;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
 
 /// How long to wait for a daemon that is down. The job keeps running meanwhile.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between attempts to connect to the daemon.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum size of one read from standard input.
+const CHUNK_BYTES: usize = 32 << 10;
 
 /// Opens a stream, retrying while the daemon restarts.
 pub async fn open_with_retry(client: &Client, request: &DaemonRequest) -> Result<Connection, ClientError> {
@@ -22,6 +26,51 @@ pub async fn open_with_retry(client: &Client, request: &DaemonRequest) -> Result
             Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
+}
+
+/// Returns the signals to forward to the job: those that a terminal or supervisor sends to stop or reload a program.
+pub fn forwarded_signals() -> anyhow::Result<mpsc::Receiver<i32>> {
+    let (sender, receiver) = mpsc::channel(16);
+    let kinds = [
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+        SignalKind::quit(),
+        SignalKind::user_defined1(),
+        SignalKind::user_defined2(),
+    ];
+    for kind in kinds {
+        let mut stream = signal(kind)?;
+        let sender = sender.clone();
+        tokio::spawn(async move {
+            while stream.recv().await.is_some() {
+                if sender.send(kind.as_raw_value()).await.is_err() {
+                    return;
+                }
+            }
+        });
+    }
+    Ok(receiver)
+}
+
+/// Reads standard input on a separate thread, because a blocking read can't be interrupted and must not delay exit.
+/// `None` means end of file.
+pub fn read_stdin() -> mpsc::Receiver<Option<Vec<u8>>> {
+    let (sender, receiver) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        let mut buffer = vec![0; CHUNK_BYTES];
+        loop {
+            let chunk = match io::stdin().lock().read(&mut buffer) {
+                Ok(0) | Err(_) => None,
+                Ok(count) => Some(buffer[..count].to_vec()),
+            };
+            let last = chunk.is_none();
+            if sender.blocking_send(chunk).is_err() || last {
+                return;
+            }
+        }
+    });
+    receiver
 }
 
 /// Prints output until its reader is gone.

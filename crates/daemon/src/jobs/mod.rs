@@ -10,6 +10,7 @@
 //! | [`signals`] | `migd kill` |
 //! | [`attach`] | a job's output and input, across migrations |
 //! | [`log_times`] | when a job wrote its output |
+//! | [`exec`] | additional commands in a job |
 //! | [`capture`] | a job's packets, across migrations |
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`failover`], [`restart_record`] | restarts `--restart` jobs whose node was lost |
@@ -20,6 +21,7 @@
 
 pub mod attach;
 pub mod capture;
+pub mod exec;
 pub mod failover;
 pub mod launch;
 pub mod locate;

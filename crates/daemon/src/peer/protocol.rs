@@ -177,6 +177,13 @@ pub enum PeerRequest {
         /// The port on the job's loopback. Without one, the node only checks that it can forward the job's ports.
         port: Option<u16>,
     },
+    /// `ExecReply`. After that the connection carries the frames of [`api::exec`].
+    Exec {
+        /// Full job ID.
+        id: String,
+        /// The client's request.
+        request: api::exec::ExecRequest,
+    },
     /// `Vec<Finding>`: the results of `migd doctor` on that node.
     Doctor,
     /// `NodeProperties`.
@@ -724,6 +731,7 @@ mod tests {
                     | PeerRequest::ReplicatedStore(_)
                     | PeerRequest::ReplicatedWatch { .. }
                     | PeerRequest::PortForward { .. }
+                    | PeerRequest::Exec { .. }
                     | PeerRequest::Doctor
                     | PeerRequest::Compare { .. }
                     | PeerRequest::Begun { .. }

@@ -172,6 +172,7 @@ async fn handle(
             };
             stream_packets(node, connection, begin.await, number, snap_length).await
         }
+        DaemonRequest::Exec { job, request } => crate::jobs::exec::serve_client(node, connection, &job, request).await,
         DaemonRequest::PortForward { job, port } => port_forward::serve_client(node, connection, &job, port).await,
         DaemonRequest::Kill { job, signal } => {
             let result = async { signals::kill(node, &locate::find(node, &job).await?.id, signal).await };

@@ -226,6 +226,9 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
                 let request = capture::Request { id, number, snap_length };
                 return serve_capture(&node.jobs, stream, request).await;
             }
+            PeerRequest::Exec { id, request } => {
+                return crate::jobs::exec::serve_peer(node, stream, &id, request).await;
+            }
             PeerRequest::PortForward { id, port } => return port_forward::serve_peer(node, stream, &id, port).await,
             PeerRequest::Move { id, node: to, sockets } => {
                 return serve_move(node, stream, &id, &to, &MigrationOptions::with_sockets(sockets)).await;
@@ -432,6 +435,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         | PeerRequest::Attach { .. }
         | PeerRequest::Capture { .. }
         | PeerRequest::PortForward { .. }
+        | PeerRequest::Exec { .. }
         | PeerRequest::Move { .. }
         | PeerRequest::Relay { .. }
         | PeerRequest::Replica { .. }

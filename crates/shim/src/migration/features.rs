@@ -17,12 +17,15 @@ pub struct Features {
     pub takes_packets: bool,
     /// The job may resume before all its memory has arrived.
     pub post_copy: bool,
+    /// The target restores the job's terminal, and the commands of `migd exec`.
+    pub exec: bool,
 }
 
 impl Features {
     /// The features of this release.
     pub fn supported() -> Features {
-        Features { page_batches: true, takes_packets: true, post_copy: checkpoint::postcopy::is_supported() }
+        let post_copy = checkpoint::postcopy::is_supported();
+        Features { page_batches: true, takes_packets: true, post_copy, exec: true }
     }
 
     /// Reads the features from the payload of a `Hello`.

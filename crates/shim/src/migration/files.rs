@@ -28,7 +28,7 @@ const RUNNING_TIMEOUT: Duration = Duration::from_secs(8);
 /// # Errors
 /// When the job's processes can't be read.
 pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
-    let mut tree = Source::attach(&job.sandbox)?;
+    let mut tree = job.inspect_processes()?;
     tree.close_connections_to(&close_sockets(plan));
     tree.mark_copied(plan.covered.iter().map(|path| path.to_path_buf()));
     let mut survey = Survey::default();

@@ -16,7 +16,7 @@ use super::sections::OutputCopy;
 use super::stats::Steps;
 use super::{SocketsOffer, error_chain, undecodable};
 use crate::Shared;
-use crate::stdio::{self, Stdio, StdioImage};
+use crate::stdio::{Stdio, StdioImage};
 
 /// How long a home node may take to send the stack's image while the job is paused.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
@@ -76,7 +76,7 @@ pub struct Parts<'a> {
 
 /// The fds to install in the restored processes: standard streams and sockets.
 pub struct ProgramEnds {
-    pub streams: stdio::ProgramEnds,
+    pub streams: BTreeMap<u8, OwnedFd>,
     pub sockets: BTreeMap<SocketKey, OwnedFd>,
 }
 
@@ -103,7 +103,7 @@ impl Parts<'_> {
         self,
         image: &[u8],
         streams: &StdioImage,
-        tree: &checkpoint::Target,
+        tree: &mut checkpoint::Target,
         shared: &Shared,
         steps: &mut Steps,
     ) -> anyhow::Result<(Network, ProgramEnds)> {
@@ -112,7 +112,7 @@ impl Parts<'_> {
         precopied.complete(&mut image)?;
         steps.end("sockets");
         let (stdio, streams) =
-            Stdio::restore(output.finish(), &shared.paths.output(), shared.file.spec.user.as_ref(), streams)?;
+            Stdio::restore(output.finish(), &shared.paths.output(), shared.file.spec.user.as_ref(), streams, tree)?;
         let stdio = scopeguard::guard(stdio, |stdio| stdio.finish());
         let placed = tree.early_keys();
         pair_pool.retain(|key| placed.contains(&ExternalKey::Socket(key.0)));
@@ -217,13 +217,12 @@ impl Network {
 impl ProgramEnds {
     /// Restores the tree from its image, with the descriptors that the image names.
     pub fn restore(self, tree: &mut checkpoint::Target, image: checkpoint::TreeImage) -> checkpoint::Result<()> {
-        let ProgramEnds { streams, mut sockets } = self;
-        let mut streams = streams.map(Some);
+        let ProgramEnds { mut streams, mut sockets } = self;
         tree.keep_early(|key| !matches!(key, ExternalKey::Socket(number) if sockets.contains_key(&SocketKey(number))));
         tree.restore(image, &mut |key| {
             let end = match key {
                 ExternalKey::Socket(number) => sockets.remove(&SocketKey(number)),
-                ExternalKey::Stdio(number) => streams.get_mut(usize::from(number)).and_then(Option::take),
+                ExternalKey::Stdio(number) => streams.remove(&number),
             };
             end.ok_or_else(|| {
                 let message = format!("{key:?} is not in the image, or was requested twice");

@@ -254,7 +254,7 @@ impl Receiving<'_> {
         let mut steps = Steps::begin();
         let image = self.sections.take(SectionKind::Net)?;
         let streams: StdioImage = unpack_image("the streams' image", &self.sections.take(SectionKind::Shim)?)?;
-        let (network, ends) = self.parts.thaw(&image, &streams, &self.processes.tree, shared, &mut steps)?;
+        let (network, ends) = self.parts.thaw(&image, &streams, &mut self.processes.tree, shared, &mut steps)?;
         let Processes { tree, sandbox } = self.processes;
         let mut parked = scopeguard::guard(Parked { tree, sandbox, network }, Parked::discard as _);
         parked.network.add_routes()?;

@@ -24,6 +24,7 @@ use handoff::{Limits, Source, Timer};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::commands::Departure;
+use crate::exec::command::Phase;
 use crate::home::{Home, Left};
 use crate::job::{Announced, Externals, Job, Leftovers, Stopped};
 use crate::migration::connection::{Arrival, Frame, Peer};
@@ -57,14 +58,19 @@ pub enum Outcome {
 /// Migrates the job.
 pub fn move_out(job: Job, departure: Departure) -> anyhow::Result<Outcome> {
     let progress = departure.progress.clone();
-    match Driver::new(job, departure) {
-        Ok(driver) => driver.run(),
+    job.stdio.execs().begin_migration();
+    let outcome = match Driver::new(job, departure) {
+        Ok(driver) => driver.run()?,
         Err((job, event)) => {
             // The client may have disconnected.
             let _ = progress.send(event);
-            Ok(Outcome::Stayed(job))
+            Outcome::Stayed(job)
         }
+    };
+    if let Outcome::Stayed(job) = &outcome {
+        job.stdio.execs().enter(&Phase::Running);
     }
+    Ok(outcome)
 }
 
 struct Driver {
@@ -378,7 +384,7 @@ impl Driver {
     }
 
     fn send_offer(&mut self) -> Done {
-        if let Err(done) = self.check_post_copy() {
+        if let Err(done) = self.check_post_copy().and_then(|()| self.check_exec()) {
             return done;
         }
         let Some(tree) = &mut self.tree else { return gone() };
@@ -396,6 +402,20 @@ impl Driver {
             Ok(offer) => sent(self.peer.send(&Message::Offer(offer))),
             Err(error) => failed(error.to_string()),
         }
+    }
+
+    /// Refuses a target that would hang up the job's terminal or lose its commands.
+    fn check_exec(&self) -> Result<(), Done> {
+        let (name, target) = (&self.job.shared.file.spec.name, &self.target.name);
+        let (what, alternative) = match (self.job.stdio.terminal(), self.job.stdio.execs().has_clients()) {
+            _ if self.peer.features().exec || target == IN_FILE => return Ok(()),
+            (Some(_), _) => ("the job's terminal", "run the job without --tty".to_owned()),
+            (None, true) => ("the commands of migd exec", format!("wait until every `migd exec {name}` has exited")),
+            (None, false) => return Ok(()),
+        };
+        let message = format!("node {target} runs an older release of migd, which can't restore {what}");
+        let remedy = format!("upgrade migd on node {target}, or {alternative}");
+        Err(Done::Failed(vec![Obstacle::new("exec_unsupported", message).remedy(remedy).at(target)]))
     }
 
     fn net_offer(&self) -> SocketsOffer {
@@ -484,6 +504,8 @@ impl Driver {
     fn depart(self, epoch: u64) -> anyhow::Result<Left> {
         let Job { shared, sandbox, mut links, plane, stdio, home, relays, .. } = self.job;
         let target = self.target;
+        // Before the processes are killed, and without waiting for post-copy.
+        stdio.leave(&target.name);
         let tree = self.tree.map(Stopped::new);
         let over = self.over.unwrap_or_else(Instant::now);
         let (left, stopped) = match (home, self.sockets) {

@@ -166,9 +166,9 @@ impl Driver {
             Ok(net) => net,
             Err(error) => return failed(error_chain(&error)),
         };
-        let stdio = match self.job.stdio.freeze() {
+        let stdio = match self.job.stdio.freeze(&self.job.sandbox) {
             Ok(stdio) => stdio,
-            Err(error) => return failed(format!("the job's standard input: {error}")),
+            Err(error) => return failed(format!("the job's standard streams: {error}")),
         };
         self.frozen = Some((net, stdio, externals));
         Done::With(Event::Frozen)

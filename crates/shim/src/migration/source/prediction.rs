@@ -75,7 +75,7 @@ pub fn hash_time(bytes: u64) -> Duration {
 /// # Errors
 /// The job can't be inspected.
 pub fn predict(job: &Job, link: LinkQuality, limits: MigrationLimits) -> checkpoint::Result<Prediction> {
-    let mut tree = checkpoint::Source::attach(&job.sandbox)?;
+    let mut tree = job.inspect_processes()?;
     let shape = Shape::of(&tree.offer()?, job.externals().socket_count());
     let (short, long) = (tree.sample(SAMPLE_SHORT)?, tree.sample(SAMPLE_LONG)?);
     let [first, later] = [short, long].map(|sample| sample.dirty_bytes as f64 / sample.interval.as_secs_f64());
