@@ -64,7 +64,7 @@ pub const IN_FILE: &str = "@file";
 /// Initial buffer size for encoding; most records fit into it.
 const RECORD_CAPACITY: usize = 256;
 
-/// The ID of a job: 96 random bits as 24 hexadecimal digits. IDs are never reused.
+/// The ID of a job: 96 random bits as 24 hexadecimal digits. No other job ever gets it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId([u8; 24]);
 

@@ -223,7 +223,7 @@ fn assert_limits_are_enforced(fixture: &Fixture, options: &[&str]) {
 }
 
 #[test]
-fn no_record_holds_the_values_of_the_environment() {
+fn only_a_file_that_root_alone_reads_holds_the_values_of_the_environment() {
     let fixture = Fixture::new();
     fs::write(fixture.path("variables"), "# a comment\nFROM_FILE=tea-cup\n").expect("the test's directory");
     let arguments =
@@ -241,9 +241,15 @@ fn no_record_holds_the_values_of_the_environment() {
         text(&found.expect("grep").stdout)
     };
     for (from, to) in [("A", "B"), ("B", "A")] {
-        for node in ["A", "B"] {
-            assert_eq!(is_written(node), "", "while the job is on node {from}");
-        }
+        let holder = is_written(from);
+        assert!(holder.ends_with("/definition.json\n") && holder.lines().count() == 1, "on node {from}: {holder}");
+        let file = fs::metadata(holder.trim_end()).expect("grep has found it");
+        assert_eq!(
+            (std::os::unix::fs::MetadataExt::uid(&file), std::os::unix::fs::MetadataExt::mode(&file) & 0o777),
+            (0, 0o600)
+        );
+        fixture.wait_until_empty(to);
+        assert_eq!(is_written(to), "", "while the job is on node {from}");
         let inspected = fixture.migd_output(to, &["inspect", "--json", "keeper"]);
         let inspection: JobInspection = serde_json::from_str(&inspected).expect("it is JSON");
         let variables = inspection.spec.expect("its node responds").env;

@@ -88,10 +88,13 @@ impl Cluster {
                 Some(lost) => self.claims_of_lost(lost).await?,
                 None => self.claims(&job.wanted).await?,
             };
-            let Some(record) = self.record_of(&job, reservation.as_ref(), &claims) else {
+            let Some(mut record) = self.record_of(&job, reservation.as_ref(), &claims) else {
                 self.put_back(&claims, None);
                 return Err(StoreError::Storage("the cluster has no IPv4 prefix".to_owned()).into());
             };
+            if let Some(former) = restart.of.as_ref().filter(|former| former.job.id == job.id) {
+                record.owner.epoch = former.job.owner.epoch.saturating_add(1);
+            }
             let key = job_key(&job.id);
             let encoded = encode(&record);
             let mut transaction = Transaction::default()
@@ -512,7 +515,7 @@ impl Cluster {
         volumes: &[VolumeRecord],
     ) -> Result<Transfer, ClusterError> {
         let key = job_key(id);
-        // All fields but the owner and the home stay the same for the job's whole life.
+        // The fields other than the owner and the home seldom change.
         let believed =
             known.filter(|known| known.id == *id).map(|known| JobRecord { owner: from.clone(), ..known.clone() });
         let mut next = believed.map(|record| {

@@ -15,7 +15,8 @@ use crate::{
 pub struct RestartSpec {
     /// The job's restart record: opaque data that the caller needs to restart the job if its node is lost.
     pub with: Option<Vec<u8>>,
-    /// The lost job that the new job replaces. The new job gets its addresses if they are still available.
+    /// The lost or exited job that the new job replaces. The new job gets its addresses if they are still available. If
+    /// both have the same ID, the epochs continue.
     pub of: Option<LostJob>,
 }
 
@@ -38,6 +39,14 @@ impl Cluster {
         let read =
             |entry: crate::store::Entry| Some((entry.key.strip_prefix(RESTARTS)?.parse().ok()?, entry.versioned.value));
         Ok(entries.filter_map(read).collect())
+    }
+
+    /// A job's restart record.
+    ///
+    /// # Errors
+    /// [`ClusterError::Directory`].
+    pub async fn restart_of(&self, id: &JobId) -> Result<Option<Vec<u8>>, ClusterError> {
+        Ok(self.store.get(&restart_key(id)).await?.map(|found| found.value))
     }
 
     /// Updates a job's restart record. Does nothing if the job has none.

@@ -8,12 +8,13 @@
 //!
 //! | modules | contents |
 //! | --- | --- |
-//! | `jobs`, `lost`, `restore` | creating, transferring, releasing and recovering jobs |
+//! | `jobs`, `amend`, `lost`, `restore` | creating, changing, transferring, releasing and recovering jobs |
 //! | `blocks`, `claim`, `reservations`, `prefix_removal` | prefixes, block leases and addresses |
 //! | `drain`, `membership`, `entry` | nodes, their keys, and the entry link |
 //! | `volumes` | volume records |
 //! | `snapshot` | consistency checks of the whole store |
 
+mod amend;
 mod blocks;
 mod claim;
 mod drain;

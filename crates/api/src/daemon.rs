@@ -1,12 +1,11 @@
 //! Requests to a daemon, and the responses that belong to no other module.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::addresses::AddressRequest;
-use crate::isolation::{Isolation, names_only};
+use crate::definition::JobDefinition;
 use crate::job::{Exit, SocketPlacement};
+use crate::run_request::RunRequest;
 
 /// A request to a daemon: the first frame on each connection to `control.sock`. Each variant names the type in its
 /// [`Reply`](crate::Reply).
@@ -20,14 +19,14 @@ pub enum DaemonRequest {
     /// [`DaemonRequest::Run`] for a [restricted](RunRequest::is_restricted) job. It is a separate variant, so that an
     /// older daemon rejects it instead of ignoring the restrictions.
     RunRestricted(RunRequest),
-    /// Lists the cluster's jobs. Reply: `JobList`.
+    /// Lists the cluster's jobs. Reply: `JobListing`, which also decodes as a `JobList`.
     Jobs {
         /// Whether to include jobs that have exited.
         all: bool,
     },
     /// Lists the cluster's nodes. Reply: `NodeList`.
     Nodes,
-    /// Describes a job in detail. Reply: `JobInspection`.
+    /// Describes a job in detail. Reply: `JobEntry<JobInspection>`, which also decodes as a `JobInspection`.
     Inspect {
         /// The job's name, ID or unique ID prefix.
         job: String,
@@ -205,6 +204,15 @@ pub enum DaemonRequest {
     RunWithStorage(Box<RunRequest>, super::StorageRequest),
     /// [`DaemonRequest::RunWithStorage`] for a job with published ports or access rules.
     RunWithNetwork(Box<RunRequest>, super::StorageRequest, super::NetworkRules),
+    /// [`DaemonRequest::Run`] for any job; see [`DaemonRequest::run`].
+    RunDefined(Box<JobDefinition>),
+    /// Stops, starts or updates a job. Reply: `LifecycleReport`.
+    Lifecycle {
+        /// The job's name, ID or unique ID prefix.
+        job: String,
+        /// The operation.
+        request: super::LifecycleRequest,
+    },
     /// A request about the cluster's gateways.
     Gateways(super::GatewayRequest),
     /// [`DaemonRequest::Move`] with any options.
@@ -294,59 +302,21 @@ pub enum DaemonRequest {
     Hold,
 }
 
-/// A job to start.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunRequest {
-    /// The job's name; by default derived from the program's name.
-    pub name: Option<String>,
-    /// Program and arguments.
-    pub argv: Vec<String>,
-    /// The whole environment.
-    pub env: Vec<(String, String)>,
-    /// Absolute working directory.
-    pub cwd: String,
-    /// The node to start it on; defaults to the node that receives the request.
-    pub node: Option<String>,
-    /// The name of a reservation, or a cluster address; by default any free address.
-    #[serde(default)]
-    pub address: Option<String>,
-    /// The user to run as: `USER[:GROUP]`, as names or IDs on the job's node. Defaults to root.
-    #[serde(default)]
-    pub user: Option<String>,
-    /// The job's privileges and resource limits.
-    #[serde(default)]
-    pub isolation: Isolation,
-    /// Whether to restart the job on another node if its node is lost. If so, this whole request is saved in the
-    /// cluster store.
-    #[serde(default)]
-    pub restart: bool,
-    /// The ID of the lost job that this job replaces.
-    #[serde(default)]
-    pub in_place_of: Option<String>,
-}
-
-impl RunRequest {
-    /// Whether the request has a user or isolation settings, which an older daemon would silently ignore.
-    pub fn is_restricted(&self) -> bool {
-        self.user.is_some() || self.isolation != Isolation::default()
-    }
-}
-
-impl fmt::Debug for RunRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RunRequest { name, argv, env, cwd, node, address, user, isolation, restart, in_place_of } = self;
-        f.debug_struct("RunRequest")
-            .field("name", name)
-            .field("argv", argv)
-            .field("env", &names_only::hide(env))
-            .field("cwd", cwd)
-            .field("node", node)
-            .field("address", address)
-            .field("user", user)
-            .field("isolation", isolation)
-            .field("restart", restart)
-            .field("in_place_of", in_place_of)
-            .finish()
+impl DaemonRequest {
+    /// The oldest request that starts a job with all of this definition, so that older daemons run what they can.
+    pub fn run(definition: JobDefinition) -> DaemonRequest {
+        if definition.service_option().is_some() {
+            return DaemonRequest::RunDefined(Box::new(definition));
+        }
+        let JobDefinition { request, storage, network, .. } = definition;
+        match request.is_restricted() {
+            _ if !network.is_empty() => DaemonRequest::RunWithNetwork(Box::new(request), storage, network),
+            _ if storage != super::StorageRequest::default() => {
+                DaemonRequest::RunWithStorage(Box::new(request), storage)
+            }
+            true => DaemonRequest::RunRestricted(request),
+            false => DaemonRequest::Run(request),
+        }
     }
 }
 

@@ -6,11 +6,11 @@ use std::{fs, io};
 use host::paths::JobPaths;
 use serde::{Deserialize, Serialize};
 
-use crate::daemon::RunRequest;
 use crate::health::HealthCheck;
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::{Lifecycle, RestartPolicy};
 use crate::network::NetworkRules;
-use crate::storage::StorageRequest;
+use crate::run_request::RunRequest;
+use crate::storage::{JobStorage, StorageRequest};
 
 /// How to start a job. It includes the values of the environment, so only root may read it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,16 +41,59 @@ pub struct JobDefinition {
 impl JobDefinition {
     /// A definition with defaults for everything but the request.
     pub fn new(request: RunRequest) -> JobDefinition {
-        let (storage, network, lifecycle) = Default::default();
-        JobDefinition {
-            request,
-            storage,
-            network,
-            lifecycle,
-            health: None,
-            terminal: false,
-            window: Default::default(),
+        JobDefinition::with(request, StorageRequest::default(), NetworkRules::default())
+    }
+
+    /// A definition with this storage and these network rules.
+    pub fn with(request: RunRequest, storage: StorageRequest, network: NetworkRules) -> JobDefinition {
+        let (lifecycle, window) = Default::default();
+        JobDefinition { request, storage, network, lifecycle, health: None, terminal: false, window }
+    }
+
+    /// When the job is restarted.
+    pub fn restart_policy(&self) -> RestartPolicy {
+        match self.lifecycle.restart {
+            RestartPolicy::No if self.request.restart => RestartPolicy::OnNodeLoss,
+            policy => policy,
         }
+    }
+
+    /// Sets when the job is restarted.
+    pub fn set_restart_policy(&mut self, policy: RestartPolicy) {
+        self.request.restart = policy != RestartPolicy::No;
+        self.lifecycle.restart = if policy.is_local() { policy } else { RestartPolicy::No };
+    }
+
+    /// Replaces the requested storage with the storage that the job has now.
+    pub fn set_storage(&mut self, storage: &JobStorage) {
+        self.storage = StorageRequest { allow_stale_ms: self.storage.allow_stale_ms, ..storage.to_request() };
+    }
+
+    /// An option of the job that only a daemon that keeps definitions supports, for use in messages.
+    pub fn service_option(&self) -> Option<&'static str> {
+        let JobDefinition { request: _, storage: _, network: _, lifecycle, health, terminal, window: _ } = self;
+        let options = [
+            (lifecycle.restart != RestartPolicy::No, "restart policies"),
+            (health.is_some(), "health checks"),
+            (*terminal, "--tty"),
+            (lifecycle.remove_after_ms.is_some(), "--rm"),
+            (*lifecycle != Lifecycle::default(), "--stop-signal or --stop-timeout"),
+        ];
+        options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
+    }
+
+    /// Checks that the options are valid and compatible.
+    ///
+    /// # Errors
+    /// A message that describes the first problem.
+    pub fn check(&self) -> Result<(), String> {
+        if self.lifecycle.remove_after_ms.is_some() && self.restart_policy().is_local() {
+            return Err(format!("a job with --rm can't have the restart policy {}", self.restart_policy()));
+        }
+        if !(1..=nix::libc::SIGRTMAX()).contains(&self.lifecycle.stop_signal) {
+            return Err(format!("{} is not a valid stop signal", self.lifecycle.stop_signal));
+        }
+        self.network.check()
     }
 
     /// The file in which the job's node keeps the definition.

@@ -10,7 +10,7 @@ use crate::isolation::{Isolation, User, names_only};
 
 pub use host::NodeAddress;
 
-/// The parameters that a job was started with. They never change, and migrate with the job.
+/// The parameters of a job. They migrate with it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
     /// The job's [`cluster_addr::JobId`]: 24 lower-case hexadecimal digits.

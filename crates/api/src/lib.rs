@@ -15,7 +15,7 @@
 //! | --- | --- |
 //! | [`frame`], `connection`, `client` | framing, file descriptor passing, [`Client`] |
 //! | `daemon`, `shim`, `reply` | requests and the reply |
-//! | `job`, `isolation`, `storage`, `network` | the description of a job |
+//! | `job`, `run_request`, `isolation`, `storage`, `network` | the description of a job |
 //! | `definition`, `lifecycle`, `health` | how a job is started, stopped, restarted and checked |
 //! | `status`, [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
@@ -51,6 +51,7 @@ mod move_progress;
 mod network;
 pub mod port_forward;
 mod reply;
+mod run_request;
 mod shim;
 pub mod sockets;
 mod status;
@@ -73,14 +74,14 @@ pub use client::{Client, ClientError};
 #[allow(deprecated)]
 pub use compat::*;
 pub use connection::{Connection, Receiver, Sender};
-pub use daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, RunRequest, StoreMigrationReport, TransferReply};
+pub use daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, StoreMigrationReport, TransferReply};
 pub use definition::JobDefinition;
 pub use doctor::{DoctorReport, Finding, Prevented};
 pub use drain::{DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState};
 pub use health::{HealthCheck, Probe};
 pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
-pub use lifecycle::Lifecycle;
+pub use lifecycle::{JobUpdate, Lifecycle, LifecycleRequest, RestartPolicy, StopOptions};
 pub use membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
 pub use migration::{
     Channel, Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,
@@ -94,9 +95,11 @@ pub use network::{
     PublishedPort, Transport,
 };
 pub use reply::{ApiError, ErrorKind, Reply};
+pub use run_request::RunRequest;
 pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener};
 pub use status::{
-    DaemonStatus, JobInspection, JobList, JobState, JobView, NodeList, NodeRoute, NodeView, SocketListing, StoreHealth,
+    DaemonStatus, JobEntry, JobInspection, JobList, JobListing, JobState, JobView, LifecycleReport, NodeList,
+    NodeRoute, NodeView, ServiceStatus, SocketListing, StoreHealth,
 };
 pub use storage::{
     CopyStatus, CopyView, JobStorage, Mount, NodeSource, RequestedSource, Source, StorageFile, StorageRequest,

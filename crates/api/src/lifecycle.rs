@@ -1,5 +1,10 @@
-//! Stopping and restarting jobs.
+//! Stopping, starting and restarting jobs.
 
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use host::Limits;
 use serde::{Deserialize, Serialize};
 
 /// How a job is stopped and restarted.
@@ -11,10 +16,175 @@ pub struct Lifecycle {
     pub stop_signal: i32,
     /// How long the job may take to exit before it is killed.
     pub stop_timeout_ms: u64,
+    /// When the job's node restarts it. See [`JobDefinition::restart_policy`](crate::JobDefinition::restart_policy).
+    pub(crate) restart: RestartPolicy,
+    /// If set, the job is removed this long after it has exited.
+    pub remove_after_ms: Option<u64>,
 }
 
 impl Default for Lifecycle {
     fn default() -> Lifecycle {
-        Lifecycle { stop_signal: nix::libc::SIGTERM, stop_timeout_ms: 10_000 }
+        Lifecycle {
+            stop_signal: nix::libc::SIGTERM,
+            stop_timeout_ms: 10_000,
+            restart: RestartPolicy::No,
+            remove_after_ms: None,
+        }
+    }
+}
+
+impl Lifecycle {
+    /// How long the job may take to exit before it is killed.
+    pub fn stop_timeout(&self) -> Duration {
+        Duration::from_millis(self.stop_timeout_ms)
+    }
+}
+
+/// When a job is restarted. With every policy but `No`, `migd node forget` restarts the job on another node. It is
+/// serialized as the value of `--restart`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+#[non_exhaustive]
+pub enum RestartPolicy {
+    /// Never.
+    #[default]
+    No,
+    /// Only by `migd node forget`.
+    OnNodeLoss,
+    /// After any exit but status 0, at most this many times, and after a reboot.
+    OnFailure(Option<u32>),
+    /// After every exit, unless an operator has stopped the job.
+    UnlessStopped,
+    /// As `UnlessStopped`, and a stopped job is started when its node's daemon starts.
+    Always,
+}
+
+impl RestartPolicy {
+    /// Whether the job's own node restarts it.
+    pub fn is_local(self) -> bool {
+        !matches!(self, RestartPolicy::No | RestartPolicy::OnNodeLoss)
+    }
+}
+
+impl FromStr for RestartPolicy {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<RestartPolicy, String> {
+        match (text, text.strip_prefix("on-failure:").map(str::parse)) {
+            ("no", _) => Ok(RestartPolicy::No),
+            ("on-node-loss", _) => Ok(RestartPolicy::OnNodeLoss),
+            ("unless-stopped", _) => Ok(RestartPolicy::UnlessStopped),
+            ("always", _) => Ok(RestartPolicy::Always),
+            // As in Docker, 0 means no limit.
+            ("on-failure", _) | (_, Some(Ok(0))) => Ok(RestartPolicy::OnFailure(None)),
+            (_, Some(Ok(most))) => Ok(RestartPolicy::OnFailure(Some(most))),
+            _ => Err("expected no, on-node-loss, on-failure, on-failure:N, unless-stopped or always".to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for RestartPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RestartPolicy::No => f.write_str("no"),
+            RestartPolicy::OnNodeLoss => f.write_str("on-node-loss"),
+            RestartPolicy::OnFailure(None) => f.write_str("on-failure"),
+            RestartPolicy::OnFailure(Some(most)) => write!(f, "on-failure:{most}"),
+            RestartPolicy::UnlessStopped => f.write_str("unless-stopped"),
+            RestartPolicy::Always => f.write_str("always"),
+        }
+    }
+}
+
+impl TryFrom<String> for RestartPolicy {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<RestartPolicy, String> {
+        text.parse()
+    }
+}
+
+impl From<RestartPolicy> for String {
+    fn from(policy: RestartPolicy) -> String {
+        policy.to_string()
+    }
+}
+
+/// An operation on a job. The reply to each is a [`LifecycleReport`](crate::LifecycleReport).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum LifecycleRequest {
+    /// Terminates the job, and replies once its name is free. Its addresses stay reserved.
+    Stop(StopOptions),
+    /// Terminates the job, and starts it again with a new shim. It keeps its name in between.
+    Restart(StopOptions),
+    /// Starts a job that has exited, from its definition.
+    Start {
+        /// The node to start it on; by default its last one.
+        node: Option<String>,
+    },
+    /// Changes the job's limits or restart policy.
+    Update(JobUpdate),
+}
+
+/// Overrides of a job's [`Lifecycle`] for one stop.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StopOptions {
+    /// See [`Lifecycle::stop_signal`].
+    pub signal: Option<i32>,
+    /// See [`Lifecycle::stop_timeout_ms`].
+    pub timeout_ms: Option<u64>,
+}
+
+/// Changes to a job. `None` keeps a setting, and 0 removes a limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct JobUpdate {
+    /// See [`Limits::memory_bytes`].
+    pub memory_bytes: Option<u64>,
+    /// See [`Limits::milli_cpus`].
+    pub milli_cpus: Option<u64>,
+    /// See [`Limits::pids`].
+    pub pids: Option<u64>,
+    /// The restart policy.
+    pub restart: Option<RestartPolicy>,
+}
+
+impl JobUpdate {
+    /// The limits after this update.
+    pub fn apply_to(&self, limits: Limits) -> Limits {
+        let choose = |new: Option<u64>, old: Option<u64>| new.or(old).filter(|limit| *limit != 0);
+        Limits {
+            memory_bytes: choose(self.memory_bytes, limits.memory_bytes),
+            milli_cpus: choose(self.milli_cpus, limits.milli_cpus),
+            pids: choose(self.pids, limits.pids),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn policies_are_parsed_as_in_docker() {
+        for text in ["no", "on-node-loss", "on-failure", "on-failure:3", "unless-stopped", "always"] {
+            assert_eq!(text.parse::<RestartPolicy>().unwrap().to_string(), text);
+        }
+        assert_eq!("on-failure:0".parse(), Ok(RestartPolicy::OnFailure(None)));
+        for invalid in ["", "yes", "always:3", "on-failure:", "on-failure:-1", "on-failure:4294967296"] {
+            assert!(invalid.parse::<RestartPolicy>().is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn an_update_keeps_sets_and_removes_limits() {
+        let update = JobUpdate { milli_cpus: Some(500), pids: Some(0), ..JobUpdate::default() };
+        let before = Limits { memory_bytes: Some(1 << 30), milli_cpus: None, pids: Some(9) };
+        assert_eq!(update.apply_to(before), Limits { milli_cpus: Some(500), pids: None, ..before });
     }
 }

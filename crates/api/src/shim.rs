@@ -4,7 +4,7 @@
 //! The socket therefore exists before the shim runs, and early requests wait in its backlog. The shim's standard
 //! error is `shim.log`, its working directory is `/`, and it is a session leader.
 //!
-//! A job's environment may contain secrets, so it is not written to disk: the daemon passes it in a memfd, as the
+//! A job's environment may contain secrets, so `job.json` has only its names: the daemon passes it in a memfd, as the
 //! shim's standard output ([`EnvironmentFile`]).
 
 use std::fs::File;
@@ -54,6 +54,8 @@ pub enum ShimRequest {
         /// Signal number.
         signal: i32,
     },
+    /// Replaces the job's resource limits. Reply: `()`.
+    SetLimits(host::Limits),
     /// Streams the job's output. Reply: `()`, then [`crate::AttachEvent`]s. With `input`, the client sends
     /// [`crate::AttachInput`] frames.
     Attach {

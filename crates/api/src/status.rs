@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::job::{Exit, HomeView, JobSpec};
+use crate::lifecycle::RestartPolicy;
 use crate::sockets::SocketDescription;
 
 /// The status of a daemon.
@@ -62,7 +63,7 @@ pub enum StoreHealth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
-    /// Being launched.
+    /// Being launched, or waiting to be restarted ([`ServiceStatus::restart_at_ms`]).
     Starting,
     /// Running.
     Running,
@@ -126,7 +127,90 @@ impl JobView {
     }
 }
 
-/// Response to [`crate::DaemonRequest::Jobs`].
+/// The status of a job beyond its [`JobView`]. A node of an earlier release reports the defaults.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceStatus {
+    /// When the job is restarted.
+    pub restart_policy: RestartPolicy,
+    /// How often that policy has restarted the job since an operator started it.
+    pub restarts: u32,
+    /// How the job's previous run ended.
+    pub last_exit: Option<Exit>,
+    /// While the job waits to be restarted: the time of the next attempt, in milliseconds since the Unix epoch.
+    pub restart_at_ms: Option<u64>,
+    /// Why the last attempt to start the job again failed.
+    pub start_error: Option<String>,
+    /// Whether `migd stop` has stopped the job, or is stopping it.
+    pub stopped: bool,
+}
+
+/// A [`JobView`] or [`JobInspection`] with the job's [`ServiceStatus`]. It and `T` decode as each other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobEntry<T = JobView> {
+    /// The fields that every release reports.
+    #[serde(flatten)]
+    pub base: T,
+    /// The others.
+    #[serde(flatten)]
+    pub service: ServiceStatus,
+}
+
+impl<T> JobEntry<T> {
+    /// An entry with these fields.
+    pub fn new(base: T, service: ServiceStatus) -> JobEntry<T> {
+        JobEntry { base, service }
+    }
+}
+
+impl<T> From<T> for JobEntry<T> {
+    fn from(base: T) -> JobEntry<T> {
+        JobEntry::new(base, ServiceStatus::default())
+    }
+}
+
+impl<T> std::ops::Deref for JobEntry<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.base
+    }
+}
+
+/// Response to [`crate::DaemonRequest::Jobs`]. It and a [`JobList`] decode as each other.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobListing {
+    /// The jobs of the cluster.
+    pub jobs: Vec<JobEntry>,
+    /// See [`JobList::warnings`].
+    pub warnings: Vec<String>,
+    /// The names of the lost jobs that no later job has replaced, even if `jobs` omits exited ones.
+    #[serde(default)]
+    pub lost: Vec<String>,
+}
+
+/// Response to [`crate::DaemonRequest::Lifecycle`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LifecycleReport {
+    /// The job after the operation.
+    pub job: JobEntry,
+    /// Anything that the operator may not expect, one sentence each.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+impl LifecycleReport {
+    /// A report without warnings.
+    pub fn new(job: JobEntry) -> LifecycleReport {
+        LifecycleReport { job, warnings: Vec::new() }
+    }
+}
+
+/// The fields of a [`JobListing`] that every release reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobList {
     /// The jobs of the cluster.

@@ -20,7 +20,7 @@ use crate::configuration::args::{Args, host_name};
 use crate::configuration::network::NetworkArgs;
 use crate::configuration::{errors, legacy_state};
 use crate::jobs::registry::Registry;
-use crate::jobs::{failover, supervise};
+use crate::jobs::{after_exit, failover, supervise};
 use crate::machine::{self, Linux, Machine};
 use crate::membership::cluster_file::ClusterFile;
 use crate::membership::join::{self, JoinMode};
@@ -298,6 +298,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     tracing::info!(node = node.name, %peer, state = %node.paths.root().display(), "started");
     node.network.paths().load(node.paths.root().join(path_state::FILE));
     supervise::adopt(&node).await.context("can't read the jobs in the state directory")?;
+    let follow_exits = after_exit::watch(Arc::clone(&node));
     tokio::spawn(control::serve(Arc::clone(&node), control));
     tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
     tokio::spawn(names::serve(Arc::clone(&node), node.network.options().dns_listen.clone()));
@@ -318,6 +319,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         key_sync::watch(Arc::clone(&node)),
         renew::watch(Arc::clone(&node)),
         replicas::reconcile(Arc::clone(&node)),
+        follow_exits,
         failover::retry_lost_jobs(Arc::clone(&node))
     );
     Ok(())

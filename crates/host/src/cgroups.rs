@@ -13,6 +13,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use sys::proc::cgroup_directory;
 
@@ -106,12 +107,15 @@ impl ServiceCgroup {
             for controller in limits.controllers() {
                 enable(&group, controller)?;
             }
+            // Memory is charged when it is allocated, so a limit that is set later needs the controller from the start.
+            // The node may not have it.
+            let _ = enable(&group, "memory");
             create(&group.join(SHIM))?;
             fs::write(group.join(SHIM).join("cgroup.procs"), "0")
         };
         retry_if_removed(enter)?;
         // One cgroup per shim: if a job migrates back quickly, its earlier processes may still exist.
-        Ok(JobCgroup { group: group.join(format!("job-{}", std::process::id())), limits: *limits })
+        Ok(JobCgroup { group: group.join(format!("job-{}", std::process::id())), limits: Mutex::new(*limits) })
     }
 
     /// Removes a job's cgroups. Called by the daemon.
@@ -130,7 +134,7 @@ impl ServiceCgroup {
 #[derive(Debug)]
 pub struct JobCgroup {
     group: PathBuf,
-    limits: Limits,
+    limits: Mutex<Limits>,
 }
 
 impl JobCgroup {
@@ -150,30 +154,66 @@ impl JobCgroup {
     /// # Errors
     /// If a cgroup operation fails.
     pub fn limit(&self) -> io::Result<()> {
-        let Limits { memory_bytes, milli_cpus, pids } = self.limits;
-        if let Some(bytes) = memory_bytes {
-            fs::write(self.group.join("memory.max"), bytes.to_string())?;
+        self.write(&Limits::default(), &self.limits())
+    }
+
+    /// Replaces the job's limits.
+    ///
+    /// # Errors
+    /// If the job uses more memory than the new limit, or a cgroup operation fails. The limits are unchanged then.
+    pub fn set_limits(&self, new: Limits) -> io::Result<()> {
+        let mut limits = self.limits();
+        // The service's cgroup, the parent of all jobs' cgroups, and the parent of this one.
+        let above: Vec<_> = self.group.ancestors().skip(1).take(3).collect();
+        for controller in new.controllers() {
+            above.iter().rev().try_for_each(|group| enable(group, controller))?;
+        }
+        if let Some(limit) = new.memory_bytes.filter(|_| new.memory_bytes != limits.memory_bytes)
+            && let used = self.used_bytes()
+            && used > limit
+        {
+            let used = used.div_ceil(1 << 20);
+            return Err(io::Error::other(format!("it uses {used} MB of memory, so that limit would kill it")));
+        }
+        // On a job's home node the cgroup may be gone until the processes return.
+        if self.group.exists() {
+            self.write(&limits, &new).inspect_err(|_| drop(self.write(&new, &limits)))?;
+        }
+        *limits = new;
+        Ok(())
+    }
+
+    /// Writes the limits that differ between `old` and `new`.
+    fn write(&self, old: &Limits, new: &Limits) -> io::Result<()> {
+        let text = |limit: Option<u64>| limit.map_or_else(|| "max".to_owned(), |limit| limit.to_string());
+        if new.memory_bytes != old.memory_bytes {
+            fs::write(self.group.join("memory.max"), text(new.memory_bytes))?;
             // As in Docker, the job may use as much swap again. A kernel without swap accounting lacks the file.
             let swap = self.group.join("memory.swap.max");
             if swap.exists() {
-                fs::write(swap, bytes.to_string())?;
+                fs::write(swap, text(new.memory_bytes))?;
             }
         }
-        if let Some(share) = milli_cpus {
-            let quota_us = share * CPU_PERIOD_US / 1000;
-            fs::write(self.group.join("cpu.max"), format!("{quota_us} {CPU_PERIOD_US}"))?;
+        if new.milli_cpus != old.milli_cpus {
+            let quota_us = new.milli_cpus.map(|share| share.saturating_mul(CPU_PERIOD_US) / 1000);
+            fs::write(self.group.join("cpu.max"), format!("{} {CPU_PERIOD_US}", text(quota_us)))?;
         }
-        if let Some(pids) = pids {
+        if new.pids != old.pids {
             // Add one for the job's init, which is in the same cgroup.
-            fs::write(self.group.join("pids.max"), (pids + 1).to_string())?;
+            fs::write(self.group.join("pids.max"), text(new.pids.map(|pids| pids.saturating_add(1))))?;
         }
         Ok(())
+    }
+
+    fn limits(&self) -> MutexGuard<'_, Limits> {
+        // The limits change by a single assignment.
+        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Lifts the CPU limit until the next [`JobCgroup::limit`]. A paused job's processes run the injected syscalls of
     /// its migration, which must not be throttled.
     pub fn lift_cpu_limit(&self) {
-        if self.limits.milli_cpus.is_some()
+        if self.limits().milli_cpus.is_some()
             && let Err(error) = fs::write(self.group.join("cpu.max"), "max")
         {
             tracing::warn!(%error, "can't lift the job's CPU limit for the migration");
@@ -183,13 +223,18 @@ impl JobCgroup {
     /// The number of bytes by which the job's memory usage exceeds its limit, before that limit is applied. Reclaimable
     /// page cache and slab memory are not counted.
     pub fn excess_bytes(&self) -> u64 {
-        let Some(limit) = self.limits.memory_bytes else { return 0 };
+        let limit = self.limits().memory_bytes;
+        limit.map_or(0, |limit| self.used_bytes().saturating_sub(limit))
+    }
+
+    /// The job's memory that the kernel can't reclaim.
+    fn used_bytes(&self) -> u64 {
         let read = |file| fs::read_to_string(self.group.join(file)).unwrap_or_default();
         let used: u64 = read("memory.current").trim().parse().unwrap_or(0);
         let stats = read("memory.stat");
         // `file` includes `shmem`, which is not reclaimable.
         let reclaimable = stat(&stats, "file") + stat(&stats, "slab_reclaimable");
-        (used + stat(&stats, "shmem")).saturating_sub(reclaimable + limit)
+        (used + stat(&stats, "shmem")).saturating_sub(reclaimable)
     }
 
     /// Whether the OOM killer has killed a process of the job.
@@ -323,7 +368,7 @@ mod tests {
         let group = std::env::temp_dir().join(format!("migd-cgroup-{}", std::process::id()));
         let swap = group.join("memory.swap.max");
         fs::create_dir_all(&group).unwrap();
-        let job = JobCgroup { group, limits: Limits { memory_bytes: Some(1 << 26), ..Limits::default() } };
+        let job = JobCgroup { group, limits: Limits { memory_bytes: Some(1 << 26), ..Limits::default() }.into() };
         job.limit().unwrap();
         assert!(!swap.exists());
         fs::write(&swap, "max").unwrap();

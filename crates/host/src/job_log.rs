@@ -164,6 +164,24 @@ impl Log {
         Ok(Log { path: path.to_owned(), file, file_bytes: 0, file_max, file_start: offset, next: offset })
     }
 
+    /// Continues the log at `path` after its last whole frame, or creates it.
+    ///
+    /// # Errors
+    /// As open(2) and ftruncate(2).
+    pub fn resume(path: &Path) -> io::Result<Log> {
+        let mut next = 0;
+        cut_after_last_frame(&rotated(path), &mut next)?;
+        let file_start = next;
+        let (file, file_bytes, file_max) = match cut_after_last_frame(path, &mut next)? {
+            Some((file, bytes)) => {
+                let file_max = segment_max(&file)?;
+                (file, bytes, file_max)
+            }
+            None => create_segment(path).map(|(file, file_max)| (file, 0, file_max))?,
+        };
+        Ok(Log { path: path.to_owned(), file, file_bytes, file_max, file_start, next })
+    }
+
     /// Bytes of output so far.
     pub fn next_offset(&self) -> u64 {
         self.next
@@ -234,8 +252,37 @@ fn create_segment(path: &Path) -> io::Result<(File, u64)> {
         _ => {}
     }
     let file = OpenOptions::new().append(true).create_new(true).open(path)?;
-    let system = rustix::fs::fstatvfs(&file)?;
-    Ok((file, segment_bytes(system.f_bavail.saturating_mul(system.f_frsize))))
+    let file_max = segment_max(&file)?;
+    Ok((file, file_max))
+}
+
+/// The size at which to rotate this log file.
+fn segment_max(file: &File) -> io::Result<u64> {
+    let system = rustix::fs::fstatvfs(file)?;
+    Ok(segment_bytes(system.f_bavail.saturating_mul(system.f_frsize)))
+}
+
+/// Removes a partial or damaged frame, as a power failure leaves it, and everything after it. Advances the offset `next`
+/// to the file's end, and returns the file, open for appending, with its length.
+fn cut_after_last_frame(path: &Path, next: &mut u64) -> io::Result<Option<(File, u64)>> {
+    let file = match OpenOptions::new().read(true).append(true).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    let (mut reader, end, mut position) = (io::BufReader::new(&file), file.metadata()?.len(), 0);
+    let mut header = [0; HEADER];
+    while position + HEADER as u64 <= end {
+        io::Read::read_exact(&mut reader, &mut header)?;
+        let Ok((frame, length)) = decode_header(&header) else { break };
+        let after = position + (HEADER + length) as u64;
+        if after > end {
+            break;
+        }
+        reader.seek_relative(length as i64)?;
+        (position, *next) = (after, frame.offset + length as u64);
+    }
+    file.set_len(position)?;
+    Ok(Some((file, position)))
 }
 
 /// Reads a log, which may be written concurrently.
@@ -620,6 +667,18 @@ mod tests {
             file.set_len(length).unwrap();
             assert_eq!(read_all(&mut Reader::new(&directory.log(), 0)).len(), 1);
         }
+    }
+
+    #[test]
+    fn a_resumed_log_continues_after_its_last_whole_frame() {
+        let directory = Directory::new("resume");
+        for (text, damage) in [(b"one", &[1, 0, 0][..]), (b"two", &[0; 100]), (b"six", &[])] {
+            let mut log = Log::resume(&directory.log()).unwrap();
+            log.append(Stream::Out, 0, text).unwrap();
+            log.file.write_all(damage).unwrap();
+        }
+        let pieces = read_all(&mut Reader::new(&directory.log(), 0));
+        assert_eq!(pieces, [(0, b"one".to_vec()), (3, b"two".to_vec()), (6, b"six".to_vec())]);
     }
 
     #[test]

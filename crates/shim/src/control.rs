@@ -164,6 +164,7 @@ impl Server {
                 self.commands.send(Command::RelinquishAddresses);
                 connection.send(&Reply::Ok(())).await
             }
+            ShimRequest::SetLimits(limits) => connection.send(&Reply::from(self.shared.set_limits(limits))).await,
             ShimRequest::Kill { signal } => {
                 let response = self.kill(signal).await;
                 connection.send(&Reply::from(response)).await

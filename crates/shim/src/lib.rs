@@ -171,6 +171,13 @@ impl Shared {
         limited.with_context(|| format!("can't set the resource limits of job {}", self.file.spec.name))
     }
 
+    /// Replaces the job's resource limits.
+    fn set_limits(&self, limits: Limits) -> Result<(), ApiError> {
+        let set = self.group.get().ok_or_else(|| std::io::Error::other("it has no cgroup"));
+        set.and_then(|group| group.set_limits(limits))
+            .map_err(|error| ApiError::new(ErrorKind::Conflict, error.to_string()))
+    }
+
     /// Refuses a restored job that already exceeds its memory limit.
     fn check_memory(&self) -> anyhow::Result<()> {
         let excess = self.group.get().map_or(0, JobCgroup::excess_bytes);

@@ -11,8 +11,8 @@ use super::job::{Job, wait_for};
 use super::migration::{self, Outcome};
 use super::queries;
 
-/// How long a job may take to exit after SIGTERM.
-const SIGTERM_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest stop timeout that applies when the machine shuts down.
+const SHUTDOWN_TIMEOUT_MAX: Duration = Duration::from_secs(40);
 /// How long a job may take to exit after SIGKILL. It then counts as exited, because a process that is stuck in the
 /// kernel never returns to user space.
 const SIGKILL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -84,9 +84,11 @@ impl Job {
                     }
                     Command::Shutdown => {
                         tracing::info!("shutting down on request; terminating the job");
-                        kill_at = Some(Instant::now() + SIGTERM_TIMEOUT);
+                        let definition = api::JobDefinition::read(&self.shared.paths).ok().flatten();
+                        let lifecycle = definition.map(|definition| definition.lifecycle).unwrap_or_default();
+                        kill_at = Some(Instant::now() + lifecycle.stop_timeout().min(SHUTDOWN_TIMEOUT_MAX));
                         // If the job has already exited, its exit event follows.
-                        let _ = self.sandbox.signal(nix::libc::SIGTERM);
+                        let _ = self.sandbox.signal(lifecycle.stop_signal);
                     }
                     Command::Signal { signal, reply } => {
                         let sent = self.sandbox.signal(signal);

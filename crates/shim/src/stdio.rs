@@ -82,7 +82,7 @@ struct State {
 }
 
 impl Stdio {
-    /// Creates an empty log at `path`, and a terminal if there is a `window`, otherwise pipes.
+    /// Continues the log at `path`, and creates a terminal if there is a `window`, otherwise pipes.
     ///
     /// # Errors
     /// As pipe(2) and open(2).
@@ -93,7 +93,7 @@ impl Stdio {
         window: Option<WindowSize>,
     ) -> io::Result<(Arc<Stdio>, ProgramEnds)> {
         let (ends, program) = Ends::create(sandbox, user, window)?;
-        Ok((Stdio::with_log(Log::create(path, 0)?, path, ends, false)?, program))
+        Ok((Stdio::with_log(Log::resume(path)?, path, ends, false)?, program))
     }
 
     /// Creates the streams of an incoming job and its commands, with the pumps parked. `log` holds the received output.

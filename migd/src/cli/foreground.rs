@@ -50,13 +50,8 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     };
     let storage = args.storage.into_request();
     let network = api::NetworkRules::new(args.publish, args.allow);
-    let request = match request.is_restricted() {
-        _ if !network.is_empty() => DaemonRequest::RunWithNetwork(Box::new(request), storage, network),
-        _ if storage != api::StorageRequest::default() => DaemonRequest::RunWithStorage(Box::new(request), storage),
-        true => DaemonRequest::RunRestricted(request),
-        false => DaemonRequest::Run(request),
-    };
-    let job: JobView = client.request(&request).await?;
+    let definition = api::JobDefinition::with(request, storage, network);
+    let job: JobView = client.request(&DaemonRequest::run(definition)).await?;
     if args.detach {
         let print_failed =
             || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);

@@ -10,6 +10,7 @@
 pub(crate) mod cluster;
 mod dns;
 pub(crate) mod echo;
+mod jobs;
 mod kernel;
 mod machine;
 mod paths;

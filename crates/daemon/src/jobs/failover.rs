@@ -8,14 +8,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{RestartedJob, RunRequest, WaitingJob, unix_ms};
+use api::{JobView, RestartedJob, WaitingJob, unix_ms};
 use cluster_addr::records::LostJob;
 use cluster_addr::{ClusterError, JobId};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::launch;
-use super::restart_record::Restart;
+use super::{launch, restart_record};
 use crate::membership::heartbeat;
 use crate::migration::placement;
 use crate::node::Node;
@@ -38,13 +37,23 @@ pub async fn start_lost(node: &Arc<Node>, names: &[String]) -> (Vec<RestartedJob
     for (lost, with) in find(&node.store).await.unwrap_or_default() {
         let name = lost.job.name.clone();
         if names.contains(&name) {
-            match start(node, &lost, &with).await {
-                Ok(node) => restarted.push(RestartedJob { name, node }),
+            match start(node, &lost, &with, None).await {
+                Ok(job) => restarted.push(RestartedJob { name, node: job.node }),
                 Err(reason) => waiting.push(WaitingJob { name, reason }),
             }
         }
     }
     (restarted, waiting)
+}
+
+/// Restarts one lost job without waiting for its next attempt; `None` if the store doesn't have its definition.
+pub async fn start_now(node: &Arc<Node>, id: &JobId, target: Option<&str>) -> Option<Result<JobView, String>> {
+    let _alone = LOCK.lock().await;
+    let (lost, with) = match find(&node.store).await {
+        Ok(found) => found.into_iter().find(|(lost, _)| lost.job.id == *id)?,
+        Err(error) => return Some(Err(error.to_string())),
+    };
+    Some(Box::pin(start(node, &lost, &with, target)).await)
 }
 
 /// The retry schedule of a job that failed to start.
@@ -77,7 +86,7 @@ pub async fn retry_lost_jobs(node: Arc<Node>) {
             if attempts.get(id).is_some_and(|attempt| attempt.next > Instant::now()) {
                 continue;
             }
-            if let Err(reason) = start(&node, &lost, &with).await {
+            if let Err(reason) = start(&node, &lost, &with, None).await {
                 let pause = attempts.get(id).map_or(RETRY_DELAY, |attempt| (attempt.pause * 2).min(RETRY_MAX));
                 attempts.insert(id.clone(), Attempt { next: Instant::now() + pause, pause });
                 tracing::warn!(job = %id, name = lost.job.name, reason, "can't restart the lost job yet");
@@ -109,16 +118,17 @@ async fn find(store: &Store) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
     Ok(found)
 }
 
-/// Starts a lost job on the best node that accepts it, and returns that node's name.
-async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8]) -> Result<String, String> {
-    let Restart { request, storage, network } = Restart::decode(with).map_err(|error| error.to_string())?;
+/// Starts a lost job on node `only`, or on the best node that accepts it.
+async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8], only: Option<&str>) -> Result<JobView, String> {
+    let mut definition = restart_record::decode(with).map_err(|error| error.to_string())?;
+    definition.request.in_place_of = Some(lost.job.id.to_string());
     let mut candidates = heartbeat::candidates(node).await;
+    candidates.retain(|candidate| only.is_none_or(|only| candidate.name == only));
     let mut failures = Vec::new();
     while let Some(target) = placement::choose(&candidates, 0).map(|target| target.name.clone()) {
         candidates.retain(|candidate| candidate.name != target);
-        let (at, of) = (Some(target.clone()), Some(lost.job.id.to_string()));
-        let request = RunRequest { node: at, in_place_of: of, ..request.clone() };
-        match launch::run(node, request, storage.clone(), network.clone()).await {
+        definition.request.node = Some(target.clone());
+        match launch::run(node, definition.clone()).await {
             Ok(job) => {
                 tracing::warn!(job = job.id, name = job.name, on = target, "restarted a lost job");
                 if let Ok(cluster) = node.store.cluster()
@@ -126,10 +136,14 @@ async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8]) -> Result<String, 
                 {
                     drop(node.store.report_error(error));
                 }
-                return Ok(target);
+                return Ok(job);
             }
             Err(error) => failures.push(format!("node {target}: {}", error.full_message())),
         }
     }
-    Err(if failures.is_empty() { "no node takes jobs".to_owned() } else { failures.join("; ") })
+    Err(match only {
+        _ if !failures.is_empty() => failures.join("; "),
+        Some(only) => format!("node {only} is unknown, drained or down"),
+        None => "no node takes jobs".to_owned(),
+    })
 }

@@ -3,32 +3,35 @@
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use api::{
-    ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobStorage, JobView, NetworkRules, Prevented, RunRequest,
-    StorageRequest, unix_ms,
+    ApiError, EnvironmentFile, ErrorKind, JobDefinition, JobFile, JobSpec, JobStorage, JobView, Limits, NetworkRules,
+    Prevented, RunRequest, StorageRequest, User, unix_ms,
 };
 use cluster_addr::cluster::RestartSpec;
-use cluster_addr::store::VALUE_MAX;
+use cluster_addr::records::LostJob;
 use cluster_addr::{AddressChoice, JobId, JobRecord, NewJob};
+use host::paths::JobPaths;
 
-use super::registry::{LocalJob, Phase};
-use super::restart_record::Restart;
-use super::{supervise, truncate, users};
+use super::registry::{Fallback, LocalJob, Phase};
+use super::state::{History, ignore_missing, shutdown_marker};
+use super::{locate, restart_record, supervise, truncate, users};
 use crate::ids;
 use crate::network::{gateway, lan_prefixes, reconcile};
 use crate::node::Node;
 use crate::peer::client::LAUNCH_TIMEOUT;
-use crate::peer::protocol::{ISOLATION, NETWORK, PeerRequest, RESTART, STORAGE};
+use crate::peer::protocol::{ISOLATION, NETWORK, PeerRequest, RESTART, SERVICES, STORAGE};
 use crate::state_dir::write_json;
-use crate::storage::attach;
+use crate::storage::attach::{self, Resolved};
 use crate::storage::mounts::{self, Prepared};
 use crate::store::handle::Store;
 
+/// The size above which `shim.log` is rotated when its job starts again.
+const SHIM_LOG_BYTES: u64 = 1 << 20;
 /// How long a shim may take to start the program.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a shim may take to mount the job's volumes. A receiving shim may spend half of this waiting for its source.
@@ -38,42 +41,40 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// Why the job did not start. Nothing is left behind.
-pub async fn run(
-    node: &Arc<Node>,
-    mut request: RunRequest,
-    storage: StorageRequest,
-    network: NetworkRules,
-) -> Result<JobView, ApiError> {
-    network.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
-    match request.node.take() {
-        Some(name) if name != node.name => {
-            let target = node.members.find(&name).await?;
-            if request.is_restricted() && node.peers.revision(target.peer).await? < ISOLATION {
-                return Err(too_old(&name, "can't restrict jobs"));
-            }
-            if request.restart && node.peers.revision(target.peer).await? < RESTART {
-                return Err(too_old(&name, "doesn't support --restart"));
-            }
-            if !network.is_empty() {
-                if node.peers.revision(target.peer).await? < NETWORK {
-                    return Err(too_old(&name, "doesn't support --publish or --allow"));
-                }
-                let request = PeerRequest::RunWithNetwork(Box::new(request), storage, network);
-                return Ok(node.peers.request_without_timeout(target.peer, &request).await?);
-            }
-            if storage == StorageRequest::default() {
-                return Ok(node.peers.request_within(target.peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await?);
-            }
-            if node.peers.revision(target.peer).await? < STORAGE {
-                return Err(too_old(&name, "doesn't support volumes or private directories"));
-            }
-            node.peers
-                .request_without_timeout(target.peer, &PeerRequest::RunWithStorage(Box::new(request), storage))
-                .await
-                .map_err(Into::into)
+pub async fn run(node: &Arc<Node>, mut definition: JobDefinition) -> Result<JobView, ApiError> {
+    definition.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
+    let Some(name) = definition.request.node.take().filter(|name| *name != node.name) else {
+        return run_here(node, definition, None).await;
+    };
+    let peer = node.members.find(&name).await?.peer;
+    let revision = node.peers.revision(peer).await?;
+    let has_storage = definition.storage != StorageRequest::default();
+    let (request, network) = (&definition.request, &definition.network);
+    let service_option = definition.service_option().map(|option| format!("doesn't support {option}"));
+    for (is_needed, since, lack) in [
+        (request.is_restricted(), ISOLATION, "can't restrict jobs"),
+        (request.restart, RESTART, "doesn't support --restart"),
+        (!network.is_empty(), NETWORK, "doesn't support --publish or --allow"),
+        (has_storage, STORAGE, "doesn't support volumes or private directories"),
+        (service_option.is_some(), SERVICES, service_option.as_deref().unwrap_or_default()),
+    ] {
+        if is_needed && revision < since {
+            return Err(too_old(&name, lack));
         }
-        _ => run_locally(node, request, &storage, &network).await,
     }
+    let request = match definition {
+        definition if service_option.is_some() => PeerRequest::RunDefined(Box::new(definition), None),
+        JobDefinition { request, storage, network, .. } if !network.is_empty() => {
+            PeerRequest::RunWithNetwork(Box::new(request), storage, network)
+        }
+        JobDefinition { request, storage, .. } if has_storage => {
+            PeerRequest::RunWithStorage(Box::new(request), storage)
+        }
+        JobDefinition { request, .. } => {
+            return Ok(node.peers.request_within(peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await?);
+        }
+    };
+    Ok(node.peers.request_without_timeout(peer, &request).await?)
 }
 
 /// The error for a node whose release lacks something.
@@ -82,12 +83,18 @@ pub fn too_old(node: &str, lack: &str) -> ApiError {
         .hint("update migd on that node")
 }
 
-async fn run_locally(
+/// Starts a job on this node, whichever its definition names. `former` is the last record of a job that has exited,
+/// whose addresses the new one gets.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_here(
     node: &Arc<Node>,
-    request: RunRequest,
-    wanted_storage: &StorageRequest,
-    network: &NetworkRules,
+    mut definition: JobDefinition,
+    former: Option<JobRecord>,
 ) -> Result<JobView, ApiError> {
+    definition.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
+    let request = &mut definition.request;
     let Some(program) = request.argv.first().filter(|program| !program.is_empty()) else {
         return Err(ApiError::new(ErrorKind::Invalid, "there is no program to run"));
     };
@@ -95,132 +102,193 @@ async fn run_locally(
         let message = format!("the working directory {:?} is not an absolute path", request.cwd);
         return Err(ApiError::new(ErrorKind::Invalid, message));
     }
-    node.refuse_if_faulty(Prevented::Run)?;
-    node.machine.refuse_limits(&request.isolation.limits).map_err(|error| {
-        let label = request.name.as_deref().unwrap_or(program);
-        ApiError { message: format!("can't limit job {label} on node {}: {}", node.name, error.message), ..error }
-    })?;
-    let mut env = request.env.clone();
-    let user = match request.user.clone() {
-        None => None,
-        // The lookup can block on a slow name service such as LDAP.
-        Some(text) => {
-            let name = node.name.clone();
-            let found = tokio::task::spawn_blocking(move || users::find(&text, &name)).await;
-            let (user, account) = found.map_err(ApiError::internal)??;
-            env.extend(
-                account.into_iter().filter(|(name, _)| !env.iter().any(|(set, _)| set == name)).collect::<Vec<_>>(),
-            );
-            Some(user)
-        }
-    };
+    refuse_if_unable(node, request.name.as_deref().unwrap_or(program), &request.isolation.limits)?;
+    let id = ids::new_job().map_err(|error| ApiError::internal(format!("no entropy: {error}")))?;
+    let name = request.name.clone().unwrap_or_else(|| derive_name(program, &id));
+    let user = find_user(node, request).await?;
     if node.members.is_cached_as_drained() {
         node.members.refuse_if_drained().await?;
     }
-    let id = ids::new_job().map_err(|error| ApiError::internal(format!("no entropy: {error}")))?;
-    let name = request.name.clone().unwrap_or_else(|| derive_name(program, &id));
-    let mut resolved = attach::resolve(node, wanted_storage, user.as_ref()).await?;
-    let mounted = resolved.storage.mounts.iter().map(|mount| mount.target.clone().into()).collect();
-    let stale = attach::directory::stale_copies(node, &request, mounted).await?;
-    if request.restart {
-        for volume in attach::volumes_mut(&mut resolved.storage) {
-            attach::fetch::find_sharing(node, volume).await;
-        }
-    }
-    let restart = Restart { request: request.clone(), storage: wanted_storage.clone(), network: network.clone() };
-    let restart = restart_spec(&node.store, restart.with(&resolved.storage), &name).await?;
-    let started_ms = unix_ms();
-    let wanted = wanted(request.address);
-    let new =
-        NewJob { id, name, command: truncate::command(&request.argv, truncate::COMMAND_BYTES), started_ms, wanted };
-    node.store.last_restore().settle().await;
-    let record = lan_prefixes::create_job(node, new, restart).await?;
-    // Check after creating the record: a drain lists the records after it marks the node, so it either finds this job
-    // or the job is refused here.
-    if let Err(error) = node.members.refuse_if_drained().await {
-        supervise::release(&node.store, &node.job_cache, &record).await;
-        return Err(error);
-    }
-    if let Some(baseline) = node.cpu_baseline {
-        baseline.add_to(&mut env);
-    }
-    let spec = JobSpec {
-        id: record.id.to_string(),
-        name: record.name.clone(),
-        argv: request.argv,
-        env,
-        cwd: request.cwd,
-        created_ms: started_ms,
-        cpu_baseline: node.cpu_baseline,
-        user,
-        isolation: request.isolation,
+    (request.name, request.node) = (Some(name), None);
+    let former = match request.in_place_of.take() {
+        Some(lost) => Some(find_lost(&node.store, &lost).await?),
+        None => former,
     };
-    node.job_cache.update(&spec.id, Some(record.clone()));
-    let started = async {
-        gateway::commands::publish(node, &record, network).await?;
-        let mut mounts = prepare_mounts(node, attach::claim(&node.store, resolved, &record.id).await?).await?;
-        mounts::hide(&mut mounts, &node.paths.volumes(), &stale).map_err(ApiError::internal)?;
-        start(node, spec, &record, mounts, Origin::New(network))
-    };
-    let job = match started.await {
+    let plan = Plan::new(node, definition, user, None).await?;
+    let record = plan.create_record(node, id, former).await?;
+    let job = match plan.start(node, &record, None).await {
         Ok(job) => job,
         Err(error) => {
             supervise::release(&node.store, &node.job_cache, &record).await;
             return Err(error);
         }
     };
+    await_start(&job).await
+}
+
+/// Refuses a job that this machine can't run.
+///
+/// # Errors
+/// The machine's problem, with its remedy.
+pub fn refuse_if_unable(node: &Node, job: &str, limits: &Limits) -> Result<(), ApiError> {
+    node.refuse_if_faulty(Prevented::Run)?;
+    node.machine.refuse_limits(limits).map_err(|error| ApiError {
+        message: format!("can't limit job {job} on node {}: {}", node.name, error.message),
+        ..error
+    })
+}
+
+/// Looks up the request's user, and adds the variables of its account to the environment.
+async fn find_user(node: &Node, request: &mut RunRequest) -> Result<Option<User>, ApiError> {
+    let Some(text) = request.user.clone() else { return Ok(None) };
+    let name = node.name.clone();
+    // The lookup can block on a slow name service such as LDAP.
+    let found = tokio::task::spawn_blocking(move || users::find(&text, &name)).await;
+    let (user, mut account) = found.map_err(ApiError::internal)??;
+    account.retain(|(name, _)| !request.env.iter().any(|(set, _)| set == name));
+    request.env.extend(account);
+    Ok(Some(user))
+}
+
+async fn find_lost(store: &Store, id: &str) -> Result<JobRecord, ApiError> {
+    let id: JobId = id.parse().map_err(|error| ApiError::new(ErrorKind::Invalid, error))?;
+    let lost = store.cluster()?.lost_jobs().await.map_err(|error| store.report_error(error))?;
+    let lost = lost.into_iter().map(|lost| lost.job).find(|job| job.id == id);
+    lost.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("no job {id} was lost")))
+}
+
+/// A job that is about to start, with its volumes on this node.
+pub struct Plan {
+    definition: JobDefinition,
+    user: Option<User>,
+    resolved: Resolved,
+    /// The stale copies of volumes that are to be hidden from the job.
+    stale: Vec<PathBuf>,
+    started_ms: u64,
+}
+
+impl Plan {
+    /// Brings the volumes of a job to this node. `own` is its ID if it has a record already.
+    ///
+    /// # Errors
+    /// If a volume is in use or unavailable.
+    pub async fn new(
+        node: &Arc<Node>,
+        mut definition: JobDefinition,
+        user: Option<User>,
+        own: Option<&JobId>,
+    ) -> Result<Plan, ApiError> {
+        if let Some(name) = definition.request.name.as_deref().filter(|_| own.is_none()) {
+            locate::await_name(node, name).await;
+        }
+        let mut resolved = attach::resolve(node, &definition.storage, user.as_ref(), own).await?;
+        let mounted = resolved.storage.mounts.iter().map(|mount| mount.target.clone().into()).collect();
+        let stale = attach::directory::stale_copies(node, &definition.request, mounted).await?;
+        if definition.request.restart {
+            for volume in attach::volumes_mut(&mut resolved.storage) {
+                attach::fetch::find_sharing(node, volume).await;
+            }
+        }
+        definition.set_storage(&resolved.storage);
+        Ok(Plan { definition, user, resolved, stale, started_ms: unix_ms() })
+    }
+
+    /// Creates the job's record, and publishes its ports. The job gets the addresses of `former`, the last record of
+    /// this or another job, unless they were reassigned.
+    ///
+    /// # Errors
+    /// If the name, a requested address or a port is taken, or this node is drained. No record is left.
+    pub async fn create_record(
+        &self,
+        node: &Arc<Node>,
+        id: JobId,
+        former: Option<JobRecord>,
+    ) -> Result<JobRecord, ApiError> {
+        let request = &self.definition.request;
+        let with = restart_record::encode(&self.definition)?;
+        let command = truncate::command(&request.argv, truncate::COMMAND_BYTES);
+        let (name, wanted) = (request.name.clone().unwrap_or_default(), wanted(request.address.clone()));
+        let new = NewJob { id, name, command, started_ms: self.started_ms, wanted };
+        let of = former.map(|job| LostJob { job, since_ms: self.started_ms });
+        node.store.last_restore().settle().await;
+        let record = lan_prefixes::create_job(node, new, RestartSpec { with, of }).await?;
+        let published = async {
+            // Check after creating the record: a drain lists the records after it marks the node, so it either finds
+            // this job or the job is refused here.
+            node.members.refuse_if_drained().await?;
+            node.job_cache.update(record.id.as_str(), Some(record.clone()));
+            gateway::commands::publish(node, &record, &self.definition.network).await
+        };
+        if let Err(error) = published.await {
+            supervise::release(&node.store, &node.job_cache, &record).await;
+            return Err(error);
+        }
+        Ok(record)
+    }
+
+    /// Claims the volumes and starts the job's shim.
+    ///
+    /// # Errors
+    /// If that fails. The record is left to the caller.
+    pub async fn start(
+        self,
+        node: &Arc<Node>,
+        record: &JobRecord,
+        again: Option<Again<'_>>,
+    ) -> Result<Arc<LocalJob>, ApiError> {
+        let Plan { definition, user, resolved, stale, started_ms } = self;
+        let RunRequest { argv, mut env, cwd, isolation, .. } = definition.request.clone();
+        if let Some(baseline) = node.cpu_baseline {
+            baseline.add_to(&mut env);
+        }
+        let spec = JobSpec {
+            id: record.id.to_string(),
+            name: record.name.clone(),
+            argv,
+            env,
+            cwd,
+            created_ms: started_ms,
+            cpu_baseline: node.cpu_baseline,
+            user,
+            isolation,
+        };
+        let mut mounts = prepare_mounts(node, attach::claim(&node.store, resolved, &record.id).await?).await?;
+        mounts::hide(&mut mounts, &node.paths.volumes(), &stale).map_err(ApiError::internal)?;
+        let origin = match again {
+            Some(again) => Origin::Again(definition, again),
+            None => Origin::New(definition),
+        };
+        let job = start(node, spec, record, mounts, origin)?;
+        let synced = job.state.sync();
+        if job.state.policy().is_local() {
+            synced.await;
+        }
+        Ok(job)
+    }
+}
+
+/// Waits until a job's program has been executed.
+///
+/// # Errors
+/// Why it was not.
+pub async fn await_start(job: &LocalJob) -> Result<JobView, ApiError> {
     let decided = job.wait(START_TIMEOUT, |phase| *phase != Phase::Starting).await;
-    match decided.map(|status| status.phase) {
-        Some(Phase::Failed(error)) => Err(error),
-        Some(_) => job.view().await.ok_or_else(|| {
+    match (decided.map(|status| status.phase), job.launch_error.get()) {
+        (Some(Phase::Failed(error)), _) => Err(error),
+        (_, Some(error)) => Err(error.clone()),
+        (Some(_), _) => job.view().await.ok_or_else(|| {
             ApiError::new(
                 ErrorKind::Conflict,
                 format!("job {} moved to another node while it was starting", job.label()),
             )
         }),
-        None => {
+        (None, _) => {
             let message = format!("job {} did not start within {} s", job.label(), START_TIMEOUT.as_secs());
             let hint =
                 format!("see {}; `migd ps` shows whether the job is still starting", job.paths.shim_log().display());
             Err(ApiError::new(ErrorKind::Unavailable, message).hint(hint))
         }
     }
-}
-
-/// The data that the store needs to restart the job if its node is lost (see [`super::failover`]).
-async fn restart_spec(
-    store: &Store,
-    Restart { request, storage, network }: Restart,
-    name: &str,
-) -> Result<RestartSpec, ApiError> {
-    let mut restart = RestartSpec::default();
-    if request.restart {
-        let name = Some(name.to_owned());
-        let with = Restart {
-            request: RunRequest { name, node: None, in_place_of: None, ..request.clone() },
-            storage,
-            network,
-        };
-        let with = with.encode().map_err(ApiError::internal)?;
-        if with.len() > VALUE_MAX {
-            let (bytes, most) = (with.len() >> 10, VALUE_MAX >> 10);
-            let message = format!(
-                "the arguments and environment of a job with --restart are limited to {most} KB, but have \
-                 {bytes} KB"
-            );
-            return Err(
-                ApiError::new(ErrorKind::Invalid, message).hint("pass fewer variables: env -i PATH=$PATH migd run ...")
-            );
-        }
-        restart.with = Some(with);
-    }
-    if let Some(id) = &request.in_place_of {
-        let id: JobId = id.parse().map_err(|error| ApiError::new(ErrorKind::Invalid, error))?;
-        let lost = store.cluster()?.lost_jobs().await.map_err(|error| store.report_error(error))?;
-        let lost = lost.into_iter().find(|lost| lost.job.id == id);
-        restart.of = Some(lost.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("no job {id} was lost")))?);
-    }
-    Ok(restart)
 }
 
 /// Parses `--address`: an IP address or the name of a reservation.
@@ -261,12 +329,25 @@ pub fn give_mounts(job: &Arc<LocalJob>, Prepared { file, images }: Prepared) -> 
 }
 
 /// Where a starting shim's job comes from.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub enum Origin<'a> {
-    /// The shim starts it, with these rules.
-    New(&'a NetworkRules),
+    /// The shim starts it.
+    New(JobDefinition),
+    /// The shim starts it in the directory of its last run.
+    Again(JobDefinition, Again<'a>),
     /// The shim receives it in a migration.
-    Migration,
+    Migration(Option<JobDefinition>, History),
+}
+
+/// Another run of a job that has exited on this node.
+#[derive(Debug)]
+pub struct Again<'a> {
+    /// The last run, whose shim and processes are gone.
+    pub former: &'a LocalJob,
+    /// The history with which the new run begins.
+    pub history: History,
+    /// The job's state if its program can't be executed.
+    pub fallback: Fallback,
 }
 
 /// Creates the job's directory, starts its shim and begins to supervise it.
@@ -293,52 +374,84 @@ pub fn start(
         prefix_length6: record.address6.map_or(0, |address| prefix_length(address.into())),
         node: node.address(),
         epoch: record.owner.epoch,
-        receive: matches!(origin, Origin::Migration),
+        receive: matches!(origin, Origin::Migration(..)),
         uplinks: node.network.uplinks().to_vec(),
         control: node.paths.control(),
     };
-    let job = LocalJob::new(file, paths);
-    if !node.jobs.insert(&job) {
+    let (job, definition, history, former) = match origin {
+        Origin::New(definition) => (LocalJob::new(file, paths), Some(definition), History::default(), None),
+        Origin::Migration(definition, history) => (LocalJob::new(file, paths), definition, history, None),
+        Origin::Again(definition, Again { former, history, fallback }) => {
+            (former.successor(file, fallback), Some(definition), history, Some(former))
+        }
+    };
+    if former.is_none() && !node.jobs.insert(&job) {
         return Err(ApiError::new(
             ErrorKind::Conflict,
             format!("job {} is on node {} already", job.label(), node.name),
         ));
     }
     reconcile::apply(node);
-    let started = prepare(&job).and_then(|listener| {
+    let started = prepare(&job, definition).and_then(|listener| {
         give_mounts(&job, mounts)?;
-        if let Origin::New(rules) = origin
-            && !rules.is_empty()
-        {
-            write_json(&NetworkRules::path(&job.paths), rules)?;
-        }
         let environment = EnvironmentFile::create(&job.file.spec.env)?;
+        job.state.change_history(|known| *known = history);
+        if former.is_some() {
+            remove_last_run(&job.paths)?;
+        }
         node.machine.start_shim(&job.paths, listener, environment)
     });
     match started {
         Ok(shim) => {
+            node.jobs.replace(&job);
             supervise::spawn(Arc::clone(node), Arc::clone(&job), Some(shim));
             Ok(job)
         }
         Err(error) => {
-            supervise::remove_directory(&job);
-            node.jobs.remove(job.id());
+            match former {
+                Some(former) => {
+                    job.state.change_history(|known| *known = former.state.history());
+                    former.ended().inspect(|ended| supervise::keep_exit(former, ended));
+                }
+                None => {
+                    supervise::remove_directory(&job);
+                    node.jobs.remove(job.id());
+                }
+            }
             let message = format!("can't start the shim of job {}: {error}", job.label());
             Err(ApiError::new(ErrorKind::Internal, message).hint("see the daemon's log; is the file system full?"))
         }
     }
 }
 
-/// Creates the job's directory, and binds the shim's socket in it.
-fn prepare(job: &LocalJob) -> io::Result<UnixListener> {
+/// Creates the job's directory and files, and binds the shim's socket.
+fn prepare(job: &LocalJob, definition: Option<JobDefinition>) -> io::Result<UnixListener> {
     fs::DirBuilder::new().mode(0o700).recursive(true).create(job.paths.root())?;
     write_json(&job.paths.spec(), &job.file)?;
-    let socket = job.paths.socket();
-    match fs::remove_file(&socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    if let Some(definition) = definition {
+        // The rules of a migrating job are part of its image.
+        if !job.file.receive && !definition.network.is_empty() {
+            write_json(&NetworkRules::path(&job.paths), &definition.network)?;
+        }
+        job.state.set_definition(definition)?;
     }
+    let socket = job.paths.socket();
+    ignore_missing(fs::remove_file(&socket))?;
     UnixListener::bind(&socket)
+}
+
+/// Removes the files that describe how a job's last run began and ended.
+fn remove_last_run(paths: &JobPaths) -> io::Result<()> {
+    for entry in fs::read_dir(paths.root())? {
+        let entry = entry?;
+        if entry.file_name().as_encoded_bytes().starts_with(b"begun-") {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    if fs::metadata(paths.shim_log()).is_ok_and(|log| log.len() > SHIM_LOG_BYTES) {
+        fs::rename(paths.shim_log(), paths.shim_log().with_extension("log.1"))?;
+    }
+    [shutdown_marker(paths), paths.exit()].iter().try_for_each(|path| ignore_missing(fs::remove_file(path)))
 }
 
 /// The default job name: the program's file name plus four digits of the ID, so that a program can be started twice.

@@ -1,17 +1,19 @@
 //! Finds jobs by name, ID or prefix of an ID, on any node.
 
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, Exit, HomeView, JobList, JobState, JobView};
+use api::{ApiError, ErrorKind, Exit, HomeView, JobEntry, JobListing, JobState, JobView};
 use cluster_addr::records::LostJob;
 use cluster_addr::{JobRecord, NodeRecord};
 use tokio::task::JoinSet;
 
 use super::registry::{LocalJob, Phase, Registry};
+use super::state::Intent;
 use super::truncate;
 use crate::node::Node;
-use crate::peer::protocol::PeerRequest;
+use crate::peer::protocol::{PeerRequest, SERVICES};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
 
@@ -20,6 +22,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum delay between retries of a store request.
 const RETRY: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(3);
+/// How long a job's name may take to become free after the job's stop timeout.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shortest prefix of an ID that selects a job.
 const PREFIX_MIN: usize = 2;
 
@@ -44,7 +48,7 @@ impl Located {
             id: file.spec.id.clone(),
             name: file.spec.name.clone(),
             node: file.node.name.clone(),
-            ended: matches!(job.status().phase, Phase::Ended(_)),
+            ended: job.ended().is_some() && job.restart_at_ms().is_none(),
         }
     }
 
@@ -175,13 +179,40 @@ pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
     match record {
         Ok(Some(record)) => Some(record.owner.node),
         // The job has exited; its last node has its log.
-        Ok(None) => query_all_nodes(node).await.0.into_iter().find(|view| view.id == id).map(|view| view.node),
+        Ok(None) => query_all_nodes(node).await.0.into_iter().find(|view| view.id == id).map(|view| view.base.node),
         Err(_) => None,
     }
 }
 
+/// Waits for a name to become free, if the job that has it was told to exit.
+pub async fn await_name(node: &Node, name: &str) {
+    let Some(holder) = node.job_cache.all().into_iter().find(|record| record.name == name) else { return };
+    if holder.owner.node == node.name {
+        return await_release(&node.jobs, holder.id.as_str()).await;
+    }
+    let owner =
+        node.members.all().into_iter().find(|member| member.record.name == holder.owner.node && member.is_alive());
+    if let Some(peer) = owner.map(|member| member.record.peer)
+        && node.peers.revision(peer).await.is_ok_and(|revision| revision >= SERVICES)
+    {
+        // After an error the name may be taken, which the store then reports.
+        let _ =
+            node.peers.request_without_timeout::<()>(peer, &PeerRequest::AwaitRelease { id: holder.id.into() }).await;
+    }
+}
+
+/// Waits for the release of a local job's name, if the job has exited for good or was told to.
+pub async fn await_release(jobs: &Registry, id: &str) {
+    let Some(job) = jobs.get(id) else { return };
+    let has_ended = job.ended().is_some() && job.restart_at_ms().is_none();
+    if has_ended || matches!(job.state.intent(), Intent::Exit | Intent::Stop) {
+        let limit = job.state.lifecycle().stop_timeout().saturating_add(RELEASE_TIMEOUT);
+        job.wait_until(limit, |after| after.is_released).await;
+    }
+}
+
 /// Queries all nodes for their running and exited jobs. Also returns a warning for each node that did not respond.
-pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
+pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobEntry>, Vec<String>) {
     let mut asked = JoinSet::new();
     let mut warnings = Vec::new();
     for member in node.members.all() {
@@ -197,7 +228,8 @@ pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
         let (name, peer) = (name.clone(), *peer);
         let node = Arc::clone(node);
         asked.spawn(async move {
-            let response = node.peers.request_within::<Vec<JobView>>(peer, &PeerRequest::LocalJobs, LIST_TIMEOUT).await;
+            let response =
+                node.peers.request_within::<Vec<JobEntry>>(peer, &PeerRequest::LocalJobs, LIST_TIMEOUT).await;
             (name, response)
         });
     }
@@ -217,34 +249,37 @@ pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobView>, Vec<String>) {
 }
 
 /// The jobs of this node.
-pub async fn local_views(jobs: &Registry) -> Vec<JobView> {
+pub async fn local_views(jobs: &Registry) -> Vec<JobEntry> {
     let mut asked = JoinSet::new();
     for job in jobs.all() {
-        asked.spawn(async move { job.view().await });
+        asked.spawn(async move { job.entry().await });
     }
     truncate::listing(asked.join_all().await.into_iter().flatten().collect())
 }
 
 /// The listing of the cluster's jobs.
-pub async fn list(node: &Arc<Node>, all: bool) -> JobList {
-    let ((records, stale), (views, mut warnings)) =
-        tokio::join!(records(&node.store, &node.job_cache), query_all_nodes(node));
+pub async fn list(node: &Arc<Node>, all: bool) -> JobListing {
+    let ((records, stale), (mut views, mut warnings), lost) =
+        tokio::join!(records(&node.store, &node.job_cache), query_all_nodes(node), lost_views(&node.store));
     warnings.extend(stale);
-    let mut jobs: Vec<JobView> = Vec::new();
-    for record in &records {
-        let id = record.id.as_str();
-        let view = views.iter().find(|view| view.id == id && view.node == record.owner.node);
-        jobs.push(view.cloned().unwrap_or_else(|| from_record_only(record)));
-    }
-    let lost = if all { lost_views(&node.store).await } else { Vec::new() };
-    for view in views.into_iter().chain(lost) {
-        if !jobs.iter().any(|job| job.id == view.id) {
-            jobs.push(view);
-        }
-    }
-    jobs.retain(|job| all || job.state != JobState::Exited);
+    let owners: HashMap<_, _> = records.iter().map(|record| (record.id.as_str(), &record.owner.node)).collect();
+    views.retain(|view| owners.get(view.id.as_str()).is_none_or(|owner| **owner == view.node));
+    // Of the runs of one job on several nodes, the latest counts.
+    views.sort_by_key(|view| std::cmp::Reverse(view.epoch));
+    let mut listed = HashSet::new();
+    views.retain(|view| listed.insert(view.id.clone()));
+    let mut jobs = views;
+    let silent = records.iter().filter(|record| listed.insert(record.id.to_string()));
+    jobs.extend(silent.map(|record| JobEntry::from(from_record_only(record))));
+    jobs.extend(lost.into_iter().filter(|view| listed.insert(view.id.clone())));
     jobs.sort_by(|a, b| (a.created_ms, &a.id).cmp(&(b.created_ms, &b.id)));
-    JobList { jobs: truncate::listing(jobs), warnings }
+    let latest: HashMap<_, _> = jobs.iter().map(|job| (&job.name, &job.id)).collect();
+    let mut listing = JobListing::default();
+    let lost = jobs.iter().filter(|job| job.exit == Some(Exit::Lost) && latest.get(&job.name) == Some(&&job.id));
+    listing.lost = lost.map(|job| job.name.clone()).collect();
+    jobs.retain(|job| all || job.state != JobState::Exited);
+    (listing.jobs, listing.warnings) = (truncate::listing(jobs), warnings);
+    listing
 }
 
 /// A listing entry built from a job's record alone, for when its node doesn't respond.
@@ -271,19 +306,23 @@ pub fn from_record_only(record: &JobRecord) -> JobView {
 }
 
 /// The jobs that were lost with their nodes; empty if the store is unreachable.
-async fn lost_views(store: &Store) -> Vec<JobView> {
+async fn lost_views(store: &Store) -> Vec<JobEntry> {
     let lost = match store.cluster() {
         Ok(cluster) => cluster.lost_jobs().await.unwrap_or_default(),
         Err(_) => Vec::new(),
     };
-    let view = |lost: &LostJob| JobView {
+    lost.iter().map(|lost| lost_view(lost).into()).collect()
+}
+
+/// The listing entry of a job that was lost with its node.
+pub fn lost_view(lost: &LostJob) -> JobView {
+    JobView {
         state: JobState::Exited,
         exit: Some(Exit::Lost),
         finished_ms: Some(lost.since_ms),
         home: None,
         ..from_record_only(&lost.job)
-    };
-    lost.iter().map(view).collect()
+    }
 }
 
 /// The job's record. Retries until the store responds.

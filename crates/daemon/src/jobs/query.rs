@@ -4,7 +4,9 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, JobInspection, JobResponse, JobStorage, MigrationOptions, Prevented, ShimRequest};
+use api::{
+    ApiError, ErrorKind, JobEntry, JobInspection, JobResponse, JobStorage, MigrationOptions, Prevented, ShimRequest,
+};
 use serde_json::Value;
 
 use super::locate::{self, Located, local};
@@ -45,9 +47,9 @@ pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<J
 ///
 /// # Errors
 /// As [`forward`].
-pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobInspection, ApiError> {
+pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobEntry<JobInspection>, ApiError> {
     let found = locate::find(node, selector).await?;
-    let mut inspection = inspect_located(node, &found).await?;
+    let JobEntry { base: mut inspection, service, .. } = entry_of(node, &found).await?;
     if let Some(detail) = &mut inspection.detail {
         gateway::commands::add_details(node, &found.id, detail).await;
     }
@@ -64,7 +66,7 @@ pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobInspection, 
             }
         }
     }
-    Ok(inspection)
+    Ok(JobEntry::new(inspection, service))
 }
 
 /// A job's details, without asking other nodes whether they would take it.
@@ -72,6 +74,10 @@ pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobInspection, 
 /// # Errors
 /// As [`forward`].
 pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspection, ApiError> {
+    Ok(entry_of(node, job).await?.base)
+}
+
+async fn entry_of(node: &Arc<Node>, job: &Located) -> Result<JobEntry<JobInspection>, ApiError> {
     if job.node == node.name {
         return inspect_here(node, &job.id).await;
     }
@@ -83,9 +89,9 @@ pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspe
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`].
-pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobInspection, ApiError> {
+pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobEntry<JobInspection>, ApiError> {
     let job = local(&node.jobs, id)?;
-    let view = job.view().await.ok_or_else(|| locate::not_found(id))?;
+    let JobEntry { base: view, service, .. } = job.entry().await.ok_or_else(|| locate::not_found(id))?;
     let alive = !matches!(job.status().phase, Phase::Ended(_) | Phase::Unclear);
     let detail = match alive {
         true => match job.request::<Value>(&ShimRequest::Inspect).await {
@@ -112,5 +118,5 @@ pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobInspection, A
         }
         detail
     });
-    Ok(JobInspection { job: view, spec: Some(job.file.spec.clone()), detail })
+    Ok(JobEntry::new(JobInspection { job: view, spec: Some(job.spec()), detail }, service))
 }

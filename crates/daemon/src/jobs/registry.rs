@@ -6,16 +6,17 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, Exit, ExitFile, JobFile, JobState, JobStorage, JobView, Reply, ShimReport, ShimRequest,
-    ShimStatus, StorageFile, StorageSnapshot, TransferReply, frame,
+    ApiError, ErrorKind, Exit, ExitFile, JobDefinition, JobEntry, JobFile, JobSpec, JobState, JobStorage, JobView,
+    Reply, ServiceStatus, ShimReport, ShimRequest, ShimStatus, StorageFile, StorageSnapshot, TransferReply, frame,
 };
 use host::paths::JobPaths;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
+use super::state::{History, Intent, StoredState};
 use crate::state_dir::write_json;
 
 /// Timeout of an ordinary request to a shim.
@@ -46,7 +47,7 @@ pub enum Phase {
     Unclear,
     /// This node won ownership of a migrating job but could not start it. The source may take it back.
     Unstarted,
-    /// The job exited. Its log is kept until the job is removed.
+    /// The job exited. Its log is kept until the job is removed. If it starts again, another [`LocalJob`] replaces this.
     Ended(ExitFile),
     /// The job could not be started or received. This phase is final, and the job's directory is deleted.
     Failed(ApiError),
@@ -77,16 +78,49 @@ pub struct DepartureState {
     pub is_committed: bool,
 }
 
-/// A job of this node.
+/// The progress of the cleanup after a job's exit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Aftermath {
+    /// The job's name and addresses have been released in the store.
+    pub is_released: bool,
+    /// The job keeps them, and is to be restarted at this Unix time in milliseconds.
+    pub restart_at_ms: Option<u64>,
+    /// The job's shim and processes are gone.
+    pub is_settled: bool,
+}
+
+/// The state of a job that is started again, if its program can't be executed.
+#[derive(Debug, Clone)]
+pub enum Fallback {
+    /// It has failed once more, and its restart policy applies.
+    Failure,
+    /// It has exited as before.
+    Former(ExitFile, Box<History>),
+}
+
+/// One run of a job on this node.
 #[derive(Debug)]
 pub struct LocalJob {
-    /// The job file with which its shim was started.
+    /// The job file with which its shim was started. [`LocalJob::spec`] has the current command and limits.
     pub file: JobFile,
     /// The paths in the job's directory.
     pub paths: JobPaths,
+    /// The job's definition and history.
+    pub state: StoredState,
+    /// Set if the job has run in this directory before.
+    pub fallback: Option<Fallback>,
+    /// Why such a job could not be started.
+    pub launch_error: OnceLock<ApiError>,
+    /// Held while the job is started again or removed, or its intent changes. All runs of the job share it.
+    pub transition: Arc<tokio::sync::Mutex<()>>,
+    /// Held while the job's definition changes.
+    pub redefinition: tokio::sync::Mutex<()>,
+    /// Notified when a job that waits to be restarted has a new intent or policy.
+    pub reconsider: Notify,
     status: watch::Sender<JobStatus>,
-    /// Whether the job's name and addresses have been released in the store.
-    released: watch::Sender<bool>,
+    aftermath: watch::Sender<Aftermath>,
+    /// The operations in progress that exclude a migration.
+    operations: Mutex<Vec<&'static str>>,
     /// The target of the migration in progress. A shim performs only one migration at a time.
     migration_target: Mutex<Option<String>>,
     departure_state: watch::Sender<DepartureState>,
@@ -110,28 +144,103 @@ impl Drop for Departure {
     }
 }
 
+/// Keeps a job from migrating until this is dropped.
+#[derive(Debug)]
+pub struct Occupation<'a>(&'a LocalJob, &'static str);
+
+impl Drop for Occupation<'_> {
+    fn drop(&mut self) {
+        let mut operations = self.0.operations();
+        if let Some(index) = operations.iter().position(|operation| *operation == self.1) {
+            operations.remove(index);
+        }
+    }
+}
+
 impl LocalJob {
     /// Creates the entry for a job whose shim is being started or is already running.
     pub fn new(file: JobFile, paths: JobPaths) -> Arc<Self> {
-        let status = JobStatus { phase: Phase::Starting, epoch: file.epoch };
-        let (status, released) = (watch::Sender::new(status), watch::Sender::new(false));
+        Arc::new(Self::read(file, paths))
+    }
+
+    /// Creates the entry for the next run of this job.
+    pub fn successor(&self, file: JobFile, fallback: Fallback) -> Arc<Self> {
+        let (fallback, transition) = (Some(fallback), Arc::clone(&self.transition));
+        Arc::new(Self { fallback, transition, ..Self::read(file, self.paths.clone()) })
+    }
+
+    fn read(file: JobFile, paths: JobPaths) -> Self {
+        let status = watch::Sender::new(JobStatus { phase: Phase::Starting, epoch: file.epoch });
         let (migration_target, decision, cut_off) = (Mutex::default(), Mutex::default(), AtomicBool::new(false));
         let storage = Mutex::new(StorageFile::read(&paths).unwrap_or_else(|error| {
             tracing::error!(path = %paths.storage().display(), %error, "can't read the list of a job's volumes");
             StorageFile::default()
         }));
-        Arc::new(Self {
+        Self {
+            state: StoredState::read(&paths, &file.spec),
             file,
             paths,
+            fallback: None,
+            launch_error: OnceLock::new(),
+            transition: Arc::default(),
+            redefinition: tokio::sync::Mutex::default(),
+            reconsider: Notify::new(),
             status,
-            released,
+            aftermath: watch::Sender::default(),
+            operations: Mutex::default(),
             migration_target,
             departure_state: watch::Sender::default(),
             decision,
             cut_off,
             storage,
             snapshot: Mutex::default(),
-        })
+        }
+    }
+
+    /// The job's current specification.
+    pub fn spec(&self) -> JobSpec {
+        self.state.spec().clone()
+    }
+
+    /// The job's definition, with the volumes that migrations have added.
+    pub fn definition(&self) -> Option<JobDefinition> {
+        let mut definition = JobDefinition::clone(&*self.state.definition()?);
+        // A power failure may have emptied `storage.json`.
+        if let storage = self.storage()
+            && storage != JobStorage::default()
+        {
+            definition.set_storage(&storage);
+        }
+        Some(definition)
+    }
+
+    fn operations(&self) -> MutexGuard<'_, Vec<&'static str>> {
+        self.operations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Keeps the job from migrating while it is being `done`, such as "stopped". Several operations may do so at once.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] if the job is migrating.
+    pub fn occupy(&self, done: &'static str) -> Result<Occupation<'_>, ApiError> {
+        // A migration reserves the job before it reads the operations, so one of the two sees the other.
+        self.operations().push(done);
+        let occupation = Occupation(self, done);
+        let is_elsewhere = matches!(
+            self.status().phase,
+            Phase::Receiving | Phase::Unstarted | Phase::Home { .. } | Phase::MovedAway { .. }
+        );
+        if is_elsewhere || self.destination().is_some() {
+            let message = format!("job {} can't be {done} while it is migrating", self.label());
+            let hint = format!("wait for the migration, or abort it: migd move --cancel {}", self.file.spec.name);
+            return Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
+        }
+        Ok(occupation)
+    }
+
+    /// An operation that keeps the job from migrating; see [`LocalJob::occupy`].
+    pub fn operation(&self) -> Option<&'static str> {
+        self.operations().first().copied()
     }
 
     /// The job's volumes and private directories.
@@ -261,14 +370,46 @@ impl LocalJob {
 
     /// Records that the job's name and addresses have been released.
     pub fn set_released(&self) {
-        self.released.send_replace(true);
+        self.aftermath.send_modify(|after| (after.is_released, after.restart_at_ms) = (true, None));
     }
 
-    /// Waits up to `limit` for the job's name and addresses to be released.
+    /// Records that the job's shim and processes are gone.
+    pub fn set_settled(&self) {
+        self.aftermath.send_modify(|after| after.is_settled = true);
+    }
+
+    /// Records when the job is to be restarted.
+    pub fn set_restart_at(&self, at_ms: u64) {
+        self.aftermath.send_modify(|after| after.restart_at_ms = Some(at_ms));
+    }
+
+    /// When the job is to be restarted, if it has exited and keeps its name for that.
+    pub fn restart_at_ms(&self) -> Option<u64> {
+        self.aftermath().restart_at_ms
+    }
+
+    pub fn aftermath(&self) -> Aftermath {
+        *self.aftermath.borrow()
+    }
+
+    /// How the job exited, if it has.
+    pub fn ended(&self) -> Option<ExitFile> {
+        match &self.status.borrow().phase {
+            Phase::Ended(ended) => Some(ended.clone()),
+            _ => None,
+        }
+    }
+
+    /// Waits up to `limit` for the job's name and addresses to be released, unless it keeps them to be restarted.
     pub async fn wait_released(&self, limit: Duration) {
-        let mut receiver = self.released.subscribe();
         // The job's exit must be reported even if the store is unreachable.
-        let _ = tokio::time::timeout(limit, receiver.wait_for(|given| *given)).await;
+        self.wait_until(limit, |after| after.is_released || after.restart_at_ms.is_some()).await;
+    }
+
+    /// Waits until the cleanup after the job's exit satisfies a condition; `false` when that takes longer than `limit`.
+    pub async fn wait_until(&self, limit: Duration, until: impl FnMut(&Aftermath) -> bool) -> bool {
+        let mut receiver = self.aftermath.subscribe();
+        tokio::time::timeout(limit, receiver.wait_for(until)).await.is_ok()
     }
 
     /// Waits until the phase satisfies a condition; `None` when that takes longer than `limit`.
@@ -327,7 +468,7 @@ impl LocalJob {
 
     /// Waits for the shim's event if a job that is being received already runs. The source learns that first, so
     /// `migd move` may have returned.
-    async fn await_arrival(&self) {
+    pub async fn await_arrival(&self) {
         if self.status().phase == Phase::Receiving
             && let Ok(status) = self.request::<ShimStatus>(&ShimRequest::Status).await
             && status.state == api::ShimState::Running
@@ -338,9 +479,23 @@ impl LocalJob {
 
     /// The job as listings show it; `None` if it is not, or no longer, a job of this node.
     pub async fn view(&self) -> Option<JobView> {
+        Some(self.entry().await?.base)
+    }
+
+    /// As [`LocalJob::view`], with the status of the job as a service.
+    pub async fn entry(&self) -> Option<JobEntry> {
         self.await_arrival().await;
         let JobStatus { phase, epoch } = self.status();
+        let mut service = ServiceStatus::default();
+        let history = self.state.history();
+        (service.restart_policy, service.stopped) = (self.state.policy(), history.intent == Intent::Stop);
+        (service.restarts, service.last_exit, service.start_error) =
+            (history.restarts, history.last_exit, history.error);
         let (state, moving_to, ended) = match phase {
+            Phase::Ended(ended) if self.restart_at_ms().is_some() => {
+                (service.restart_at_ms, service.last_exit) = (self.restart_at_ms(), Some(ended.exit));
+                (JobState::Starting, None, None)
+            }
             Phase::Starting => (JobState::Starting, None, None),
             Phase::Running => (JobState::Running, None, None),
             Phase::Moving { to } => (JobState::Moving, Some(to), None),
@@ -363,10 +518,10 @@ impl LocalJob {
         let release = status.as_ref().map(|status| status.release.clone().unwrap_or_else(|| "0.1.0".into()));
         let (pid, home) = status.map_or((None, None), |status| (status.pid, status.home));
         let spec = &self.file.spec;
-        Some(JobView {
+        let view = JobView {
             id: spec.id.clone(),
             name: spec.name.clone(),
-            argv: spec.argv.clone(),
+            argv: self.state.spec().argv.clone(),
             created_ms: spec.created_ms,
             address: self.file.address,
             address6: self.file.address6,
@@ -381,7 +536,8 @@ impl LocalJob {
             pid,
             cut_off: self.is_cut_off(),
             shim_release: release.filter(|release| release != env!("CARGO_PKG_VERSION")),
-        })
+        };
+        Some(JobEntry::new(view, service))
     }
 }
 
@@ -391,6 +547,9 @@ pub struct Registry {
     jobs: Mutex<HashMap<String, Arc<LocalJob>>>,
     /// IDs of jobs that run on this node but whose files are missing or unreadable.
     strays: Mutex<HashSet<String>>,
+    /// The jobs that have settled since the last [`Registry::next_settled`].
+    settled: Mutex<Vec<Arc<LocalJob>>>,
+    has_settled: Notify,
 }
 
 impl Registry {
@@ -439,6 +598,29 @@ impl Registry {
         }
     }
 
+    /// Adds a job in place of its last run.
+    pub fn replace(&self, job: &Arc<LocalJob>) {
+        self.lock().insert(job.id().to_owned(), Arc::clone(job));
+    }
+
+    /// Whether this is the latest run of a job that has not been removed.
+    pub fn is_current(&self, job: &LocalJob) -> bool {
+        self.get(job.id()).is_some_and(|current| std::ptr::eq(&*current, job))
+    }
+
+    /// Records that the shim and the processes of a job that has exited are gone.
+    pub fn settle(&self, job: &Arc<LocalJob>) {
+        job.set_settled();
+        self.settled.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(job));
+        self.has_settled.notify_one();
+    }
+
+    /// Waits for jobs to settle, and returns each only once.
+    pub async fn next_settled(&self) -> Vec<Arc<LocalJob>> {
+        self.has_settled.notified().await;
+        std::mem::take(&mut *self.settled.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     pub fn remove(&self, id: &str) {
         self.lock().remove(id);
     }
@@ -446,7 +628,7 @@ impl Registry {
     /// All jobs, the oldest first.
     pub fn all(&self) -> Vec<Arc<LocalJob>> {
         let mut jobs: Vec<_> = self.lock().values().cloned().collect();
-        jobs.sort_by_key(|job| (job.file.spec.created_ms, job.id().to_owned()));
+        jobs.sort_by(|a, b| (a.file.spec.created_ms, a.id()).cmp(&(b.file.spec.created_ms, b.id())));
         jobs
     }
 }

@@ -1,51 +1,73 @@
-//! The store's record of how to restart a job that was run with `--restart`.
+//! The store's record of how to restart a job whose node is lost: its definition.
+//!
+//! The record has the oldest of three forms that holds all of the definition. An earlier release fails to read a later
+//! form, and so doesn't start the job without its volumes, its access rules or its restart policy.
 
 use std::io;
 
-use api::{JobStorage, NetworkRules, RunRequest, StorageRequest};
+use api::{ApiError, ErrorKind, JobDefinition, JobStorage, NetworkRules, RunRequest, StorageRequest};
+use cluster_addr::store::VALUE_MAX;
 use serde::{Deserialize, Serialize};
 
-/// How to start a job again.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Restart {
-    /// The job's run request.
-    pub request: RunRequest,
-    /// Its volumes, by their IDs.
-    pub storage: StorageRequest,
-    /// Its published ports and access rules.
-    #[serde(default)]
-    pub network: NetworkRules,
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Record {
+    Whole {
+        definition: JobDefinition,
+    },
+    WithStorage {
+        request: RunRequest,
+        storage: StorageRequest,
+        #[serde(default)]
+        network: NetworkRules,
+    },
+    Bare(RunRequest),
 }
 
-impl Restart {
-    /// Replaces the requested storage with the storage that the job has now.
-    pub fn with(mut self, storage: &JobStorage) -> Restart {
-        let allow_stale_ms = self.storage.allow_stale_ms;
-        self.storage = storage.to_request();
-        self.storage.allow_stale_ms = allow_stale_ms;
-        self
+/// The record of a job; `None` if it is not restarted on another node.
+///
+/// # Errors
+/// If the record is too large for the store.
+pub fn encode(definition: &JobDefinition) -> Result<Option<Vec<u8>>, ApiError> {
+    if !definition.request.restart {
+        return Ok(None);
     }
+    let JobDefinition { request, storage, network, .. } = definition.clone();
+    let record = match definition.service_option() {
+        Some(_) => Record::Whole { definition: definition.clone() },
+        None if storage == StorageRequest::default() && network.is_empty() => Record::Bare(request),
+        None => Record::WithStorage { request, storage, network },
+    };
+    let bytes = serde_json::to_vec(&record).map_err(ApiError::internal)?;
+    if bytes.len() > VALUE_MAX {
+        let (bytes, most) = (bytes.len() >> 10, VALUE_MAX >> 10);
+        let message = format!(
+            "the arguments and environment of a job with --restart are limited to {most} KB, but have {bytes} KB"
+        );
+        return Err(
+            ApiError::new(ErrorKind::Invalid, message).hint("pass fewer variables: env -i PATH=$PATH migd run ...")
+        );
+    }
+    Ok(Some(bytes))
+}
 
-    /// A job without storage and network rules is stored as its bare request, which earlier releases can start. They
-    /// fail to read any other, and so don't start it without its volumes or rules.
-    ///
-    /// # Errors
-    /// Never, since it is plain data.
-    pub fn encode(&self) -> serde_json::Result<Vec<u8>> {
-        if self.storage == StorageRequest::default() && self.network.is_empty() {
-            serde_json::to_vec(&self.request)
-        } else {
-            serde_json::to_vec(self)
-        }
-    }
+/// Reads any form.
+///
+/// # Errors
+/// If it is none of them.
+pub fn decode(bytes: &[u8]) -> io::Result<JobDefinition> {
+    Ok(match serde_json::from_slice(bytes)? {
+        Record::Whole { definition } => definition,
+        Record::WithStorage { request, storage, network } => JobDefinition::with(request, storage, network),
+        Record::Bare(request) => JobDefinition::new(request),
+    })
+}
 
-    /// Reads either form.
-    ///
-    /// # Errors
-    /// If it is neither.
-    pub fn decode(bytes: &[u8]) -> io::Result<Restart> {
-        let (storage, network) = Default::default();
-        let bare = |_| Ok(Restart { request: serde_json::from_slice(bytes)?, storage, network });
-        serde_json::from_slice(bytes).or_else(bare)
-    }
+/// A record with the storage that its job has now. An unreadable record stays as it is.
+pub fn with_storage(record: &[u8], storage: &JobStorage) -> Vec<u8> {
+    let changed = decode(record).ok().and_then(|mut definition| {
+        definition.set_storage(storage);
+        encode(&definition).ok()?
+    });
+    changed.unwrap_or_else(|| record.to_vec())
 }

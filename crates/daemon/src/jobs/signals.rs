@@ -7,6 +7,7 @@ use api::{ApiError, ErrorKind, ShimRequest};
 
 use super::locate;
 use super::registry::{LocalJob, Phase};
+use super::state::Intent;
 use crate::migration::resolve;
 use crate::node::Node;
 use crate::peer::PeerError;
@@ -68,12 +69,38 @@ fn only_serves_pages(node: &Node, job: &LocalJob) -> bool {
     }
 }
 
-/// Sends a signal to a job of this node.
+/// Sends a signal to a job of this node. As in Docker, a job that was told to exit is not restarted.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`] when the job is not, or no longer, here; [`ErrorKind::Conflict`] when it is moving or
 /// starting.
 pub async fn kill_local(node: &Node, job: &LocalJob, signal: i32) -> Result<(), ApiError> {
+    use nix::libc::{SIGINT, SIGKILL, SIGTERM};
+    let is_final = [SIGKILL, SIGTERM, SIGINT, job.state.lifecycle().stop_signal].contains(&signal);
+    if !is_final || (job.ended().is_some() && job.restart_at_ms().is_none()) {
+        return deliver(node, job, signal).await;
+    }
+    let before = {
+        let _alone = job.transition.lock().await;
+        if !node.jobs.is_current(job) {
+            return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is being restarted", job.label())));
+        }
+        let before = job.state.intent();
+        job.state.set_intent(if before == Intent::Stop { before } else { Intent::Exit })
+    };
+    let delivered = deliver(node, job, signal).await;
+    if job.restart_at_ms().is_some() {
+        job.reconsider.notify_one();
+        return Ok(());
+    }
+    // A job that has exited meanwhile stays so.
+    if delivered.is_err() && job.ended().is_none() {
+        job.state.set_intent(before);
+    }
+    delivered
+}
+
+async fn deliver(node: &Node, job: &LocalJob, signal: i32) -> Result<(), ApiError> {
     match job.status().phase {
         Phase::MovedAway { .. } | Phase::Failed(_) | Phase::Receiving | Phase::Home { .. } => {
             Err(locate::not_found(job.id()))

@@ -9,13 +9,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, Connection, ErrorKind, ExitFile, HIDDEN_VALUE, JobFile, Reply, ShimEvent, ShimRequest};
+use api::{ApiError, Connection, ErrorKind, Exit, ExitFile, HIDDEN_VALUE, JobFile, Reply, ShimEvent, ShimRequest};
 use cluster_addr::JobRecord;
 use host::job_log;
 use host::paths::JobPaths;
 
-use super::locate;
-use super::registry::{LocalJob, Phase, Registry, lost_now, read_exit};
+use super::registry::{Fallback, LocalJob, Phase, Registry, lost_now, read_exit};
+use super::state::{History, Intent};
+use super::{held_addresses, locate};
 use crate::ids;
 use crate::machine::ShimExit;
 use crate::migration::rollback;
@@ -31,7 +32,9 @@ const RETRY: Duration = Duration::from_millis(100);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum delay between retries of a store request.
 const RETRY_MAX: Duration = Duration::from_secs(3);
-/// Maximum number of exited jobs that a node keeps. The oldest are removed first.
+/// How long a response waits for the name of a job that has exited to be released.
+pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of exited jobs that a node keeps, besides the stopped ones. The oldest are removed first.
 const ENDED_MAX: usize = 200;
 /// Maximum total size of their logs, in bytes. The state directory may be on tmpfs.
 const ENDED_LOG_BYTES: u64 = 512 << 20;
@@ -57,6 +60,9 @@ pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimExit>) {
             conclude(&node, &job, last, fresh).await;
         }
         node.machine.remove_cgroup(job.id()).await;
+        if job.ended().is_some() {
+            node.jobs.settle(&job);
+        }
     });
 }
 
@@ -227,6 +233,10 @@ async fn conclude(node: &Arc<Node>, job: &Arc<LocalJob>, last: Option<ShimEvent>
     // Only for a shim that this daemon started: an older shim may not record when the job begins to run.
     let never_ran = fresh && job.file.receive && rollback::never_ran(job);
     let is_lost = never_ran && rollback::leave_to_source(node, job).await;
+    if is_lost {
+        // The source may have resumed the job without the store.
+        job.state.set_intent(Intent::Exit);
+    }
     match (ended, last) {
         (Some(ended), _) => conclude_ended(node, job, ended).await,
         (None, Some(ShimEvent::Failed(error))) if !is_lost => fail(node, job, error).await,
@@ -285,7 +295,7 @@ async fn conclude_death(node: &Arc<Node>, job: &Arc<LocalJob>) {
 
 async fn conclude_ended(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
     end(node, job, ended);
-    release_if_owned(node, job.id()).await;
+    job.wait_released(Duration::MAX).await;
     let (files, storage) = (Arc::clone(&node.storage), job.storage());
     // A panic has already been logged.
     let _ = tokio::task::spawn_blocking(move || mounts::delete_scratch(&files, &storage)).await;
@@ -297,28 +307,57 @@ fn end(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
         return;
     }
     tracing::info!(job = job.label(), exit = %ended.exit, "exited");
+    let is_own =
+        !matches!(job.status().phase, Phase::Home { .. }) && !job.is_cut_off() && !rollback::has_withdrawn(job);
+    if let Some(delay) = job.state.restart_delay(&ended).filter(|_| is_own) {
+        // `after_exit` restarts the job once it has settled.
+        job.set_restart_at(ended.finished_ms.saturating_add(u64::try_from(delay.as_millis()).unwrap_or(0)));
+        return job.set(Phase::Ended(ended), None);
+    }
     job.set(Phase::Ended(ended), None);
     // The name must be free as soon as any client can see the end of the job; the shim may still serve attached clients
     // for a while.
     let (node, job) = (Arc::clone(node), Arc::clone(job));
-    tokio::spawn(async move {
-        release_if_owned(&node, job.id()).await;
-        job.set_released();
-    });
+    tokio::spawn(async move { release_ended(&node, &job).await });
 }
 
 async fn fail(node: &Arc<Node>, job: &Arc<LocalJob>, error: ApiError) {
+    if let Some(fallback) = &job.fallback {
+        return fail_again(node, job, fallback, error).await;
+    }
     if job.file.receive {
         // The job is still at the source, which reports the failure to the client.
         tracing::info!(job = job.label(), %error, "the job did not arrive");
     } else {
         tracing::warn!(job = job.label(), %error, "the job could not be started");
-        release_if_owned(node, job.id()).await;
+        release_ended(node, job).await;
     }
     // The order matters: see `forget`.
     remove_directory(job);
     node.jobs.remove(job.id());
     job.set(Phase::Failed(error), None);
+}
+
+/// Handles the failed start of a job that has run before, and so keeps its directory.
+async fn fail_again(node: &Arc<Node>, job: &Arc<LocalJob>, fallback: &Fallback, error: ApiError) {
+    tracing::warn!(job = job.label(), %error, "the job could not be started again");
+    let ended = match fallback {
+        // The statuses of `migd run`.
+        Fallback::Failure => ExitFile::now(Exit::Code(match error.kind {
+            ErrorKind::NoSuchProgram => 127,
+            ErrorKind::NotExecutable => 126,
+            _ => 125,
+        })),
+        Fallback::Former(ended, former) => {
+            let intent = if former.intent == Intent::Stop { Intent::Stop } else { Intent::Exit };
+            job.state.change_history(|history| *history = History { intent, ..History::clone(former) });
+            ended.clone()
+        }
+    };
+    job.state.change_history(|history| history.error = Some(error.message.clone()));
+    job.launch_error.get_or_init(|| error);
+    keep_exit(job, &ended);
+    conclude_ended(node, job, ended).await;
 }
 
 /// Removes what is left of a job on this node.
@@ -328,33 +367,13 @@ fn forget(jobs: &Registry, job: &LocalJob) {
     jobs.remove(job.id());
 }
 
-/// Removes an exited job, so that it can be restored from a checkpoint. Returns `false` if it has not exited.
+/// Removes an exited job and its log. Returns `false` if it has not exited.
 pub fn forget_ended(jobs: &Registry, job: &LocalJob) -> bool {
     let has_ended = matches!(job.status().phase, Phase::Ended(_));
     if has_ended {
         forget(jobs, job);
     }
     has_ended
-}
-
-/// Removes an exited local job and its log.
-///
-/// # Errors
-/// [`ErrorKind::NotFound`]; [`ErrorKind::Conflict`] if the job has not exited.
-pub fn remove_ended(jobs: &Registry, id: &str) -> Result<(), ApiError> {
-    let job = locate::local(jobs, id)?;
-    match job.status().phase {
-        Phase::Ended(_) => {
-            jobs.remove(id);
-            remove_directory(&job);
-            Ok(())
-        }
-        _ => {
-            let message = format!("job {} is still running", job.label());
-            Err(ApiError::new(ErrorKind::Conflict, message)
-                .hint(format!("kill it first: migd kill {}", job.file.spec.name)))
-        }
-    }
 }
 
 /// Removes the job's directory.
@@ -372,7 +391,8 @@ pub fn remove_directory(job: &LocalJob) {
     }
 }
 
-fn keep_exit(job: &LocalJob, ended: &ExitFile) {
+/// Writes `exit.json`.
+pub fn keep_exit(job: &LocalJob, ended: &ExitFile) {
     if let Err(error) = write_json(&job.paths.exit(), ended) {
         tracing::warn!(job = job.label(), %error, "can't save the exit status");
     }
@@ -389,14 +409,24 @@ fn shim_log_tail(job: &LocalJob) -> String {
 }
 
 /// Releases the name and addresses of an exited job, if the store names this node as its owner.
-async fn release_if_owned(node: &Arc<Node>, id: &str) {
-    match locate::record_with_retry(&node.store, id).await {
-        Some(record) if record.owner.node == node.name => release(&node.store, &node.job_cache, &record).await,
-        Some(record) => {
-            tracing::warn!(job = id, owner = record.owner.node, "the job exited on this node but belongs to another")
+pub async fn release_ended(node: &Node, job: &LocalJob) {
+    while let Some(record) = locate::record_with_retry(&node.store, job.id()).await {
+        if record.owner.node != node.name {
+            tracing::warn!(
+                job = job.id(),
+                owner = record.owner.node,
+                "the job exited on this node but belongs to another"
+            );
+            break;
         }
-        None => {}
+        if let Ok(record) = held_addresses::before_release(&node.store, job, &record).await {
+            job.state.change_history(|history| history.released = Some(record.clone()));
+            release(&node.store, &node.job_cache, &record).await;
+            break;
+        }
+        tokio::time::sleep(RETRY_MAX).await;
     }
+    job.set_released();
 }
 
 /// Releases a job's name and addresses. Retries until the store responds.
@@ -420,6 +450,7 @@ pub async fn release(store: &Store, job_cache: &JobCache, record: &JobRecord) {
 
 fn prune(node: &Arc<Node>) {
     let ended = |job: &Arc<LocalJob>| match job.status().phase {
+        Phase::Ended(_) if job.restart_at_ms().is_some() || job.state.intent() == Intent::Stop => None,
         Phase::Ended(ended) => Some((ended.finished_ms, Arc::clone(job))),
         _ => None,
     };
@@ -429,7 +460,10 @@ fn prune(node: &Arc<Node>) {
     for (newer, (_, job)) in jobs.iter().enumerate() {
         bytes += job_log::stored_bytes(&job.paths.output());
         // Always keep the newest job, however large its log is.
-        if newer >= ENDED_MAX || (newer > 0 && bytes > ENDED_LOG_BYTES) {
+        if (newer >= ENDED_MAX || (newer > 0 && bytes > ENDED_LOG_BYTES))
+            && let Ok(_alone) = job.transition.try_lock()
+            && node.jobs.is_current(job)
+        {
             forget(&node.jobs, job);
         }
     }

@@ -22,10 +22,10 @@ use super::source::{self, Destination};
 use super::waiting_clients::ClientLink;
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::{LocalJob, Registry};
-use crate::jobs::{launch, supervise};
+use crate::jobs::{launch, restart_record, supervise};
 use crate::node::Node;
 use crate::peer::Peers;
-use crate::peer::protocol::{CHECKPOINT, MoveOffer, PeerRequest, STORAGE};
+use crate::peer::protocol::{CHECKPOINT, MoveOffer, PeerRequest, SERVICES, STORAGE};
 use crate::storage::{attach, snapshot};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
@@ -126,7 +126,18 @@ pub async fn restore(
     let target = NodeAddress { name: target.name, peer: target.peer, hops: target.hops };
     let offered = async {
         let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
-        let offer = MoveOffer { spec, record: record.clone(), source: node.address(), relay_to: None, storage };
+        // The file has no definition, but the store has that of a job with a restart policy.
+        let stored =
+            node.store.cluster()?.restart_of(&record.id).await.map_err(|error| node.store.report_error(error))?;
+        let definition = stored.and_then(|stored| restart_record::decode(&stored).ok());
+        if let Some(option) = definition.as_ref().and_then(api::JobDefinition::service_option)
+            && node.peers.revision(target.peer).await? < SERVICES
+        {
+            return Err(launch::too_old(&target.name, &format!("doesn't support {option}")));
+        }
+        let (record, source) = (record.clone(), node.address());
+        let offer =
+            MoveOffer { spec, record: record.clone(), source, relay_to: None, storage, definition, restarts: 0 };
         let refused = |found: Vec<Obstacle>| {
             obstacles::into_error(&format!("node {} refuses job {}", target.name, record.name), &found)
         };

@@ -416,7 +416,13 @@ impl Drain {
         if let Some(load) = load {
             return load.jobs_leaving > 0;
         }
-        for view in locate::query_all_nodes(&self.node).await.0.into_iter().filter(api::JobView::is_in_post_copy) {
+        for view in locate::query_all_nodes(&self.node)
+            .await
+            .0
+            .into_iter()
+            .map(|job| job.base)
+            .filter(api::JobView::is_in_post_copy)
+        {
             let job = Located { id: view.id, name: view.name, node: view.node, ended: false };
             let detail = query::inspect_located(&self.node, &job).await.ok().and_then(|inspection| inspection.detail);
             if detail.is_none_or(|detail| detail["pages_at"] == *self.name) {

@@ -26,7 +26,7 @@ use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::client::LAUNCH_TIMEOUT;
 use crate::peer::protocol::{
-    Admission, Arriving, CHECKPOINT, ISOLATION, LIMITS, MoveOffer, NETWORK, PeerRequest, STORAGE,
+    Admission, Arriving, CHECKPOINT, ISOLATION, LIMITS, MoveOffer, NETWORK, PeerRequest, SERVICES, STORAGE,
 };
 use crate::storage::plan::Subject;
 use crate::storage::send::{self, Departure};
@@ -130,6 +130,18 @@ pub async fn check(
     storage.close_sockets.extend(options.close_sockets.iter().cloned());
     storage.close_sockets.sort();
     storage.close_sockets.dedup();
+    if job.ended().is_some() && job.restart_at_ms().is_some() {
+        let mut report = report(&participants.job, &participants.source, &participants.target, &Survey::default());
+        let Participants { job: name, target, .. } = &participants;
+        let remedy = format!(
+            "wait until it runs, or start it on the target: migd stop {name} && migd start {name} --on {target}"
+        );
+        report
+            .obstacles
+            .push(Obstacle::new("restarting", "the job has exited and waits to be restarted").remedy(remedy));
+        let record = locate::record(&node.store, job.id()).await?;
+        return Ok(Checked { report, record, storage, shim: Shim::Current, departure: None });
+    }
     let (record, surveyed) = tokio::join!(locate::record(&node.store, job.id()), survey(job, &storage, &target.name));
     let (record, (survey, shim)) = (record?, surveyed?);
     let mut report = report(&participants.job, &participants.source, &participants.target, &survey);
@@ -149,7 +161,10 @@ pub async fn check(
         }
     };
     let revision = node.peers.revision(target.peer).await.map_err(unreachable)?;
-    if survey.has_network_rules && revision < NETWORK {
+    if revision < SERVICES && job.state.definition().is_some_and(|definition| definition.service_option().is_some()) {
+        let reason = Reason::OldTarget("can't keep the job's restart policy, stop options, health check or terminal");
+        checked.report.obstacles.push(participants.obstacle(reason));
+    } else if survey.has_network_rules && revision < NETWORK {
         let reason = Reason::OldTarget("can't keep the job's published ports, access rules or translated connections");
         checked.report.obstacles.push(participants.obstacle(reason));
     } else if survey.needs_gateway
@@ -165,11 +180,13 @@ pub async fn check(
     }
     let relay_to = relay::relay_to(node, &checked.record, options.sockets).await?;
     let offer = MoveOffer {
-        spec: job.file.spec.clone(),
+        spec: job.spec(),
         record: checked.record.clone(),
         source: node.address(),
         relay_to,
         storage: checked.storage.clone(),
+        definition: None,
+        restarts: 0,
     };
     let request = PeerRequest::Admit(Box::new(offer), survey.offer.into());
     let admission =
@@ -354,7 +371,7 @@ async fn check_legacy_target(
     storage: &JobStorage,
     survey: &Survey,
 ) -> Result<Option<Reason>, ApiError> {
-    if job.file.spec.isolation.limits != api::Limits::default() && revision < ISOLATION {
+    if job.spec().isolation.limits != api::Limits::default() && revision < ISOLATION {
         return Ok(Some(Reason::OldTarget("can't limit jobs")));
     }
     if !storage.mounts.is_empty() {

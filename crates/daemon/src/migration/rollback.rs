@@ -95,6 +95,11 @@ pub fn never_ran(job: &LocalJob) -> bool {
     }
 }
 
+/// Whether this node has promised never to run a job that was migrating to it.
+pub fn has_withdrawn(job: &LocalJob) -> bool {
+    std::fs::read(job.paths.begun(job.file.epoch.saturating_add(1))).is_ok_and(|marker| marker == WITHDRAWN)
+}
+
 /// Waits for the source to take back a job that this node owns but never ran. Returns `true` if the source didn't.
 pub async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
     job.set(Phase::Unstarted, None);

@@ -110,6 +110,10 @@ pub async fn depart(
         ApiError::new(ErrorKind::Conflict, message).hint("wait for that migration to finish")
     };
     let departure = local.depart(&to.address().name).map_err(|to| moving(&to))?;
+    if let Some(operation) = local.operation() {
+        let message = format!("job {} is being {operation}", local.label());
+        return Err(ApiError::new(ErrorKind::Conflict, message).hint("wait for that to finish"));
+    }
     // The job may have just arrived, or its last migration may have just failed, and the shim's event may still be in
     // flight.
     let runs = |phase: &Phase| {
@@ -119,6 +123,8 @@ pub async fn depart(
     match status.phase {
         Phase::Running => {}
         Phase::Moving { to } => return Err(moving(&to)),
+        // The check reports this as an obstacle.
+        Phase::Ended(_) if local.restart_at_ms().is_some() && matches!(to, Destination::Node(..)) => {}
         Phase::Ended(_) => return Err(has_ended(&local.label())),
         _ => return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is not running yet", local.label()))),
     }
@@ -185,8 +191,8 @@ impl Migration<'_> {
             self.report(MigrationEvent::progress("check", None, 0, None).with_notes(report.notes));
         }
         let relay_to = relay::relay_to(self.node, &record, options.sockets).await?;
-        let offer =
-            MoveOffer { spec: self.job.file.spec.clone(), record, source: self.node.address(), relay_to, storage };
+        let (spec, definition, restarts) = (self.job.spec(), self.job.definition(), self.job.state.history().restarts);
+        let offer = MoveOffer { spec, record, source: self.node.address(), relay_to, storage, definition, restarts };
         let Some(mut departure) = departure else {
             return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
         };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, Obstacle, Prevented, Reply, ShimRequest};
+use api::{ApiError, ErrorKind, JobDefinition, JobSpec, Obstacle, Prevented, Reply, ShimRequest};
 use cluster_addr::JobRecord;
 
 use super::obstacles::{Participants, Reason};
@@ -11,7 +11,8 @@ use super::relay;
 use super::shim_link::{self, Link};
 use crate::ids;
 use crate::jobs::registry::{JobStatus, LocalJob, Phase};
-use crate::jobs::{launch, supervise};
+use crate::jobs::state::History;
+use crate::jobs::{launch, redefine, supervise};
 use crate::network::{gateway, paths};
 use crate::node::Node;
 use crate::peer::PeerStream;
@@ -61,6 +62,10 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
             return protocol::write(&mut stream, &Reply::Ok(response)).await;
         }
     };
+    if job.state.policy().is_local() {
+        // The job still runs on its source, so this adds nothing to the downtime.
+        job.state.sync().await;
+    }
     tracing::info!(job = job.label(), source = offer.source.name, "receiving a job");
     protocol::write(&mut stream, &Reply::Ok(OfferResponse::Accepted)).await?;
     let links = std::iter::once(Link::of(&stream)?).chain(line).collect();
@@ -83,15 +88,21 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, R
     }
     let mut storage = offer.storage.clone();
     attach::volumes_mut(&mut storage).for_each(|volume| *volume = volume.moved_to(&node.name));
+    let mut definition = offer.definition.clone();
+    definition.iter_mut().for_each(|definition| definition.set_storage(&storage));
+    let history = History { restarts: offer.restarts, ..History::default() };
     let deadline = tokio::time::Instant::now() + CLEANUP_TIMEOUT;
     while let Some(former) = node.jobs.get(&offer.spec.id) {
-        if offer.record.is_in_file() && supervise::forget_ended(&node.jobs, &former) {
+        // A job that was restarted on another node has left an exited run on its former home node.
+        let is_earlier_run = former.aftermath().is_settled && offer.record.owner.epoch > former.status().epoch;
+        if (offer.record.is_in_file() || is_earlier_run) && supervise::forget_ended(&node.jobs, &former) {
             continue;
         }
         match leftover(&former.status(), &offer.record, &node.name) {
             Leftover::Home => {
                 let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
                 launch::give_mounts(&former, mounts).map_err(|error| Reason::Failed(ApiError::internal(error)))?;
+                catch_up(&former, &offer.spec, definition, history).await.map_err(Reason::Failed)?;
                 return Ok(former);
             }
             Leftover::Over if tokio::time::Instant::now() < deadline => tokio::time::sleep(CLEANUP_POLL_INTERVAL).await,
@@ -101,7 +112,23 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, R
     judge(node, offer).await?;
     gateway::ensure_synced(node).await.map_err(Reason::Failed)?;
     let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
-    launch::start(node, offer.spec.clone(), &offer.record, mounts, launch::Origin::Migration).map_err(Reason::Failed)
+    let origin = launch::Origin::Migration(definition, history);
+    launch::start(node, offer.spec.clone(), &offer.record, mounts, origin).map_err(Reason::Failed)
+}
+
+/// Applies to a job's home node the changes that were made to the job while it ran on other nodes.
+async fn catch_up(
+    job: &LocalJob,
+    spec: &JobSpec,
+    definition: Option<JobDefinition>,
+    history: History,
+) -> Result<(), ApiError> {
+    if spec.isolation.limits != job.spec().isolation.limits {
+        job.request::<()>(&ShimRequest::SetLimits(spec.isolation.limits)).await?;
+    }
+    job.state.change_history(|known| *known = history);
+    let saved = definition.map_or(Ok(()), |definition| job.state.set_definition(definition));
+    saved.and_then(|()| redefine::set_spec(job, spec.clone())).map_err(|error| redefine::unsaved(job, &error))
 }
 
 /// Whether the node's state allows it to take a job.

@@ -45,7 +45,7 @@ pub const STORAGE: u32 = 8;
 pub const LIMITS: u32 = 9;
 /// The revision with gateways, published ports, path probes and the jobs' resolver.
 pub const NETWORK: u32 = 10;
-/// The revision with job definitions.
+/// The revision with [`api::JobDefinition`]: restart policies, health checks, terminals and upgrades.
 pub const SERVICES: u32 = 11;
 /// Maximum size of a hello, in bytes. It is small, because the sender may be unauthenticated.
 pub const HELLO_MAX: usize = 256 << 10;
@@ -142,9 +142,9 @@ pub enum PeerRequest {
     },
     /// `JobView`.
     Run(RunRequest),
-    /// `Vec<JobView>`: the running and exited jobs on that node.
+    /// `Vec<JobEntry>`: the running and exited jobs on that node.
     LocalJobs,
-    /// `JobInspection`.
+    /// `JobEntry<JobInspection>`.
     Inspect {
         /// Full job ID.
         id: String,
@@ -405,6 +405,20 @@ pub enum PeerRequest {
     Path(PathRequest),
     /// [`PeerRequest::RunWithStorage`] for a job with published ports or access rules.
     RunWithNetwork(Box<RunRequest>, StorageRequest, api::NetworkRules),
+    /// [`PeerRequest::Run`] for any job. It gets the addresses in the record, which is that of a job that has exited.
+    RunDefined(Box<api::JobDefinition>, Option<JobRecord>),
+    /// `LifecycleReport`.
+    Lifecycle {
+        /// Full job ID.
+        id: String,
+        /// The operation.
+        request: api::LifecycleRequest,
+    },
+    /// `()`, once the job's name is free, if the job is about to exit; otherwise at once.
+    AwaitRelease {
+        /// Full job ID.
+        id: String,
+    },
     /// `GatewayHealth`, once that node has applied the store's NAT setting and published ports.
     SyncGateway,
     /// `bool`: whether a reply to this probe of `migd doctor` arrives at that node within a second.
@@ -502,6 +516,12 @@ pub struct MoveOffer {
     /// The job's volumes and private directories, which the target has by now.
     #[serde(default)]
     pub storage: JobStorage,
+    /// The job's definition, if it has one.
+    #[serde(default)]
+    pub definition: Option<api::JobDefinition>,
+    /// How often the job's policy has restarted it.
+    #[serde(default)]
+    pub restarts: u32,
 }
 
 /// Response to a [`MoveOffer`].
@@ -752,6 +772,9 @@ mod tests {
                     | PeerRequest::PredictMigration { .. }
                     | PeerRequest::Probe
                     | PeerRequest::RunWithNetwork(..)
+                    | PeerRequest::RunDefined(..)
+                    | PeerRequest::Lifecycle { .. }
+                    | PeerRequest::AwaitRelease { .. }
                     | PeerRequest::SyncGateway
                     | PeerRequest::WatchEcho(_)
                     | PeerRequest::Certify(_) => {

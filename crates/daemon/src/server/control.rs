@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use api::{
     ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DaemonRequest, DaemonStatus, DrainReport,
-    DrainRequest, ErrorKind, JobInspection, JobResponse, JobView, MigrationEvent, MigrationOptions, NetworkRules,
-    Reply, RestoreBegun, ShimRequest, SocketListing, StorageRequest,
+    DrainRequest, ErrorKind, JobDefinition, JobInspection, JobResponse, JobView, MigrationEvent, MigrationOptions,
+    NetworkRules, Reply, RestoreBegun, ShimRequest, SocketListing,
 };
 use cluster_addr::Owner;
 use cluster_addr::records::IN_FILE;
@@ -24,7 +24,7 @@ use crate::doctor::cluster;
 use crate::jobs::attach::{self, Attachment};
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::Registry;
-use crate::jobs::{capture, launch, port_forward, query, signals, supervise, upgrade_shim};
+use crate::jobs::{capture, launch, lifecycle, port_forward, query, signals, upgrade_shim};
 use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
 use crate::migration::{cancel, channels, checkpoints, drain, ownership, prediction, resolve, source};
@@ -145,14 +145,21 @@ async fn handle(
         DaemonRequest::CancelMigration { job } => reply(&mut connection, cancel::cancel(node, &job).await).await,
         DaemonRequest::Status => reply(&mut connection, status(node)).await,
         DaemonRequest::Run(request) | DaemonRequest::RunRestricted(request) => {
-            reply(&mut connection, launch::run(node, request, StorageRequest::default(), NetworkRules::default()).await)
-                .await
+            reply(&mut connection, launch::run(node, JobDefinition::new(request)).await).await
         }
         DaemonRequest::RunWithStorage(request, storage) => {
-            reply(&mut connection, launch::run(node, *request, storage, NetworkRules::default()).await).await
+            reply(
+                &mut connection,
+                launch::run(node, JobDefinition::with(*request, storage, NetworkRules::default())).await,
+            )
+            .await
         }
         DaemonRequest::RunWithNetwork(request, storage, rules) => {
-            reply(&mut connection, launch::run(node, *request, storage, rules).await).await
+            reply(&mut connection, launch::run(node, JobDefinition::with(*request, storage, rules)).await).await
+        }
+        DaemonRequest::RunDefined(definition) => reply(&mut connection, launch::run(node, *definition).await).await,
+        DaemonRequest::Lifecycle { job, request } => {
+            reply(&mut connection, lifecycle::handle(node, &job, request).await).await
         }
         DaemonRequest::Gateways(request) => {
             reply(&mut connection, gateway::commands::handle(node, request).await).await
@@ -178,7 +185,7 @@ async fn handle(
             let result = async { signals::kill(node, &locate::find(node, &job).await?.id, signal).await };
             reply(&mut connection, result.await).await
         }
-        DaemonRequest::Remove { job } => reply(&mut connection, remove(node, &job).await).await,
+        DaemonRequest::Remove { job } => reply(&mut connection, lifecycle::remove(node, &job).await).await,
         DaemonRequest::Attach { job, from_offset, input } => {
             let begin = async {
                 let found = locate::find(node, &job).await?;
@@ -291,24 +298,6 @@ async fn sockets(node: &Arc<Node>, selector: &str) -> Result<SocketListing, ApiE
     let query = serde_json::to_value(ShimRequest::Sockets).map_err(ApiError::internal)?;
     let JobResponse { job, node, answer: response } = query::forward(node, selector, query).await?;
     Ok(SocketListing { job, node, sockets: serde_json::from_value(response).map_err(ApiError::internal)? })
-}
-
-async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
-    let found = locate::find(node, selector).await?;
-    if found.node == IN_FILE {
-        return checkpoints::release(&node.store, &node.job_cache, &found.id).await;
-    }
-    if found.ended
-        && let (Ok(cluster), Ok(id)) = (node.store.cluster(), found.id.parse())
-        && matches!(cluster.forget_lost(&id).await, Ok(true))
-    {
-        return Ok(());
-    }
-    if found.node == node.name {
-        return supervise::remove_ended(&node.jobs, &found.id);
-    }
-    let owner = node.members.find(&found.node).await?;
-    Ok(node.peers.request(owner.peer, &PeerRequest::Remove { id: found.id }).await?)
 }
 
 async fn logs(

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, MigrationEvent, MigrationOptions, NetworkRules, NodeAddress, Reply, RunRequest, ShimRequest,
-    StorageRequest,
+    ApiError, ErrorKind, JobDefinition, MigrationEvent, MigrationOptions, NetworkRules, NodeAddress, Reply, ShimRequest,
 };
 use cluster_addr::store::StoreError;
 use serde::Serialize;
@@ -21,7 +20,7 @@ use super::join_requests;
 use crate::doctor::cluster;
 use crate::jobs::registry::Registry;
 use crate::jobs::{
-    attach, capture, launch, locate, port_forward, query, reassigned_addresses, signals, supervise, upgrade_shim,
+    attach, capture, launch, lifecycle, locate, port_forward, query, reassigned_addresses, signals, upgrade_shim,
 };
 use crate::membership::{foreign_jobs, heartbeat, key_sync};
 use crate::migration::source::{self, Destination};
@@ -339,17 +338,23 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         }
         PeerRequest::Certify(request) => reply(stream, issue::handle(node, &request).await).await,
         PeerRequest::MigrateStore { to } => reply(stream, migrate::migrate_here(node, &to).await).await,
-        PeerRequest::Run(mut request) => {
-            // Another node has chosen this one.
-            request.node = None;
-            reply(stream, launch::run(node, request, StorageRequest::default(), NetworkRules::default()).await).await
+        PeerRequest::Run(request) => {
+            reply(stream, launch::run_here(node, JobDefinition::new(request), None).await).await
         }
         PeerRequest::RunWithStorage(request, storage) => {
-            let request = RunRequest { node: None, ..*request };
-            reply(stream, launch::run(node, request, storage, NetworkRules::default()).await).await
+            let definition = JobDefinition::with(*request, storage, NetworkRules::default());
+            reply(stream, launch::run_here(node, definition, None).await).await
         }
         PeerRequest::RunWithNetwork(request, storage, rules) => {
-            reply(stream, launch::run(node, RunRequest { node: None, ..*request }, storage, rules).await).await
+            reply(stream, launch::run_here(node, JobDefinition::with(*request, storage, rules), None).await).await
+        }
+        PeerRequest::RunDefined(definition, former) => {
+            reply(stream, launch::run_here(node, *definition, former).await).await
+        }
+        PeerRequest::Lifecycle { id, request } => reply(stream, lifecycle::handle_here(node, &id, request).await).await,
+        PeerRequest::AwaitRelease { id } => {
+            locate::await_release(&node.jobs, &id).await;
+            reply(stream, Ok(())).await
         }
         PeerRequest::WatchEcho(probe) => {
             let has_seen = tokio::task::spawn_blocking(move || probe.watch()).await?;
@@ -422,7 +427,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             };
             reply(stream, result).await
         }
-        PeerRequest::Remove { id } => reply(stream, supervise::remove_ended(&node.jobs, &id)).await,
+        PeerRequest::Remove { id } => reply(stream, lifecycle::remove_here(node, &id).await).await,
         PeerRequest::LogTimes { id, from } => {
             reply(stream, crate::jobs::log_times::local(&node.jobs, &id, from).await).await
         }

@@ -66,7 +66,7 @@ async fn record(node: &Node, job: &LocalJob, epoch: u64) -> Option<JobRecord> {
         reservation: None,
         owner: Owner { node: node.name.clone(), epoch },
         home: home.map(|home| home.node),
-        command: truncate::command(&job.file.spec.argv, truncate::COMMAND_BYTES),
+        command: truncate::command(&job.spec().argv, truncate::COMMAND_BYTES),
         started_ms: job.file.spec.created_ms,
     })
 }

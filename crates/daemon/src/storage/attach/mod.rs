@@ -26,7 +26,7 @@ use volumes::{Root, StorageError};
 use super::{copies, snapshot};
 use crate::ids;
 use crate::jobs::registry::LocalJob;
-use crate::jobs::restart_record::Restart;
+use crate::jobs::restart_record;
 use crate::node::Node;
 use crate::store::handle::Store;
 
@@ -48,11 +48,17 @@ pub struct Resolved {
     stored: Vec<StoredVolume>,
 }
 
-/// Finds or creates the volumes of a job that is to start as `user`, and brings them to this node.
+/// Finds or creates the volumes of a job that is to start as `user`, and brings them to this node. `own` is the
+/// job's ID if it is restarted, and so uses them already.
 ///
 /// # Errors
 /// If the request is invalid, a volume is in use, or its current copy can't be had.
-pub async fn resolve(node: &Arc<Node>, request: &StorageRequest, user: Option<&User>) -> Result<Resolved, ApiError> {
+pub async fn resolve(
+    node: &Arc<Node>,
+    request: &StorageRequest,
+    user: Option<&User>,
+    own: Option<&JobId>,
+) -> Result<Resolved, ApiError> {
     let mut resolved = Resolved::default();
     (resolved.storage.ship, resolved.storage.close_sockets) = (request.ship, request.close_sockets.clone());
     let mounts = normalize(&node.paths, &request.mounts)?;
@@ -81,7 +87,9 @@ pub async fn resolve(node: &Arc<Node>, request: &StorageRequest, user: Option<&U
         if resolved.stored.iter().any(|other| other.record.id == stored.record.id) {
             return Err(invalid(format!("volume {} is given twice", stored.record.name())));
         }
-        refuse_if_used(&node.store, &stored.record).await?;
+        if stored.record.job.as_ref() != own {
+            refuse_if_used(&node.store, &stored.record).await?;
+        }
         let stored = fetch::make_current(node, stored, request.allow_stale_ms).await?;
         if let (RequestedSource::Managed { no_copy, .. }, None) = (&mount.source, &stored.record.job) {
             let (volume, covered, owner) =
@@ -149,9 +157,7 @@ pub async fn record(node: &Arc<Node>, job: &LocalJob, storage: &JobStorage) -> R
         adopt(node, volume).await?;
     }
     let id = job.id().parse().map_err(invalid)?;
-    let restart = |with: &[u8]| {
-        Restart::decode(with).ok().and_then(|restart| restart.with(storage).encode().ok()).unwrap_or(with.to_vec())
-    };
+    let restart = |with: &[u8]| restart_record::with_storage(with, storage);
     node.store.cluster()?.update_restart(&id, restart).await.map_err(|error| node.store.report_error(error))?;
     job.set_storage(storage.clone()).map_err(ApiError::internal)
 }

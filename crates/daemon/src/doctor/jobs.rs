@@ -1,0 +1,55 @@
+//! Reports the jobs of a node that were lost, or that keep failing.
+
+use std::time::Duration;
+
+use api::{Exit, Finding, unix_ms};
+
+use crate::jobs::registry::LocalJob;
+use crate::jobs::state::STABLE_AFTER;
+use crate::node::Node;
+
+/// A job is in a crash loop once its back-off has reached this delay, after three short runs in a row.
+const LOOP_DELAY_MS: u64 = 400;
+
+/// One finding for each such job, unless another job has taken over its name.
+pub fn check(node: &Node) -> Vec<Finding> {
+    let (jobs, records) = (node.jobs.all(), node.job_cache.all());
+    let is_replaced = |job: &LocalJob| {
+        let spec = &job.file.spec;
+        records.iter().any(|record| record.name == spec.name && record.id.as_str() != spec.id)
+            || jobs
+                .iter()
+                .any(|other| other.file.spec.name == spec.name && other.file.spec.created_ms > spec.created_ms)
+    };
+    jobs.iter().filter_map(|job| examine(job, &node.name).filter(|_| !is_replaced(job))).collect()
+}
+
+fn examine(job: &LocalJob, node: &str) -> Option<Finding> {
+    let (name, history, ended) = (&job.file.spec.name, job.state.history(), job.ended());
+    let is_waiting = job.restart_at_ms().is_some();
+    let ran_ms =
+        ended.as_ref().map_or_else(unix_ms, |ended| ended.finished_ms).saturating_sub(job.file.spec.created_ms);
+    let is_looping = history.delay_ms >= LOOP_DELAY_MS && Duration::from_millis(ran_ms) < STABLE_AFTER;
+    let (what, remedy) = match (ended.as_ref().map(|ended| ended.exit), history.error) {
+        (Some(Exit::Lost), _) if !is_waiting => {
+            let again = match job.state.definition() {
+                Some(_) => format!("migd update --restart=unless-stopped {name} && migd start {name}"),
+                None => format!("migd run --name {name} --restart=unless-stopped ..."),
+            };
+            (
+                format!("job {name} was lost when node {node} went down or the job's shim died"),
+                format!("{again}; if it is no longer needed: migd rm {name}"),
+            )
+        }
+        (_, Some(error)) if is_waiting => (
+            format!("job {name} can't be restarted on node {node}: {error}"),
+            format!("fix that, and then: migd start {name}; or stop the attempts: migd stop {name}"),
+        ),
+        (exit, _) if is_looping && (is_waiting || exit.is_none()) => (
+            format!("job {name} on node {node} exits again and again, and was restarted {} times", history.restarts),
+            format!("find the cause: migd logs --tail 20 {name}; or stop the attempts: migd stop {name}"),
+        ),
+        _ => return None,
+    };
+    Some(Finding::new(what, "its clients are not served", remedy))
+}
