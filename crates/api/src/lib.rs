@@ -78,7 +78,7 @@ pub use daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, StoreMigrat
 pub use definition::JobDefinition;
 pub use doctor::{DoctorReport, Finding, Prevented};
 pub use drain::{DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState};
-pub use health::{HealthCheck, Probe};
+pub use health::{HealthCheck, HealthReport, HealthRequest, HealthState, HttpTarget, Probe};
 pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
 pub use lifecycle::{JobUpdate, Lifecycle, LifecycleRequest, RestartPolicy, StopOptions};

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use identity::{Fingerprint, LinkKey};
 
+use crate::health::HealthReport;
 use crate::job::{Exit, HomeView, NodeAddress, SocketPlacement};
 use crate::reply::ApiError;
 
@@ -178,12 +179,15 @@ pub struct ShimReport {
     /// The node that still has pages of the job, during post-copy.
     #[serde(default)]
     pub pages_at: Option<String>,
+    /// The job's health, if it has a check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthReport>,
 }
 
 impl ShimReport {
     /// A report with these fields.
     pub fn new(status: ShimStatus, pages_at: Option<String>) -> Self {
-        Self { status, pages_at }
+        Self { status, pages_at, health: None }
     }
 }
 

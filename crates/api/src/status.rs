@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::health::HealthReport;
 use crate::job::{Exit, HomeView, JobSpec};
 use crate::lifecycle::RestartPolicy;
 use crate::sockets::SocketDescription;
@@ -144,6 +145,8 @@ pub struct ServiceStatus {
     pub start_error: Option<String>,
     /// Whether `migd stop` has stopped the job, or is stopping it.
     pub stopped: bool,
+    /// The job's health, if it runs and has a check.
+    pub health: Option<HealthReport>,
 }
 
 /// A [`JobView`] or [`JobInspection`] with the job's [`ServiceStatus`]. It and `T` decode as each other.

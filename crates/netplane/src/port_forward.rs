@@ -1,4 +1,4 @@
-//! Connections from outside the job to ports on its loopback, for `migd port-forward`.
+//! Connections from outside the job to ports on its loopback, for `migd port-forward` and health checks.
 //!
 //! Each is a socket in the job's stack that no program holds. Its data passes through a Unix socket to the *client*,
 //! in the chunks that [`api::port_forward`] defines. The connections aren't part of an image: they are reset before a
@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 
 use api::port_forward::{CHUNK_MAX, HEADER_LEN};
-use netstack::{Instant, Shutdown, SocketId, State, TcpOption};
+use netstack::{Instant, Shutdown, SocketError, SocketId, State, TcpOption};
 use rustc_hash::FxHashMap;
 use sys::fd::epoll::{Epoll, Interest};
 use sys::socket::unix::{self, Receive};
@@ -39,6 +39,12 @@ pub enum ForwardError {
     /// The client's socket can't be watched.
     #[error(transparent)]
     Io(io::Error),
+    /// The listener's queue has stayed full.
+    #[error("the connection timed out")]
+    TimedOut,
+    /// The job's sockets were home-routed, and are lost with their node.
+    #[error("the job's home node is unreachable")]
+    HomeLost,
 }
 
 /// A request for a connection.
@@ -162,7 +168,7 @@ fn connect(
     untried: &mut impl Iterator<Item = SocketAddr>,
 ) -> Result<SocketId, ForwardError> {
     for address in untried {
-        let id = stack.tcp_open(0).map_err(|_| ForwardError::Refused)?;
+        let id = stack.tcp_open(0).map_err(|_| ForwardError::HomeLost)?;
         let _ = stack.tcp_set(now, id, TcpOption::NoDelay(true));
         match stack.tcp_connect(now, id, address) {
             Ok(()) => return Ok(id),
@@ -209,10 +215,13 @@ impl Connection {
     }
 
     fn finish_attempt(&mut self, mut attempt: Attempt, stack: &mut Stack, now: Instant) -> Result<(), Broken> {
-        if stack.status(self.id).error != Some(netstack::SocketError::ConnectionRefused) {
-            return attempt.reply.send(Ok(())).map_err(|_| Broken);
-        }
-        match connect(stack, now, &mut attempt.untried) {
+        let next = match stack.status(self.id).error {
+            _ if stack.is_lost() => Err(ForwardError::HomeLost),
+            Some(SocketError::TimedOut) => Err(ForwardError::TimedOut),
+            Some(SocketError::ConnectionRefused) => connect(stack, now, &mut attempt.untried),
+            _ => return attempt.reply.send(Ok(())).map_err(|_| Broken),
+        };
+        match next {
             Ok(id) => {
                 stack.tcp_close(now, std::mem::replace(&mut self.id, id));
                 self.attempt = Some(attempt);

@@ -87,6 +87,7 @@ async fn serve(
     let listener = UnixListener::from_std(listener)?;
     let resolving = Arc::clone(&shared);
     tokio::spawn(async move { resolving.services.resolve(&resolving.file.control).await });
+    tokio::spawn(super::health::monitor::run(Arc::clone(&shared), commands.clone()));
     let (open, mut all_closed) = mpsc::channel(1);
     let server = Server { shared, commands, cancel: Arc::default(), _open: open };
     let mut terminate = signal(SignalKind::terminate())?;
@@ -127,6 +128,7 @@ async fn serve(
 enum Request {
     General(ShimRequest),
     Departure(DepartureRequest),
+    Health(api::HealthRequest),
     Forward(api::port_forward::ForwardRequest),
     Exec(api::exec::ShimExecRequest),
 }
@@ -139,6 +141,7 @@ impl Server {
             Some(Request::Exec(request)) => {
                 return super::exec::serve::handle(&self.shared, &self.commands, connection, request).await;
             }
+            Some(Request::Health(request)) => return super::health::activity::serve(connection, request).await,
             Some(Request::Forward(request)) => {
                 return self.shared.services.forward(connection, &self.shared.file.spec.name, request).await;
             }
@@ -149,7 +152,9 @@ impl Server {
         let mut link = || self.link(&mut connection, keys.next().flatten(), nodes.next().flatten());
         match request {
             ShimRequest::Status => {
-                connection.send(&Reply::Ok(api::ShimReport::new(self.status(), self.shared.pages_at()))).await
+                let mut report = api::ShimReport::new(self.status(), self.shared.pages_at());
+                report.health = self.shared.health.report();
+                connection.send(&Reply::Ok(report)).await
             }
             ShimRequest::File => connection.send(&Reply::Ok(&self.shared.file)).await,
             ShimRequest::Capture { number, snap_length } => {
@@ -166,6 +171,7 @@ impl Server {
             }
             ShimRequest::SetLimits(limits) => connection.send(&Reply::from(self.shared.set_limits(limits))).await,
             ShimRequest::Kill { signal } => {
+                self.shared.health.note_signal(signal);
                 let response = self.kill(signal).await;
                 connection.send(&Reply::from(response)).await
             }

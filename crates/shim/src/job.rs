@@ -267,7 +267,9 @@ impl Job {
             ));
         }
         self.stdio.finish();
-        let exit = match status {
+        // An unhealthy job has failed, even if it exits cleanly when it is terminated.
+        let terminated = self.shared.health.terminated_with().filter(|_| status == Some(ExitStatus::Code(0)));
+        let exit = match terminated.map(ExitStatus::Signal).or(status) {
             _ if lost.is_some() => Exit::Lost,
             Some(ExitStatus::Code(code)) => Exit::Code(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
             Some(ExitStatus::Signal(signal)) => Exit::Signal(signal),

@@ -5,7 +5,7 @@
 //! | thread | purpose |
 //! | --- | --- |
 //! | main | launches and migrates the [`job::Job`], or serves its [`home::Home`]; makes all ptrace calls |
-//! | control | a tokio runtime that serves `shim.sock` ([`control`]) and the job's DNS ([`services`]), and sends [`commands`] to the main thread |
+//! | control | a tokio runtime that serves `shim.sock` ([`control`]) and the job's DNS ([`services`]), checks its [`health`], and sends [`commands`] to the main thread |
 //! | stdio | copies the job's standard input and output ([`stdio`]) |
 //! | exec | one for each additional command in the job; copies its streams ([`exec`]) |
 //! | net | the packet pump and the bridge ([`netplane`]) |
@@ -31,6 +31,7 @@ mod control;
 mod daemon;
 mod ends;
 mod exec;
+mod health;
 mod home;
 mod job;
 mod migration;
@@ -111,6 +112,8 @@ struct Shared {
     paging: migration::Paging,
     /// The job's DNS resolver and forwarded ports.
     services: services::Services,
+    /// The job's health check and its results.
+    health: health::Health,
 }
 
 #[derive(Debug, Clone)]
@@ -131,6 +134,7 @@ impl Shared {
         let status = Mutex::new(status);
         let (home, transfer, group, peers) = (Mutex::default(), Mutex::default(), OnceLock::new(), Peers::default());
         Shared {
+            health: health::Health::new(&paths),
             file,
             paths,
             firewall,

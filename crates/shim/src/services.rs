@@ -82,15 +82,20 @@ impl Services {
                 failure(ErrorKind::Conflict).hint(format!("`migd inspect --sockets {job}` lists its listening ports"))
             }
             ForwardError::Limit => failure(ErrorKind::Conflict).hint("close some of them"),
+            ForwardError::TimedOut | ForwardError::HomeLost => failure(ErrorKind::Conflict),
             _ => failure(ErrorKind::Internal),
         };
         connection.send(&Reply::<()>::Error(error)).await
     }
 
+    /// The forwarder of the job's latest plane.
+    pub fn forwarder(&self) -> Option<PortForwarder> {
+        self.forwarder.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     async fn connect(&self, port: u16) -> Result<OwnedFd, ForwardError> {
-        let forwarder = self.forwarder.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let (ours, theirs) = UnixStream::pair().map_err(ForwardError::Io)?;
-        forwarder.ok_or(ForwardError::Absent)?.connect(port, ours.into()).await?;
+        self.forwarder().ok_or(ForwardError::Absent)?.connect(port, ours.into()).await?;
         Ok(theirs.into())
     }
 }

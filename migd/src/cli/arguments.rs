@@ -124,6 +124,9 @@ pub struct RunArgs {
     /// Run the job in the background and print its ID
     #[arg(short, long)]
     pub detach: bool,
+    /// Waiting for the job to be ready.
+    #[command(flatten)]
+    pub ready: super::ready::ReadyArgs,
     /// Name of the job, unique in the cluster [default: derived from the program name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
@@ -180,6 +183,9 @@ pub struct RunArgs {
     /// Volumes and private directories.
     #[command(flatten)]
     pub storage: StorageArgs,
+    /// The health check.
+    #[command(flatten)]
+    pub health: super::health::HealthArgs,
 }
 
 /// The smallest memory limit with which a program can start.

@@ -10,6 +10,20 @@ const MAX: Duration = Duration::from_hours(u32::MAX as u64);
 /// # Errors
 /// When the text is not such a duration.
 pub fn parse(text: &str) -> Result<Duration, String> {
+    let parsed = parse_any(text).filter(|duration| *duration >= Duration::from_secs(1));
+    parsed.ok_or_else(|| "expected a duration of at least one second, such as 90s, 1h30m or 7d".to_owned())
+}
+
+/// Like [`parse`], for a number of milliseconds that may be zero.
+///
+/// # Errors
+/// When the text is not a duration.
+pub fn parse_ms(text: &str) -> Result<u64, String> {
+    let parsed = parse_any(text).and_then(|duration| u64::try_from(duration.as_millis()).ok());
+    parsed.ok_or_else(|| "expected a duration such as 500ms, 10s or 1m30s".to_owned())
+}
+
+fn parse_any(text: &str) -> Option<Duration> {
     let unsigned = text.strip_prefix('+').unwrap_or(text);
     let parsed = match unsigned.parse::<u64>() {
         Ok(seconds) => Some(Duration::from_secs(seconds)),
@@ -17,8 +31,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         Err(_) if unsigned.contains('M') => None,
         Err(_) => humantime::parse_duration(unsigned).ok(),
     };
-    let parsed = parsed.filter(|duration| (Duration::from_secs(1)..=MAX).contains(duration));
-    parsed.ok_or_else(|| "expected a duration of at least one second, such as 90s, 1h30m or 7d".to_owned())
+    parsed.filter(|duration| *duration <= MAX)
 }
 
 /// Parses a duration ago, a Unix time in seconds, or an RFC 3339 date with an optional time and offset, into milliseconds

@@ -50,13 +50,14 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     };
     let storage = args.storage.into_request();
     let network = api::NetworkRules::new(args.publish, args.allow);
-    let definition = api::JobDefinition::with(request, storage, network);
+    let mut definition = api::JobDefinition::with(request, storage, network);
+    args.health.apply(&mut definition)?;
     let job: JobView = client.request(&DaemonRequest::run(definition)).await?;
-    if args.detach {
+    if args.detach || args.ready.wait {
         let print_failed =
             || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);
         super::output::result(&job, &format!("{}\n", job.id)).with_context(print_failed)?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(super::ready::wait(&client, &job.into(), &args.ready).await);
     }
     let mut session = Session::new(client, job);
     let exit = session.run().await?;

@@ -505,10 +505,13 @@ impl LocalJob {
                 return None;
             }
         };
-        let report = match state {
-            JobState::Running => self.request::<ShimReport>(&ShimRequest::Status).await.ok(),
-            _ => None,
+        let has_check = || self.state.definition().is_some_and(|definition| definition.health.is_some());
+        let mut report = match state == JobState::Running || state == JobState::Moving && has_check() {
+            true => self.request::<ShimReport>(&ShimRequest::Status).await.ok(),
+            false => None,
         };
+        service.health = report.as_mut().and_then(|report| report.health.take());
+        let report = report.filter(|_| state == JobState::Running);
         let (state, moving_to) = match report.as_ref().is_some_and(|report| report.pages_at.is_some()) {
             true => (JobState::Moving, Some(self.file.node.name.clone())),
             false => (state, moving_to),

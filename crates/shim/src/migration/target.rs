@@ -192,6 +192,7 @@ impl<'a> Greeting<'a> {
                 claim.epoch
             );
         }
+        shared.health.take_offer(&offer.spec);
         let sockets: SocketsOffer = unpack("the offer of the sockets", &offer.net)?;
         let origin = Origin::new(sockets, &claim.source, &file.node.name, relay, back.map(|back| back.plane))?;
         let mut process = checkpoint::Offer::from_bytes(&offer.process).map_err(undecodable("the offer"))?;

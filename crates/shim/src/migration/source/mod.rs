@@ -394,7 +394,7 @@ impl Driver {
         };
         self.precopy.shape = Shape::of(&offer, self.job.externals().socket_count());
         let packed = pack(&offer).and_then(|process| {
-            let spec = serde_json::to_vec(&self.job.shared.file.spec)?;
+            let spec = self.job.shared.health.offer(&self.job.shared.file.spec)?;
             let net = pack(&self.net_offer())?;
             Ok(Offer { claim: self.machine.claim().clone(), spec, process, net })
         });
