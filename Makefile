@@ -18,7 +18,7 @@ DEMO_PACKAGES := redis-server
 BENCH_PACKAGES := redis-server redis-tools nginx-light wrk fonts-dejavu-core librsvg2-bin
 # Programs that the tests migrate, and their clients.
 TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk dnsmasq-base postgresql postfix gunicorn \
-	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap
+	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap procps
 # The tests' infrastructure: store, firewalls, BGP, clock jumps, a debugger, certificates.
 TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl iproute2 jq
 

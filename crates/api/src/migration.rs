@@ -415,6 +415,8 @@ pub struct Survey {
     pub has_network_rules: bool,
     /// Whether the job has published ports or translated connections.
     pub needs_gateway: bool,
+    /// Whether commands of `migd exec` are connected to their clients.
+    pub has_exec: bool,
 }
 
 /// The daemons' plan for making a job's files available on the target.

@@ -52,6 +52,8 @@ pub enum Command {
     Inspect(super::inspect::InspectArgs),
     /// Run a command in a running job
     Exec(super::exec::ExecArgs),
+    /// Connect to the standard streams of a running job
+    Attach(super::attach::AttachArgs),
     /// Capture a job's network packets
     #[command(after_help = PCAP_HELP)]
     Pcap(super::pcap::PcapArgs),
@@ -127,6 +129,9 @@ pub struct RunArgs {
     /// Waiting for the job to be ready.
     #[command(flatten)]
     pub ready: super::ready::ReadyArgs,
+    /// The options `--interactive` and `--tty`.
+    #[command(flatten)]
+    pub terminal: super::terminal::TerminalArgs,
     /// Name of the job, unique in the cluster [default: derived from the program name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,

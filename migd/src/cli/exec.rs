@@ -79,7 +79,9 @@ impl ExecArgs {
         (command.input, command.detach) = (interactive, self.detach);
         if tty {
             command.terminal = Some(terminal::window().unwrap_or_default());
-            command.env.push(("TERM".to_owned(), std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned())));
+            command
+                .env
+                .push(("TERM".to_owned(), std::env::var("TERM").unwrap_or_else(|_| terminal::DEFAULT_TERM.to_owned())));
         }
         let mut settings = Vec::new();
         for file in &self.env_file {
@@ -238,7 +240,12 @@ impl Streams {
             loop {
                 match self.client.open::<ExecReply>(&request).await {
                     Ok((_, connection)) => return Ok(connection),
-                    Err(ClientError::Api(error)) if error.kind != ErrorKind::Unavailable => return Err(error.into()),
+                    // A daemon that has just started knows no job of another node until it reaches the cluster store.
+                    Err(ClientError::Api(error))
+                        if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::NotFound) =>
+                    {
+                        return Err(error.into());
+                    }
                     Err(error) if began.elapsed() > RESUME_TIMEOUT => return Err(error),
                     Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
                 }

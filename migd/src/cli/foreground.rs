@@ -12,7 +12,9 @@ use tokio::sync::mpsc;
 
 use super::Target;
 use super::arguments::RunArgs;
+use super::attach::{self, AttachArgs};
 use super::streams::{Sink, forwarded_signals, open_with_retry, read_stdin};
+use api::exec::ExecReply;
 use api::{
     ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, DaemonRequest, ErrorKind, Exit, Isolation,
     JobView, Limits, Receiver, RunRequest, Sender,
@@ -52,6 +54,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let network = api::NetworkRules::new(args.publish, args.allow);
     let mut definition = api::JobDefinition::with(request, storage, network);
     args.health.apply(&mut definition)?;
+    args.terminal.apply(&mut definition, args.detach)?;
     let job: JobView = client.request(&DaemonRequest::run(definition)).await?;
     if args.detach || args.ready.wait {
         let print_failed =
@@ -59,12 +62,20 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         super::output::result(&job, &format!("{}\n", job.id)).with_context(print_failed)?;
         return Ok(super::ready::wait(&client, &job.into(), &args.ready).await);
     }
-    let mut session = Session::new(client, job);
-    let exit = session.run().await?;
-    if exit == Exit::Lost {
-        eprintln!("migd: job {} was lost: its shim on node {} died", session.job.name, session.node);
+    let mut console = ExecReply::default();
+    (console.id, console.name, console.node, console.terminal) = (job.id, job.name, job.node, args.terminal.tty);
+    let mut session = Session::new(client, &console);
+    if console.terminal {
+        return session.interact(&console, args.terminal.interactive).await;
     }
-    Ok(ExitCode::from(exit.shell_status()))
+    Ok(ExitCode::from(session.run(read_stdin()).await?.shell_status()))
+}
+
+/// `migd attach`.
+pub async fn attach(target: &Target, args: AttachArgs) -> anyhow::Result<ExitCode> {
+    let client = target.client()?;
+    let console = attach::describe(&client, args.job).await?;
+    Session::new(client, &console).interact(&console, !args.no_stdin).await
 }
 
 /// Builds the job's environment from this process's, then the files, then the options; later values win. With
@@ -114,7 +125,7 @@ fn cwd(workdir: Option<PathBuf>) -> anyhow::Result<String> {
 /// A job in the foreground.
 struct Session {
     client: Client,
-    job: JobView,
+    job: ExecReply,
     /// The node where the job runs.
     node: String,
     /// The offset up to which output was printed.
@@ -143,18 +154,26 @@ enum Disconnect {
 }
 
 impl Session {
-    fn new(client: Client, job: JobView) -> Self {
-        let node = job.node.clone();
-        Self { client, job, node, next: 0, input: Input::default(), sink: Sink::default() }
+    fn new(client: Client, job: &ExecReply) -> Self {
+        let input = Input { read: job.input_bytes, accepted: job.input_bytes, ..Input::default() };
+        Self { client, job: job.clone(), node: job.node.clone(), next: job.output_bytes, input, sink: Sink::default() }
     }
 
-    async fn run(&mut self) -> anyhow::Result<Exit> {
+    async fn interact(mut self, job: &ExecReply, has_input: bool) -> anyhow::Result<ExitCode> {
+        attach::interact(&self.client.clone(), job, has_input, async |stdin| self.run(stdin).await).await
+    }
+
+    async fn run(&mut self, mut stdin: attach::Stdin) -> anyhow::Result<Exit> {
         let mut signals = forwarded_signals()?;
-        let mut stdin = read_stdin();
         loop {
             let (receiver, sender) = self.connect(&mut signals).await?.split();
             match self.relay(receiver, sender, &mut signals, &mut stdin).await? {
-                Disconnect::Exited(exit) => return Ok(exit),
+                Disconnect::Exited(exit) => {
+                    if exit == Exit::Lost {
+                        eprintln!("migd: job {} was lost: its shim on node {} died", self.job.name, self.node);
+                    }
+                    return Ok(exit);
+                }
                 Disconnect::Broken(error) => {
                     eprintln!(
                         "migd: lost the connection to the daemon ({error}); job {} is still running; reconnecting",
@@ -295,6 +314,10 @@ impl Input {
     }
 
     fn accept(&mut self, bytes: u64) {
+        if self.pending.is_empty() {
+            // Another client has sent input.
+            self.read = self.read.max(bytes);
+        }
         self.accepted = bytes.clamp(self.accepted, self.read);
         let accepted = self.accepted;
         self.pending.retain(|(offset, bytes)| offset + bytes.len() as u64 > accepted);

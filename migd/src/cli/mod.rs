@@ -8,6 +8,7 @@
 
 mod addr;
 mod arguments;
+mod attach;
 mod checkpoints;
 mod cluster;
 mod completion;
@@ -68,7 +69,7 @@ pub fn main() -> ExitCode {
     output::set_json(line.iter().take_while(|word| *word != "--").any(|word| word == "--json"));
     let command = parser::command_at(&line);
     let is = |name: &str| command.is_some_and(|at| line[at] == name);
-    let is_run = is("run") || is("exec");
+    let is_run = is("run") || is("exec") || is("attach");
     if let Some(at) = command.filter(|_| is("daemon")) {
         let on_wait = |reason: &anyhow::Error| output::inform(&format!("waiting for the network: {reason:#}"));
         line = match configuration::expand_when_online(line, at, on_wait) {
@@ -90,7 +91,7 @@ pub fn main() -> ExitCode {
     };
     output::set_json(matches.get_flag("json"));
     let failed = match arguments.command {
-        Command::Run(_) | Command::Exec(_) => failure::RUN,
+        Command::Run(_) | Command::Exec(_) | Command::Attach(_) => failure::RUN,
         _ => failure::GENERAL,
     };
     match dispatch(arguments, &matches) {
@@ -126,6 +127,7 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Completion(args) => completion::print_script(&args),
         Command::Manual(args) => completion::write_manual(definition(), &args),
         Command::Nodes(args) => block_on(listing::nodes(&target, args)),
+        Command::Attach(args) => block_on(foreground::attach(&target, args)),
         Command::Exec(args) => block_on(exec::exec(&target, args)),
         Command::PortForward(args) => block_on(port_forward::forward(&target, args)),
         Command::Pcap(args) => block_on(pcap::capture(&target, args)),

@@ -1,15 +1,20 @@
 //! The user's terminal, while it is connected to a terminal in a job.
 
+use std::convert::Infallible;
 use std::io::{self, IsTerminal};
 
-use api::exec::WindowSize;
-use api::{ApiError, ErrorKind};
+use api::exec::{ExecReply, ExecRequest, WindowSize};
+use api::{ApiError, Client, DaemonRequest, ErrorKind, JobDefinition};
 use rustix::termios::{self, OptionalActions, Termios};
+use tokio::signal::unix::Signal;
+
+/// `TERM` for a terminal in a job, if the user has none.
+pub const DEFAULT_TERM: &str = "xterm";
 
 /// The options that connect a program to the user's terminal.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub struct TerminalArgs {
-    /// Forward standard input
+    /// Forward standard input (`run` without --tty always does)
     #[arg(short, long)]
     pub interactive: bool,
     /// Give the program a terminal
@@ -25,6 +30,17 @@ impl TerminalArgs {
             return Err(error.hint("to pass data through a pipe, use -i without -t"));
         }
         Ok(())
+    }
+
+    /// Applies the options to a new job. One that runs in the background needs no terminal of the user's.
+    pub fn apply(self, job: &mut JobDefinition, is_detached: bool) -> Result<(), ApiError> {
+        if self.tty {
+            (job.terminal, job.window) = (true, window().unwrap_or_default());
+            if !job.request.env.iter().any(|(name, _)| name == "TERM") {
+                job.request.env.push(("TERM".to_owned(), DEFAULT_TERM.to_owned()));
+            }
+        }
+        if is_detached { Ok(()) } else { self.check() }
     }
 }
 
@@ -53,5 +69,59 @@ impl Drop for RawMode {
     fn drop(&mut self) {
         // This fails if the terminal was hung up.
         let _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}
+
+/// Keeps the size of a job's terminal equal to that of the user's. Never returns.
+pub async fn follow_window(client: &Client, job: &str, mut resized: Signal) -> Infallible {
+    loop {
+        if let window @ Some(_) = window() {
+            let request = DaemonRequest::Exec { job: job.to_owned(), request: ExecRequest::Console { window } };
+            // The stream of the job's output reports why the job can't be reached.
+            let _ = client.request::<ExecReply>(&request).await;
+        }
+        if resized.recv().await.is_none() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Finds Ctrl-P, Ctrl-Q in the user's input.
+#[derive(Debug, Default)]
+pub struct DetachKeys {
+    /// Whether the last key was a Ctrl-P, which is held back.
+    is_begun: bool,
+}
+
+impl DetachKeys {
+    const FIRST: u8 = 0x10;
+    const SECOND: u8 = 0x11;
+
+    /// Returns the input for the job; `None` if the user has detached.
+    pub fn filter(&mut self, keys: &[u8]) -> Option<Vec<u8>> {
+        let mut input = Vec::with_capacity(keys.len() + 1);
+        for &key in keys {
+            if std::mem::replace(&mut self.is_begun, key == Self::FIRST) {
+                if key == Self::SECOND {
+                    return None;
+                }
+                input.push(Self::FIRST);
+            }
+            input.extend((!self.is_begun).then_some(key));
+        }
+        Some(input)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_whole_sequence_detaches() {
+        let mut keys = DetachKeys::default();
+        assert_eq!(keys.filter(b"a\x11\x10").unwrap(), b"a\x11");
+        assert_eq!(keys.filter(b"b\x10\x10").unwrap(), b"\x10b\x10");
+        assert_eq!(keys.filter(b"\x11"), None);
     }
 }

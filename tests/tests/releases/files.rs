@@ -256,6 +256,26 @@ while True:
 
 #[test]
 #[ignore = "needs earlier releases: make releases"]
+fn an_old_target_gets_no_job_with_a_running_exec() {
+    let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
+    lab.upgrade(&["B"]);
+    let _ = lab.fixture.run("B", "web", &["sleep", "1000"]);
+    let mut command = lab.fixture.migd("B", &["exec", "-i", "web", "sh", "-c", "echo; exec cat"]);
+    let piped = std::process::Stdio::piped;
+    let mut command = command.stdin(piped()).stdout(piped()).spawn().expect("migd starts");
+    std::io::Read::read_exact(command.stdout.as_mut().expect("a pipe"), &mut [0]).expect("the command runs");
+    refused(new(&lab, "B", &["move", "--dry-run", "web", "A"]), "migd exec");
+    refused(new(&lab, "B", &["move", "web", "A"]), "migd exec");
+    succeeded(command.wait_with_output().expect("it ends with its input"));
+    succeeded(new(&lab, "B", &["exec", "-d", "web", "sleep", "1000"]));
+    succeeded(new(&lab, "B", &["move", "web", "A"]));
+    refused(new(&lab, "B", &["exec", "web", "true"]), "update migd on node A");
+    lab.upgrade(&["A"]);
+    refused(new(&lab, "B", &["exec", "web", "true"]), "replace the shim");
+}
+
+#[test]
+#[ignore = "needs earlier releases: make releases"]
 fn an_old_target_gets_no_job_with_volumes() {
     let mut lab = Mixed::new(SECOND, 3, Disks::Separate);
     // Node A, which has the cluster store, keeps the old release.

@@ -173,6 +173,11 @@ pub async fn check(
         let reason = Reason::Fault(gateway::failure_finding(&target.name, &failure));
         checked.report.obstacles.push(participants.obstacle(reason));
     }
+    if survey.has_exec && revision < SERVICES {
+        let reason = Reason::OldTarget("can't keep the running commands of migd exec");
+        let remedy = format!("wait until they have exited, or update migd on node {}", target.name);
+        checked.report.obstacles.push(participants.obstacle(reason).remedy(remedy));
+    }
     if revision < STORAGE {
         let reason = check_legacy_target(&node.peers, job, target, revision, &checked.storage, &survey).await?;
         checked.report.obstacles.extend(reason.map(|reason| participants.obstacle(reason)));
