@@ -41,7 +41,7 @@ pub use info::TcpInfo;
 pub use options::{Congestion, TcpOption, TcpOptions};
 pub use packet::{Checksum, Gso, Handled, PartialChecksum, RxPacket, TxPacket};
 pub use socket::{Reuse, Shutdown, SocketError, SocketId, State, Status, Urgent};
-pub use stack::{ImageError, PrecopiedSockets, SocketCopy, Stack, StackImage};
+pub use stack::{ImageError, Party, PrecopiedSockets, SocketCopy, Stack, StackImage};
 pub use time::Instant;
 
 #[doc(hidden)]

@@ -153,6 +153,7 @@ impl Stack {
         }
         let socket = self.socket_mut(id).ok_or(SocketError::NoSuchSocket)?;
         socket.kind = Kind::Listener(Listener::new(backlog));
+        self.redistribute();
         Ok(())
     }
 
@@ -481,6 +482,7 @@ impl Stack {
 
     /// Resets the connections in the accept queue and drops the half-open ones (Linux: `inet_csk_listen_stop`).
     fn stop_listening(&mut self, now: Instant, slot: u32) {
+        self.bequeath(slot);
         let Some(listener) = self.sockets.get_mut(slot).and_then(Socket::listener_mut) else {
             return;
         };

@@ -132,6 +132,7 @@ impl Stack {
             scratch: _,
             default_options: _,
             thawed_at: _,
+            takeover: _,
         } = self;
         StackImage {
             version: VERSION,

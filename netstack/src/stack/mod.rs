@@ -4,6 +4,7 @@
 //! * [`calls`]: the socket calls;
 //! * [`receive`]: input processing;
 //! * [`transmit`], [`reply`]: output processing and loopback;
+//! * [`takeover`]: two versions of a program on the same ports;
 //! * [`image`]: freeze and thaw;
 //! * [`precopied`]: pre-copy of idle sockets;
 //! * [`socket`], [`ports`], [`clock`], [`rate_limit`], [`slab`], [`timer_queue`]: data structures.
@@ -18,6 +19,7 @@ mod receive;
 mod reply;
 pub(crate) mod slab;
 mod socket;
+mod takeover;
 pub(crate) mod timer_queue;
 mod transmit;
 
@@ -27,6 +29,7 @@ use std::time::Duration;
 
 pub use self::image::{ImageError, StackImage};
 pub use self::precopied::{PrecopiedSockets, SocketCopy};
+pub use self::socket::Party;
 
 use self::clock::Clock;
 use self::ports::Ports;
@@ -89,6 +92,7 @@ pub struct Stack {
     default_options: TcpOptions,
     /// The time of the last [`Stack::thaw`], on the stack's clock.
     thawed_at: Option<Instant>,
+    takeover: Option<takeover::Stage>,
 }
 
 impl Stack {
@@ -123,6 +127,7 @@ impl Stack {
             scratch: Scratch::default(),
             default_options: TcpOptions::default(),
             thawed_at: None,
+            takeover: None,
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use super::slab::Slab;
-use super::socket::{Kind, Socket};
+use super::socket::{Kind, Party, Socket};
 use crate::hash::Key;
 
 /// The users of one port.
@@ -109,12 +109,14 @@ impl Ports {
             overlap(claim.address.ip(), claim.v6only, connections.address, false)
                 && (connections.exclusive > 0 || !claim.reuse_address)
         });
-        // A socket that starts listening passed this check when it was bound.
-        if taken && !claim.listening {
+        let party = sockets.get(except).map_or(Party::Neutral, |socket| socket.party);
+        // A socket that starts listening passed this check when it was bound. In a takeover, the connections are those of
+        // the old version.
+        if taken && !claim.listening && party != Party::New {
             return true;
         }
         entry.owners.iter().filter(|&&owner| owner != except).any(|&owner| {
-            let Some(other) = sockets.get(owner) else {
+            let Some(other) = sockets.get(owner).filter(|other| other.party == party) else {
                 return false;
             };
             let Some(address) = other.bound else {

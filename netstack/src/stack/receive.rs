@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::reply::{IpFields, reset_for};
-use super::socket::{Kind, Socket};
+use super::socket::{Kind, Party, Socket};
 use super::{Flow, Stack};
 use crate::fragments::Added;
 use crate::hash::Keys;
@@ -320,13 +320,18 @@ impl Stack {
         }
     }
 
-    /// Selects the listener for `tuple`: the most specific bind wins, and a hash chooses among `SO_REUSEPORT` sockets.
-    fn listener_for(&self, tuple: &Tuple) -> Option<u32> {
+    /// Selects the listener for `tuple`.
+    pub(super) fn listener_for(&self, tuple: &Tuple) -> Option<u32> {
+        self.parties_for(tuple).iter().find_map(|&party| self.listener_of(party, tuple))
+    }
+
+    /// The most specific bind wins, and a hash chooses among `SO_REUSEPORT` sockets.
+    fn listener_of(&self, party: Party, tuple: &Tuple) -> Option<u32> {
         let mut best = 0;
         let mut found: Vec<u32> = Vec::new();
         for &slot in self.ports.owners(tuple.local_port) {
-            let Some(Socket { kind: Kind::Listener(_), bound: Some(bound), options, .. }) = self.sockets.get(slot)
-            else {
+            let socket = self.sockets.get(slot).filter(|socket| socket.party == party);
+            let Some(Socket { kind: Kind::Listener(_), bound: Some(bound), options, .. }) = socket else {
                 continue;
             };
             let score = match (bound.ip(), tuple.local) {
@@ -493,7 +498,8 @@ impl Stack {
         let Some(entry) = self.half_open.get_mut(index) else {
             return;
         };
-        let Some(Socket { kind: Kind::Listener(queue), options, .. }) = self.sockets.get_mut(entry.listener) else {
+        let Some(Socket { kind: Kind::Listener(queue), options, party, .. }) = self.sockets.get_mut(entry.listener)
+        else {
             self.drop_half_open(index);
             return self.reject(tuple, segment, arrival.looped);
         };
@@ -509,7 +515,7 @@ impl Stack {
             return;
         }
         let listener = entry.listener;
-        let options = options.clone();
+        let (options, party) = (options.clone(), *party);
         let Some(entry) = self.drop_half_open(index) else {
             return;
         };
@@ -522,6 +528,7 @@ impl Stack {
         let connection = Connection::accept(&env, &entry, flow_label, arrival.looped);
         socket.kind = Kind::Connection(Box::new(connection));
         socket.waits_at = Some(listener);
+        socket.party = party;
         socket.counted = true;
         self.ports.add_connection(
             tuple.local_address(),

@@ -25,6 +25,21 @@ pub(crate) struct Socket {
     pub(crate) waits_at: Option<u32>,
     /// The socket is included in its local port's connection count.
     pub(crate) counted: bool,
+    #[serde(skip)]
+    pub(crate) party: Party,
+}
+
+/// The owner of a socket during a takeover; see [`crate::Stack::begin_takeover`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Party {
+    /// Neither version of the program. Only the stack may listen as this party, to hold connections.
+    #[default]
+    Neutral,
+    /// The old version. Its loopback connections prefer its own listeners.
+    Old,
+    /// The new version. Its loopback connections reach only its own listeners.
+    New,
 }
 
 /// A socket's current role.
@@ -48,6 +63,7 @@ impl Socket {
             changed: false,
             waits_at: None,
             counted: false,
+            party: Party::Neutral,
         }
     }
 
