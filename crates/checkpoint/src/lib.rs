@@ -65,6 +65,7 @@ pub use preflight::offer::Offer;
 pub use sandbox::auxiliary::Auxiliary;
 pub use sandbox::mount::Mount;
 pub use sandbox::name_server::NameServer;
+pub use sandbox::versions::{NewVersion, Version, Versions};
 pub use sandbox::{ClockOffsets, Event, ExitStatus, Sandbox, SandboxSpec};
 pub use source::Source;
 pub use sys::process::clone::Launch;

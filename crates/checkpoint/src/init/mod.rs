@@ -12,12 +12,11 @@ mod auxiliary;
 mod generated_files;
 mod mounts;
 pub(crate) mod protocol;
+mod subreaper;
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -239,6 +238,13 @@ impl Init<'_> {
                 Ok(pid) => Reply::Spawned { pid: pid.as_raw() },
                 Err(source) => Reply::Failed { what: "starting the program".into(), errno: source.raw_os_error() },
             },
+            Request::Subreaper(socket) => {
+                let exited = || io::Error::from_raw_os_error(sys::libc::ESRCH);
+                match self.root.ok_or_else(exited).and_then(|_| subreaper::start(self.owner.as_fd(), socket)) {
+                    Ok(pid) => Reply::Spawned { pid: pid.as_raw() },
+                    Err(source) => Reply::Failed { what: "forking".into(), errno: source.raw_os_error() },
+                }
+            }
             Request::Auxiliaries => {
                 self.reap_children()?;
                 // The job may have unmounted its /proc.
@@ -323,14 +329,6 @@ fn start(owner: BorrowedFd<'_>, spawn: Spawn, is_auxiliary: bool) -> io::Result<
     let mut options = LaunchOptions::default();
     options.controlling_terminal = spawn.terminal;
     options.file_locks_max = is_auxiliary.then_some(auxiliary::FILE_LOCKS_MAX);
-    let stdio = spawn.stdio;
-    let [input, output, error] = stdio.map(|number| process::pidfd_getfd(owner, number));
-    let text = |bytes: serde_bytes::ByteBuf| OsString::from_vec(bytes.into_vec());
-    sys::process::clone::Launch {
-        argv: spawn.argv.into_iter().map(text).collect(),
-        env: spawn.env.into_iter().map(|(name, value)| (text(name), text(value))).collect(),
-        cwd: text(spawn.cwd).into(),
-        stdio: [input?, output?, error?],
-    }
-    .start_with(spawn.identity, options)
+    let (launch, identity) = spawn.fetch(owner)?;
+    launch.start_with(identity, options)
 }

@@ -3,12 +3,16 @@
 //! A message is a length followed by MessagePack, on a stream socket. Only read(2) and write(2) are used, because
 //! init's seccomp filter may pass socket calls to a supervisor that isn't running yet.
 
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
 use std::net::IpAddr;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use sys::process::clone::Launch;
 use sys::process::identity::Identity;
 
 use crate::preflight::offer::ClockOffsets;
@@ -43,7 +47,9 @@ pub(crate) enum Request {
     Spawn(Spawn),
     /// Start an auxiliary process. The number is the owner's fd of a pipe for its wait status.
     SpawnAuxiliary(Spawn, i32),
-    /// Take over a restored job whose processes are still stopped.
+    /// Start the subreaper. The number is the owner's fd of a socket for [`SubreaperRequest`]s.
+    Subreaper(i32),
+    /// Take over a restored job whose processes are still stopped, or the subreaper's main process.
     Adopt(Root, Vec<Watch>),
     /// Reap exited children, and list the auxiliary ones among the others.
     Auxiliaries,
@@ -72,6 +78,54 @@ pub(crate) struct Spawn {
     pub stdio: [i32; 3],
     /// Whether standard input becomes the controlling terminal.
     pub terminal: bool,
+}
+
+impl Spawn {
+    /// Describes a program. Its standard streams must stay open until it has started.
+    pub fn new(launch: &Launch, identity: Identity, terminal: bool) -> Spawn {
+        let bytes = |text: &OsStr| serde_bytes::ByteBuf::from(text.as_bytes());
+        Spawn {
+            argv: launch.argv.iter().map(|word| bytes(word)).collect(),
+            env: launch.env.iter().map(|(name, value)| (bytes(name), bytes(value))).collect(),
+            cwd: bytes(launch.cwd.as_os_str()),
+            identity,
+            stdio: launch.stdio.each_ref().map(AsRawFd::as_raw_fd),
+            terminal,
+        }
+    }
+
+    /// Fetches the standard streams through the owner's pidfd.
+    pub fn fetch(self, owner: BorrowedFd<'_>) -> io::Result<(Launch, Identity)> {
+        let [input, output, error] = self.stdio.map(|number| sys::process::pidfd_getfd(owner, number));
+        let text = |bytes: serde_bytes::ByteBuf| OsString::from_vec(bytes.into_vec());
+        let launch = Launch {
+            argv: self.argv.into_iter().map(text).collect(),
+            env: self.env.into_iter().map(|(name, value)| (text(name), text(value))).collect(),
+            cwd: text(self.cwd).into(),
+            stdio: [input?, output?, error?],
+        };
+        Ok((launch, self.identity))
+    }
+}
+
+/// The messages to the subreaper.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum SubreaperRequest {
+    /// Start a main process, which inherits these further fds of the owner.
+    Spawn(Spawn, Vec<i32>),
+    /// Reap exited children.
+    Reap,
+}
+
+/// The subreaper's responses.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum SubreaperReply {
+    /// The PID in the job, or the errno.
+    Spawned(Result<i32, i32>),
+    Reaped {
+        root: Option<Root>,
+        has_children: bool,
+    },
 }
 
 /// A restored auxiliary process whose exit init has to report.

@@ -4,13 +4,12 @@ pub(crate) mod auxiliary;
 pub(crate) mod exit_status;
 pub(crate) mod mount;
 pub(crate) mod name_server;
+pub(crate) mod versions;
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Command;
@@ -388,30 +387,23 @@ impl Sandbox {
         terminal: bool,
         request: impl FnOnce(Spawn) -> Request,
     ) -> Result<i32> {
-        let bytes = |text: OsString| serde_bytes::ByteBuf::from(text.into_vec());
-        let program = PathBuf::from(launch.argv.first().cloned().unwrap_or_default());
-        let directory = launch.cwd.clone();
-        let request = request(Spawn {
-            argv: launch.argv.into_iter().map(bytes).collect(),
-            env: launch.env.into_iter().map(|(name, value)| (bytes(name), bytes(value))).collect(),
-            cwd: bytes(launch.cwd.into_os_string()),
-            identity,
-            stdio: launch.stdio.each_ref().map(AsRawFd::as_raw_fd),
-            terminal,
-        });
-        match self.control.request(&request)? {
+        match self.control.request(&request(Spawn::new(&launch, identity, terminal)))? {
             Reply::Spawned { pid } => Ok(pid),
             Reply::Failed { errno: Some(sys::libc::ESRCH), .. } => Err(Error::Gone),
-            Reply::Failed { errno: Some(errno), .. } => {
-                let error = || io::Error::from_raw_os_error(errno);
-                // The paths have to be resolved in the job's mount namespace.
-                let explain = || Ok(Obstacle::of(error(), &program, &directory));
-                let explained = enter_namespace(self.init_pidfd.as_fd(), sys::libc::CLONE_NEWNS, explain);
-                let obstacle = explained.unwrap_or_else(|_| Obstacle::Other(error()));
-                Err(Error::Program { program: program.display().to_string(), obstacle })
-            }
+            Reply::Failed { errno: Some(errno), .. } => Err(self.explain(&launch, errno)),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// The error of a program whose start has failed with `errno`.
+    fn explain(&self, launch: &Launch, errno: i32) -> Error {
+        let program = PathBuf::from(launch.argv.first().cloned().unwrap_or_default());
+        let error = || io::Error::from_raw_os_error(errno);
+        // The paths have to be resolved in the job's mount namespace.
+        let explain = || Ok(Obstacle::of(error(), &program, &launch.cwd));
+        let explained = enter_namespace(self.init_pidfd.as_fd(), sys::libc::CLONE_NEWNS, explain);
+        let obstacle = explained.unwrap_or_else(|_| Obstacle::Other(error()));
+        Error::Program { program: program.display().to_string(), obstacle }
     }
 
     pub(crate) fn inside(&self) -> &SandboxView {

@@ -146,7 +146,7 @@ impl Launch {
     }
 }
 
-fn become_leader(identity: &Identity, options: LaunchOptions) -> io::Result<()> {
+pub(super) fn become_leader(identity: &Identity, options: LaunchOptions) -> io::Result<()> {
     // SAFETY: setsid takes nothing and touches no memory.
     check(unsafe { libc::setsid() })?;
     if options.controlling_terminal {

@@ -2,6 +2,7 @@
 //!
 //! [`clone`] starts processes, [`identity`] sets their credentials, and [`seccomp`] filters their system calls.
 
+pub mod activation;
 pub mod clone;
 pub mod identity;
 pub mod seccomp;
