@@ -208,6 +208,9 @@ databases: quick test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 
 stack: quick test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)
 	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test names -- --ignored --test-threads=1 --nocapture
 
+upgrades: quick test-packages ## Upgrade a Python, a Go and an nginx server 200 times each under wrk (needs root, ten minutes; UPGRADES=N)
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test upgrade -- --ignored --test-threads=1 --nocapture
+
 examples: quick test-packages ## Run the examples of the help and the manual in labs (needs root, five minutes; EXAMPLES=TEXT selects by source)
 	MIGD_BINARY=$(QUICK) EXAMPLES='$(EXAMPLES)' $(CARGO) test --package tests --test command_line -- --ignored --nocapture
 

@@ -56,6 +56,15 @@ pub fn go_echo(fixture: &Fixture) -> String {
     static_go(fixture, "echo", ECHO_GO)
 }
 
+/// Builds the Go HTTP server that responds with its argument.
+///
+/// # Panics
+/// When Go is not installed or the compiler fails.
+#[must_use]
+pub fn go_version(fixture: &Fixture) -> String {
+    static_go(fixture, "version", include_str!("../programs/version.go"))
+}
+
 /// Builds the Go UDP echo server.
 ///
 /// # Panics

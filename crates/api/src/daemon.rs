@@ -292,6 +292,20 @@ pub enum DaemonRequest {
         /// The request.
         request: crate::exec::ExecRequest,
     },
+    /// Begins to replace a job's processes. Reply: [`crate::upgrade::UpgradeBegun`].
+    Upgrade {
+        /// The job's name, ID or unique ID prefix.
+        job: String,
+        /// The new version, and how to switch to it.
+        options: Box<crate::upgrade::UpgradeOptions>,
+    },
+    /// Sent by a shim after an upgrade, so that later starts of the job use the new version. Reply: `()`.
+    Upgraded {
+        /// The job's full ID.
+        job: String,
+        /// The new version.
+        change: crate::upgrade::VersionChange,
+    },
     /// Aborts a job's migration. Reply: `ResolvedMove`, once the job is known to stay on its source.
     CancelMigration {
         /// The job's name, ID or unique ID prefix.

@@ -22,6 +22,7 @@
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
 //! | [`exec`] | additional commands in a job, and terminals |
 //! | [`port_forward`] | connections to a job's loopback |
+//! | [`upgrade`] | replacing a running job's processes |
 //! | `addresses`, `membership`, `backup` | cluster administration |
 
 mod addresses;
@@ -57,6 +58,7 @@ pub mod sockets;
 mod status;
 mod storage;
 mod streams;
+pub mod upgrade;
 
 pub use cluster_addr::records::IN_FILE;
 pub use host::gateway::{DEVICE as GATEWAY_DEVICE, GatewayId};

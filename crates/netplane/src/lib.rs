@@ -46,6 +46,7 @@ mod stack;
 
 pub use api::sockets::{Protocol, SocketDescription, TcpDetail};
 pub use bridge::pair_pool::SocketPairPool;
+pub use bridge::takeover::{NEW_VERSION_VARIABLE, TakeoverStatus, TakeoverStep};
 pub use bridge::{BridgeImage, DescriptorKeys, RefusedAsyncIo, SocketKey};
 pub use capture::pcapng::{ENHANCED_PACKET, header as packet_block_header};
 pub use capture::{CaptureImage, CaptureSite, PacketStream};

@@ -12,6 +12,7 @@ use sys::fd::epoll::EventFd;
 use sys::helper_thread::Spare;
 
 use crate::bridge::pair_pool::{SocketPairPool, THREAD_NAME};
+use crate::bridge::takeover::{TakeoverStatus, TakeoverStep};
 use crate::bridge::{DescriptorKeys, RefusedAsyncIo, SocketKey};
 use crate::capture::PacketStream;
 use crate::config::NetConfig;
@@ -54,11 +55,18 @@ impl PacketInlet {
 /// Opens connections to the job's loopback from any thread. See [`NetPlane::port_forwarder`].
 #[derive(Clone, Debug)]
 pub struct PortForwarder {
+    party: netstack::Party,
     commands: Sender<Command>,
     wake: Arc<EventFd>,
 }
 
 impl PortForwarder {
+    /// Makes the connections reach the new version of the job during an upgrade.
+    #[must_use]
+    pub fn to_new_version(self) -> PortForwarder {
+        PortForwarder { party: netstack::Party::New, ..self }
+    }
+
     /// Connects to a TCP port on the job's loopback or, failing that, on its addresses. The Unix stream socket `client`
     /// then carries the connection, as [`api::port_forward`] describes, until the plane is frozen.
     ///
@@ -66,7 +74,7 @@ impl PortForwarder {
     /// See [`ForwardError`].
     pub async fn connect(&self, port: u16, client: OwnedFd) -> Result<(), ForwardError> {
         let (reply, outcome) = tokio::sync::oneshot::channel();
-        let request = port_forward::Request { port, client, reply };
+        let request = port_forward::Request { port, party: self.party, client, reply };
         self.commands.send(Command::Forward(request)).map_err(|_| ForwardError::Absent)?;
         self.wake.signal();
         outcome.await.unwrap_or(Err(ForwardError::Absent))
@@ -252,7 +260,12 @@ impl NetPlane {
 
     /// Returns a handle for connecting to the job's loopback.
     pub fn port_forwarder(&self) -> PortForwarder {
-        PortForwarder { commands: self.commands.clone(), wake: Arc::clone(&self.wake) }
+        PortForwarder { party: netstack::Party::Neutral, commands: self.commands.clone(), wake: Arc::clone(&self.wake) }
+    }
+
+    /// Executes a step of an upgrade. The plane must not be frozen between the first and the last step.
+    pub fn take_over(&self, step: TakeoverStep) -> TakeoverStatus {
+        self.request(|reply| Command::TakeOver(step, reply)).unwrap_or_default()
     }
 
     /// Returns a handle for passing packets to the plane.

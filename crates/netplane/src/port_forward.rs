@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 
 use api::port_forward::{CHUNK_MAX, HEADER_LEN};
-use netstack::{Instant, Shutdown, SocketError, SocketId, State, TcpOption};
+use netstack::{Instant, Party, Shutdown, SocketError, SocketId, State, TcpOption};
 use rustc_hash::FxHashMap;
 use sys::fd::epoll::{Epoll, Interest};
 use sys::socket::unix::{self, Receive};
@@ -50,6 +50,8 @@ pub enum ForwardError {
 /// A request for a connection.
 pub(crate) struct Request {
     pub port: u16,
+    /// Selects the version of the job during an upgrade.
+    pub party: Party,
     pub client: OwnedFd,
     pub reply: oneshot::Sender<Result<(), ForwardError>>,
 }
@@ -80,6 +82,7 @@ struct Connection {
 }
 
 struct Attempt {
+    party: Party,
     untried: std::vec::IntoIter<SocketAddr>,
     reply: oneshot::Sender<Result<(), ForwardError>>,
 }
@@ -96,11 +99,11 @@ impl Forwards {
 
     /// Starts a connection. The reply is sent once it is established or has failed.
     pub(crate) fn open(&mut self, request: Request, stack: &mut Stack, epoll: &Epoll, now: Instant) {
-        let Request { port, client, reply } = request;
+        let Request { port, party, client, reply } = request;
         let mut untried = Vec::from_iter(self.addresses.iter().map(|ip| SocketAddr::new(*ip, port))).into_iter();
         let id = if self.connections.len() < CONNECTIONS_MAX {
             let watched = epoll.add(client.as_fd(), self.next_token, Interest::IN | Interest::OUT | Interest::EDGE);
-            watched.map_err(ForwardError::Io).and_then(|()| connect(stack, now, &mut untried))
+            watched.map_err(ForwardError::Io).and_then(|()| connect(stack, now, party, &mut untried))
         } else {
             Err(ForwardError::Limit)
         };
@@ -111,7 +114,7 @@ impl Forwards {
         let connection = Connection {
             id,
             client,
-            attempt: Some(Attempt { untried, reply }),
+            attempt: Some(Attempt { party, untried, reply }),
             is_readable: true,
             is_writable: true,
             header: Vec::new(),
@@ -165,10 +168,12 @@ impl Forwards {
 fn connect(
     stack: &mut Stack,
     now: Instant,
+    party: Party,
     untried: &mut impl Iterator<Item = SocketAddr>,
 ) -> Result<SocketId, ForwardError> {
     for address in untried {
         let id = stack.tcp_open(0).map_err(|_| ForwardError::HomeLost)?;
+        stack.as_here().into_iter().for_each(|stack| stack.set_party(id, party));
         let _ = stack.tcp_set(now, id, TcpOption::NoDelay(true));
         match stack.tcp_connect(now, id, address) {
             Ok(()) => return Ok(id),
@@ -218,7 +223,7 @@ impl Connection {
         let next = match stack.status(self.id).error {
             _ if stack.is_lost() => Err(ForwardError::HomeLost),
             Some(SocketError::TimedOut) => Err(ForwardError::TimedOut),
-            Some(SocketError::ConnectionRefused) => connect(stack, now, &mut attempt.untried),
+            Some(SocketError::ConnectionRefused) => connect(stack, now, attempt.party, &mut attempt.untried),
             _ => return attempt.reply.send(Ok(())).map_err(|_| Broken),
         };
         match next {

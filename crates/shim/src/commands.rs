@@ -51,6 +51,19 @@ pub struct ExecStart {
     pub reply: oneshot::Sender<Result<Option<Client>, ApiError>>,
 }
 
+/// An upgrade to begin.
+#[derive(Debug)]
+pub struct UpgradeStart {
+    /// Its parameters.
+    pub options: api::upgrade::UpgradeOptions,
+    /// The control thread's runtime and its queue to the main thread, for health checks.
+    pub runtime: tokio::runtime::Handle,
+    /// See `runtime`.
+    pub commands: CommandSender,
+    /// Receives its first status. If it is closed, the request is withdrawn.
+    pub reply: oneshot::Sender<Result<api::upgrade::UpgradeStatus, ApiError>>,
+}
+
 /// A request to abort a migration, which the control thread sets and the migration polls.
 #[derive(Debug, Clone, Default)]
 pub struct CancelFlag(Arc<AtomicBool>);
@@ -118,6 +131,8 @@ pub enum Command {
     },
     /// Start an additional command in the job.
     Exec(Box<ExecStart>),
+    /// Replace the job's processes.
+    Upgrade(Box<UpgradeStart>),
     /// Migrate the job.
     MoveOut(Box<Departure>),
     /// Receive the job over this connection.

@@ -131,6 +131,7 @@ enum Request {
     Health(api::HealthRequest),
     Forward(api::port_forward::ForwardRequest),
     Exec(api::exec::ShimExecRequest),
+    Upgrade(api::upgrade::UpgradeRequest),
 }
 
 impl Server {
@@ -142,6 +143,10 @@ impl Server {
                 return super::exec::serve::handle(&self.shared, &self.commands, connection, request).await;
             }
             Some(Request::Health(request)) => return super::health::activity::serve(connection, request).await,
+            Some(Request::Upgrade(request)) => {
+                let response = super::upgrade::requests::serve(&self.shared, &self.commands, request).await;
+                return connection.send(&Reply::from(response)).await;
+            }
             Some(Request::Forward(request)) => {
                 return self.shared.services.forward(connection, &self.shared.file.spec.name, request).await;
             }

@@ -26,6 +26,8 @@ pub const OUTPUTS: [(usize, Stream); 2] = [(0, Stream::Out), (1, Stream::Err)];
 pub struct Ends {
     input: Option<Arc<OwnedFd>>,
     outputs: [Option<Arc<OwnedFd>>; 2],
+    /// The output pipes, also after their writers have closed them.
+    pipes: Option<[Arc<OwnedFd>; 2]>,
     /// The inodes of the pipes.
     inodes: Option<[u64; 3]>,
     terminal: Option<Arc<ExternalTerminal>>,
@@ -43,12 +45,10 @@ impl Ends {
             }
             fcntl(end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         }
-        let ends = Ends {
-            inodes: Some([fstat(&input)?.st_ino, fstat(&output)?.st_ino, fstat(&error)?.st_ino]),
-            input: Some(Arc::new(input)),
-            outputs: [Some(Arc::new(output)), Some(Arc::new(error))],
-            terminal: None,
-        };
+        let inodes = Some([fstat(&input)?.st_ino, fstat(&output)?.st_ino, fstat(&error)?.st_ino]);
+        let pipes = [output, error].map(Arc::new);
+        let (input, outputs) = (Some(Arc::new(input)), pipes.clone().map(Some));
+        let ends = Ends { input, outputs, pipes: Some(pipes), inodes, terminal: None };
         Ok((ends, [input_program, output_program, error_program]))
     }
 
@@ -63,7 +63,7 @@ impl Ends {
         let terminal = sandbox.open_terminal().map_err(io::Error::other)?;
         terminal.resize(window.rows, window.columns)?;
         terminal.set_owner(uid.unwrap_or(0))?;
-        let ends = Ends::of_terminal(terminal)?;
+        let mut ends = Ends::of_terminal(terminal)?;
         let program = ends.reopen()?;
         Ok((ends, program))
     }
@@ -82,11 +82,19 @@ impl Ends {
 
     fn of_terminal(terminal: ExternalTerminal) -> io::Result<Ends> {
         let master = Some(Arc::new(terminal.master().try_clone_to_owned()?));
-        Ok(Ends { input: master.clone(), outputs: [master, None], inodes: None, terminal: Some(Arc::new(terminal)) })
+        Ok(Ends {
+            input: master.clone(),
+            outputs: [master, None],
+            terminal: Some(Arc::new(terminal)),
+            ..Ends::default()
+        })
     }
 
-    /// Opens the program's ends again. `/dev/null` replaces a pipe that is closed.
-    pub fn reopen(&self) -> io::Result<ProgramEnds> {
+    /// Opens the program's ends again, also outputs that it has closed. `/dev/null` replaces a closed input.
+    pub fn reopen(&mut self) -> io::Result<ProgramEnds> {
+        if let Some(pipes) = &self.pipes {
+            self.outputs = pipes.clone().map(Some);
+        }
         if let Some(terminal) = &self.terminal {
             let slave = terminal.open_slave()?;
             return Ok([slave.try_clone()?, slave.try_clone()?, slave]);

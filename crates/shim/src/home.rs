@@ -146,7 +146,7 @@ impl Home {
                         }
                     }
                     // Dropping the reply channel tells the client that the job doesn't run here.
-                    Command::Survey { .. } | Command::Predict { .. } | Command::Exec(_) => {}
+                    Command::Survey { .. } | Command::Predict { .. } | Command::Exec(_) | Command::Upgrade(_) => {}
                     Command::MoveOut(departure) => {
                         let message = format!("job {} runs on node {}", self.shared.file.spec.name, self.process.name);
                         // The client may have disconnected.

@@ -13,6 +13,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::stdio::{ProgramEnds, Stdio};
+use super::upgrade::notify::Notifications;
 use super::{Shared, daemon};
 use api::{DaemonRequest, EnvironmentFile, Exit, ExitFile, JobSpec, NetworkRules, NodeSource, ShimEvent, StorageFile};
 use host::cgroups::JobCgroup;
@@ -46,6 +47,8 @@ pub struct Job {
     pub(super) home: Option<String>,
     /// Relay connections from targets of a migration that leaves the sockets on this node.
     pub(super) relays: Vec<(LinkEnd, PeerNode)>,
+    /// The job's sd_notify(3) socket, if it uses one.
+    pub(super) notifications: Option<Notifications>,
 }
 
 /// The resources left on the source after a migration: stopped processes, namespaces and devices. No route leads to
@@ -207,6 +210,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     plane.network();
     links.add_routes()?;
     links.announce();
+    let notifications = Notifications::open(shared, sandbox.net_namespace());
     let spawn = if window.is_some() { Sandbox::spawn_on_terminal } else { Sandbox::spawn_as };
     let root = match spawn(&mut sandbox, launch, identity(&shared.file.spec)) {
         Ok(root) => root,
@@ -219,7 +223,18 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     shared.publish_running(epoch, sandbox.root_pid());
     tracing::info!(root = root.as_raw(), device = links.device(), "the job runs");
     let shared = Arc::clone(shared);
-    Ok(Job { shared, sandbox, links, plane, stdio, epoch, announced: Announced::now(), home: None, relays: Vec::new() })
+    Ok(Job {
+        shared,
+        sandbox,
+        links,
+        plane,
+        stdio,
+        epoch,
+        announced: Announced::now(),
+        home: None,
+        relays: Vec::new(),
+        notifications,
+    })
 }
 
 fn command(shared: &Shared, stdio: ProgramEnds) -> anyhow::Result<Launch> {
@@ -252,6 +267,9 @@ impl Job {
     pub(super) fn end(mut self, status: Option<ExitStatus>) -> anyhow::Result<()> {
         let out_of_memory = self.shared.group.get().is_some_and(JobCgroup::ran_out_of_memory);
         self.sandbox.destroy();
+        self.shared.upgrades.abandon(&self.shared.file.spec.name);
+        // Close the stored connections.
+        self.notifications = None;
         let lost = self.shared.paging.finish(self.epoch);
         if let Some(reason) = &lost {
             tracing::error!(reason, "the job is lost");

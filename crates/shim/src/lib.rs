@@ -41,6 +41,7 @@ mod queries;
 mod serve;
 mod services;
 mod stdio;
+mod upgrade;
 
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
@@ -114,6 +115,7 @@ struct Shared {
     services: services::Services,
     /// The job's health check and its results.
     health: health::Health,
+    upgrades: upgrade::state::Upgrades,
 }
 
 #[derive(Debug, Clone)]
@@ -149,6 +151,7 @@ impl Shared {
             channels: Channels::default(),
             paging: migration::Paging::default(),
             services: services::Services::default(),
+            upgrades: upgrade::state::Upgrades::default(),
         }
     }
 
@@ -242,6 +245,17 @@ impl Shared {
     /// The node that still has pages of the job, during post-copy.
     fn pages_at(&self) -> Option<String> {
         self.paging.source()
+    }
+
+    /// The job's specification, with the changes of updates and upgrades.
+    fn current_spec(&self) -> api::JobSpec {
+        let stored = std::fs::read(self.paths.spec()).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        stored.map_or_else(|| self.file.spec.clone(), |file: JobFile| file.spec)
+    }
+
+    /// The reason why the job can't migrate now, whatever its processes hold.
+    fn obstacle(&self) -> Option<api::Obstacle> {
+        self.paging.obstacle().or_else(|| self.upgrades.obstacle())
     }
 
     fn publish(&self, event: ShimEvent) {

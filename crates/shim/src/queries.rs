@@ -40,7 +40,7 @@ fn sockets(job: &Job) -> Vec<SocketDescription> {
 
 /// The report for `migd inspect`.
 fn describe(job: &Job) -> serde_json::Value {
-    let pending = job.shared.paging.obstacle();
+    let pending = job.shared.obstacle();
     let blockers = job.inspect_processes().and_then(|mut source| {
         let storage = StorageFile::read(&job.shared.paths).unwrap_or_default().storage;
         source.close_connections_to(&storage.close_sockets.iter().map(PathBuf::from).collect::<Vec<_>>());

@@ -10,6 +10,8 @@ use super::home::Left;
 use super::job::{Job, wait_for};
 use super::migration::{self, Outcome};
 use super::queries;
+use super::upgrade::machine::Upgrade;
+use super::upgrade::notify::Notifications;
 
 /// The longest stop timeout that applies when the machine shuts down.
 const SHUTDOWN_TIMEOUT_MAX: Duration = Duration::from_secs(40);
@@ -24,13 +26,18 @@ impl Job {
     pub fn serve(mut self, queue: &mut Commands) -> anyhow::Result<Left> {
         let mut status = None;
         let mut kill_at: Option<Instant> = None;
+        let mut upgrade: Option<Upgrade> = None;
         loop {
+            self.notifications.iter_mut().for_each(Notifications::receive);
+            upgrade = upgrade.and_then(|upgrade| upgrade.step(&mut self));
             while let Some(event) = self.sandbox.next_event()? {
                 match event {
                     Event::RootExited { status: how } => {
-                        status = Some(how);
+                        // The event may be about the main process that an upgrade has just replaced.
+                        let root = self.sandbox.root_pid();
+                        status = root.is_none().then_some(how);
                         // The PID may be reused from now on.
-                        self.shared.set_status(|status| status.root = None);
+                        self.shared.set_status(|status| status.root = root);
                     }
                     Event::JobEmpty => return self.end(status).map(|()| Left::Gone(None)),
                     // The job's init was killed.
@@ -57,7 +64,7 @@ impl Job {
                         let _ = reply.send(self.plane.capture(number, snap_length));
                     }
                     Command::Survey { plan, reply } => {
-                        let pending = self.shared.paging.obstacle();
+                        let pending = self.shared.obstacle();
                         let mut survey = migration::files::survey(&self, &plan);
                         if let (Ok(survey), Some(obstacle)) = (&mut survey, pending) {
                             survey.obstacles = vec![obstacle];
@@ -70,6 +77,9 @@ impl Job {
                         let _ = reply.send(migration::predict(&self, link, limits).map_err(api::ApiError::internal));
                     }
                     Command::Exec(start) => self.start_exec(*start),
+                    Command::Upgrade(start) if kill_at.is_none() => {
+                        upgrade = Upgrade::begin(&mut self, *start).or(upgrade);
+                    }
                     Command::MoveOut(departure) => {
                         match migration::move_out(self, *departure)? {
                             Outcome::Stayed(job) => self = *job,
@@ -88,10 +98,10 @@ impl Job {
                         let lifecycle = definition.map(|definition| definition.lifecycle).unwrap_or_default();
                         kill_at = Some(Instant::now() + lifecycle.stop_timeout().min(SHUTDOWN_TIMEOUT_MAX));
                         // If the job has already exited, its exit event follows.
-                        let _ = self.sandbox.signal(lifecycle.stop_signal);
+                        let _ = self.signal(upgrade.as_mut(), lifecycle.stop_signal);
                     }
                     Command::Signal { signal, reply } => {
-                        let sent = self.sandbox.signal(signal);
+                        let sent = self.signal(upgrade.as_mut(), signal);
                         if signal == nix::libc::SIGKILL && sent.is_ok() {
                             let at = Instant::now() + SIGKILL_TIMEOUT;
                             kill_at = Some(kill_at.map_or(at, |other| other.min(at)));
@@ -100,7 +110,7 @@ impl Job {
                         let _ = reply.send(sent);
                     }
                     // These commands don't apply while the job runs on this node.
-                    Command::Relay { .. } | Command::Receive { .. } | Command::Cancel => {}
+                    Command::Upgrade(_) | Command::Relay { .. } | Command::Receive { .. } | Command::Cancel => {}
                 }
             }
             if kill_at.is_some_and(|at| at <= Instant::now()) {
@@ -109,8 +119,18 @@ impl Job {
             self.repeat_announcement();
             let late = sys::ptrace::detach_pending().then(|| Instant::now() + LATE_STEP);
             let announcement = self.announced.next().filter(|_| self.home.is_none());
-            let wake_at = [announcement, kill_at, late].into_iter().flatten().min();
-            wait_for(&[self.sandbox.events(), queue.as_fd()], wake_at)?;
+            let step = upgrade.as_ref().map(Upgrade::next_step);
+            let wake_at = [announcement, kill_at, late, step].into_iter().flatten().min();
+            let mut watched = vec![self.sandbox.events(), queue.as_fd()];
+            watched.extend(self.notifications.as_ref().map(AsFd::as_fd));
+            wait_for(&watched, wake_at)?;
+        }
+    }
+
+    fn signal(&self, upgrade: Option<&mut Upgrade>, signal: i32) -> checkpoint::Result<()> {
+        match upgrade {
+            Some(upgrade) => upgrade.signal(self, signal),
+            None => self.sandbox.signal(signal),
         }
     }
 }

@@ -187,7 +187,24 @@ impl Stdio {
     /// # Errors
     /// As open(2).
     pub fn program_ends(&self) -> io::Result<ProgramEnds> {
-        self.lock().ends.reopen()
+        let ends = self.lock().ends.reopen();
+        self.wake();
+        ends
+    }
+
+    /// Copies the output that is in the pipes now to the log, and returns the total bytes of output.
+    pub fn flush(&self) -> u64 {
+        let mut state = self.lock();
+        // A limited number of reads, because the job may keep writing.
+        for index in 0..2 {
+            (0..READS_IN_A_ROW)
+                .take_while(|_| !state.must_wait_for_readers() && state.read_output(index))
+                .for_each(drop);
+        }
+        let offset = state.log.next_offset();
+        drop(state);
+        self.publish();
+        offset
     }
 
     /// Tells the commands' clients that the job has migrated to `node`.

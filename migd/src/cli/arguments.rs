@@ -50,6 +50,11 @@ pub enum Command {
     Ps(super::listing::PsArgs),
     /// Show detailed information about jobs
     Inspect(super::inspect::InspectArgs),
+    /// Replace a job's program without refusing a connection
+    #[command(after_help = super::upgrade::UPGRADE_HELP)]
+    Upgrade(super::upgrade::UpgradeArgs),
+    /// Restart jobs, and keep new connections waiting meanwhile
+    Restart(super::upgrade::RestartArgs),
     /// Run a command in a running job
     Exec(super::exec::ExecArgs),
     /// Connect to the standard streams of a running job
@@ -155,6 +160,9 @@ pub struct RunArgs {
     /// Saves the job's arguments and environment in the cluster store
     #[arg(long)]
     pub restart: bool,
+    /// Set NOTIFY_SOCKET, for a program that uses systemd's READY=1 and descriptor store in upgrades and restarts
+    #[arg(long)]
+    pub notify: bool,
     /// Working directory of the job [default: the current directory]
     #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<PathBuf>,

@@ -43,6 +43,12 @@ const EXAMPLES: &[(&str, &str)] = &[
         "migd kill -HUP cache
          migd kill -9 web cache",
     ),
+    (
+        "migd upgrade",
+        "migd upgrade web -- python3 -m http.server 80 --directory /srv
+         migd upgrade db --hold -e TZ=UTC",
+    ),
+    ("migd restart", "migd restart web cache"),
     ("migd rm", "migd rm web"),
     (
         "migd move",

@@ -38,10 +38,11 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         multicast: args.multicast,
         limits,
     };
+    let notify = args.notify.then(|| ("NOTIFY_SOCKET".to_owned(), Some(api::upgrade::NOTIFY_SOCKET.to_owned())));
     let request = RunRequest {
         name: args.name,
         argv: args.argv,
-        env: environment(&args.env_file, args.env, args.user.is_some())?,
+        env: environment(&args.env_file, args.env.into_iter().chain(notify).collect(), args.user.is_some())?,
         cwd: cwd(args.workdir)?,
         node,
         address: args.address,

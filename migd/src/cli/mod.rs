@@ -43,6 +43,7 @@ mod streams;
 mod table;
 mod target;
 mod terminal;
+mod upgrade;
 mod volumes;
 
 use std::ffi::{OsStr, OsString};
@@ -128,6 +129,8 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Manual(args) => completion::write_manual(definition(), &args),
         Command::Nodes(args) => block_on(listing::nodes(&target, args)),
         Command::Attach(args) => block_on(foreground::attach(&target, args)),
+        Command::Upgrade(args) => block_on(upgrade::upgrade(&target, args)),
+        Command::Restart(args) => block_on(upgrade::restart(&target, args)),
         Command::Exec(args) => block_on(exec::exec(&target, args)),
         Command::PortForward(args) => block_on(port_forward::forward(&target, args)),
         Command::Pcap(args) => block_on(pcap::capture(&target, args)),

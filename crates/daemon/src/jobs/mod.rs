@@ -19,6 +19,7 @@
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`failover`], [`restart_record`] | restarts `--restart` jobs whose node was lost |
 //! | [`reassigned_addresses`] | handles jobs whose addresses the cluster has reassigned |
+//! | [`upgrade`] | `migd upgrade` and `migd restart` |
 //! | [`upgrade_shim`] | replaces an old shim by migrating the job away and back |
 //! | [`users`] | resolves `--user` |
 //! | [`truncate`] | shortens command lines for records and listings |
@@ -44,5 +45,6 @@ pub mod signals;
 pub mod state;
 pub mod supervise;
 pub mod truncate;
+pub mod upgrade;
 pub mod upgrade_shim;
 pub mod users;

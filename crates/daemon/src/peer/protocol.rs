@@ -414,6 +414,13 @@ pub enum PeerRequest {
         /// The operation.
         request: api::LifecycleRequest,
     },
+    /// [`api::upgrade::UpgradeBegun::status`].
+    Upgrade {
+        /// Full job ID.
+        id: String,
+        /// The new version, and how to switch to it.
+        options: Box<api::upgrade::UpgradeOptions>,
+    },
     /// `()`, once the job's name is free, if the job is about to exit; otherwise at once.
     AwaitRelease {
         /// Full job ID.
@@ -774,6 +781,7 @@ mod tests {
                     | PeerRequest::RunWithNetwork(..)
                     | PeerRequest::RunDefined(..)
                     | PeerRequest::Lifecycle { .. }
+                    | PeerRequest::Upgrade { .. }
                     | PeerRequest::AwaitRelease { .. }
                     | PeerRequest::SyncGateway
                     | PeerRequest::WatchEcho(_)

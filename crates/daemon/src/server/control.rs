@@ -158,6 +158,12 @@ async fn handle(
             reply(&mut connection, launch::run(node, JobDefinition::with(*request, storage, rules)).await).await
         }
         DaemonRequest::RunDefined(definition) => reply(&mut connection, launch::run(node, *definition).await).await,
+        DaemonRequest::Upgrade { job, options } => {
+            reply(&mut connection, crate::jobs::upgrade::begin(node, &job, *options).await).await
+        }
+        DaemonRequest::Upgraded { job, change } => {
+            reply(&mut connection, crate::jobs::upgrade::record(node, &job, &change).await).await
+        }
         DaemonRequest::Lifecycle { job, request } => {
             reply(&mut connection, lifecycle::handle(node, &job, request).await).await
         }

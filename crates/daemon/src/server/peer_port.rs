@@ -352,6 +352,9 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             reply(stream, launch::run_here(node, *definition, former).await).await
         }
         PeerRequest::Lifecycle { id, request } => reply(stream, lifecycle::handle_here(node, &id, request).await).await,
+        PeerRequest::Upgrade { id, options } => {
+            reply(stream, crate::jobs::upgrade::begin_here(&node.jobs, &id, *options).await).await
+        }
         PeerRequest::AwaitRelease { id } => {
             locate::await_release(&node.jobs, &id).await;
             reply(stream, Ok(())).await

@@ -153,6 +153,7 @@ impl Bridge {
         self.replace(call, &numbers, former.as_fd(), theirs.as_fd())?;
         let number = self.stack_for(call.thread)?.unwrap_or(0);
         let id = self.stack.tcp_open(number).map_err(errno)?;
+        self.assign_party(id, call.thread);
         self.forget_native(key);
         let Some(mut socket) = self.remove(key) else {
             return Err(libc::EBADF);

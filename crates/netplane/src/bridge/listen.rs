@@ -113,12 +113,16 @@ impl Bridge {
             let options = self.stack.tcp_options(old);
             netstack::Reuse { address: options.reuse_address, port: options.reuse_port }
         };
+        let party = self.stack.as_here().filter(|_| old.stack() == 0).map(|stack| stack.party(old));
         self.stack.tcp_close(self.now, old);
         let Ok(new) = self.stack.tcp_open(old.stack()) else {
             // The home node is unreachable, so the socket stays unusable.
             return;
         };
         *id = new;
+        if let (Some(stack), Some(party)) = (self.stack.as_here(), party) {
+            stack.set_party(new, party);
+        }
         for option in options {
             let _ = self.stack.tcp_set(self.now, new, option);
         }
@@ -385,6 +389,7 @@ impl Bridge {
             // The stack still holds these bytes; now that the program has the pair, they are removed.
             let _ = self.stack.tcp_recv_with(self.now, connection, |_| early);
         }
+        self.note_accepted(connection);
         self.insert(key, socket);
         self.enqueue(key);
         Ok(())

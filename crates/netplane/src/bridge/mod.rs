@@ -12,6 +12,7 @@
 //! * `stream` copies data, EOF and resets between pair and stack; `zero_copy` avoids one copy for bulk data.
 //! * `socket` is the state of one socket; `processes` and `keys` locate sockets among the job's fds.
 //! * `packet_sockets` tracks whether the job has packet or raw sockets.
+//! * `takeover` tells the sockets of two versions of the job apart during an upgrade.
 //! * `image`, `queued_data` and `pair_pool` implement freeze and thaw.
 
 pub(super) mod abi;
@@ -35,6 +36,7 @@ mod sockaddr;
 mod socket;
 mod socket_level;
 mod stream;
+pub(crate) mod takeover;
 pub(crate) mod zero_copy;
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
@@ -142,6 +144,7 @@ pub(super) struct Bridge {
     refused_async_io: Option<RefusedAsyncIo>,
     /// Number of landlock_restrict_self(2) calls by the job.
     pub(super) landlock_calls: u64,
+    takeover: Option<takeover::Takeover>,
 }
 
 impl Bridge {
@@ -173,6 +176,7 @@ impl Bridge {
             precopied: FxHashMap::default(),
             refused_async_io: None,
             landlock_calls: 0,
+            takeover: None,
         }
     }
 

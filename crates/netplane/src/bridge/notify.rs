@@ -321,6 +321,7 @@ impl Bridge {
             Ok(id) => id,
             Err(error) => return Reply::Done(Err(errno(error))),
         };
+        self.assign_party(id, call.thread);
         self.insert(key, Socket::new(family, inode, Phase::Idle { id, end: End::new(ours) }));
         let are_many = self.natives.as_mut().is_none_or(|natives| natives.are_many(self.now));
         let is_used_soon = are_many || self.processes.has_many_watches(call.thread);

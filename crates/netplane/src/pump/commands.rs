@@ -9,6 +9,7 @@ use crossbeam::channel::{Receiver, Sender};
 use identity::LinkEnd;
 use sys::fd::epoll::EventFd;
 
+use crate::bridge::takeover::{TakeoverStatus, TakeoverStep};
 use crate::bridge::{DescriptorKeys, RefusedAsyncIo};
 use crate::capture::PacketStream;
 use crate::error::NetError;
@@ -70,6 +71,7 @@ pub(crate) enum Command {
     ResolveWith(tokio::sync::mpsc::UnboundedSender<DnsQuery>),
     Forward(port_forward::Request),
     RefusedAsyncIo(Sender<Option<RefusedAsyncIo>>),
+    TakeOver(TakeoverStep, Sender<TakeoverStatus>),
     Stop,
 }
 

@@ -111,6 +111,16 @@ impl Pump {
                     self.forwards.open(request, &mut self.bridge.stack, &self.epoll, self.clock.now());
                     self.round();
                 }
+                Command::TakeOver(step, reply) => {
+                    // A step must see the closes of the processes that have exited.
+                    if let Err(error) = self.note_all() {
+                        tracing::warn!(%error, "can't read the events of the sockets");
+                    }
+                    self.bridge.sweep();
+                    self.round();
+                    let _ = reply.send(self.bridge.take_over(step));
+                    self.round();
+                }
                 Command::Stop => return std::ops::ControlFlow::Break(()),
             }
         }

@@ -27,12 +27,17 @@ pub enum Captured {
 
 /// Runs a command as the job's user, with the job's environment. It is killed when a migration begins, and when the
 /// future is dropped.
-pub async fn run_captured(shared: &Shared, commands: &CommandSender, argv: Vec<String>, timeout: Duration) -> Captured {
+pub async fn run_captured(
+    shared: &Shared,
+    commands: &CommandSender,
+    command: ExecCommand,
+    timeout: Duration,
+) -> Captured {
     if shared.status().state != ShimState::Running {
         return Captured::Interrupted;
     }
     let (reply, started) = oneshot::channel();
-    commands.send(Command::Exec(Box::new(ExecStart { id: None, command: ExecCommand::new(argv), user: None, reply })));
+    commands.send(Command::Exec(Box::new(ExecStart { id: None, command, user: None, reply })));
     let client = match started.await {
         Ok(Ok(Some(client))) => client,
         Ok(Err(error)) => return Captured::NotStarted(error),

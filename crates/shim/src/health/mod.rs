@@ -87,7 +87,6 @@ impl Health {
     }
 
     /// Forgets all results, for a new version of the job.
-    #[allow(dead_code)]
     pub fn reset(&self) {
         let _restarts_the_monitor = self.suspend();
         self.lock().record = Record::default();

@@ -59,7 +59,7 @@ async fn round(shared: &Shared, commands: &CommandSender, check: &HealthCheck) -
     let began = Instant::now();
     sleep(record.delay(check)).await;
     loop {
-        let spawn = |argv, timeout| exec::run_captured(shared, commands, argv, timeout);
+        let spawn = |argv, timeout| exec::run_captured(shared, commands, api::exec::ExecCommand::new(argv), timeout);
         match probe::run(check, shared.services.forwarder(), spawn).await {
             Ok(output) => return (Ok(output), began.elapsed()),
             Err(ProbeError::Failed(reason)) => return (Err(reason), began.elapsed()),

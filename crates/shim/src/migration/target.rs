@@ -439,7 +439,9 @@ impl Running {
         shared.set_home(home.clone());
         shared.publish_running(epoch, sandbox.root_pid());
         let home = home.map(|(node, _)| node);
-        Job { shared, sandbox, links, plane, stdio, epoch, announced: Announced::now(), home, relays: Vec::new() }
+        let notifications = crate::upgrade::notify::Notifications::open(&shared, sandbox.net_namespace());
+        let (announced, relays) = (Announced::now(), Vec::new());
+        Job { shared, sandbox, links, plane, stdio, epoch, announced, home, relays, notifications }
     }
 }
 

@@ -129,7 +129,7 @@ impl Driver {
             let message = format!("its epoch is {}, but the daemon expects {epoch}", job.epoch);
             return fail(job, ErrorKind::Conflict, message);
         }
-        if let Some(obstacle) = job.shared.paging.obstacle() {
+        if let Some(obstacle) = job.shared.obstacle() {
             job.shared.set_transfer(None);
             return Err((Box::new(job), MigrationEvent::Done(MigrationOutcome::refused(vec![obstacle]))));
         }
@@ -394,7 +394,7 @@ impl Driver {
         };
         self.precopy.shape = Shape::of(&offer, self.job.externals().socket_count());
         let packed = pack(&offer).and_then(|process| {
-            let spec = self.job.shared.health.offer(&self.job.shared.file.spec)?;
+            let spec = self.job.shared.health.offer(&self.job.shared.current_spec())?;
             let net = pack(&self.net_offer())?;
             Ok(Offer { claim: self.machine.claim().clone(), spec, process, net })
         });

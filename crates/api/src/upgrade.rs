@@ -1,0 +1,151 @@
+//! Upgrades, which replace the processes of a running job without refusing a connection.
+//!
+//! The job's shim conducts an upgrade, so it goes on if the client or a daemon disappears. A client starts it with
+//! [`crate::DaemonRequest::Upgrade`], and follows it through [`crate::DaemonRequest::Ask`].
+
+use serde::{Deserialize, Serialize};
+
+use crate::reply::ApiError;
+
+/// The value of `NOTIFY_SOCKET` in the environment of a job whose shim is to receive sd_notify(3) messages.
+pub const NOTIFY_SOCKET: &str = "@migd/notify";
+
+/// A request to a shim, as the first frame on a connection to `shim.sock`. An older shim closes the connection.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum UpgradeRequest {
+    /// Begins an upgrade. Reply: [`UpgradeStatus`]. After an error the job is unchanged.
+    BeginUpgrade(Box<UpgradeOptions>),
+    /// Waits up to a second for the latest upgrade's status to differ from this one. Reply: [`UpgradeStatus`].
+    FollowUpgrade(Box<UpgradeStatus>),
+}
+
+/// The differences between a job's new version and its old one.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VersionChange {
+    /// The new program and its arguments.
+    pub argv: Option<Vec<String>>,
+    /// Environment variables to add or replace.
+    pub env: Vec<(String, String)>,
+    /// The new working directory.
+    pub cwd: Option<String>,
+}
+
+impl VersionChange {
+    /// Whether the new version is started exactly like the old one.
+    pub fn is_empty(&self) -> bool {
+        *self == VersionChange::default()
+    }
+
+    /// Applies the change to a command, its environment and its working directory.
+    pub fn apply(&self, argv: &mut Vec<String>, env: &mut Vec<(String, String)>, cwd: &mut String) {
+        self.argv.iter().for_each(|new| argv.clone_from(new));
+        self.cwd.iter().for_each(|new| cwd.clone_from(new));
+        for (name, value) in &self.env {
+            env.retain(|(old, _)| old != name);
+            env.push((name.clone(), value.clone()));
+        }
+    }
+}
+
+impl std::fmt::Debug for VersionChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let VersionChange { argv, env, cwd } = self;
+        let env = crate::isolation::names_only::hide(env);
+        f.debug_struct("VersionChange").field("argv", argv).field("env", &env).field("cwd", cwd).finish()
+    }
+}
+
+/// The parameters of an upgrade.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct UpgradeOptions {
+    /// The new version.
+    pub change: VersionChange,
+    /// Whether to stop the old version first, and hold new connections until the new one is ready.
+    pub hold: bool,
+    /// How long the old version may take to finish its connections, once it gets no new ones.
+    pub grace_ms: u64,
+    /// How long the new version may take to become ready.
+    pub timeout_ms: u64,
+    /// How long the new version must have run to be ready.
+    pub min_uptime_ms: u64,
+    /// The TCP ports on which the new version must accept connections; by default those of the old one.
+    pub ports: Option<Vec<u16>>,
+    /// Replaces the job's stop timeout.
+    pub stop_timeout_ms: Option<u64>,
+}
+
+/// Response to [`crate::DaemonRequest::Upgrade`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UpgradeBegun {
+    /// The job's name.
+    pub job: String,
+    /// Its ID.
+    pub id: String,
+    /// Its node.
+    pub node: String,
+    /// The upgrade's first status, or the reason why the job can only be restarted with a new shim.
+    pub status: Result<UpgradeStatus, ApiError>,
+}
+
+impl UpgradeBegun {
+    /// A response with these fields.
+    pub fn new(job: String, id: String, node: String, status: Result<UpgradeStatus, ApiError>) -> UpgradeBegun {
+        UpgradeBegun { job, id, node, status }
+    }
+}
+
+/// A stage of an upgrade.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum UpgradeStage {
+    /// The new version runs, and isn't ready yet.
+    #[default]
+    Starting,
+    /// The old version gets no new connections, and finishes its open ones.
+    Draining,
+    /// The old version has got its stop signal.
+    Stopping,
+    /// The new version has failed, and is being stopped.
+    Discarding,
+    /// The old version's command was started again, and isn't ready yet.
+    RollingBack,
+    /// The new version serves, and the daemon has yet to store its command.
+    Recording,
+    /// The upgrade is over.
+    Finished,
+}
+
+/// The progress and outcome of an upgrade.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct UpgradeStatus {
+    /// The time at which the upgrade began, in milliseconds since the Unix epoch.
+    pub begun_ms: u64,
+    /// The current stage.
+    pub stage: UpgradeStage,
+    /// The offset in the job's output at which the new version was started.
+    pub output_from: Option<u64>,
+    /// The offset at which it had exited after a failure.
+    pub output_until: Option<u64>,
+    /// How long the new version took to become ready, in milliseconds.
+    pub ready_after_ms: Option<u64>,
+    /// How long new connections were held, in milliseconds.
+    pub held_ms: Option<u64>,
+    /// The number of connections that the old version had open when it got its stop signal.
+    pub unfinished_connections: usize,
+    /// The number of stored descriptors that the new version inherited.
+    pub inherited_descriptors: usize,
+    /// Whether the old version had to be killed.
+    pub killed: bool,
+    /// The reason why the upgrade has failed.
+    pub error: Option<ApiError>,
+}

@@ -1,0 +1,78 @@
+//! `migd upgrade` and `migd restart`. The job's shim does the work; the daemon admits the request, and stores the new
+//! version afterwards.
+
+use std::sync::Arc;
+
+use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeRequest, UpgradeStatus, VersionChange};
+use api::{ApiError, ErrorKind};
+
+use super::registry::Registry;
+use super::{launch, locate, redefine};
+use crate::node::Node;
+use crate::peer::protocol::{PeerRequest, SERVICES};
+
+/// Begins the upgrade of a job on any node.
+///
+/// # Errors
+/// If there is no such job, its node doesn't respond, or its shim refuses.
+pub async fn begin(node: &Arc<Node>, selector: &str, options: UpgradeOptions) -> Result<UpgradeBegun, ApiError> {
+    let found = locate::find(node, selector).await?;
+    let status = if found.node == node.name {
+        begin_here(&node.jobs, &found.id, options).await?
+    } else {
+        let peer = node.members.find(&found.node).await?.peer;
+        if node.peers.revision(peer).await? < SERVICES {
+            return Err(launch::too_old(&found.node, "can't upgrade or restart jobs"));
+        }
+        let request = PeerRequest::Upgrade { id: found.id.clone(), options: Box::new(options) };
+        node.peers.request_without_timeout(peer, &request).await?
+    };
+    Ok(UpgradeBegun::new(found.name, found.id, found.node, status))
+}
+
+/// As [`begin`], for a job of this node. Returns [`UpgradeBegun::status`].
+///
+/// # Errors
+/// As [`begin`].
+pub async fn begin_here(
+    jobs: &Registry,
+    id: &str,
+    options: UpgradeOptions,
+) -> Result<Result<UpgradeStatus, ApiError>, ApiError> {
+    let job = locate::local(jobs, id)?;
+    let (name, node) = (&job.file.spec.name, &job.file.node.name);
+    let impossible = |reason: &str, remedy: String| {
+        Ok(Err(ApiError::new(ErrorKind::Conflict, format!("job {name} on node {node} {reason}")).hint(remedy)))
+    };
+    if job.ended().is_some() {
+        return impossible("doesn't run", format!("start it first: migd start {name}"));
+    }
+    if let Some(operation) = job.operation() {
+        let message = format!("job {name} on node {node} is being {operation}");
+        return Err(ApiError::new(ErrorKind::Conflict, message).hint("try again when that has finished"));
+    }
+    // From the shim's response on, the shim refuses migrations.
+    let _occupied = job.occupy("upgraded or restarted")?;
+    job.definition().ok_or_else(|| redefine::undefined(&job, "upgraded or restarted"))?;
+    if let Some(home) = job.view().await.and_then(|view| view.home) {
+        let reason = format!("has its sockets on node {}", home.node);
+        return impossible(&reason, format!("return it there first: migd move {name} {}", home.node));
+    }
+    match job.request_if_supported(&UpgradeRequest::BeginUpgrade(Box::new(options))).await? {
+        Some(status) => Ok(Ok(status)),
+        None => impossible("has a shim of an older release", format!("migrate it once, or run: migd restart {name}")),
+    }
+}
+
+/// Stores a job's new version.
+///
+/// # Errors
+/// As [`redefine::change`].
+pub async fn record(node: &Node, id: &str, change: &VersionChange) -> Result<(), ApiError> {
+    let job = locate::local(&node.jobs, id)?;
+    redefine::change(node, &job, |definition| {
+        let request = &mut definition.request;
+        change.apply(&mut request.argv, &mut request.env, &mut request.cwd);
+    })
+    .await
+}

@@ -1,0 +1,145 @@
+//! Receives the sd_notify(3) messages of a job that was run with `--notify`, and keeps its descriptor store.
+//!
+//! `READY=1`, `FDSTORE=1`, `FDSTOREREMOVE=1`, `FDNAME=` and `FDPOLL=0` have systemd's meaning. Other fields are ignored.
+
+use std::io::{self, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use api::JobDefinition;
+use api::upgrade::NOTIFY_SOCKET;
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
+use sys::Pid;
+use sys::fd::Compare;
+use sys::namespaces::netns::NetNamespace;
+
+use crate::Shared;
+
+/// The maximum number of stored descriptors.
+const DESCRIPTORS_MAX: usize = 16_384;
+/// The maximum length of `LISTEN_FDNAMES`. The kernel limits a variable to 128 KiB.
+const NAMES_BYTES_MAX: usize = 127 << 10;
+/// systemd's limits on a message and on a name, and the kernel's on the descriptors of a message.
+const MESSAGE_BYTES_MAX: usize = 4096;
+const NAME_BYTES_MAX: usize = 255;
+const RIGHTS_MAX: usize = 253;
+/// The maximum number of messages that one call receives. A sender blocks long before that many are queued.
+const MESSAGES_IN_A_ROW: usize = 1024;
+
+/// The job's notification socket and descriptor store.
+#[derive(Debug)]
+pub struct Notifications {
+    shared: Arc<Shared>,
+    socket: UnixDatagram,
+    store: Vec<Stored>,
+    /// The length of `LISTEN_FDNAMES`.
+    names_bytes: usize,
+    /// Whether `READY=1` has arrived.
+    pub(super) is_ready: bool,
+}
+
+#[derive(Debug)]
+struct Stored {
+    fd: OwnedFd,
+    inode: u64,
+    name: String,
+    /// Whether it is removed once it has been hung up.
+    is_polled: bool,
+}
+
+impl Notifications {
+    /// Binds the socket in the job's network namespace, if the job's environment names it.
+    pub fn open(shared: &Arc<Shared>, namespace: BorrowedFd<'_>) -> Option<Notifications> {
+        let env = JobDefinition::read(&shared.paths).ok()??.request.env;
+        env.iter().rfind(|(name, _)| name == "NOTIFY_SOCKET").filter(|(_, value)| value == NOTIFY_SOCKET)?;
+        let bind = || UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&NOTIFY_SOCKET[1..])?);
+        let bound = namespace.try_clone_to_owned().and_then(|namespace| NetNamespace::from(namespace).run(bind));
+        let socket = bound.inspect_err(|error| tracing::warn!(%error, "can't bind the notification socket")).ok()?;
+        Some(Notifications { shared: Arc::clone(shared), socket, store: Vec::new(), names_bytes: 0, is_ready: false })
+    }
+
+    /// Handles the queued messages, and closes the stored descriptors that have been hung up.
+    pub fn receive(&mut self) {
+        let count = (0..MESSAGES_IN_A_ROW).take_while(|_| self.receive_one().is_ok()).count();
+        // This takes a system call for each descriptor, so it is skipped while the job fills the store.
+        if count == 0 {
+            let is_hung_up = |fd: &OwnedFd| sys::fd::readiness(fd.as_fd(), 0).is_ok_and(|events| events != 0);
+            self.remove(|stored| stored.is_polled && is_hung_up(&stored.fd));
+        }
+        self.shared.upgrades.stored.store(self.store.len(), Ordering::Relaxed);
+    }
+
+    /// The stored descriptors, in the order of their arrival.
+    pub(super) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        self.store.iter().map(|stored| stored.fd.as_fd()).collect()
+    }
+
+    /// Their inodes.
+    pub(super) fn inodes(&self) -> Vec<u64> {
+        self.store.iter().map(|stored| stored.inode).collect()
+    }
+
+    /// The value of `LISTEN_FDNAMES`.
+    pub(super) fn names(&self) -> String {
+        self.store.iter().map(|stored| stored.name.as_str()).collect::<Vec<_>>().join(":")
+    }
+
+    fn receive_one(&mut self) -> io::Result<()> {
+        let mut text = [0; MESSAGE_BYTES_MAX];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(RIGHTS_MAX))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
+        let length = rustix::net::recvmsg(&self.socket, &mut [IoSliceMut::new(&mut text)], &mut control, flags)?.bytes;
+        let mut descriptors = Vec::new();
+        for message in control.drain() {
+            if let RecvAncillaryMessage::ScmRights(rights) = message {
+                descriptors.extend(rights);
+            }
+        }
+        let text = String::from_utf8_lossy(&text[..length.min(MESSAGE_BYTES_MAX)]);
+        let has = |field| text.lines().any(|line| line == field);
+        let name = text.lines().find_map(|line| line.strip_prefix("FDNAME=")).filter(|name| is_valid(name));
+        self.is_ready |= has("READY=1");
+        if has("FDSTOREREMOVE=1") {
+            self.remove(|stored| Some(stored.name.as_str()) == name);
+        } else if has("FDSTORE=1") {
+            descriptors.into_iter().for_each(|fd| self.add(fd, name.unwrap_or("stored"), !has("FDPOLL=0")));
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, fd: OwnedFd, name: &str, is_polled: bool) {
+        let Ok(inode) = nix::sys::stat::fstat(&fd).map(|status| status.st_ino) else { return };
+        let place = |fd: &OwnedFd| (Pid::this(), fd.as_raw_fd());
+        let is_same =
+            |other: &Stored| sys::fd::kcmp(Compare::File, place(&other.fd), place(&fd)).is_ok_and(|it| it.is_eq());
+        if self.store.iter().any(|other| other.inode == inode && is_same(other)) {
+            return;
+        }
+        if self.store.len() == DESCRIPTORS_MAX || self.names_bytes + name.len() > NAMES_BYTES_MAX {
+            return tracing::debug!(name, "the descriptor store is full");
+        }
+        self.names_bytes += name.len() + 1;
+        self.store.push(Stored { fd, inode, name: name.to_owned(), is_polled });
+    }
+
+    fn remove(&mut self, matches: impl Fn(&Stored) -> bool) {
+        self.store.retain(|stored| !matches(stored));
+        self.names_bytes = self.store.iter().map(|stored| stored.name.len() + 1).sum();
+    }
+}
+
+impl AsFd for Notifications {
+    /// Readable when a message is queued.
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+fn is_valid(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b' '..=b'~') && byte != b':')
+}
