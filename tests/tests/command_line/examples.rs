@@ -33,7 +33,7 @@ const JOBS: [(&str, &str); 3] = [
 
 /// Placeholders, and what stands for them in a lab.
 const REPLACEMENTS: &[(&str, &str)] = &[
-    ("-- ...", "-- sleep 1000"),
+    ("-- ...", "-- sleep 3"),
     ("/usr/bin/app", "sleep 1000"),
     ("-- postgres ", "-- /usr/lib/postgresql/*/bin/postgres "),
     ("token rm ID", "token rm $(migd cluster token ls --json | jq -r '.[0].id')"),
@@ -51,7 +51,7 @@ const PREPARATIONS: &[(&str, &str)] = &[
     ("migd move cache B", "migd move --if-needed cache A"),
     (
         "migd move --cancel db",
-        "migd move --if-needed db A; migd move db B --bandwidth 10kB & until migd ps db | grep moving; do sleep 0.1; done",
+        "migd move --if-needed db A; migd move db B --bandwidth 100kB & until migd ps db | grep moving; do sleep 0.1; done",
     ),
     ("migd node forget B", "until migd nodes | grep '^B .* down'; do sleep 0.2; done"),
     ("migd volume inspect data", "migd volume create data"),
@@ -125,7 +125,7 @@ fn shell(script: &str) -> Command {
     let path =
         format!("{}:{}", binary.parent().expect("a directory").display(), std::env::var("PATH").expect("a path"));
     let mut command = Command::new("timeout");
-    command.args(["300", "bash", "-c", script]).env("PATH", path).env_remove("MIGD_SOCKET").env_remove("MIGD_NODE");
+    command.args(["120", "bash", "-c", script]).env("PATH", path).env_remove("MIGD_SOCKET").env_remove("MIGD_NODE");
     command
 }
 
