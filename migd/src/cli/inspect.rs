@@ -147,7 +147,7 @@ fn describe(inspection: &JobInspection) -> String {
                 reasons.iter().for_each(|reason| line("obstacle", &show(reason)));
             }
             (.., Value::String(node)) => line("can move", &format!("yes, to node {node}")),
-            (_, Value::Array(_), _) => line("can move", "yes, but no other node accepts jobs"),
+            (_, Value::Array(_), _) => line("can move", "yes"),
             _ => {}
         }
         if let Some(rest) = detail.as_object_mut() {
