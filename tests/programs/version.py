@@ -14,7 +14,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         body = (version + os.environ.get("SUFFIX", "")).encode()
         status = b"500 Sick" if fault == ["sick"] else b"200 OK"
-        self.wfile.write(b"HTTP/1.1 %s\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body))
+        connection = b"close" if self.close_connection else b"keep-alive"
+        head = b"HTTP/1.1 %s\r\nConnection: %s\r\nContent-Length: %d\r\n\r\n" % (status, connection, len(body))
+        self.wfile.write(head + body)
 
 
 if fault == ["daemon"]:
