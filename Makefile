@@ -211,6 +211,9 @@ stack: quick test-packages ## Drain nginx, an application and PostgreSQL, config
 upgrades: quick test-packages ## Upgrade a Python, a Go and an nginx server 200 times each under wrk (needs root, ten minutes; UPGRADES=N)
 	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test upgrade -- --ignored --test-threads=1 --nocapture
 
+many-jobs: quick ## Time `migd ps` and the completion of job names with 1,000 jobs on three nodes (needs root and 4 GB; JOBS=N)
+	MIGD_BINARY=$(QUICK) JOBS=$(JOBS) $(CARGO) test --package tests --test lifecycle -- --ignored --nocapture
+
 examples: quick test-packages ## Run the examples of the help and the manual in labs (needs root, five minutes; EXAMPLES=TEXT selects by source)
 	MIGD_BINARY=$(QUICK) EXAMPLES='$(EXAMPLES)' $(CARGO) test --package tests --test command_line -- --ignored --nocapture
 

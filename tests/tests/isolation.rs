@@ -187,6 +187,10 @@ fn assert_limits_are_refused(fixture: &Fixture, options: &[&str]) {
     let error = text(&output.stderr);
     assert_eq!(output.status.code(), Some(125), "{error}");
     assert!(error.contains("can't limit job true on node A") && error.contains("cgroup_no_v1=all"), "{error}");
+    let _ = run(fixture, "free", &[], &["sleep", "1000"]);
+    let error = tests::python::expect(fixture, "B", &["update", "--restart=always", "-m", "64m", "free"], 1);
+    assert!(error.contains("can't update job free") && error.contains("cgroup_no_v1=all"), "{error}");
+    assert!(!fixture.migd_output("A", &["inspect", "free"]).contains("always"));
 }
 
 fn assert_limits_are_enforced(fixture: &Fixture, options: &[&str]) {
@@ -211,6 +215,13 @@ fn assert_limits_are_enforced(fixture: &Fixture, options: &[&str]) {
         assert_eq!(limits(fixture, "greedy"), before, "on node {to}");
         assert_eq!(eat(1).expect("enough space"), all);
     }
+    let error = tests::python::expect(fixture, "B", &["update", "-m", "16m", "greedy"], 1);
+    assert!(error.contains("that limit would kill it"), "{error}");
+    let _ = fixture.migd_output("B", &["update", "-m", "80m", "--cpus", "none", "greedy"]);
+    assert_eq!(limits(fixture, "greedy"), ["83886080\n", "max 100000\n", "11\n"]);
+    let _ = fixture.migd_output("B", &["update", "-m", "1g", "--cpus", "2", "--pids", "50", "redis"]);
+    fixture.move_job("redis", "A", "B");
+    assert_eq!(limits(fixture, "redis"), ["1073741824\n", "200000 100000\n", "51\n"]);
     let _ = eat(100);
     let _ = fixture.wait_for_end("greedy");
     assert!(job(fixture, "greedy").out_of_memory);

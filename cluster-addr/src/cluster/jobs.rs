@@ -575,7 +575,10 @@ impl Cluster {
     }
 
     /// Like [`Cluster::release`], but with `since_ms` it also records that the job was lost with its node at that time.
-    pub(super) async fn release_lost(&self, record: &JobRecord, since_ms: Option<u64>) -> Result<bool, ClusterError> {
+    ///
+    /// # Errors
+    /// [`ClusterError::Directory`].
+    pub async fn release_lost(&self, record: &JobRecord, since_ms: Option<u64>) -> Result<bool, ClusterError> {
         let key = job_key(&record.id);
         let mut record = record.clone();
         let mut before = Expect::value(encode(&record));

@@ -227,7 +227,8 @@ impl Snapshot {
                 job: id.map(ToString::to_string),
                 name: job.map(|job| job.name.clone()),
                 node: job.map(|job| job.owner.node.clone()),
-                reservation: reservation.or_else(|| job.and_then(|job| job.reservation.clone())),
+                reservation: reservation
+                    .or_else(|| job?.reservation.clone().filter(|name| self.reservations.contains_key(name))),
                 block: block.map(|block| block.net),
                 leased_by: block.map(|block| block.node.clone()),
             }

@@ -379,6 +379,22 @@ mod tests {
     }
 
     #[test]
+    fn limits_are_replaced_unless_the_job_uses_more_memory() {
+        let service = std::env::temp_dir().join(format!("migd-cgroup-update-{}", std::process::id()));
+        let group = service.join("jobs/id/job-1");
+        fs::create_dir_all(&group).unwrap();
+        fs::write(group.join("memory.current"), "3000").unwrap();
+        let job = JobCgroup { group, limits: Limits { milli_cpus: Some(500), ..Limits::default() }.into() };
+        let memory = |bytes| Limits { memory_bytes: Some(bytes), ..Limits::default() };
+        let results = [4000, 2000].map(|bytes| job.set_limits(memory(bytes)).is_ok());
+        let files = ["memory.max", "cpu.max", "../cgroup.subtree_control"];
+        let written = files.map(|file| fs::read_to_string(job.group.join(file)).unwrap());
+        fs::remove_dir_all(service).unwrap();
+        assert_eq!((results, *job.limits()), ([true, false], memory(4000)));
+        assert_eq!(written, ["4000", "max 100000", "+memory"]);
+    }
+
+    #[test]
     fn only_a_delegated_group_is_used() {
         let service = |own: &str| ServiceCgroup::around(Path::new(own), |group| group == Path::new("/g/migd.service"));
         let group = PathBuf::from("/g/migd.service");

@@ -27,6 +27,7 @@ impl Job {
         let mut status = None;
         let mut kill_at: Option<Instant> = None;
         let mut upgrade: Option<Upgrade> = None;
+        let mut is_shutting_down = false;
         loop {
             self.notifications.iter_mut().for_each(Notifications::receive);
             upgrade = upgrade.and_then(|upgrade| upgrade.step(&mut self));
@@ -38,6 +39,17 @@ impl Job {
                         status = root.is_none().then_some(how);
                         // The PID may be reused from now on.
                         self.shared.set_status(|status| status.root = root);
+                        // The workers of a crashed server would keep it from being restarted. After status 0 the
+                        // program may have daemonized.
+                        let definition = self.definition();
+                        let restarts = definition.as_ref().is_some_and(|it| it.restart_policy().is_local());
+                        let is_over = is_shutting_down || (restarts && !matches!(how, ExitStatus::Code(0)));
+                        if is_over && root.is_none() && upgrade.is_none() {
+                            let lifecycle = definition.map(|definition| definition.lifecycle).unwrap_or_default();
+                            kill_at = kill_at.or(Instant::now().checked_add(lifecycle.stop_timeout()));
+                            // This fails if no process is left.
+                            let _ = self.sandbox.signal(lifecycle.stop_signal);
+                        }
                     }
                     Event::JobEmpty => return self.end(status).map(|()| Left::Gone(None)),
                     // The job's init was killed.
@@ -94,8 +106,8 @@ impl Job {
                     }
                     Command::Shutdown => {
                         tracing::info!("shutting down on request; terminating the job");
-                        let definition = api::JobDefinition::read(&self.shared.paths).ok().flatten();
-                        let lifecycle = definition.map(|definition| definition.lifecycle).unwrap_or_default();
+                        is_shutting_down = true;
+                        let lifecycle = self.definition().map(|definition| definition.lifecycle).unwrap_or_default();
                         kill_at = Some(Instant::now() + lifecycle.stop_timeout().min(SHUTDOWN_TIMEOUT_MAX));
                         // If the job has already exited, its exit event follows.
                         let _ = self.signal(upgrade.as_mut(), lifecycle.stop_signal);
@@ -132,5 +144,9 @@ impl Job {
             Some(upgrade) => upgrade.signal(self, signal),
             None => self.sandbox.signal(signal),
         }
+    }
+
+    fn definition(&self) -> Option<api::JobDefinition> {
+        api::JobDefinition::read(&self.shared.paths).ok().flatten()
     }
 }

@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use api::Capabilities;
 use clap::{Parser, Subcommand};
-use host::units::parse_size;
 
 use super::env_file::parse_variable;
 use super::help::{
     CHECKPOINT_HELP, DOCTOR_HELP, DRAIN_HELP, KILL_HELP, MOVE_HELP, PCAP_HELP, PORT_FORWARD_HELP, RESTORE_HELP,
     RUN_HELP,
 };
+use super::lifecycle::{self, LifecycleArgs};
+use super::resources::{PIDS_MAX, parse_cpus, parse_memory};
 use super::storage::StorageArgs;
 
 /// Live-migrate unmodified Linux servers between machines without dropping a connection
@@ -67,6 +68,14 @@ pub enum Command {
     PortForward(super::port_forward::PortForwardArgs),
     /// Print the output of jobs
     Logs(super::logs::LogsArgs),
+    /// Stop jobs, and wait until their names are free
+    Stop(lifecycle::StopArgs),
+    /// Start stopped or exited jobs again
+    Start(lifecycle::StartArgs),
+    /// Change the limits or the restart policy of jobs
+    Update(lifecycle::UpdateArgs),
+    /// Wait for jobs to exit, and print their exit statuses
+    Wait(super::wait::WaitArgs),
     /// Send a signal to one or more jobs
     #[command(after_help = KILL_HELP)]
     Kill(super::jobs::KillArgs),
@@ -156,9 +165,17 @@ pub struct RunArgs {
     /// Admit only these clients, and the cluster's nodes, to this port of the job or to all (repeatable)
     #[arg(long, value_name = "CIDR[:PORT]")]
     pub allow: Vec<api::AllowRule>,
-    /// Restart the job on another node, with the same name and address, if its node is removed with `migd node forget`.
-    /// Saves the job's arguments and environment in the cluster store
-    #[arg(long)]
+    // Before `restart`, because that field takes the option's value out of the matches.
+    #[command(flatten)]
+    pub(super) lifecycle: LifecycleArgs,
+    /// When to restart the job: no, on-failure, on-failure:N (at most N times), unless-stopped or always. With each of
+    /// these but `no`, and with on-node-loss, which a bare --restart means, `migd node forget` restarts the job on
+    /// another node; the cluster store then has its arguments and environment
+    #[arg(
+        long, value_name = "POLICY", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
+        default_value = "no", default_missing_value = "on-node-loss", value_parser = lifecycle::parse_restart,
+        help_heading = lifecycle::HEADING
+    )]
     pub restart: bool,
     /// Set NOTIFY_SOCKET, for a program that uses systemd's READY=1 and descriptor store in upgrades and restarts
     #[arg(long)]
@@ -188,7 +205,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "N", value_parser = parse_cpus, help_heading = "Isolation")]
     pub cpus: Option<u64>,
     /// Maximum number of processes and threads
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=4_194_304), help_heading = "Isolation")]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=PIDS_MAX), help_heading = "Isolation")]
     pub pids: Option<u64>,
     /// Program to run, followed by its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
@@ -199,24 +216,6 @@ pub struct RunArgs {
     /// The health check.
     #[command(flatten)]
     pub health: super::health::HealthArgs,
-}
-
-/// The smallest memory limit with which a program can start.
-const MEMORY_MIN: u64 = 6 << 20;
-
-fn parse_memory(text: &str) -> Result<u64, String> {
-    match parse_size(text) {
-        Ok(bytes) if bytes < MEMORY_MIN => Err("the memory limit must be at least 6M".to_owned()),
-        other => other,
-    }
-}
-
-/// Parses a number of CPUs into thousandths of a CPU.
-fn parse_cpus(text: &str) -> Result<u64, String> {
-    let number = text.parse::<f64>().ok().filter(|number| (0.01..=8192.0).contains(number));
-    number
-        .map(|number| (number * 1000.0).round() as u64)
-        .ok_or_else(|| "expected a number of CPUs, such as 0.5 or 2".to_owned())
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::str::FromStr;
 use api::JobView;
 
 /// The states that a filter can name.
-const STATES: [&str; 7] = ["starting", "running", "moving", "exited", "lost", "checkpointed", "unreachable"];
+const STATES: [&str; 9] =
+    ["starting", "running", "moving", "restarting", "stopped", "exited", "lost", "checkpointed", "unreachable"];
 
 /// A condition on a job: `KEY=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]

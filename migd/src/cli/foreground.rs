@@ -56,6 +56,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let mut definition = api::JobDefinition::with(request, storage, network);
     args.health.apply(&mut definition)?;
     args.terminal.apply(&mut definition, args.detach)?;
+    args.lifecycle.apply(&mut definition, args.detach, args.ready.wait);
     let job: JobView = client.request(&DaemonRequest::run(definition)).await?;
     if args.detach || args.ready.wait {
         let print_failed =
@@ -65,11 +66,13 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     }
     let mut console = ExecReply::default();
     (console.id, console.name, console.node, console.terminal) = (job.id, job.name, job.node, args.terminal.tty);
-    let mut session = Session::new(client, &console);
-    if console.terminal {
-        return session.interact(&console, args.terminal.interactive).await;
-    }
-    Ok(ExitCode::from(session.run(read_stdin()).await?.shell_status()))
+    let mut session = Session::new(client.clone(), &console);
+    let code = match console.terminal {
+        true => session.interact(&console, args.terminal.interactive).await?,
+        false => ExitCode::from(session.run(read_stdin()).await?.shell_status()),
+    };
+    args.lifecycle.clean_up(&client, &console.id).await;
+    Ok(code)
 }
 
 /// `migd attach`.

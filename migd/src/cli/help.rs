@@ -26,7 +26,8 @@ Examples:
 pub const KILL_HELP: &str = "\
 As with kill(1), -9 and -HUP are short for --signal 9 and --signal HUP. \
 The signal is sent to the job's main process. If that process has exited, for example because the program daemonized, \
-the signal is sent to its orphaned children. KILL is sent to all processes of the job.";
+the signal is sent to its orphaned children. KILL is sent to all processes of the job. \
+After TERM, INT, KILL or its --stop-signal, a job is not restarted, whatever its restart policy.";
 
 pub const MOVE_HELP: &str = "\
 The job's volumes and temporary files are copied with it. --volume, --ship and --close-socket also apply to the job's \

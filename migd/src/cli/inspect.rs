@@ -10,8 +10,8 @@ use super::listing::state;
 use super::output::{command_line, sanitize, size};
 use super::{Target, failure, sockets};
 use api::{
-    Capabilities, Client, DaemonRequest, GatewayConnections, JobInspection, JobState, JobStorage, Limits, Mount,
-    Source, unix_ms,
+    Capabilities, Client, DaemonRequest, GatewayConnections, JobEntry, JobInspection, JobState, JobStorage, Limits,
+    Mount, Source, unix_ms,
 };
 use host::stdout::{print, print_json};
 
@@ -55,12 +55,12 @@ async fn inspect_job(client: &Client, job: String, args: &InspectArgs) -> anyhow
         }
         return sockets::list(client, job, args.json).await;
     }
-    let inspection: JobInspection = client.request(&DaemonRequest::Inspect { job }).await?;
+    let inspection: JobEntry<JobInspection> = client.request(&DaemonRequest::Inspect { job }).await?;
     Ok(if args.json { print_json(&inspection) } else { print(&describe(&inspection)) }?)
 }
 
-fn describe(inspection: &JobInspection) -> String {
-    let JobInspection { job, spec, detail } = inspection;
+fn describe(inspection: &JobEntry<JobInspection>) -> String {
+    let JobEntry { base: JobInspection { job, spec, detail }, service, .. } = inspection;
     let now = unix_ms();
     let mut text = String::new();
     let mut line = |key: &str, value: &str| {
@@ -74,7 +74,18 @@ fn describe(inspection: &JobInspection) -> String {
     if let Some(address) = job.address6 {
         line("ipv6", &address.to_string());
     }
-    line("state", &state(job, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
+    line("state", &state(job, service, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
+    if service.restart_policy != api::RestartPolicy::No || service.restarts > 0 {
+        line("restart", &service.restart_policy.to_string());
+        line("restarts", &service.restarts.to_string());
+    }
+    // The state has the exit of any other job that has exited.
+    if let Some(exit) = if job.exit.is_some() { job.exit.filter(|_| service.stopped) } else { service.last_exit } {
+        line("last run", &exit.to_string());
+    }
+    if let Some(error) = &service.start_error {
+        line("error", &sanitize(error));
+    }
     if let Some(release) = &job.shim_release {
         line("shim", &format!("release {release}; to upgrade it: migd move {} {}", job.name, job.node));
     }

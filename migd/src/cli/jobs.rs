@@ -4,8 +4,11 @@ use std::process::ExitCode;
 
 use nix::sys::signal::Signal;
 
-use super::{Target, failure, output};
-use api::{Client, DaemonRequest};
+use super::{Target, failure, output, wait};
+use api::{Client, ClientError, DaemonRequest, ErrorKind};
+
+/// How often `migd rm -f` kills a job, which its policy may have restarted in between.
+const KILL_ATTEMPTS: usize = 3;
 
 /// Arguments of `migd kill`.
 #[derive(Debug, clap::Args)]
@@ -21,6 +24,9 @@ pub struct KillArgs {
 /// Arguments of `migd rm`.
 #[derive(Debug, clap::Args)]
 pub struct RmArgs {
+    /// Kill jobs that are running or waiting to be restarted, and ignore jobs that don't exist
+    #[arg(short, long)]
+    force: bool,
     /// Job names, IDs or unique ID prefixes
     #[arg(required = true, value_name = "JOB")]
     pub jobs: Vec<String>,
@@ -28,26 +34,51 @@ pub struct RmArgs {
 
 /// `migd kill`.
 pub async fn kill(target: &Target, args: KillArgs) -> anyhow::Result<ExitCode> {
-    let signal = args.signal;
-    each(&target.client()?, args.jobs, |job| DaemonRequest::Kill { job, signal }, ("signal", signal.into())).await
+    let (client, signal) = (target.client()?, args.signal);
+    each(args.jobs, async |job| client.request(&DaemonRequest::Kill { job, signal }).await, ("signal", signal.into()))
+        .await
 }
 
 /// `migd rm`.
 pub async fn rm(target: &Target, args: RmArgs) -> anyhow::Result<ExitCode> {
-    each(&target.client()?, args.jobs, |job| DaemonRequest::Remove { job }, ("removed", true.into())).await
+    let client = target.client()?;
+    let remove = async |job| match args.force {
+        true => kill_and_remove(&client, job).await.or_else(|error| ignore(ErrorKind::NotFound, error)),
+        false => client.request(&DaemonRequest::Remove { job }).await,
+    };
+    each(args.jobs, remove, ("removed", true.into())).await
+}
+
+async fn kill_and_remove(client: &Client, mut job: String) -> Result<(), ClientError> {
+    for _ in 0..KILL_ATTEMPTS {
+        match client.request(&DaemonRequest::Remove { job: job.clone() }).await {
+            Err(ClientError::Api(error)) if error.kind == ErrorKind::Conflict => {}
+            removed => return removed,
+        }
+        let (view, events) = wait::subscribe(client, &job).await?;
+        job.clone_from(&view.id);
+        let killed = client.request(&DaemonRequest::Kill { job: job.clone(), signal: nix::libc::SIGKILL }).await;
+        // The job may have just exited.
+        killed.or_else(|error| ignore(ErrorKind::Invalid, error))?;
+        wait::await_exit(client, &view, events).await?;
+    }
+    client.request(&DaemonRequest::Remove { job }).await
+}
+
+fn ignore(kind: ErrorKind, error: ClientError) -> Result<(), ClientError> {
+    if matches!(&error, ClientError::Api(error) if error.kind == kind) { Ok(()) } else { Err(error) }
 }
 
 /// Sends one request per job. A failure sets the exit status but does not stop the remaining requests. With
 /// `--json`, each success prints the job and the field `done`.
 async fn each(
-    client: &Client,
     jobs: Vec<String>,
-    request: impl Fn(String) -> DaemonRequest,
+    request: impl AsyncFn(String) -> Result<(), ClientError>,
     done: (&str, serde_json::Value),
 ) -> anyhow::Result<ExitCode> {
     let mut code = ExitCode::SUCCESS;
     for job in jobs {
-        if let Err(error) = client.request::<()>(&request(job.clone())).await {
+        if let Err(error) = request(job.clone()).await {
             failure::show(&error.into());
             code = ExitCode::from(failure::GENERAL);
         } else {

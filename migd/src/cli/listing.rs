@@ -12,8 +12,8 @@ use super::table::print_table;
 use super::target::node_name;
 use super::{Target, failure};
 use api::{
-    ApiError, Client, DaemonRequest, ErrorKind, Exit, GatewayRequest, JobList, JobResponse, JobState, JobView,
-    NodeList, NodeRoute, NodeView, PublishedPort, ShimReport, ShimRequest, unix_ms,
+    ApiError, Client, DaemonRequest, ErrorKind, Exit, GatewayRequest, JobEntry, JobListing, JobResponse, JobState,
+    JobView, NodeList, NodeRoute, NodeView, PublishedPort, ServiceStatus, ShimReport, ShimRequest, unix_ms,
 };
 
 /// Maximum width of the COMMAND column, in characters.
@@ -58,8 +58,11 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
     filters.extend(node.map(Filter::Node));
     check_nodes(&client, &mut filters).await?;
     let all = args.all || !args.jobs.is_empty() || filters.iter().any(|filter| matches!(filter, Filter::State(_)));
-    let mut list: JobList = client.request(&DaemonRequest::Jobs { all }).await?;
+    let mut list: JobListing = client.request(&DaemonRequest::Jobs { all }).await?;
     warn(&list.warnings);
+    if !all && !args.quiet && !args.json {
+        warn(lost_warning(&list.lost).as_slice());
+    }
     let mut code = ExitCode::SUCCESS;
     if !args.jobs.is_empty() {
         let mut ids = Vec::new();
@@ -92,7 +95,7 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
         if ports.is_empty() {
             print_table(header, rows.into_iter())?;
         } else {
-            let of_job = |job: &JobView| {
+            let of_job = |job: &JobEntry| {
                 let own = ports.iter().filter(|(id, _)| *id == job.id);
                 own.map(|(_, port)| port.to_string()).collect::<Vec<_>>().join(",")
             };
@@ -101,6 +104,15 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(code)
+}
+
+/// The warning about lost jobs, which only `-a` lists.
+fn lost_warning(names: &[String]) -> Option<String> {
+    match names {
+        [] => None,
+        [name] => Some(format!("job {name} was lost; to start it again: migd start {name}")),
+        _ => Some(format!("{} jobs were lost; to list them: migd ps -f state=lost", names.len())),
+    }
 }
 
 /// Checks that the filters name nodes of the cluster, so that a typo doesn't look like an empty node.
@@ -118,7 +130,7 @@ async fn check_nodes(client: &Client, filters: &mut [Filter]) -> anyhow::Result<
 }
 
 /// The IDs of the jobs that a name or ID prefix selects. Without `all`, a name selects only its latest job.
-fn select(jobs: &[JobView], selector: &str, all: bool) -> Vec<String> {
+fn select(jobs: &[JobEntry], selector: &str, all: bool) -> Vec<String> {
     let mut found: Vec<_> = jobs.iter().filter(|job| job.name == selector).collect();
     if found.is_empty() {
         found.extend(jobs.iter().filter(|job| selector.len() > 1 && job.id.starts_with(selector)));
@@ -142,13 +154,13 @@ async fn pages_at(client: &Client, job: &JobView) -> Option<String> {
     serde_json::from_value::<ShimReport>(response.answer).ok()?.pages_at
 }
 
-fn row(job: &JobView, pages_at: Option<&str>, now: u64, whole: bool) -> [String; 7] {
+fn row(job: &JobEntry, pages_at: Option<&str>, now: u64, whole: bool) -> [String; 7] {
     [
         job.name.clone(),
         if whole { job.id.clone() } else { job.id.chars().take(12).collect() },
         location(job),
         job.address.to_string(),
-        state(job, pages_at, now),
+        state(job, &job.service, pages_at, now),
         format!("{} ago", age(now.saturating_sub(job.created_ms))),
         if whole { command_line(&job.argv) } else { command(&job.argv) },
     ]
@@ -164,8 +176,10 @@ pub fn location(job: &JobView) -> String {
 }
 
 /// The job's state in one word, for filters and counts.
-pub fn state_name(job: &JobView) -> &'static str {
+pub fn state_name(job: &JobEntry) -> &'static str {
     match job.state {
+        JobState::Starting if job.service.restart_at_ms.is_some() => "restarting",
+        JobState::Exited if job.service.stopped => "stopped",
         JobState::Starting => "starting",
         JobState::Running => "running",
         JobState::Moving => "moving",
@@ -177,9 +191,17 @@ pub fn state_name(job: &JobView) -> &'static str {
 }
 
 /// The job's state as shown in tables. `pages_at` is the source of its post-copy migration, if that is known.
-pub fn state(job: &JobView, pages_at: Option<&str>, now: u64) -> String {
+pub fn state(job: &JobView, service: &ServiceStatus, pages_at: Option<&str>, now: u64) -> String {
     match (job.state, &job.moving_to, job.exit) {
-        (JobState::Starting, ..) => "starting".into(),
+        (JobState::Starting, ..) => match (service.restart_at_ms, service.last_exit) {
+            (Some(at), Some(exit)) if at >= now + 1000 => format!("restarting in {}, {exit}", age(at - now)),
+            (Some(_), Some(exit)) => format!("restarting, {exit}"),
+            _ => "starting".into(),
+        },
+        (JobState::Running, ..) if service.stopped => "stopping".into(),
+        (JobState::Exited, ..) if service.stopped => {
+            format!("stopped {} ago", age(now.saturating_sub(job.finished_ms.unwrap_or(now))))
+        }
         (JobState::Running, ..) if job.cut_off => "running, cut off".into(),
         (JobState::Running, ..) => match &job.shim_release {
             Some(release) => format!("running, shim {release}"),

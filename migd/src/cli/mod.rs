@@ -25,6 +25,7 @@ mod health;
 mod help;
 mod inspect;
 mod jobs;
+mod lifecycle;
 mod limits;
 mod listing;
 mod logs;
@@ -36,6 +37,7 @@ mod parser;
 mod pcap;
 mod port_forward;
 mod ready;
+mod resources;
 mod sockets;
 mod status;
 mod storage;
@@ -45,6 +47,7 @@ mod target;
 mod terminal;
 mod upgrade;
 mod volumes;
+mod wait;
 
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
@@ -135,6 +138,10 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::PortForward(args) => block_on(port_forward::forward(&target, args)),
         Command::Pcap(args) => block_on(pcap::capture(&target, args)),
         Command::Inspect(args) => block_on(inspect::inspect(&target, args)),
+        Command::Stop(args) => block_on(lifecycle::stop(&target, args)),
+        Command::Start(args) => block_on(lifecycle::start(&target, args)),
+        Command::Update(args) => block_on(lifecycle::update(&target, args)),
+        Command::Wait(args) => block_on(wait::wait(&target, args)),
         Command::Kill(args) => block_on(jobs::kill(&target, args)),
         Command::Rm(args) => block_on(jobs::rm(&target, args)),
         Command::Node(args) => block_on(node::node(&target, args)),

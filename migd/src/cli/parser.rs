@@ -30,6 +30,7 @@ pub fn parse(mut line: Vec<OsString>) -> Result<(Arguments, ArgMatches), clap::E
         match command.find_subcommand(&line[at]).map(clap::Command::get_name) {
             Some("move") => expand_short_volume(&mut line[at..]),
             Some("kill") => expand_signal(&mut line[at..]),
+            Some("run") => join_restart_policy(&mut line, &command),
             _ => {}
         }
     }
@@ -73,6 +74,23 @@ fn expand_short_volume(line: &mut [OsString]) {
     }
 }
 
+/// `migd run` takes `--restart POLICY` as Docker does, although after a bare `--restart` any other word is the program.
+fn join_restart_policy(line: &mut Vec<OsString>, command: &clap::Command) {
+    let Some(at) = line.iter().position(|word| word == "--restart").filter(|at| at + 2 < line.len()) else { return };
+    let Some(policy) = line[at + 1].to_str() else { return };
+    // An invalid count gets the error for that.
+    if policy.parse::<api::RestartPolicy>().is_err() && !policy.starts_with("on-failure:") {
+        return;
+    }
+    let matches = command.clone().try_get_matches_from(&line[..at + 2]);
+    let program = matches.ok().and_then(|matches| Some(matches.subcommand()?.1.get_raw("argv")?.len()));
+    // Otherwise the words are arguments of the program.
+    if program == Some(1) {
+        line[at] = format!("--restart={policy}").into();
+        line.remove(at + 1);
+    }
+}
+
 /// `migd kill` takes `-9` and `-HUP`, as kill(1) does.
 fn expand_signal(line: &mut [OsString]) {
     for word in line.iter_mut().take_while(|word| *word != "--") {
@@ -111,6 +129,27 @@ mod tests {
         assert_eq!(command("migd ps run").as_deref(), Some("ps"));
         assert_eq!(command("migd --node run ps").as_deref(), Some("ps"));
         assert_eq!(command("migd --node"), None);
+    }
+
+    #[test]
+    fn a_restart_policy_is_told_from_the_program() {
+        for (options, policy, program) in [
+            ("nginx", "no", "nginx"),
+            ("--restart nginx", "on-node-loss", "nginx"),
+            ("--restart -- always on", "on-node-loss", "always on"),
+            ("--restart=on-failure:3 nginx", "on-failure:3", "nginx"),
+            ("--restart always -d nginx", "always", "nginx"),
+            ("docker run --restart always x", "no", "docker run --restart always x"),
+        ] {
+            let Command::Run(args) = parse(words(&format!("migd run {options}"))).unwrap().0.command else {
+                panic!("a run")
+            };
+            let request = serde_json::from_str(r#"{"argv": [], "env": [], "cwd": "/"}"#).unwrap();
+            let mut definition = api::JobDefinition::new(request);
+            args.lifecycle.apply(&mut definition, false, false);
+            assert_eq!((&*definition.restart_policy().to_string(), &*args.argv.join(" ")), (policy, program));
+            assert_eq!(args.restart, policy != "no");
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::Target;
 use super::inspect::{self, InspectArgs};
 use super::listing::{print_nodes, state_name};
 use super::output::{self, warn};
-use api::{DaemonRequest, DaemonStatus, JobList, NodeList, StoreHealth};
+use api::{DaemonRequest, DaemonStatus, JobListing, NodeList, StoreHealth};
 use host::stdout::{print, print_json};
 
 /// How long `migd version` waits for the daemon.
@@ -32,7 +32,7 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
         return inspect::inspect(target, args).await;
     }
     let client = target.client()?;
-    let (daemon, NodeList { nodes, mut warnings }, jobs): (DaemonStatus, _, JobList) = tokio::try_join!(
+    let (daemon, NodeList { nodes, mut warnings }, jobs): (DaemonStatus, _, JobListing) = tokio::try_join!(
         client.request(&DaemonRequest::Status),
         client.request(&DaemonRequest::Nodes),
         client.request(&DaemonRequest::Jobs { all: true }),

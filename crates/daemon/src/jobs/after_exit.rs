@@ -9,7 +9,7 @@ use api::{ErrorKind, ExitFile, RestartPolicy, unix_ms};
 use tokio::time::Instant;
 
 use super::registry::LocalJob;
-use super::state::{DELAY_MAX, DELAY_MIN, History, Intent};
+use super::state::{DELAY_MAX, DELAY_MIN, History, Intent, millis};
 use super::{held_addresses, lifecycle, locate, relaunch, supervise};
 use crate::node::Node;
 
@@ -125,10 +125,6 @@ async fn restart_when_due(node: &Arc<Node>, job: &Arc<LocalJob>, ended: &ExitFil
 fn next_history(job: &LocalJob, ended: &ExitFile, delay: Duration) -> History {
     let restarts = job.state.history().restarts.saturating_add((!delay.is_zero()).into());
     History { restarts, delay_ms: millis(delay), last_exit: Some(ended.exit), ..History::default() }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Turns the jobs that were stopped earlier under the name of a stopped job into ordinary exited ones, so that

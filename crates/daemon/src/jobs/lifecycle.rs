@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::{
     ApiError, ErrorKind, JobEntry, JobUpdate, Lifecycle, LifecycleReport, LifecycleRequest, Limits, ShimRequest,
-    StopOptions,
+    ShimStatus, StopOptions,
 };
 use cluster_addr::records::{IN_FILE, LostJob};
 use nix::libc::SIGKILL;
@@ -26,6 +26,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks for a change that sends no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Interval between checks whether a stopping job's main process has exited and left other processes behind.
+const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Carries out a request about a job on any node.
 ///
@@ -77,7 +80,7 @@ async fn stop(node: &Arc<Node>, id: &str, options: StopOptions) -> Result<Lifecy
     }
     job.state.sync().await;
     let report = report(&job).await?;
-    if job.state.lifecycle().remove_after_ms == Some(0) {
+    if job.state.lifecycle().remove_after_ms.is_some() {
         // The job's exit may have removed it already.
         let _ = remove_here(node, id).await;
     }
@@ -118,15 +121,16 @@ async fn terminate(node: &Node, id: &str, options: StopOptions, intent: Intent) 
         return Ok(job);
     }
     let _occupied = job.occupy(if intent == Intent::Restart { "restarted" } else { "stopped" })?;
-    let before = job.state.set_intent(intent);
+    let (signal, timeout) = resolve(options, &job.state.lifecycle());
+    let before = job.state.expect_exit(intent, timeout);
     if job.state.policy().is_local() {
         // A power failure must not bring the job back.
         job.state.sync().await;
     }
     drop(alone);
     job.reconsider.notify_one();
-    let (signal, timeout) = resolve(options, &job.state.lifecycle());
     let is_over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::Failed(_));
+    let had_main_process = job.ended().is_none() && has_main_process(&job).await;
     if job.ended().is_none()
         && let Err(error) = job.request::<()>(&ShimRequest::Kill { signal }).await
         && error.kind == ErrorKind::Unavailable
@@ -135,7 +139,21 @@ async fn terminate(node: &Node, id: &str, options: StopOptions, intent: Intent) 
         job.state.set_intent(before);
         return Err(error);
     }
-    if job.wait(timeout, is_over).await.is_none() {
+    let signal_orphans = async {
+        if had_main_process {
+            while has_main_process(&job).await {
+                tokio::time::sleep(ORPHAN_POLL_INTERVAL).await;
+            }
+            // This fails if no process is left.
+            let _ = job.request::<()>(&ShimRequest::Kill { signal }).await;
+        }
+        std::future::pending().await
+    };
+    let exited = tokio::select! {
+        exited = job.wait(timeout, is_over) => exited,
+        never = signal_orphans => never,
+    };
+    if exited.is_none() {
         tracing::warn!(job = job.label(), ?timeout, "the job has not exited in time, and is killed");
         // This fails if the job exits at this moment.
         let _ = job.request::<()>(&ShimRequest::Kill { signal: SIGKILL }).await;
@@ -144,6 +162,11 @@ async fn terminate(node: &Node, id: &str, options: StopOptions, intent: Intent) 
         }
     }
     Ok(Arc::clone(&job))
+}
+
+/// Whether the job's main process runs, or its shim doesn't tell. Signals go to its orphans otherwise.
+async fn has_main_process(job: &LocalJob) -> bool {
+    !job.request::<ShimStatus>(&ShimRequest::Status).await.is_ok_and(|status| status.pid.is_none())
 }
 
 /// Stops a job with signals alone. It can't be started again.
@@ -306,6 +329,10 @@ pub async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
 /// # Errors
 /// As [`remove`].
 pub async fn remove_here(node: &Node, id: &str) -> Result<(), ApiError> {
+    let job = locate::local(&node.jobs, id)?;
+    if job.ended().is_some_and(|ended| job.state.restart_delay(&ended).is_none()) {
+        job.wait_until(supervise::RELEASE_TIMEOUT, |after| after.is_released).await;
+    }
     let (job, _alone) = lock_current(node, id).await?;
     let state = match job.ended() {
         None => "is still running",
@@ -313,7 +340,6 @@ pub async fn remove_here(node: &Node, id: &str) -> Result<(), ApiError> {
             "waits to be restarted"
         }
         Some(_) => {
-            job.wait_released(supervise::RELEASE_TIMEOUT).await;
             if job.state.intent() == Intent::Stop {
                 held_addresses::release(&node.store, &job).await?;
                 job.state.set_intent(Intent::Exit);

@@ -201,14 +201,20 @@ pub async fn await_name(node: &Node, name: &str) {
     }
 }
 
-/// Waits for the release of a local job's name, if the job has exited for good or was told to.
+/// Waits for the release of a local job's name, if the job was told to exit, or has and is not restarted.
 pub async fn await_release(jobs: &Registry, id: &str) {
     let Some(job) = jobs.get(id) else { return };
-    let has_ended = job.ended().is_some() && job.restart_at_ms().is_none();
-    if has_ended || matches!(job.state.intent(), Intent::Exit | Intent::Stop) {
-        let limit = job.state.lifecycle().stop_timeout().saturating_add(RELEASE_TIMEOUT);
-        job.wait_until(limit, |after| after.is_released).await;
-    }
+    let history = job.state.history();
+    let is_told = matches!(history.intent, Intent::Exit | Intent::Stop);
+    let limit = match job.ended() {
+        Some(_) if is_told || job.restart_at_ms().is_none() => RELEASE_TIMEOUT,
+        None if is_told => {
+            let exit_by = Duration::from_millis(history.exit_by_ms) + RELEASE_TIMEOUT;
+            exit_by.saturating_sub(Duration::from_millis(api::unix_ms()))
+        }
+        _ => return,
+    };
+    job.wait_until(limit, |after| after.is_released).await;
 }
 
 /// Queries all nodes for their running and exited jobs. Also returns a warning for each node that did not respond.

@@ -85,8 +85,8 @@ pub async fn kill_local(node: &Node, job: &LocalJob, signal: i32) -> Result<(), 
         if !node.jobs.is_current(job) {
             return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is being restarted", job.label())));
         }
-        let before = job.state.intent();
-        job.state.set_intent(if before == Intent::Stop { before } else { Intent::Exit })
+        let intent = if job.state.intent() == Intent::Stop { Intent::Stop } else { Intent::Exit };
+        job.state.expect_exit(intent, job.state.lifecycle().stop_timeout())
     };
     let delivered = deliver(node, job, signal).await;
     if job.restart_at_ms().is_some() {

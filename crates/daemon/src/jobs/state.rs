@@ -43,6 +43,8 @@ pub enum Intent {
 #[serde(default)]
 pub struct History {
     pub intent: Intent,
+    /// When a job that was told to exit is expected to have done so, in Unix milliseconds.
+    pub exit_by_ms: u64,
     /// How often the policy has restarted the job since an operator started it.
     pub restarts: u32,
     /// The delay before the last restart.
@@ -144,6 +146,14 @@ impl StoredState {
         self.change_history(|history| std::mem::replace(&mut history.intent, intent))
     }
 
+    /// As [`StoredState::set_intent`], for a job that is told to exit within `timeout`.
+    pub fn expect_exit(&self, intent: Intent, timeout: Duration) -> Intent {
+        self.change_history(|history| {
+            history.exit_by_ms = api::unix_ms().saturating_add(millis(timeout));
+            std::mem::replace(&mut history.intent, intent)
+        })
+    }
+
     /// The delay after which the job is to be restarted, given its exit; `None` if it is not to be.
     pub fn restart_delay(&self, ended: &ExitFile) -> Option<Duration> {
         let ran = Duration::from_millis(ended.finished_ms.saturating_sub(self.spec().created_ms));
@@ -176,6 +186,11 @@ impl StoredState {
 /// The file that tells the next daemon that the machine's shutdown terminated the job.
 pub fn shutdown_marker(paths: &JobPaths) -> PathBuf {
     paths.root().join("shut-down")
+}
+
+/// A duration in milliseconds.
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Treats a missing file as success.

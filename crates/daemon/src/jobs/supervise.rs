@@ -15,7 +15,7 @@ use host::job_log;
 use host::paths::JobPaths;
 
 use super::registry::{Fallback, LocalJob, Phase, Registry, lost_now, read_exit};
-use super::state::{History, Intent};
+use super::state::{History, Intent, millis};
 use super::{held_addresses, locate};
 use crate::ids;
 use crate::machine::ShimExit;
@@ -311,7 +311,7 @@ fn end(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
         !matches!(job.status().phase, Phase::Home { .. }) && !job.is_cut_off() && !rollback::has_withdrawn(job);
     if let Some(delay) = job.state.restart_delay(&ended).filter(|_| is_own) {
         // `after_exit` restarts the job once it has settled.
-        job.set_restart_at(ended.finished_ms.saturating_add(u64::try_from(delay.as_millis()).unwrap_or(0)));
+        job.set_restart_at(ended.finished_ms.saturating_add(millis(delay)));
         return job.set(Phase::Ended(ended), None);
     }
     job.set(Phase::Ended(ended), None);

@@ -395,7 +395,13 @@ async fn release_leaks(node: &Arc<Node>, cluster: &Cluster, records: &[JobRecord
             Some(shim) => hold_until_exit(node, record.clone(), shim),
             None => {
                 tracing::warn!(job = %record.id, name = record.name, "the job is gone from this node; releasing its address and name");
-                cluster.release(record).await?;
+                // A job with a restart policy is recorded as lost, so that any node restarts it.
+                let definition = cluster
+                    .restart_of(&record.id)
+                    .await?
+                    .and_then(|with| crate::jobs::restart_record::decode(&with).ok());
+                let restarts = definition.is_some_and(|definition| definition.restart_policy().is_local());
+                cluster.release_lost(record, restarts.then(api::unix_ms)).await?;
             }
         }
     }

@@ -230,6 +230,7 @@ impl Shim {
             ShimRequest::Encrypted { .. }
             | ShimRequest::EndLinks { .. }
             | ShimRequest::MoveOutWithFiles { .. }
+            | ShimRequest::SetLimits(_)
             | ShimRequest::OpenFiles => {}
         }
     }
