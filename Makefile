@@ -252,9 +252,8 @@ fuzz: ## Fuzz packets, options, fragments, images, frames and DNS messages, 5 mi
 	@.ci/packages $(FUZZ_PACKAGES)
 	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_WORK=$(TARGET_DIR)/fuzz .ci/fuzz $(FUZZ_TARGETS)
 
-# Each test creates its own lab. More than two at a time disturb each other on a small machine.
 system: quick test-packages ## Run the system tests in labs (needs root)
-	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --tests -- --test-threads=2
+	MIGD_BINARY=$(QUICK) CARGO='$(CARGO)' .ci/system-tests
 
 # The directory of the VM image, and the cases to run (default: all).
 MACHINES ?= $(HOME)/.cache/migd/machines
