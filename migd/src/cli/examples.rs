@@ -14,7 +14,8 @@ const EXAMPLES: &[(&str, &str)] = &[
         "migd run",
         "migd run -d --name web -p 8080:80 -- python3 -m http.server 80
          migd run -d --name cache --node b -m 512m -- redis-server    # start it on node b
-         migd run -- uname -a                                         # in the foreground",
+         migd run -d --name db --restart=always --wait -- redis-server
+         migd run --rm -it bash",
     ),
     (
         "migd ps",
@@ -49,7 +50,11 @@ const EXAMPLES: &[(&str, &str)] = &[
          migd upgrade db --hold -e TZ=UTC",
     ),
     ("migd restart", "migd restart web cache"),
-    ("migd rm", "migd rm web"),
+    (
+        "migd rm",
+        "migd stop web && migd rm web
+         migd rm -f cache",
+    ),
     (
         "migd move",
         "migd move web b

@@ -2,11 +2,14 @@
 
 use std::str::FromStr;
 
-use api::JobView;
+use api::JobEntry;
 
 /// The states that a filter can name.
 const STATES: [&str; 9] =
     ["starting", "running", "moving", "restarting", "stopped", "exited", "lost", "checkpointed", "unreachable"];
+
+/// The states of health. A job without a check, or that doesn't run, has `none`.
+const HEALTH: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 
 /// A condition on a job: `KEY=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,6 +22,8 @@ pub enum Filter {
     Node(String),
     /// The job is in this state.
     State(&'static str),
+    /// The job has this health.
+    Health(&'static str),
 }
 
 impl FromStr for Filter {
@@ -29,22 +34,28 @@ impl FromStr for Filter {
             Some(("name", value)) => Ok(Filter::Name(value.into())),
             Some(("id", value)) => Ok(Filter::Id(value.into())),
             Some(("node", value)) => Ok(Filter::Node(value.into())),
-            Some(("state" | "status", value)) => match STATES.into_iter().find(|state| *state == value) {
-                Some(state) => Ok(Filter::State(state)),
-                None => Err(format!("unknown state {value:?}; expected one of {}", STATES.join(", "))),
-            },
-            _ => Err("expected name=TEXT, id=PREFIX, node=NODE or state=STATE".into()),
+            Some(("state" | "status", value)) => one_of(&STATES, value).map(Filter::State),
+            Some(("health", value)) => one_of(&HEALTH, value).map(Filter::Health),
+            _ => Err("expected name=TEXT, id=PREFIX, node=NODE, state=STATE or health=HEALTH".into()),
         }
     }
 }
 
+fn one_of(states: &[&'static str], value: &str) -> Result<&'static str, String> {
+    let found = states.iter().copied().find(|state| *state == value);
+    found.ok_or_else(|| format!("unknown state {value:?}; expected one of {}", states.join(", ")))
+}
+
 /// Whether a job in this state passes the filters. As in Docker, it must match one filter of each key.
-pub fn passes(filters: &[Filter], job: &JobView, state: &str) -> bool {
+pub fn passes(filters: &[Filter], job: &JobEntry, state: &str) -> bool {
     let matches = |filter: &Filter| match filter {
         Filter::Name(text) => job.name.contains(text),
         Filter::Id(prefix) => job.id.starts_with(prefix),
         Filter::Node(node) => job.node == *node,
         Filter::State(wanted) => state == *wanted,
+        Filter::Health(wanted) => {
+            job.service.health.as_ref().map_or("none".into(), |it| it.state.to_string()) == *wanted
+        }
     };
     let key = std::mem::discriminant::<Filter>;
     filters.iter().all(|filter| filters.iter().any(|other| key(other) == key(filter) && matches(other)))

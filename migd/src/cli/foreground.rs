@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use super::Target;
 use super::arguments::RunArgs;
 use super::attach::{self, AttachArgs};
+use super::output::inform;
 use super::streams::{Sink, forwarded_signals, open_with_retry, read_stdin};
 use api::exec::ExecReply;
 use api::{
@@ -174,15 +175,15 @@ impl Session {
             match self.relay(receiver, sender, &mut signals, &mut stdin).await? {
                 Disconnect::Exited(exit) => {
                     if exit == Exit::Lost {
-                        eprintln!("migd: job {} was lost: its shim on node {} died", self.job.name, self.node);
+                        inform(&format!("job {} was lost: its shim on node {} died", self.job.name, self.node));
                     }
                     return Ok(exit);
                 }
                 Disconnect::Broken(error) => {
-                    eprintln!(
-                        "migd: lost the connection to the daemon ({error}); job {} is still running; reconnecting",
+                    inform(&format!(
+                        "lost the connection to the daemon ({error}); job {} is still running; reconnecting",
                         self.job.name
-                    );
+                    ));
                 }
             }
         }

@@ -75,6 +75,12 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
         line("ipv6", &address.to_string());
     }
     line("state", &state(job, service, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
+    if let Some(health) = &service.health {
+        let checked = health.checked_ms.map(|at| format!(", checked {} ago", age(now.saturating_sub(at))));
+        let failures = (health.failures > 0).then(|| format!(", {} failed in a row", health.failures));
+        line("health", &format!("{}{}{}", health.state, checked.unwrap_or_default(), failures.unwrap_or_default()));
+        health.output.lines().for_each(|text| line("check", &sanitize(text)));
+    }
     if service.restart_policy != api::RestartPolicy::No || service.restarts > 0 {
         line("restart", &service.restart_policy.to_string());
         line("restarts", &service.restarts.to_string());

@@ -28,8 +28,8 @@ pub struct PsArgs {
     /// Print only job IDs
     #[arg(short, long, conflicts_with = "json")]
     pub quiet: bool,
-    /// List only jobs that match: name=TEXT, id=PREFIX, node=NODE or state=STATE. A job must match one filter of each
-    /// key (repeatable)
+    /// List only jobs that match: name=TEXT, id=PREFIX, node=NODE, state=STATE or health=HEALTH. A job must match
+    /// one filter of each key (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<Filter>,
     /// Don't truncate IDs and commands
@@ -203,10 +203,11 @@ pub fn state(job: &JobView, service: &ServiceStatus, pages_at: Option<&str>, now
             format!("stopped {} ago", age(now.saturating_sub(job.finished_ms.unwrap_or(now))))
         }
         (JobState::Running, ..) if job.cut_off => "running, cut off".into(),
-        (JobState::Running, ..) => match &job.shim_release {
-            Some(release) => format!("running, shim {release}"),
-            None => "running".into(),
-        },
+        (JobState::Running, ..) => {
+            let health = service.health.as_ref().map(|health| format!(" ({})", health.state));
+            let shim = job.shim_release.as_ref().map(|release| format!(", shim {release}"));
+            format!("running{}{}", health.unwrap_or_default(), shim.unwrap_or_default())
+        }
         _ if job.is_in_post_copy() => format!("running, pages still on {}", pages_at.unwrap_or("its source")),
         (JobState::Moving, Some(to), _) => format!("moving to {to}"),
         (JobState::Moving, None, _) => "moving".into(),

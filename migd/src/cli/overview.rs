@@ -56,7 +56,6 @@ mod tests {
         let mut commands: Vec<_> =
             root.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
         let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
-        grouped.retain(|name| root.find_subcommand(name).is_some());
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(commands, grouped);

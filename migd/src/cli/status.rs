@@ -11,7 +11,7 @@ use super::Target;
 use super::inspect::{self, InspectArgs};
 use super::listing::{print_nodes, state_name};
 use super::output::{self, warn};
-use api::{DaemonRequest, DaemonStatus, JobListing, NodeList, StoreHealth};
+use api::{DaemonRequest, DaemonStatus, HealthState, JobEntry, JobListing, NodeList, StoreHealth};
 use host::stdout::{print, print_json};
 
 /// How long `migd version` waits for the daemon.
@@ -41,8 +41,13 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
     warnings.dedup();
     warn(&warnings);
     let job_counts = count(jobs.jobs.iter().map(state_name));
+    let is_unhealthy =
+        |job: &&JobEntry| job.service.health.as_ref().is_some_and(|it| it.state == HealthState::Unhealthy);
+    let unhealthy: Vec<_> = jobs.jobs.iter().filter(is_unhealthy).map(|job| job.name.as_str()).collect();
     if output::is_json() {
-        print_json(&json!({ "daemon": daemon, "nodes": nodes, "jobs": job_counts, "warnings": warnings }))?;
+        print_json(
+            &json!({ "daemon": daemon, "nodes": nodes, "jobs": job_counts, "unhealthy": unhealthy, "warnings": warnings }),
+        )?;
         return Ok(ExitCode::SUCCESS);
     }
     let node_counts = count(nodes.iter().map(|node| match (node.alive, node.drained) {
@@ -58,8 +63,11 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
         ("addresses", daemon.prefix.clone().unwrap_or_else(|| "-".into())),
         ("nodes", summary(&node_counts)),
         ("jobs", summary(&job_counts)),
+        ("unhealthy", unhealthy.join(", ")),
     ] {
-        let _ = writeln!(text, "{key:<10} {value}");
+        if !value.is_empty() {
+            let _ = writeln!(text, "{key:<10} {value}");
+        }
     }
     print(&(text + "\n"))?;
     print_nodes(&nodes)?;

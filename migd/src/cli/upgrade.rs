@@ -160,13 +160,12 @@ pub async fn upgrade(target: &Target, args: UpgradeArgs) -> anyhow::Result<ExitC
 /// `migd restart`. A failure of one job doesn't stop the others.
 pub async fn restart(target: &Target, args: RestartArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
-    let (mut code, mut restarted) = (ExitCode::SUCCESS, Vec::new());
+    let mut code = ExitCode::SUCCESS;
     for job in &args.jobs {
         match restart_one(&client, job, &args.timing).await {
             Ok(report) => match &report.status.error {
                 Some(error) => code = report_failure(&client, &report, error).await,
-                None if output::is_json() => restarted.push(report),
-                None => host::stdout::print(&format!("{}\n", report.job))?,
+                None => output::result(&report, &format!("{}\n", report.job))?,
             },
             Err(error) => {
                 failure::show(&error);
@@ -174,7 +173,6 @@ pub async fn restart(target: &Target, args: RestartArgs) -> anyhow::Result<ExitC
             }
         }
     }
-    output::result(&restarted, "")?;
     Ok(code)
 }
 

@@ -43,10 +43,8 @@ const REPLACEMENTS: &[(&str, &str)] = &[
 
 /// Parts of lines, and commands that create the situation which such a line presumes.
 const PREPARATIONS: &[(&str, &str)] = &[
-    (
-        "migd rm ",
-        "migd kill -9 web cache || true; while migd ps -q -f name=web -f name=cache | grep -q .; do sleep 0.1; done",
-    ),
+    ("migd rm cache", "migd wait cache"),
+    ("--name echo", "sed -n '/^```python/,/^```$/{/^```/!p}' $CHECKOUT/docs/guides/deploying.md > /srv/echo.py"),
     ("migd move db B", "migd move --if-needed db A"),
     ("migd move cache B", "migd move --if-needed cache A"),
     (
@@ -103,7 +101,7 @@ fn script(lines: &[String]) -> String {
             writeln!(script, "{preparation}").expect("a string");
         }
         if ENDLESS.iter().any(|part| line.contains(part)) {
-            writeln!(script, "timeout 2 bash -o pipefail -c {} || [ $? = 124 ]", quote(line))
+            writeln!(script, "timeout -k 1 2 bash -o pipefail -c {} || [[ $? =~ ^(124|137)$ ]]", quote(line))
         } else if line.contains(" -it ") {
             writeln!(script, "(sleep 2; printf 'exit\\n\\004') | script -qec {} /dev/null", quote(line))
         } else {
@@ -142,7 +140,7 @@ fn run_on_a_node(lines: &[String]) -> Output {
         }
     }
     let mut command = shell(&(prelude + &script(lines)));
-    command.env("MIGD_SOCKET", fixture.lab.control("A"));
+    command.env("MIGD_SOCKET", fixture.lab.control("A")).env("CHECKOUT", concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     fixture.lab.inside("A", || command.output()).expect("bash starts")
 }
 

@@ -31,7 +31,8 @@ const SCRIPT: &str = r#"
         $member $migd $line
     done
     setpriv --reuid 54320 --regid 54321 --clear-groups $migd ps
-    for line in 'run true' 'kill job' 'rm job' 'move job a' 'move --dry-run job a' 'drain a' 'undrain a' 'pcap -w - job' \
+    for line in 'exec job env' 'attach job' 'stop job' 'start job' 'restart job' 'upgrade job' 'update --restart=no job' \
+        'run true' 'kill job' 'rm job' 'move job a' 'move --dry-run job a' 'drain a' 'undrain a' 'pcap -w - job' \
         'checkpoint job -o /run/file' 'port-forward job :80' 'cluster backup -' 'cluster token' 'cluster token ls' \
         'cluster nat off' 'cluster expel a' 'volume create v' 'volume prune' 'addr check --repair' 'addr reserve r'; do
         refused 'requires root' $member $migd $line

@@ -71,6 +71,19 @@ const HABITS: &[(&str, i32, &[&str])] = &[
     ("until_ '[ $(migd ps -a | grep -c SIGKILL) = 2 ]'", 0, &[]),
     ("migd rm one nosuch two", 1, &["there is no job"]),
     ("migd ps -a", 0, &["!one ", "!two "]),
+    // A service.
+    ("migd run -d --name svc --restart=always --wait --health-cmd 'echo fine' sleep 999", 0, &[]),
+    ("migd ps -f health=healthy", 0, &["running (healthy)"]),
+    ("migd ps -f health=unhealthy -f health=none", 0, &["!svc"]),
+    ("migd inspect svc", 0, &["health     healthy", "check      fine", "restart    always"]),
+    ("migd exec svc echo inside", 0, &["inside"]),
+    ("migd stop svc && migd ps svc", 0, &["stopped"]),
+    ("migd wait svc", 0, &["143"]),
+    ("migd start svc && migd restart svc && migd ps svc", 0, &["running"]),
+    ("migd rm -f svc && migd ps -a", 0, &["!svc "]),
+    ("migd run --rm --name gone echo once && until_ '! migd ps gone'", 0, &["once"]),
+    ("echo 'echo $((6 * 7)); exit 3' | script -qec 'migd run --rm -it bash --norc' /dev/null", 3, &["42"]),
+    ("migd run -di --name reader head -n 1 && echo typed | migd attach reader", 0, &["typed"]),
 ];
 
 /// As [`HABITS`], with `--json`: the exit status, and the first value's JSON pointer and content.
@@ -88,7 +101,10 @@ const JSON: &[(&str, i32, &str, &str)] = &[
     ("volume rm data", 0, "/name", "data"),
     ("lab status", 0, "/nodes/0/name", "A"),
     ("logs env", 0, "/stream", "stdout"),
+    ("restart job", 0, "/job", "job"),
+    ("update --restart=no job", 0, "/name", "job"),
     ("kill -9 job", 0, "/signal", "9"),
+    ("wait job", 0, "/status", "137"),
     ("rm env", 0, "/job", "env"),
     ("rm nosuch", 1, "/error/kind", "not_found"),
     ("run -d /nonexistent", 127, "/error/kind", "no_such_program"),
