@@ -36,9 +36,6 @@ impl SandboxView {
     pub fn living(&self) -> Result<Vec<TrackedProcess>> {
         let look = |&process: &u32| {
             let stat = self.proc.stat(Task::Process(process)).ok()?;
-            if self.ignored_sessions.contains(&stat.session) {
-                return None;
-            }
             let pid = self.pids.outside(self.living_thread(process, &stat)?).ok()?;
             let terminal = terminals::number(&stat);
             Some(TrackedProcess { process, parent: stat.parent, session: stat.session, terminal, pid })

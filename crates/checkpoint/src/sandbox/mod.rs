@@ -120,10 +120,14 @@ pub(crate) struct SandboxView {
 }
 
 impl SandboxView {
-    /// The PIDs of all processes except init, including zombies, in ascending order.
+    /// The PIDs of all processes except init and the ignored sessions, including zombies, in ascending order.
     pub fn processes(&self) -> Result<Vec<u32>> {
         let mut processes = self.proc.processes().map_err(|error| Error::system("listing the job", error))?;
-        processes.retain(|process| *process != 1);
+        let is_ignored = |process| {
+            !self.ignored_sessions.is_empty()
+                && self.proc.stat(Task::Process(process)).is_ok_and(|it| self.ignored_sessions.contains(&it.session))
+        };
+        processes.retain(|process| *process != 1 && !is_ignored(*process));
         Ok(processes)
     }
 
