@@ -55,9 +55,10 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let storage = args.storage.into_request();
     let network = api::NetworkRules::new(args.publish, args.allow);
     let mut definition = api::JobDefinition::with(request, storage, network);
-    args.health.apply(&mut definition)?;
     args.terminal.apply(&mut definition, args.detach)?;
     args.lifecycle.apply(&mut definition, args.detach, args.ready.wait);
+    // This depends on the restart policy.
+    args.health.apply(&mut definition)?;
     let job: JobView = client.request(&DaemonRequest::run(definition)).await?;
     if args.detach || args.ready.wait {
         let print_failed =
