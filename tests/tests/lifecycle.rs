@@ -123,6 +123,9 @@ fn stop_kill_and_rm_behave_as_in_docker() {
     assert_says(&migd(&fixture, "run --rm --restart=always true", &[], 125), &["--rm"]);
     assert_says(&migd(&fixture, "run --restart=sometimes true", &[], 125), &["on-failure:N"]);
 
+    // The listing follows a job whose main process exits long after its start.
+    migd(&fixture, "run -d --name daemon -- sh -c", &["sleep 1000 & sleep 1.5"], 0);
+
     // A start that fails changes nothing.
     fixture.sh("A", "cp /bin/sleep /srv/program");
     migd(&fixture, "run -d --name gone --restart=always /srv/program 1000", &[], 0);
@@ -135,6 +138,7 @@ fn stop_kill_and_rm_behave_as_in_docker() {
     fixture.sh("A", "mv /srv/away /srv/program");
     migd(&fixture, "start gone", &[], 0);
     next_run(&fixture, &before);
+    wait_for(&fixture, "daemon", |job| job.state == JobState::Running && job.pid.is_none());
 }
 
 #[test]
@@ -265,6 +269,8 @@ fn many_jobs_are_listed() {
             });
         }
     });
+    // A shim sends its reports once its job has run for a second.
+    std::thread::sleep(Duration::from_secs(2));
     let mut completion = std::process::Command::new(binary());
     completion.args(["--", "migd", "logs", "job-"]).env("MIGD_SOCKET", fixture.lab.control("B"));
     completion.env("MIGD_COMPLETE", "fish");

@@ -26,6 +26,9 @@ use crate::reply::ApiError;
 pub enum ShimRequest {
     /// Reports the job's status. Reply: [`ShimStatus`].
     Status,
+    /// Sends a [`ShimReport`], without a `Reply`, at once and whenever the job's main process or health changes. The
+    /// shim closes the connection at its next [`ShimEvent`].
+    WatchStatus,
     /// Returns the shim's startup parameters, for a daemon that can no longer read the job's directory. Reply:
     /// `JobFile`.
     File,

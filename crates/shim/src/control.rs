@@ -156,11 +156,8 @@ impl Server {
         let (mut keys, mut nodes) = (keys.into_iter(), nodes.into_iter());
         let mut link = || self.link(&mut connection, keys.next().flatten(), nodes.next().flatten());
         match request {
-            ShimRequest::Status => {
-                let mut report = api::ShimReport::new(self.status(), self.shared.pages_at());
-                report.health = self.shared.health.report();
-                connection.send(&Reply::Ok(report)).await
-            }
+            ShimRequest::Status => connection.send(&Reply::Ok(self.report())).await,
+            ShimRequest::WatchStatus => self.watch_status(connection).await,
             ShimRequest::File => connection.send(&Reply::Ok(&self.shared.file)).await,
             ShimRequest::Capture { number, snap_length } => {
                 connection.send(&Reply::Ok(())).await?;
@@ -507,6 +504,34 @@ impl Server {
             Ok(Err(checkpoint::Error::Gone)) | Err(_) => Err(gone()),
             Ok(Err(error)) => Err(ApiError::internal(io::Error::other(error))),
         }
+    }
+
+    fn report(&self) -> api::ShimReport {
+        let mut report = api::ShimReport::new(self.status(), self.shared.pages_at());
+        report.health = self.shared.health.report();
+        report
+    }
+
+    /// Sends the job's report whenever it may have changed, until the next event.
+    async fn watch_status(self, mut connection: Connection) -> io::Result<()> {
+        let mut events = self.shared.event.subscribe();
+        let (mut status, mut health) = (self.shared.status_changes.subscribe(), self.shared.health.changes());
+        connection.send(&self.report()).await?;
+        while matches!(*events.borrow(), Some(api::ShimEvent::Running { .. })) {
+            tokio::select! {
+                _ = events.changed() => break,
+                _ = status.changed() => {}
+                _ = health.changed() => {}
+                // The watcher sends nothing more; this notices when it disconnects.
+                _ = connection.receive::<serde_json::Value>() => break,
+            }
+            // A daemon that doesn't read must not keep the shim from exiting.
+            tokio::select! {
+                _ = events.changed() => break,
+                sent = connection.send(&self.report()) => sent?,
+            }
+        }
+        Ok(())
     }
 
     /// Sends the job's events. After the final event, the connection stays open until the shim stops serving clients.

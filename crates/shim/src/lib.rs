@@ -99,6 +99,8 @@ struct Shared {
     /// The job's standard streams, once they exist.
     stdio: watch::Sender<Option<Arc<Stdio>>>,
     status: Mutex<Status>,
+    /// Notified after each change of `status`.
+    status_changes: watch::Sender<()>,
     /// The home node's name and the statistics of the relay connection, if the sockets are home-routed.
     home: Mutex<Option<(String, RelayStats)>>,
     /// The connection of the current outgoing migration, if any.
@@ -144,6 +146,7 @@ impl Shared {
             event,
             stdio,
             status,
+            status_changes: watch::Sender::default(),
             home,
             transfer,
             group,
@@ -203,6 +206,7 @@ impl Shared {
 
     fn set_status(&self, change: impl FnOnce(&mut Status)) {
         change(&mut self.status.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+        self.status_changes.send_replace(());
     }
 
     /// The home node and relay statistics, if the sockets are home-routed.

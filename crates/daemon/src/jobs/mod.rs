@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`registry`] | the local jobs and their phases |
 //! | [`state`], [`redefine`] | a job's definition and history, which outlast its shim |
+//! | [`view`] | a local job in listings |
 //! | [`launch`] | starts a job |
 //! | [`supervise`] | follows a job's shim, and cleans up after it |
 //! | [`lifecycle`] | `migd stop`, `start`, `update` and `rm` |
@@ -48,3 +49,4 @@ pub mod truncate;
 pub mod upgrade;
 pub mod upgrade_shim;
 pub mod users;
+pub mod view;

@@ -10,17 +10,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, Exit, ExitFile, JobDefinition, JobEntry, JobFile, JobSpec, JobState, JobStorage, JobView,
-    Reply, ServiceStatus, ShimReport, ShimRequest, ShimStatus, StorageFile, StorageSnapshot, TransferReply, frame,
+    ApiError, ErrorKind, Exit, ExitFile, JobDefinition, JobFile, JobSpec, JobStorage, Reply, ShimReport, ShimRequest,
+    StorageFile, StorageSnapshot, TransferReply, frame,
 };
 use host::paths::JobPaths;
 use tokio::sync::{Notify, watch};
 
-use super::state::{History, Intent, StoredState};
+use super::state::{History, StoredState};
 use crate::state_dir::write_json;
 
 /// Timeout of an ordinary request to a shim.
-const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
+pub const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request for which the shim scans all processes and file descriptors of its job.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -117,6 +117,8 @@ pub struct LocalJob {
     pub redefinition: tokio::sync::Mutex<()>,
     /// Notified when a job that waits to be restarted has a new intent or policy.
     pub reconsider: Notify,
+    /// The shim's latest report, while it sends every change.
+    pub report: Mutex<Option<ShimReport>>,
     status: watch::Sender<JobStatus>,
     aftermath: watch::Sender<Aftermath>,
     /// The operations in progress that exclude a migration.
@@ -185,6 +187,7 @@ impl LocalJob {
             transition: Arc::default(),
             redefinition: tokio::sync::Mutex::default(),
             reconsider: Notify::new(),
+            report: Mutex::default(),
             status,
             aftermath: watch::Sender::default(),
             operations: Mutex::default(),
@@ -464,83 +467,6 @@ impl LocalJob {
     fn unavailable(&self, reason: &str) -> ApiError {
         ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not respond: {reason}", self.label()))
             .hint(format!("see {}", self.paths.shim_log().display()))
-    }
-
-    /// Waits for the shim's event if a job that is being received already runs. The source learns that first, so
-    /// `migd move` may have returned.
-    pub async fn await_arrival(&self) {
-        if self.status().phase == Phase::Receiving
-            && let Ok(status) = self.request::<ShimStatus>(&ShimRequest::Status).await
-            && status.state == api::ShimState::Running
-        {
-            self.wait(SHIM_TIMEOUT, |phase| *phase != Phase::Receiving).await;
-        }
-    }
-
-    /// The job as listings show it; `None` if it is not, or no longer, a job of this node.
-    pub async fn view(&self) -> Option<JobView> {
-        Some(self.entry().await?.base)
-    }
-
-    /// As [`LocalJob::view`], with the status of the job as a service.
-    pub async fn entry(&self) -> Option<JobEntry> {
-        self.await_arrival().await;
-        let JobStatus { phase, epoch } = self.status();
-        let mut service = ServiceStatus::default();
-        let history = self.state.history();
-        (service.restart_policy, service.stopped) = (self.state.policy(), history.intent == Intent::Stop);
-        (service.restarts, service.last_exit, service.start_error) =
-            (history.restarts, history.last_exit, history.error);
-        let (state, moving_to, ended) = match phase {
-            Phase::Ended(ended) if self.restart_at_ms().is_some() => {
-                (service.restart_at_ms, service.last_exit) = (self.restart_at_ms(), Some(ended.exit));
-                (JobState::Starting, None, None)
-            }
-            Phase::Starting => (JobState::Starting, None, None),
-            Phase::Running => (JobState::Running, None, None),
-            Phase::Moving { to } => (JobState::Moving, Some(to), None),
-            Phase::Unclear => (JobState::Unreachable, None, None),
-            Phase::Ended(ended) => (JobState::Exited, None, Some(ended)),
-            Phase::Receiving | Phase::Unstarted | Phase::Home { .. } | Phase::Failed(_) | Phase::MovedAway { .. } => {
-                return None;
-            }
-        };
-        let has_check = || self.state.definition().is_some_and(|definition| definition.health.is_some());
-        let mut report = match state == JobState::Running || state == JobState::Moving && has_check() {
-            true => self.request::<ShimReport>(&ShimRequest::Status).await.ok(),
-            false => None,
-        };
-        service.health = report.as_mut().and_then(|report| report.health.take());
-        let report = report.filter(|_| state == JobState::Running);
-        let (state, moving_to) = match report.as_ref().is_some_and(|report| report.pages_at.is_some()) {
-            true => (JobState::Moving, Some(self.file.node.name.clone())),
-            false => (state, moving_to),
-        };
-        let status = report.map(|report| report.status);
-        // Shims of release 0.1.0 don't report their release.
-        let release = status.as_ref().map(|status| status.release.clone().unwrap_or_else(|| "0.1.0".into()));
-        let (pid, home) = status.map_or((None, None), |status| (status.pid, status.home));
-        let spec = &self.file.spec;
-        let view = JobView {
-            id: spec.id.clone(),
-            name: spec.name.clone(),
-            argv: self.state.spec().argv.clone(),
-            created_ms: spec.created_ms,
-            address: self.file.address,
-            address6: self.file.address6,
-            node: self.file.node.name.clone(),
-            epoch,
-            state,
-            home,
-            moving_to,
-            exit: ended.as_ref().map(|ended| ended.exit),
-            out_of_memory: ended.as_ref().is_some_and(|ended| ended.out_of_memory),
-            finished_ms: ended.map(|ended| ended.finished_ms),
-            pid,
-            cut_off: self.is_cut_off(),
-            shim_release: release.filter(|release| release != env!("CARGO_PKG_VERSION")),
-        };
-        Some(JobEntry::new(view, service))
     }
 }
 

@@ -16,7 +16,7 @@ use host::paths::JobPaths;
 
 use super::registry::{Fallback, LocalJob, Phase, Registry, lost_now, read_exit};
 use super::state::{History, Intent, millis};
-use super::{held_addresses, locate};
+use super::{held_addresses, locate, view};
 use crate::ids;
 use crate::machine::ShimExit;
 use crate::migration::rollback;
@@ -43,7 +43,10 @@ const ENDED_LOG_BYTES: u64 = 512 << 20;
 pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimExit>) {
     tokio::spawn(async move {
         let fresh = shim.is_some();
-        let last = watch(&node, &job).await;
+        let last = tokio::select! {
+            last = watch(&node, &job) => last,
+            never = view::follow_reports(&job) => match never {},
+        };
         let moved = matches!(last, Some(ShimEvent::Moved { .. }));
         if moved {
             // The shim has removed the job's routes and no longer uses its files. Its process can take a while to exit,

@@ -27,6 +27,7 @@ pub struct Health {
     state: Mutex<State>,
     /// The number of [`Suspension`]s. Every notification cancels the probe in flight.
     suspensions: watch::Sender<usize>,
+    changes: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
@@ -69,15 +70,21 @@ struct Offered {
 impl Health {
     /// The health of a job that hasn't been probed yet.
     pub fn new(paths: &JobPaths) -> Health {
-        let health = Health { state: Mutex::default(), suspensions: watch::Sender::new(0) };
+        let health =
+            Health { state: Mutex::default(), suspensions: watch::Sender::new(0), changes: watch::Sender::default() };
         health.reload(paths);
         health
     }
 
     /// The job's health; `None` if it has no check.
     pub fn report(&self) -> Option<HealthReport> {
-        let state = self.lock();
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.check.as_ref().map(|_| state.record.report.clone())
+    }
+
+    /// Notifies whenever [`Health::report`] may have changed.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
     }
 
     /// Cancels the probe in flight and suspends the checks. They resume with the current definition of the job.
@@ -131,6 +138,9 @@ impl Health {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        // A watcher reads the state only once the caller has released it.
+        self.changes.send_replace(());
+        state
     }
 }
