@@ -72,8 +72,9 @@ pub struct UpgradeOptions {
     pub grace_ms: u64,
     /// How long the new version may take to become ready.
     pub timeout_ms: u64,
-    /// How long the new version must have run to be ready.
-    pub min_uptime_ms: u64,
+    /// How long the new version must have run to be ready. By default that is a second, or no time with `hold` if the
+    /// job has a port, a health check or a notification socket.
+    pub min_uptime_ms: Option<u64>,
     /// The TCP ports on which the new version must accept connections; by default those of the old one.
     pub ports: Option<Vec<u16>>,
     /// Replaces the job's stop timeout.

@@ -115,6 +115,8 @@ impl Job {
                     Command::Signal { signal, reply } => {
                         let sent = self.signal(upgrade.as_mut(), signal);
                         if signal == nix::libc::SIGKILL && sent.is_ok() {
+                            // The status of a version that was stopped isn't the job's.
+                            status = status.filter(|_| upgrade.is_none());
                             let at = Instant::now() + SIGKILL_TIMEOUT;
                             kill_at = Some(kill_at.map_or(at, |other| other.min(at)));
                         }

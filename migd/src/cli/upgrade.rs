@@ -16,8 +16,6 @@ use super::{Target, duration, env_file, failure, output};
 /// The defaults of `--grace`. New connections wait during that of `--hold`.
 const GRACE_MS: u64 = 30_000;
 const GRACE_WITH_HOLD_MS: u64 = 1000;
-/// The default of `--min-uptime` without `--hold`.
-const MIN_UPTIME_MS: u64 = 1000;
 /// How long the job's node may be unreachable, as when its daemon restarts, and the delay between attempts.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
@@ -43,7 +41,7 @@ pub struct UpgradeArgs {
     hold: bool,
     #[command(flatten)]
     timing: Timing,
-    /// How long the new version must have run before it gets connections [default: 1s, or 0 with --hold]
+    /// How long the new version must have run before it gets connections [default: 1s, or 0 for a server with --hold]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ms)]
     min_uptime: Option<u64>,
     /// TCP ports on which the new version must accept connections to be ready, or none [default: the old version's]
@@ -123,8 +121,8 @@ struct Report {
 pub async fn upgrade(target: &Target, args: UpgradeArgs) -> anyhow::Result<ExitCode> {
     let UpgradeArgs { hold, timing, min_uptime, ports, env, env_file, workdir, job, command } = args;
     let mut options = timing.to_options(hold);
-    options.min_uptime_ms = min_uptime.unwrap_or(if hold { 0 } else { MIN_UPTIME_MS });
-    if options.min_uptime_ms >= options.timeout_ms {
+    options.min_uptime_ms = min_uptime;
+    if min_uptime.is_some_and(|min_uptime| min_uptime >= options.timeout_ms) {
         return Err(ApiError::new(ErrorKind::Invalid, "--timeout must be longer than --min-uptime").into());
     }
     options.ports = ports.map(|Ports(ports)| ports);

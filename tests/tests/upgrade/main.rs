@@ -47,7 +47,7 @@ fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
 
 #[test]
 fn the_old_version_finishes_its_connections_while_the_new_one_serves() {
-    let fixture = Fixture::new();
+    let mut fixture = Fixture::new();
     let program = install(&fixture, "version.py", include_str!("../../programs/version.py"));
     let server = run(&fixture, &["--", PYTHON, &program, "1", "daemon"], 80);
     let (load, open) = (visitors(&fixture, server), fixture.connect(server).unwrap());
@@ -73,6 +73,8 @@ fn the_old_version_finishes_its_connections_while_the_new_one_serves() {
     wait_until("the new version serves", || serving(&fixture, server) == "2b");
     assert_says(&expect(&fixture, "A", &["move", "web", "B"], 3), &["being upgraded"]);
     assert_says(&expect(&fixture, "A", &["restart", "web"], 1), &["already being upgraded"]);
+    fixture.lab.kill_daemon("A").expect("it runs");
+    fixture.lab.restart_daemon("A").expect("it starts");
     assert_eq!(version(&open).unwrap(), "1");
     drop(open);
     let output = upgrade.output();
@@ -86,7 +88,16 @@ fn the_old_version_finishes_its_connections_while_the_new_one_serves() {
     assert_eq!(inspect(&fixture, "web")["argv"][2], "2");
     load.must_progress();
     load.stop().unwrap();
-    expect(&fixture, "A", &["stop", "web"], 0);
+
+    // A stop ends both versions, and the job keeps its command.
+    let deaf = fixture
+        .migd("A", &["upgrade", "web", "--", "sh", "-c", "echo deaf; exec sleep 1000"])
+        .stderr(Stdio::piped())
+        .spawn();
+    let deaf = Process::from(deaf.unwrap());
+    fixture.wait_for_log("A", "web", "deaf");
+    expect(&fixture, "A", &["stop", "-t", "3600", "web"], 0);
+    assert_eq!(deaf.output().status.code(), Some(FAILED));
     expect(&fixture, "A", &["restart", "web"], 0);
     fixture.wait_until_it_serves("web", server);
     assert_eq!(serving(&fixture, server), "2b");

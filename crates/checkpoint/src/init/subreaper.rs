@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::BorrowedFd;
 
+use sys::process::clone::LaunchOptions;
 use sys::process::{self, activation};
 use sys::{Pid, libc};
 
@@ -40,12 +41,14 @@ fn serve(owner: BorrowedFd<'_>, socket: &File) -> io::Result<()> {
 }
 
 fn launch(owner: BorrowedFd<'_>, spawn: Spawn, descriptors: &[i32]) -> io::Result<Pid> {
+    let mut options = LaunchOptions::default();
+    options.controlling_terminal = spawn.terminal;
     let (launch, identity) = spawn.fetch(owner)?;
     if descriptors.is_empty() {
-        return launch.start_as(identity);
+        return launch.start_with(identity, options);
     }
     let fetched = descriptors.iter().map(|&number| process::pidfd_getfd(owner, number));
-    launch.start_activated(identity, fetched.collect::<io::Result<_>>()?)
+    launch.start_activated(identity, options, fetched.collect::<io::Result<_>>()?)
 }
 
 /// Reaps all exited children, and returns whether there are others.

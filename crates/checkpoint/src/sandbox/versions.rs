@@ -93,7 +93,7 @@ impl Versions {
     }
 
     /// Starts the new version, or starts it again after it has exited. It inherits `descriptors` as sd_listen_fds(3)
-    /// describes.
+    /// describes. With `terminal`, its standard input becomes its controlling terminal.
     ///
     /// # Errors
     /// [`Error::Program`], or [`Error::Gone`] if the subreaper was killed.
@@ -102,10 +102,11 @@ impl Versions {
         sandbox: &Sandbox,
         launch: &Launch,
         identity: Identity,
+        terminal: bool,
         descriptors: &[BorrowedFd<'_>],
     ) -> Result<()> {
         let descriptors = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
-        match self.request(&SubreaperRequest::Spawn(Spawn::new(launch, identity, false), descriptors))? {
+        match self.request(&SubreaperRequest::Spawn(Spawn::new(launch, identity, terminal), descriptors))? {
             SubreaperReply::Spawned(Ok(pid)) => {
                 self.root = Some(Root::Runs(pid));
                 Ok(())

@@ -64,7 +64,7 @@ pub async fn begin_here(
     }
 }
 
-/// Stores a job's new version.
+/// Stores a job's new version, and that it has just started.
 ///
 /// # Errors
 /// As [`redefine::change`].
@@ -74,5 +74,11 @@ pub async fn record(node: &Node, id: &str, change: &VersionChange) -> Result<(),
         let request = &mut definition.request;
         change.apply(&mut request.argv, &mut request.env, &mut request.cwd);
     })
-    .await
+    .await?;
+    let spec = api::JobSpec { created_ms: api::unix_ms(), ..job.spec() };
+    // The job's age is no reason to keep the upgrade from finishing.
+    if let Err(error) = redefine::set_spec(&job, spec) {
+        tracing::warn!(job = id, %error, "can't save the start time of the job's new version");
+    }
+    Ok(())
 }

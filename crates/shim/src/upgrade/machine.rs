@@ -23,6 +23,8 @@ const STEP: Duration = Duration::from_millis(5);
 const STEP_SHARE: u32 = 10;
 /// The delay between attempts to have the daemon store the new command.
 const RECORD_DELAY: Duration = Duration::from_millis(200);
+/// The default minimum uptime. While connections are held, it applies only if nothing else shows that a version works.
+const MIN_UPTIME: Duration = Duration::from_secs(1);
 /// The upper limit of all timeouts, which keeps deadlines from overflowing.
 const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
 
@@ -36,7 +38,12 @@ pub struct Upgrade {
     /// The job's standard streams. Holding them keeps them open while no version runs.
     stdio: [OwnedFd; 3],
     stage: Stage,
+    min_uptime: Duration,
     status: UpgradeStatus,
+    /// A likely remedy for the failure.
+    advice: Option<&'static str>,
+    /// Whether the job was told to exit.
+    is_stopped: bool,
     begun: Instant,
     next_step: Instant,
     runtime: Handle,
@@ -85,7 +92,11 @@ impl Upgrade {
         Versions::check(&job.sandbox, &launch(job, &definition, &options.change, &stdio)?).map_err(failed)?;
         let versions = Versions::new(&job.sandbox).map_err(failed)?;
         let [init, ancestor] = [job.sandbox.init_pid(), versions.ancestor()].map(|pid| pid.as_raw().cast_unsigned());
-        job.plane.take_over(TakeoverStep::Begin { init, ancestor, hold: options.hold, ports: options.ports.clone() });
+        let step = TakeoverStep::Begin { init, ancestor, hold: options.hold, ports: options.ports.clone() };
+        let has_ports = !job.plane.take_over(step).closed_ports.is_empty();
+        let is_observable = has_ports || definition.health.is_some() || job.notifications.is_some();
+        let default_uptime = if options.hold && is_observable { Duration::ZERO } else { MIN_UPTIME };
+        let min_uptime = options.min_uptime_ms.map_or(default_uptime, duration);
         let begun = Instant::now();
         let mut status = UpgradeStatus::default();
         status.begun_ms = unix_ms();
@@ -95,7 +106,10 @@ impl Upgrade {
             definition,
             versions,
             stdio,
+            min_uptime,
             status,
+            advice: None,
+            is_stopped: false,
             begun,
             next_step: begun,
             runtime,
@@ -111,13 +125,18 @@ impl Upgrade {
 
     /// When [`Upgrade::step`] is due.
     pub fn next_step(&self) -> Instant {
-        self.next_step
+        if matches!(self.stage, Stage::Ending(_)) { self.begun } else { self.next_step }
     }
 
     /// Advances the upgrade, if that is due. Returns it unless it has ended.
     pub fn step(mut self, job: &mut Job) -> Option<Upgrade> {
         let now = Instant::now();
-        if now < self.next_step && !matches!(self.stage, Stage::Ending(_)) {
+        // The end is a step of its own, so that the caller handles the exit of the old main process before.
+        if let Stage::Ending(survivor) = self.stage {
+            self.end(job, survivor);
+            return None;
+        }
+        if now < self.next_step {
             return Some(self);
         }
         match self.next_stage(job) {
@@ -126,10 +145,6 @@ impl Upgrade {
                 self.fail(&job.shared, format!("its processes were killed ({error})"));
                 self.stage = Stage::Ending(Version::Old);
             }
-        }
-        if let Stage::Ending(survivor) = self.stage {
-            self.end(job, survivor);
-            return None;
         }
         self.publish(&job.shared);
         self.next_step = now + STEP.max(now.elapsed() * STEP_SHARE);
@@ -155,7 +170,9 @@ impl Upgrade {
             self.versions.signal(&job.sandbox, serving, signal)?;
         }
         if terminates {
-            self.fail(&job.shared, "the job was stopped meanwhile".to_owned());
+            if !std::mem::replace(&mut self.is_stopped, true) {
+                self.fail(&job.shared, "the job was stopped meanwhile".to_owned());
+            }
             match self.stage {
                 _ if hold => self.stage = Stage::Ending(serving),
                 Stage::Starting(_) => self.stage = self.stop(job, Version::New)?,
@@ -220,9 +237,15 @@ impl Upgrade {
     ) -> checkpoint::Result<Option<Stage>> {
         let hold = self.options.hold;
         let is_last_resort = hold && (self.status.error.is_some() || self.options.change.is_empty());
-        let subject = if self.status.error.is_some() { "the old command then" } else { "the new version" };
+        let subject = match (&self.status.error, is_last_resort) {
+            (Some(_), _) => "the old command then",
+            (None, true) => "its program",
+            (None, false) => "the new version",
+        };
         if let Some(reason) = failure(new) {
             self.fail(&job.shared, format!("{subject} {reason} before it was ready"));
+            self.advice =
+                (!hold).then_some("If the program can't run twice, as with a UDP port or a locked file, add --hold");
             return self.stop(job, Version::New).map(Some);
         }
         let timeout = duration(self.options.timeout_ms);
@@ -236,6 +259,10 @@ impl Upgrade {
             return Ok(None);
         }
         self.fail(&job.shared, format!("{subject} was not ready within {timeout:?}: {lack}"));
+        self.advice = Some(match lack {
+            Lack::Listener(_) => "If the ports change, list the new ones with --ports; to wait longer, raise --timeout",
+            _ => "To wait longer, raise --timeout",
+        });
         // A slow start is better than none.
         if is_last_resort { Ok(Some(Stage::Ending(Version::New))) } else { self.stop(job, Version::New).map(Some) }
     }
@@ -254,10 +281,13 @@ impl Upgrade {
         job.plane.take_over(TakeoverStep::Start(store.map(|store| store.inodes()).unwrap_or_default()));
         let descriptors = store.map(|store| store.descriptors()).unwrap_or_default();
         self.status.inherited_descriptors = descriptors.len();
-        let spawned = self.versions.spawn(&job.sandbox, &launch, job::identity(&job.shared.file.spec), &descriptors);
+        // A terminal can control only one session.
+        let (identity, terminal) =
+            (job::identity(&job.shared.file.spec), self.definition.terminal && self.options.hold);
+        let spawned = self.versions.spawn(&job.sandbox, &launch, identity, terminal, &descriptors);
         spawned.map_err(|error| not_started(&job.shared, error))?;
         let check = self.definition.health.clone().map(|check| (check, &self.runtime, self.commands.clone()));
-        Ok(Stage::Starting(Readiness::new(job, duration(self.options.min_uptime_ms), check)))
+        Ok(Stage::Starting(Readiness::new(job, self.min_uptime, check)))
     }
 
     /// Starts a version while none runs.
@@ -300,16 +330,20 @@ impl Upgrade {
         if let Some(error) = status.error.take() {
             status.output_until.get_or_insert(job.stdio.flush());
             let name = &shared.file.spec.name;
-            let hint = match (survivor, options.hold) {
-                (Version::Old, false) => format!(
-                    "the old version was not touched. If the program can't run twice, as with a UDP port or a locked file: migd upgrade --hold {name} ..."
-                ),
-                (Version::New, true) if status.ready_after_ms.is_some() => "the old version runs again".to_owned(),
-                _ => format!("see `migd ps -a {name}` and `migd logs {name}`"),
+            let outcome = match (survivor, options.hold) {
+                _ if self.is_stopped => None,
+                (Version::Old, false) => Some("the old version was not touched"),
+                (Version::New, true) if status.ready_after_ms.is_some() => Some("the old version runs again"),
+                _ => None,
+            };
+            let hint = match (outcome, self.advice) {
+                (Some(outcome), Some(advice)) => format!("{outcome}. {advice}"),
+                (Some(outcome), None) => outcome.to_owned(),
+                (None, _) => format!("see `migd ps -a {name}` and `migd logs {name}`"),
             };
             status.error = Some(error.hint(hint));
         }
-        if status.error.is_some() || options.change.is_empty() {
+        if status.error.is_some() {
             return finish(&shared, status);
         }
         status.stage = UpgradeStage::Recording;
@@ -327,7 +361,8 @@ impl Upgrade {
             Stage::Starting(_) => UpgradeStage::Starting,
             Stage::Draining { .. } => UpgradeStage::Draining,
             Stage::Stopping { version: Version::New, .. } => UpgradeStage::Discarding,
-            Stage::Stopping { .. } | Stage::Ending(_) => UpgradeStage::Stopping,
+            Stage::Stopping { .. } => UpgradeStage::Stopping,
+            Stage::Ending(_) => shared.upgrades.status.borrow().as_ref().map(|known| known.stage).unwrap_or_default(),
         };
         shared.upgrades.status.send_if_modified(|known| known.replace(status.clone()).as_ref() != Some(&status));
         status
@@ -400,7 +435,7 @@ fn failure(new: NewVersion) -> Option<String> {
     }
 }
 
-/// Has the daemon store the change, so that it applies to later starts. Waits for the daemon and the cluster store.
+/// Has the daemon store the change and the time, so that they apply to listings and later starts. Waits for the daemon and the cluster store.
 async fn record(shared: &Shared, change: VersionChange) {
     let client = api::Client::new(shared.file.control.clone());
     let request = DaemonRequest::Upgraded { job: shared.file.spec.id.clone(), change };

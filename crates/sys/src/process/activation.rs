@@ -35,9 +35,14 @@ pub fn become_subreaper() -> io::Result<()> {
 }
 
 impl Launch {
-    /// Like [`Launch::start_as`]. The program also gets `descriptors`, numbered from 3, and the variables `LISTEN_FDS`
+    /// Like [`Launch::start_with`]. The program also gets `descriptors`, numbered from 3, and the variables `LISTEN_FDS`
     /// and `LISTEN_PID`. The caller must be single-threaded.
-    pub fn start_activated(self, identity: Identity, descriptors: Vec<OwnedFd>) -> io::Result<Pid> {
+    pub fn start_activated(
+        self,
+        identity: Identity,
+        options: LaunchOptions,
+        descriptors: Vec<OwnedFd>,
+    ) -> io::Result<Pid> {
         let Launch { argv, env, cwd, stdio } = self;
         let (program, arguments) = argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let count = RawFd::try_from(descriptors.len()).map_err(io::Error::other)?;
@@ -51,7 +56,7 @@ impl Launch {
         let mut command = Command::new(program);
         command.args(arguments).env_clear().envs(env).current_dir(cwd).stdin(input?).stdout(output?).stderr(error?);
         // SAFETY: the function makes system calls only.
-        unsafe { command.pre_exec(move || become_leader(&identity, LaunchOptions::default())) };
+        unsafe { command.pre_exec(move || become_leader(&identity, options)) };
         let (failure, report) = crate::fd::pipe(libc::O_CLOEXEC)?;
         let mut report = File::from(raise(report)?);
         let child = fork(move || {
