@@ -97,7 +97,11 @@ fn streams_survive_migrations_and_daemon_restarts() {
         for (from, to, is_home_routed) in [("A", "B", false), ("B", "A", true), ("A", "B", true), ("B", "A", false)] {
             read();
             let (other, ..) = start(&fixture, from, &["exec", "web", "sh", "-c", "sleep 0.1; exit 6"]);
-            if is_home_routed { fixture.move_process("web", from, to) } else { fixture.move_job("web", from, to) };
+            if is_home_routed {
+                fixture.move_process("web", from, to)
+            } else {
+                fixture.move_job("web", from, to)
+            };
             assert_eq!(other.output().status.code(), Some(6));
         }
         read();
