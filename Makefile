@@ -217,6 +217,10 @@ many-jobs: quick ## Time `migd ps` and the completion of job names with 1,000 jo
 examples: quick test-packages ## Run the examples of the help and the manual in labs (needs root, five minutes; EXAMPLES=TEXT selects by source)
 	MIGD_BINARY=$(QUICK) EXAMPLES='$(EXAMPLES)' $(CARGO) test --package tests --test command_line -- --ignored --nocapture
 
+week: quick test-packages ## Run the guide "Running services" under load: crashes, power cuts, drains and an upgrade (needs root)
+	@.ci/packages python3-psycopg2 python3-redis logrotate
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test operator_week -- --ignored --nocapture
+
 # The binaries of the earlier releases. By default they are built from their commits.
 MIGD_FORMER ?= $(TARGET_DIR)/releases/4a4840d/release/migd
 MIGD_SECOND ?= $(TARGET_DIR)/releases/b9b7d21/release/migd
