@@ -47,8 +47,8 @@ impl Launch {
         let (program, arguments) = argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let count = RawFd::try_from(descriptors.len()).map_err(io::Error::other)?;
         // The child overwrites the low numbers, so everything that it needs is moved above them.
-        // SAFETY: F_DUPFD_CLOEXEC takes an integer, and returns a new descriptor.
         let raise = |fd: OwnedFd| {
+            // SAFETY: F_DUPFD_CLOEXEC takes an integer, and returns a new descriptor.
             owned(unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_DUPFD_CLOEXEC, FIRST_DESCRIPTOR + count) })
         };
         let descriptors = descriptors.into_iter().map(raise).collect::<io::Result<Vec<_>>>()?;
