@@ -66,6 +66,31 @@ async fn nodes_never_assign_the_same_address() {
 }
 
 #[tokio::test]
+async fn a_stopped_job_gets_its_address_back_long_after_the_quarantine() {
+    let (_dir, store) = store();
+    drop(create(&store, "10.77.0.0/29", "a").await);
+    let now = Arc::new(std::sync::atomic::AtomicU64::new(0));
+    let a = node_at(&store, "a", now.clone()).await;
+    let id = a.create_job(job(0)).await.expect("an address").id;
+    let stopped = a.reserve_for_job(&id, "stopped").await.expect("reserved").expect("node a owns it");
+    assert!(a.release(&stopped).await.expect("released"));
+    now.store(10 * QUARANTINE.as_secs(), Ordering::Relaxed);
+    a.maintain().await.expect("maintained");
+    for number in 1.. {
+        match a.create_job(job(number)).await {
+            Ok(other) => assert_ne!(other.address, stopped.address),
+            Err(ClusterError::Exhausted { .. }) => break,
+            Err(error) => panic!("{error}"),
+        }
+    }
+    let of = Some(crate::records::LostJob { job: stopped.clone(), since_ms: 0 });
+    let started = a.recreate_job(job(0), RestartSpec { with: None, of }).await.expect("its address");
+    assert_eq!((started.address, started.owner.epoch), (stopped.address, 2));
+    a.release_reservation("stopped").await.expect("released");
+    assert_consistent(&a).await;
+}
+
+#[tokio::test]
 async fn drain_mark_survives_restarts_until_removed() {
     let (_dir, store) = store();
     let a = create(&store, "10.77.0.0/24", "a").await;

@@ -71,3 +71,28 @@ pub fn with_storage(record: &[u8], storage: &JobStorage) -> Vec<u8> {
     });
     changed.unwrap_or_else(|| record.to_vec())
 }
+
+#[cfg(test)]
+mod tests {
+    use api::RestartPolicy;
+
+    use super::*;
+
+    #[test]
+    fn an_earlier_release_reads_only_the_records_that_it_can_honour() {
+        let request = serde_json::from_str(r#"{"argv": ["true"], "env": [["A", "b"]], "cwd": "/"}"#).unwrap();
+        let mut definition = JobDefinition::new(request);
+        assert_eq!(encode(&definition), Ok(None));
+        for (policy, ship, key) in [
+            (RestartPolicy::OnNodeLoss, false, "argv"),
+            (RestartPolicy::OnNodeLoss, true, "request"),
+            (RestartPolicy::Always, false, "definition"),
+        ] {
+            definition.set_restart_policy(policy);
+            definition.storage.ship = ship;
+            let bytes = encode(&definition).unwrap().unwrap();
+            assert!(serde_json::from_slice::<serde_json::Value>(&bytes).unwrap().get(key).is_some(), "{key}");
+            assert_eq!(decode(&bytes).unwrap(), definition);
+        }
+    }
+}
