@@ -14,7 +14,7 @@ use crate::migration_figures::{LinkQuality, MigrationSummary, Prediction, Rates}
 use crate::migration_limits::{MigrationLimits, RequestedLimits};
 use crate::reply::ApiError;
 
-/// The options of a migration. All but `sockets` and `limits` become part of the job's record.
+/// The options of a migration. All but `sockets`, `limits` and `initiator` become part of the job's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -29,6 +29,8 @@ pub struct MigrationOptions {
     pub close_sockets: Vec<String>,
     /// The limits that override the defaults of the source node.
     pub limits: RequestedLimits,
+    /// For the history only; older releases ignore it.
+    pub initiator: crate::Initiator,
 }
 
 impl MigrationOptions {
@@ -44,7 +46,7 @@ impl MigrationOptions {
 
     /// Whether only `sockets` is set, so that every release supports these options.
     pub fn are_basic(&self) -> bool {
-        *self == Self::with_sockets(self.sockets)
+        *self == Self { initiator: self.initiator.clone(), ..Self::with_sockets(self.sockets) }
     }
 }
 

@@ -9,6 +9,7 @@
 //! | [`server`] | request handlers for the control socket and the peer port |
 //! | [`jobs`] | starting, supervising, finding and attaching to jobs |
 //! | [`migration`] | live migration, checkpoints, drain and placement |
+//! | [`load`] | measures the load of the node and its jobs, and spreads it by gossip |
 //! | [`storage`] | volumes, and the files that a migrating job uses |
 //! | [`store`] | access to the cluster store; its replication, backup and restore |
 //! | [`membership`] | joining the cluster, heartbeats, expelling nodes |
@@ -32,6 +33,7 @@ pub mod configuration;
 pub mod doctor;
 mod ids;
 mod jobs;
+mod load;
 mod machine;
 mod membership;
 mod migration;

@@ -10,6 +10,7 @@ use host::paths::StatePaths;
 
 use crate::doctor;
 use crate::jobs::registry::Registry;
+use crate::load::state::LoadState;
 use crate::machine::Machine;
 use crate::membership::view::Members;
 use crate::migration::state::Migrations;
@@ -49,6 +50,8 @@ pub struct Node {
     pub gateways: Gateways,
     /// Migrations in progress.
     pub migrations: Migrations,
+    /// The load of this node, its jobs and the other nodes.
+    pub load: LoadState,
     /// The node's file systems and its copies of volumes.
     pub storage: Arc<volumes::Storage>,
 }

@@ -21,6 +21,7 @@ use crate::configuration::network::NetworkArgs;
 use crate::configuration::{errors, legacy_state};
 use crate::jobs::registry::Registry;
 use crate::jobs::{after_exit, failover, supervise};
+use crate::load::state::LoadState;
 use crate::machine::{self, Linux, Machine};
 use crate::membership::cluster_file::ClusterFile;
 use crate::membership::join::{self, JoinMode};
@@ -285,6 +286,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         network: NetworkState::new(uplinks, reach, network),
         gateways: gateway::state::Gateways::default(),
         migrations: Migrations::new(limits),
+        load: LoadState::default(),
         storage: volumes::Storage::new(&name, Path::new("/"), &paths.volumes()),
         name,
         peer,

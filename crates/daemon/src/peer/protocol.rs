@@ -26,7 +26,7 @@ use crate::store::restore_record::RestoreRecord;
 pub const PROTOCOL: u32 = 1;
 /// Incremented when requests are added. A node sends another only requests that the other's revision has; release 0.1.0
 /// has revision 0.
-pub const REVISION: u32 = SERVICES;
+pub const REVISION: u32 = BALANCE;
 /// The revision with [`PeerRequest::Ask`].
 pub const ASK: u32 = 1;
 /// The revision with [`PeerRequest::Doctor`] and [`PeerRequest::Compare`].
@@ -47,6 +47,8 @@ pub const LIMITS: u32 = 9;
 pub const NETWORK: u32 = 10;
 /// The revision with [`api::JobDefinition`]: restart policies, health checks, terminals and upgrades.
 pub const SERVICES: u32 = 11;
+/// The revision with gossip, placement constraints, statistics and the history of migrations.
+pub const BALANCE: u32 = 12;
 /// Maximum size of a hello, in bytes. It is small, because the sender may be unauthenticated.
 pub const HELLO_MAX: usize = 256 << 10;
 /// Maximum size of a request, in bytes. The largest ones carry a job's arguments and environment, which the kernel

@@ -1,0 +1,9 @@
+//! Load information, its spread by gossip, and the decisions where jobs run.
+//!
+//! This crate has no I/O, clock or threads. The daemon and the simulator pass in the time, measurements and messages.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`load`] | the load of a node and of a job, and its smoothing |
+
+pub mod load;
