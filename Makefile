@@ -214,6 +214,12 @@ upgrades: quick test-packages ## Upgrade a Python, a Go and an nginx server 200 
 many-jobs: quick ## Time `migd ps` and the completion of job names with 1,000 jobs on three nodes (needs root and 4 GB; JOBS=N)
 	MIGD_BINARY=$(QUICK) JOBS=$(JOBS) $(CARGO) test --package tests --test lifecycle -- --ignored --nocapture
 
+monitoring-cost: quick test-packages ## Measure how much measuring and `migd stats` slow down a job (needs root, two minutes; ROUNDS=N)
+	MIGD_BINARY=$(QUICK) ROUNDS=$(ROUNDS) $(CARGO) test --package tests --test load -- --ignored --nocapture cost::
+
+top-picture: quick test-packages ## Redraw the README's picture of `migd top` from a lab under load (needs root)
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test load -- --ignored picture::
+
 examples: quick test-packages ## Run the examples of the help and the manual in labs (needs root, five minutes; EXAMPLES=TEXT selects by source)
 	MIGD_BINARY=$(QUICK) EXAMPLES='$(EXAMPLES)' $(CARGO) test --package tests --test command_line -- --ignored --nocapture
 

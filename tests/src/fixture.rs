@@ -9,7 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use api::{Exit, JobView, SocketPlacement};
-use lab::{Disks, Lab, Moved, Network, Spec, Storage, remove_abandoned, unique_name};
+use lab::{Disks, Lab, Moved, Network, Resources, Spec, Storage, remove_abandoned, unique_name};
 use sys::namespaces::netns::NetNamespace;
 
 use crate::processes;
@@ -148,12 +148,32 @@ impl Fixture {
         Fixture::with_binary(Spec { binary: program, ..spec }, storage.into(), network, directory)
     }
 
+    /// As [`Fixture::with_nodes`], with CPUs and memory of its own for each node.
+    ///
+    /// # Panics
+    /// As [`Fixture::new`].
+    #[must_use]
+    pub fn with_resources(nodes: usize, resources: Resources) -> Fixture {
+        let spec = Spec { nodes, binary: binary(), ..Spec::new(PURPOSE).expect("this program has a path") };
+        Fixture::up(spec, Disks::Separate.into(), Network::Routed, resources, directory())
+    }
+
     fn with_binary(spec: Spec, storage: Storage, network: Network, directory: tempfile::TempDir) -> Fixture {
+        Fixture::up(spec, storage, network, Resources::default(), directory)
+    }
+
+    fn up(
+        spec: Spec,
+        storage: Storage,
+        network: Network,
+        resources: Resources,
+        directory: tempfile::TempDir,
+    ) -> Fixture {
         remove_abandoned(PURPOSE);
         let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
         let test = std::env::current_exe().expect("the path of the test");
         let storage = storage.share(directory.path()).share(checkout).share(binary()).share(test);
-        let lab = Lab::up_on(&Spec { name: unique_name(PURPOSE), ..spec }, &storage, network);
+        let lab = Lab::up_limited(&Spec { name: unique_name(PURPOSE), ..spec }, &storage, network, resources);
         Fixture { lab: lab.unwrap_or_else(|error| panic!("no lab: {error:#}")), directory }
     }
 

@@ -15,6 +15,8 @@ pub mod programs;
 pub mod python;
 pub mod remote;
 pub mod signals;
+pub mod terminal;
+pub mod wait;
 pub mod wire;
 
 pub use fixture::Fixture;

@@ -1,12 +1,9 @@
 //! Health checks, and `migd run --wait`.
 
-use std::time::{Duration, Instant};
-
 use serde_json::Value;
 use tests::Fixture;
 use tests::python::{Python, assert_says, expect};
-
-const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
+use tests::wait::eventually;
 
 /// An HTTP server on the job's cluster address only. It responds with `status`, and not at all while that is `None`.
 const SERVER: &str = "
@@ -23,15 +20,6 @@ class Handler(http.server.BaseHTTPRequestHandler):
 server = http.server.ThreadingHTTPServer((socket.gethostbyname(socket.gethostname()), 8000), Handler)
 threading.Thread(target=server.serve_forever).start()
 ";
-
-#[track_caller]
-fn eventually(mut attempt: impl FnMut() -> Result<(), String>) {
-    let deadline = Instant::now() + EVENT_TIMEOUT;
-    while let Err(found) = attempt() {
-        assert!(Instant::now() < deadline, "{found}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
 
 fn health(fixture: &Fixture, job: &str) -> Value {
     let jobs: Value = serde_json::from_str(&fixture.migd_output("A", &["ps", "--json"])).expect("JSON");

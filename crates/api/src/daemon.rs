@@ -26,6 +26,8 @@ pub enum DaemonRequest {
     },
     /// Lists the cluster's nodes. Reply: `NodeList`.
     Nodes,
+    /// Reports the load of all nodes and jobs. Reply: [`crate::stats::ClusterStats`].
+    Stats,
     /// Describes a job in detail. Reply: `JobEntry<JobInspection>`, which also decodes as a `JobInspection`.
     Inspect {
         /// The job's name, ID or unique ID prefix.

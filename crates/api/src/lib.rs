@@ -17,7 +17,7 @@
 //! | `daemon`, `shim`, `reply` | requests and the reply |
 //! | `job`, `run_request`, `isolation`, `storage`, `network` | the description of a job |
 //! | `definition`, `lifecycle`, `health` | how a job is started, stopped, restarted and checked |
-//! | `status`, [`sockets`], `streams`, `doctor` | status reports and event streams |
+//! | `status`, [`stats`], [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
 //! | [`exec`] | additional commands in a job, and terminals |
@@ -56,6 +56,7 @@ mod reply;
 mod run_request;
 mod shim;
 pub mod sockets;
+pub mod stats;
 mod status;
 mod storage;
 mod streams;

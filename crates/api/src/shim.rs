@@ -36,6 +36,8 @@ pub enum ShimRequest {
     Inspect,
     /// Lists the job's sockets. Reply: `Vec<SocketDescription>`.
     Sockets,
+    /// Counts the job's TCP connections, in constant time. Reply: `Option<u64>`, `None` if they are on another node.
+    Connections,
     /// Reports the job's published ports, access rules and connections through gateways. Reply: `JobNetwork`.
     Network,
     /// Reinstalls the job's routes and proxy neighbour entries, in case they were removed. Reply: `()`.

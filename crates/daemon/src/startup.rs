@@ -301,6 +301,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     node.network.paths().load(node.paths.root().join(path_state::FILE));
     supervise::adopt(&node).await.context("can't read the jobs in the state directory")?;
     let follow_exits = after_exit::watch(Arc::clone(&node));
+    tokio::spawn(crate::load::sampler::run(Arc::clone(&node)));
     tokio::spawn(control::serve(Arc::clone(&node), control));
     tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
     tokio::spawn(names::serve(Arc::clone(&node), node.network.options().dns_listen.clone()));

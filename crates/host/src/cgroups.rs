@@ -24,7 +24,7 @@ const DAEMON: &str = "daemon";
 /// Parent of the jobs' cgroups.
 const JOBS: &str = "jobs";
 /// The shim's cgroup, within its job's.
-const SHIM: &str = "shim";
+pub const SHIM: &str = "shim";
 /// How often a shim tries to create a cgroup while the daemon is removing it after an earlier shim of the same job.
 const CREATE_ATTEMPTS: usize = 10;
 /// The period in `cpu.max`, in microseconds.
@@ -52,6 +52,16 @@ impl ServiceCgroup {
         }
         let parent = own.parent().filter(|parent| own.ends_with(DAEMON) && is_delegated(parent))?;
         Some(ServiceCgroup { group: parent.to_owned(), in_subgroup: true })
+    }
+
+    /// The cgroup's directory.
+    pub fn path(&self) -> &Path {
+        &self.group
+    }
+
+    /// The directory of a job's cgroup, which contains those of its shim and its processes.
+    pub fn job_path(&self, id: &str) -> PathBuf {
+        self.group.join(JOBS).join(id)
     }
 
     /// Whether this process was started in the `daemon` child cgroup.
@@ -123,11 +133,25 @@ impl ServiceCgroup {
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] while a process is in it.
     pub fn remove_job(&self, id: &str) -> io::Result<()> {
-        match remove(&self.group.join(JOBS).join(id)) {
+        match remove(&self.job_path(id)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other,
         }
     }
+}
+
+/// The directory of a process's cgroup in the v1 memory hierarchy, given its `cgroup` and `mountinfo` files. `None` on
+/// a machine that has only cgroup v2.
+pub fn v1_memory_group(own: &str, mounts: &str) -> Option<PathBuf> {
+    let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
+    let mut memberships = own.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+    let (_, path) = memberships.find(|(controllers, _)| has_memory(controllers))?;
+    mounts.lines().find_map(|line| {
+        let (place, kind) = line.split_once(" - cgroup ")?;
+        let mut place = place.split(' ').skip(3);
+        let below = Path::new(path).strip_prefix(place.next()?).ok()?;
+        has_memory(kind.rsplit(' ').next()?).then_some(Path::new(place.next()?).join(below))
+    })
 }
 
 /// The cgroup of a job's processes.

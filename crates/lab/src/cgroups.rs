@@ -8,7 +8,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use host::lab_paths::LabNames;
+
+use crate::resources::Allotment;
 
 /// The controllers that resource limits need.
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
@@ -41,9 +44,28 @@ pub(super) fn create(names: &LabNames, node: &str) -> Option<PathBuf> {
     make(&root(names)?).ok()
 }
 
+/// Limits a node's memory, after [`create`]. Returns the `cgroup.procs` of another cgroup that the daemon must join.
+pub(super) fn limit_memory(names: &LabNames, node: &str, allotment: &Allotment) -> anyhow::Result<Option<PathBuf>> {
+    let Some(bytes) = allotment.memory_bytes.map(|bytes| bytes.to_string()) else { return Ok(None) };
+    let limit = || {
+        if let Some(group) = allotment.v1_group.as_ref().map(|lab| lab.join(node)) {
+            fs::create_dir_all(&group)?;
+            fs::write(group.join("memory.limit_in_bytes"), &bytes)?;
+            fs::write(group.join("memory.swappiness"), "0")?;
+            return Ok(Some(group.join("cgroup.procs")));
+        }
+        let group = root(names).ok_or(io::ErrorKind::NotFound)?.join(node);
+        // A kernel without swap accounting lacks the file.
+        let _ = fs::write(group.join("memory.swap.max"), "0");
+        fs::write(group.join("memory.max"), &bytes).map(|()| None)
+    };
+    limit()
+        .with_context(|| format!("can't limit the memory of node {node}; --memory needs the cgroup memory controller"))
+}
+
 /// Removes the cgroups of a lab whose processes have been killed.
 pub(super) fn remove(names: &LabNames) -> io::Result<()> {
-    root(names).map_or(Ok(()), |root| remove_when_empty(&root))
+    root(names).into_iter().chain(Allotment::load(names).v1_group).try_for_each(|root| remove_when_empty(&root))
 }
 
 /// Removes the cgroups of a node whose processes have been killed.

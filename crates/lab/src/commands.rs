@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::disks::{Disks, Storage, namespace};
 use super::layout::{Kind, Member};
 use super::shaping::{self, Shaping};
-use super::{Lab, Network, Spec, cloud, down, send_request, syslog};
+use super::{Lab, Network, Resources, Spec, cloud, down, send_request, syslog};
 use api::{DaemonRequest, DaemonStatus};
 use host::lab_paths::LabNames;
 
@@ -76,6 +76,8 @@ enum LabCommand {
         share: Vec<PathBuf>,
         #[command(flatten)]
         shaping: Shaping,
+        #[command(flatten)]
+        resources: Resources,
         /// Print as JSON
         #[arg(long)]
         json: bool,
@@ -158,6 +160,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
             disks,
             share,
             shaping,
+            resources,
             json,
         } => {
             let etcd = store.members();
@@ -166,6 +169,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
                 Storage { shared: share, ..Storage::new(disks) },
                 network,
                 shaping,
+                resources,
                 json,
             )
         }
@@ -179,12 +183,19 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn up(spec: &Spec, mut storage: Storage, network: Network, shaping: Shaping, json: bool) -> anyhow::Result<ExitCode> {
+fn up(
+    spec: &Spec,
+    mut storage: Storage,
+    network: Network,
+    shaping: Shaping,
+    resources: Resources,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
     // `migd run` starts a job in the caller's working directory, and a developer's programs are in a checkout.
     let directory = std::env::current_dir().ok();
     storage.shared.extend(directory.iter().chain([&spec.binary]).filter_map(|path| checkout_around(path)));
     storage.directories.extend(directory.filter(|path| namespace::is_private(path)));
-    let lab = Lab::up_on(spec, &storage, network)?;
+    let lab = Lab::up_limited(spec, &storage, network, resources)?;
     lab.shape(shaping)?;
     print(&describe(&lab), json)?;
     if !json && std::io::stdout().is_terminal() {

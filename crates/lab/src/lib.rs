@@ -27,6 +27,7 @@ mod network;
 mod nodes;
 mod processes;
 mod reboot;
+mod resources;
 mod shaping;
 mod sysctl;
 mod syslog;
@@ -44,6 +45,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 use boot::Booted;
 use disks::DiskSet;
+use resources::Allotment;
 
 pub use cleanup::{Leftovers, down, remove_abandoned, unique_name};
 pub use commands::{Args, StoreBackend, main};
@@ -56,6 +58,7 @@ pub use jobs::{Moved, require};
 pub use layout::{Kind, Layout, Member};
 pub use link::{Bursts, DuplexFaults, EmulatedLink, Faults, Rate};
 pub use network::Network;
+pub use resources::Resources;
 
 /// A link in the lab's directory to the `migd` that its nodes run.
 const BINARY_LINK: &str = "migd";
@@ -141,7 +144,16 @@ impl Lab {
     /// # Errors
     /// As [`Lab::up`].
     pub fn up_on(spec: &Spec, storage: &Storage, network: Network) -> anyhow::Result<Lab> {
+        Lab::up_limited(spec, storage, network, Resources::default())
+    }
+
+    /// As [`Lab::up_on`], with CPUs and memory of its own for each node.
+    ///
+    /// # Errors
+    /// As [`Lab::up`], and if the machine has too few CPUs.
+    pub fn up_limited(spec: &Spec, storage: &Storage, network: Network, resources: Resources) -> anyhow::Result<Lab> {
         let names = LabNames::new(&spec.name)?;
+        let allotment = Allotment::plan(&names, spec.nodes, resources)?;
         let mut layout = Layout::plan(&names, spec.nodes, spec.clients, &spec.prefix)?
             .with_etcd(&names, spec.etcd)?
             .with_subnets(&names, spec.subnets)?;
@@ -179,7 +191,7 @@ impl Lab {
             binary,
             kept: false,
         };
-        let built = lab.build();
+        let built = allotment.save(&lab.names).and_then(|()| lab.build());
         drop(lock);
         built.map(|()| lab)
     }
@@ -316,12 +328,15 @@ impl Lab {
         })
     }
 
-    /// Gives the calling thread a member's network and files.
+    /// Gives the calling thread a member's network, files and CPUs.
     fn enter(&self, name: &str) -> anyhow::Result<()> {
         let Some(member) = self.layout.member(name) else {
             let all: Vec<_> = self.layout.members().map(|member| member.name.as_str()).collect();
             bail!("lab {} has no {name}; it has {}", self.layout.lab, all.join(", "));
         };
+        if let Ok(index) = self.index_of(name) {
+            Allotment::load(&self.names).enter_cpus(index).with_context(|| format!("can't use the CPUs of {name}"))?;
+        }
         if member.kind == Kind::Node
             && let Some(booted) = self.booted(name)?
         {

@@ -1,5 +1,6 @@
 //! Starts the daemons of a lab's nodes and waits for them.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
@@ -12,6 +13,7 @@ use sys::namespaces::netns::NetNamespace;
 
 use super::boot::Booted;
 use super::layout::{Layout, Member};
+use super::resources::Allotment;
 use super::{Lab, cgroups, network, processes, send_request};
 use api::{DaemonRequest, DaemonStatus, NodeList};
 use host::lab_paths::LabNames;
@@ -49,15 +51,16 @@ impl Daemon {
         let log = state.join("daemon.log");
         let output = File::options().create(true).append(true).open(&log);
         let output = output.with_context(|| format!("can't write {}", log.display()))?;
-        let mut command = match cgroups::create(names, &member.name) {
-            None => Command::new(binary),
-            // The daemon inspects its cgroup at startup, so the shell joins the cgroup before exec.
-            Some(group) => {
-                let mut command = Command::new("sh");
-                command.args(["-c", "echo 0 > \"$0\" && exec \"$@\""]).arg(group).arg(binary);
-                command
-            }
-        };
+        let allotment = Allotment::load(names);
+        let groups = [cgroups::create(names, &member.name), cgroups::limit_memory(names, &member.name, &allotment)?];
+        // The daemon inspects its cgroups at startup, so a shell joins each of them before exec.
+        let mut words: Vec<OsString> = Vec::new();
+        for group in groups.into_iter().flatten() {
+            words.extend(["sh".into(), "-c".into(), "echo 0 > \"$0\" && exec \"$@\"".into(), group.into()]);
+        }
+        words.push(binary.into());
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]);
         command.arg("daemon").arg("--name").arg(&member.name).arg("--state").arg(&state);
         command.arg("--listen").arg(Layout::peer(member).to_string()).arg("--uplink").arg("eth0");
         match layout.nodes.first() {
@@ -76,7 +79,10 @@ impl Daemon {
         processes::mark(&mut command, names, &member.name);
         command.env_remove("MIGD_SOCKET").current_dir("/").process_group(0);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let spawn = || booted.map_or(Ok(()), Booted::enter).and_then(|()| command.spawn());
+        let spawn = || {
+            allotment.enter_cpus(index)?;
+            booted.map_or(Ok(()), Booted::enter).and_then(|()| command.spawn())
+        };
         let child = NetNamespace::open_named(&member.namespace)
             .and_then(|namespace| namespace.run(spawn))
             .with_context(|| format!("can't start {} in {}", binary.display(), member.namespace))?;

@@ -309,6 +309,11 @@ impl NetPlane {
         self.request(Command::Network).unwrap_or_default()
     }
 
+    /// The number of the job's TCP connections; `None` if they are on another node.
+    pub fn connections(&self) -> Option<usize> {
+        self.request(Command::Connections).unwrap_or_default()
+    }
+
     /// All sockets of the job's programs.
     pub fn describe(&self) -> Vec<SocketDescription> {
         self.request(Command::Describe).unwrap_or_default()

@@ -27,6 +27,7 @@ pub fn handle(job: &Job, query: &ShimRequest) -> Result<serde_json::Value, ApiEr
             serde_json::to_value(open.collect::<BTreeSet<_>>()).map_err(ApiError::internal)
         }
         ShimRequest::Sockets => serde_json::to_value(sockets(job)).map_err(ApiError::internal),
+        ShimRequest::Connections => Ok(job.plane.connections().into()),
         ShimRequest::Network => serde_json::to_value(job.plane.network()).map_err(ApiError::internal),
         _ => Err(ApiError::new(ErrorKind::Invalid, format!("{query:?} is not a query about a job"))),
     }

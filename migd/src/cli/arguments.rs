@@ -49,6 +49,12 @@ pub enum Command {
     /// List jobs
     #[command(visible_aliases = ["ls", "list"])]
     Ps(super::listing::PsArgs),
+    /// Show the load of nodes and jobs interactively
+    #[command(after_help = super::top::TOP_HELP)]
+    Top(super::top::TopArgs),
+    /// Print the CPU, memory and traffic of jobs or nodes
+    #[command(after_help = super::stats::STATS_HELP)]
+    Stats(super::stats::StatsArgs),
     /// Show detailed information about jobs
     Inspect(super::inspect::InspectArgs),
     /// Replace a job's program without refusing a connection

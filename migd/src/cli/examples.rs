@@ -23,6 +23,13 @@ const EXAMPLES: &[(&str, &str)] = &[
          migd ps web cache
          migd ps -q -f node=a -f state=running",
     ),
+    ("migd top", "migd top"),
+    (
+        "migd stats",
+        "migd stats web cache
+         migd stats --nodes
+         migd stats --json | jq '.jobs[] | {name, cpus: .load.cpu_used}'",
+    ),
     (
         "migd inspect",
         "migd inspect web cache

@@ -39,12 +39,14 @@ mod port_forward;
 mod ready;
 mod resources;
 mod sockets;
+mod stats;
 mod status;
 mod storage;
 mod streams;
 mod table;
 mod target;
 mod terminal;
+mod top;
 mod upgrade;
 mod volumes;
 mod wait;
@@ -126,6 +128,8 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Run(args) => block_on(foreground::run(&target, args)),
         Command::Logs(args) => block_on(logs::logs(&target, args)),
         Command::Ps(args) => block_on(listing::ps(&target, args)),
+        Command::Stats(args) => block_on(stats::stats(&target, args)),
+        Command::Top(args) => block_on(top::top(&target, args)),
         Command::Status(args) => block_on(status::status(&target, args)),
         Command::Version => block_on(status::version(&target)),
         Command::Completion(args) => completion::print_script(&args),

@@ -189,6 +189,12 @@ impl Stack {
         self.sockets.iter().map(|(_, socket)| socket.id)
     }
 
+    /// The number of connections that have a socket, including those that wait to be accepted and orphans.
+    #[must_use]
+    pub fn connection_count(&self) -> usize {
+        self.flows.len().saturating_sub(self.half_open.len() + self.time_wait.len())
+    }
+
     /// The numbers of half-open and of TIME-WAIT connections, neither of which has a socket.
     #[must_use]
     pub fn connections_without_socket(&self) -> (usize, usize) {

@@ -102,6 +102,8 @@ fn script(lines: &[String]) -> String {
         }
         if ENDLESS.iter().any(|part| line.contains(part)) {
             writeln!(script, "timeout -k 1 2 bash -o pipefail -c {} || [[ $? =~ ^(124|137)$ ]]", quote(line))
+        } else if line.starts_with("migd top") {
+            writeln!(script, "(sleep 2; printf q) | script -qec {} /dev/null", quote(line))
         } else if line.contains(" -it ") {
             writeln!(script, "(sleep 2; printf 'exit\\n\\004') | script -qec {} /dev/null", quote(line))
         } else {

@@ -9,7 +9,7 @@ use tests::fixture::{Process, text};
 use tests::pattern::Pattern;
 use tests::python::{assert_says, expect};
 
-use crate::wait_until;
+use tests::wait::wait_until;
 
 fn start(fixture: &Fixture, node: &str, arguments: &[&str]) -> (Process, ChildStdin, BufReader<ChildStdout>) {
     let mut command = fixture.migd(node, arguments);

@@ -3,8 +3,8 @@
 use tests::Fixture;
 use tests::python::{assert_says, expect};
 
-use crate::terminal::Terminal;
-use crate::wait_until;
+use tests::terminal::Terminal;
+use tests::wait::wait_until;
 
 const PROMPT: &str = "prompt> ";
 

@@ -3,5 +3,16 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`state`] | the latest measurement |
+//! | [`sampler`] | measures once per period, with [`node_meter`] and [`job_meter`] |
+//! | [`memory`], [`processes`], [`dirty_rate`], [`kernel_files`] | the sources of the measurements |
+//! | [`stats`] | the load of the whole cluster, for the command line |
 
+mod dirty_rate;
+mod job_meter;
+mod kernel_files;
+mod memory;
+mod node_meter;
+mod processes;
+pub mod sampler;
 pub mod state;
+pub mod stats;

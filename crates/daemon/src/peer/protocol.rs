@@ -146,6 +146,8 @@ pub enum PeerRequest {
     Run(RunRequest),
     /// `Vec<JobEntry>`: the running and exited jobs on that node.
     LocalJobs,
+    /// [`api::stats::ClusterStats`] of that node alone.
+    LocalStats,
     /// `JobEntry<JobInspection>`.
     Inspect {
         /// Full job ID.
@@ -761,6 +763,7 @@ mod tests {
                     | PeerRequest::ReplicatedWatch { .. }
                     | PeerRequest::PortForward { .. }
                     | PeerRequest::Exec { .. }
+                    | PeerRequest::LocalStats
                     | PeerRequest::Doctor
                     | PeerRequest::Compare { .. }
                     | PeerRequest::Begun { .. }

@@ -173,6 +173,7 @@ async fn handle(
         DaemonRequest::Volumes(request) => reply(&mut connection, commands::handle(node, request).await).await,
         DaemonRequest::Jobs { all } => reply(&mut connection, Ok(locate::list(node, all).await)).await,
         DaemonRequest::Nodes => reply(&mut connection, Ok(heartbeat::list(node).await)).await,
+        DaemonRequest::Stats => reply(&mut connection, Ok(crate::load::stats::of_cluster(node).await)).await,
         DaemonRequest::Inspect { job } => reply(&mut connection, query::inspect(node, &job).await).await,
         DaemonRequest::Sockets { job } => reply(&mut connection, sockets(node, &job).await).await,
         DaemonRequest::Ask { job, question: query } => {

@@ -45,6 +45,7 @@ fn is_read_only(request: &DaemonRequest) -> bool {
     match request {
         DaemonRequest::Status
         | DaemonRequest::Nodes
+        | DaemonRequest::Stats
         | DaemonRequest::Jobs { .. }
         | DaemonRequest::Inspect { .. }
         | DaemonRequest::Sockets { .. }

@@ -387,6 +387,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             reply(stream, for_restore(node, &id, snapshot, allow_stale_ms).await).await
         }
         PeerRequest::LocalJobs => reply(stream, Ok(locate::local_views(&node.jobs).await)).await,
+        PeerRequest::LocalStats => reply(stream, Ok(crate::load::stats::of_node(node).await)).await,
         PeerRequest::Inspect { id } => reply(stream, query::inspect_here(node, &id).await).await,
         PeerRequest::Sockets { id } => reply(stream, query_shim(&node.jobs, &id, &ShimRequest::Sockets).await).await,
         PeerRequest::Ask { id, question: query } => reply(stream, query_shim(&node.jobs, &id, &query).await).await,

@@ -231,6 +231,7 @@ impl Shim {
             | ShimRequest::EndLinks { .. }
             | ShimRequest::MoveOutWithFiles { .. }
             | ShimRequest::SetLimits(_)
+            | ShimRequest::Connections
             | ShimRequest::WatchStatus
             | ShimRequest::OpenFiles => {}
         }

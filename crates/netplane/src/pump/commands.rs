@@ -66,6 +66,7 @@ pub(crate) enum Command {
     SetRules(NetworkRules),
     SetGateways(GatewayView),
     Network(Sender<JobNetwork>),
+    Connections(Sender<Option<usize>>),
     Keys(Sender<(DescriptorKeys, u64)>),
     IsQuiet(Sender<bool>),
     ResolveWith(tokio::sync::mpsc::UnboundedSender<DnsQuery>),

@@ -97,6 +97,9 @@ impl Pump {
                 Command::Network(reply) => {
                     let _ = reply.send(self.edge.describe(self.bridge.stack.as_here().as_deref(), self.clock.now()));
                 }
+                Command::Connections(reply) => {
+                    let _ = reply.send(self.bridge.stack.as_here().map(|stack| stack.connection_count()));
+                }
                 Command::Keys(reply) => _ = reply.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
                 Command::RefusedAsyncIo(reply) => _ = reply.send(self.bridge.refused_async_io()),
                 Command::IsQuiet(reply) => {

@@ -270,6 +270,12 @@ impl Entry {
     /// Size of an entry in the file.
     pub const BYTES: usize = 8;
 
+    /// Whether the page is resident.
+    #[must_use]
+    pub fn is_present(self) -> bool {
+        self.categories().contains(Category::PRESENT)
+    }
+
     /// The page frame number (PFN) of a private page; processes with the same PFN share the page. `None` if the page is
     /// file-backed or not present, or if the caller may not see PFNs.
     #[must_use]

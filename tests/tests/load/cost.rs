@@ -1,0 +1,81 @@
+//! `make monitoring-cost`: the throughput of a job while it is monitored, and while its daemon is stopped.
+//!
+//! The job is a redis that saturates its node's only CPU, so all that the daemon uses is taken from it.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use lab::Resources;
+use tests::{Fixture, processes};
+
+const PHASE: Duration = Duration::from_secs(1);
+/// A request that takes the server far longer than the client.
+const REQUEST: &[u8] = b"EVAL \"for i=1,20000 do redis.call('setbit','k',i*9973,i%2) end return 1\" 0\r\n";
+
+/// Requests per second during one phase.
+fn throughput(redis: &mut TcpStream) -> f64 {
+    let (began, mut count) = (Instant::now(), 0);
+    redis.write_all(REQUEST).expect("redis reads");
+    while began.elapsed() < PHASE {
+        redis.write_all(REQUEST).expect("redis reads");
+        redis.read_exact(&mut [0; 4]).expect("redis responds");
+        count += 1;
+    }
+    redis.read_exact(&mut [0; 4]).expect("redis responds");
+    f64::from(count + 1) / began.elapsed().as_secs_f64()
+}
+
+/// The CPU time of all threads of a process.
+fn cpu_time(pid: u32) -> Duration {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process runs").flatten();
+    let of_thread = |thread: std::fs::DirEntry| {
+        std::fs::read_to_string(thread.path().join("schedstat")).ok()?.split(' ').next()?.parse().ok()
+    };
+    threads.filter_map(of_thread).map(Duration::from_nanos).sum()
+}
+
+#[test]
+#[ignore = "a measurement: make monitoring-cost"]
+fn monitoring_costs_a_job_little() {
+    let rounds: usize = std::env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(50);
+    let fixture = Fixture::with_resources(2, Resources::new(Some(1), None));
+    let mut redis = fixture.connect(fixture.serve_redis()).expect("redis accepts");
+    let daemon = fixture.daemon("A");
+    let own_time = || [daemon].into_iter().chain(fixture.shims("A")).map(cpu_time).sum::<Duration>();
+    throughput(&mut redis);
+    let (mut ratios, mut extra) = (Vec::new(), Duration::ZERO);
+    for _ in 0..rounds {
+        processes::stop(daemon);
+        let (before, unmonitored, between) = (own_time(), throughput(&mut redis), own_time());
+        processes::go_on(daemon);
+        let monitored = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                fixture.sh(
+                    "B",
+                    &format!(
+                        "{} --socket {} stats",
+                        tests::fixture::binary().display(),
+                        fixture.lab.control("B").display()
+                    ),
+                )
+            });
+            throughput(&mut redis)
+        });
+        extra += own_time().saturating_sub(between).saturating_sub(between.saturating_sub(before));
+        ratios.push(monitored / unmonitored);
+    }
+    ratios.sort_by(f64::total_cmp);
+    // The 95% confidence interval of a median is about the square root of the count to either side.
+    let (middle, margin) = (rounds / 2, rounds.isqrt().min(rounds.saturating_sub(1) / 2));
+    let share = extra.div_duration_f64(PHASE.mul_f64(rounds as f64));
+    println!(
+        "throughput with monitoring and one `migd stats` per second: {:.3} of that without (95%: {:.3} to {:.3}; {rounds} \
+         rounds); the daemon and the shim used {:.2}% of the CPU for it",
+        ratios[middle],
+        ratios[middle - margin],
+        ratios[middle + margin],
+        share * 100.0
+    );
+    assert!(share < 0.01, "monitoring takes more than 1% of the job's CPU");
+}
