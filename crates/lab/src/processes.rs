@@ -19,7 +19,9 @@ pub(super) const MARK: &str = "MIGD_LAB";
 /// The same for `lab reboot`: its value is `LAB/NODE`.
 const NODE_MARK: &str = "MIGD_LAB_NODE";
 
-/// How long killed processes may take to exit. Even a large job takes well under a second.
+/// How many pidfds are open at a time.
+const KILL_BATCH: usize = 256;
+/// How long it may take until one more killed process has exited. Even a large job takes well under a second.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
 
@@ -83,25 +85,30 @@ impl ProcessSelector {
 
     /// Kills the selected processes until none is left. Returns those that did not exit in time.
     pub(super) fn kill_all(&self) -> BTreeSet<u32> {
-        let deadline = Instant::now() + EXIT_TIMEOUT;
+        let (mut deadline, mut fewest) = (Instant::now(), usize::MAX);
         loop {
             let found = self.find();
+            // The kernel removes the TUN devices of exiting shims one after another.
+            if found.len() < fewest {
+                (deadline, fewest) = (Instant::now() + EXIT_TIMEOUT, found.len());
+            }
             if found.is_empty() || Instant::now() > deadline {
                 return found;
             }
-            for &pid in &found {
-                self.kill(pid);
-            }
+            Vec::from_iter(found).chunks(KILL_BATCH).for_each(|batch| self.kill(batch));
             std::thread::sleep(POLL);
         }
     }
 
-    fn kill(&self, pid: u32) {
-        let Some(number) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
-        let Ok(descriptor) = pidfd_open(number, PidfdFlags::empty()) else { return };
-        if self.find().contains(&pid) {
+    /// Kills those of the processes that are still selected once their pidfds are open, because a PID may be reused.
+    fn kill(&self, pids: &[u32]) {
+        let open =
+            |&pid: &u32| Some((pid, pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?));
+        let opened: Vec<_> = pids.iter().filter_map(open).collect();
+        let selected = self.find();
+        for (_, descriptor) in opened.iter().filter(|(pid, _)| selected.contains(pid)) {
             // Fails only when the process is gone already.
-            let _ = pidfd_send_signal(&descriptor, Signal::KILL);
+            let _ = pidfd_send_signal(descriptor, Signal::KILL);
         }
     }
 }
