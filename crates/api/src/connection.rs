@@ -134,6 +134,14 @@ impl Connection {
         self.receiver.max_frame = bytes;
     }
 
+    /// The credentials of the process at the other end.
+    ///
+    /// # Errors
+    /// As getsockopt(2).
+    pub fn peer_credentials(&self) -> io::Result<tokio::net::unix::UCred> {
+        self.sender.stream.peer_cred()
+    }
+
     /// Splits the connection into its directions, for use by different tasks.
     pub fn split(self) -> (Receiver, Sender) {
         (self.receiver, self.sender)

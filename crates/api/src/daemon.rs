@@ -40,6 +40,11 @@ pub enum DaemonRequest {
         /// A [`crate::ShimRequest`] that has a single response. The daemon forwards it without decoding it.
         question: serde_json::Value,
     },
+    /// Lists the cluster's migrations. Reply: `MigrationHistory`.
+    History(super::HistoryQuery),
+    /// Streams the cluster's events. Reply: `()`, then a [`crate::EventBatch`] with the past events, and further ones if
+    /// the query follows.
+    Events(super::EventQuery),
     /// Lists a job's sockets; sent by the command line of release 0.1.0. Reply: `SocketListing`.
     Sockets {
         /// The job's name, ID or unique ID prefix.

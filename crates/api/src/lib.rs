@@ -20,6 +20,7 @@
 //! | `status`, [`stats`], [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
+//! | `history`, `events` | the records of past migrations; the events of jobs, migrations and nodes |
 //! | [`exec`] | additional commands in a job, and terminals |
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`upgrade`] | replacing a running job's processes |
@@ -37,6 +38,7 @@ mod daemon;
 mod definition;
 mod doctor;
 mod drain;
+mod events;
 pub mod exec;
 pub mod frame;
 mod health;
@@ -83,8 +85,9 @@ pub use daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, StoreMigrat
 pub use definition::JobDefinition;
 pub use doctor::{DoctorReport, Finding, Prevented};
 pub use drain::{DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState};
+pub use events::{Event, EventBatch, EventCursor, EventQuery};
 pub use health::{HealthCheck, HealthReport, HealthRequest, HealthState, HttpTarget, Probe};
-pub use history::Initiator;
+pub use history::{HistoryQuery, Initiator, MigrationHistory, MigrationRecord, RecordedOutcome};
 pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
 pub use lifecycle::{JobUpdate, Lifecycle, LifecycleRequest, RestartPolicy, StopOptions};

@@ -14,7 +14,7 @@ use crate::migration_figures::{LinkQuality, MigrationSummary, Prediction, Rates}
 use crate::migration_limits::{MigrationLimits, RequestedLimits};
 use crate::reply::ApiError;
 
-/// The options of a migration. All but `sockets`, `limits` and `initiator` become part of the job's record.
+/// The options of a migration. All but `sockets`, `limits`, `initiator` and `user` become part of the job's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -31,6 +31,8 @@ pub struct MigrationOptions {
     pub limits: RequestedLimits,
     /// For the history only; older releases ignore it.
     pub initiator: crate::Initiator,
+    /// For the history only: the user whose command started the migration. The daemon that gets the command sets it.
+    pub user: Option<String>,
 }
 
 impl MigrationOptions {
@@ -46,7 +48,7 @@ impl MigrationOptions {
 
     /// Whether only `sockets` is set, so that every release supports these options.
     pub fn are_basic(&self) -> bool {
-        *self == Self { initiator: self.initiator.clone(), ..Self::with_sockets(self.sockets) }
+        *self == Self { initiator: self.initiator.clone(), user: self.user.clone(), ..Self::with_sockets(self.sockets) }
     }
 }
 

@@ -24,6 +24,12 @@ pub fn new_volume() -> io::Result<String> {
     Ok(format!("{:032x}", u128::from_ne_bytes(bytes)))
 }
 
+/// A number that is unique for practical purposes, and need not be secret.
+pub fn number() -> u64 {
+    // Each `RandomState` has other random keys.
+    std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), api::unix_ms())
+}
+
 /// Whether `id` is a valid job ID. An ID from another node must be checked, because it becomes part of a path.
 pub fn is_job(id: &str) -> bool {
     id.parse::<JobId>().is_ok()

@@ -10,6 +10,7 @@
 //! | [`jobs`] | starting, supervising, finding and attaching to jobs |
 //! | [`migration`] | live migration, checkpoints, drain and placement |
 //! | [`load`] | measures the load of the node and its jobs, and spreads it by gossip |
+//! | [`monitor`] | the history of migrations, events and Prometheus metrics |
 //! | [`storage`] | volumes, and the files that a migrating job uses |
 //! | [`store`] | access to the cluster store; its replication, backup and restore |
 //! | [`membership`] | joining the cluster, heartbeats, expelling nodes |
@@ -37,6 +38,7 @@ mod load;
 mod machine;
 mod membership;
 mod migration;
+mod monitor;
 mod network;
 mod node;
 mod peer;

@@ -14,6 +14,9 @@ use crate::load::state::LoadState;
 use crate::machine::Machine;
 use crate::membership::view::Members;
 use crate::migration::state::Migrations;
+use crate::monitor::counters::Counters;
+use crate::monitor::events::Events;
+use crate::monitor::history::History;
 use crate::network::gateway::state::Gateways;
 use crate::network::state::NetworkState;
 use crate::peer::Peers;
@@ -48,6 +51,12 @@ pub struct Node {
     pub network: NetworkState,
     /// The cluster's NAT setting and published ports.
     pub gateways: Gateways,
+    /// The records of migrations from and to this node.
+    pub history: History,
+    /// The latest events of this node.
+    pub events: Events,
+    /// The metrics of migrations from this node.
+    pub counters: Counters,
     /// Migrations in progress.
     pub migrations: Migrations,
     /// The load of this node, its jobs and the other nodes.

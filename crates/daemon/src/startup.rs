@@ -28,6 +28,8 @@ use crate::membership::join::{self, JoinMode};
 use crate::membership::view::Members;
 use crate::membership::{heartbeat, key_sync};
 use crate::migration::state::Migrations;
+use crate::monitor::history::History;
+use crate::monitor::{node_events, recorder};
 use crate::network::kernel_setup::NodeNetwork;
 use crate::network::state::NetworkState;
 use crate::network::topology::Reach;
@@ -36,7 +38,7 @@ use crate::node::Node;
 use crate::peer::{Peers, TlsMode, Trust};
 use crate::pki::enroll::{self, Enrollment};
 use crate::pki::renew;
-use crate::server::{control, peer_port};
+use crate::server::{control, metrics_port, peer_port};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
 use crate::store::replicas;
@@ -285,6 +287,9 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         job_cache: JobCache::default(),
         network: NetworkState::new(uplinks, reach, network),
         gateways: gateway::state::Gateways::default(),
+        history: History::open(paths.root()),
+        events: Default::default(),
+        counters: Default::default(),
         migrations: Migrations::new(limits),
         load: LoadState::default(),
         storage: volumes::Storage::new(&name, Path::new("/"), &paths.volumes()),
@@ -299,12 +304,15 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     });
     tracing::info!(node = node.name, %peer, state = %node.paths.root().display(), "started");
     node.network.paths().load(node.paths.root().join(path_state::FILE));
+    node.events.emit(api::Event::of_node("start", &node.name).with("version", env!("CARGO_PKG_VERSION")));
     supervise::adopt(&node).await.context("can't read the jobs in the state directory")?;
+    recorder::resume(&node);
     let follow_exits = after_exit::watch(Arc::clone(&node));
     tokio::spawn(crate::load::sampler::run(Arc::clone(&node)));
     tokio::spawn(control::serve(Arc::clone(&node), control));
     tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
     tokio::spawn(names::serve(Arc::clone(&node), node.network.options().dns_listen.clone()));
+    tokio::spawn(metrics_port::serve(Arc::clone(&node), node.network.options().metrics_listen));
     let is_first_or_old = matches!(mode, JoinMode::Create { .. }) || ClusterFile::read(node.paths.root())?.is_some();
     join::join(&node, mode, etcd).await?;
     topology_watch::record_entry(&node, entry, is_first_or_old).await;
@@ -320,6 +328,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         entry::watch(Arc::clone(&node)),
         heartbeat::run(Arc::clone(&node)),
         key_sync::watch(Arc::clone(&node)),
+        node_events::watch(Arc::clone(&node)),
         renew::watch(Arc::clone(&node)),
         replicas::reconcile(Arc::clone(&node)),
         follow_exits,

@@ -74,6 +74,10 @@ pub enum Command {
     PortForward(super::port_forward::PortForwardArgs),
     /// Print the output of jobs
     Logs(super::logs::LogsArgs),
+    /// List past migrations
+    History(super::history::HistoryArgs),
+    /// Print the events of jobs, migrations and nodes
+    Events(super::events::EventsArgs),
     /// Stop jobs, and wait until their names are free
     Stop(lifecycle::StopArgs),
     /// Start stopped or exited jobs again

@@ -1,6 +1,6 @@
 //! Parses and formats durations.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The longest accepted duration. The limit keeps deadline arithmetic from overflowing.
 const MAX: Duration = Duration::from_hours(u32::MAX as u64);
@@ -65,6 +65,13 @@ fn parse_date(text: &str) -> Option<Duration> {
     let offset =
         Duration::from_mins(u64::from(hours.parse::<u8>().ok()?) * 60 + u64::from(minutes.parse::<u8>().ok()?));
     Some(if zone.starts_with('+') { local.saturating_sub(offset) } else { local + offset })
+}
+
+/// Converts milliseconds since the Unix epoch into a time that humantime can format.
+pub fn moment(unix_ms: u64) -> SystemTime {
+    // The end of the year 9999.
+    const LATEST_MS: u64 = 253_402_300_799_999;
+    UNIX_EPOCH + Duration::from_millis(unix_ms.min(LATEST_MS))
 }
 
 /// Formats milliseconds in a single unit, rounded down.

@@ -42,6 +42,16 @@ const EXAMPLES: &[(&str, &str)] = &[
          migd logs -t --since 5m web cache",
     ),
     (
+        "migd history",
+        "migd history -n 20
+         migd history web --since 1h --json",
+    ),
+    (
+        "migd events",
+        "migd events --since 10m
+         migd events -f --filter type=job --filter event=exit",
+    ),
+    (
         "migd pcap",
         "migd pcap -w web.pcapng web
          migd pcap -w - web | tcpdump -nr -",

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::process::ExitCode;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use host::job_log::{Cursor, MAX_PIECE, Times};
 use tokio::sync::mpsc;
@@ -194,9 +194,7 @@ struct Line {
 impl Line {
     /// The line as it is printed. It begins with the job's name if that has a `width`.
     fn format(&self, name: &str, width: Option<usize>, timestamps: bool) -> Output {
-        // humantime formats no year after 9999.
-        const LATEST_MS: u64 = 253_402_300_799_999;
-        let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(self.time_ms.min(LATEST_MS)));
+        let time = humantime::format_rfc3339_millis(duration::moment(self.time_ms));
         let text = self.bytes.strip_suffix(b"\n").unwrap_or(&self.bytes);
         if output::is_json() {
             let stream = if self.stream == Stream::Out { "stdout" } else { "stderr" };

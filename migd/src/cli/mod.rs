@@ -16,6 +16,7 @@ mod doctor;
 mod drain;
 mod duration;
 mod env_file;
+mod events;
 mod examples;
 mod exec;
 mod failure;
@@ -23,6 +24,7 @@ mod filter;
 mod foreground;
 mod health;
 mod help;
+mod history;
 mod inspect;
 mod jobs;
 mod lifecycle;
@@ -127,6 +129,8 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Bench(args) => lab::bench::main(args),
         Command::Run(args) => block_on(foreground::run(&target, args)),
         Command::Logs(args) => block_on(logs::logs(&target, args)),
+        Command::History(args) => block_on(history::history(&target, args)),
+        Command::Events(args) => block_on(events::events(&target, args)),
         Command::Ps(args) => block_on(listing::ps(&target, args)),
         Command::Stats(args) => block_on(stats::stats(&target, args)),
         Command::Top(args) => block_on(top::top(&target, args)),

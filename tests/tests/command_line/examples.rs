@@ -63,7 +63,7 @@ const PREPARATIONS: &[(&str, &str)] = &[
 ];
 
 /// Parts of lines that run until they are interrupted.
-const ENDLESS: [&str; 4] = ["migd logs -f", "migd pcap", "migd port-forward", "migd attach"];
+const ENDLESS: [&str; 5] = ["migd logs -f", "migd events -f", "migd pcap", "migd port-forward", "migd attach"];
 
 fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split([' ', ')'])

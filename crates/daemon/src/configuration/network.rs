@@ -1,18 +1,23 @@
-//! The daemon's options for DNS and for the entry node's role.
+//! The daemon's options for DNS, for metrics and for the entry node's role.
 
 use std::net::{IpAddr, SocketAddr};
 
 use clap::{Arg, Args, Command};
 
 const DNS_PORT: u16 = 53;
+const METRICS_PORT: u16 = 7071;
 
 /// Network options of `migd daemon`, in addition to those of [`crate::Args`].
 #[derive(Debug, Clone, Default, Args)]
 #[non_exhaustive]
 pub struct NetworkArgs {
     /// Serve the jobs' names (the zone migd.internal) to the network at this address, over UDP and TCP. Repeatable
-    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_dns_address)]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = |text: &str| parse_address(text, DNS_PORT))]
     pub dns_listen: Vec<SocketAddr>,
+    /// Serve Prometheus metrics at this address, over HTTP and without authentication; the port defaults to 7071
+    /// [default: none]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = |text: &str| parse_address(text, METRICS_PORT))]
+    pub metrics_listen: Option<SocketAddr>,
     /// Shell command that makes the network route the cluster's prefixes to this node, for example in a cloud's route
     /// table. It runs when this node becomes the entry node
     #[arg(long, value_name = "COMMAND")]
@@ -26,7 +31,7 @@ impl NetworkArgs {
     }
 }
 
-fn parse_dns_address(text: &str) -> Result<SocketAddr, String> {
-    let with_default_port = |_| text.parse::<IpAddr>().map(|address| SocketAddr::new(address, DNS_PORT));
+fn parse_address(text: &str, default_port: u16) -> Result<SocketAddr, String> {
+    let with_default_port = |_| text.parse::<IpAddr>().map(|address| SocketAddr::new(address, default_port));
     text.parse().or_else(with_default_port).map_err(|_| "expected an IP address, with an optional port".to_owned())
 }

@@ -358,6 +358,11 @@ impl LocalJob {
         format!("{} ({})", self.file.spec.name, &self.id()[..self.id().len().min(12)])
     }
 
+    /// An event of this job, now.
+    pub fn event(&self, action: &str) -> api::Event {
+        api::Event::of_job(action, &self.file.node.name, &self.file.spec.name, self.id())
+    }
+
     /// The job's phase and epoch now.
     pub fn status(&self) -> JobStatus {
         self.status.borrow().clone()

@@ -43,9 +43,10 @@ const ENDED_LOG_BYTES: u64 = 512 << 20;
 pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimExit>) {
     tokio::spawn(async move {
         let fresh = shim.is_some();
+        let is_launched = fresh && !job.file.receive;
         let last = tokio::select! {
-            last = watch(&node, &job) => last,
-            never = view::follow_reports(&job) => match never {},
+            last = watch(&node, &job, is_launched) => last,
+            never = view::follow_reports(&job, &node.events, is_launched) => match never {},
         };
         let moved = matches!(last, Some(ShimEvent::Moved { .. }));
         if moved {
@@ -174,8 +175,9 @@ async fn recover(paths: &JobPaths, id: &str) -> Recovered {
     }
 }
 
-/// Follows the shim's events until the shim's socket is closed; returns the final event.
-async fn watch(node: &Arc<Node>, job: &Arc<LocalJob>) -> Option<ShimEvent> {
+/// Follows the shim's events until the shim's socket is closed; returns the final event. `is_launched` is whether the
+/// shim is about to start the job's program.
+async fn watch(node: &Arc<Node>, job: &Arc<LocalJob>, mut is_launched: bool) -> Option<ShimEvent> {
     let mut last = None;
     loop {
         let mut connection = match Connection::connect(&job.paths.socket()).await {
@@ -192,6 +194,12 @@ async fn watch(node: &Arc<Node>, job: &Arc<LocalJob>) -> Option<ShimEvent> {
         };
         if connection.send(&ShimRequest::Watch).await.is_ok() {
             while let Ok(Some(event)) = connection.receive::<ShimEvent>().await {
+                if std::mem::take(&mut is_launched) && !matches!(event, ShimEvent::Failed(_)) {
+                    node.events.emit(match job.fallback {
+                        Some(Fallback::Failure) => job.event("restart").with("restarts", job.state.history().restarts),
+                        _ => job.event("start"),
+                    });
+                }
                 note(node, job, &event);
                 last = Some(event).filter(is_final).or(last);
             }
@@ -310,6 +318,13 @@ fn end(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
         return;
     }
     tracing::info!(job = job.label(), exit = %ended.exit, "exited");
+    if !matches!(job.status().phase, Phase::Home { .. }) {
+        let mut event = job.event("exit").with("status", ended.exit.shell_status());
+        event.time_ms = ended.finished_ms;
+        let cause =
+            if ended.exit == Exit::Lost { Some("lost") } else { ended.out_of_memory.then_some("out of memory") };
+        node.events.emit(event.with_some("cause", cause));
+    }
     let is_own =
         !matches!(job.status().phase, Phase::Home { .. }) && !job.is_cut_off() && !rollback::has_withdrawn(job);
     if let Some(delay) = job.state.restart_delay(&ended).filter(|_| is_own) {

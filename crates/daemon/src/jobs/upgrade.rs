@@ -80,5 +80,6 @@ pub async fn record(node: &Node, id: &str, change: &VersionChange) -> Result<(),
     if let Err(error) = redefine::set_spec(&job, spec) {
         tracing::warn!(job = id, %error, "can't save the start time of the job's new version");
     }
+    node.events.emit(job.event("upgrade"));
     Ok(())
 }

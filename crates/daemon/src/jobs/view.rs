@@ -8,10 +8,13 @@ use std::io;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use api::{Connection, JobEntry, JobState, JobView, ServiceStatus, ShimReport, ShimRequest, ShimState, ShimStatus};
+use api::{
+    Connection, HealthState, JobEntry, JobState, JobView, ServiceStatus, ShimReport, ShimRequest, ShimState, ShimStatus,
+};
 
 use super::registry::{JobStatus, LocalJob, Phase, SHIM_TIMEOUT};
 use super::state::Intent;
+use crate::monitor::events::Events;
 
 /// How long a job runs before its shim is asked to send its reports, which keeps them out of starts and migrations.
 const FOLLOW_AFTER: Duration = Duration::from_secs(1);
@@ -106,13 +109,22 @@ impl LocalJob {
     }
 }
 
-/// Keeps the report of a job's shim up to date while the job runs. Never returns.
-pub async fn follow_reports(job: &LocalJob) -> Infallible {
+/// Keeps the report of a job's shim up to date while the job runs, and emits the changes of its health. `is_launched` is
+/// whether the job has no earlier health. Never returns.
+pub async fn follow_reports(job: &LocalJob, events: &Events, is_launched: bool) -> Infallible {
+    let mut known = is_launched.then_some(HealthState::Starting);
+    let mut on_report = |report: &ShimReport| {
+        if let Some(health) = &report.health
+            && known.replace(health.state).is_some_and(|before| before != health.state)
+        {
+            events.emit(job.event("health").with("status", health.state));
+        }
+    };
     loop {
         job.wait(Duration::MAX, |phase| *phase == Phase::Running).await;
         tokio::time::sleep(FOLLOW_AFTER).await;
         if job.status().phase == Phase::Running
-            && let Ok(false) = receive_reports(job).await
+            && let Ok(false) = receive_reports(job, &mut on_report).await
             && job.status().phase == Phase::Running
         {
             // The shim is of an earlier release.
@@ -122,11 +134,12 @@ pub async fn follow_reports(job: &LocalJob) -> Infallible {
 }
 
 /// Receives reports until the job's phase changes. Returns whether there were any.
-async fn receive_reports(job: &LocalJob) -> io::Result<bool> {
+async fn receive_reports(job: &LocalJob, on_report: &mut impl FnMut(&ShimReport)) -> io::Result<bool> {
     let set = |report| std::mem::replace(&mut *job.report.lock().unwrap_or_else(PoisonError::into_inner), report);
     let mut connection = Connection::connect(&job.paths.socket()).await?;
     connection.send(&ShimRequest::WatchStatus).await?;
     while let Ok(Some(report)) = connection.receive::<ShimReport>().await {
+        on_report(&report);
         set(Some(report));
     }
     Ok(set(None).is_some())

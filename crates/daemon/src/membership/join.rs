@@ -123,6 +123,7 @@ async fn clear_boot_drain_mark(node: &Node, cluster: &Cluster) -> anyhow::Result
     if boot.is_some() && boot != machine::boot_id() {
         cluster.set_drain_mark(&node.name, None).await?;
         tracing::info!("the machine has rebooted; this node is no longer drained");
+        node.events.emit(api::Event::of_node("undrain", &node.name));
     }
     Ok(())
 }

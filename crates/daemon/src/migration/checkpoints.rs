@@ -136,8 +136,16 @@ pub async fn restore(
             return Err(launch::too_old(&target.name, &format!("doesn't support {option}")));
         }
         let (record, source) = (record.clone(), node.address());
-        let offer =
-            MoveOffer { spec, record: record.clone(), source, relay_to: None, storage, definition, restarts: 0 };
+        let offer = MoveOffer {
+            spec,
+            record: record.clone(),
+            source,
+            relay_to: None,
+            migration: None,
+            storage,
+            definition,
+            restarts: 0,
+        };
         let refused = |found: Vec<Obstacle>| {
             obstacles::into_error(&format!("node {} refuses job {}", target.name, record.name), &found)
         };

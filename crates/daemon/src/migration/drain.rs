@@ -124,6 +124,7 @@ pub async fn begin(
         return Ok((report, None));
     }
     tracing::info!(node = name, jobs = listed.len(), "draining");
+    node.events.emit(api::Event::of_node("drain", &name).with_some("user", options.user.as_ref()));
     let (events, receiver) = mpsc::unbounded_channel();
     let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events, in_progress: Mutex::default() });
     tokio::spawn(async move {
@@ -169,6 +170,9 @@ pub async fn undo(node: &Arc<Node>, name: Option<String>) -> Result<bool, ApiErr
     node.members.find(&name).await?;
     let before = set_mark(&node.store, &node.members, &name, None).await?;
     tracing::info!(node = name, drained = before.is_some(), "takes jobs again");
+    if before.is_some() {
+        node.events.emit(api::Event::of_node("undrain", &name));
+    }
     Ok(before.is_some())
 }
 

@@ -11,7 +11,7 @@ use crate::jobs::locate::Located;
 use crate::membership::view::Members;
 use crate::peer::Peers;
 use crate::peer::client::PeerConnection;
-use crate::peer::protocol::{self, LIMITS, PeerRequest, STORAGE};
+use crate::peer::protocol::{self, BALANCE, LIMITS, PeerRequest, STORAGE};
 
 /// Connects to a node that takes part in the migration.
 ///
@@ -48,10 +48,12 @@ pub async fn migration(
             return Ok(receiver);
         }
     }
-    if options.are_basic() {
+    // The oldest request has no room for the initiator. If the node doesn't respond, `request` reports that.
+    let owner = members.find(&job.node).await?.peer;
+    if options.are_basic() && !peers.revision(owner).await.is_ok_and(|revision| revision >= BALANCE) {
         return request(members, peers, job, &PeerRequest::Move { id, node: to, sockets: options.sockets }).await;
     }
-    let message = match peers.revision(members.find(&job.node).await?.peer).await? {
+    let message = match peers.revision(owner).await? {
         STORAGE.. => PeerRequest::Migrate { id, node: to, options },
         protocol::CHECKPOINT.. if options.close_sockets.is_empty() => {
             PeerRequest::MoveWithFiles { id, node: to, volumes: options.volumes }

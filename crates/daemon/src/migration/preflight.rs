@@ -189,6 +189,7 @@ pub async fn check(
         record: checked.record.clone(),
         source: node.address(),
         relay_to,
+        migration: None,
         storage: checked.storage.clone(),
         definition: None,
         restarts: 0,

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use api::{
     ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, MigrationEvent, MigrationLimits, MigrationOptions,
-    MigrationOutcome, MovePhase, MoveSummary, NodeAddress, Obstacle, Rates, Reply, ShimRequest, SocketPlacement, Usage,
+    MigrationOutcome, MigrationRecord, MovePhase, MoveSummary, NodeAddress, Obstacle, Rates, Reply, ShimRequest,
+    SocketPlacement, Usage,
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
@@ -24,6 +25,7 @@ use super::target::CLEANUP_TIMEOUT;
 use super::{checkpoint_link, forward, legacy_obstacles, relay};
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::{LocalJob, Phase};
+use crate::monitor::recorder::Recording;
 use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::protocol::{MoveOffer, OfferResponse, PeerRequest};
@@ -52,8 +54,14 @@ pub async fn begin(
     if job.node != node.name {
         return forward::migration(&node.members, &node.peers, job, to, options).await;
     }
-    let target = preflight::find_target(node, to).await?;
-    depart(node, &locate::local(&node.jobs, &job.id)?, Destination::Node(target, options.clone())).await
+    let target = preflight::find_target(node, to).await;
+    if let Err(error) = &target
+        && let (Some(local), Some(_)) = (node.jobs.get(&job.id), node.members.get(to))
+    {
+        Recording::start(node, &local, to, options).finish(node, &MigrationEvent::Failed(error.clone())).await;
+    }
+    let to = Destination::Node(target?, options.clone());
+    depart(node, &locate::local(&node.jobs, &job.id)?, to).await
 }
 
 /// Refuses to migrate a job that has exited or is already on node `to`.
@@ -131,7 +139,6 @@ pub async fn depart(
     let (events, receiver) = mpsc::unbounded_channel();
     let (node, local) = (Arc::clone(node), Arc::clone(local));
     tokio::spawn(async move {
-        tracing::info!(job = local.label(), to = to.address().name, "migration started");
         let limits = match &to {
             Destination::Node(_, options) => node.migrations.limits(options),
             Destination::File { .. } => MigrationLimits::default(),
@@ -144,16 +151,25 @@ pub async fn depart(
             allowance: Allowance::new(&local, limits),
             events: &events,
         };
-        let outcome = match to {
-            Destination::Node(_, options) => migration.to_node(&options).await,
-            Destination::File { at, ticket } => migration.to_file(&at, ticket).await,
-        };
-        let end = match outcome {
-            Ok(outcome) => MigrationEvent::Done(outcome),
-            Err(error) => MigrationEvent::Failed(error),
+        let last_event = |outcome: Result<_, _>| outcome.map_or_else(MigrationEvent::Failed, MigrationEvent::Done);
+        let end = match to {
+            Destination::Node(target, options) => {
+                let recording = Recording::start(&node, &local, &target.name, &options);
+                let end = last_event(migration.to_node(&options, recording.record()).await);
+                recording.finish(&node, &end).await;
+                end
+            }
+            Destination::File { at, ticket } => {
+                let outcome = migration.to_file(&at, ticket).await;
+                let cause = match &outcome {
+                    Ok(outcome) => outcome.obstacles().first().map(|obstacle| obstacle.message.as_str()),
+                    Err(error) => Some(error.message.as_str()),
+                };
+                tracing::info!(job = local.label(), cause, "checkpoint finished");
+                last_event(outcome)
+            }
         };
         drop(departure);
-        tracing::info!(job = local.label(), ?end, "migration finished");
         // The client may have disconnected.
         let _ = events.send(end);
     });
@@ -176,7 +192,11 @@ struct Migration<'a> {
 }
 
 impl Migration<'_> {
-    async fn to_node(&self, options: &MigrationOptions) -> Result<MigrationOutcome, ApiError> {
+    async fn to_node(
+        &self,
+        options: &MigrationOptions,
+        started: &MigrationRecord,
+    ) -> Result<MigrationOutcome, ApiError> {
         let begun = Instant::now();
         let _for_shim = self.node.peers.connect_ahead(self.target.peer);
         let Checked { report, record, storage, shim, departure } = tokio::select! {
@@ -192,7 +212,8 @@ impl Migration<'_> {
         }
         let relay_to = relay::relay_to(self.node, &record, options.sockets).await?;
         let (spec, definition, restarts) = (self.job.spec(), self.job.definition(), self.job.state.history().restarts);
-        let offer = MoveOffer { spec, record, source: self.node.address(), relay_to, storage, definition, restarts };
+        let (source, migration) = (self.node.address(), Some(started.clone()));
+        let offer = MoveOffer { spec, record, source, relay_to, migration, storage, definition, restarts };
         let Some(mut departure) = departure else {
             return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
         };

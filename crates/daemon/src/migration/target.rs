@@ -13,6 +13,7 @@ use crate::ids;
 use crate::jobs::registry::{JobStatus, LocalJob, Phase};
 use crate::jobs::state::History;
 use crate::jobs::{launch, redefine, supervise};
+use crate::monitor::recorder;
 use crate::network::{gateway, paths};
 use crate::node::Node;
 use crate::peer::PeerStream;
@@ -67,6 +68,9 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
         job.state.sync().await;
     }
     tracing::info!(job = job.label(), source = offer.source.name, "receiving a job");
+    if let Some(record) = offer.migration.filter(|record| record.source == offer.source.name) {
+        recorder::receive(node, &job, record);
+    }
     protocol::write(&mut stream, &Reply::Ok(OfferResponse::Accepted)).await?;
     let links = std::iter::once(Link::of(&stream)?).chain(line).collect();
     drop(stream);

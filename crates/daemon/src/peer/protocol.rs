@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::doctor::echo::EchoProbe;
+use crate::monitor::protocol::MonitorRequest;
 use crate::network::path_protocol::PathRequest;
 use crate::network::topology::NodeLinks;
 use crate::storage::copies::Deletion;
@@ -223,6 +224,8 @@ pub enum PeerRequest {
         /// Where in the output to begin.
         from: host::job_log::Cursor,
     },
+    /// A request about the history or events, which names its reply.
+    Monitor(MonitorRequest),
     /// A stream of `AttachEvent`, and of `AttachInput` in the other direction. Ends the connection.
     Attach {
         /// Full job ID.
@@ -524,6 +527,9 @@ pub struct MoveOffer {
     /// The job's home node, if the target needs a relay connection to it.
     #[serde(rename = "line_to")]
     pub relay_to: Option<NodeAddress>,
+    /// The migration's record in the history. A restore has none.
+    #[serde(default)]
+    pub migration: Option<api::MigrationRecord>,
     /// The job's volumes and private directories, which the target has by now.
     #[serde(default)]
     pub storage: JobStorage,
@@ -846,6 +852,7 @@ mod tests {
                     | PeerRequest::Replica { .. }
                     | PeerRequest::CaKey
                     | PeerRequest::LogTimes { .. }
+                    | PeerRequest::Monitor(_)
                     | PeerRequest::FoundStore
                     | PeerRequest::Path(_)
                     | PeerRequest::Checkpoint { .. }

@@ -28,6 +28,7 @@ use crate::jobs::{capture, launch, lifecycle, port_forward, query, signals, upgr
 use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
 use crate::migration::{cancel, channels, checkpoints, drain, ownership, prediction, resolve, source};
+use crate::monitor::{cluster_events, cluster_history, operator};
 use crate::network::{addresses, gateway};
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
@@ -175,6 +176,8 @@ async fn handle(
         DaemonRequest::Nodes => reply(&mut connection, Ok(heartbeat::list(node).await)).await,
         DaemonRequest::Stats => reply(&mut connection, Ok(crate::load::stats::of_cluster(node).await)).await,
         DaemonRequest::Inspect { job } => reply(&mut connection, query::inspect(node, &job).await).await,
+        DaemonRequest::History(query) => reply(&mut connection, cluster_history::list(node, query).await).await,
+        DaemonRequest::Events(query) => cluster_events::serve(node, connection, query, access == Access::Full).await,
         DaemonRequest::Sockets { job } => reply(&mut connection, sockets(node, &job).await).await,
         DaemonRequest::Ask { job, question: query } => {
             reply(&mut connection, query::forward(node, &job, query).await).await
@@ -441,6 +444,7 @@ async fn drain_node(
     request: DrainRequest,
     options: MigrationOptions,
 ) -> io::Result<()> {
+    let options = operator::attribute(&connection, options).await;
     let (report, events) = match drain::begin(node, request, options).await {
         Ok(begun) => begun,
         Err(error) => return reply::<DrainReport>(&mut connection, Err(error)).await,
@@ -468,6 +472,7 @@ async fn move_job(
     to: &str,
     options: &MigrationOptions,
 ) -> io::Result<()> {
+    let options = &operator::attribute(connection, options.clone()).await;
     let begin = async {
         let found = locate::find(node, selector).await?;
         let view = describe(node, &found).await?;

@@ -51,6 +51,8 @@ fn is_read_only(request: &DaemonRequest) -> bool {
         | DaemonRequest::Sockets { .. }
         | DaemonRequest::Logs { .. }
         | DaemonRequest::LogTimes { .. }
+        | DaemonRequest::History(_)
+        | DaemonRequest::Events(_)
         | DaemonRequest::Attach { input: false, .. }
         | DaemonRequest::Doctor { .. }
         | DaemonRequest::Volumes(VolumeRequest::List { .. })

@@ -1,4 +1,4 @@
-//! The daemon's two listening sockets.
+//! The daemon's listening sockets.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -8,10 +8,12 @@
 //! | [`peer_port`] | the TCP port for other daemons |
 //! | [`connection_limits`] | limits the connections on the peer port |
 //! | [`join_requests`] | serves machines that have no certificate yet |
+//! | [`metrics_port`] | the HTTP port for Prometheus |
 
 pub mod connection_limits;
 pub mod control;
 pub mod control_access;
 pub mod control_group;
 pub mod join_requests;
+pub mod metrics_port;
 pub mod peer_port;

@@ -27,6 +27,7 @@ use crate::migration::source::{self, Destination};
 use crate::migration::{
     cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, resolve, rollback, target,
 };
+use crate::monitor::protocol::MonitorRequest;
 use crate::network::path_protocol::PathRequest;
 use crate::network::{entry, gateway, paths};
 use crate::node::Node;
@@ -270,6 +271,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
         PeerRequest::Channel { from, .. } => from,
+        PeerRequest::Monitor(MonitorRequest::Keep(record)) => &record.source,
         PeerRequest::Path(request) => request.sender(),
         _ => return Ok(()),
     };
@@ -431,6 +433,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             };
             reply(stream, result).await
         }
+        PeerRequest::Monitor(request) => crate::monitor::peers::serve(node, stream, request).await,
         PeerRequest::Remove { id } => reply(stream, lifecycle::remove_here(node, &id).await).await,
         PeerRequest::LogTimes { id, from } => {
             reply(stream, crate::jobs::log_times::local(&node.jobs, &id, from).await).await
