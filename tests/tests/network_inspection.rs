@@ -48,6 +48,15 @@ fn a_capture_has_every_packet_across_migrations_and_sockets_are_listed() {
         exchange(&mut stream);
     }
 
+    let mut reset = fixture.connect(server).expect("it serves");
+    reset.write_all(b"x").and_then(|()| reset.read_exact(&mut [0])).expect("the connection is open");
+    socket2::SockRef::from(&reset).set_linger(Some(Duration::ZERO)).expect("a TCP socket");
+    drop(reset);
+    tests::wait::wait_until("a socket that was reset and closed is no longer listed", || {
+        let table = fixture.migd_output("B", &["inspect", "--sockets", "echo"]);
+        table.matches("ESTAB").count() == 1 && !table.contains("UNCONN")
+    });
+
     let listing: serde_json::Value =
         serde_json::from_str(&fixture.migd_output("B", &["inspect", "--sockets", "--json", "echo"])).expect("JSON");
     let sockets = listing["sockets"].as_array().expect("a list");

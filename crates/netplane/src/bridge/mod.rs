@@ -463,7 +463,11 @@ impl Bridge {
     /// Describes all sockets: first those that programs hold, then unaccepted and orphaned connections.
     pub(super) fn describe(&mut self) -> Vec<SocketDescription> {
         self.stack.refresh_all();
-        let mut held: Vec<_> = self.sockets.iter().collect();
+        // No event reports the close of a terminated socket.
+        let open = std::cell::LazyCell::new(|| self.processes.scan());
+        let is_held =
+            |socket: &Socket| socket.id().is_some() || socket.native.is_some() || open.contains_key(&socket.inode);
+        let mut held: Vec<_> = self.sockets.iter().filter(|(_, socket)| is_held(socket)).collect();
         held.sort_unstable_by_key(|(key, _)| **key);
         let known: HashSet<SocketId> = held.iter().filter_map(|(_, socket)| socket.id()).collect();
         let programs = held.iter().map(|(key, socket)| {
