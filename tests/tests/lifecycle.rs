@@ -254,6 +254,22 @@ fn a_forgotten_node_that_returns_does_not_restart_its_jobs() {
 }
 
 #[test]
+fn a_policy_outlasts_the_state_directory() {
+    let mut fixture = Fixture::new();
+    migd(&fixture, "run -d --node B --name web --restart=unless-stopped sleep 1000", &[], 0);
+    let before = job(&fixture, "web");
+    fixture.lab.kill_daemon("B").expect("it runs");
+    fixture.shims("B").into_iter().for_each(kill);
+    fixture.wait_until_empty("B");
+    fixture.sh("B", &format!("rm -r {}/jobs/{}", fixture.lab.names().state("B").display(), before.id));
+    fixture.lab.restart_daemon("B").expect("it starts");
+    wait_for(&fixture, "web", |job| job.state != JobState::Unreachable);
+    // This only saves the wait for the next attempt.
+    migd(&fixture, "start web", &[], 0);
+    assert_eq!(wait_for(&fixture, "web", |job| job.pid.is_some()).address, before.address);
+}
+
+#[test]
 #[ignore = "takes minutes; run by `make many-jobs`"]
 fn many_jobs_are_listed() {
     const NODES: [&str; 3] = ["A", "B", "C"];
