@@ -162,6 +162,8 @@ pub enum DaemonRequest {
         /// The node; defaults to the node that receives the request.
         node: Option<String>,
     },
+    /// A request about the placement of jobs.
+    Placement(super::PlacementRequest),
     /// Checks a node for problems. Reply: `DoctorReport`.
     Doctor {
         /// The node; defaults to the node that receives the request.
@@ -326,6 +328,9 @@ pub enum DaemonRequest {
 impl DaemonRequest {
     /// The oldest request that starts a job with all of this definition, so that older daemons run what they can.
     pub fn run(definition: JobDefinition) -> DaemonRequest {
+        if !definition.constraints.is_empty() {
+            return DaemonRequest::Placement(super::PlacementRequest::Run(Box::new(definition)));
+        }
         if definition.service_option().is_some() {
             return DaemonRequest::RunDefined(Box::new(definition));
         }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
+use balance::placement::Constraints;
 use host::paths::JobPaths;
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +12,9 @@ use crate::lifecycle::{Lifecycle, RestartPolicy};
 use crate::network::NetworkRules;
 use crate::run_request::RunRequest;
 use crate::storage::{JobStorage, StorageRequest};
+
+/// Maximum number of jobs that one job has an anti-affinity to.
+const ANTI_AFFINITY_MAX: usize = 256;
 
 /// How to start a job. It includes the values of the environment, so only root may read it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +40,9 @@ pub struct JobDefinition {
     /// The initial size of that terminal.
     #[serde(default)]
     pub window: crate::exec::WindowSize,
+    /// Where the job may run.
+    #[serde(default, skip_serializing_if = "Constraints::is_empty")]
+    pub constraints: Constraints,
 }
 
 impl JobDefinition {
@@ -46,8 +53,8 @@ impl JobDefinition {
 
     /// A definition with this storage and these network rules.
     pub fn with(request: RunRequest, storage: StorageRequest, network: NetworkRules) -> JobDefinition {
-        let (lifecycle, window) = Default::default();
-        JobDefinition { request, storage, network, lifecycle, health: None, terminal: false, window }
+        let (lifecycle, window, constraints) = Default::default();
+        JobDefinition { request, storage, network, lifecycle, health: None, terminal: false, window, constraints }
     }
 
     /// When the job is restarted.
@@ -71,13 +78,15 @@ impl JobDefinition {
 
     /// An option of the job that only a daemon that keeps definitions supports, for use in messages.
     pub fn service_option(&self) -> Option<&'static str> {
-        let JobDefinition { request: _, storage: _, network: _, lifecycle, health, terminal, window: _ } = self;
+        let JobDefinition { request: _, storage: _, network: _, lifecycle, health, terminal, window: _, constraints } =
+            self;
         let options = [
             (lifecycle.restart != RestartPolicy::No, "restart policies"),
             (health.is_some(), "health checks"),
             (*terminal, "--tty"),
             (lifecycle.remove_after_ms.is_some(), "--rm"),
             (*lifecycle != Lifecycle::default(), "--stop-signal or --stop-timeout"),
+            (!constraints.is_empty(), "--require, --anti-affinity or --pin"),
         ];
         options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
     }
@@ -92,6 +101,14 @@ impl JobDefinition {
         }
         if !(1..=nix::libc::SIGRTMAX()).contains(&self.lifecycle.stop_signal) {
             return Err(format!("{} is not a valid stop signal", self.lifecycle.stop_signal));
+        }
+        let Constraints { require, anti_affinity, .. } = &self.constraints;
+        require.check()?;
+        if anti_affinity.len() > ANTI_AFFINITY_MAX {
+            return Err(format!("a job can have an anti-affinity to at most {ANTI_AFFINITY_MAX} jobs"));
+        }
+        for job in anti_affinity {
+            cluster_addr::cluster::check_name(job).map_err(|error| format!("--anti-affinity: {error}"))?;
         }
         self.network.check()
     }

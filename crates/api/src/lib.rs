@@ -21,6 +21,7 @@
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
 //! | `history`, `events` | the records of past migrations; the events of jobs, migrations and nodes |
+//! | `placement` | the labels of nodes, and jobs with constraints |
 //! | [`exec`] | additional commands in a job, and terminals |
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`upgrade`] | replacing a running job's processes |
@@ -53,6 +54,7 @@ mod migration_figures;
 mod migration_limits;
 mod move_progress;
 mod network;
+mod placement;
 pub mod port_forward;
 mod reply;
 mod run_request;
@@ -65,6 +67,7 @@ mod streams;
 pub mod upgrade;
 
 pub use balance::load::{Cpus, JobLoad, NodeLoad, Pressure};
+pub use balance::placement::{Constraints, Label, Labels};
 pub use cluster_addr::records::IN_FILE;
 pub use host::gateway::{DEVICE as GATEWAY_DEVICE, GatewayId};
 pub use host::job_log::Stream;
@@ -90,7 +93,7 @@ pub use health::{HealthCheck, HealthReport, HealthRequest, HealthState, HttpTarg
 pub use history::{HistoryQuery, Initiator, MigrationHistory, MigrationRecord, RecordedOutcome};
 pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
-pub use lifecycle::{JobUpdate, Lifecycle, LifecycleRequest, RestartPolicy, StopOptions};
+pub use lifecycle::{ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, RestartPolicy, StopOptions};
 pub use membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
 pub use migration::{
     Channel, Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,
@@ -103,6 +106,7 @@ pub use network::{
     AllowRule, ConnectionCounts, GatewayConnections, GatewayRequest, GatewayView, JobNetwork, NetworkRules,
     PublishedPort, Transport,
 };
+pub use placement::{BEST_NODE, DisplacedJob, PlacementRequest};
 pub use reply::{ApiError, ErrorKind, Reply};
 pub use run_request::RunRequest;
 pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener};

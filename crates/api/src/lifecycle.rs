@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use balance::placement::{Constraints, Label};
 use host::Limits;
 use serde::{Deserialize, Serialize};
 
@@ -126,6 +127,8 @@ pub enum LifecycleRequest {
     },
     /// Changes the job's limits or restart policy.
     Update(JobUpdate),
+    /// As [`LifecycleRequest::Update`], and also changes the job's constraints.
+    UpdateWithConstraints(JobUpdate, ConstraintUpdate),
 }
 
 /// Overrides of a job's [`Lifecycle`] for one stop.
@@ -163,6 +166,38 @@ impl JobUpdate {
             milli_cpus: choose(self.milli_cpus, limits.milli_cpus),
             pids: choose(self.pids, limits.pids),
         }
+    }
+}
+
+/// Changes to a job's constraints. Removals apply first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ConstraintUpdate {
+    /// The labels to require, each in place of a required one with its key.
+    pub require: Vec<Label>,
+    /// The labels to require no longer.
+    pub require_rm: Vec<Label>,
+    /// The jobs to avoid.
+    pub anti_affinity: Vec<String>,
+    /// The jobs to avoid no longer.
+    pub anti_affinity_rm: Vec<String>,
+    /// Whether the job is pinned; `None` keeps that as it is.
+    pub pin: Option<bool>,
+}
+
+impl ConstraintUpdate {
+    /// Whether it changes nothing.
+    pub fn is_empty(&self) -> bool {
+        *self == ConstraintUpdate::default()
+    }
+
+    /// Makes the changes.
+    pub fn apply_to(&self, constraints: &mut Constraints) {
+        constraints.require.change(&self.require, &self.require_rm);
+        constraints.anti_affinity.retain(|job| !self.anti_affinity_rm.contains(job));
+        constraints.anti_affinity.extend(self.anti_affinity.iter().cloned());
+        constraints.pin = self.pin.unwrap_or(constraints.pin);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use balance::placement::Constraints;
 use serde::{Deserialize, Serialize};
 
 use crate::health::HealthReport;
@@ -147,6 +148,9 @@ pub struct ServiceStatus {
     pub stopped: bool,
     /// The job's health, if it runs and has a check.
     pub health: Option<HealthReport>,
+    /// Where the job may run.
+    #[serde(skip_serializing_if = "Constraints::is_empty")]
+    pub constraints: Constraints,
 }
 
 /// A [`JobView`] or [`JobInspection`] with the job's [`ServiceStatus`]. It and `T` decode as each other.

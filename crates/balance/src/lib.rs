@@ -5,5 +5,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`load`] | the load of a node and of a job, and its smoothing |
+//! | [`placement`] | labels, constraints, and the choice of the best node for a job |
 
 pub mod load;
+pub mod placement;

@@ -8,7 +8,8 @@
 //! | [`shutdown`] | stops the jobs when the machine shuts down |
 //! | [`server`] | request handlers for the control socket and the peer port |
 //! | [`jobs`] | starting, supervising, finding and attaching to jobs |
-//! | [`migration`] | live migration, checkpoints, drain and placement |
+//! | [`migration`] | live migration, checkpoints and drain |
+//! | [`placement`] | labels, constraints, and the choice of a job's node |
 //! | [`load`] | measures the load of the node and its jobs, and spreads it by gossip |
 //! | [`monitor`] | the history of migrations, events and Prometheus metrics |
 //! | [`storage`] | volumes, and the files that a migrating job uses |
@@ -43,6 +44,7 @@ mod network;
 mod node;
 mod peer;
 mod pki;
+mod placement;
 mod server;
 mod shutdown;
 mod startup;

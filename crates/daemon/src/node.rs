@@ -20,6 +20,7 @@ use crate::monitor::history::History;
 use crate::network::gateway::state::Gateways;
 use crate::network::state::NetworkState;
 use crate::peer::Peers;
+use crate::placement::state::PlacementState;
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
 
@@ -47,6 +48,8 @@ pub struct Node {
     pub jobs: Registry,
     /// The records of all jobs in the cluster, as last read from the store.
     pub job_cache: JobCache,
+    /// The nodes' labels, and the jobs that are on their way to this node.
+    pub placement: PlacementState,
     /// Network options and topology.
     pub network: NetworkState,
     /// The cluster's NAT setting and published ports.

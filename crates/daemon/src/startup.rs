@@ -285,6 +285,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         members: Members::new(&name, &store, &peers),
         jobs: Registry::default(),
         job_cache: JobCache::default(),
+        placement: crate::placement::state::PlacementState::default(),
         network: NetworkState::new(uplinks, reach, network),
         gateways: gateway::state::Gateways::default(),
         history: History::open(paths.root()),
@@ -321,6 +322,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     systemd::ready();
     tokio::join!(
         routes::watch(Arc::clone(&node)),
+        crate::placement::labels::watch(Arc::clone(&node)),
         repair::watch(Arc::clone(&node)),
         gateway::watch(Arc::clone(&node)),
         topology_watch::measure(Arc::clone(&node)),

@@ -33,7 +33,7 @@ pub struct Target {
     /// Control socket of the daemon [default: $MIGD_SOCKET, or /run/migd/control.sock]
     #[arg(long, global = true, value_name = "PATH", help_heading = "Global options")]
     pub socket: Option<PathBuf>,
-    /// Node on which `run` and `restore` start the job. In a lab, the node whose daemon any command connects to, as
+    /// Node on which `run` and `restore` start the job, or `best`. In a lab, the node whose daemon any command connects to, as
     /// NODE or LAB/NODE [default: $MIGD_NODE]
     #[arg(long, global = true, value_name = "NODE", help_heading = "Global options")]
     pub node: Option<String>,
@@ -82,7 +82,7 @@ pub enum Command {
     Stop(lifecycle::StopArgs),
     /// Start stopped or exited jobs again
     Start(lifecycle::StartArgs),
-    /// Change the limits or the restart policy of jobs
+    /// Change the limits, restart policy or constraints of jobs
     Update(lifecycle::UpdateArgs),
     /// Wait for jobs to exit, and print their exit statuses
     Wait(super::wait::WaitArgs),
@@ -104,7 +104,7 @@ pub enum Command {
     #[command(after_help = DRAIN_HELP)]
     Drain(super::drain::DrainArgs),
     /// Allow a drained node to accept jobs again
-    Undrain(super::drain::UndrainArgs),
+    Undrain(super::undrain::UndrainArgs),
     /// Check a node for problems and suggest fixes
     #[command(after_help = DOCTOR_HELP)]
     Doctor(super::doctor::DoctorArgs),
@@ -223,6 +223,8 @@ pub struct RunArgs {
     /// Volumes and private directories.
     #[command(flatten)]
     pub storage: StorageArgs,
+    #[command(flatten)]
+    pub(super) constraints: super::placement::ConstraintArgs,
     /// The health check.
     #[command(flatten)]
     pub health: super::health::HealthArgs,

@@ -1,4 +1,4 @@
-//! `migd drain` and `migd undrain`.
+//! `migd drain`.
 
 use std::collections::HashMap;
 use std::io::IsTerminal;
@@ -57,14 +57,6 @@ pub struct DrainArgs {
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
-}
-
-/// Arguments of `migd undrain`.
-#[derive(Debug, clap::Args)]
-pub struct UndrainArgs {
-    /// Drained node
-    #[arg(value_name = "NODE", id = "to_use")]
-    pub to_use: String,
 }
 
 fn parse_parallel(text: &str) -> Result<usize, String> {
@@ -222,16 +214,6 @@ fn cells(job: &DrainJob) -> [String; 4] {
     };
     let target = if job.state == DrainState::Stays { "-" } else { job.to.as_deref().unwrap_or("-") };
     [sanitize(&job.name), target.to_owned(), state, job.downtime_us.map(time).unwrap_or_default()]
-}
-
-/// `migd undrain`.
-pub async fn undrain(target: &Target, args: UndrainArgs) -> anyhow::Result<ExitCode> {
-    let client = target.client()?;
-    let node = node_name(&client, args.to_use);
-    let was_drained: bool = client.request(&DaemonRequest::Undrain { node: Some(node.clone()) }).await?;
-    let text = format!("node {node} {}\n", if was_drained { "accepts jobs again" } else { "was not drained" });
-    output::result(&serde_json::json!({ "node": node, "was_drained": was_drained }), &text)?;
-    Ok(ExitCode::SUCCESS)
 }
 
 fn count(report: &DrainReport, state: DrainState) -> usize {

@@ -85,6 +85,12 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
         line("restart", &service.restart_policy.to_string());
         line("restarts", &service.restarts.to_string());
     }
+    let constraints = &service.constraints;
+    constraints.require.iter().for_each(|label| line("requires", &label.to_string()));
+    constraints.anti_affinity.iter().for_each(|other| line("avoids", &sanitize(other)));
+    if constraints.pin {
+        line("pinned", "yes");
+    }
     // The state has the exit of any other job that has exited.
     if let Some(exit) = if job.exit.is_some() { job.exit.filter(|_| service.stopped) } else { service.last_exit } {
         line("last run", &exit.to_string());
@@ -121,7 +127,7 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
     }
     if let Some(mut detail) = detail.clone() {
         // The typed obstacles repeat `stay_reasons`, `pages_at` is part of the state, and `job.home` has the rest.
-        let [storage, ..] = ["storage", "obstacles", "pages_at", "home", "home_bytes"]
+        let [storage, ..] = ["storage", "obstacles", "pages_at", "home", "home_bytes", "cpu_demand"]
             .map(|key| detail.as_object_mut().and_then(|detail| detail.remove(key)));
         let storage: JobStorage = storage.and_then(|storage| serde_json::from_value(storage).ok()).unwrap_or_default();
         for Mount { source, target, read_only, .. } in &storage.mounts {

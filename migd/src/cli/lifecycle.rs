@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::{ArgMatches, Command};
 
 use super::jobs::parse_signal;
+use super::placement::ConstraintChanges;
 use super::ready::{self, ReadyArgs};
 use super::resources::{or_none, parse_cpus, parse_memory, parse_pids};
 use super::target::node_name;
@@ -153,13 +154,14 @@ pub struct StartArgs {
 /// Arguments of `migd update`.
 #[derive(Debug, clap::Args)]
 #[command(
-    group = clap::ArgGroup::new("changes").required(true).multiple(true),
+    group = clap::ArgGroup::new("changes").args(ConstraintChanges::IDS).required(true).multiple(true),
     after_help = "The changes apply at once, without a restart, and are kept by migrations and restarts. The value \
-`none` removes a limit.
+`none` removes a limit. A new constraint doesn't move the job.
 
 Examples:
   migd update --restart=unless-stopped web cache
-  migd update -m 1g --cpus none cache"
+  migd update -m 1g --cpus none cache
+  migd update --anti-affinity cache web"
 )]
 pub struct UpdateArgs {
     /// Restart policy: no, on-node-loss, on-failure, on-failure:N, unless-stopped or always
@@ -174,6 +176,8 @@ pub struct UpdateArgs {
     /// Maximum number of processes and threads
     #[arg(long, value_name = "N", value_parser = or_none(parse_pids), group = "changes")]
     pids: Option<u64>,
+    #[command(flatten)]
+    constraints: ConstraintChanges,
     /// Job names, IDs or unique ID prefixes
     #[arg(required = true, value_name = "JOB")]
     jobs: Vec<String>,
@@ -215,9 +219,13 @@ pub async fn update(target: &Target, args: UpdateArgs) -> anyhow::Result<ExitCod
     let (client, mut changes) = (target.client()?, JobUpdate::default());
     (changes.memory_bytes, changes.milli_cpus, changes.pids) = (args.memory, args.cpus, args.pids);
     changes.restart = args.restart;
+    let request = match args.constraints.to_update() {
+        constraints if constraints.is_empty() => LifecycleRequest::Update(changes),
+        constraints => LifecycleRequest::UpdateWithConstraints(changes, constraints),
+    };
     let mut code = ExitCode::SUCCESS;
     for job in &args.jobs {
-        show(job, send(&client, job, &LifecycleRequest::Update(changes)).await, &mut code)?;
+        show(job, send(&client, job, &request).await, &mut code)?;
     }
     Ok(code)
 }

@@ -8,6 +8,7 @@ use host::stdout::{print, print_json};
 use super::duration::age;
 use super::filter::{self, Filter};
 use super::output::{command_line, warn};
+use super::placement::{self, LabelledNode};
 use super::table::print_table;
 use super::target::node_name;
 use super::{Target, failure};
@@ -236,12 +237,14 @@ fn command(argv: &[String]) -> String {
 
 /// `migd nodes`.
 pub async fn nodes(target: &Target, args: NodesArgs) -> anyhow::Result<ExitCode> {
-    let list: NodeList = target.client()?.request(&DaemonRequest::Nodes).await?;
+    let client = target.client()?;
+    let list: NodeList = client.request(&DaemonRequest::Nodes).await?;
     warn(&list.warnings);
+    let nodes = placement::with_labels(&client, list.nodes).await;
     if args.json {
-        print_json(&list.nodes)?;
+        print_json(&nodes)?;
     } else {
-        print_nodes(&list.nodes)?;
+        print_nodes(&nodes)?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -250,8 +253,8 @@ pub async fn nodes(target: &Target, args: NodesArgs) -> anyhow::Result<ExitCode>
 ///
 /// # Errors
 /// When standard output can't be written.
-pub fn print_nodes(nodes: &[NodeView]) -> io::Result<()> {
-    let row = |node: &NodeView| {
+pub fn print_nodes(nodes: &[LabelledNode]) -> io::Result<()> {
+    let row = |LabelledNode { view: node, labels }: &LabelledNode| {
         let state = match (node.alive, node.last_seen_ms) {
             (true, _) => "up".to_owned(),
             (false, Some(ms)) => format!("down, last seen {} ago", age(ms)),
@@ -271,9 +274,10 @@ pub fn print_nodes(nodes: &[NodeView]) -> io::Result<()> {
             // Scripts look for this name of the store's role.
             if node.directory { "directory".into() } else { "-".into() },
             node.version.clone().unwrap_or_else(|| "-".into()),
+            if labels.is_empty() { "-".into() } else { labels.to_string() },
         ]
     };
-    let header = ["NAME", "ADDRESS", "STATE", "JOBS", "ROUTE", "ROLE", "VERSION"].map(str::to_owned);
+    let header = ["NAME", "ADDRESS", "STATE", "JOBS", "ROUTE", "ROLE", "VERSION", "LABELS"].map(str::to_owned);
     print_table(header, nodes.iter().map(row))
 }
 

@@ -30,7 +30,7 @@ pub struct MoveArgs {
     /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Target node
+    /// Target node, or `best` for the best other node
     // The ID `node` is taken by the global option.
     #[arg(value_name = "NODE", id = "to", required_unless_present_any = ["resolve", "cancel"])]
     pub to: Option<String>,
@@ -291,7 +291,7 @@ async fn resolve(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// The result in one line.
-fn describe(name: &str, summary: &MigrationSummary) -> String {
+pub fn describe(name: &str, summary: &MigrationSummary) -> String {
     let MoveSummary { from, to, downtime_us, total_us, precopy_bytes, freeze_bytes, .. } = &summary.basic;
     let mut text = format!(
         "{name}: {from} -> {to} in {}, downtime {}; {} pre-copied, {} copied while paused",

@@ -37,6 +37,7 @@ mod output;
 mod overview;
 mod parser;
 mod pcap;
+mod placement;
 mod port_forward;
 mod ready;
 mod resources;
@@ -49,6 +50,7 @@ mod table;
 mod target;
 mod terminal;
 mod top;
+mod undrain;
 mod upgrade;
 mod volumes;
 mod wait;
@@ -161,7 +163,7 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Restore(args) => block_on(checkpoints::restore(&target, args)),
         Command::Drain(args) => block_on(drain::drain(&target, args)),
         Command::Doctor(args) => block_on(doctor::doctor(&target, args)),
-        Command::Undrain(args) => block_on(drain::undrain(&target, args)),
+        Command::Undrain(args) => block_on(undrain::undrain(&target, args)),
     }
 }
 

@@ -1,15 +1,17 @@
-//! `migd node`: lists and drains nodes, and removes lost ones.
+//! `migd node`: lists, labels and drains nodes, and removes lost ones.
 
 use std::process::ExitCode;
 
 use clap::Subcommand;
 
 use super::Target;
-use super::drain::{self, DrainArgs, UndrainArgs};
+use super::drain::{self, DrainArgs};
 use super::listing::{self, NodesArgs};
 use super::output::{self, command_line};
+use super::placement::{self, LabelArgs};
 use super::table::print_table;
 use super::target::node_name;
+use super::undrain::{self, UndrainArgs};
 use api::{AddressRequest, ApiError, DaemonRequest, ErrorKind, ForgottenNode, JobList, JobView, NodeList};
 use host::stdout::{print, print_json};
 
@@ -25,6 +27,8 @@ enum NodeCommand {
     /// List nodes
     #[command(visible_alias = "list")]
     Ls(NodesArgs),
+    /// Set or remove labels of a node
+    Label(LabelArgs),
     /// Migrate all jobs off a node (same as `migd drain`)
     Drain(Box<DrainArgs>),
     /// Allow a drained node to accept jobs again (same as `migd undrain`)
@@ -51,7 +55,8 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
     let (name, json) = match args.command {
         NodeCommand::Ls(args) => return listing::nodes(target, args).await,
         NodeCommand::Drain(args) => return drain::drain(target, *args).await,
-        NodeCommand::Undrain(args) => return drain::undrain(target, args).await,
+        NodeCommand::Undrain(args) => return undrain::undrain(target, args).await,
+        NodeCommand::Label(args) => return placement::label(target, args).await,
         NodeCommand::Forget { to_forget, json } => (to_forget, json),
     };
     let client = target.client()?;

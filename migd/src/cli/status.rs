@@ -37,6 +37,7 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
         client.request(&DaemonRequest::Nodes),
         client.request(&DaemonRequest::Jobs { all: true }),
     )?;
+    let nodes = super::placement::with_labels(&client, nodes).await;
     warnings.extend(jobs.warnings);
     warnings.dedup();
     warn(&warnings);
@@ -50,7 +51,7 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
         )?;
         return Ok(ExitCode::SUCCESS);
     }
-    let node_counts = count(nodes.iter().map(|node| match (node.alive, node.drained) {
+    let node_counts = count(nodes.iter().map(|node| match (node.view.alive, node.view.drained) {
         (false, _) => "down",
         (true, true) => "drained",
         (true, false) => "up",

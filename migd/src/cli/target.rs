@@ -5,8 +5,8 @@
 use std::path::PathBuf;
 
 use super::Target;
-use api::{ApiError, Client, ErrorKind};
-use host::lab_paths::lab_root_of;
+use api::{ApiError, BEST_NODE, Client, ErrorKind};
+use host::lab_paths::{LabNames, lab_root_of};
 use host::paths::{DEFAULT_STATE, StatePaths};
 
 impl Target {
@@ -39,9 +39,26 @@ impl Target {
             }
         }
         let of_context = || context().map(|name| StatePaths::of_lab_node(&name).control());
-        let path = socket.or_else(of_context).unwrap_or_else(|| StatePaths::new(DEFAULT_STATE).control());
-        (Client::new(path), self.node.clone())
+        let default = StatePaths::new(DEFAULT_STATE).control();
+        let path = socket.or_else(of_context).unwrap_or_else(|| default.clone());
+        let lab = match self.node.as_deref().map(|name| name.split_once('/').ok_or(name)) {
+            Some(Ok((lab, BEST_NODE))) => Some(lab),
+            Some(Err(BEST_NODE)) if path == default && !path.exists() => Some(LabNames::DEFAULT),
+            _ => None,
+        };
+        match lab.and_then(any_daemon_of) {
+            Some(path) => (Client::new(path), Some(BEST_NODE.to_owned())),
+            None => (Client::new(path), self.node.clone()),
+        }
     }
+}
+
+/// The control socket of a lab's first node whose daemon is running.
+fn any_daemon_of(lab: &str) -> Option<PathBuf> {
+    let entries = std::fs::read_dir(LabNames::new(lab).ok()?.root()).ok()?;
+    let mut sockets: Vec<_> = entries.flatten().map(|entry| StatePaths::new(entry.path()).control()).collect();
+    sockets.sort();
+    sockets.into_iter().find(|socket| std::os::unix::net::UnixStream::connect(socket).is_ok())
 }
 
 /// The lab that `MIGD_NODE` names, unless it is the default lab.

@@ -15,8 +15,6 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::{launch, restart_record};
-use crate::membership::heartbeat;
-use crate::migration::placement;
 use crate::node::Node;
 use crate::store::handle::Store;
 
@@ -122,13 +120,11 @@ async fn find(store: &Store) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
 async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8], only: Option<&str>) -> Result<JobView, String> {
     let mut definition = restart_record::decode(with).map_err(|error| error.to_string())?;
     definition.request.in_place_of = Some(lost.job.id.to_string());
-    let mut candidates = heartbeat::candidates(node).await;
-    candidates.retain(|candidate| only.is_none_or(|only| candidate.name == only));
+    let mut search = launch::search(node, &definition, |name| only.is_none_or(|only| name == only)).await;
     let mut failures = Vec::new();
-    while let Some(target) = placement::choose(&candidates, 0).map(|target| target.name.clone()) {
-        candidates.retain(|candidate| candidate.name != target);
-        definition.request.node = Some(target.clone());
-        match launch::run(node, definition.clone()).await {
+    while let Some(choice) = search.reserve_next().await {
+        let target = &choice.name;
+        match launch::run_on(node, target, definition.clone()).await {
             Ok(job) => {
                 tracing::warn!(job = job.id, name = job.name, on = target, "restarted a lost job");
                 if let Ok(cluster) = node.store.cluster()
@@ -141,6 +137,7 @@ async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8], only: Option<&str>
             Err(error) => failures.push(format!("node {target}: {}", error.full_message())),
         }
     }
+    failures.extend(search.into_obstacles().iter().map(ToString::to_string));
     Err(match only {
         _ if !failures.is_empty() => failures.join("; "),
         Some(only) => format!("node {only} is unknown, drained or down"),

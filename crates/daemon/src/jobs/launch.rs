@@ -21,15 +21,21 @@ use super::registry::{Fallback, LocalJob, Phase};
 use super::state::{History, ignore_missing, shutdown_marker};
 use super::{locate, restart_record, supervise, truncate, users};
 use crate::ids;
+use crate::migration::obstacles::NO_CONSTRAINTS;
 use crate::network::{gateway, lan_prefixes, reconcile};
 use crate::node::Node;
 use crate::peer::client::LAUNCH_TIMEOUT;
-use crate::peer::protocol::{ISOLATION, NETWORK, PeerRequest, RESTART, SERVICES, STORAGE};
+use crate::peer::protocol::{BALANCE, ISOLATION, NETWORK, PeerRequest, RESTART, SERVICES, STORAGE};
+use crate::placement::admission;
+use crate::placement::ledger::Claim;
+use crate::placement::search::{self, Search};
 use crate::state_dir::write_json;
 use crate::storage::attach::{self, Resolved};
 use crate::storage::mounts::{self, Prepared};
 use crate::store::handle::Store;
 
+/// Maximum number of nodes on which `--node best` tries to start a job.
+const ATTEMPTS_MAX: usize = 3;
 /// The size above which `shim.log` is rotated when its job starts again.
 const SHIM_LOG_BYTES: u64 = 1 << 20;
 /// How long a shim may take to start the program.
@@ -37,33 +43,79 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a shim may take to mount the job's volumes. A receiving shim may spend half of this waiting for its source.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts a job on this node or the requested one, and waits until its program has been executed.
+/// Starts a job on this node, the requested one or the best one, and waits until its program has been executed.
 ///
 /// # Errors
 /// Why the job did not start. Nothing is left behind.
 pub async fn run(node: &Arc<Node>, mut definition: JobDefinition) -> Result<JobView, ApiError> {
     definition.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
-    let Some(name) = definition.request.node.take().filter(|name| *name != node.name) else {
-        return run_here(node, definition, None).await;
-    };
-    let peer = node.members.find(&name).await?.peer;
-    let revision = node.peers.revision(peer).await?;
-    let has_storage = definition.storage != StorageRequest::default();
-    let (request, network) = (&definition.request, &definition.network);
-    let service_option = definition.service_option().map(|option| format!("doesn't support {option}"));
-    for (is_needed, since, lack) in [
-        (request.is_restricted(), ISOLATION, "can't restrict jobs"),
-        (request.restart, RESTART, "doesn't support --restart"),
-        (!network.is_empty(), NETWORK, "doesn't support --publish or --allow"),
-        (has_storage, STORAGE, "doesn't support volumes or private directories"),
-        (service_option.is_some(), SERVICES, service_option.as_deref().unwrap_or_default()),
-    ] {
-        if is_needed && revision < since {
-            return Err(too_old(&name, lack));
+    match definition.request.node.take() {
+        Some(name) if search::means_best(node, &name) => Box::pin(run_on_best(node, definition)).await,
+        Some(name) => run_on(node, &name, definition).await,
+        None => run_here(node, definition, None).await,
+    }
+}
+
+/// A search for the nodes that may start a job, among those for which `is_allowed` holds.
+pub async fn search(node: &Arc<Node>, definition: &JobDefinition, is_allowed: impl Fn(&str) -> bool) -> Search {
+    let revision = needs(definition).into_iter().map(|(since, _)| since).max().unwrap_or(0);
+    Search::new(node, admission::applicant(definition), false, is_allowed).await.since(revision)
+}
+
+async fn run_on_best(node: &Arc<Node>, definition: JobDefinition) -> Result<JobView, ApiError> {
+    node.store.cluster()?;
+    let mut search = search(node, &definition, |_| true).await;
+    let mut first_error = None;
+    for _ in 0..ATTEMPTS_MAX {
+        let Some(choice) = search.reserve_next().await else { break };
+        match run_on(node, &choice.name, definition.clone()).await {
+            // The node may just have been drained, or have got a job that excludes this one.
+            Err(error) if error.kind == ErrorKind::Conflict => first_error = first_error.or(Some(error)),
+            result => return result,
         }
     }
+    Err(first_error.unwrap_or_else(|| search.into_error()))
+}
+
+/// The revisions that a job's options need, each with what an earlier release lacks.
+fn needs(definition: &JobDefinition) -> Vec<(u32, String)> {
+    let (request, option) = (&definition.request, definition.service_option());
+    let service_option = format!("doesn't support {}", option.unwrap_or_default());
+    let all = [
+        (request.is_restricted(), ISOLATION, "can't restrict jobs"),
+        (request.restart, RESTART, "doesn't support --restart"),
+        (!definition.network.is_empty(), NETWORK, "doesn't support --publish or --allow"),
+        (definition.storage != StorageRequest::default(), STORAGE, "doesn't support volumes or private directories"),
+        (!definition.constraints.is_empty(), BALANCE, NO_CONSTRAINTS),
+        (option.is_some(), SERVICES, &service_option),
+    ];
+    all.into_iter().filter(|(is_needed, ..)| *is_needed).map(|(_, since, lack)| (since, lack.to_owned())).collect()
+}
+
+/// Refuses to send a job to node `name` if its release would ignore some of the definition.
+///
+/// # Errors
+/// What that release lacks.
+pub fn refuse_if_older(name: &str, revision: u32, definition: &JobDefinition) -> Result<(), ApiError> {
+    needs(definition)
+        .into_iter()
+        .find(|(since, _)| revision < *since)
+        .map_or(Ok(()), |(_, lack)| Err(too_old(name, &lack)))
+}
+
+/// As [`run`], on node `name`.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_on(node: &Arc<Node>, name: &str, definition: JobDefinition) -> Result<JobView, ApiError> {
+    if name == node.name {
+        return run_here(node, definition, None).await;
+    }
+    let peer = node.members.find(name).await?.peer;
+    refuse_if_older(name, node.peers.revision(peer).await?, &definition)?;
+    let has_storage = definition.storage != StorageRequest::default();
     let request = match definition {
-        definition if service_option.is_some() => PeerRequest::RunDefined(Box::new(definition), None),
+        definition if definition.service_option().is_some() => PeerRequest::RunDefined(Box::new(definition), None),
         JobDefinition { request, storage, network, .. } if !network.is_empty() => {
             PeerRequest::RunWithNetwork(Box::new(request), storage, network)
         }
@@ -165,13 +217,15 @@ pub struct Plan {
     /// The stale copies of volumes that are to be hidden from the job.
     stale: Vec<PathBuf>,
     started_ms: u64,
+    /// A job that restarts in place has none, because it has never left the node.
+    claim: Option<Claim>,
 }
 
 impl Plan {
     /// Brings the volumes of a job to this node. `own` is its ID if it has a record already.
     ///
     /// # Errors
-    /// If a volume is in use or unavailable.
+    /// If a constraint keeps the job from this node, or a volume is in use or unavailable.
     pub async fn new(
         node: &Arc<Node>,
         mut definition: JobDefinition,
@@ -181,6 +235,7 @@ impl Plan {
         if let Some(name) = definition.request.name.as_deref().filter(|_| own.is_none()) {
             locate::await_name(node, name).await;
         }
+        let claim = if own.is_none() { Some(admission::claim_new(node, &definition).await?) } else { None };
         let mut resolved = attach::resolve(node, &definition.storage, user.as_ref(), own).await?;
         let mounted = resolved.storage.mounts.iter().map(|mount| mount.target.clone().into()).collect();
         let stale = attach::directory::stale_copies(node, &definition.request, mounted).await?;
@@ -190,7 +245,7 @@ impl Plan {
             }
         }
         definition.set_storage(&resolved.storage);
-        Ok(Plan { definition, user, resolved, stale, started_ms: unix_ms() })
+        Ok(Plan { definition, user, resolved, stale, started_ms: unix_ms(), claim })
     }
 
     /// Creates the job's record, and publishes its ports. The job gets the addresses of `former`, the last record of
@@ -236,7 +291,7 @@ impl Plan {
         record: &JobRecord,
         again: Option<Again<'_>>,
     ) -> Result<Arc<LocalJob>, ApiError> {
-        let Plan { definition, user, resolved, stale, started_ms } = self;
+        let Plan { definition, user, resolved, stale, started_ms, claim: _claim } = self;
         let RunRequest { argv, mut env, cwd, isolation, .. } = definition.request.clone();
         if let Some(baseline) = node.cpu_baseline {
             baseline.add_to(&mut env);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, JobEntry, JobUpdate, Lifecycle, LifecycleReport, LifecycleRequest, Limits, ShimRequest,
-    ShimStatus, StopOptions,
+    ApiError, ConstraintUpdate, ErrorKind, JobEntry, JobUpdate, Lifecycle, LifecycleReport, LifecycleRequest, Limits,
+    ShimRequest, ShimStatus, StopOptions,
 };
 use cluster_addr::records::{IN_FILE, LostJob};
 use nix::libc::SIGKILL;
@@ -16,9 +16,10 @@ use super::locate::{self, Located};
 use super::registry::{LocalJob, Phase};
 use super::state::{History, Intent};
 use super::{failover, held_addresses, launch, query, redefine, relaunch, signals, supervise};
-use crate::migration::checkpoints;
+use crate::migration::{checkpoints, obstacles};
 use crate::node::Node;
-use crate::peer::protocol::{PeerRequest, SERVICES};
+use crate::peer::protocol::{BALANCE, PeerRequest, SERVICES};
+use crate::placement::admission;
 
 /// How long a killed job may take to be gone. Its shim delivers the job's last data for up to 20 seconds.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,6 +49,9 @@ pub async fn handle(node: &Arc<Node>, selector: &str, request: LifecycleRequest)
         ApiError { message: format!("job {} is on node {}: {}", found.label(), found.node, error.message), ..error }
     };
     match (node.peers.revision(peer).await.map_err(unreachable)?, request) {
+        (..BALANCE, LifecycleRequest::UpdateWithConstraints(..)) => {
+            Err(launch::too_old(&found.node, obstacles::NO_CONSTRAINTS))
+        }
         (SERVICES.., request) => {
             Ok(node.peers.request_without_timeout(peer, &PeerRequest::Lifecycle { id: found.id, request }).await?)
         }
@@ -66,7 +70,10 @@ pub async fn handle_here(node: &Arc<Node>, id: &str, request: LifecycleRequest) 
         LifecycleRequest::Stop(options) => Box::pin(stop(node, id, options)).await,
         LifecycleRequest::Restart(options) => Box::pin(restart(node, id, options)).await,
         LifecycleRequest::Start { node: target } => Box::pin(start(node, id, target.as_deref())).await,
-        LifecycleRequest::Update(changes) => Box::pin(update(node, id, changes)).await,
+        LifecycleRequest::Update(changes) => Box::pin(update(node, id, changes, &ConstraintUpdate::default())).await,
+        LifecycleRequest::UpdateWithConstraints(changes, constraints) => {
+            Box::pin(update(node, id, changes, &constraints)).await
+        }
         _ => Err(ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")),
     }
 }
@@ -247,7 +254,12 @@ pub async fn start(node: &Arc<Node>, id: &str, target: Option<&str>) -> Result<L
     }
 }
 
-async fn update(node: &Arc<Node>, id: &str, changes: JobUpdate) -> Result<LifecycleReport, ApiError> {
+async fn update(
+    node: &Arc<Node>,
+    id: &str,
+    changes: JobUpdate,
+    constraints: &ConstraintUpdate,
+) -> Result<LifecycleReport, ApiError> {
     let (job, _alone) = lock_started(node, id).await?;
     let _occupied = job.occupy("updated")?;
     let refused = |error: ApiError| ApiError {
@@ -258,6 +270,7 @@ async fn update(node: &Arc<Node>, id: &str, changes: JobUpdate) -> Result<Lifecy
     let limits = changes.apply_to(before);
     let edit = |definition: &mut api::JobDefinition| {
         definition.request.isolation.limits = limits;
+        constraints.apply_to(&mut definition.constraints);
         changes.restart.into_iter().for_each(|policy| definition.set_restart_policy(policy));
     };
     let mut definition = job.definition();
@@ -267,6 +280,7 @@ async fn update(node: &Arc<Node>, id: &str, changes: JobUpdate) -> Result<Lifecy
             definition.check().map_err(|problem| refused(ApiError::new(ErrorKind::Invalid, problem)))?;
         }
         None if changes.restart.is_some() => return Err(redefine::undefined(&job, "given a restart policy")),
+        None if !constraints.is_empty() => return Err(redefine::undefined(&job, "given constraints")),
         None => {}
     }
     if limits != before {
@@ -288,7 +302,17 @@ async fn update(node: &Arc<Node>, id: &str, changes: JobUpdate) -> Result<Lifecy
         return Err(refused(error));
     }
     job.reconsider.notify_one();
-    report(&job).await
+    let mut report = report(&job).await?;
+    if let Some(definition) = definition.filter(|_| !constraints.is_empty() && job.ended().is_none())
+        && let Ok(Err(violation)) = admission::check(node, &admission::applicant(&definition)).await
+    {
+        let name = &job.file.spec.name;
+        let cause = obstacles::of_violation(name, &node.name, &violation, true).message;
+        report
+            .warnings
+            .push(format!("job {name} stays where it is, although {cause}; to move it: migd move {name} best"));
+    }
+    Ok(report)
 }
 
 /// Applies limits to the processes of a job, if it has any.

@@ -11,11 +11,11 @@ use serde_json::Value;
 
 use super::locate::{self, Located, local};
 use super::registry::Phase;
-use crate::membership::heartbeat;
-use crate::migration::{obstacles, preflight};
+use crate::migration::obstacles;
 use crate::network::gateway;
 use crate::node::Node;
 use crate::peer::protocol::{ASK, PeerRequest};
+use crate::placement::targets::{self, Targets};
 
 /// Forwards a query to the job that `selector` names.
 ///
@@ -49,17 +49,19 @@ pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<J
 /// As [`forward`].
 pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobEntry<JobInspection>, ApiError> {
     let found = locate::find(node, selector).await?;
-    let JobEntry { base: mut inspection, service, .. } = entry_of(node, &found).await?;
+    let entry = entry_of(node, &found).await?;
+    let applicant = targets::applicant(&entry);
+    let JobEntry { base: mut inspection, service, .. } = entry;
     if let Some(detail) = &mut inspection.detail {
         gateway::commands::add_details(node, &found.id, detail).await;
     }
-    let mut others = heartbeat::candidates(node).await;
-    others.retain(|other| other.name != found.node);
-    let is_free =
-        |detail: &&mut Value| detail["stay_reasons"].as_array().is_some_and(Vec::is_empty) && !others.is_empty();
+    let is_free = |detail: &&mut Value| detail["stay_reasons"].as_array().is_some_and(Vec::is_empty);
     if let Some(detail) = inspection.detail.as_mut().filter(is_free) {
-        match preflight::best_target(node, &found, others, 0, &MigrationOptions::default()).await {
+        let options = MigrationOptions::default();
+        let plan = async { Targets::new(node, &found, applicant, &options, None).await?.plan(&Vec::new()).await };
+        match Box::pin(plan).await {
             Ok(target) => detail["can_move_to"] = target.into(),
+            Err(obstacles) if obstacles.is_empty() => {}
             Err(obstacles) => {
                 detail["stay_reasons"] = obstacles.iter().map(ToString::to_string).collect();
                 detail["obstacles"] = serde_json::to_value(obstacles).map_err(ApiError::internal)?;
@@ -77,7 +79,11 @@ pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspe
     Ok(entry_of(node, job).await?.base)
 }
 
-async fn entry_of(node: &Arc<Node>, job: &Located) -> Result<JobEntry<JobInspection>, ApiError> {
+/// As [`inspect_located`], with the job's status as a service.
+///
+/// # Errors
+/// As [`forward`].
+pub async fn entry_of(node: &Arc<Node>, job: &Located) -> Result<JobEntry<JobInspection>, ApiError> {
     if job.node == node.name {
         return inspect_here(node, &job.id).await;
     }
@@ -111,6 +117,10 @@ pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobEntry<JobInsp
                     list.push(value);
                 }
             }
+        }
+        let load = node.load.latest().and_then(|sample| Some(sample.jobs.get(id)?.load));
+        if let (Some(detail), Some(load)) = (detail.as_object_mut(), load) {
+            detail.insert(targets::CPU_DEMAND.to_owned(), serde_json::json!(load.runnable));
         }
         let storage = job.storage();
         if let Some(detail) = detail.as_object_mut().filter(|_| storage != JobStorage::default()) {

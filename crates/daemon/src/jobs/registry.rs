@@ -217,6 +217,11 @@ impl LocalJob {
         Some(definition)
     }
 
+    /// Where the job may run.
+    pub fn constraints(&self) -> api::Constraints {
+        self.state.definition().map(|definition| definition.constraints.clone()).unwrap_or_default()
+    }
+
     fn operations(&self) -> MutexGuard<'_, Vec<&'static str>> {
         self.operations.lock().unwrap_or_else(PoisonError::into_inner)
     }

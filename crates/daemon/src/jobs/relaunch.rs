@@ -115,11 +115,13 @@ async fn start_on(
     former: JobRecord,
 ) -> Result<JobEntry, ApiError> {
     let peer = node.members.find(target).await?.peer;
-    if node.peers.revision(peer).await? < SERVICES {
+    let revision = node.peers.revision(peer).await?;
+    if revision < SERVICES {
         return Err(launch::too_old(target, "can't start stopped jobs"));
     }
+    launch::refuse_if_older(target, revision, &definition)?;
     let mut service = api::ServiceStatus::default();
-    service.restart_policy = definition.restart_policy();
+    (service.restart_policy, service.constraints) = (definition.restart_policy(), definition.constraints.clone());
     let request = PeerRequest::RunDefined(Box::new(definition), Some(former));
     Ok(JobEntry::new(node.peers.request_without_timeout::<JobView>(peer, &request).await?, service))
 }

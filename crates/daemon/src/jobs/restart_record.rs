@@ -1,7 +1,7 @@
 //! The store's record of how to restart a job whose node is lost: its definition.
 //!
-//! The record has the oldest of three forms that holds all of the definition. An earlier release fails to read a later
-//! form, and so doesn't start the job without its volumes, its access rules or its restart policy.
+//! The record has the oldest of four forms that holds all of the definition. An earlier release fails to read a later
+//! form, and so doesn't start the job without its volumes, its access rules, its restart policy or its constraints.
 
 use std::io;
 
@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Record {
+    Constrained {
+        constrained: JobDefinition,
+    },
     Whole {
         definition: JobDefinition,
     },
@@ -34,6 +37,7 @@ pub fn encode(definition: &JobDefinition) -> Result<Option<Vec<u8>>, ApiError> {
     }
     let JobDefinition { request, storage, network, .. } = definition.clone();
     let record = match definition.service_option() {
+        _ if !definition.constraints.is_empty() => Record::Constrained { constrained: definition.clone() },
         Some(_) => Record::Whole { definition: definition.clone() },
         None if storage == StorageRequest::default() && network.is_empty() => Record::Bare(request),
         None => Record::WithStorage { request, storage, network },
@@ -57,7 +61,7 @@ pub fn encode(definition: &JobDefinition) -> Result<Option<Vec<u8>>, ApiError> {
 /// If it is none of them.
 pub fn decode(bytes: &[u8]) -> io::Result<JobDefinition> {
     Ok(match serde_json::from_slice(bytes)? {
-        Record::Whole { definition } => definition,
+        Record::Constrained { constrained: definition } | Record::Whole { definition } => definition,
         Record::WithStorage { request, storage, network } => JobDefinition::with(request, storage, network),
         Record::Bare(request) => JobDefinition::new(request),
     })
@@ -83,11 +87,13 @@ mod tests {
         let request = serde_json::from_str(r#"{"argv": ["true"], "env": [["A", "b"]], "cwd": "/"}"#).unwrap();
         let mut definition = JobDefinition::new(request);
         assert_eq!(encode(&definition), Ok(None));
-        for (policy, ship, key) in [
-            (RestartPolicy::OnNodeLoss, false, "argv"),
-            (RestartPolicy::OnNodeLoss, true, "request"),
-            (RestartPolicy::Always, false, "definition"),
+        for (policy, ship, pin, key) in [
+            (RestartPolicy::OnNodeLoss, false, false, "argv"),
+            (RestartPolicy::OnNodeLoss, true, false, "request"),
+            (RestartPolicy::Always, false, false, "definition"),
+            (RestartPolicy::Always, false, true, "constrained"),
         ] {
+            definition.constraints.pin = pin;
             definition.set_restart_policy(policy);
             definition.storage.ship = ship;
             let bytes = encode(&definition).unwrap().unwrap();

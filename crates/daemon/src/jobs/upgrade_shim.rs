@@ -7,9 +7,10 @@ use api::{ApiError, ErrorKind, JobView, MigrationEvent, MigrationOptions, Migrat
 use tokio::sync::mpsc;
 
 use super::locate::{self, Located};
-use crate::membership::heartbeat;
-use crate::migration::{self, placement, source};
+use crate::migration::{self, source};
 use crate::node::Node;
+use crate::placement::protocol::Applicant;
+use crate::placement::search::Search;
 
 /// As [`source::begin`], but if the job is already on node `to` and has an old
 /// shim, upgrades the shim.
@@ -37,13 +38,14 @@ async fn renew(
     job: &Located,
     options: &MigrationOptions,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let view = locate::local(&node.jobs, &job.id)?.view().await;
+    let local = locate::local(&node.jobs, &job.id)?;
+    let view = local.view().await;
     let Some(JobView { shim_release: Some(release), .. }) = view else {
         return Err(ApiError::new(ErrorKind::Invalid, format!("job {} is on node {} already", job.label(), node.name)));
     };
-    let mut others = heartbeat::candidates(node).await;
-    others.retain(|other| other.name != node.name);
-    let Some(other) = placement::choose(&others, 0).map(|other| other.name.clone()) else {
+    let applicant = Applicant { name: job.name.clone(), constraints: local.constraints(), ..Applicant::default() };
+    let mut search = Search::new(node, applicant, true, |other| other != node.name).await;
+    let Some(other) = search.plan_next(&Vec::new()).await else {
         let message =
             format!("job {} has a shim of release {release}, and upgrading it requires a second node", job.label());
         return Err(ApiError::new(ErrorKind::Conflict, message)

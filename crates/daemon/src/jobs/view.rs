@@ -41,6 +41,7 @@ impl LocalJob {
         self.await_arrival().await;
         let JobStatus { phase, epoch } = self.status();
         let mut service = ServiceStatus::default();
+        service.constraints = self.constraints();
         let history = self.state.history();
         (service.restart_policy, service.stopped) = (self.state.policy(), history.intent == Intent::Stop);
         (service.restarts, service.last_exit, service.start_error) =

@@ -1,4 +1,4 @@
-//! Heartbeats between nodes, and the node list and placement candidates that are derived from them.
+//! Heartbeats between nodes, and the node list that is derived from them.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,7 +11,6 @@ use super::foreign_jobs;
 use super::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member, Members};
 use crate::jobs::reassigned_addresses;
 use crate::jobs::registry::Phase;
-use crate::migration::placement::Candidate;
 use crate::network::topology_watch;
 use crate::node::Node;
 use crate::peer::protocol::{Load, PeerRequest, Pong};
@@ -117,19 +116,6 @@ pub async fn load(node: &Arc<Node>, name: &str) -> Option<Load> {
     }
     let peer = node.members.get(name)?.peer;
     node.peers.request_within::<Pong>(peer, &PeerRequest::Ping, HEARTBEAT_TIMEOUT).await.ok()?.load
-}
-
-/// The nodes that can take a job now: they respond and are not drained.
-pub async fn candidates(node: &Arc<Node>) -> Vec<Candidate> {
-    let jobs = node.job_cache.all();
-    let able = node.members.all().into_iter().filter(|member| !member.drained && member.is_alive()).collect();
-    let responses = ping(node, able).await;
-    let candidate = |(member, response): (Member, Result<Pong, PeerError>)| {
-        let name = member.record.name;
-        let jobs = jobs.iter().filter(|record| record.owner.node == name).count();
-        Some(Candidate { jobs, free_bytes: response.ok()?.load.map(|load| load.memory_free_bytes), name })
-    };
-    responses.into_iter().filter_map(candidate).collect()
 }
 
 /// Pings all nodes.

@@ -11,6 +11,7 @@ use api::{
     ApiError, ErrorKind, HeldFile, JobStorage, MigrationEvent, NodeAddress, Obstacle, RestoreBegun, RestoreRequest,
     StorageSnapshot, unix_ms,
 };
+use balance::placement::Demand;
 use cluster_addr::cluster::RestoreOutcome;
 use cluster_addr::records::IN_FILE;
 use cluster_addr::{JobRecord, Owner};
@@ -25,7 +26,9 @@ use crate::jobs::registry::{LocalJob, Registry};
 use crate::jobs::{launch, restart_record, supervise};
 use crate::node::Node;
 use crate::peer::Peers;
-use crate::peer::protocol::{CHECKPOINT, MoveOffer, PeerRequest, SERVICES, STORAGE};
+use crate::peer::protocol::{CHECKPOINT, MoveOffer, PeerRequest, STORAGE};
+use crate::placement::protocol::Applicant;
+use crate::placement::search::{self, Choice, Search};
 use crate::storage::{attach, snapshot};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
@@ -117,6 +120,11 @@ pub async fn restore(
     if spec.id != record.id.as_str() {
         return Err(ApiError::new(ErrorKind::Invalid, "the checkpoint file has records of two different jobs"));
     }
+    let choice = match &target {
+        Some(name) if search::means_best(node, name) => Some(Box::pin(choose_target(node, &record)).await?),
+        _ => None,
+    };
+    let target = choice.as_ref().map(|choice| choice.name.clone()).or(target);
     let target = node.members.find(target.as_ref().unwrap_or(&node.name)).await?;
     if node.peers.revision(target.peer).await? < CHECKPOINT {
         return Err(launch::too_old(&target.name, "can't restore checkpoints"));
@@ -126,14 +134,9 @@ pub async fn restore(
     let target = NodeAddress { name: target.name, peer: target.peer, hops: target.hops };
     let offered = async {
         let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
-        // The file has no definition, but the store has that of a job with a restart policy.
-        let stored =
-            node.store.cluster()?.restart_of(&record.id).await.map_err(|error| node.store.report_error(error))?;
-        let definition = stored.and_then(|stored| restart_record::decode(&stored).ok());
-        if let Some(option) = definition.as_ref().and_then(api::JobDefinition::service_option)
-            && node.peers.revision(target.peer).await? < SERVICES
-        {
-            return Err(launch::too_old(&target.name, &format!("doesn't support {option}")));
+        let definition = stored_definition(&node.store, &record).await?;
+        if let Some(definition) = definition.as_ref().filter(|definition| definition.service_option().is_some()) {
+            launch::refuse_if_older(&target.name, node.peers.revision(target.peer).await?, definition)?;
         }
         let (record, source) = (record.clone(), node.address());
         let offer = MoveOffer {
@@ -160,6 +163,24 @@ pub async fn restore(
             Err(error)
         }
     }
+}
+
+/// A checkpoint file has no definition, but the store has that of a job with a restart policy.
+async fn stored_definition(store: &Store, job: &JobRecord) -> Result<Option<api::JobDefinition>, ApiError> {
+    let stored = store.cluster()?.restart_of(&job.id).await.map_err(|error| store.report_error(error))?;
+    Ok(stored.and_then(|stored| restart_record::decode(&stored).ok()))
+}
+
+async fn choose_target(node: &Arc<Node>, job: &JobRecord) -> Result<Choice, ApiError> {
+    let search = match stored_definition(&node.store, job).await? {
+        Some(definition) => launch::search(node, &definition, |_| true).await,
+        None => {
+            let applicant = Applicant { name: job.name.clone(), demand: Demand::UNKNOWN, ..Applicant::default() };
+            Search::new(node, applicant, false, |_| true).await
+        }
+    };
+    let mut search = search.since(CHECKPOINT);
+    search.reserve_next().await.ok_or_else(|| search.into_error())
 }
 
 /// Tells the target to fetch the job's volumes and to verify that its files are unchanged.

@@ -6,20 +6,19 @@
 //!
 //! A job counts as present while its processes or its sockets are on the node.
 
-use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
     ApiError, DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
-    MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, StoreHealth, unix_ms,
+    Initiator, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, StoreHealth, unix_ms,
 };
 use cluster_addr::{DrainMark, JobRecord};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::placement::{self, Candidate};
 use super::{legacy_obstacles, obstacles, preflight, source};
 use crate::jobs::locate::{self, Located};
 use crate::jobs::query;
@@ -29,6 +28,10 @@ use crate::membership::view::Members;
 use crate::network::entry;
 use crate::node::Node;
 use crate::peer::protocol::Load;
+use crate::placement::protocol::Applicant;
+use crate::placement::returns;
+use crate::placement::search::{Choice, Planned, Search};
+use crate::placement::targets::{self, Targets};
 use crate::store::client::Backend;
 use crate::store::handle::Store;
 
@@ -44,17 +47,11 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a drain that must keep going waits for the entry node's role to move before it begins to migrate jobs.
 const HANDOVER_WAIT: Duration = Duration::from_secs(3);
 
-/// A job on the list, with the memory that it needs.
+/// A job on the list, with its constraints and demand.
 #[derive(Debug, Clone)]
 struct Listed {
     job: DrainJob,
-    bytes: u64,
-}
-
-/// The target of a migration in progress, and the memory that the job needs there.
-struct InProgress {
-    target: String,
-    bytes: u64,
+    applicant: Applicant,
 }
 
 /// A drain that is under way.
@@ -64,8 +61,6 @@ struct Drain {
     name: String,
     options: MigrationOptions,
     events: mpsc::UnboundedSender<DrainEvent>,
-    /// The migrations in progress, by job ID.
-    in_progress: Mutex<HashMap<String, InProgress>>,
 }
 
 /// Marks a node, lists its jobs, and begins to migrate them. The event stream ends with [`DrainEvent::Done`]; there is
@@ -78,8 +73,9 @@ struct Drain {
 pub async fn begin(
     node: &Arc<Node>,
     request: DrainRequest,
-    options: MigrationOptions,
+    mut options: MigrationOptions,
 ) -> Result<(DrainReport, Option<mpsc::UnboundedReceiver<DrainEvent>>), ApiError> {
+    options.initiator = Initiator::Drain;
     let deadline = request.timeout_ms.map(|limit| Instant::now() + Duration::from_millis(limit));
     let name = request.node.clone().unwrap_or_else(|| node.name.clone());
     if request.until_boot && name != node.name {
@@ -111,6 +107,7 @@ pub async fn begin(
         }),
         _ => Ok(None),
     };
+    let is_continued = matches!(before, Some(Some(_)));
     if let Some(before) = before
         && (listed.is_err() || handover.is_err() || outcome == Some(DrainOutcome::Refused))
     {
@@ -123,10 +120,13 @@ pub async fn begin(
     if outcome.is_some() {
         return Ok((report, None));
     }
+    if !is_continued && let Err(error) = returns::forget(&node.store, &name).await {
+        tracing::warn!(node = name, %error, "can't delete the records of the node's last drain");
+    }
     tracing::info!(node = name, jobs = listed.len(), "draining");
     node.events.emit(api::Event::of_node("drain", &name).with_some("user", options.user.as_ref()));
     let (events, receiver) = mpsc::unbounded_channel();
-    let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events, in_progress: Mutex::default() });
+    let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events });
     tokio::spawn(async move {
         let conduct = async {
             let outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)).await;
@@ -256,47 +256,38 @@ async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Resul
         });
     }
     let mut listed = asked.join_all().await;
-    listed.sort_by(|a, b| (a.bytes, &a.job.name).cmp(&(b.bytes, &b.job.name)));
-    let mut candidates = heartbeat::candidates(node).await;
-    candidates.retain(|candidate| candidate.name != name);
-    for Listed { job, bytes } in &mut listed {
-        if job.state == DrainState::Stays {
-            continue;
-        }
-        // If only the job's sockets are on the drained node, prefer a third node to the one that runs its processes.
-        let others: Vec<_> = candidates.iter().filter(|node| node.name != job.from).cloned().collect();
-        let chosen = match placement::choose(&others, *bytes) {
-            Some(_) => preflight::best_target(node, &located(job, &job.from), others, *bytes, options).await,
-            None => placement::choose(&candidates, *bytes)
-                .map(|chosen| chosen.name.clone())
-                .ok_or_else(|| vec![no_target(&candidates, *bytes)]),
-        };
-        match chosen {
+    listed.sort_by_cached_key(|listed| (listed.applicant.demand.memory_bytes, listed.job.name.clone()));
+    let mut planned = Planned::new();
+    for Listed { job, applicant } in listed.iter_mut().filter(|listed| listed.job.state != DrainState::Stays) {
+        let found = located(job, &job.from);
+        let plan =
+            async { Targets::new(node, &found, applicant.clone(), options, Some(name)).await?.plan(&planned).await };
+        match plan.await {
             Ok(target) => {
-                candidates.iter_mut().filter(|node| node.name == target).for_each(|node| node.add(*bytes));
+                planned.push((target.clone(), applicant.clone()));
                 job.to = Some(target);
             }
-            Err(obstacles) => block(job, obstacles),
+            // Only the job's sockets are on the drained node, and they can join its processes.
+            Err(found) if job.from != name && found.iter().all(obstacles::is_placement) && is_open(node, &job.from) => {
+                job.to = Some(job.from.clone());
+            }
+            Err(found) => block(job, found),
         }
     }
     Ok(listed)
+}
+
+fn is_open(node: &Node, name: &str) -> bool {
+    node.members.all().iter().any(|member| member.record.name == name && !member.drained)
 }
 
 fn located(job: &DrainJob, node: &str) -> Located {
     Located { id: job.id.clone(), name: job.name.clone(), node: node.to_owned(), ended: false }
 }
 
-fn no_target(candidates: &[Candidate], bytes: u64) -> Obstacle {
-    match candidates {
-        [] => Obstacle::new("no_target", "no other node can take jobs: each is drained or does not respond").remedy(
-            "start `migd daemon` on another node, or let a drained one take jobs again: migd undrain NODE".to_owned(),
-        ),
-        _ => Obstacle::new("no_memory", format!("no other node has {} MB of memory free", bytes.div_ceil(1_000_000)))
-            .remedy("free memory on another node, or add a node".to_owned()),
-    }
-}
-
+/// Marks a job as staying. Without obstacles, the reason is that there is no other node.
 fn block(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
+    let obstacles = if obstacles.is_empty() { vec![obstacles::no_target()] } else { obstacles };
     let describe = |Obstacle { code, message, remedy, transient, .. }| {
         let remedy = match (remedy, transient || code == Obstacle::CANCELLED) {
             (_, true) => "repeat the command".to_owned(),
@@ -310,7 +301,7 @@ fn block(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
     job.phase = None;
 }
 
-/// Queries a job's memory size. Its obstacles are determined later, together with its target.
+/// Queries a job's constraints and demand. Its obstacles are determined later, together with its target.
 async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
     let owner = &record.owner.node;
     let mut job = DrainJob {
@@ -323,8 +314,9 @@ async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
         downtime_us: None,
         obstacles: Vec::new(),
     };
-    let detail = match query::inspect_located(node, &located(&job, owner)).await {
-        Ok(inspection) => inspection.detail.unwrap_or_default(),
+    let unknown = Applicant { name: record.name.clone(), ..Applicant::default() };
+    let applicant = match query::entry_of(node, &located(&job, owner)).await {
+        Ok(inspection) => targets::applicant(&inspection),
         Err(error) if error.kind == ErrorKind::Unavailable => {
             let obstacle =
                 Obstacle::new("node_unavailable", format!("node {owner} does not respond: {}", error.message));
@@ -332,12 +324,12 @@ async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
                 &mut job,
                 vec![obstacle.remedy("start `migd daemon` on that node; its jobs keep running without it".to_owned())],
             );
-            return Listed { job, bytes: 0 };
+            unknown
         }
         // The job is migrating or exiting. The attempt to migrate it will find out which.
-        Err(_) => return Listed { job, bytes: 0 },
+        Err(_) => unknown,
     };
-    Listed { job, bytes: detail["memory_bytes"].as_u64().unwrap_or(0) }
+    Listed { job, applicant }
 }
 
 /// The result of one attempt to migrate a job.
@@ -441,10 +433,6 @@ impl Drain {
         let _ = self.events.send(DrainEvent::Job(job.clone()));
     }
 
-    fn in_progress(&self) -> MutexGuard<'_, HashMap<String, InProgress>> {
-        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the drain mark was removed in the meantime.
     async fn is_undone(&self) -> bool {
         match self.node.store.cluster() {
@@ -454,7 +442,9 @@ impl Drain {
     }
 
     /// Migrates one job, trying the next best node whenever one refuses it. Returns the job's final state.
-    async fn move_away(self: Arc<Self>, Listed { mut job, bytes }: Listed) -> DrainState {
+    async fn move_away(self: Arc<Self>, Listed { mut job, applicant }: Listed) -> DrainState {
+        // A job that has only its sockets on the drained node doesn't return to it.
+        let mut needs_record = job.from == self.name;
         let mut failed: Vec<(String, Vec<Obstacle>)> = Vec::new();
         let mut again = 0;
         loop {
@@ -474,10 +464,24 @@ impl Drain {
                     continue;
                 }
             };
-            let Some(target) = self.choose(&record, &failed, bytes).await else {
-                let obstacles: Vec<_> = failed.into_iter().flat_map(|(_, obstacles)| obstacles).collect();
-                block(&mut job, if obstacles.is_empty() { vec![no_target(&[], bytes)] } else { obstacles });
-                break;
+            if needs_record && record.owner.node == self.name {
+                if let Err(error) = returns::record(&self.node.store, &record).await {
+                    tracing::warn!(job = job.name, %error, "can't record that the job is to return");
+                }
+                needs_record = false;
+            }
+            let choice = self.choose(&record, &failed, &applicant).await;
+            let target = match &choice {
+                Ok(choice) => choice.name.clone(),
+                // No third node takes the job. Its processes return to their sockets, and then both leave together.
+                Err(_) if record.owner.node != self.name && failed.iter().all(|(node, _)| *node != self.name) => {
+                    self.name.clone()
+                }
+                Err(others) => {
+                    let tried = failed.into_iter().flat_map(|(_, obstacles)| obstacles);
+                    block(&mut job, tried.chain(others.iter().cloned()).collect());
+                    break;
+                }
             };
             job.from = record.owner.node.clone();
             job.to = Some(target.clone());
@@ -490,7 +494,7 @@ impl Drain {
             }
             // Only after the cache is updated, so that placement always counts the job either as migrating or by its
             // record.
-            self.in_progress().remove(&job.id);
+            drop(choice);
             match attempt {
                 Attempt::Moved { downtime_us } => {
                     job.downtime_us = Some(job.downtime_us.unwrap_or(0) + downtime_us);
@@ -534,31 +538,17 @@ impl Drain {
         self.node.store.cluster()?.job(&id).await.map_err(|error| self.node.store.report_error(error))
     }
 
-    /// Chooses the best node that hasn't failed yet, and counts the job as migrating to it. If only the job's sockets
-    /// are on the drained node and no third node can take it, chooses the drained node itself: the processes return to
-    /// their sockets, and then both leave together.
-    async fn choose(&self, record: &JobRecord, failed: &[(String, Vec<Obstacle>)], bytes: u64) -> Option<String> {
-        let mut candidates = heartbeat::candidates(&self.node).await;
-        let is_out = |name: &str| name == record.owner.node || failed.iter().any(|(node, _)| node == name);
-        candidates.retain(|candidate| candidate.name != self.name && !is_out(&candidate.name));
-        // Read the cache under the lock, so that a job that arrives meanwhile is counted exactly once.
-        let mut in_progress = self.in_progress();
-        let known: HashMap<_, _> =
-            self.node.job_cache.all().into_iter().map(|known| (known.id.to_string(), known.owner.node)).collect();
-        for candidate in &mut candidates {
-            let name = candidate.name.clone();
-            candidate.jobs = known.iter().filter(|(id, node)| **node == name && !in_progress.contains_key(*id)).count();
-            for (id, InProgress { bytes, .. }) in in_progress.iter().filter(|(_, going)| going.target == name) {
-                let has_arrived = known.get(id) == Some(&name);
-                candidate.add(if has_arrived { 0 } else { *bytes });
-            }
-        }
-        let target = match placement::choose(&candidates, bytes) {
-            Some(best) => best.name.clone(),
-            None => Some(self.name.clone()).filter(|name| !is_out(name))?,
-        };
-        in_progress.insert(record.id.to_string(), InProgress { target: target.clone(), bytes });
-        Some(target)
+    /// Chooses the best node that hasn't failed yet. The error has the obstacles of the others.
+    async fn choose(
+        &self,
+        record: &JobRecord,
+        failed: &[(String, Vec<Obstacle>)],
+        job: &Applicant,
+    ) -> Result<Choice, Vec<Obstacle>> {
+        let is_allowed =
+            |name: &str| name != self.name && name != record.owner.node && failed.iter().all(|(node, _)| node != name);
+        let mut search = Search::new(&self.node, job.clone(), true, is_allowed).await;
+        search.reserve_next().await.ok_or_else(|| search.into_obstacles())
     }
 
     async fn attempt(&self, job: &mut DrainJob, record: &JobRecord, target: &str) -> Attempt {

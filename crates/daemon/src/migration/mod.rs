@@ -16,7 +16,7 @@
 //! | [`rollback`] | returns a job that the target could not start |
 //! | [`resolve`] | ends a migration that is stuck on an unreachable store |
 //! | [`checkpoints`], [`checkpoint_link`], [`waiting_clients`] | migration to and from a file |
-//! | [`drain`], [`placement`] | migrates all jobs off a node, and chooses their targets |
+//! | [`drain`] | migrates all jobs off a node |
 //! | [`legacy_files`], [`legacy_obstacles`] | compatibility with shims and daemons of earlier releases |
 
 pub mod cancel;
@@ -31,7 +31,6 @@ pub mod limits;
 pub mod link_probe;
 pub mod obstacles;
 pub mod ownership;
-pub mod placement;
 pub mod prediction;
 pub mod preflight;
 pub mod relay;

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use api::{ApiError, Finding, Obstacle};
+use balance::placement::Violation;
 use checkpoint::Mismatch;
 use volumes::transfer::Conflict;
 use volumes::{Side, StorageError};
@@ -26,6 +27,8 @@ pub enum Reason {
     OldTarget(&'static str),
     /// The target is drained.
     Drained,
+    /// A constraint of the job, or of a job on the target, forbids the migration.
+    Constraint(Violation),
     /// The target is still cleaning up after an earlier migration of the job.
     Leftovers,
     /// A fault of the target, as `migd doctor` reports it.
@@ -104,6 +107,8 @@ impl Participants {
                 format!("node {target} is drained and takes no jobs"),
                 format!("use another node, or let node {target} take jobs again: migd undrain {target}"),
             ),
+            Reason::Constraint(Violation::Pinned) => return of_violation(job, source, &Violation::Pinned, true),
+            Reason::Constraint(violation) => of_violation(job, target, &violation, true),
             Reason::Leftovers => {
                 let message = format!("node {target} still has processes or files of job {job}; see `migd ps`");
                 Obstacle::new("leftovers", message).transient(true)
@@ -270,6 +275,74 @@ impl Participants {
             other => Obstacle::new("conflict", format!("node {target}: {other:?}")),
         }
     }
+}
+
+/// What a release without placement constraints lacks.
+pub const NO_CONSTRAINTS: &str = "doesn't support --require, --anti-affinity or --pin";
+
+/// The obstacle of a constraint that keeps a job from `node` or, if it is pinned, on it. A job that `exists` can be
+/// updated.
+pub fn of_violation(job: &str, node: &str, violation: &Violation, exists: bool) -> Obstacle {
+    let or_update = |option: String| if exists { format!("; or: migd update {option} {job}") } else { String::new() };
+    let (code, message, remedy) = match violation {
+        Violation::MissingLabel(label) => (
+            "missing_label",
+            format!("node {node} lacks the label {label}, which the job requires"),
+            format!(
+                "use another node, or label this one: migd node label {node} {label}{}",
+                or_update(format!("--require-rm {}", label.key()))
+            ),
+        ),
+        Violation::Avoids(other) => (
+            "anti_affinity",
+            format!("node {node} has job {other}, to which the job has an anti-affinity"),
+            format!(
+                "use another node, or move that job: migd move {other} best{}",
+                or_update(format!("--anti-affinity-rm {other}"))
+            ),
+        ),
+        Violation::AvoidedBy(other) => (
+            "anti_affinity",
+            format!("node {node} has job {other}, which has an anti-affinity to job {job}"),
+            format!("use another node, or remove that constraint: migd update --anti-affinity-rm {job} {other}"),
+        ),
+        _ => {
+            let obstacle = Obstacle::new("pinned", format!("the job is pinned to node {node}"));
+            return obstacle.remedy(format!("unpin it: migd update --unpin {job}"));
+        }
+    };
+    Obstacle::new(code, message).remedy(remedy).at(node)
+}
+
+/// The obstacle of a job for which there is no other node.
+pub fn no_target() -> Obstacle {
+    Obstacle::new("no_target", "no other node can take jobs: each is drained or does not respond").remedy(
+        "start `migd daemon` on another node, or let a drained one take jobs again: migd undrain NODE".to_owned(),
+    )
+}
+
+/// The obstacle of a job that fits on no other node.
+pub fn no_memory(bytes: u64) -> Obstacle {
+    Obstacle::new("no_memory", format!("no other node has {} MB of memory free", bytes.div_ceil(1_000_000)))
+        .remedy("free memory on another node, or add a node".to_owned())
+}
+
+/// The obstacle of a lent node whose own load has returned.
+pub fn reclaimed(node: &str) -> Obstacle {
+    Obstacle::new("target_reclaimed", format!("node {node} is lent, and takes no jobs while it has load of its own"))
+        .remedy("wait until that node is idle, or add a node".to_owned())
+        .at(node)
+}
+
+/// The obstacle of a node whose release would ignore some of a job's options.
+pub fn old_for_options(node: &str) -> Obstacle {
+    let message = format!("node {node} runs an older release of migd, which doesn't support all of the job's options");
+    Obstacle::new("old_target", message).remedy(format!("update migd on node {node}; its jobs keep running")).at(node)
+}
+
+/// Whether an obstacle only says that a node has no place for the job.
+pub fn is_placement(obstacle: &Obstacle) -> bool {
+    ["no_memory", "missing_label", "anti_affinity", "target_reclaimed"].contains(&obstacle.code.as_str())
 }
 
 /// Converts an error into an obstacle, with the error's hint as the remedy.

@@ -12,12 +12,12 @@ use api::{
     ApiError, DepartureRequest, ErrorKind, FilePlan, HeldFile, JobInspection, JobStorage, MigrationCheck,
     MigrationOptions, NodeAddress, Obstacle, OpenFile, Prevented, ShimRequest, ShimStatus, Survey, Usage,
 };
+use balance::placement::Violation;
 use checkpoint::Mismatch;
 use cluster_addr::JobRecord;
 use volumes::Time;
 
 use super::obstacles::{self, Participants, Reason};
-use super::placement::{self, Candidate};
 use super::{legacy_files, legacy_obstacles, limits, relay};
 use crate::jobs::locate;
 use crate::jobs::registry::{LocalJob, Phase};
@@ -26,7 +26,7 @@ use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::client::LAUNCH_TIMEOUT;
 use crate::peer::protocol::{
-    Admission, Arriving, CHECKPOINT, ISOLATION, LIMITS, MoveOffer, NETWORK, PeerRequest, SERVICES, STORAGE,
+    Admission, Arriving, BALANCE, CHECKPOINT, ISOLATION, LIMITS, MoveOffer, NETWORK, PeerRequest, SERVICES, STORAGE,
 };
 use crate::storage::plan::Subject;
 use crate::storage::send::{self, Departure};
@@ -146,11 +146,15 @@ pub async fn check(
     let (record, (survey, shim)) = (record?, surveyed?);
     let mut report = report(&participants.job, &participants.source, &participants.target, &survey);
     report.obstacles.extend(invalid);
+    let constraints = job.constraints();
+    if constraints.pin {
+        report.obstacles.push(participants.obstacle(Reason::Constraint(Violation::Pinned)));
+    }
     if !survey.applies_limits {
         report.obstacles.extend(limits::refuse_for_old_shim(&node.migrations.limits(options)));
     }
     let mut checked = Checked { report, record, storage, shim, departure: None };
-    if awaits_pages(&checked.report.obstacles) {
+    if constraints.pin || awaits_pages(&checked.report.obstacles) {
         return Ok(checked);
     }
     let unreachable = |error| {
@@ -161,7 +165,11 @@ pub async fn check(
         }
     };
     let revision = node.peers.revision(target.peer).await.map_err(unreachable)?;
-    if revision < SERVICES && job.state.definition().is_some_and(|definition| definition.service_option().is_some()) {
+    if revision < BALANCE && !constraints.is_empty() {
+        checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_CONSTRAINTS)));
+    } else if revision < SERVICES
+        && job.state.definition().is_some_and(|definition| definition.service_option().is_some())
+    {
         let reason = Reason::OldTarget("can't keep the job's restart policy, stop options, health check or terminal");
         checked.report.obstacles.push(participants.obstacle(reason));
     } else if survey.has_network_rules && revision < NETWORK {
@@ -191,7 +199,7 @@ pub async fn check(
         relay_to,
         migration: None,
         storage: checked.storage.clone(),
-        definition: None,
+        definition: job.definition().filter(|_| !constraints.is_empty()),
         restarts: 0,
     };
     let request = PeerRequest::Admit(Box::new(offer), survey.offer.into());
@@ -221,7 +229,10 @@ pub async fn check(
         Ok::<_, ApiError>(Some((departure, planned)))
     };
     let (admission, plan) = tokio::join!(admission, plan);
-    let Admission { obstacles, mut mismatches } = admission?;
+    let Admission { obstacles, mut mismatches, avoided_by } = admission?;
+    if let Some(other) = avoided_by {
+        node.placement.note_avoided(&participants.job, &target.name, &other);
+    }
     checked.report.obstacles.extend(obstacles);
     if let Some((departure, (mut obstacles, disk_bytes, notes, copied))) = plan? {
         if is_half_read(&obstacles) {
@@ -274,38 +285,6 @@ pub fn awaits_pages(obstacles: &[Obstacle]) -> bool {
 /// Whether an obstacle is a transient state of the job's processes, which the shim handles by retrying.
 pub fn is_momentary(obstacle: &Obstacle) -> bool {
     obstacle.transient && obstacle.target.is_none()
-}
-
-/// The best candidate that would accept a job that needs `bytes` of memory.
-///
-/// # Errors
-/// The obstacles of all candidates; none if no candidate has the memory.
-pub async fn best_target(
-    node: &Arc<Node>,
-    job: &locate::Located,
-    mut candidates: Vec<Candidate>,
-    bytes: u64,
-    options: &MigrationOptions,
-) -> Result<String, Vec<Obstacle>> {
-    let mut all = Vec::new();
-    while let Some(target) = placement::choose(&candidates, bytes).map(|best| best.name.clone()) {
-        candidates.retain(|candidate| candidate.name != target);
-        let mut obstacles = match dry_run(node, job, &target, options).await {
-            Ok(report) => report.obstacles,
-            // The job is migrating or ending at this moment.
-            Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::NotFound) => Vec::new(),
-            Err(error) => vec![obstacles::of_error(&error).at(&target)],
-        };
-        obstacles.retain(|obstacle| !is_momentary(obstacle));
-        if obstacles.is_empty() {
-            return Ok(target);
-        }
-        if obstacles.iter().any(|obstacle| obstacle.target.is_none()) {
-            return Err(obstacles);
-        }
-        all.extend(obstacles);
-    }
-    Err(all)
 }
 
 /// Asks a job's shim for the job's obstacles and the files that it uses.

@@ -29,6 +29,7 @@ use crate::monitor::recorder::Recording;
 use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::protocol::{MoveOffer, OfferResponse, PeerRequest};
+use crate::placement::returns;
 use crate::storage::plan::Planner;
 use crate::storage::send::Departure;
 use crate::storage::{attach, snapshot};
@@ -157,6 +158,9 @@ pub async fn depart(
                 let recording = Recording::start(&node, &local, &target.name, &options);
                 let end = last_event(migration.to_node(&options, recording.record()).await);
                 recording.finish(&node, &end).await;
+                if matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))) {
+                    returns::note_migration(&node.store, local.id(), &target.name, &options.initiator).await;
+                }
                 end
             }
             Destination::File { at, ticket } => {

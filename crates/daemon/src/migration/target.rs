@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, JobDefinition, JobSpec, Obstacle, Prevented, Reply, ShimRequest};
+use balance::placement::Violation;
 use cluster_addr::JobRecord;
 
 use super::obstacles::{Participants, Reason};
@@ -18,6 +19,9 @@ use crate::network::{gateway, paths};
 use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, Admission, MoveOffer, OfferResponse};
+use crate::placement::admission;
+use crate::placement::ledger::Claim;
+use crate::placement::protocol::Applicant;
 use crate::storage::attach;
 
 /// How long to wait for the cleanup of the job's previous migration.
@@ -33,13 +37,25 @@ pub async fn admit(node: &Arc<Node>, offer: &MoveOffer, needs: Vec<u8>) -> Resul
     // A job that returns to its home node is accepted even if the node is drained: its sockets are already there.
     let is_home = offer.record.home.as_ref() == Some(&node.name);
     let refusal = if is_home { None } else { judge(node, offer).await.err() };
+    let refusal = match refusal {
+        None if !is_home => admission::check(node, &applicant(offer)).await?.err().map(Reason::Constraint),
+        refusal => refusal,
+    };
+    let avoided_by = match &refusal {
+        Some(Reason::Constraint(Violation::AvoidedBy(other))) => Some(other.clone()),
+        _ => None,
+    };
     let mismatches = tokio::task::spawn_blocking(move || match needs.as_slice() {
         // Shims of earlier releases send no requirements.
         [] => Ok(Vec::new()),
         needs => checkpoint::Offer::from_bytes(needs).map(|needs| needs.mismatches()),
     });
     let mismatches = mismatches.await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
-    Ok(Admission { obstacles: refusal.into_iter().map(|reason| obstacle(node, offer, reason)).collect(), mismatches })
+    Ok(Admission {
+        obstacles: refusal.into_iter().map(|reason| obstacle(node, offer, reason)).collect(),
+        mismatches,
+        avoided_by,
+    })
 }
 
 /// Starts a shim, accepts the offer, and hands the connection to the shim.
@@ -54,7 +70,7 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
         Ok(line) => prepare(node, &offer).await.map(|job| (job, line)),
         Err(error) => Err(Reason::Failed(error)),
     };
-    let (job, line) = match prepared {
+    let ((job, claim), line) = match prepared {
         Ok(prepared) => prepared,
         Err(reason) => {
             let obstacle = obstacle(node, &offer, reason);
@@ -63,6 +79,12 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
             return protocol::write(&mut stream, &Reply::Ok(response)).await;
         }
     };
+    let arriving = Arc::clone(&job);
+    tokio::spawn(async move {
+        // The node's load lacks the job until it runs.
+        arriving.wait(Duration::MAX, |phase| !matches!(phase, Phase::Starting | Phase::Receiving)).await;
+        drop(claim);
+    });
     if job.state.policy().is_local() {
         // The job still runs on its source, so this adds nothing to the downtime.
         job.state.sync().await;
@@ -83,7 +105,13 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
     }
 }
 
-async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, Reason> {
+fn applicant(offer: &MoveOffer) -> Applicant {
+    let constraints = offer.definition.as_ref().map(|definition| definition.constraints.clone()).unwrap_or_default();
+    Applicant { name: offer.spec.name.clone(), constraints, ..Applicant::default() }
+}
+
+/// Starts the shim that receives the job. A job that returns to its home node needs no claim, because it has never left.
+async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<(Arc<LocalJob>, Option<Claim>), Reason> {
     if !ids::is_job(&offer.spec.id) || offer.record.id.as_str() != offer.spec.id {
         return Err(Reason::Failed(ApiError::new(
             ErrorKind::Invalid,
@@ -107,17 +135,20 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<Arc<LocalJob>, R
                 let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
                 launch::give_mounts(&former, mounts).map_err(|error| Reason::Failed(ApiError::internal(error)))?;
                 catch_up(&former, &offer.spec, definition, history).await.map_err(Reason::Failed)?;
-                return Ok(former);
+                return Ok((former, None));
             }
             Leftover::Over if tokio::time::Instant::now() < deadline => tokio::time::sleep(CLEANUP_POLL_INTERVAL).await,
             Leftover::Over | Leftover::Present => return Err(Reason::Leftovers),
         }
     }
     judge(node, offer).await?;
+    let claim =
+        admission::claim(node, applicant(offer), false).await.map_err(Reason::Failed)?.map_err(Reason::Constraint)?;
     gateway::ensure_synced(node).await.map_err(Reason::Failed)?;
     let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
     let origin = launch::Origin::Migration(definition, history);
-    launch::start(node, offer.spec.clone(), &offer.record, mounts, origin).map_err(Reason::Failed)
+    let job = launch::start(node, offer.spec.clone(), &offer.record, mounts, origin).map_err(Reason::Failed)?;
+    Ok((job, Some(claim)))
 }
 
 /// Applies to a job's home node the changes that were made to the job while it ran on other nodes.

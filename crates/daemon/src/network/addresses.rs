@@ -17,6 +17,7 @@ use serde::Serialize;
 use super::lan_prefixes;
 use crate::jobs::failover;
 use crate::node::Node;
+use crate::placement;
 use crate::store::handle::Store;
 
 /// A node that responded within this time counts as alive.
@@ -60,6 +61,11 @@ pub async fn handle(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
                 cluster.expel(&name, unix_ms()).await.map_err(|error| node.store.report_error(error))?;
             }
             node.members.remove(&name);
+            let (labels, returns) =
+                tokio::join!(placement::labels::forget(node, &name), placement::returns::forget(&node.store, &name));
+            if let Err(error) = labels.and(returns) {
+                tracing::warn!(node = name, %error, "can't delete the labels and drain records of the removed node");
+            }
             let (restarted, waiting) = failover::start_lost(node, &forgotten.jobs).await;
             json(ForgottenNode { forgotten, restarted, waiting })
         }

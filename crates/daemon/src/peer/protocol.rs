@@ -408,6 +408,8 @@ pub enum PeerRequest {
         /// The options.
         options: MigrationOptions,
     },
+    /// `Option<placement::protocol::Response>`: whether that node would take a job, and its load.
+    Placement(crate::placement::protocol::PlacementQuery),
     /// A request about paths or the entry node, which names its reply.
     Path(PathRequest),
     /// [`PeerRequest::RunWithStorage`] for a job with published ports or access rules.
@@ -459,6 +461,9 @@ pub struct Admission {
     /// The job's requirements that the machine doesn't meet. The source ignores missing programs that it is about to
     /// copy.
     pub mismatches: Vec<checkpoint::Mismatch>,
+    /// The job on that node whose anti-affinity is among the obstacles.
+    #[serde(default)]
+    pub avoided_by: Option<String>,
 }
 
 /// Response to [`PeerRequest::Ping`].
@@ -779,6 +784,7 @@ mod tests {
                     | PeerRequest::Migrate { .. }
                     | PeerRequest::CheckMigration { .. }
                     | PeerRequest::Admit(..)
+                    | PeerRequest::Placement(_)
                     | PeerRequest::Storage(_)
                     | PeerRequest::RunWithStorage(..)
                     | PeerRequest::SendVolume { .. }

@@ -24,14 +24,15 @@ use crate::doctor::cluster;
 use crate::jobs::attach::{self, Attachment};
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::Registry;
-use crate::jobs::{capture, launch, lifecycle, port_forward, query, signals, upgrade_shim};
+use crate::jobs::{capture, launch, lifecycle, port_forward, query, signals};
 use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
-use crate::migration::{cancel, channels, checkpoints, drain, ownership, prediction, resolve, source};
+use crate::migration::{cancel, channels, checkpoints, drain, ownership, resolve};
 use crate::monitor::{cluster_events, cluster_history, operator};
 use crate::network::{addresses, gateway};
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
+use crate::placement;
 use crate::storage::{commands, send};
 use crate::store::{backup, migrate};
 
@@ -218,11 +219,8 @@ async fn handle(
         }
         DaemonRequest::Migrate { job, node: to, options } => move_job(node, &mut connection, &job, &to, &options).await,
         DaemonRequest::CheckMigration { job, node: to, options } => {
-            let checked = async {
-                let found = locate::find(node, &job).await?;
-                source::refuse_pointless(&found, &to)?;
-                prediction::dry_run(node, &found, &to, &options).await
-            };
+            let checked =
+                async { placement::commands::dry_run(node, &locate::find(node, &job).await?, &to, &options).await };
             reply(&mut connection, checked.await).await
         }
         DaemonRequest::OpenChannel { job, node: to, channel } => {
@@ -261,6 +259,9 @@ async fn handle(
         DaemonRequest::Drain(request) => drain_node(node, connection, request, MigrationOptions::default()).await,
         DaemonRequest::DrainWithOptions(request, options) => drain_node(node, connection, request, options).await,
         DaemonRequest::Undrain { node: name } => reply(&mut connection, drain::undo(node, name).await).await,
+        DaemonRequest::Placement(request) => {
+            reply(&mut connection, placement::commands::handle(node, request).await).await
+        }
         DaemonRequest::Doctor { node: name } => reply(&mut connection, cluster::report(node, name).await).await,
         DaemonRequest::Owner { job } => reply(&mut connection, ownership::owner(&node.store, &job).await).await,
         DaemonRequest::Transfer { job, from_epoch, from_node, to_node, home } => {
@@ -476,7 +477,7 @@ async fn move_job(
     let begin = async {
         let found = locate::find(node, selector).await?;
         let view = describe(node, &found).await?;
-        Ok((view, upgrade_shim::begin(node, &found, to, options).await?))
+        Ok((view, placement::commands::migrate(node, &found, to, options).await?))
     };
     stream_move(connection, begin.await).await
 }

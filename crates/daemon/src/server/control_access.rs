@@ -46,6 +46,7 @@ fn is_read_only(request: &DaemonRequest) -> bool {
         DaemonRequest::Status
         | DaemonRequest::Nodes
         | DaemonRequest::Stats
+        | DaemonRequest::Placement(api::PlacementRequest::Labels | api::PlacementRequest::Displaced { .. })
         | DaemonRequest::Jobs { .. }
         | DaemonRequest::Inspect { .. }
         | DaemonRequest::Sockets { .. }

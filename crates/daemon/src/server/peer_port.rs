@@ -378,6 +378,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         }
         PeerRequest::CancelMigration { id } => reply(stream, cancel::cancel_here(node, &id).await).await,
         PeerRequest::Admit(offer, needs) => reply(stream, target::admit(node, &offer, needs.into_vec()).await).await,
+        PeerRequest::Placement(query) => reply(stream, crate::placement::admission::respond(node, query).await).await,
         PeerRequest::SendVolume { id, to } => reply(stream, fetch::send(node, &id, &to).await).await,
         PeerRequest::Copies { volumes, deletion } => {
             reply(stream, commands::handle_locally(node, volumes, deletion).await).await
