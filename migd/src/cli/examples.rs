@@ -94,7 +94,7 @@ const EXAMPLES: &[(&str, &str)] = &[
         "migd drain a --dry-run
          migd drain a --timeout 10m",
     ),
-    ("migd undrain", "migd undrain a\nmigd undrain --return a"),
+    ("migd undrain", "migd undrain --return a"),
     (
         "migd doctor",
         "migd doctor

@@ -49,7 +49,7 @@ pub async fn handle(node: &Arc<Node>, selector: &str, request: LifecycleRequest)
         ApiError { message: format!("job {} is on node {}: {}", found.label(), found.node, error.message), ..error }
     };
     match (node.peers.revision(peer).await.map_err(unreachable)?, request) {
-        (..BALANCE, LifecycleRequest::UpdateWithConstraints(..)) => {
+        (revision, LifecycleRequest::UpdateWithConstraints(..)) if revision < BALANCE => {
             Err(launch::too_old(&found.node, obstacles::NO_CONSTRAINTS))
         }
         (SERVICES.., request) => {
