@@ -95,10 +95,13 @@ fn top_moves_and_drains_in_a_small_terminal() {
     top.wait_for_screen(|screen| screen.contains("Move job sleeper to"));
     top.send("\x1b[B\r");
     top.wait_for_screen(|screen| has_row(screen, &["sleeper", "B"]) && screen.contains("sleeper: A -> B"));
+    top.wait_for_screen(|screen| has_row(screen, &["sleeper", "A", "→", "B", "moved"]));
     top.send("d");
     top.wait_for_screen(|screen| screen.contains("Drain node B?"));
     top.send("y");
-    top.wait_for_screen(|screen| has_row(screen, &["B", "drained"]) && has_row(screen, &["sleeper", "A"]));
+    top.wait_for_screen(|screen| {
+        has_row(screen, &["B", "drained"]) && has_row(screen, &["sleeper", "B", "→", "A", "moved"])
+    });
     top.send("\t\x1b[Bu");
     top.wait_for_screen(|screen| has_row(screen, &["B", "up"]));
 

@@ -9,15 +9,14 @@ use std::io::IsTerminal;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
-use api::stats::ClusterStats;
-use api::{ApiError, Client, DaemonRequest, ErrorKind};
+use api::{ApiError, Client, DaemonRequest, ErrorKind, HistoryQuery, MigrationHistory};
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use self::state::{Action, Message, State};
+use self::state::{Action, Figures, Message, State};
 use super::{Target, duration, output};
 
 pub const TOP_HELP: &str = "\
@@ -35,6 +34,8 @@ Keys:
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// How long the daemon may take to respond before the figures are marked as outdated.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a migration stays on the screen, in milliseconds.
+const RECENT_MS: u64 = 10 * 60_000;
 
 /// Arguments of `migd top`.
 #[derive(Debug, clap::Args)]
@@ -83,8 +84,8 @@ async fn interact(
     loop {
         terminal.draw(|frame| screen::draw(frame, &mut state))?;
         tokio::select! {
-            stats = &mut update => {
-                state.update(stats.map_err(|error| format!("{error:#}")));
+            figures = &mut update => {
+                state.update(figures.map_err(|error| format!("{error:#}")));
                 update.set(next());
             }
             Some(message) = commands.join_next() => state.message = Some(message?),
@@ -102,9 +103,16 @@ async fn interact(
     }
 }
 
-async fn fetch(client: &Client) -> anyhow::Result<ClusterStats> {
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.request(&DaemonRequest::Stats)).await;
-    Ok(response.map_err(|_| anyhow::anyhow!("the daemon doesn't respond"))??)
+async fn fetch(client: &Client) -> anyhow::Result<Figures> {
+    let mut recent = HistoryQuery::default();
+    recent.since_ms = Some(api::unix_ms().saturating_sub(RECENT_MS));
+    recent.last = Some(screen::MIGRATIONS_MAX);
+    let recent = DaemonRequest::History(recent);
+    let both = async { tokio::try_join!(client.request(&DaemonRequest::Stats), client.request(&recent)) };
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, both).await;
+    let (stats, history): (_, MigrationHistory) =
+        response.map_err(|_| anyhow::anyhow!("the daemon doesn't respond"))??;
+    Ok((stats, history.migrations))
 }
 
 /// Runs a `migd` command, and summarizes its output.

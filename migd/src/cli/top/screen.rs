@@ -1,7 +1,7 @@
 //! Draws `migd top`. Everything but the jobs' commands fits into 80 columns and 24 rows.
 
 use api::stats::{JobStats, NodeStats};
-use api::{Cpus, NodeLoad};
+use api::{Cpus, MigrationRecord, NodeLoad, RecordedOutcome};
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};
@@ -10,6 +10,8 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, List, Paragraph, Row, Table, Wrap};
 
 use super::state::{Order, Pane, Prompt, State};
+use crate::cli::duration::age;
+use crate::cli::migrate::time;
 use crate::cli::output::{command_line, sanitize, size};
 use crate::cli::stats::{JOB_HEADER, job_row, memory_used, node_state, or_dash};
 
@@ -26,7 +28,7 @@ const KEYS: [(&str, &str); 7] = [
 const SIZE: u16 = 8;
 /// Longer names of nodes and jobs are cut off.
 const NAME_MAX: usize = 24;
-const MIGRATIONS_MAX: usize = 4;
+pub const MIGRATIONS_MAX: usize = 4;
 const NOTICE_LINES_MAX: usize = 3;
 
 pub fn draw(frame: &mut Frame<'_>, state: &mut State) {
@@ -144,6 +146,7 @@ fn header_style(has_focus: bool) -> Style {
     Style::new().black().bg(if has_focus { Color::Cyan } else { Color::Gray })
 }
 
+/// The migrations in progress, and then the latest others.
 fn migrations(state: &State) -> Vec<Line<'static>> {
     let line = |job: &JobStats| {
         let memory = or_dash(job.load.map(|load| size(load.memory_bytes)));
@@ -155,7 +158,23 @@ fn migrations(state: &State) -> Vec<Line<'static>> {
         let more = lines.split_off(MIGRATIONS_MAX - 1).len();
         lines.push(Line::from(format!("and {more} more")).yellow());
     }
+    let ended = state.migrations.iter().rev().filter(|record| record.outcome != RecordedOutcome::InProgress);
+    lines.extend(ended.map(ended_migration).take(MIGRATIONS_MAX - lines.len()));
     lines
+}
+
+fn ended_migration(record: &MigrationRecord) -> Line<'static> {
+    let MigrationRecord { job, source, target, outcome, .. } = record;
+    let ago = age(api::unix_ms().saturating_sub(record.started_ms));
+    let mut parts = vec![format!("{job}  {source} → {target}  {outcome} {ago} ago")];
+    parts.extend(record.downtime_us.map(|downtime| format!("downtime {}", time(downtime))));
+    parts.extend(record.bytes.map(size));
+    parts.extend(record.cause.as_deref().or(record.initiator.reason()).map(str::to_owned));
+    Line::from(sanitize(&parts.join(", "))).fg(if *outcome == RecordedOutcome::Moved {
+        Color::Reset
+    } else {
+        Color::Red
+    })
 }
 
 /// The most important message.
@@ -225,7 +244,7 @@ mod tests {
     use ratatui::backend::TestBackend;
     use ratatui::crossterm::event::KeyCode;
 
-    use super::super::state::tests::stats;
+    use super::super::state::tests::figures;
     use super::*;
 
     fn screen(state: &mut State, width: u16, height: u16) -> String {
@@ -236,9 +255,9 @@ mod tests {
 
     #[test]
     fn any_size_and_any_name_can_be_drawn() {
-        let mut stats = stats(&[("\x1b[2Jweb", u32::MAX), (&"long".repeat(99), 0)]);
+        let (mut stats, migrations) = figures(&[("\x1b[2Jweb", u32::MAX), (&"long".repeat(99), 0)]);
         (stats.jobs[0].command, stats.jobs[0].moving_to) = (vec!["\x1b]0;title\x07".into()], Some("\n".into()));
-        let mut state = State::new(stats);
+        let mut state = State::new((stats, migrations));
         assert!(screen(&mut state, 200, 50).contains(r"$'\033]0;title\007'"));
         state.press(KeyCode::Char('m').into());
         for (width, height) in [(0, 0), (1, 1), (7, 3), (40, 10), (80, 24), (500, 200)] {

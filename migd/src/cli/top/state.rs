@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use api::MigrationRecord;
 use api::stats::{ClusterStats, JobStats, NodeStats};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::widgets::{ListState, TableState};
@@ -11,8 +12,12 @@ use crate::cli::output::sanitize;
 /// The number of rows that PgUp and PgDn move by.
 const PAGE: usize = 10;
 
+/// The cluster's load, and its latest migrations with the oldest first.
+pub type Figures = (ClusterStats, Vec<MigrationRecord>);
+
 pub struct State {
     pub stats: ClusterStats,
+    pub migrations: Vec<MigrationRecord>,
     /// Why the last update has failed.
     pub failure: Option<String>,
     pub focus: Pane,
@@ -72,10 +77,11 @@ impl Message {
 }
 
 impl State {
-    pub fn new(stats: ClusterStats) -> State {
+    pub fn new((stats, migrations): Figures) -> State {
         let first = TableState::new().with_selected(0);
         let mut state = State {
             stats,
+            migrations,
             failure: None,
             focus: Pane::Jobs,
             order: Order::Cpu,
@@ -89,11 +95,11 @@ impl State {
         state
     }
 
-    pub fn update(&mut self, stats: Result<ClusterStats, String>) {
-        self.failure = stats.as_ref().err().cloned();
-        let Ok(stats) = stats else { return };
+    pub fn update(&mut self, figures: Result<Figures, String>) {
+        self.failure = figures.as_ref().err().cloned();
+        let Ok(figures) = figures else { return };
         let (job, node) = (self.job().map(|job| job.id.clone()), self.node().map(|node| node.name.clone()));
-        self.stats = stats;
+        (self.stats, self.migrations) = figures;
         let position = self.stats.nodes.iter().position(|other| Some(&other.name) == node.as_ref());
         self.nodes.select(position.or(Some(0)));
         self.sort(job);
@@ -230,7 +236,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Three nodes, of which `c` is down, and jobs on `a` with these names and thousandths of a CPU.
-    pub fn stats(jobs: &[(&str, u32)]) -> ClusterStats {
+    pub fn figures(jobs: &[(&str, u32)]) -> Figures {
         let mut stats = ClusterStats::default();
         for name in ["a", "b", "c"] {
             let mut node = NodeStats::new(name.into());
@@ -242,7 +248,7 @@ pub(super) mod tests {
             job.load.insert(JobLoad::default()).cpu_used = Cpus::from_millis(millis);
             stats.jobs.push(job);
         }
-        stats
+        (stats, Vec::new())
     }
 
     fn press(state: &mut State, keys: &[KeyCode]) -> Vec<Action> {
@@ -255,16 +261,16 @@ pub(super) mod tests {
 
     #[test]
     fn the_selected_job_moves_although_the_order_has_changed() {
-        let mut state = State::new(stats(&[("db", 900), ("web", 100)]));
+        let mut state = State::new(figures(&[("db", 900), ("web", 100)]));
         press(&mut state, &[KeyCode::Down]);
-        state.update(Ok(stats(&[("db", 100), ("web", 900)])));
+        state.update(Ok(figures(&[("db", 100), ("web", 900)])));
         let keys = [KeyCode::Char('m'), KeyCode::End, KeyCode::Enter];
         assert_eq!(press(&mut state, &keys), run(&["move", "--", "id-web", "b"]));
     }
 
     #[test]
     fn a_drain_needs_a_confirmation() {
-        let mut state = State::new(stats(&[]));
+        let mut state = State::new(figures(&[]));
         assert_eq!(press(&mut state, &['m', 'd', 'y', 'u', 'j'].map(KeyCode::Char)), [], "no job is selected");
         assert_eq!(press(&mut state, &[KeyCode::Tab, KeyCode::Down, KeyCode::Char('d'), KeyCode::Enter]), []);
         assert_eq!(press(&mut state, &['d', 'y'].map(KeyCode::Char)), run(&["drain", "--", "b"]));
