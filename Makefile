@@ -20,7 +20,7 @@ BENCH_PACKAGES := redis-server redis-tools nginx-light wrk fonts-dejavu-core lib
 TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk dnsmasq-base postgresql postfix gunicorn \
 	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap procps
 # The tests' infrastructure: store, firewalls, BGP, clock jumps, a debugger, certificates.
-TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl iproute2 jq
+TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl iproute2 jq prometheus
 
 # The benchmarks compare with the CRIU that `make criu` builds, or else with the one on the PATH.
 CRIU := $(TARGET_DIR)/criu/criu
@@ -219,6 +219,9 @@ monitoring-cost: quick test-packages ## Measure how much measuring and `migd sta
 
 top-picture: quick test-packages ## Redraw the README's picture of `migd top` from a lab under load (needs root)
 	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test load -- --ignored picture::
+
+monitoring: quick test-packages ## Let Prometheus scrape a lab during migrations, and run the dashboard's queries (needs root, two minutes)
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test monitoring -- --include-ignored --test-threads=2 --nocapture
 
 examples: quick test-packages ## Run the examples of the help and the manual in labs (needs root, five minutes; EXAMPLES=TEXT selects by source)
 	MIGD_BINARY=$(QUICK) EXAMPLES='$(EXAMPLES)' $(CARGO) test --package tests --test command_line -- --ignored --nocapture

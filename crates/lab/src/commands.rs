@@ -78,6 +78,9 @@ enum LabCommand {
         shaping: Shaping,
         #[command(flatten)]
         resources: Resources,
+        /// Serve Prometheus metrics on port 7071 of each node, which the lab's clients can reach
+        #[arg(long)]
+        metrics: bool,
         /// Print as JSON
         #[arg(long)]
         json: bool,
@@ -161,6 +164,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
             share,
             shaping,
             resources,
+            metrics,
             json,
         } => {
             let etcd = store.members();
@@ -170,6 +174,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
                 network,
                 shaping,
                 resources,
+                metrics,
                 json,
             )
         }
@@ -189,13 +194,17 @@ fn up(
     network: Network,
     shaping: Shaping,
     resources: Resources,
+    metrics: bool,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
     // `migd run` starts a job in the caller's working directory, and a developer's programs are in a checkout.
     let directory = std::env::current_dir().ok();
     storage.shared.extend(directory.iter().chain([&spec.binary]).filter_map(|path| checkout_around(path)));
     storage.directories.extend(directory.filter(|path| namespace::is_private(path)));
-    let lab = Lab::up_limited(spec, &storage, network, resources)?;
+    let mut lab = Lab::up_limited(spec, &storage, network, resources)?;
+    if metrics {
+        lab.serve_metrics()?;
+    }
     lab.shape(shaping)?;
     print(&describe(&lab), json)?;
     if !json && std::io::stdout().is_terminal() {

@@ -23,6 +23,23 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
 /// Number of log lines included in an error.
 const LOG_LINES: usize = 20;
+/// The file in the lab's directory whose presence makes the daemons serve metrics.
+const METRICS_FILE: &str = "metrics";
+
+impl Lab {
+    /// Restarts the daemons so that each serves Prometheus metrics at its node's address, on the default port.
+    ///
+    /// # Errors
+    /// When this value did not start the daemons, or one doesn't start again.
+    pub fn serve_metrics(&mut self) -> anyhow::Result<()> {
+        std::fs::write(self.names.root().join(METRICS_FILE), "")?;
+        for node in self.layout.nodes.clone() {
+            self.kill_daemon(&node.name)?;
+            self.restart_daemon(&node.name)?;
+        }
+        wait_until_all_known(self)
+    }
+}
 
 /// A daemon that this process started.
 #[derive(Debug)]
@@ -76,6 +93,9 @@ impl Daemon {
             command.arg("--directory").arg(url);
         }
         command.args(entry_hook.map(|hook| format!("--entry-hook={hook}")));
+        if names.root().join(METRICS_FILE).exists() {
+            command.arg(format!("--metrics-listen={}", member.address));
+        }
         processes::mark(&mut command, names, &member.name);
         command.env_remove("MIGD_SOCKET").current_dir("/").process_group(0);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);

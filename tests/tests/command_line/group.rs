@@ -27,7 +27,8 @@ const SCRIPT: &str = r#"
         reason=$1; shift
         if said=$("$@" 2>&1) || ! echo "$said" | grep -q "$reason"; then echo "not refused: $*: $said"; exit 1; fi
     }
-    for line in ps status nodes 'inspect --json job' 'inspect -s job' 'logs -t job' 'volume ls' 'addr check' 'cluster nat'; do
+    for line in ps status nodes 'inspect --json job' 'inspect -s job' 'logs -t job' 'volume ls' 'addr check' 'cluster nat' \
+        history events; do
         $member $migd $line
     done
     setpriv --reuid 54320 --regid 54321 --clear-groups $migd ps

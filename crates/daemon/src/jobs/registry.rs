@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use api::{
@@ -117,6 +117,8 @@ pub struct LocalJob {
     pub redefinition: tokio::sync::Mutex<()>,
     /// Notified when a job that waits to be restarted has a new intent or policy.
     pub reconsider: Notify,
+    /// Completed once the event of the job's exit has been emitted.
+    pub exit_event: Once,
     /// The shim's latest report, while it sends every change.
     pub report: Mutex<Option<ShimReport>>,
     status: watch::Sender<JobStatus>,
@@ -187,6 +189,7 @@ impl LocalJob {
             transition: Arc::default(),
             redefinition: tokio::sync::Mutex::default(),
             reconsider: Notify::new(),
+            exit_event: Once::new(),
             report: Mutex::default(),
             status,
             aftermath: watch::Sender::default(),

@@ -122,6 +122,10 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
             tracing::warn!(path = %paths.spec().display(), %error, "can't write the job's file");
         }
         let job = LocalJob::new(file, paths);
+        // Before any request is served, so that clients that follow events don't take an old exit for a new one.
+        if let Some(ended) = read_exit(&job.paths) {
+            emit_exit(node, &job, &ended);
+        }
         node.jobs.insert(&job);
         found.push(job);
     }
@@ -319,11 +323,7 @@ fn end(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
     }
     tracing::info!(job = job.label(), exit = %ended.exit, "exited");
     if !matches!(job.status().phase, Phase::Home { .. }) {
-        let mut event = job.event("exit").with("status", ended.exit.shell_status());
-        event.time_ms = ended.finished_ms;
-        let cause =
-            if ended.exit == Exit::Lost { Some("lost") } else { ended.out_of_memory.then_some("out of memory") };
-        node.events.emit(event.with_some("cause", cause));
+        emit_exit(node, job, &ended);
     }
     let is_own =
         !matches!(job.status().phase, Phase::Home { .. }) && !job.is_cut_off() && !rollback::has_withdrawn(job);
@@ -337,6 +337,17 @@ fn end(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
     // for a while.
     let (node, job) = (Arc::clone(node), Arc::clone(job));
     tokio::spawn(async move { release_ended(&node, &job).await });
+}
+
+/// Emits the event of a job's exit, once.
+fn emit_exit(node: &Node, job: &LocalJob, ended: &ExitFile) {
+    job.exit_event.call_once(|| {
+        let mut event = job.event("exit").with("status", ended.exit.shell_status());
+        event.time_ms = ended.finished_ms;
+        let cause =
+            if ended.exit == Exit::Lost { Some("lost") } else { ended.out_of_memory.then_some("out of memory") };
+        node.events.emit(event.with_some("cause", cause));
+    });
 }
 
 async fn fail(node: &Arc<Node>, job: &Arc<LocalJob>, error: ApiError) {

@@ -71,6 +71,11 @@ impl History {
         self.lock().iter().filter(|record| record.outcome == RecordedOutcome::InProgress).cloned().collect()
     }
 
+    /// Whether a migration's record may still change, because it isn't from a source that saw the end.
+    pub fn is_open(&self, id: &str) -> bool {
+        self.lock().iter().rev().find(|record| record.id == id).is_some_and(|record| record.duration_us.is_none())
+    }
+
     fn lock(&self) -> MutexGuard<'_, VecDeque<MigrationRecord>> {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }

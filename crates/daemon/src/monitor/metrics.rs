@@ -9,9 +9,12 @@ use std::time::UNIX_EPOCH;
 
 use api::{HealthState, JobEntry, JobState, Pressure, StoreHealth};
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
+use tokio::task::JoinSet;
 
 use crate::jobs::locate;
+use crate::jobs::registry::Phase;
 use crate::load::state::{JobSample, Sample};
+use crate::load::stats;
 use crate::node::Node;
 
 /// The metrics in Prometheus' text format.
@@ -35,6 +38,7 @@ pub async fn render(node: &Arc<Node>) -> prometheus::Result<String> {
             add_job_load(&mut metrics, &job.name, sample);
         }
     }
+    add_connections(&mut metrics, node).await;
     let registry = metrics.into_registry(&node.name)?;
     node.counters.register(&registry)?;
     TextEncoder::new().encode_to_string(&registry.gather())
@@ -130,6 +134,21 @@ fn add_job_load(metrics: &mut Metrics, job: &str, JobSample { load, totals, .. }
     for (resource, ratio) in ratios(load.pressure) {
         let labels = [labels[0], ("resource", resource)];
         metrics.add("job_pressure_ratio", "Share of time in which a task of the job waited.", &labels, ratio);
+    }
+}
+
+async fn add_connections(metrics: &mut Metrics, node: &Node) {
+    let running = node.jobs.all().into_iter().filter(|job| job.status().phase == Phase::Running);
+    let counted: JoinSet<_> = running.map(|job| async move { (stats::connections(&job).await, job) }).collect();
+    for (count, job) in counted.join_all().await {
+        if let Some(count) = count {
+            metrics.add(
+                "job_connections",
+                "The job's TCP connections.",
+                &[("name", &job.file.spec.name)],
+                count as f64,
+            );
+        }
     }
 }
 

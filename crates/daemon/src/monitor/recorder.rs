@@ -154,7 +154,7 @@ async fn settle(node: Arc<Node>, job: Option<Arc<LocalJob>>, mut record: Migrati
         if let Some(job) = &job {
             job.wait(INFER_INTERVAL, |phase| !is_undecided(phase)).await;
         }
-        if node.history.in_progress().iter().all(|open| open.id != record.id) {
+        if !node.history.is_open(&record.id) {
             return;
         }
         match job.as_ref().map(|job| job.status()).map(|status| (status.phase, status.epoch > record.epoch)) {
