@@ -13,6 +13,7 @@ mod generated_files;
 mod mounts;
 pub(crate) mod protocol;
 mod subreaper;
+mod sysfs;
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -127,6 +128,10 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     namespaces::make_mounts_slave().map_err(during("detaching mounts"))?;
     let job_mounts = mounts::Detached::open(&begin)?;
     namespaces::mount_virtual("proc", Path::new("/proc"), "").map_err(during("mounting /proc"))?;
+    if let Err(error) = sysfs::mount() {
+        // Not fatal: the job then finds the node's network interfaces in /sys.
+        log(&format!("failed to mount the job's own /sys: {error}"));
+    }
     for place in &begin.hidden {
         namespaces::hide(place).map_err(during(&format!("hiding {}", place.display())))?;
     }
