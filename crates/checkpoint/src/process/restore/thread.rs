@@ -280,10 +280,26 @@ fn set_scheduling(thread: sys::Pid, scheduling: &Scheduling) -> std::io::Result<
         sys::process::set_io_priority(thread, *io_priority)?;
     }
     if let Some(cpus) = affinity
-        && let Err(error) = sys::process::set_affinity(thread, cpus)
+        && let Err(error) = sys::process::set_affinity(thread, &on_this_node(cpus)?)
     {
-        // The target may have fewer CPUs; the thread then runs on any of them.
+        // The target may have none of these CPUs; the thread then runs on any of the target's.
         tracing::debug!(thread = thread.as_raw(), %error, "failed to restore a thread's CPU affinity");
     }
     Ok(())
+}
+
+/// Those of `cpus` that belong to this node: the daemon's, and the isolated ones (`isolcpus`), which no process has by
+/// default.
+fn on_this_node(cpus: &[u32]) -> std::io::Result<Vec<u32>> {
+    let own = sys::process::affinity(sys::process::CALLER)?;
+    if cpus.iter().all(|cpu| own.contains(cpu)) {
+        return Ok(cpus.to_vec());
+    }
+    let isolated = std::fs::read_to_string("/sys/devices/system/cpu/isolated").unwrap_or_default();
+    let range = |text: &str| {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        Some(first.parse::<u32>().ok()?..=last.parse().ok()?)
+    };
+    let isolated: Vec<_> = isolated.trim().split(',').filter_map(range).collect();
+    Ok(cpus.iter().copied().filter(|cpu| own.contains(cpu) || isolated.iter().any(|it| it.contains(cpu))).collect())
 }
