@@ -44,6 +44,7 @@ quick: ## Build the less optimized binary for the demo and the tests
 
 install: build ## Install migd, its man pages and shell completions under PREFIX (default: /usr/local)
 	install -D $(MIGD) $(DESTDIR)$(PREFIX)/bin/migd
+	install -t $(DESTDIR)$(PREFIX)/bin packaging/migd-rsh
 	packaging/install-help $(MIGD) $(DESTDIR)$(PREFIX)/share site-functions
 
 # `make deb PACKAGE_PROFILE=quick` is for trying out the packaging.
@@ -207,6 +208,10 @@ databases: quick test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 
 
 stack: quick test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)
 	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test names -- --ignored --test-threads=1 --nocapture
+
+mpi: quick ## Run the guide "MPI programs": move and balance the ranks of MPICH and Open MPI (needs root and two CPUs)
+	@.ci/packages gcc mpich libmpich-dev openmpi-bin libopenmpi-dev
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test mpi -- --ignored --test-threads=1 --nocapture
 
 upgrades: quick test-packages ## Upgrade a Python, a Go and an nginx server 200 times each under wrk (needs root, ten minutes; UPGRADES=N)
 	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test upgrade -- --ignored --test-threads=1 --nocapture
