@@ -76,6 +76,7 @@ const EXAMPLES: &[(&str, &str)] = &[
         "migd move",
         "migd move web b
          migd move web cache c
+         migd move web best
          migd move db b --dry-run
          migd move db b --max-downtime 500ms --if-needed",
     ),

@@ -141,7 +141,7 @@ Examples:
   migd stop cache
   migd start cache --on b")]
 pub struct StartArgs {
-    /// Start the jobs on this node, with new IDs and logs [default: the node where each ran last]
+    /// Start the jobs on this node, or the `best`, with new IDs and logs [default: the node where each ran last]
     #[arg(long, value_name = "NODE")]
     on: Option<String>,
     #[command(flatten)]
@@ -154,6 +154,7 @@ pub struct StartArgs {
 /// Arguments of `migd update`.
 #[derive(Debug, clap::Args)]
 #[command(
+    override_usage = "migd update <OPTIONS> <JOB>...",
     group = clap::ArgGroup::new("changes").args(ConstraintChanges::IDS).required(true).multiple(true),
     after_help = "The changes apply at once, without a restart, and are kept by migrations and restarts. The value \
 `none` removes a limit. A new constraint doesn't move the job.

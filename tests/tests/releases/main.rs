@@ -71,6 +71,32 @@ fn a_cluster_of_the_second_release_is_upgraded_node_by_node() {
 
 #[test]
 #[ignore = "needs earlier releases: make releases"]
+fn an_older_node_takes_jobs_but_none_with_constraints() {
+    let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
+    lab.upgrade(&["A"]);
+    let migd = |line: &str| {
+        let output = lab.fixture.migd("A", &line.split(' ').collect::<Vec<_>>()).output().expect("migd starts");
+        (output.status.code(), tests::fixture::text(&output.stderr))
+    };
+    for name in ["one", "two", "three"] {
+        assert_eq!(migd(&format!("run -d --name {name} --node best sleep 1000")).0, Some(0));
+    }
+    let on_b = ["one", "two", "three"].into_iter().find(|name| lab.job(name).node == "B").expect("B gets a job");
+    assert_eq!(migd("node label B ssd").0, Some(0));
+    assert_eq!(migd("run -d --name shy --node best --anti-affinity other sleep 1000").0, Some(0));
+    for line in ["run -d --node B --pin true", "run -d --node best --require ssd true", "move shy B", "move shy best"] {
+        let (status, error) = migd(line);
+        assert!(status != Some(0) && error.contains("node B runs an older release"), "{line}: {error}");
+    }
+    assert!(migd(&format!("update --pin {on_b}")).1.contains("node B runs an older release"));
+    for line in ["drain B", "undrain --return B"] {
+        assert_eq!(migd(line).0, Some(0), "{line}");
+    }
+    assert_eq!(lab.job(on_b).node, "B");
+}
+
+#[test]
+#[ignore = "needs earlier releases: make releases"]
 fn the_node_with_the_store_is_upgraded_last() {
     upgrade_node_by_node(SECOND, ["C", "B", "A"]);
 }

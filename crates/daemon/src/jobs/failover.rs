@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::{launch, restart_record};
 use crate::node::Node;
+use crate::placement::search;
 use crate::store::handle::Store;
 
 /// Interval between checks for lost jobs.
@@ -120,6 +121,7 @@ async fn find(store: &Store) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
 async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8], only: Option<&str>) -> Result<JobView, String> {
     let mut definition = restart_record::decode(with).map_err(|error| error.to_string())?;
     definition.request.in_place_of = Some(lost.job.id.to_string());
+    let only = only.filter(|only| !search::means_best(node, only));
     let mut search = launch::search(node, &definition, |name| only.is_none_or(|only| name == only)).await;
     let mut failures = Vec::new();
     while let Some(choice) = search.reserve_next().await {

@@ -15,6 +15,7 @@ use super::{held_addresses, locate, redefine, supervise};
 use crate::network::gateway;
 use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, SERVICES};
+use crate::placement::search;
 
 /// Starts the shim of a job that still has its record, also on a drained node. Returns the new run; `None` if this node
 /// no longer owns the job.
@@ -60,6 +61,14 @@ pub async fn revive(
     let definition = definition_of(job)?;
     let former = last_record(node, job)?;
     refuse_if_taken(node, job, &definition, &former).await?;
+    let choice = match target {
+        Some(name) if search::means_best(node, name) => {
+            let search = launch::search(node, &definition, |_| true).await;
+            Some(search.since(SERVICES).reserve_best().await?)
+        }
+        _ => None,
+    };
+    let target = choice.as_ref().map(|choice| choice.name.as_str()).or(target).filter(|name| *name != node.name);
     let started = match target {
         Some(target) => start_on(node, target, definition, former.clone()).await?,
         None => start_here(node, job, ended, definition, former.clone()).await?,

@@ -179,8 +179,7 @@ async fn choose_target(node: &Arc<Node>, job: &JobRecord) -> Result<Choice, ApiE
             Search::new(node, applicant, false, |_| true).await
         }
     };
-    let mut search = search.since(CHECKPOINT);
-    search.reserve_next().await.ok_or_else(|| search.into_error())
+    search.since(CHECKPOINT).reserve_best().await
 }
 
 /// Tells the target to fetch the job's volumes and to verify that its files are unchanged.

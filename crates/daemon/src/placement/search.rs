@@ -115,6 +115,14 @@ impl Search {
         Search { revision: self.revision.max(revision), ..self }
     }
 
+    /// The best node for a job that is about to start, with a reservation.
+    ///
+    /// # Errors
+    /// Why no node takes the job.
+    pub async fn reserve_best(mut self) -> Result<Choice, ApiError> {
+        self.reserve_next().await.ok_or_else(|| self.into_error())
+    }
+
     /// The best remaining node, with a reservation.
     pub async fn reserve_next(&mut self) -> Option<Choice> {
         let node = Arc::clone(&self.node);
