@@ -52,6 +52,10 @@ int main(int argc, char **argv) {
             MPI_Bcast(&stops, 1, MPI_INT, 0, MPI_COMM_WORLD);
         }
     }
+#ifdef MPICH
+    // With MPICH 4.0 over TCP, MPI_Finalize hangs if one rank enters it while another is still in an earlier call.
+    sleep(2);
+#endif
     MPI_Finalize();
     return 0;
 }
