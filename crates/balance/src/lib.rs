@@ -6,6 +6,8 @@
 //! | --- | --- |
 //! | [`load`] | the load of a node and of a job, and its smoothing |
 //! | [`placement`] | labels, constraints, and the choice of the best node for a job |
+//! | [`gossip`] | spreads each node's load to all others |
 
+pub mod gossip;
 pub mod load;
 pub mod placement;

@@ -10,6 +10,7 @@ use host::paths::StatePaths;
 
 use crate::doctor;
 use crate::jobs::registry::Registry;
+use crate::load::gossip_state::GossipState;
 use crate::load::state::LoadState;
 use crate::machine::Machine;
 use crate::membership::view::Members;
@@ -44,6 +45,8 @@ pub struct Node {
     pub store: Arc<Store>,
     /// The cluster's nodes.
     pub members: Members,
+    /// The other nodes' load.
+    pub gossip: GossipState,
     /// The jobs on this node.
     pub jobs: Registry,
     /// The records of all jobs in the cluster, as last read from the store.

@@ -21,6 +21,7 @@ use crate::configuration::network::NetworkArgs;
 use crate::configuration::{errors, legacy_state};
 use crate::jobs::registry::Registry;
 use crate::jobs::{after_exit, failover, supervise};
+use crate::load::gossip_state::GossipState;
 use crate::load::state::LoadState;
 use crate::machine::{self, Linux, Machine};
 use crate::membership::cluster_file::ClusterFile;
@@ -283,6 +284,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     slot.get_or_init(|| Arc::clone(&store));
     let node = Arc::new(Node {
         members: Members::new(&name, &store, &peers),
+        gossip: GossipState::new(&name),
         jobs: Registry::default(),
         job_cache: JobCache::default(),
         placement: crate::placement::state::PlacementState::default(),
@@ -329,6 +331,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         paths::watch(Arc::clone(&node)),
         entry::watch(Arc::clone(&node)),
         heartbeat::run(Arc::clone(&node)),
+        crate::load::gossip::run(Arc::clone(&node)),
         key_sync::watch(Arc::clone(&node)),
         node_events::watch(Arc::clone(&node)),
         renew::watch(Arc::clone(&node)),

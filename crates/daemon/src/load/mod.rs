@@ -2,12 +2,15 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | [`gossip`], [`gossip_state`] | exchanges load with other nodes, and keeps their entries |
 //! | [`state`] | the latest measurement |
 //! | [`sampler`] | measures once per period, with [`node_meter`] and [`job_meter`] |
 //! | [`memory`], [`processes`], [`dirty_rate`], [`kernel_files`] | the sources of the measurements |
 //! | [`stats`] | the load of the whole cluster, for the command line |
 
 mod dirty_rate;
+pub mod gossip;
+pub mod gossip_state;
 mod job_meter;
 mod kernel_files;
 mod memory;

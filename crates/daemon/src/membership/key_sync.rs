@@ -44,6 +44,8 @@ async fn watch_once(node: &Node, cluster: &Cluster) -> anyhow::Result<()> {
         if change.is_none() {
             return Ok(());
         }
+        // One listing covers all changes so far.
+        while changes.0.try_recv().is_ok() {}
         membership = cluster.membership().await?.0;
     }
 }

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`view`] | the cached list of nodes |
 //! | [`heartbeat`] | pings the nodes and refreshes that list |
+//! | [`schedule`], [`node_list`] | limits the pings and the reads of a large cluster |
 //! | [`join`] | creates or joins a cluster at startup |
 //! | [`cluster_file`] | `cluster.json`, from which a node finds its cluster again |
 //! | [`key_sync`] | follows the admitted and expelled keys |
@@ -18,4 +19,6 @@ pub mod foreign_jobs;
 pub mod heartbeat;
 pub mod join;
 pub mod key_sync;
+pub mod node_list;
+pub mod schedule;
 pub mod view;

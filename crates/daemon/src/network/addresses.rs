@@ -142,7 +142,7 @@ fn blocks(node: &Node, snapshot: &Snapshot) -> BlockList {
         .members
         .all()
         .into_iter()
-        .map(|member| (member.record.name, member.last_seen.is_some_and(|heard| heard.elapsed() < ALIVE_WITHIN)))
+        .map(|member| (member.record.name.clone(), member.silence().is_some_and(|silence| silence < ALIVE_WITHIN)))
         .collect();
     let view = |block: &cluster_addr::BlockRecord| {
         let of_block = snapshot.addresses.iter().filter(|(address, _)| block.net.contains(*address));

@@ -16,7 +16,7 @@ use super::path_protocol::{PathRequest, ProbeKind};
 use super::topology::{EntryClaim, NodeLinks, Reach};
 use super::{entry_hook, paths, topology_watch};
 use crate::membership::heartbeat;
-use crate::membership::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member};
+use crate::membership::view::{HEARTBEAT_INTERVAL, Member};
 use crate::node::Node;
 use crate::peer::PeerError;
 use crate::peer::protocol::PeerRequest;
@@ -52,16 +52,15 @@ pub async fn watch(node: Arc<Node>) {
 /// The entry node, if a node of the cluster has claimed the role.
 pub fn holder(node: &Node) -> Option<Member> {
     let name = node.network.paths().entry().node?;
-    members(node).into_iter().find(|member| member.record.name == name)
+    node.members.member(&name).map(|member| up_to_date(node, member))
 }
 
-/// All nodes, with this node's own state up to date.
-fn members(node: &Node) -> Vec<Member> {
-    let mut members = node.members.all();
-    for own in members.iter_mut().filter(|member| member.record.name == node.name) {
-        (own.links, own.last_seen) = (Some(topology_watch::own_links(node)), Some(Instant::now()));
+/// Updates the state of the member if it is this node.
+fn up_to_date(node: &Node, mut member: Member) -> Member {
+    if member.record.name == node.name {
+        (member.links, member.last_seen) = (Some(topology_watch::own_links(node)), Some(Instant::now()));
     }
-    members
+    member
 }
 
 fn reports(member: &Member, holds: impl Fn(&NodeLinks) -> bool) -> bool {
@@ -70,7 +69,7 @@ fn reports(member: &Member, holds: impl Fn(&NodeLinks) -> bool) -> bool {
 
 /// The live nodes other than `holder` that have an entry hook, the most suitable first.
 pub fn successors(node: &Node, holder: Option<&str>) -> Vec<Member> {
-    let mut able = members(node);
+    let mut able: Vec<_> = node.members.all().into_iter().map(|member| up_to_date(node, member)).collect();
     able.retain(|member| Some(&*member.record.name) != holder && member.is_alive());
     able.retain(|member| reports(member, |links| links.has_hook && !links.is_joining));
     able.sort_by_key(|member| (reports(member, |links| links.hook_failure.is_some()), member.drained));
@@ -119,9 +118,7 @@ fn is_due(node: &Node) -> bool {
     if claim.node.as_ref() == Some(&node.name) {
         return has_failed || claim.hooked != entry_hook::prefixes(node);
     }
-    let responds =
-        |holder: &Member| holder.last_seen.is_some_and(|at| at.elapsed() < HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT);
-    if holder(node).is_some_and(|holder| responds(&holder) && !reports(&holder, |links| links.is_joining)) {
+    if holder(node).is_some_and(|holder| holder.is_responsive() && !reports(&holder, |links| links.is_joining)) {
         return false;
     }
     // When all hooks have failed, each node keeps trying its own.
@@ -141,7 +138,7 @@ impl Search {
     async fn step(&mut self, node: &Arc<Node>) {
         let is_holder = node.network.paths().entry().node.as_ref() == Some(&node.name);
         if !needs_entry_node(node) {
-            if is_holder && node.members.all().iter().all(|member| member.links.is_some()) {
+            if is_holder && !node.members.any(|member| member.links.is_none()) {
                 claim(node, EntryClaim::default()).await;
             }
             return;
@@ -179,7 +176,7 @@ fn needs_entry_node(node: &Node) -> bool {
     let shows_it = |links: &NodeLinks| links.has_hook || links.is_isolated || has_no_link(links);
     node.network.options().entry_hook.is_some()
         || node.network.topology().is_isolated
-        || node.members.all().iter().any(|member| reports(member, shows_it))
+        || node.members.any(|member| reports(member, shows_it))
 }
 
 /// Whether a packet from another node to a prefix arrives here. `None` if no node can send one.

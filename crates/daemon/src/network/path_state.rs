@@ -3,7 +3,7 @@
 //! The results are saved in the state directory. Otherwise a restarted daemon would remove the tunnel, and its jobs would
 //! be cut off until it has probed again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -64,10 +64,17 @@ impl PathState {
         self.change(|saved| saved.links.entry(node.to_owned()).or_default().is_heard = Some(is_heard));
     }
 
+    /// The number of links that pass probes, if no link is known to lose them.
+    pub fn count_if_all_pass(&self) -> Option<usize> {
+        let links = &self.known().saved.links;
+        links.values().all(|link| !link.is_filtered()).then(|| links.len())
+    }
+
     /// Takes note of the other nodes' reports to node `own`, and forgets the nodes that have left.
     pub fn absorb(&self, own: &str, reports: &[(&str, Option<&NodeLinks>)]) {
+        let names: HashSet<_> = reports.iter().map(|(node, _)| *node).collect();
         self.change(|saved| {
-            saved.links.retain(|name, _| reports.iter().any(|(node, _)| node == name));
+            saved.links.retain(|name, _| names.contains(name.as_str()));
             for (node, links) in reports.iter().filter_map(|(node, links)| Some((*node, (*links)?))) {
                 let is_deaf = links.unheard.iter().any(|unheard| unheard == own);
                 if is_deaf || saved.links.contains_key(node) {

@@ -23,7 +23,7 @@ use super::topology::{NodeLinks, Reach};
 use super::topology_watch;
 use super::tunnel_check::{self, TunnelState};
 use crate::ids;
-use crate::membership::view::{HEARTBEAT_TIMEOUT, Member};
+use crate::membership::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member, PINGS_MAX};
 use crate::node::Node;
 use crate::peer::protocol::{NETWORK, PeerRequest};
 
@@ -39,7 +39,7 @@ pub const ROUNDS: u32 = 3;
 const ROUNDS_IF_HEARD: u32 = 10;
 /// The delay before a link is probed again that is filtered or gave no result. It doubles up to [`PROBE_INTERVAL`].
 const RETRY: Duration = Duration::from_secs(5);
-/// The interval between probes of a link whose state is settled.
+/// The interval between probes of a link whose state is settled. In a large cluster it grows with the number of nodes.
 const PROBE_INTERVAL: Duration = Duration::from_mins(30);
 /// How long a migration relies on a link's last successful probe.
 const PROOF_LIFETIME: Duration = Duration::from_secs(60);
@@ -52,22 +52,34 @@ const TUNNEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub async fn watch(node: Arc<Node>) {
     // When each link is probed next, and the delay before that.
     let mut schedule: HashMap<String, (Instant, Duration)> = HashMap::new();
+    let mut tick = TICK;
     loop {
-        sleep(TICK).await;
-        let members = probing_members(&node);
+        sleep(tick).await;
+        let now = Instant::now();
+        let names = node.members.filter_map(|member| sends_probes(&node, member).then(|| member.record.name.clone()));
         // A node that was down may have come back on another network.
-        schedule.retain(|name, _| members.iter().any(|member| member.record.name == *name));
-        let is_due = |member: &Member| schedule.get(&member.record.name).is_none_or(|(due, _)| *due <= Instant::now());
+        schedule.retain(|name, _| names.binary_search(name).is_ok());
+        let mut due: Vec<_> =
+            names.iter().filter(|name| schedule.get(*name).is_none_or(|(due, _)| *due <= now)).collect();
+        // Each node begins after its own name, so that the nodes don't all ask the same one.
+        due.sort_by_key(|name| **name < node.name);
+        // Every node receives the broadcast of every probe, so a large cluster whose links work probes one at a time.
+        let is_large = node.members.is_large();
+        let is_paced = is_large && node.network.paths().count_if_all_pass().is_some_and(|count| count >= PINGS_MAX);
+        tick = if is_large && due.is_empty() { HEARTBEAT_INTERVAL } else { TICK };
+        let stretch = u32::try_from(names.len().div_ceil(PINGS_MAX).max(1)).unwrap_or(u32::MAX);
+        let longest = PROBE_INTERVAL * stretch;
+        due.truncate(if is_paced { 1 } else { CONCURRENCY });
         let mut probes = JoinSet::new();
-        for Member { record, .. } in members.into_iter().filter(is_due).take(CONCURRENCY) {
+        for record in due.into_iter().filter_map(|name| node.members.get(name)) {
             let node = Arc::clone(&node);
             probes.spawn(async move { (probe_link(&node, &record).await, record.name) });
         }
         for (is_heard, name) in probes.join_all().await {
             let delay = match (is_heard, schedule.get(&name)) {
-                (Some(true), _) => PROBE_INTERVAL,
-                (_, Some((_, delay))) => (*delay * 2).min(PROBE_INTERVAL),
-                (_, None) => RETRY,
+                (Some(true), _) => longest,
+                (_, Some((_, delay))) => (*delay * 2).min(longest),
+                (_, None) => RETRY * stretch,
             };
             // After a success, the next failure is retried soon.
             schedule.insert(name, (Instant::now() + delay, if is_heard == Some(true) { RETRY / 2 } else { delay }));
@@ -77,9 +89,12 @@ pub async fn watch(node: Arc<Node>) {
 
 /// The other live nodes that send probes.
 pub fn probing_members(node: &Node) -> Vec<Member> {
-    let probes = |member: &Member| member.links.as_ref().is_some_and(|links| links.probes && !links.is_joining);
-    let members = node.members.all().into_iter();
-    members.filter(|member| member.record.name != node.name && member.is_alive() && probes(member)).collect()
+    node.members.filter_map(|member| sends_probes(node, member).then(|| member.clone()))
+}
+
+fn sends_probes(node: &Node, member: &Member) -> bool {
+    let probes = member.links.as_ref().is_some_and(|links| links.probes && !links.is_joining);
+    probes && member.record.name != node.name && member.is_alive()
 }
 
 /// Makes sure that packets with job addresses pass from node `name` to this one, directly or through the tunnel.
@@ -103,7 +118,7 @@ pub async fn confirm_tunnel(node: &Node, name: &str) -> Option<Finding> {
         let there = topology.tunnelled.iter().find(|other| other.name == name)?;
         match node.machine.tunnel_state(there) {
             // The tunnel exists only while the cluster has jobs.
-            TunnelState::Unconfirmed if node.job_cache.all().is_empty() => return None,
+            TunnelState::Unconfirmed if node.job_cache.is_empty() => return None,
             TunnelState::Unconfirmed if began.elapsed() < NEW_TUNNEL_TIMEOUT => {}
             TunnelState::Unconfirmed => return tunnel_check::finding(there, TunnelState::Closed),
             // The node may have just rebooted.

@@ -20,7 +20,7 @@ pub fn apply(node: &Node) {
     let is_over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::Failed(_) | Phase::MovedAway { .. });
     let own = node.jobs.all().into_iter().filter(|job| !is_over(&job.status().phase));
     let mut addresses: Vec<IpAddr> = own.flat_map(|job| job.file.addresses()).collect();
-    addresses.extend(node.job_cache.all().iter().flat_map(|record| record.addresses()));
+    addresses.extend(node.job_cache.filter_map(|record| Some(Vec::from_iter(record.addresses()))).concat());
     let done = if addresses.is_empty() {
         node.machine.restore_network()
     } else {

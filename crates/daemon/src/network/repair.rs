@@ -14,7 +14,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::kernel_setup::EXIT_PRIORITY;
 use super::state::NetworkState;
-use super::{reconcile, routes};
+use super::{reconcile, routes, topology_watch};
 use crate::machine::Machine;
 use crate::node::Node;
 
@@ -43,6 +43,10 @@ pub async fn watch(node: Arc<Node>) {
             Err(_) => Damage { to_node: true, to_jobs: true, to_neighbours: false },
         };
         if damage.to_node {
+            // The heartbeats of a large cluster don't look up the route to each node.
+            if node.members.is_large() {
+                topology_watch::update(&node).await;
+            }
             reconcile::apply(&node);
             routes::repair(&node).await;
         }

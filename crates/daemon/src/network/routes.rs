@@ -62,7 +62,7 @@ async fn watch_once(node: &Arc<Node>, cluster: &Cluster, names: &Publisher) -> R
         apply(node, record).await;
     }
     remove_strays(&*node.machine, cluster, &records);
-    lost_records::restore_all(node, &records);
+    lost_records::restore_all(node);
     let mut watch = cluster.watch_jobs(revision).await?;
     loop {
         let change = tokio::select! {
@@ -85,7 +85,7 @@ async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change, names: &Publi
             unroute(node, &gone);
         }
         node.gateways.note_released(&id);
-        if node.job_cache.all().is_empty() {
+        if node.job_cache.is_empty() {
             reconcile::apply(node);
         }
         return;
@@ -93,7 +93,7 @@ async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change, names: &Publi
     match cluster_addr::records::decode::<JobRecord>(&change.key, &value) {
         Ok(record) => {
             names.update(&id, Some(&record));
-            let is_first = node.job_cache.all().is_empty();
+            let is_first = node.job_cache.is_empty();
             node.job_cache.update(&id, Some(record.clone()));
             if is_first {
                 reconcile::apply(node);
@@ -177,15 +177,18 @@ pub async fn refresh(node: &Arc<Node>) {
 /// Restores routes that another program has removed.
 pub async fn repair(node: &Arc<Node>) {
     let there: BTreeSet<IpAddr> = node.machine.routed_addresses().into_iter().collect();
-    for record in node.job_cache.all() {
+    let topology = node.network.topology();
+    let damaged = node.job_cache.filter_map(|record| {
         let is_here = record.address_node() == node.name;
         // An uplink that was down has lost its proxy entries, so always restore those.
-        let is_carried = node.network.topology().carried.contains(record.address_node());
-        if !is_here && (is_carried || !record.addresses().all(|address| there.contains(&address))) {
-            // Debug level: the first attempt has logged the problem, unless an uplink is merely down.
-            for problem in route(node, &record).await {
-                tracing::debug!(job = %record.id, problem, "can't route to the job");
-            }
+        let is_carried = topology.carried.contains(record.address_node());
+        (!is_here && (is_carried || !record.addresses().all(|address| there.contains(&address))))
+            .then(|| record.clone())
+    });
+    for record in damaged {
+        // Debug level: the first attempt has logged the problem, unless an uplink is merely down.
+        for problem in route(node, &record).await {
+            tracing::debug!(job = %record.id, problem, "can't route to the job");
         }
     }
 }

@@ -58,7 +58,7 @@ impl fmt::Display for Reach {
 }
 
 /// The links that a node reports being attached to.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeLinks {
     /// The subnets of the node's uplinks.
@@ -86,7 +86,7 @@ pub struct NodeLinks {
 }
 
 /// A claim to the entry node's role. The greatest claim is valid.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EntryClaim {
     /// One more than the term of the claim that this one supersedes.
@@ -116,7 +116,7 @@ impl LinkProof {
 
 impl NodeLinks {
     /// Whether the two nodes have a subnet in common.
-    fn shares_link(&self, other: &NodeLinks) -> bool {
+    pub fn shares_link(&self, other: &NodeLinks) -> bool {
         self.networks.iter().any(|network| other.networks.contains(network))
     }
 
@@ -145,7 +145,7 @@ pub struct OtherNode {
 /// The cluster's topology as seen from one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Topology {
-    /// The nodes that are reached through the tunnel.
+    /// The nodes that are reached through the tunnel, in the order of their names.
     pub tunnelled: Vec<NodeAddress>,
     /// The nodes for whose jobs this node proxies ARP and NDP on its link.
     pub carried: BTreeSet<String>,
@@ -238,7 +238,7 @@ impl Topology {
 
     /// Whether `node` is reached through the tunnel.
     pub fn is_tunnelled(&self, node: &str) -> bool {
-        self.tunnelled.iter().any(|other| other.name == node)
+        self.tunnelled.binary_search_by(|other| other.name.as_str().cmp(node)).is_ok()
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::NodeAddress;
+use cluster_addr::NodeRecord;
 use cluster_addr::records::EntryRecord;
 use ipnet::IpNet;
 use tokio::task::JoinSet;
@@ -13,12 +14,18 @@ use super::state::NetworkState;
 use super::topology::{NodeLinks, OtherNode, OwnNode, Reach, Topology};
 use super::{path_mtu, reconcile, routes};
 use crate::machine::Machine;
-use crate::membership::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member};
+use crate::membership::view::Member;
 use crate::node::Node;
 use crate::store::handle::Store;
 
 /// Interval between path MTU measurements.
 const MEASURE: Duration = Duration::from_secs(10);
+/// The number of tunnelled nodes of a large cluster to which the path MTU is measured again at a time.
+const TUNNELS_PER_MEASUREMENT: usize = 8;
+/// The most nodes to which the path MTU is measured for the first time at once.
+const FIRST_MEASUREMENTS_MAX: usize = 128;
+/// The number of nodes after a link's carrier that ping it at each heartbeat, to take over at once.
+const STANDBY_CARRIERS: usize = 2;
 
 /// The links that this node is attached to. In tunnel mode, each node counts as being alone on its link.
 pub fn own_links(node: &Node) -> NodeLinks {
@@ -51,6 +58,46 @@ pub async fn update(node: &Arc<Node>) {
     }
 }
 
+/// The facts about nodes from which a heartbeat last computed the topology of a large cluster.
+#[derive(Default, PartialEq, Eq)]
+pub struct Inputs {
+    version: u64,
+    silent: Vec<String>,
+    entry: Vec<IpNet>,
+}
+
+impl Inputs {
+    /// As [`update`], but in a large cluster only if these facts have changed.
+    pub async fn update(&mut self, node: &Arc<Node>) {
+        let version = node.members.version();
+        let silent = node.members.filter_map(|member| (!member.is_responsive()).then(|| member.record.name.clone()));
+        let former = std::mem::replace(self, Inputs { version, silent, entry: node.network.entry() });
+        if former != *self || !node.members.is_large() {
+            update(node).await;
+        }
+    }
+}
+
+/// The nodes whose failure this node must notice at once: the entry node, its exit node, and the carriers that it would
+/// succeed.
+pub fn relied_on(node: &Node) -> Vec<String> {
+    let topology = node.network.topology();
+    let own = node.members.member(&node.name).and_then(|own| own.links).unwrap_or_default();
+    let has_other_links = !topology.tunnelled.is_empty()
+        || node.members.any(|member| member.links.as_ref().is_some_and(|links| !links.shares_link(&own)));
+    let mut names = node.members.filter_map(|member| {
+        let carries = |links: &NodeLinks| links.carries && links.shares_link(&own);
+        let precedes = has_other_links && own.carries && member.record.name < node.name;
+        (precedes && member.links.as_ref().is_some_and(carries) && member.is_alive())
+            .then(|| member.record.name.clone())
+    });
+    if names.len() > STANDBY_CARRIERS {
+        names.clear();
+    }
+    names.extend(topology.exit.iter().map(|exit| exit.name.clone()).chain(node.network.paths().entry().node));
+    names
+}
+
 fn find(node: &Node) -> Option<Topology> {
     let mut others = node.members.all();
     // Until the node list is read, the saved state is all there is.
@@ -65,7 +112,7 @@ fn find(node: &Node) -> Option<Topology> {
 
 fn describe(network: &NetworkState, machine: &dyn Machine, member: Member) -> OtherNode {
     // One missed heartbeat counts as down. If the node is in fact up, the only effect is two carriers instead of one.
-    let alive = member.last_seen.is_some_and(|heard| heard.elapsed() < HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT);
+    let alive = member.is_responsive();
     let Member { record, links, path_mtu, .. } = member;
     // If there is no route, as while an uplink is down, keep the previous result.
     let proof = network.paths().link(&record.name);
@@ -75,18 +122,16 @@ fn describe(network: &NetworkState, machine: &dyn Machine, member: Member) -> Ot
     OtherNode { address, links, alive, on_link, path_mtu, proof }
 }
 
-/// Measures the path MTU to each other node periodically. Never returns.
+/// Measures the path MTU to each other node periodically; in a large cluster, to a few at a time. Never returns.
 pub async fn measure(node: Arc<Node>) {
     let mut ticks = tokio::time::interval(MEASURE);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
+    for round in 0.. {
         ticks.tick().await;
         let mut measured = JoinSet::new();
-        for member in
-            node.members.all().into_iter().filter(|member| member.record.name != node.name && member.is_alive())
-        {
+        for record in due_for_measurement(&node, round) {
             let own = node.peer.ip();
-            measured.spawn(async move { (member.record.name, path_mtu::measure(own, member.record.peer).await) });
+            measured.spawn(async move { (record.name, path_mtu::measure(own, record.peer).await) });
         }
         for (name, mtu) in measured.join_all().await {
             match mtu {
@@ -95,6 +140,30 @@ pub async fn measure(node: Arc<Node>) {
             }
         }
     }
+}
+
+fn due_for_measurement(node: &Node, round: usize) -> Vec<NodeRecord> {
+    let live = node.members.filter_map(|member| {
+        (member.record.name != node.name && member.is_alive()).then(|| (member.record.clone(), member.path_mtu))
+    });
+    let (is_large, topology) = (node.members.is_large(), node.network.topology());
+    let (mut new, mut tunnelled, mut direct) = (Vec::new(), Vec::new(), Vec::new());
+    for (record, mtu) in live {
+        match mtu {
+            Some(_) if is_large && topology.is_tunnelled(&record.name) => tunnelled.push(record),
+            Some(_) if is_large => direct.push(record),
+            _ => new.push(record),
+        }
+    }
+    let in_turn = |mut records: Vec<NodeRecord>, count: usize| {
+        // Each node begins after its own name, so that the nodes don't all probe the same one.
+        let own = records.partition_point(|record| record.name < node.name);
+        let first = (own + round * count).checked_rem(records.len()).unwrap_or(0);
+        records.rotate_left(first);
+        records.into_iter().take(count)
+    };
+    let again = in_turn(tunnelled, TUNNELS_PER_MEASUREMENT).chain(in_turn(direct, 1));
+    in_turn(new, FIRST_MEASUREMENTS_MAX).chain(again).collect()
 }
 
 /// Reads the cluster's entry subnets from the store.

@@ -18,6 +18,8 @@ use sys::net::packet::FrameSocket;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between the small and large probes to a node that has not echoed them yet, for which a migration may wait.
 const FIRST_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of nodes with a working tunnel that are probed per interval. They take turns.
+const NODES_PER_INTERVAL: usize = 16;
 /// Number of consecutive lost probes after which the tunnel counts as broken.
 const LOST_PROBES_MAX: u32 = 4;
 /// IEEE 802 "Local Experimental EtherType 1".
@@ -54,16 +56,39 @@ struct ProbeState {
     runs: bool,
     /// The small and the large probes, by the node's MAC address.
     probes: BTreeMap<[u8; 6], [Probes; 2]>,
+    /// The position of the node whose turn is next.
+    turn: usize,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
 struct Probes {
-    /// The number of intervals since the last echo.
+    /// The number of intervals with a probe since the last echo.
     lost: u32,
     was_echoed: bool,
 }
 
 impl ProbeState {
+    /// Returns the nodes to probe in this interval: the new ones, those that have missed an echo, and some of the others.
+    fn begin_interval(&mut self, nodes: &BTreeSet<[u8; 6]>) -> Vec<[u8; 6]> {
+        self.probes.retain(|node, _| nodes.contains(node));
+        let first = self.turn.checked_rem(nodes.len()).unwrap_or(0);
+        self.turn = first + NODES_PER_INTERVAL;
+        let mut due = Vec::new();
+        for (position, node) in nodes.iter().enumerate() {
+            let probes = self.probes.entry(*node).or_default();
+            let has_turn = (position + nodes.len() - first) % nodes.len() < NODES_PER_INTERVAL;
+            if has_turn || probes.iter().any(|probes| probes.lost > 0 || !probes.was_echoed) {
+                probes.iter_mut().for_each(|probes| probes.lost = probes.lost.saturating_add(1));
+                due.push(*node);
+            }
+        }
+        due
+    }
+
+    fn unconfirmed(&self) -> Vec<[u8; 6]> {
+        self.probes.keys().copied().filter(|node| self.of(*node) == TunnelState::Unconfirmed).collect()
+    }
+
     fn of(&self, node: [u8; 6]) -> TunnelState {
         match self.probes.get(&node) {
             Some([short, _]) if short.lost >= LOST_PROBES_MAX => TunnelState::Closed,
@@ -114,8 +139,7 @@ fn run(state: &Mutex<ProbeState>) -> io::Result<()> {
     let mut buffer = vec![0; HEADER_LEN + link.mtu as usize];
     let (mut next, mut next_first) = (Instant::now(), Instant::now());
     loop {
-        let is_regular = next <= Instant::now();
-        if is_regular {
+        if next <= Instant::now() {
             next = Instant::now() + INTERVAL;
             // The device may have been recreated, or its MTU changed.
             let now = netlink.link(DEVICE)?;
@@ -124,19 +148,13 @@ fn run(state: &Mutex<ProbeState>) -> io::Result<()> {
             }
             let nodes: BTreeSet<_> =
                 netlink.neighbours(link.index)?.into_iter().map(|(_, ethernet)| ethernet).collect();
-            let probes = &mut lock(state).probes;
-            probes.retain(|node, _| nodes.contains(node));
-            for node in nodes {
-                probes
-                    .entry(node)
-                    .or_default()
-                    .iter_mut()
-                    .for_each(|probes| probes.lost = probes.lost.saturating_add(1));
-            }
-        }
-        if is_regular || next_first <= Instant::now() {
+            let due = lock(state).begin_interval(&nodes);
             next_first = Instant::now() + FIRST_INTERVAL;
-            send_probes(&link, &socket, state, is_regular);
+            send_probes(&link, &socket, due);
+        } else if next_first <= Instant::now() {
+            next_first = Instant::now() + FIRST_INTERVAL;
+            let due = lock(state).unconfirmed();
+            send_probes(&link, &socket, due);
         }
         match socket.receive(&mut buffer) {
             Ok(frame) => handle_frame(frame.len(), &mut buffer, &socket, state),
@@ -148,12 +166,7 @@ fn run(state: &Mutex<ProbeState>) -> io::Result<()> {
     }
 }
 
-/// Probes all nodes, or only those to which the tunnel is unconfirmed.
-fn send_probes(link: &Link, socket: &FrameSocket, state: &Mutex<ProbeState>, to_all: bool) {
-    let nodes: Vec<_> = {
-        let state = lock(state);
-        state.probes.keys().copied().filter(|node| to_all || state.of(*node) == TunnelState::Unconfirmed).collect()
-    };
+fn send_probes(link: &Link, socket: &FrameSocket, nodes: Vec<[u8; 6]>) {
     for node in nodes {
         for len in [SHORT_LEN, HEADER_LEN + link.mtu as usize] {
             let mut frame = vec![0; len];
@@ -218,5 +231,26 @@ pub fn finding(node: &NodeAddress, tunnel_state: TunnelState) -> Option<Finding>
                  an MTU that is 70 bytes larger than that of the clients"
             ),
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn working_tunnels_take_turns_and_a_broken_one_is_probed_until_it_is_closed() {
+        let nodes: BTreeSet<_> = (0..48).map(|node| [node; 6]).collect();
+        let (mut state, broken) = (ProbeState::default(), [40; 6]);
+        let mut interval = |lost: Option<[u8; 6]>| {
+            let due = state.begin_interval(&nodes);
+            for node in due.iter().filter(|node| Some(**node) != lost) {
+                state.probes.insert(*node, [Probes { lost: 0, was_echoed: true }; 2]);
+            }
+            (due.len(), state.of(broken) == TunnelState::Closed)
+        };
+        assert_eq!(interval(None), (48, false));
+        let intervals = [(); 5].map(|()| interval(Some(broken)));
+        assert_eq!(intervals, [(16, false), (16, false), (17, false), (17, false), (16, true)]);
     }
 }

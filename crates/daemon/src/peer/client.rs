@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::{ApiError, ErrorKind, Reply, frame};
 use identity::credentials::describe_handshake_error;
@@ -97,7 +97,8 @@ pub struct Peers {
     pub trust: Trust,
     /// The node name to expect in the certificate at each address.
     names: Mutex<HashMap<SocketAddr, String>>,
-    idle: Mutex<HashMap<SocketAddr, Vec<PeerConnection>>>,
+    /// The pooled connections with the time of their last use, the most recent last.
+    idle: Mutex<HashMap<SocketAddr, Vec<(PeerConnection, Instant)>>>,
     /// The connections that were opened for a later [`Peers::connect`], the oldest first.
     spare: Mutex<Vec<(SocketAddr, JoinHandle<Option<PeerConnection>>)>>,
 }
@@ -329,10 +330,20 @@ impl Peers {
         Ok(response)
     }
 
+    /// Closes the pooled connections that have not been used for this long.
+    pub fn close_idle(&self, limit: Duration) {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, kept| {
+            kept.retain(|(_, used)| used.elapsed() < limit);
+            !kept.is_empty()
+        });
+    }
+
     fn take_idle(&self, peer: SocketAddr) -> Option<PeerConnection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = idle.get_mut(&peer)?;
-        std::iter::from_fn(|| kept.pop()).find(|connection| self.is_usable(connection))
+        std::iter::from_fn(|| kept.pop())
+            .map(|(connection, _)| connection)
+            .find(|connection| self.is_usable(connection))
     }
 
     /// Whether a connection that has been idle can still be used.
@@ -354,7 +365,7 @@ impl Peers {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = idle.entry(connection.peer).or_default();
         if kept.len() < IDLE_MAX {
-            kept.push(connection);
+            kept.push((connection, Instant::now()));
         }
     }
 }

@@ -114,6 +114,8 @@ pub struct Welcome {
 pub enum PeerRequest {
     /// `Pong`.
     Ping,
+    /// `WireMessage`: an exchange of load information.
+    Gossip(balance::gossip::wire::WireMessage),
     /// `Result<DirectoryAnswer, DirectoryError>`, without `Reply`.
     #[serde(rename = "directory")]
     Store(StoreRequest),
@@ -488,6 +490,9 @@ pub struct Pong {
     /// The latest restore of the store from a backup that the node knows of.
     #[serde(default)]
     pub restored: Option<RestoreRecord>,
+    /// A hash of `links` and `restored`, which the node also gossips. `None` from releases without gossip.
+    #[serde(default)]
+    pub digest: Option<u32>,
 }
 
 /// The inputs to job placement.
@@ -801,6 +806,7 @@ mod tests {
                     | PeerRequest::Upgrade { .. }
                     | PeerRequest::AwaitRelease { .. }
                     | PeerRequest::SyncGateway
+                    | PeerRequest::Gossip(_)
                     | PeerRequest::WatchEcho(_)
                     | PeerRequest::Certify(_) => {
                         panic!("release 0.1.0 doesn't send this request")

@@ -334,6 +334,10 @@ async fn query_shim(jobs: &Registry, id: &str, query: &impl Serialize) -> Result
 async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
     match request {
         PeerRequest::Ping => reply(stream, Ok(heartbeat::pong(node))).await,
+        PeerRequest::Gossip(request) => {
+            let response = node.gossip.table().handle_request(&request);
+            reply(stream, Ok(response)).await
+        }
         PeerRequest::Store(request) => handle_store_request(&node.store, &node.name, stream, false, request).await,
         PeerRequest::ReplicatedStore(request) => {
             handle_store_request(&node.store, &node.name, stream, true, request).await

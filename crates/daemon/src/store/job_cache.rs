@@ -15,6 +15,15 @@ impl JobCache {
         self.lock().values().cloned().collect()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.lock().is_empty()
+    }
+
+    /// Maps the records without cloning them. `map` must not use the cache.
+    pub fn filter_map<T>(&self, map: impl FnMut(&JobRecord) -> Option<T>) -> Vec<T> {
+        self.lock().values().filter_map(map).collect()
+    }
+
     pub fn get(&self, id: &str) -> Option<JobRecord> {
         self.lock().get(id).cloned()
     }

@@ -15,11 +15,11 @@ use crate::peer::protocol::PeerRequest;
 use crate::peer::{PeerError, Peers};
 use crate::storage::attach;
 
-/// Restores the records of local jobs that `known` lacks or has with an older epoch. `known` may be stale, because each
-/// write is checked against the store.
-pub fn restore_all(node: &Arc<Node>, known: &[JobRecord]) {
+/// Restores the records of local jobs that the cache lacks or has with an older epoch. The cache may be stale, because
+/// each write is checked against the store.
+pub fn restore_all(node: &Arc<Node>) {
     for job in node.jobs.all() {
-        let known = known.iter().find(|record| record.id.as_str() == job.id());
+        let known = node.job_cache.get(job.id());
         if known.is_none_or(|record| record.owner.epoch < job.status().epoch) {
             restore(node, job);
         }

@@ -35,6 +35,8 @@ use crate::peer::protocol::PeerRequest;
 
 /// Interval between reconciliations.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The same on the nodes of a large cluster that have no replica, each of which reads the store for it.
+const BYSTANDER_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a node may try to join before it loses its place in the list.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before the trial of etcd is repeated on a machine that was too slow.
@@ -62,7 +64,8 @@ pub async fn reconcile(node: Arc<Node>) {
     let wanted = node.store.wanted_replicas();
     let (mut joining, mut last_shortage) = (Joining::new(), None);
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        let has_part = matches!(node.store.backend(), Some(Backend::Local(_))) || node.store.etcd_member().has_files();
+        tokio::time::sleep(if node.members.is_large() && !has_part { BYSTANDER_INTERVAL } else { INTERVAL }).await;
         let kept = match node.store.backend() {
             Some(Backend::Local(_)) if wanted > 1 => founding::migrate_to_etcd(&node, wanted).await,
             Some(Backend::Etcd(etcd)) if etcd.location().nodes().is_some() => {

@@ -60,9 +60,8 @@ pub async fn sync(node: &Arc<Node>) -> Result<GatewayHealth, ApiError> {
             settings.ports.entry(port).or_insert(record);
         }
     }
-    let nodes =
-        node.members.all().into_iter().flat_map(|member| [vec![member.record.peer.ip()], member.record.hops].concat());
-    let unbound = proxies.update(&settings.ports, nodes.collect()).await;
+    let nodes = node.members.filter_map(|member| Some([&[member.record.peer.ip()], &member.record.hops[..]].concat()));
+    let unbound = proxies.update(&settings.ports, nodes.into_iter().flatten().collect()).await;
     {
         let mut state = node.gateways.state();
         (state.settings, state.unbound) = (Some(settings), unbound);

@@ -19,12 +19,12 @@ const DOWN_AFTER: Duration = Duration::from_secs(30);
 /// The other nodes, and whether each is reached through the tunnel.
 pub fn peers(node: &Node) -> Vec<(NodeAddress, bool)> {
     let topology = node.network.topology();
-    let others = node.members.all().into_iter().map(|member| member.record).filter(|record| record.name != node.name);
+    let others = node.members.filter_map(|member| (member.record.name != node.name).then(|| member.record.clone()));
     let describe = |NodeRecord { name, peer, hops }| {
         let is_tunnelled = topology.is_tunnelled(&name);
         (NodeAddress { name, peer, hops }, is_tunnelled)
     };
-    others.map(describe).collect()
+    others.into_iter().map(describe).collect()
 }
 
 /// The required state of the gateway; `None` until the store has been read.
@@ -35,8 +35,10 @@ pub fn of_gateway(node: &Node) -> Option<GatewayNeeds> {
         forward.clients = record.clients();
         forward
     };
-    let is_down = |member: &Member| member.last_seen.unwrap_or(node.gateways.started).elapsed() > DOWN_AFTER;
-    let down = node.members.all().into_iter().filter(|member| member.record.name != node.name).filter(is_down);
+    let is_down = |member: &Member| member.silence().unwrap_or_else(|| node.gateways.started.elapsed()) > DOWN_AFTER;
+    let down = node.members.filter_map(|member| {
+        (member.record.name != node.name && is_down(member)).then(|| GatewayId::of_node(member.record.peer.ip()))
+    });
     let state = node.gateways.state();
     let settings = state.settings.as_ref()?;
     // The gateway must not take the packets of a program that has the port.
@@ -46,6 +48,6 @@ pub fn of_gateway(node: &Node) -> Option<GatewayNeeds> {
         translates: settings.nat == Some(true),
         ports: bound.flat_map(|record| record.addresses.iter().map(|address| forward(record, *address))).collect(),
         routed: node.network.entry(),
-        down: down.map(|member| GatewayId::of_node(member.record.peer.ip())).collect(),
+        down: down.into_iter().collect(),
     })
 }
