@@ -118,6 +118,13 @@ soak-migrations: build demo-packages ## Migrate a redis under load 10,000 times,
 	$(MIGD) bench soak --migrations $(MIGRATIONS) --save docs/benchmarks/soak-migrations.json
 	cd docs/benchmarks && ./update soak-migrations.md && rm soak-migrations.md
 
+simulation: build ## Simulate the balancing policies with 2,048 nodes and 50,000 jobs, and update docs/benchmarks.md (two minutes)
+	$(MIGD) bench simulation --save docs/benchmarks/simulation.json
+	cd docs/benchmarks && ./update simulation.md && rm simulation.md
+
+balancing: quick test-packages ## Measure the balancer on nodes with CPUs of their own (needs root, an idle machine and 10 minutes; BALANCING="too_many memory batch")
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test balancing -- --ignored --test-threads=1 --nocapture $(BALANCING)
+
 reference: ## Regenerate the command and configuration reference from the source
 	UPDATE_REFERENCE=1 $(CARGO) test --package migd --test reference
 

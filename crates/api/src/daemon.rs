@@ -224,6 +224,8 @@ pub enum DaemonRequest {
     },
     /// A request about the cluster's gateways.
     Gateways(super::GatewayRequest),
+    /// A request about balancing or lent nodes, which names its reply.
+    Balance(Box<super::BalanceRequest>),
     /// [`DaemonRequest::Move`] with any options.
     Migrate {
         /// The job's name, ID or unique ID prefix.

@@ -22,6 +22,7 @@
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
 //! | `history`, `events` | the records of past migrations; the events of jobs, migrations and nodes |
 //! | `placement` | the labels of nodes, and jobs with constraints |
+//! | `balancing` | automatic balancing and lent nodes |
 //! | [`exec`] | additional commands in a job, and terminals |
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`upgrade`] | replacing a running job's processes |
@@ -29,6 +30,7 @@
 
 mod addresses;
 mod backup;
+mod balancing;
 pub mod base64_bytes;
 mod checkpoint;
 mod client;
@@ -66,8 +68,10 @@ mod storage;
 mod streams;
 pub mod upgrade;
 
+pub use balance::balancer::Loan;
 pub use balance::load::{Cpus, JobLoad, NodeLoad, Pressure};
 pub use balance::placement::{Constraints, Label, Labels};
+pub use balance::policy::{Motive, PolicyName};
 pub use cluster_addr::records::IN_FILE;
 pub use host::gateway::{DEVICE as GATEWAY_DEVICE, GatewayId};
 pub use host::job_log::Stream;
@@ -78,6 +82,9 @@ pub use addresses::{
     ReservationView, RestartedJob, WaitingJob,
 };
 pub use backup::{BACKUP_FORMAT, Backup, BackupRecord};
+pub use balancing::{
+    BalanceDecision, BalanceMode, BalanceReport, BalanceRequest, BalanceSetting, DecisionState, NodeBalance, StayingJob,
+};
 pub use checkpoint::{CheckpointBegun, CheckpointSummary, RestoreBegun, RestoreRequest, RestoreSummary};
 pub use client::{Client, ClientError};
 #[doc(hidden)]

@@ -5,9 +5,14 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`load`] | the load of a node and of a job, and its smoothing |
-//! | [`placement`] | labels, constraints, and the choice of the best node for a job |
 //! | [`gossip`] | spreads each node's load to all others |
+//! | [`placement`] | labels, constraints, and the choice of the best node for a job |
+//! | [`balancer`], [`policy`] | which jobs a node moves away, and where |
+//! | [`simulation`] | all of these in a simulated cluster |
 
+pub mod balancer;
 pub mod gossip;
 pub mod load;
 pub mod placement;
+pub mod policy;
+pub mod simulation;

@@ -12,6 +12,7 @@
 //! | [`placement`] | labels, constraints, and the choice of a job's node |
 //! | [`load`] | measures the load of the node and its jobs, and spreads it by gossip |
 //! | [`monitor`] | the history of migrations, events and Prometheus metrics |
+//! | [`balancer`] | automatic balancing, and the eviction of guests from lent nodes |
 //! | [`storage`] | volumes, and the files that a migrating job uses |
 //! | [`store`] | access to the cluster store; its replication, backup and restore |
 //! | [`membership`] | joining the cluster, heartbeats, expelling nodes |
@@ -29,6 +30,7 @@
 //! * The daemon can rebuild all of its state from the state directory and the cluster store.
 //! * A job's owner changes only by a compare-and-swap in the cluster store.
 
+mod balancer;
 #[doc(hidden)]
 mod compat;
 pub mod configuration;

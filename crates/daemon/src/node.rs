@@ -8,6 +8,7 @@ use std::sync::Arc;
 use api::{ApiError, CpuBaseline, Finding, NodeAddress, Prevented};
 use host::paths::StatePaths;
 
+use crate::balancer::state::BalancerState;
 use crate::doctor;
 use crate::jobs::registry::Registry;
 use crate::load::gossip_state::GossipState;
@@ -65,6 +66,8 @@ pub struct Node {
     pub counters: Counters,
     /// Migrations in progress.
     pub migrations: Migrations,
+    /// This node's balancer.
+    pub balancer: BalancerState,
     /// The load of this node, its jobs and the other nodes.
     pub load: LoadState,
     /// The node's file systems and its copies of volumes.

@@ -43,7 +43,7 @@ use crate::server::{control, metrics_port, peer_port};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
 use crate::store::replicas;
-use crate::{doctor, state_dir, systemd};
+use crate::{balancer, doctor, state_dir, systemd};
 
 /// File in the state directory that records the network settings to restore when the last job is gone.
 const NETWORK_FILE: &str = "network.json";
@@ -294,6 +294,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         events: Default::default(),
         counters: Default::default(),
         migrations: Migrations::new(limits),
+        balancer: balancer::state::BalancerState::new(&name),
         load: LoadState::default(),
         storage: volumes::Storage::new(&name, Path::new("/"), &paths.volumes()),
         name,
@@ -335,6 +336,8 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         key_sync::watch(Arc::clone(&node)),
         node_events::watch(Arc::clone(&node)),
         renew::watch(Arc::clone(&node)),
+        balancer::records::watch(Arc::clone(&node)),
+        balancer::driver::run(Arc::clone(&node)),
         replicas::reconcile(Arc::clone(&node)),
         follow_exits,
         failover::retry_lost_jobs(Arc::clone(&node))

@@ -105,6 +105,8 @@ pub enum Command {
     Drain(super::drain::DrainArgs),
     /// Allow a drained node to accept jobs again
     Undrain(super::undrain::UndrainArgs),
+    /// Migrate jobs automatically, by the load of the nodes
+    Balance(super::balance::BalanceArgs),
     /// Check a node for problems and suggest fixes
     #[command(after_help = DOCTOR_HELP)]
     Doctor(super::doctor::DoctorArgs),

@@ -118,6 +118,20 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("migd node ls", "migd node ls --json"),
     ("migd node drain", "migd node drain a"),
     ("migd node undrain", "migd node undrain a"),
+    (
+        "migd node lend",
+        "migd node lend b
+         migd node lend c --host-cpus 2 --host-memory 8g --idle 15m",
+    ),
+    ("migd node unlend", "migd node unlend b"),
+    (
+        "migd balance on",
+        "migd balance on
+         migd balance on --policy pack --max-downtime 200ms",
+    ),
+    ("migd balance off", "migd balance off"),
+    ("migd balance once", "migd balance once --dry-run"),
+    ("migd balance status", "migd balance status"),
     ("migd node forget", "migd node forget b"),
     ("migd volume ls", "migd volume ls"),
     ("migd volume create", "migd volume create data --size 20g"),

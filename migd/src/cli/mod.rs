@@ -9,6 +9,7 @@
 mod addr;
 mod arguments;
 mod attach;
+mod balance;
 mod checkpoints;
 mod cluster;
 mod completion;
@@ -161,6 +162,7 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Move(args) => block_on(migrate::move_job(&target, args)),
         Command::Checkpoint(args) => block_on(checkpoints::checkpoint(&target, args)),
         Command::Restore(args) => block_on(checkpoints::restore(&target, args)),
+        Command::Balance(args) => block_on(balance::balance(&target, args)),
         Command::Drain(args) => block_on(drain::drain(&target, args)),
         Command::Doctor(args) => block_on(doctor::doctor(&target, args)),
         Command::Undrain(args) => block_on(undrain::undrain(&target, args)),

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 
 use super::Target;
+use super::balance::{self, LendArgs, UnlendArgs};
 use super::drain::{self, DrainArgs};
 use super::listing::{self, NodesArgs};
 use super::output::{self, command_line};
@@ -33,6 +34,11 @@ enum NodeCommand {
     Drain(Box<DrainArgs>),
     /// Allow a drained node to accept jobs again (same as `migd undrain`)
     Undrain(UndrainArgs),
+    /// Let a node run other nodes' jobs only while it has no load of its own
+    #[command(after_help = balance::LEND_HELP)]
+    Lend(LendArgs),
+    /// Make a lent node an ordinary one again
+    Unlend(UnlendArgs),
     /// Remove a permanently lost node from the cluster, and list its jobs
     #[command(
         after_help = "Releases the node's name and the addresses of its jobs. Jobs started with --restart are restarted \
@@ -57,6 +63,8 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
         NodeCommand::Drain(args) => return drain::drain(target, *args).await,
         NodeCommand::Undrain(args) => return undrain::undrain(target, args).await,
         NodeCommand::Label(args) => return placement::label(target, args).await,
+        NodeCommand::Lend(args) => return balance::lend(target, args).await,
+        NodeCommand::Unlend(args) => return balance::unlend(target, args).await,
         NodeCommand::Forget { to_forget, json } => (to_forget, json),
     };
     let client = target.client()?;

@@ -8,7 +8,7 @@ use clap::Command;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Run jobs", &["run", "start", "stop", "restart", "upgrade", "update", "wait", "kill", "rm"]),
     ("Examine jobs", &["ps", "inspect", "logs", "exec", "attach", "port-forward", "pcap"]),
-    ("Migrate jobs", &["move", "drain", "undrain", "checkpoint", "restore"]),
+    ("Migrate jobs", &["move", "drain", "undrain", "balance", "checkpoint", "restore"]),
     ("Monitor", &["top", "stats", "history", "events"]),
     ("Manage the cluster", &["status", "nodes", "node", "volume", "addr", "cluster", "doctor", "daemon"]),
     ("Try migd on one machine", &["lab", "demo", "bench"]),

@@ -93,7 +93,7 @@ fn nodes_go_down_come_up_leave_and_join() {
     expect(&fixture, "A", &["node", "forget", "B"], 0);
     follower.expect(&["node leave B"]);
     // The forgotten node's key is revoked, so it joins as a new machine.
-    std::fs::remove_dir_all(fixture.lab.names().state("B")).expect("its state directory");
+    fixture.sh("B", &format!("find {} -mindepth 1 -delete", fixture.lab.names().state("B").display()));
     fixture.lab.restart_daemon("B").expect("it starts");
     follower.expect(&["node join B", "node start B"]);
 }

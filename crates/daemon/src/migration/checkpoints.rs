@@ -148,6 +148,8 @@ pub async fn restore(
             storage,
             definition,
             restarts: 0,
+            // A restored job is no guest on its node.
+            trail: balance::balancer::trail::Trail::started_on(&target.name),
         };
         let refused = |found: Vec<Obstacle>| {
             obstacles::into_error(&format!("node {} refuses job {}", target.name, record.name), &found)

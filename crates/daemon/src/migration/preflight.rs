@@ -201,6 +201,7 @@ pub async fn check(
         storage: checked.storage.clone(),
         definition: job.definition().filter(|_| !constraints.is_empty()),
         restarts: 0,
+        trail: Default::default(),
     };
     let request = PeerRequest::Admit(Box::new(offer), survey.offer.into());
     let admission =

@@ -23,6 +23,7 @@ use super::preflight::{self, Checked, Shim};
 use super::shim_link::{self, Link};
 use super::target::CLEANUP_TIMEOUT;
 use super::{checkpoint_link, forward, legacy_obstacles, relay};
+use crate::balancer::trail;
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::{LocalJob, Phase};
 use crate::monitor::recorder::Recording;
@@ -217,7 +218,8 @@ impl Migration<'_> {
         let relay_to = relay::relay_to(self.node, &record, options.sockets).await?;
         let (spec, definition, restarts) = (self.job.spec(), self.job.definition(), self.job.state.history().restarts);
         let (source, migration) = (self.node.address(), Some(started.clone()));
-        let offer = MoveOffer { spec, record, source, relay_to, migration, storage, definition, restarts };
+        let trail = trail::for_departure(&self.node.jobs, self.job, &self.node.name);
+        let offer = MoveOffer { spec, record, source, relay_to, migration, storage, definition, restarts, trail };
         let Some(mut departure) = departure else {
             return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
         };

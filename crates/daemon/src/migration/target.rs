@@ -85,6 +85,7 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
         arriving.wait(Duration::MAX, |phase| !matches!(phase, Phase::Starting | Phase::Receiving)).await;
         drop(claim);
     });
+    crate::balancer::trail::write(&job, offer.trail.clone());
     if job.state.policy().is_local() {
         // The job still runs on its source, so this adds nothing to the downtime.
         job.state.sync().await;

@@ -66,6 +66,9 @@ pub async fn handle(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
             if let Err(error) = labels.and(returns) {
                 tracing::warn!(node = name, %error, "can't delete the labels and drain records of the removed node");
             }
+            if let Err(error) = crate::balancer::records::set_loan(&*node.store.client(), &name, None).await {
+                tracing::warn!(node = name, %error, "can't delete the removed node's mark as lent");
+            }
             let (restarted, waiting) = failover::start_lost(node, &forgotten.jobs).await;
             json(ForgottenNode { forgotten, restarted, waiting })
         }

@@ -67,7 +67,7 @@ impl PathState {
     /// The number of links that pass probes, if no link is known to lose them.
     pub fn count_if_all_pass(&self) -> Option<usize> {
         let links = &self.known().saved.links;
-        links.values().all(|link| !link.is_filtered()).then(|| links.len())
+        links.values().all(|link| !link.is_filtered()).then_some(links.len())
     }
 
     /// Takes note of the other nodes' reports to node `own`, and forgets the nodes that have left.

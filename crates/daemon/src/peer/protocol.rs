@@ -437,6 +437,8 @@ pub enum PeerRequest {
         /// Full job ID.
         id: String,
     },
+    /// A request to that node's balancer, which names its reply.
+    Balancer(crate::balancer::protocol::BalancerRequest),
     /// `GatewayHealth`, once that node has applied the store's NAT setting and published ports.
     SyncGateway,
     /// `bool`: whether a reply to this probe of `migd doctor` arrives at that node within a second.
@@ -549,6 +551,9 @@ pub struct MoveOffer {
     /// How often the job's policy has restarted it.
     #[serde(default)]
     pub restarts: u32,
+    /// Where the job has been.
+    #[serde(default)]
+    pub trail: balance::balancer::trail::Trail,
 }
 
 /// Response to a [`MoveOffer`].
@@ -805,6 +810,7 @@ mod tests {
                     | PeerRequest::Lifecycle { .. }
                     | PeerRequest::Upgrade { .. }
                     | PeerRequest::AwaitRelease { .. }
+                    | PeerRequest::Balancer(_)
                     | PeerRequest::SyncGateway
                     | PeerRequest::Gossip(_)
                     | PeerRequest::WatchEcho(_)

@@ -87,7 +87,7 @@ pub async fn respond(node: &Node, query: PlacementQuery) -> Result<Option<Respon
 }
 
 fn is_reclaimed(node: &Node) -> bool {
-    node.load.latest().is_some_and(|sample| sample.node.is_reclaimed)
+    node.gossip.is_reclaimed()
 }
 
 /// This node's labels, if they matter to the job.

@@ -172,6 +172,9 @@ async fn handle(
         DaemonRequest::Gateways(request) => {
             reply(&mut connection, gateway::commands::handle(node, request).await).await
         }
+        DaemonRequest::Balance(request) => {
+            reply(&mut connection, crate::balancer::commands::handle(node, *request).await).await
+        }
         DaemonRequest::Volumes(request) => reply(&mut connection, commands::handle(node, request).await).await,
         DaemonRequest::Jobs { all } => reply(&mut connection, Ok(locate::list(node, all).await)).await,
         DaemonRequest::Nodes => reply(&mut connection, Ok(heartbeat::list(node).await)).await,

@@ -63,6 +63,7 @@ fn is_read_only(request: &DaemonRequest) -> bool {
         | DaemonRequest::Addresses(
             AddressRequest::List | AddressRequest::Blocks | AddressRequest::Check { repair: false },
         ) => true,
+        DaemonRequest::Balance(request) => **request == api::BalanceRequest::Status,
         // The shim obeys whatever the daemon forwards.
         DaemonRequest::Ask { question, .. } => {
             [ShimRequest::Status, ShimRequest::Sockets].iter().any(|allowed| *question == serde_json::json!(allowed))

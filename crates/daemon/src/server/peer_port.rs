@@ -369,6 +369,9 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             let has_seen = tokio::task::spawn_blocking(move || probe.watch()).await?;
             reply(stream, has_seen.map_err(ApiError::internal)).await
         }
+        PeerRequest::Balancer(request) => {
+            reply(stream, crate::balancer::commands::handle_peer(node, request).await).await
+        }
         PeerRequest::SyncGateway => reply(stream, gateway::sync(node).await).await,
         PeerRequest::CheckMigration { id, node: to, options } => {
             let checked = async {

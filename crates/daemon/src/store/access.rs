@@ -3,7 +3,8 @@
 //! Any node may delete other nodes' records, as cleanup or at an operator's request. But a node may lease address
 //! blocks, own jobs and register a peer address only for itself. Only nodes with direct access may write join tokens
 //! and the records that describe the store. An external etcd doesn't enforce this: any client that can write to it can
-//! impersonate any node. Like drain marks, any node may write labels and the records of the jobs that a drain moved.
+//! impersonate any node. Like drain marks, any node may write labels, the records of the jobs that a drain moved, the
+//! balancing setting and the marks of lent nodes.
 
 use cluster_addr::records::{BLOCKS, IN_FILE, JOBS, NODES, decode};
 use cluster_addr::store::{ClusterStore, StoreError, Transaction};

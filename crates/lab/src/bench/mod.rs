@@ -3,7 +3,7 @@
 //!
 //! | modules | purpose |
 //! | --- | --- |
-//! | `compare`, `downtime`, `flood`, `loss`, `results`, `rr`, `soak`, `throughput`, `timeline` | one subcommand each |
+//! | `compare`, `downtime`, `flood`, `loss`, `results`, `rr`, `simulation`, `soak`, `throughput`, `timeline` | one subcommand each |
 //! | `testbed`, `stack`, `programs`, `resident`, `criu` | the lab and the servers in it |
 //! | `latency`, `stream`, `tools`, `cpu`, `pauses`, `procfs`, `machine` | clients and measurement |
 //! | `statistics`, `output`, `report`, `chart` | results |
@@ -26,6 +26,7 @@ mod report;
 mod resident;
 mod results;
 mod rr;
+mod simulation;
 mod soak;
 mod stack;
 mod statistics;
@@ -91,6 +92,8 @@ enum BenchCommand {
     Downtime(Box<downtime::Args>),
     /// Migrate a redis under load many times; check its connections, look for leaks, and measure the client stall
     Soak(soak::Args),
+    /// Compare the balancing policies in a simulated cluster of thousands of nodes
+    Simulation(simulation::Args),
     /// Record request latency and throughput over the course of a migration
     Timeline(timeline::Args),
     /// Run compare, downtime and timeline, and write a report with charts
@@ -130,6 +133,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
         BenchCommand::Compare(args) => compare::main(&args),
         BenchCommand::Downtime(args) => downtime::main(&args),
         BenchCommand::Soak(args) => soak::main(&args),
+        BenchCommand::Simulation(args) => simulation::main(&args),
         BenchCommand::Results(args) => results::main(&args),
         BenchCommand::Timeline(args) => timeline::main(&args),
         BenchCommand::Resident(args) => resident::main(&args),

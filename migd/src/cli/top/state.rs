@@ -49,7 +49,7 @@ pub enum Order {
 
 /// A question that takes all keys until it is answered.
 pub enum Prompt {
-    Move { job: JobStats, targets: Vec<String>, list: ListState },
+    Move { job: Box<JobStats>, targets: Vec<String>, list: ListState },
     Drain { node: String },
 }
 
@@ -161,7 +161,11 @@ impl State {
                 let job = self.job()?.clone();
                 let able = self.stats.nodes.iter().filter(|node| node.alive && !node.drained && node.name != job.node);
                 let targets = std::iter::once("best".to_owned()).chain(able.map(|node| node.name.clone())).collect();
-                self.prompt = Some(Prompt::Move { job, targets, list: ListState::default().with_selected(Some(0)) });
+                self.prompt = Some(Prompt::Move {
+                    job: Box::new(job),
+                    targets,
+                    list: ListState::default().with_selected(Some(0)),
+                });
             }
             (KeyCode::Char('d'), _) => self.prompt = Some(Prompt::Drain { node: self.node_name()? }),
             (KeyCode::Char('u'), _) => {

@@ -1,0 +1,165 @@
+//! Feeds the balancer with each measurement, and begins the migrations that it decides on.
+
+use std::cell::OnceCell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{BalanceMode, BalanceSetting, Event, MigrationOptions};
+use balance::balancer::cost::Limits;
+use balance::balancer::{Observed, Peer, Plan, Rejection, Rules, Surroundings};
+use balance::placement::Violation;
+
+use super::state::Shared;
+use super::{trail, transfer};
+use crate::jobs::registry::Phase;
+use crate::load::gossip::{self, KnownLoad};
+use crate::load::state::Sample;
+use crate::migration::obstacles;
+use crate::node::Node;
+use crate::placement::eligibility::Eligibility;
+use crate::placement::protocol::Refusal;
+
+/// The downtime limit of a migration that is not urgent, unless the setting or the node's configuration has one.
+const MAX_DOWNTIME: Duration = Duration::from_secs(1);
+/// In a dry run nothing moves, so the same decisions would be made in every period. They are recorded this seldom.
+const DRY_RUN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Runs the balancer. Never returns.
+pub async fn run(node: Arc<Node>) {
+    let mut samples = node.load.subscribe();
+    let mut next_dry_run = Duration::ZERO;
+    while samples.changed().await.is_ok() {
+        let Some(sample) = samples.borrow_and_update().clone() else { continue };
+        let mut shared = node.balancer.lock();
+        observe(&node, &mut shared, &sample);
+        let (setting, asked_at) = match &shared.pass {
+            Some(pass) => (pass.setting, Some(pass.begun)),
+            None => (shared.setting, None),
+        };
+        let mut rules = rules(&node, &setting);
+        rules.asked_at = asked_at;
+        let policy = rules.policy;
+        rules.policy = policy.filter(|_| setting.mode == BalanceMode::On);
+        for planned in plan(&node, &shared, &rules).moves {
+            shared.balancer.begin(&planned);
+            shared.in_progress += 1;
+            let options = options(&node, &setting, planned.claim.motive.is_urgent());
+            tokio::spawn(transfer::carry_out(Arc::clone(&node), planned, options));
+        }
+        if setting.mode != BalanceMode::DryRun {
+            next_dry_run = Duration::ZERO;
+        } else if node.balancer.now() >= next_dry_run {
+            (rules.policy, rules.is_preview) = (policy, true);
+            for planned in plan(&node, &shared, &rules).moves {
+                let decision = transfer::describe(&node, &planned);
+                tracing::info!(job = decision.job, to = decision.to, reason = decision.reason, "would move a job");
+                shared.record(decision);
+                next_dry_run = node.balancer.now() + DRY_RUN_INTERVAL;
+            }
+        }
+    }
+}
+
+fn observe(node: &Node, shared: &mut Shared, sample: &Sample) {
+    let jobs = node.jobs.all();
+    let (mut observed, mut is_receiving) = (Vec::new(), false);
+    for job in &jobs {
+        match (job.status().phase, sample.jobs.get(job.id())) {
+            (Phase::Running | Phase::Moving { .. }, Some(measured)) => {
+                let storage = job.storage();
+                let has_files = storage.ship || storage.volumes().next().is_some();
+                let is_leaving = job.destination().is_some();
+                observed.push(Observed { id: job.id(), load: measured.load, is_leaving, has_files });
+            }
+            (phase, _) => is_receiving |= phase == Phase::Receiving,
+        }
+    }
+    let trail_of = |id: &str| node.jobs.get(id).map(|job| trail::read(&job, &node.name)).unwrap_or_default();
+    shared.balancer.observe(node.balancer.now(), &sample.node, &observed, is_receiving, trail_of);
+    let reason = shared.balancer.reclaimed();
+    match (node.gossip.is_reclaimed(), reason) {
+        (false, Some(reason)) => {
+            tracing::info!(reason, "the lent node is reclaimed; its guests leave");
+            node.events.emit(Event::of_node("reclaim", &node.name).with("reason", reason));
+        }
+        (true, None) => {
+            tracing::info!("the node takes guests again");
+            node.events.emit(Event::of_node("idle", &node.name));
+        }
+        _ => {}
+    }
+    node.gossip.set_reclaimed(reason.is_some());
+}
+
+/// The balancer's plan under these rules.
+pub fn plan(node: &Node, shared: &Shared, rules: &Rules) -> Plan {
+    shared.balancer.plan(rules, &Cluster { node, known: OnceCell::new(), eligibility: OnceCell::new() })
+}
+
+/// The rules under a setting, as if a dry run were real.
+pub fn rules(node: &Node, setting: &BalanceSetting) -> Rules {
+    let limits = |is_urgent| {
+        let resolved = node.migrations.limits(&options(node, setting, is_urgent));
+        let mut limits = Limits::default();
+        (limits.max_downtime, limits.bandwidth) = (resolved.max_downtime, resolved.bandwidth);
+        limits.forces_convergence = resolved.throttle || resolved.post_copy;
+        limits
+    };
+    let mut rules = Rules::default();
+    rules.policy = Some(setting.policy).filter(|_| setting.mode != BalanceMode::Off);
+    (rules.urgent_limits, rules.limits) = (limits(true), limits(false));
+    rules
+}
+
+/// The options of a migration under a setting. It throttles or post-copies a job only if the setting asks for that.
+pub fn options(node: &Node, setting: &BalanceSetting, is_urgent: bool) -> MigrationOptions {
+    let mut options = MigrationOptions::default();
+    options.limits = setting.limits;
+    options.limits.throttle.get_or_insert(false);
+    options.limits.post_copy.get_or_insert(false);
+    if !is_urgent && node.migrations.limits(&options).max_downtime.is_none() {
+        options.limits.max_downtime.get_or_insert(MAX_DOWNTIME);
+    }
+    options
+}
+
+/// This node's view of the others. It is assembled only if a job should leave.
+struct Cluster<'a> {
+    node: &'a Node,
+    known: OnceCell<Vec<KnownLoad>>,
+    eligibility: OnceCell<Eligibility<'a>>,
+}
+
+impl Cluster<'_> {
+    fn known(&self) -> &[KnownLoad] {
+        self.known.get_or_init(|| gossip::known(self.node))
+    }
+}
+
+impl Surroundings for Cluster<'_> {
+    fn node_count(&self) -> usize {
+        self.known().len()
+    }
+
+    fn peers(&self, first: usize) -> impl Iterator<Item = Peer<'_>> {
+        let (before, after) = self.known().split_at(first);
+        after.iter().chain(before).map(|KnownLoad { name, age, load }| Peer { name, age: *age, load })
+    }
+
+    fn permits(&self, job: &str, node: &str) -> Result<(), String> {
+        let job = self.node.jobs.get(job).ok_or("it has left")?;
+        if let Some(operation) = job.operation() {
+            return Err(format!("it is being {operation}"));
+        }
+        let eligibility = self.eligibility.get_or_init(|| Eligibility::new(self.node));
+        eligibility.may_go(&job, node).map_err(|refusal| match refusal {
+            Refusal::Drained => format!("node {node} is drained"),
+            Refusal::Down => format!("node {node} does not respond"),
+            Refusal::Reclaimed => format!("node {node} {}", Rejection::Reclaimed),
+            Refusal::Constraint(violation) => {
+                let concerned = if violation == Violation::Pinned { &self.node.name } else { node };
+                obstacles::of_violation(&job.file.spec.name, concerned, &violation, true).message
+            }
+        })
+    }
+}
