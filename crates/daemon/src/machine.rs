@@ -389,7 +389,7 @@ pub fn boot_id() -> Option<String> {
 /// # Errors
 /// If rtnetlink fails.
 pub fn has_device(name: &str) -> io::Result<bool> {
-    Ok(Netlink::open()?.links()?.iter().any(|link| link.name == name))
+    Ok(Netlink::open()?.find_link(name)?.is_some())
 }
 
 /// The IPv6 addresses at which other machines reach this one on the networks of these devices: global ones, neither

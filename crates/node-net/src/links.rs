@@ -212,15 +212,12 @@ impl Links {
         if self.relinquished {
             return;
         }
-        match self.netlink.links() {
-            Ok(all) => {
-                for link in &mut self.uplinks {
-                    if let Some(now) = all.iter().find(|now| now.name == link.name) {
-                        link.clone_from(now);
-                    }
-                }
+        for link in &mut self.uplinks {
+            match self.netlink.find_link(&link.name) {
+                Ok(Some(now)) => *link = now,
+                Ok(None) => {}
+                Err(error) => tracing::warn!(%error, device = link.name, "can't look up the uplink"),
             }
-            Err(error) => tracing::warn!(%error, "can't list the network devices"),
         }
         if let Err(error) = self.add_routes() {
             tracing::warn!(%error, "can't restore the job's routes");
@@ -292,9 +289,9 @@ impl Links {
 /// A netlink request failed.
 pub fn clean_up(addresses: &[IpAddr], uplinks: &[String]) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
-    let links = netlink.links()?;
+    let links = netlink.find_links(uplinks)?;
     for address in addresses {
-        for link in links.iter().filter(|link| uplinks.contains(&link.name)) {
+        for link in &links {
             netlink.delete_proxy(link.index, *address)?;
         }
         for metric in [ANNOUNCED_METRIC, OWN_METRIC] {
@@ -353,7 +350,7 @@ pub fn start_proxying(address: IpAddr, node: &NodeAddress, uplinks: &[String]) -
     let route = Route::host(address, PROXY_METRIC);
     let is_new = netlink.add_route(route, hop)?;
     replace_node_route(&mut netlink, route, hop)?;
-    for link in netlink.links()?.iter().filter(|link| uplinks.contains(&link.name)) {
+    for link in netlink.find_links(uplinks)? {
         netlink.add_proxy(link.index, address)?;
     }
     Ok(is_new)
@@ -367,7 +364,7 @@ pub fn start_proxying(address: IpAddr, node: &NodeAddress, uplinks: &[String]) -
 pub fn stop_proxying(address: IpAddr, uplinks: &[String]) -> io::Result<()> {
     let mut netlink = Netlink::open()?;
     netlink.delete_route(Route::host(address, PROXY_METRIC))?;
-    for link in netlink.links()?.iter().filter(|link| uplinks.contains(&link.name)) {
+    for link in netlink.find_links(uplinks)? {
         netlink.delete_proxy(link.index, address)?;
     }
     Ok(())
@@ -378,9 +375,9 @@ pub fn stop_proxying(address: IpAddr, uplinks: &[String]) -> io::Result<()> {
 /// # Errors
 /// A socket can't be opened.
 pub fn announce(addresses: &[IpAddr], uplinks: &[String]) -> io::Result<()> {
-    let links = Netlink::open()?.links()?;
+    let links = Netlink::open()?.find_links(uplinks)?;
     let packets = PacketSocket::open()?;
-    links.iter().filter(|link| uplinks.contains(&link.name)).for_each(|link| announce_on(&packets, link, addresses));
+    links.iter().for_each(|link| announce_on(&packets, link, addresses));
     Ok(())
 }
 

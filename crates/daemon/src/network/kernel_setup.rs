@@ -288,7 +288,7 @@ impl NodeNetwork {
         let mut netlink = Netlink::open()?;
         let mut ingress_links = self.ingress_links(&mut netlink)?;
         let uplinks: Vec<_> = ingress_links.iter().map(|link| link.index).collect();
-        ingress_links.extend(netlink.links()?.into_iter().filter(|link| link.name == tunnel::DEVICE));
+        ingress_links.extend(netlink.find_link(tunnel::DEVICE)?);
         if state.firewall == Firewall::Bypass {
             make_settings(state, &ingress_links);
             if self.attach(state, &mut netlink, &ingress_links, &uplinks, networks)?
@@ -311,12 +311,15 @@ impl NodeNetwork {
 
     /// The ingress interfaces: the uplinks, and the interface that has the peer address.
     fn ingress_links(&self, netlink: &mut Netlink) -> io::Result<Vec<Link>> {
-        let own = match self.addresses.first() {
-            Some(address) => netlink.device_of(*address)?,
-            None => None,
-        };
-        let mut links = netlink.links()?;
-        links.retain(|link| link.name != "lo" && (self.uplinks.contains(&link.name) || own == Some(link.index)));
+        let mut links = netlink.find_links(&self.uplinks)?;
+        if let Some(address) = self.addresses.first()
+            && let Some(index) = netlink.device_of(*address)?
+        {
+            links.extend(netlink.link_at(index)?);
+        }
+        links.retain(|link| link.name != "lo");
+        links.sort_by_key(|link| link.index);
+        links.dedup_by_key(|link| link.index);
         Ok(links)
     }
 

@@ -75,7 +75,7 @@ impl Listener {
 pub fn link_to(hop: IpAddr) -> io::Result<Option<Link>> {
     let mut netlink = Netlink::open()?;
     let Some(path) = netlink.path_to(hop)?.filter(|path| path.gateway.is_none()) else { return Ok(None) };
-    Ok(netlink.links()?.into_iter().find(|link| link.index == path.device && link.ethernet.is_some()))
+    Ok(netlink.link_at(path.device)?.filter(|link| link.ethernet.is_some()))
 }
 
 /// Sends the frames of a link probe to the neighbour `hop`. Returns `false` if its MAC address isn't known.

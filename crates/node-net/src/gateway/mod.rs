@@ -144,7 +144,7 @@ impl Gateway {
         netlink: &mut Netlink,
         record: &'r mut Option<GatewayRecord>,
     ) -> io::Result<(u32, &'r mut GatewayRecord)> {
-        let found = find(netlink, DEVICE)?;
+        let found = netlink.find_link(DEVICE)?;
         let is_known = |link: &Link| self.device == Some(link.index);
         let is_kept = |known: &GatewayRecord| namespace::open(known.keeper, self.id).is_some();
         let (link, current) = match (found, record.take()) {
@@ -167,7 +167,7 @@ impl Gateway {
 
     /// Lets the node's shims send packets to the other nodes' gateways.
     fn reach_peers(&mut self, netlink: &mut Netlink, device: u32, peers: &[(NodeAddress, bool)]) -> io::Result<()> {
-        let tunnel = find(netlink, tunnel::DEVICE)?;
+        let tunnel = netlink.find_link(tunnel::DEVICE)?;
         let mut hops = Vec::new();
         for (node, is_tunnelled) in peers {
             let hop = match tunnel.as_ref().filter(|_| *is_tunnelled) {
@@ -202,7 +202,7 @@ impl Gateway {
         let role = |link: &Link| if spec.cluster_links.contains(&link.index) { Role::Cluster } else { Role::Outside };
         let mut links: Vec<_> = paths.interfaces.iter().map(|link| (link.clone(), role(link))).collect();
         let devices: Vec<_> = links.iter().map(|(link, _)| link.index).collect();
-        links.extend(find(netlink, tunnel::DEVICE)?.map(|link| (link, Role::Tunnel)));
+        links.extend(netlink.find_link(tunnel::DEVICE)?.map(|link| (link, Role::Tunnel)));
         links.retain(|_| spec.captures);
         let wanted = (capture, links.iter().map(|(link, role)| (link.index, *role)).collect::<Vec<_>>());
         let (capture, is_current) = (&wanted.0, self.capture.as_ref() == Some(&wanted));
@@ -245,13 +245,9 @@ pub fn detach(netlink: &mut Netlink, link: &Link) -> io::Result<()> {
 /// A netlink request failed.
 pub fn remove(netlink: &mut Netlink) -> io::Result<()> {
     netlink.links()?.iter().try_for_each(|link| detach(netlink, link))?;
-    find(netlink, DEVICE)?.map_or(Ok(()), |link| netlink.delete_link(link.index))
+    netlink.find_link(DEVICE)?.map_or(Ok(()), |link| netlink.delete_link(link.index))
 }
 
 fn is_attached(netlink: &mut Netlink, device: u32, name: &str) -> io::Result<bool> {
     Ok(netlink.classifiers(device)?.iter().any(|(priority, found)| *priority == PRIORITY && found == name))
-}
-
-fn find(netlink: &mut Netlink, name: &str) -> io::Result<Option<Link>> {
-    Ok(netlink.links()?.into_iter().find(|link| link.name == name))
 }

@@ -42,11 +42,11 @@ impl Paths {
         let host_only = netlink.host_only_networks()?;
         let mut addresses = netlink.networks()?;
         addresses.retain(|(_, (address, _))| is_used(*address) && !address.is_loopback());
-        let mut interfaces = netlink.links()?;
-        interfaces.retain(|link| {
-            let is_outer = |(device, network): &(u32, Network)| *device == link.index && !host_only.contains(network);
-            link.name != "lo" && !is_job_device(&link.name) && addresses.iter().any(is_outer)
-        });
+        let outer = addresses.iter().filter(|(_, network)| !host_only.contains(network));
+        let mut interfaces = Vec::new();
+        for index in outer.map(|(device, _)| *device).collect::<BTreeSet<_>>() {
+            interfaces.extend(netlink.link_at(index)?.filter(|link| link.name != "lo" && !is_job_device(&link.name)));
+        }
         // The counters would make every reading differ.
         interfaces.iter_mut().for_each(|link| link.counters = Default::default());
 

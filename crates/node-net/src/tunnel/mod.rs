@@ -56,7 +56,7 @@ pub fn inner_mtu(mtu: u32, node: IpAddr) -> u32 {
 /// The kernel rejects a step, for example if it lacks VXLAN or the port is in use.
 pub fn ensure(netlink: &mut Netlink, tunnel: &Tunnel, mtu: u32) -> io::Result<Link> {
     let ethernet = mac_address(tunnel.local.ip());
-    let found = netlink.links()?.into_iter().find(|link| link.name == DEVICE);
+    let found = netlink.find_link(DEVICE)?;
     let is_right = |link: &Link| link.ethernet == Some(ethernet) && link.up;
     let link = match found {
         Some(link) if is_right(&link) => link,
@@ -122,7 +122,7 @@ pub fn input_filter(local: SocketAddr, nodes: impl IntoIterator<Item = IpAddr>) 
 /// # Errors
 /// A netlink request failed.
 pub fn remove(netlink: &mut Netlink) -> io::Result<()> {
-    match netlink.links()?.into_iter().find(|link| link.name == DEVICE) {
+    match netlink.find_link(DEVICE)? {
         Some(link) => netlink.delete_link(link.index),
         None => Ok(()),
     }
@@ -134,7 +134,7 @@ pub fn remove(netlink: &mut Netlink) -> io::Result<()> {
 /// # Errors
 /// A netlink request failed.
 pub fn hop_to(netlink: &mut Netlink, node: &NodeAddress, address: IpAddr) -> io::Result<Option<Hop>> {
-    if let Some(link) = netlink.links()?.into_iter().find(|link| link.name == DEVICE) {
+    if let Some(link) = netlink.find_link(DEVICE)? {
         let inner = hop_within(node, address);
         if netlink.neighbours(link.index)?.contains(&(inner, mac_address(node.peer.ip()))) {
             return Ok(Some(Hop::Neighbour { device: link.index, address: inner }));

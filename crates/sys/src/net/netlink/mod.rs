@@ -175,8 +175,50 @@ impl Netlink {
     /// # Errors
     /// [`io::ErrorKind::NotFound`] when there is none.
     pub fn link(&mut self, name: &str) -> io::Result<Link> {
-        let found = self.links()?.into_iter().find(|link| link.name == name);
+        let found = self.find_link(name)?;
         found.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no network device {name}")))
+    }
+
+    /// The device called `name`, if there is one. Unlike [`Netlink::links`], it takes no longer with many devices.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn find_link(&mut self, name: &str) -> io::Result<Option<Link>> {
+        if name.is_empty() || name.len() >= libc::IFNAMSIZ {
+            return Ok(None);
+        }
+        // The kernel also matches a device's alternative names.
+        Ok(self.get_link(0, vec![LinkAttribute::IfName(name.into())])?.filter(|link| link.name == name))
+    }
+
+    /// Those of the named devices that exist.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn find_links(&mut self, names: &[String]) -> io::Result<Vec<Link>> {
+        names.iter().filter_map(|name| self.find_link(name).transpose()).collect()
+    }
+
+    /// The device with this index, if there is one.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn link_at(&mut self, index: u32) -> io::Result<Option<Link>> {
+        if index == 0 { Ok(None) } else { self.get_link(index, Vec::new()) }
+    }
+
+    fn get_link(&mut self, index: u32, attributes: Vec<LinkAttribute>) -> io::Result<Option<Link>> {
+        let message = link_message(index, LinkFlags::empty(), attributes);
+        let mut found = None;
+        let result = self.exchange(Request::typed(libc::RTM_GETLINK, NLM_F_ACK, &message), |kind, body| {
+            if kind == libc::RTM_NEWLINK {
+                found = parse_link(body);
+            }
+        });
+        match result {
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
+            other => other.map(|()| found),
+        }
     }
 
     /// Creates a bridge.
