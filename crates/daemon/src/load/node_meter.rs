@@ -87,14 +87,7 @@ impl NodeMeter {
         load.cpu_used = used(now.totals.cpu_time, before.totals.cpu_time).min(load.cpus);
         let own = used(now.own, before.own) + if self.service.is_some() { Cpus::ZERO } else { jobs.cpu_used };
         load.host_cpu_used = used(now.times.tasks, before.times.tasks).min(load.cpu_used).saturating_sub(own);
-        let mut runnable = jobs.runnable + load.cpu_used.saturating_sub(jobs.cpu_used);
-        // How long other tasks than those of jobs wait is unknown, so they are counted as they are at this moment.
-        let is_saturated = load.cpu_used.as_f64() >= SATURATION * load.cpus.as_f64();
-        if is_saturated && now.times.are_all && load.host_cpu_used.as_f64() > (1.0 - SATURATION) * load.cpus.as_f64() {
-            // This thread is one of them.
-            runnable = runnable.max(Cpus::from_f64(now.times.running.saturating_sub(1) as f64));
-        }
-        self.average.update(runnable);
+        self.average.update(runnable(&load, jobs, &now.times));
         (load.runnable, load.runnable_upper) = (self.average.mean(), self.average.upper());
         load.pressure = now.stalls.zip(before.stalls).map(|(now, before)| now.since(before, elapsed));
         let memory = self.limits.memory();
@@ -110,6 +103,23 @@ impl NodeMeter {
         }
         (load, totals)
     }
+}
+
+/// The node's runnable tasks. The kernel reports how long the jobs wait for a CPU, but not how long other tasks do.
+fn runnable(load: &NodeLoad, jobs: JobsLoad, times: &CpuTimes) -> Cpus {
+    let measured = jobs.runnable + load.cpu_used.saturating_sub(jobs.cpu_used);
+    let is_saturated = load.cpu_used.as_f64() >= SATURATION * load.cpus.as_f64();
+    if !is_saturated || load.host_cpu_used.as_f64() <= (1.0 - SATURATION) * load.cpus.as_f64() {
+        return measured;
+    }
+    // The machine's count at this moment includes the calling thread.
+    let mut estimate = Cpus::from_f64(times.running.saturating_sub(1) as f64);
+    if !times.are_all {
+        // It also includes other CPUs. On the node's own, the other tasks are assumed to wait as much as the jobs.
+        let waits = jobs.runnable.saturating_sub(jobs.cpu_used).as_f64() / jobs.cpu_used.as_f64().max(0.001);
+        estimate = estimate.min(measured + Cpus::from_f64(load.host_cpu_used.as_f64() * waits));
+    }
+    measured.max(estimate)
 }
 
 /// The part of /proc/stat (proc_stat(5)) that concerns some CPUs.
@@ -146,6 +156,15 @@ impl CpuTimes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_task_that_competes_with_jobs_counts_whole() {
+        let mut load = NodeLoad::default();
+        (load.cpus, load.cpu_used, load.host_cpu_used) = (Cpus::ONE, Cpus::ONE, Cpus::from_millis(250));
+        let jobs = JobsLoad { count: 3, cpu_used: Cpus::from_millis(750), runnable: Cpus::from_millis(3000) };
+        let count = |are_all, running| runnable(&load, jobs, &CpuTimes { are_all, running, ..CpuTimes::default() });
+        assert_eq!([count(true, 5), count(false, 40), count(false, 1)].map(Cpus::millis), [4000, 4000, 3250]);
+    }
 
     #[test]
     fn only_the_nodes_cpus_count() {
