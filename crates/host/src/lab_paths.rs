@@ -94,7 +94,7 @@ impl LabNames {
 fn is_member_name(name: &str) -> bool {
     let client = name.strip_prefix("client").or_else(|| name.strip_prefix("etcd"));
     [LabNames::SWITCH, LabNames::ROUTER].contains(&name)
-        || (name.len() == 1 && name.bytes().all(|byte| byte.is_ascii_uppercase()))
+        || (matches!(name.len(), 1 | 2) && name.bytes().all(|byte| byte.is_ascii_uppercase()))
         || client.is_some_and(|number| !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()))
 }
 

@@ -74,8 +74,13 @@ pub(super) fn remove_node(names: &LabNames, node: &str) -> io::Result<()> {
 }
 
 fn remove_when_empty(group: &Path) -> io::Result<()> {
-    let deadline = Instant::now() + EMPTY_TIMEOUT;
+    let (mut deadline, mut fewest) = (Instant::now(), usize::MAX);
     loop {
+        // A shim counts as a zombie while its net thread still waits for its turn to remove a TUN device.
+        let left = count_threads(group);
+        if left < fewest {
+            (deadline, fewest) = (Instant::now() + EMPTY_TIMEOUT, left);
+        }
         match remove_below(group) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < deadline => {
@@ -84,6 +89,14 @@ fn remove_when_empty(group: &Path) -> io::Result<()> {
             done => return done,
         }
     }
+}
+
+/// The threads in a cgroup v2 and below it.
+fn count_threads(group: &Path) -> usize {
+    let own = fs::read_to_string(group.join("cgroup.threads")).unwrap_or_default().lines().count();
+    let entries = fs::read_dir(group).into_iter().flatten().flatten();
+    let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    own + below.map(|entry| count_threads(&entry.path())).sum::<usize>()
 }
 
 fn remove_below(group: &Path) -> io::Result<()> {

@@ -72,8 +72,8 @@ pub fn down(lab: &str) -> anyhow::Result<Leftovers> {
         None
     });
     // A disk that is about to be deleted need not be synced. If this fails, the unmount only takes longer.
-    let nodes = ('A'..='Z').map(String::from);
-    let devices: Vec<u64> = nodes.filter_map(|node| disks::cut_power(&names, &node).ok()?).collect();
+    let devices: Vec<u64> =
+        super::layout::node_names().filter_map(|node| disks::cut_power(&names, &node).ok()?).collect();
     leftovers.processes.extend(ProcessSelector::for_lab(lab, ids).kill_all());
     disks::detach_loop_devices(&names.root(), &devices);
     for name in &namespaces {

@@ -47,7 +47,7 @@ pub struct Args {
 enum LabCommand {
     /// Create a lab and start a daemon on each node
     Up {
-        /// Number of nodes (A, B, ...)
+        /// Number of nodes (A, B, ..., Z, AA, AB, ...), up to 100
         #[arg(long, value_name = "N", default_value_t = 2)]
         nodes: usize,
         /// Number of clients (client1, client2, ...)

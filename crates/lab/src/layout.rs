@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// Port on which the lab's daemons listen for each other.
 const PEER_PORT: u16 = 7700;
-/// Maximum number of nodes. They are named by letters and have host parts up to .99.
-const NODES_MAX: usize = 26;
+/// Maximum number of nodes. They are named A to Z, AA, AB and so on, and have host parts up to .100.
+const NODES_MAX: usize = 100;
 /// Maximum number of clients. Their host parts start at .101.
 const CLIENTS_MAX: usize = 100;
 /// Maximum number of etcd members. Their host parts start at .241.
@@ -128,8 +128,7 @@ impl Layout {
             address: host(0, number),
             address6: host6(0, number),
         };
-        let letters = ('A'..='Z').map(String::from);
-        let nodes = letters.zip(1..).take(nodes).map(|(name, number)| member(name, Kind::Node, number));
+        let nodes = node_names().zip(1..).take(nodes).map(|(name, number)| member(name, Kind::Node, number));
         let clients = (1..=clients).zip(101..).map(|(n, number)| member(format!("client{n}"), Kind::Client, number));
         Layout {
             lab: names.lab().to_owned(),
@@ -263,6 +262,12 @@ impl Layout {
     }
 }
 
+/// The names that nodes can have, in order.
+pub(super) fn node_names() -> impl Iterator<Item = String> {
+    let pairs = ('A'..='Z').flat_map(|first| ('A'..='Z').map(move |second| format!("{first}{second}")));
+    ('A'..='Z').map(String::from).chain(pairs).take(NODES_MAX)
+}
+
 fn read_layout(path: &Path) -> std::io::Result<Vec<u8>> {
     std::fs::read(path)
 }
@@ -313,6 +318,15 @@ mod tests {
     }
 
     #[test]
+    fn a_large_lab_names_nodes_by_two_letters() {
+        let names = LabNames::new("lab").expect("a name");
+        let layout = Layout::plan(&names, NODES_MAX, 1, "10.77.0.0/16").expect("a plan");
+        let seen = [25, 26, 99].map(|index| format!("{} {}", layout.nodes[index].name, layout.nodes[index].address));
+        assert_eq!(seen, ["Z 10.99.0.26", "AA 10.99.0.27", "CV 10.99.0.100"]);
+        assert!(layout.members().all(|member| names.owns_namespace(&member.namespace)));
+    }
+
+    #[test]
     fn members_are_assigned_to_subnets_round_robin() {
         let names = LabNames::new("lab").expect("a name");
         let layout = Layout::plan(&names, 3, 2, "10.77.0.0/16").and_then(|layout| layout.with_subnets(&names, 2));
@@ -342,7 +356,7 @@ mod tests {
         let names = LabNames::new("lab").expect("a name");
         for (nodes, clients, prefix) in [
             (0, 1, "10.77.0.0/16"),
-            (27, 1, "10.77.0.0/16"),
+            (101, 1, "10.77.0.0/16"),
             (2, 101, "10.77.0.0/16"),
             (2, 1, "10.77.0.1/16"),
             (2, 1, "10.0.0.0/8"),

@@ -157,6 +157,7 @@ impl Lab {
         let mut layout = Layout::plan(&names, spec.nodes, spec.clients, &spec.prefix)?
             .with_etcd(&names, spec.etcd)?
             .with_subnets(&names, spec.subnets)?;
+        sysctl::check_neighbour_limit(spec.nodes)?;
         if network == Network::Cloud {
             require("nft", "nftables")?;
             // The switch routes between the subnets.
