@@ -23,6 +23,8 @@ const WARM_UP: Duration = Duration::from_millis(200);
 pub(super) struct Latency {
     pub(super) median_us: f64,
     pub(super) p99_us: f64,
+    /// Round trips per second.
+    pub(super) per_s: f64,
 }
 
 /// An open connection to an echoing peer.
@@ -64,7 +66,7 @@ impl Exchange {
     pub(super) fn measure(&mut self, interval: Duration) -> std::io::Result<Latency> {
         let times_ns = echo::measure(&self.socket, WARM_UP, interval)?;
         let us = |share| f64::from(quantile(&times_ns, share)) / 1000.0;
-        Ok(Latency { median_us: us(0.5), p99_us: us(0.99) })
+        Ok(Latency { median_us: us(0.5), p99_us: us(0.99), per_s: times_ns.len() as f64 / interval.as_secs_f64() })
     }
 
     /// Sends one byte and waits for it to come back.

@@ -39,6 +39,9 @@ impl Machine {
         add("redis-benchmark", word_after(&["redis-benchmark", "--version"], "redis-benchmark "));
         add("nginx", word_after(&["nginx", "-v"], "nginx/"));
         add("wrk", word_after(&["wrk", "--version"], "wrk "));
+        add("iperf3", word_after(&["iperf3", "--version"], "iperf "));
+        // Debian's pasta doesn't know its version.
+        add("pasta", word_after(&["dpkg-query", "--show", "passt"], "passt"));
         let binary = &testbed.lab().binary;
         if std::env::current_exe().is_ok_and(|own| own != *binary) {
             add("migd-other", word_after(&[&binary.to_string_lossy(), "--version"], " "));

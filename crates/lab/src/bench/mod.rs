@@ -4,8 +4,8 @@
 //! | modules | purpose |
 //! | --- | --- |
 //! | `compare`, `downtime`, `flood`, `loss`, `results`, `rr`, `simulation`, `soak`, `throughput`, `timeline` | one subcommand each |
-//! | `testbed`, `stack`, `programs`, `resident`, `criu` | the lab and the servers in it |
-//! | `latency`, `stream`, `tools`, `cpu`, `pauses`, `procfs`, `machine` | clients and measurement |
+//! | `testbed`, `stack`, `programs`, `resident`, `criu`, `pasta` | the lab and the servers in it |
+//! | `latency`, `stream`, `tools`, `iperf3`, `cpu`, `pauses`, `procfs`, `machine` | clients and measurement |
 //! | `statistics`, `output`, `report`, `chart` | results |
 
 mod chart;
@@ -14,10 +14,12 @@ mod cpu;
 mod criu;
 mod downtime;
 mod flood;
+mod iperf3;
 mod latency;
 mod loss;
 mod machine;
 mod output;
+mod pasta;
 mod pauses;
 mod procfs;
 mod programs;
@@ -86,7 +88,7 @@ enum BenchCommand {
     Loss(loss::Args),
     /// Measure throughput and new connections of kernel TCP and migd under floods of forged segments
     Flood(flood::Args),
-    /// Compare all stacks: kernel TCP, migd before and after a migration, home-routed sockets, smoltcp and CRIU
+    /// Compare all stacks: kernel TCP, migd before and after a migration, home-routed sockets, pasta, smoltcp and CRIU
     Compare(compare::Args),
     /// Measure the client stall of migd and CRIU for synthetic and real servers, on fast and slow links
     Downtime(Box<downtime::Args>),

@@ -18,6 +18,8 @@ pub(super) enum Program {
     Redis,
     /// The distribution's nginx, as a single process with a short fixed response.
     Nginx,
+    /// The distribution's iperf3.
+    Iperf3,
 }
 
 impl Program {
@@ -26,6 +28,7 @@ impl Program {
         match self {
             Program::Peer | Program::Resident(_) => lab_servers::PEER_PORT,
             Program::Redis => 6379,
+            Program::Iperf3 => 5201,
             Program::Nginx => lab_servers::HTTP_PORT,
         }
     }
@@ -49,6 +52,10 @@ impl Program {
             Program::Redis => {
                 require("redis-server", "redis-server")?;
                 words(&["redis-server", "--port", &port, "--bind", "0.0.0.0", "--protected-mode", "no", "--save", ""])
+            }
+            Program::Iperf3 => {
+                require("iperf3", "iperf3")?;
+                words(&["iperf3", "--server", "--version4", "--port", &port, "--interval", "0"])
             }
             Program::Nginx => {
                 require("nginx", "nginx-light")?;

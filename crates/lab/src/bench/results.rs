@@ -55,7 +55,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let rounds = if args.quick { 1 } else { ROUNDS };
     let began = Instant::now();
     let timeline = timeline::run(&testbed, &Engine::ALL, MARGIN, TIMELINE_MB)?;
-    let compare = compare::run(&testbed, rounds, time.mul_f64(COMPARE_SHARE), args.quick)?;
+    let compare = compare::run(&testbed, None, compare::Plan::new(rounds, time.mul_f64(COMPARE_SHARE), args.quick))?;
     let points = downtime::points(args.quick);
     let least = if args.quick { 1 } else { MIN_MIGRATIONS };
     let downtime = downtime::run(&testbed, points, least..=rounds, time.saturating_sub(began.elapsed()))?;

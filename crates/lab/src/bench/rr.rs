@@ -12,7 +12,7 @@ use super::programs::Program;
 use super::stack::Stack;
 use super::statistics::Spread;
 use super::testbed::Testbed;
-use super::tools::{redis_benchmark, wrk_connects};
+use super::tools::{KeepAlive, redis_benchmark, wrk};
 
 /// Requests of each kind in a run of redis-benchmark.
 const REQUESTS: u32 = 50_000;
@@ -96,7 +96,7 @@ impl Series {
     fn add(&mut self, testbed: &Testbed, stack: Stack, round: u32, interval: Duration) -> anyhow::Result<()> {
         let client = testbed.client()?;
         let server = testbed.start(stack, &format!("rr-{round}"), Program::Peer)?;
-        let Latency { median_us, p99_us } = Exchange::open(&client, server.address())?.measure(interval)?;
+        let Latency { median_us, p99_us, .. } = Exchange::open(&client, server.address())?.measure(interval)?;
         self.median_us.push(median_us);
         self.p99_us.push(p99_us);
         drop(server);
@@ -104,13 +104,13 @@ impl Series {
 
         let server = testbed.start(stack, &format!("redis-{round}"), Program::Redis)?;
         testbed.wait_until_listening(server.address())?;
-        self.redis_per_s.push(redis_benchmark(&client, server.address(), REQUESTS)?);
+        self.redis_per_s.push(redis_benchmark(&client, server.address(), REQUESTS, KeepAlive::Yes)?);
         drop(server);
         testbed.check()?;
 
         let server = testbed.start(stack, &format!("nginx-{round}"), Program::Nginx)?;
         testbed.wait_until_listening(server.address())?;
-        let connects = wrk_connects(&client, server.address(), CONNECT_SECONDS)?;
+        let connects = wrk(&client, server.address(), CONNECT_SECONDS, KeepAlive::No)?;
         self.connects_per_s.push(connects.per_s);
         self.connect_errors += connects.errors;
         drop(server);

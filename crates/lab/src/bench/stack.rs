@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The server's TCP implementation, and whether the server has migrated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Stack {
     /// A plain process on the node: the kernel's TCP.
@@ -18,9 +18,25 @@ pub(super) enum Stack {
     Smoltcp,
     /// A plain process after a dump and restore by CRIU: the kernel's TCP on the other node.
     Criu,
+    /// A plain process in a network namespace, behind the user-space relay pasta.
+    Pasta,
+    /// A job of another migd binary, before any migration.
+    MigdOther,
 }
 
 impl Stack {
+    /// The stacks in the order of the tables.
+    pub(super) const ALL: [Stack; 8] = [
+        Stack::Kernel,
+        Stack::Migd,
+        Stack::MigdMoved,
+        Stack::HomeRouted,
+        Stack::Smoltcp,
+        Stack::Criu,
+        Stack::Pasta,
+        Stack::MigdOther,
+    ];
+
     /// Whether the server is migrated before it is measured.
     pub(super) fn is_moved(self) -> bool {
         matches!(self, Stack::MigdMoved | Stack::HomeRouted | Stack::Criu)
@@ -35,6 +51,8 @@ impl Stack {
             Stack::HomeRouted => "home-routed",
             Stack::Criu => "criu",
             Stack::Smoltcp => "smoltcp",
+            Stack::Pasta => "pasta",
+            Stack::MigdOther => "migd-other",
         }
     }
 }

@@ -21,6 +21,45 @@ impl Spread {
     }
 }
 
+/// A median with its 95% confidence interval.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) struct Estimate {
+    pub(super) median: f64,
+    /// `None` with fewer than six samples.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) interval: Option<[f64; 2]>,
+}
+
+impl Estimate {
+    /// The interval lies between two of the samples, so it assumes nothing about their distribution: each sample is
+    /// below the true median with a probability of one half.
+    pub(super) fn of(mut samples: Vec<f64>) -> Option<Estimate> {
+        samples.sort_by(f64::total_cmp);
+        let count = samples.len();
+        // The logarithm of the probability that exactly `outside` samples are below the median.
+        let (mut logarithm, mut tail, mut outside) = (-(count as f64) * std::f64::consts::LN_2, 0.0, 0);
+        while tail + logarithm.exp() <= 0.025 {
+            tail += logarithm.exp();
+            outside += 1;
+            logarithm += ((count + 1 - outside) as f64 / outside as f64).ln();
+        }
+        let interval = (outside > 0).then(|| [samples[outside - 1], samples[count - outside]].map(rounded));
+        (count > 0).then(|| Estimate { median: Spread::of(samples).median, interval })
+    }
+
+    /// Whether the interval differs from the median by at most this fraction of it.
+    pub(super) fn is_within(&self, fraction: f64) -> bool {
+        self.interval.is_some_and(|ends| ends.iter().all(|end| (end - self.median).abs() <= self.median * fraction))
+    }
+}
+
+impl std::fmt::Display for Estimate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:.2}", self.median)?;
+        self.interval.map_or(Ok(()), |[low, high]| write!(f, " ({low:.2}–{high:.2})"))
+    }
+}
+
 /// Rounds to three decimals.
 pub(super) fn rounded(figure: f64) -> f64 {
     (figure * 1000.0).round() / 1000.0
@@ -43,6 +82,15 @@ mod tests {
         assert_eq!(Spread::of(vec![3.0, 1.0, 2.0]), Spread { median: 2.0, min: 1.0, max: 3.0 });
         assert_eq!(Spread::of(vec![4.0, 1.0, 2.0, 3.0]), Spread { median: 2.5, min: 1.0, max: 4.0 });
         assert_eq!(Spread::of(vec![1.23456]), Spread { median: 1.235, min: 1.235, max: 1.235 });
+    }
+
+    /// The ranks are those of the published tables of the sign test.
+    #[test]
+    fn the_interval_of_a_median_lies_between_known_ranks() {
+        let ranks = |count: u32| Estimate::of((1..=count).rev().map(f64::from).collect()).and_then(|it| it.interval);
+        assert_eq!([0, 5].map(ranks), [None; 2]);
+        let expected = [[1.0, 6.0], [2.0, 8.0], [6.0, 15.0], [40.0, 61.0], [956.0, 1045.0]];
+        assert_eq!([6, 9, 20, 100, 2000].map(ranks), expected.map(Some));
     }
 
     #[test]

@@ -12,13 +12,13 @@ use sys::namespaces::netns::NetNamespace;
 use tempfile::TempDir;
 
 use super::criu::{Criu, CriuMigration, CriuServer, Endpoints};
-use super::procfs;
 use super::programs::Program;
 use super::stack::Stack;
 use super::stream::connect_within;
+use super::{pasta, procfs};
 use crate::demo::Interrupt;
 use crate::shaping::Shaping;
-use crate::{Disks, Lab, Spec, Storage, remove_abandoned, unique_name};
+use crate::{Disks, Lab, Layout, Spec, Storage, remove_abandoned, require, unique_name};
 use api::{MoveOutcome, MovePhase};
 
 /// Prefix of the names of benchmark labs; the PID follows.
@@ -176,7 +176,10 @@ impl Testbed {
     pub(super) fn unavailable(&self, stack: Stack) -> Option<String> {
         match stack {
             Stack::Criu => self.criu.as_ref().err().cloned(),
-            Stack::Kernel | Stack::Migd | Stack::MigdMoved | Stack::HomeRouted | Stack::Smoltcp => None,
+            Stack::Pasta => require("pasta", "passt").err().map(|error| error.to_string()),
+            Stack::Kernel | Stack::Migd | Stack::MigdMoved | Stack::MigdOther | Stack::HomeRouted | Stack::Smoltcp => {
+                None
+            }
         }
     }
 
@@ -204,6 +207,11 @@ impl Testbed {
             Stack::Migd | Stack::MigdMoved => self.start_job(name, program, false),
             Stack::HomeRouted => self.start_job(name, program, true),
             Stack::Criu => self.start_for_criu(program),
+            Stack::Pasta => self.start_behind_pasta(program),
+            Stack::MigdOther => {
+                let argv = program.argv(self.files.path())?;
+                self.start_command(name, &[], &argv.iter().map(String::as_str).collect::<Vec<_>>(), program.port())
+            }
         }
     }
 
@@ -211,12 +219,35 @@ impl Testbed {
     fn start_plain(&self, program: Program) -> anyhow::Result<Server<'_>> {
         let node = self.lab.layout().member(SOURCE).context("the lab has no node A")?;
         let child = self.spawn(&program.argv(self.files.path())?)?;
-        Ok(Server { address: address(node.address, program), process: Process::Plain { _process: KillOnDrop(child) } })
+        Ok(Server {
+            address: address(node.address, program),
+            process: Process::Plain { _processes: vec![KillOnDrop(child)] },
+        })
+    }
+
+    /// Starts a plain process in a namespace of its own, and pasta on node A.
+    fn start_behind_pasta(&self, program: Program) -> anyhow::Result<Server<'_>> {
+        let node = self.lab.layout().member(SOURCE).context("the lab has no node A")?;
+        let start = |argv: Vec<String>| {
+            let (mut process, began) = (KillOnDrop(self.spawn(&argv)?), Instant::now());
+            while !pasta::is_listening(process.0.id(), program.port()).unwrap_or(false) {
+                ensure!(process.0.try_wait()?.is_none(), "{} has exited", argv.join(" "));
+                ensure!(began.elapsed() < STARTUP_TIMEOUT, "{} does not listen", argv.join(" "));
+                self.sleep(Duration::from_millis(5))?;
+            }
+            Ok(process)
+        };
+        let server = start(pasta::isolated(program.argv(self.files.path())?))?;
+        let relay = start(pasta::relay(server.0.id(), node.address, Layout::gateway(0).0, program.port()))?;
+        Ok(Server {
+            address: address(node.address, program),
+            process: Process::Plain { _processes: vec![relay, server] },
+        })
     }
 
     /// Starts smoltcp's server on node A, at an address of its own.
     fn start_smoltcp(&self, program: Program) -> anyhow::Result<Server<'_>> {
-        if program == Program::Redis {
+        if matches!(program, Program::Redis | Program::Iperf3) {
             bail!("smoltcp has no socket API for unmodified programs");
         }
         let node = self.lab.layout().member(SOURCE).context("the lab has no node A")?;
@@ -224,7 +255,7 @@ impl Testbed {
         let host = Ipv4Addr::new(a, b, c, SMOLTCP_HOST);
         let own = std::env::current_exe().context("can't find the current executable")?.display().to_string();
         let child = self.spawn(&[own, "bench".into(), "smoltcp".into(), "--address".into(), host.to_string()])?;
-        Ok(Server { address: address(host, program), process: Process::Plain { _process: KillOnDrop(child) } })
+        Ok(Server { address: address(host, program), process: Process::Plain { _processes: vec![KillOnDrop(child)] } })
     }
 
     /// Starts a process on node A for CRIU to migrate.
@@ -288,7 +319,7 @@ pub(super) struct Server<'testbed> {
 
 enum Process<'testbed> {
     Plain {
-        _process: KillOnDrop,
+        _processes: Vec<KillOnDrop>,
     },
     /// The first of `nodes` runs the job.
     Job {

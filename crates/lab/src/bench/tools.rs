@@ -2,28 +2,45 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use sys::namespaces::netns::NetNamespace;
 
-use crate::require;
+use crate::{require, sysctl};
 
 /// Connections of redis-benchmark (its own default).
 pub(super) const REDIS_CLIENTS: u32 = 50;
 /// Number of concurrent connections of wrk.
 pub(super) const WRK_CONNECTIONS: u32 = 16;
 /// How long a tool may run beyond its configured duration before it is killed.
-const TOOL_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TOOL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Whether a connection carries more than one request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeepAlive {
+    Yes,
+    No,
+}
 
 /// `redis-benchmark` with 50 connections and no pipelining: SETs, then GETs, `requests` of each. Returns requests per
 /// second over both.
-pub(super) fn redis_benchmark(client: &NetNamespace, server: SocketAddr, requests: u32) -> anyhow::Result<f64> {
+pub(super) fn redis_benchmark(
+    client: &NetNamespace,
+    server: SocketAddr,
+    requests: u32,
+    keep_alive: KeepAlive,
+) -> anyhow::Result<f64> {
     require("redis-benchmark", "redis-tools")?;
     let mut command = Command::new("redis-benchmark");
     command.args(["-h", &server.ip().to_string(), "-p", &server.port().to_string(), "-t", "set,get", "--csv"]);
     command.args(["-c", &REDIS_CLIENTS.to_string(), "-n", &requests.to_string()]);
+    if keep_alive == KeepAlive::No {
+        // The client closes first. Its ports would run out in TIME-WAIT, sooner for a stack whose address is reused.
+        client.run(|| sysctl::set_all(&[("ipv4/tcp_max_tw_buckets", "0")]))?;
+        command.args(["-k", "0"]);
+    }
     let text = output(client, command, TOOL_TIMEOUT)?;
     per_second(&text).with_context(|| format!("redis-benchmark printed: {text}"))
 }
@@ -48,24 +65,32 @@ fn per_second(csv: &str) -> anyhow::Result<f64> {
 
 /// The results of wrk.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Connects {
-    /// Connections per second, each with one request and response.
+pub(super) struct Requests {
+    /// Requests per second.
     pub(super) per_s: f64,
     /// Connections that failed.
     pub(super) errors: u64,
 }
 
-/// `wrk` with `Connection: close`: a new connection for each request.
-pub(super) fn wrk_connects(client: &NetNamespace, server: SocketAddr, seconds: u64) -> anyhow::Result<Connects> {
+/// `wrk` with one thread.
+pub(super) fn wrk(
+    client: &NetNamespace,
+    server: SocketAddr,
+    seconds: u64,
+    keep_alive: KeepAlive,
+) -> anyhow::Result<Requests> {
     require("wrk", "wrk")?;
     let mut command = Command::new("wrk");
     command.args(["-t", "1", "-c", &WRK_CONNECTIONS.to_string(), "-d", &format!("{seconds}s")]);
-    command.args(["-H", "Connection: close", &format!("http://{server}/")]);
+    if keep_alive == KeepAlive::No {
+        command.args(["-H", "Connection: close"]);
+    }
+    command.arg(format!("http://{server}/"));
     let text = output(client, command, TOOL_TIMEOUT + Duration::from_secs(seconds))?;
-    connects(&text).with_context(|| format!("wrk printed: {text}"))
+    requests(&text).with_context(|| format!("wrk printed: {text}"))
 }
 
-fn connects(text: &str) -> anyhow::Result<Connects> {
+fn requests(text: &str) -> anyhow::Result<Requests> {
     let mut per_s = None;
     let mut errors = 0;
     for line in text.lines().map(str::trim) {
@@ -78,14 +103,24 @@ fn connects(text: &str) -> anyhow::Result<Connects> {
             errors += if line.starts_with("Non-2xx") { counts.next_back().unwrap_or(1) } else { counts.sum::<u64>() };
         }
     }
-    Ok(Connects { per_s: per_s.context("no rate")?, errors })
+    Ok(Requests { per_s: per_s.context("no rate")?, errors })
 }
 
 /// Runs a command inside a namespace and returns what it printed.
 ///
 /// # Errors
 /// When it fails or exceeds `timeout`.
-pub(super) fn output(namespace: &NetNamespace, mut command: Command, timeout: Duration) -> anyhow::Result<String> {
+pub(super) fn output(namespace: &NetNamespace, command: Command, timeout: Duration) -> anyhow::Result<String> {
+    let name = command.get_program().display().to_string();
+    let output = finish(namespace, command, timeout)?;
+    if !output.status.success() {
+        bail!("{name} failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// As [`output`], whatever the exit status.
+pub(super) fn finish(namespace: &NetNamespace, mut command: Command, timeout: Duration) -> anyhow::Result<Output> {
     let name = command.get_program().display().to_string();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let child = namespace.run(|| command.spawn()).with_context(|| format!("can't start {name}"))?;
@@ -106,10 +141,7 @@ pub(super) fn output(namespace: &NetNamespace, mut command: Command, timeout: Du
     if !in_time {
         bail!("{name} did not exit within {:.0} s", began.elapsed().as_secs_f64());
     }
-    if !output.status.success() {
-        bail!("{name} failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(output)
 }
 
 /// Kills a child that has not been reaped, so that its PID can't have been reused.
@@ -137,7 +169,7 @@ mod tests {
         let text = "Running 1s test @ http://10.0.0.1/\n  1 threads and 16 connections\n  12000 requests in 1.00s\n  \
                     Socket errors: connect 1, read 20, write 0, timeout 3\n  Non-2xx or 3xx responses: 5\n\
                     Requests/sec:  11990.50\nTransfer/sec:      1.10MB\n";
-        assert_eq!(connects(text).expect("a rate"), Connects { per_s: 11990.5, errors: 29 });
-        assert!(connects("Requests/min: 1").is_err());
+        assert_eq!(requests(text).expect("a rate"), Requests { per_s: 11990.5, errors: 29 });
+        assert!(requests("Requests/min: 1").is_err());
     }
 }

@@ -35,6 +35,8 @@ pub(super) fn colour(stack: Stack) -> &'static str {
         Stack::HomeRouted => "#e69f00",
         Stack::Smoltcp => "#009e73",
         Stack::Criu => "#d55e00",
+        Stack::Pasta => "#cc79a7",
+        Stack::MigdOther => "#332288",
     }
 }
 

@@ -1,17 +1,17 @@
-//! Measures one test on all stacks.
+//! Measures one test on one stack.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sys::net::capture::CaptureFilter;
 
-use super::{Collected, Test};
-use crate::bench::cpu;
+use super::samples::{Case, Figure, HomeCost, Samples};
+use super::test::Test;
 use crate::bench::latency::Exchange;
-use crate::bench::programs::Program;
 use crate::bench::stack::Stack;
 use crate::bench::stream::{Bulk, Direction};
 use crate::bench::testbed::{SOURCE, Server, Testbed};
-use crate::bench::tools::{redis_benchmark, wrk_connects};
+use crate::bench::tools::{self, KeepAlive};
+use crate::bench::{cpu, iperf3};
 use crate::demo::wire::Watch;
 
 /// Durations and request counts of the measurements.
@@ -20,9 +20,11 @@ pub(super) struct Effort {
     /// How long a stream runs before it is measured.
     warm_up: Duration,
     interval: Duration,
-    /// Requests of each kind in one run of redis-benchmark.
+    /// Requests of each kind in one run of redis-benchmark, with and without keep-alive.
     requests: u32,
-    connect_seconds: u64,
+    connections: u32,
+    /// The duration of wrk and iperf3.
+    seconds: u64,
 }
 
 impl Effort {
@@ -30,183 +32,155 @@ impl Effort {
         warm_up: Duration::from_millis(300),
         interval: Duration::from_millis(1000),
         requests: 40_000,
-        connect_seconds: 1,
+        connections: 5_000,
+        seconds: 1,
     };
     pub(super) const QUICK: Effort = Effort {
         warm_up: Duration::from_millis(200),
         interval: Duration::from_millis(400),
         requests: 20_000,
-        connect_seconds: 1,
+        connections: 2_000,
+        seconds: 1,
     };
 }
 
-/// The result of one measurement.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Figure {
-    /// The result, in the test's unit.
-    pub(super) value: f64,
-    /// For latencies: the 99th percentile.
-    pub(super) p99: Option<f64>,
-    /// For streams: the cost.
-    pub(super) cost: Option<Cost>,
-    /// Connections that failed.
-    pub(super) errors: u64,
+/// One test on one stack in one round.
+pub(super) struct Measurement<'a> {
+    pub(super) testbed: &'a Testbed,
+    pub(super) stack: Stack,
+    pub(super) case: Case,
+    pub(super) round: u32,
+    pub(super) effort: Effort,
 }
 
-/// The CPU and network cost of a bulk stream.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Cost {
-    /// Bytes delivered during the measurement.
-    pub(super) bytes: f64,
-    /// CPU time of the whole machine, in seconds.
-    pub(super) machine_s: f64,
-    /// CPU time of the source node's processes, in seconds.
-    pub(super) home_s: f64,
-    /// Bytes on the source node's uplink in both directions. After a normal migration, only the job's packets count.
-    pub(super) home_bytes: u64,
-}
-
-/// Measures a test once on each stack.
-pub(super) fn measure(
-    testbed: &Testbed,
-    stacks: &[Stack],
-    test: Test,
-    streams: u32,
-    round: u32,
-    effort: &Effort,
-    collected: &mut Collected,
-) -> anyhow::Result<()> {
-    for &stack in stacks {
-        if stack == Stack::Smoltcp && test == Test::RedisBenchmark {
-            collected.miss(stack, test, "smoltcp has no socket API for unmodified programs".to_owned());
-            continue;
+impl Measurement<'_> {
+    /// Measures, and records the figures or the failure.
+    ///
+    /// # Errors
+    /// Only if a signal has interrupted the benchmark. One failure must not discard the other results.
+    pub(super) fn add_to(&self, samples: &mut Samples) -> anyhow::Result<()> {
+        let Measurement { stack, case, round, .. } = *self;
+        if stack == Stack::Smoltcp && !case.0.has_smoltcp_server() {
+            samples.miss(stack, Some(case.0), "smoltcp has no socket API for unmodified programs".to_owned());
+            return Ok(());
         }
-        let name = format!("{}-{}-{streams}-{round}", stack.name(), test.name());
-        let measured = once(testbed, stack, &name, test, streams, effort);
-        testbed.check()?;
+        let measured = self.figures();
+        self.testbed.check()?;
         match measured {
-            Ok(figures) => figures.into_iter().for_each(|(stack, figure)| collected.add(stack, test, streams, figure)),
-            // One failure must not discard the other results. It is shown, and the exit status reports it.
-            Err(error) => collected.fail(stack, test, streams, &error),
+            Ok(figures) => figures.into_iter().for_each(|(stack, figure)| samples.add(case, stack, round, figure)),
+            Err(error) => samples.fail(case, stack, &error),
         }
+        Ok(())
     }
-    Ok(())
-}
 
-/// Measures one server.
-fn once(
-    testbed: &Testbed,
-    stack: Stack,
-    name: &str,
-    test: Test,
-    streams: u32,
-    effort: &Effort,
-) -> anyhow::Result<Vec<(Stack, Figure)>> {
-    let program = match test {
-        Test::BulkSend | Test::BulkReceive | Test::Rr => Program::Peer,
-        Test::RedisBenchmark => Program::Redis,
-        Test::Connect => Program::Nginx,
-    };
-    let mut server = testbed.start(stack, name, program)?;
-    let client = testbed.client()?;
-    let figure = match test {
-        Test::BulkSend | Test::BulkReceive => {
-            let direction = if test == Test::BulkSend { Direction::Send } else { Direction::Receive };
-            let bulk = Bulk::start(&client, server.address(), direction, streams)?;
-            return bulk_figures(testbed, stack, &mut server, &bulk, effort);
-        }
-        Test::Rr => {
-            let mut exchange = Exchange::open(&client, server.address())?;
-            if stack.is_moved() {
-                exchange.once()?;
-                server.migrate()?;
+    fn figures(&self) -> anyhow::Result<Vec<(Stack, Figure)>> {
+        let Measurement { testbed, stack, case: (test, streams), round, effort } = *self;
+        let name = format!("{}-{}-{streams}-{round}", stack.name(), test.name());
+        let mut server = testbed.start(stack, &name, test.program())?;
+        let (client, address) = (testbed.client()?, server.address());
+        let direction =
+            if matches!(test, Test::BulkSend | Test::Iperf3Send) { Direction::Send } else { Direction::Receive };
+        let keep_alive =
+            if matches!(test, Test::Connect | Test::RedisConnect) { KeepAlive::No } else { KeepAlive::Yes };
+        let figure = match test {
+            Test::BulkSend | Test::BulkReceive => {
+                return self.bulk_figures(&mut server, &Bulk::start(&client, address, direction, streams)?);
             }
-            let latency = exchange.measure(effort.interval)?;
-            Figure { value: latency.median_us, p99: Some(latency.p99_us), ..Figure::default() }
+            Test::Rr => {
+                let mut exchange = Exchange::open(&client, address)?;
+                if stack.is_moved() {
+                    exchange.once()?;
+                    server.migrate()?;
+                }
+                let (latency, cpus) = busy_cpus(|| Ok(exchange.measure(effort.interval)?))?;
+                let (value, p99) = (latency.median_us, Some(latency.p99_us));
+                Figure { value, p99, cpu_s: cpus / latency.per_s, ..Figure::default() }
+            }
+            Test::RedisBenchmark | Test::RedisConnect => {
+                self.prepare(&mut server, || testbed.wait_until_listening(address))?;
+                let requests = if test == Test::RedisConnect { effort.connections } else { effort.requests };
+                let before = cpu::machine_s();
+                let value = tools::redis_benchmark(&client, address, requests, keep_alive)?;
+                Figure { value, cpu_s: (cpu::machine_s() - before) / f64::from(2 * requests), ..Figure::default() }
+            }
+            Test::Connect | Test::Wrk => {
+                self.prepare(&mut server, || testbed.wait_until_listening(address))?;
+                let (requests, cpus) = busy_cpus(|| tools::wrk(&client, address, effort.seconds, keep_alive))?;
+                let (value, errors) = (requests.per_s, requests.errors);
+                Figure { value, errors, cpu_s: cpus / value, ..Figure::default() }
+            }
+            Test::Iperf3Send | Test::Iperf3Receive => {
+                self.prepare(&mut server, || iperf3::wait_until_ready(&client, address))?;
+                let before = cpu::machine_s();
+                let received = iperf3::run(&client, address, direction, streams, effort.seconds)?;
+                let cpu_s = (cpu::machine_s() - before) / received.bytes;
+                Figure { value: received.bits_per_second / 1e9, cpu_s, ..Figure::default() }
+            }
+        };
+        Ok(vec![(stack, figure)])
+    }
+
+    /// Waits for a server whose clients connect during the measurement, and migrates it if the stack includes that.
+    fn prepare(&self, server: &mut Server<'_>, wait: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+        wait()?;
+        if self.stack.is_moved() {
+            server.migrate()?;
+            wait()?;
         }
-        Test::RedisBenchmark => {
-            serve_and_move(testbed, stack, &mut server)?;
-            let value = redis_benchmark(&client, server.address(), effort.requests)?;
-            Figure { value, ..Figure::default() }
+        Ok(())
+    }
+
+    /// Measures bulk throughput, after a migration if the stack includes one. A job of [`Stack::MigdMoved`] is measured
+    /// before it too, with the same streams, because the variation between two jobs exceeds any effect of the migration.
+    fn bulk_figures(&self, server: &mut Server<'_>, bulk: &Bulk) -> anyhow::Result<Vec<(Stack, Figure)>> {
+        let mut figures = Vec::new();
+        self.testbed.sleep(self.effort.warm_up)?;
+        if self.stack == Stack::MigdMoved {
+            figures.push((Stack::Migd, self.bulk_figure(Stack::Migd, server, bulk)?));
         }
-        Test::Connect => {
-            serve_and_move(testbed, stack, &mut server)?;
-            let connects = wrk_connects(&client, server.address(), effort.connect_seconds)?;
-            Figure { value: connects.per_s, errors: connects.errors, ..Figure::default() }
+        if self.stack.is_moved() {
+            server.migrate()?;
+            bulk.wait_for_data()?;
+            self.testbed.sleep(self.effort.warm_up)?;
         }
-    };
-    Ok(vec![(stack, figure)])
+        figures.push((self.stack, self.bulk_figure(self.stack, server, bulk)?));
+        Ok(figures)
+    }
+
+    /// Measures throughput and its cost. The counters are read just before and after the measurement, so the bytes
+    /// delivered are the throughput times the interval between the readings.
+    fn bulk_figure(&self, stack: Stack, server: &Server<'_>, bulk: &Bulk) -> anyhow::Result<Figure> {
+        let home = self.testbed.node(SOURCE)?;
+        let id = home.id()?;
+        // After a normal migration no packet of the job should reach the source, so a capture there costs nothing. With
+        // home-routed sockets it would disturb the measurement, and the interface counters are enough.
+        let watch = match server.address().ip() {
+            std::net::IpAddr::V4(address) if stack == Stack::MigdMoved => {
+                Some(Watch::start(&home, CaptureFilter::Host(address))?)
+            }
+            _ => None,
+        };
+        let (uplink, processes, began) = (uplink_bytes(self.testbed)?, cpu::processes_s(id), Instant::now());
+        let (value, cpus) = busy_cpus(|| bulk.measure(self.effort.interval))?;
+        let bytes_per_s = value * 1e9 / 8.0;
+        let (delivered, cpu_s) = (bytes_per_s * began.elapsed().as_secs_f64(), cpu::processes_s(id) - processes);
+        let link_bytes = match watch {
+            Some(watch) => {
+                let passed = watch.stop()?;
+                passed.bytes + u64::from(passed.lost)
+            }
+            None => uplink_bytes(self.testbed)? - uplink,
+        };
+        let home = Some(HomeCost { delivered, cpu_s, link_bytes });
+        Ok(Figure { value, cpu_s: cpus / bytes_per_s, home, ..Figure::default() })
+    }
 }
 
-fn serve_and_move(testbed: &Testbed, stack: Stack, server: &mut Server<'_>) -> anyhow::Result<()> {
-    testbed.wait_until_listening(server.address())?;
-    if stack.is_moved() {
-        server.migrate()?;
-        testbed.wait_until_listening(server.address())?;
-    }
-    Ok(())
-}
-
-/// Measures bulk throughput, after a migration if the stack includes one. A migd job is measured before and after
-/// migrating with the same streams, because the variation between two jobs exceeds any effect of the migration.
-fn bulk_figures(
-    testbed: &Testbed,
-    stack: Stack,
-    server: &mut Server<'_>,
-    bulk: &Bulk,
-    effort: &Effort,
-) -> anyhow::Result<Vec<(Stack, Figure)>> {
-    let mut figures = Vec::new();
-    testbed.sleep(effort.warm_up)?;
-    let (unmoved, moved) = match stack {
-        Stack::Migd | Stack::MigdMoved => (Some(Stack::Migd), Some(Stack::MigdMoved)),
-        Stack::HomeRouted | Stack::Criu => (None, Some(stack)),
-        Stack::Kernel | Stack::Smoltcp => (Some(stack), None),
-    };
-    if let Some(stack) = unmoved {
-        figures.push((stack, bulk_figure(testbed, stack, server, bulk, effort.interval)?));
-    }
-    if let Some(stack) = moved {
-        server.migrate()?;
-        bulk.wait_for_data()?;
-        testbed.sleep(effort.warm_up)?;
-        figures.push((stack, bulk_figure(testbed, stack, server, bulk, effort.interval)?));
-    }
-    Ok(figures)
-}
-
-/// Measures throughput and its cost. The counters are read just before and after the measurement, so the bytes
-/// delivered are the throughput times the interval between the readings.
-fn bulk_figure(
-    testbed: &Testbed,
-    stack: Stack,
-    server: &Server<'_>,
-    bulk: &Bulk,
-    interval: Duration,
-) -> anyhow::Result<Figure> {
-    let home = testbed.node(SOURCE)?;
-    let id = home.id()?;
-    // After a normal migration no packet of the job should reach the source, so a capture there costs nothing. With
-    // home-routed sockets it would disturb the measurement, and the interface counters are enough.
-    let watch = (stack == Stack::MigdMoved).then(|| match server.address().ip() {
-        std::net::IpAddr::V4(address) => Watch::start(&home, CaptureFilter::Host(address)).map(Some),
-        std::net::IpAddr::V6(_) => Ok(None),
-    });
-    let watch = watch.transpose()?.flatten();
-    let (uplink, machine, processes) = (uplink_bytes(testbed)?, cpu::machine_s(), cpu::processes_s(id));
-    let began = std::time::Instant::now();
-    let value = bulk.measure(interval)?;
-    let seconds = began.elapsed().as_secs_f64();
-    let (machine_s, home_s) = (cpu::machine_s() - machine, cpu::processes_s(id) - processes);
-    let home_bytes = match watch {
-        Some(watch) => {
-            let passed = watch.stop()?;
-            passed.bytes + u64::from(passed.lost)
-        }
-        None => uplink_bytes(testbed)? - uplink,
-    };
-    let cost = Cost { bytes: value * 1e9 / 8.0 * seconds, machine_s, home_s, home_bytes };
-    Ok(Figure { value, cost: Some(cost), ..Figure::default() })
+/// Runs a steady load. Returns its result, and how many of the machine's CPUs were busy meanwhile.
+fn busy_cpus<T>(load: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<(T, f64)> {
+    let (before, began) = (cpu::machine_s(), Instant::now());
+    let result = load()?;
+    Ok((result, (cpu::machine_s() - before) / began.elapsed().as_secs_f64()))
 }
 
 /// Bytes that the source node's uplink has carried so far, in both directions.

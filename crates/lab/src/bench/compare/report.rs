@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::measure::{Cost, Figure};
-use super::{Collected, STACKS, TESTS, Test};
+use super::samples::{Case, Samples};
+use super::test::{TESTS, Test};
 use crate::bench::machine::Machine;
 use crate::bench::output::{Results, csv_line};
 use crate::bench::report::Section;
 use crate::bench::stack::Stack;
-use crate::bench::statistics::{Spread, rounded};
+use crate::bench::statistics::{Estimate, Spread, rounded};
 use crate::bench::testbed::Testbed;
 
 /// The output of `--json`.
@@ -55,6 +55,15 @@ pub(in crate::bench) struct Run {
     /// Connections that failed, over all rounds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::bench) errors: Option<u64>,
+    /// For requests: the same CPU time in microseconds per request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::bench) cpu_us_per_request: Option<Spread>,
+    /// The ratio to the kernel's result in the same round.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::bench) to_kernel: Option<Estimate>,
+    /// For the other stacks of migd and pasta: the ratio to the result of `migd` in the same round.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::bench) to_migd: Option<Estimate>,
 }
 
 /// A stack, or one test on it, that could not be measured.
@@ -67,21 +76,11 @@ pub(in crate::bench) struct Unavailable {
 }
 
 impl Compare {
-    pub(super) fn new(testbed: &Testbed, collected: Collected, took: Duration) -> Compare {
-        let Collected { figures, missing, failed } = collected;
-        let mut runs = Vec::new();
-        for (test, streams) in TESTS {
-            for stack in STACKS {
-                let matching: Vec<Figure> = figures
-                    .iter()
-                    .filter(|entry| (entry.0, entry.1, entry.2) == (stack, test, streams))
-                    .map(|entry| entry.3)
-                    .collect();
-                runs.extend(Run::of(stack, test, streams, &matching));
-            }
-        }
+    pub(super) fn new(testbed: &Testbed, mut samples: Samples, took: Duration) -> Compare {
+        let (missing, failed) = (std::mem::take(&mut samples.missing), std::mem::take(&mut samples.failed));
+        let runs = TESTS.into_iter().flat_map(|case| Stack::ALL.map(|stack| Run::of(&samples, case, stack)));
         let mut compare = Compare {
-            runs,
+            runs: runs.flatten().collect(),
             home_bytes: BTreeMap::new(),
             delivered_bytes: BTreeMap::new(),
             home_cpu_s_per_gb: BTreeMap::new(),
@@ -91,18 +90,18 @@ impl Compare {
             machine: Machine::detect(testbed),
         };
         for stack in [Stack::MigdMoved, Stack::HomeRouted] {
-            let costs: Vec<Cost> =
-                figures.iter().filter(|entry| entry.0 == stack).filter_map(|entry| entry.3.cost).collect();
+            let figures = TESTS.into_iter().flat_map(|case| samples.figures(case, stack));
+            let costs: Vec<_> = figures.filter_map(|figure| figure.home).collect();
             if costs.is_empty() {
                 continue;
             }
             let name = || stack.name().to_owned();
-            let delivered: f64 = costs.iter().map(|cost| cost.bytes).sum();
-            compare.home_bytes.insert(name(), costs.iter().map(|cost| cost.home_bytes).sum());
+            let delivered: f64 = costs.iter().map(|cost| cost.delivered).sum();
+            compare.home_bytes.insert(name(), costs.iter().map(|cost| cost.link_bytes).sum());
             // Far below 2^63.
             #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
             compare.delivered_bytes.insert(name(), delivered as u64);
-            let home_s: f64 = costs.iter().map(|cost| cost.home_s).sum();
+            let home_s: f64 = costs.iter().map(|cost| cost.cpu_s).sum();
             compare.home_cpu_s_per_gb.insert(name(), rounded(home_s / (delivered / 1e9)));
         }
         compare
@@ -115,23 +114,24 @@ impl Compare {
 }
 
 impl Run {
-    fn of(stack: Stack, test: Test, streams: u32, figures: &[Figure]) -> Option<Run> {
-        if figures.is_empty() {
-            return None;
-        }
-        let spread_of = |values: Vec<f64>| (!values.is_empty()).then(|| Spread::of(values));
-        let cost = |cost: Cost| cost.machine_s / (cost.bytes / 1e9);
+    fn of(samples: &Samples, case: Case, stack: Stack) -> Option<Run> {
+        let ((test, streams), figures) = (case, samples.figures(case, stack));
+        let cpu = |applies: bool, scale: f64| samples.spread(case, stack, |it| applies.then_some(it.cpu_s * scale));
+        let is_rival = matches!(stack, Stack::MigdMoved | Stack::HomeRouted | Stack::MigdOther | Stack::Pasta);
         let errors: u64 = figures.iter().map(|figure| figure.errors).sum();
         Some(Run {
             stack,
             test,
             streams,
             unit: test.unit().to_owned(),
-            spread: Spread::of(figures.iter().map(|figure| figure.value).collect()),
+            spread: samples.spread(case, stack, |figure| Some(figure.value))?,
             rounds: figures.len(),
-            p99: spread_of(figures.iter().filter_map(|figure| figure.p99).collect()).map(|spread| spread.median),
-            cpu_s_per_gb: spread_of(figures.iter().filter_map(|figure| figure.cost).map(cost).collect()),
+            p99: samples.spread(case, stack, |figure| figure.p99).map(|spread| spread.median),
+            cpu_s_per_gb: cpu(test.is_bulk(), 1e9),
             errors: (errors > 0).then_some(errors),
+            cpu_us_per_request: cpu(!test.is_bulk(), 1e6),
+            to_kernel: samples.ratio(case, stack, Stack::Kernel),
+            to_migd: samples.ratio(case, stack, Stack::Migd).filter(|_| is_rival),
         })
     }
 }
@@ -173,6 +173,14 @@ impl Results for Compare {
                 if let Some(errors) = run.errors {
                     let _ = write!(out, "  {errors} connections FAILED");
                 }
+                if let Some(cost) = run.cpu_us_per_request {
+                    let _ = write!(out, "  {:.1} CPU us/request", cost.median);
+                }
+                for (ratio, base) in [(run.to_kernel, "kernel"), (run.to_migd, "migd")] {
+                    if let Some(ratio) = ratio {
+                        let _ = write!(out, "  {ratio} of {base}");
+                    }
+                }
                 let _ = writeln!(out);
             }
         }
@@ -192,13 +200,18 @@ impl Results for Compare {
         for failure in &self.failed {
             let _ = writeln!(out, "FAILED: {failure}");
         }
+        if self.runs.iter().any(|run| run.to_kernel.is_some_and(|ratio| ratio.interval.is_some())) {
+            let _ = writeln!(out, "ratios are medians over the rounds, with their 95% confidence intervals");
+        }
         let most = self.runs.iter().map(|run| run.rounds).max().unwrap_or(0);
         let _ = writeln!(out, "up to {most} samples per test in {:.0} s on {}", self.seconds, self.machine.line());
         out
     }
 
     fn csv(&self) -> String {
-        let header = "stack,test,streams,unit,median,min,max,rounds,p99,cpu_s_per_gb\n".to_owned();
+        let header = "stack,test,streams,unit,median,min,max,rounds,p99,cpu_s_per_gb,cpu_us_per_request,to_kernel,\
+                      to_kernel_low,to_kernel_high\n"
+            .to_owned();
         let line = |run: &Run| {
             let optional = |value: Option<f64>| value.map_or(String::new(), |value| value.to_string());
             csv_line(&[
@@ -212,6 +225,10 @@ impl Results for Compare {
                 run.rounds.to_string(),
                 optional(run.p99),
                 optional(run.cpu_s_per_gb.map(|spread| spread.median)),
+                optional(run.cpu_us_per_request.map(|spread| spread.median)),
+                optional(run.to_kernel.map(|ratio| ratio.median)),
+                optional(run.to_kernel.and_then(|ratio| Some(ratio.interval?[0]))),
+                optional(run.to_kernel.and_then(|ratio| Some(ratio.interval?[1]))),
             ])
         };
         header + &self.runs.iter().map(line).collect::<String>()

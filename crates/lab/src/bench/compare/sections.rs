@@ -1,26 +1,21 @@
 //! The report section of `migd bench compare`.
 
 use super::report::{Compare, Run, Unavailable};
-use super::{STACKS, TESTS, Test};
+use super::test::{TESTS, Test};
 use crate::bench::chart::{Bar, Chart, Panel, colour, figure, panels, with_range};
 use crate::bench::report::{Section, Table};
 use crate::bench::stack::Stack;
 use crate::bench::statistics::Spread;
 use crate::demo::format_bytes;
 
-/// The tests of bulk streams, in the order of the panels.
-const BULK: [(Test, u32); 4] =
-    [(Test::BulkSend, 1), (Test::BulkReceive, 1), (Test::BulkSend, 8), (Test::BulkReceive, 8)];
-
 impl Compare {
     /// The comparison as a section of a report.
     pub(in crate::bench) fn section(&self) -> Section {
-        let small =
-            TESTS.iter().copied().filter(|(test, _)| matches!(test, Test::Rr | Test::RedisBenchmark | Test::Connect));
-        let throughput: Vec<Panel> = BULK.iter().filter_map(|&(test, n)| self.panel(test, n)).collect();
-        let mut requests: Vec<Panel> = small.filter_map(|(test, n)| self.panel(test, n)).collect();
+        let (bulk, small): (Vec<_>, Vec<_>) = TESTS.into_iter().partition(|(test, _)| test.is_bulk());
+        let throughput: Vec<Panel> = bulk.iter().filter_map(|&(test, n)| self.panel(test, n)).collect();
+        let mut requests: Vec<Panel> = small.iter().filter_map(|&(test, n)| self.panel(test, n)).collect();
         requests.extend(self.p99_panel());
-        let cost: Vec<Panel> = BULK.iter().filter_map(|&(test, n)| self.cost_panel(test, n)).collect();
+        let cost: Vec<Panel> = bulk.iter().filter_map(|&(test, n)| self.cost_panel(test, n)).collect();
         let chart = |name, caption: &str, title: &str, of: &[Panel]| Chart {
             name,
             caption: caption.to_owned(),
@@ -31,14 +26,14 @@ impl Compare {
             intro: "The same unmodified programs run on each stack: `kernel` is a plain process; `migd` is a job \
                 before a migration and `migd-moved` after one; `home-routed` is a job after `migd move --sockets \
                 home`; `smoltcp` is another user-space TCP over a TUN device; `criu` is kernel TCP after a dump and \
-                restore. Sending and receiving are from the server's point of view."
+                restore; `pasta` is a plain process behind that user-space relay. Sending and receiving are from the server's point of view."
                 .to_owned(),
             charts: vec![
                 chart("throughput", "Bulk throughput by stack.", "Bulk throughput", &throughput),
                 chart("requests", "Latency, request rate and connection rate.", "Requests and connections", &requests),
                 chart("cost", "CPU time of the whole machine per gigabyte.", "CPU time per gigabyte", &cost),
             ],
-            tables: vec![self.table(), self.cost_table(), self.source_table()],
+            tables: vec![self.ratio_table(), self.table(), self.cost_table(), self.source_table()],
             notes: self.notes(),
         }
     }
@@ -48,7 +43,7 @@ impl Compare {
             let Spread { median, min, max } = of(self.run(stack, test, streams)?)?;
             Some(Bar { label: stack.name().to_owned(), colour: colour(stack), value: median, min, max })
         };
-        STACKS.into_iter().filter_map(bar).collect()
+        Stack::ALL.into_iter().filter_map(bar).collect()
     }
 
     fn panel(&self, test: Test, streams: u32) -> Option<Panel> {
@@ -56,7 +51,7 @@ impl Compare {
         let better = if test == Test::Rr { "lower is better" } else { "higher is better" };
         let unit = if test == Test::Rr { "microseconds, median" } else { test.unit() };
         let subtitle = format!("{unit}; {better}");
-        (!bars.is_empty()).then(|| Panel { title: title(test, streams), subtitle, bars, note: self.missing(test) })
+        (!bars.is_empty()).then(|| Panel { title: test.title(streams), subtitle, bars, note: self.missing(test) })
     }
 
     fn p99_panel(&self) -> Option<Panel> {
@@ -73,7 +68,7 @@ impl Compare {
     fn cost_panel(&self, test: Test, streams: u32) -> Option<Panel> {
         let bars = self.bars(test, streams, |run| run.cpu_s_per_gb);
         (!bars.is_empty()).then(|| Panel {
-            title: title(test, streams),
+            title: test.title(streams),
             subtitle: "CPU seconds per gigabyte; lower is better".to_owned(),
             bars,
             note: self.missing(test),
@@ -92,26 +87,53 @@ impl Compare {
 
     /// A table row: `label`, then one cell per stack.
     fn row(&self, label: String, test: Test, streams: u32, cell: impl Fn(&Run) -> Option<String>) -> Vec<String> {
-        let cells = STACKS.map(|stack| self.run(stack, test, streams).and_then(&cell).unwrap_or_else(|| "-".into()));
-        std::iter::once(label).chain(cells).collect()
+        let cell = |stack| self.run(stack, test, streams).and_then(&cell).unwrap_or_else(|| "-".into());
+        std::iter::once(label).chain(self.stacks().map(cell)).collect()
+    }
+
+    /// The stacks that have results.
+    fn stacks(&self) -> impl Iterator<Item = Stack> {
+        Stack::ALL.into_iter().filter(|stack| self.runs.iter().any(|run| run.stack == *stack))
+    }
+
+    /// The tests that have results.
+    fn tests(&self) -> impl Iterator<Item = (Test, u32)> {
+        TESTS.into_iter().filter(|case| self.runs.iter().any(|run| (run.test, run.streams) == *case))
+    }
+
+    fn table_by_stack(&self, title: &str, rows: Vec<Vec<String>>) -> Table {
+        let header = std::iter::once("Test").chain(self.stacks().map(Stack::name)).map(str::to_owned).collect();
+        Table { title: title.to_owned(), header, rows, words: 1 }
+    }
+
+    fn ratio_table(&self) -> Table {
+        let ratio = |run: &Run| match run.stack {
+            Stack::Kernel => Some("1".to_owned()),
+            _ => run.to_kernel.map(|ratio| ratio.to_string()),
+        };
+        let rows = self.tests().map(|(test, streams)| self.row(test.title(streams), test, streams, ratio));
+        self.table_by_stack("Ratio to the kernel in the same round: median (95% confidence interval)", rows.collect())
     }
 
     fn table(&self) -> Table {
         let mut rows = Vec::new();
-        for (test, streams) in TESTS {
-            let label = format!("{}, {}", title(test, streams), test.unit());
+        for (test, streams) in self.tests() {
+            let label = format!("{}, {}", test.title(streams), test.unit());
             rows.push(self.row(label, test, streams, |run| Some(with_range(run.spread))));
             if test == Test::Rr {
                 rows.push(self.row("Round trip, p99, us".to_owned(), test, streams, |run| run.p99.map(figure)));
             }
         }
-        table_by_stack("Median (range)", rows)
+        self.table_by_stack("Median (range)", rows)
     }
 
     fn cost_table(&self) -> Table {
-        let cost = |run: &Run| run.cpu_s_per_gb.map(|cost| figure(cost.median));
-        let rows = BULK.map(|(test, streams)| self.row(title(test, streams), test, streams, cost));
-        table_by_stack("CPU seconds per GB delivered (median; whole machine, including the client)", rows.into())
+        let cost = |run: &Run| run.cpu_s_per_gb.or(run.cpu_us_per_request).map(|cost| figure(cost.median));
+        let row = |(test, streams): (Test, u32)| {
+            let unit = if test.is_bulk() { "s per GB" } else { "us per request" };
+            self.row(format!("{}, {unit}", test.title(streams)), test, streams, cost)
+        };
+        self.table_by_stack("CPU time (median; whole machine, including the client)", self.tests().map(row).collect())
     }
 
     fn source_table(&self) -> Table {
@@ -137,30 +159,10 @@ impl Compare {
              response in place of nginx."
                 .to_owned(),
         ];
-        for Unavailable { stack, test, reason } in &self.unavailable {
-            let test = test.map_or(String::new(), |test| format!(", {}", test.name()));
-            notes.push(format!("Not available: {}{test}: {reason}.", stack.name()));
-        }
+        let missing =
+            self.unavailable.iter().map(|it| format!("Not available for {}: {}.", it.stack.name(), it.reason));
+        notes.extend(missing.collect::<std::collections::BTreeSet<_>>());
         notes.extend(self.failed.iter().map(|failure| format!("Failed: {failure}.")));
         notes
     }
-}
-
-fn table_by_stack(title: &str, rows: Vec<Vec<String>>) -> Table {
-    let header = std::iter::once("Test").chain(STACKS.map(Stack::name)).map(str::to_owned).collect();
-    Table { title: title.to_owned(), header, rows, words: 1 }
-}
-
-fn title(test: Test, streams: u32) -> String {
-    match test {
-        Test::BulkSend => format!("Sending, {}", counted(streams, "stream")),
-        Test::BulkReceive => format!("Receiving, {}", counted(streams, "stream")),
-        Test::Rr => "Round trip, 1 byte".to_owned(),
-        Test::RedisBenchmark => format!("redis-benchmark, {}", counted(streams, "connection")),
-        Test::Connect => format!("wrk to nginx, {streams} concurrent"),
-    }
-}
-
-fn counted(count: u32, what: &str) -> String {
-    if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
