@@ -10,6 +10,30 @@
 //!
 //! An address is assigned only by a transaction that finds it unused, so two nodes can't assign the same address even
 //! if their allocators disagree about who leases its block.
+//!
+//! # Example
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use cluster_addr::{AddressChoice, Cluster, Embedded, JobId, NewJob, NodeRecord};
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let directory = tempfile::tempdir()?;
+//! # let path = directory.path().join("store.redb");
+//! let node = NodeRecord { name: "a".into(), peer: "192.0.2.1:7070".parse()?, hops: Vec::new() };
+//! let store = Arc::new(Embedded::open(&path)?);
+//! let cluster = Cluster::create(store, "example".into(), &["10.77.0.0/24".parse()?], node).await?;
+//!
+//! let id = JobId::from_entropy([7; 12]);
+//! let job = NewJob { id, name: "web".into(), command: vec![], started_ms: 0, wanted: AddressChoice::Any };
+//! assert_eq!(cluster.create_job(job).await?.address.to_string(), "10.77.0.1");
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! `cargo run -p cluster-addr --example allocate` lets three nodes allocate at once, and compete for a job.
 
 pub mod allocator;
 pub mod cluster;

@@ -21,10 +21,12 @@ use std::{
 };
 
 use ipnet::IpNet;
+use rmpv::Value;
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{self, DeserializeOwned, Visitor},
 };
+use serde_ignored::Path;
 
 use crate::{allocator::Family, store::StoreError};
 
@@ -477,8 +479,33 @@ pub fn encode<T: Serialize>(record: &T) -> Vec<u8> {
 /// # Errors
 /// [`StoreError::Storage`] if `former` is not a valid record.
 pub fn encode_over<T: Serialize + DeserializeOwned>(record: &T, former: &[u8]) -> Result<Vec<u8>, StoreError> {
-    codec::keep_unknown_fields::<T>(encode(record), former)
-        .map_err(|error| StoreError::Storage(format!("a record can't be read: {error}")))
+    let mut unknown = Vec::new();
+    let note = |path: Path<'_>| {
+        if let Path::Map { parent: Path::Root, key } = path {
+            unknown.push(key);
+        }
+    };
+    let _: T =
+        serde_ignored::deserialize(&mut rmp_serde::Deserializer::from_read_ref(former), note).map_err(unreadable)?;
+    let mut bytes = encode(record);
+    if !unknown.is_empty() {
+        let is_unknown = |(name, _): &(Value, Value)| unknown.iter().any(|unknown| name.as_str() == Some(unknown));
+        let mut all = fields(&bytes)?;
+        all.extend(fields(former)?.into_iter().filter(is_unknown));
+        bytes.clear();
+        rmpv::encode::write_value(&mut bytes, &Value::Map(all)).map_err(unreadable)?;
+    }
+    Ok(bytes)
+}
+
+/// The names and values of an encoded record's fields.
+fn fields(mut record: &[u8]) -> Result<Vec<(Value, Value)>, StoreError> {
+    let value = rmpv::decode::read_value(&mut record).map_err(unreadable)?;
+    value.try_into().map_err(|_| unreadable("it is not a map"))
+}
+
+fn unreadable(error: impl std::fmt::Display) -> StoreError {
+    StoreError::Storage(format!("a record can't be read: {error}"))
 }
 
 /// Decodes a record.
@@ -495,6 +522,30 @@ mod tests {
 
     fn address(text: &str) -> IpAddr {
         text.parse().expect("an address")
+    }
+
+    #[test]
+    fn a_rewrite_keeps_unknown_fields_and_can_remove_known_ones() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Later {
+            name: String,
+            #[serde(default)]
+            mark: Option<u8>,
+            colors: Vec<(u64, Option<String>)>,
+        }
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Earlier {
+            name: String,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            mark: Option<u8>,
+        }
+        let colors = vec![(7, Some("red".to_owned())), (u64::MAX, None)];
+        let former = encode(&Later { name: "a".into(), mark: Some(1), colors: colors.clone() });
+        let changed = Earlier { name: "b".into(), mark: None };
+        let kept = encode_over(&changed, &former).expect("a record");
+        assert_eq!(decode::<Later>("", &kept).expect("a record"), Later { name: "b".into(), mark: None, colors });
+        assert_eq!(encode_over(&changed, &encode(&changed)).expect("a record"), encode(&changed));
+        assert!(encode_over(&changed, b"\x93").is_err());
     }
 
     #[test]

@@ -5,6 +5,25 @@
 //! cluster store: a timeout is an event, and a request to the store is an action whose result is an event.
 //! [`message`] defines the messages and has a sequence diagram; [`frame`] defines their framing.
 //!
+//! # Example
+//!
+//! A source greets its target, which doesn't respond in time. The job was never paused, and keeps its epoch:
+//!
+//! ```
+//! use handoff::message::Claim;
+//! use handoff::source::{Action, Event, Outcome};
+//! use handoff::{Message, Source, Timer};
+//!
+//! let mut source = Source::new(Claim { job: "web".into(), epoch: 1, source: "a".into(), target: "b".into() });
+//! let actions = source.handle_event(Event::Start);
+//! assert!(matches!(actions[..], [Action::Send(Message::Hello(_)), Action::Arm(Timer::Hello)]));
+//!
+//! let actions = source.handle_event(Event::Timeout(Timer::Hello));
+//! assert!(matches!(actions.last(), Some(Action::Finish(Outcome::Aborted { epoch: 1, .. }))));
+//! ```
+//!
+//! `cargo run -p handoff --example counter` runs drivers of both sides over a socket.
+//!
 //! # Ownership
 //!
 //! The cluster store records each job's owner and its *epoch*, a counter that every change of owner increments. The

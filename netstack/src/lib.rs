@@ -2,7 +2,38 @@
 //!
 //! Packets, time and entropy go in; packets and socket events come out. The crate uses no file descriptors, clocks or
 //! threads. [`Stack::freeze`] captures all sockets in a [`StackImage`] at any moment, and [`Stack::thaw`] resumes them,
-//! possibly on another machine. `README.md` has a complete example.
+//! possibly on another machine.
+//!
+//! # Example
+//!
+//! A connection over the stack's own loopback outlasts a freeze, with the data that hasn't been read:
+//!
+//! ```
+//! use netstack::{Config, Instant, Reuse, Secrets, Stack};
+//!
+//! let config = Config { addresses: vec![[10, 0, 0, 2].into()], ..Config::default() };
+//! let (address, now) = ("127.0.0.1:7".parse()?, Instant::ZERO);
+//! let mut stack = Stack::new(config.clone(), Secrets([1; 32]), now);
+//! let (listener, client) = (stack.tcp_open(), stack.tcp_open());
+//! stack.tcp_bind(listener, address, Reuse::default())?;
+//! stack.tcp_listen(now, listener, 16)?;
+//! stack.tcp_connect(now, client, address)?;
+//! // Polling delivers loopback packets. Any other packet would be for the network device.
+//! assert!(stack.poll_transmit(now).is_none());
+//! stack.tcp_send_unbounded(now, client, b"hello")?;
+//! assert!(stack.poll_transmit(now).is_none());
+//!
+//! let mut stack = Stack::thaw(stack.freeze(now), now, config)?;
+//! let server = stack.tcp_accept(now, listener).ok_or("no connection")?;
+//! stack.tcp_recv_with(now, server, |slices| {
+//!     assert_eq!(slices.concat(), b"hello");
+//!     5
+//! })?;
+//! assert_eq!(stack.status(server).readable, 0);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! `cargo run -p netstack --example echo` runs a server on a TUN device that hands its connections to another process.
 //!
 //! # Driving a stack
 //!

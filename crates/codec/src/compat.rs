@@ -9,8 +9,8 @@ pub mod plain {
     use serde::de::{Error as _, IgnoredAny};
 
     use crate::Error;
-    #[deprecated(note = "renamed to `codec::keep_unknown_fields`")]
-    pub use crate::keep_unknown_fields as keep_unknown;
+    #[deprecated(note = "use `cluster_addr::records::encode_over`")]
+    pub use crate::unknown_fields::keep_unknown_fields as keep_unknown;
 
     pub fn from_slice<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, Error> {
         check_single_value(bytes)?;

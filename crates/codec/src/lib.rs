@@ -34,7 +34,6 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::*;
-pub use unknown_fields::keep_unknown_fields;
 
 /// The first bytes of a packed image. The last one is the format version.
 const MAGIC: [u8; 4] = [marker::NEVER, b'M', b'I', 1];

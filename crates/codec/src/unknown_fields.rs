@@ -1,4 +1,4 @@
-//! Preserves the fields that a later release has added to a record when this release rewrites the record.
+//! The deprecated `plain::keep_unknown`, which preserves the fields that a later release has added to a record.
 
 use serde::Deserialize;
 use serde::de::value::Error as Probed;
