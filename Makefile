@@ -15,10 +15,10 @@ MINUTES ?= 20
 
 # Debian packages. Their services are not started.
 DEMO_PACKAGES := redis-server
-BENCH_PACKAGES := redis-server redis-tools nginx-light wrk fonts-dejavu-core librsvg2-bin
+BENCH_PACKAGES := redis-server redis-tools nginx-light wrk iperf3 passt fonts-dejavu-core librsvg2-bin
 # Programs that the tests migrate, and their clients.
 TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk dnsmasq-base postgresql postfix gunicorn \
-	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap procps
+	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap procps passt
 # The tests' infrastructure: store, firewalls, BGP, clock jumps, a debugger, certificates.
 TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl iproute2 jq prometheus
 
@@ -91,8 +91,8 @@ bench-idle: ## Measure the cost of 100,000 idle connections in the stack
 bench-loss: build ## Measure goodput over links with loss against the kernel's CUBIC (needs root, five minutes)
 	$(MIGD) bench loss
 
-compare: build bench-packages ## Compare migd with kernel TCP, home-routed sockets, smoltcp and CRIU (needs root)
-	$(MIGD) bench compare --minutes $(MINUTES)
+compare: build bench-packages ## Compare migd with kernel TCP, home-routed sockets, pasta, smoltcp and CRIU (needs root; MINUTES=N, BASELINE=PATH)
+	$(MIGD) bench compare --precision 5 --minutes $(MINUTES) $(if $(BASELINE),--with-release $(BASELINE))
 
 criu: ## Build CRIU from Debian's source for the comparison; Debian 12's fails on new kernels (needs root)
 	.ci/criu $(CRIU)
@@ -118,12 +118,15 @@ soak-migrations: build demo-packages ## Migrate a redis under load 10,000 times,
 	$(MIGD) bench soak --migrations $(MIGRATIONS) --save docs/benchmarks/soak-migrations.json
 	cd docs/benchmarks && ./update soak-migrations.md && rm soak-migrations.md
 
-simulation: build ## Simulate the balancing policies with 2,048 nodes and 50,000 jobs, and update docs/benchmarks.md (two minutes)
-	$(MIGD) bench simulation --save docs/benchmarks/simulation.json
+simulation: quick ## Simulate the balancing policies with 2,048 nodes and 50,000 jobs, and update docs/benchmarks.md (three minutes)
+	$(QUICK) bench simulation --save docs/benchmarks/simulation.json
 	cd docs/benchmarks && ./update simulation.md && rm simulation.md
 
 balancing: quick test-packages ## Measure the balancer on nodes with CPUs of their own (needs root, an idle machine and 10 minutes; BALANCING="too_many memory batch")
 	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test balancing -- --ignored --test-threads=1 --nocapture $(BALANCING)
+
+libraries: ## Package netstack, handoff and cluster-addr, and build each from its archive
+	$(CARGO) package --allow-dirty --package netstack --package handoff --package cluster-addr
 
 reference: ## Regenerate the command and configuration reference from the source
 	UPDATE_REFERENCE=1 $(CARGO) test --package migd --test reference
@@ -153,14 +156,14 @@ lint: quick-lint ## Check formatting, links, Clippy and rustdoc, with warnings a
 check: quick-lint test-packages ## Check formatting, links and Clippy, and run the quick tests (needs root)
 	PROPTEST_RNG_SEED=1 $(CARGO) test --workspace --exclude tests --lib -- --skip tests::replicas::
 
-# The tests leave the CPUs idle for minutes. So the quick binary is built during the unit tests, and Clippy and rustdoc
-# run during the system tests, once Cargo has unlocked the target directory. The output ends with a test count.
-test: text-lint test-packages ## Run the lints, the demo, and all unit, property and system tests (needs root)
+# The tests leave the CPUs idle for minutes. So the quick binary is built during the unit tests, and Clippy runs during
+# the system tests, once Cargo has unlocked the target directory. The output ends with a test count.
+test: text-lint test-packages ## Run the lints, the demo, the unit and property tests, and all but the slowest system tests (needs root)
 	$(CARGO) test --workspace --exclude tests --no-run
 	nice -n 19 $(MAKE) quick & build=$$!; $(MAKE) unit; status=$$?; wait $$build && exit $$status
 	$(QUICK) demo
 	$(CARGO) test --package tests --tests --no-run
-	(sleep 5; nice -n 19 $(MAKE) lint) > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; $(MAKE) system; status=$$?; \
+	(sleep 5; nice -n 19 $(MAKE) quick-lint) > $(TARGET_DIR)/lint.log 2>&1 & lint=$$!; $(MAKE) system SHORT=1; status=$$?; \
 		wait $$lint || { cat $(TARGET_DIR)/lint.log; exit 1; }; exit $$status
 	@if [ -e $(MACHINES)/disk.img ]; then $(MAKE) machines CASES=alike PACKAGE_PROFILE=quick; \
 		else echo "skipping the VM tests: run make machines once to create their image"; fi
@@ -226,6 +229,9 @@ upgrades: quick test-packages ## Upgrade a Python, a Go and an nginx server 200 
 many-jobs: quick ## Time `migd ps` and the completion of job names with 1,000 jobs on three nodes (needs root and 4 GB; JOBS=N)
 	MIGD_BINARY=$(QUICK) JOBS=$(JOBS) $(CARGO) test --package tests --test lifecycle -- --ignored --nocapture
 
+many-nodes: quick test-packages ## Measure idle daemons in labs of 10 and 100 nodes with ten jobs each, and fail nodes of a large lab (needs root, 12 GB and 20 minutes; NODES=N)
+	MIGD_BINARY=$(QUICK) $(CARGO) test --package tests --test many_nodes -- --ignored --test-threads=1 --nocapture
+
 monitoring-cost: quick test-packages ## Measure how much measuring and `migd stats` slow down a job (needs root, two minutes; ROUNDS=N)
 	MIGD_BINARY=$(QUICK) ROUNDS=$(ROUNDS) $(CARGO) test --package tests --test load -- --ignored --nocapture cost::
 
@@ -277,8 +283,8 @@ fuzz: ## Fuzz packets, options, fragments, images, frames and DNS messages, 5 mi
 	@.ci/packages $(FUZZ_PACKAGES)
 	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_WORK=$(TARGET_DIR)/fuzz .ci/fuzz $(FUZZ_TARGETS)
 
-system: quick test-packages ## Run the system tests in labs (needs root)
-	MIGD_BINARY=$(QUICK) CARGO='$(CARGO)' .ci/system-tests
+system: quick test-packages ## Run all system tests in labs (needs root)
+	MIGD_BINARY=$(QUICK) SHORT=$(SHORT) CARGO='$(CARGO)' .ci/system-tests
 
 # The directory of the VM image, and the cases to run (default: all).
 MACHINES ?= $(HOME)/.cache/migd/machines

@@ -2,7 +2,8 @@
 //! back, and prints what it then observes. It also runs without migd, in namespaces like a job's, and must print the
 //! same.
 //!
-//! `STATES=files,unix.half_closed` runs only the states whose names contain one of these.
+//! `STATES=files,unix.half_closed` runs only the states whose names contain one of these, and `STATES_STEP=N` only every
+//! Nth.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -141,7 +142,8 @@ impl States {
             commands.insert(format!("native.{name}"), vec![native.clone(), name.to_owned()]);
         }
         commands.retain(|name, _| is_wanted(name));
-        States { commands }
+        let step = std::env::var("STATES_STEP").map_or(1, |step| step.parse().expect("a number"));
+        States { commands: commands.into_iter().step_by(step).collect() }
     }
 }
 
