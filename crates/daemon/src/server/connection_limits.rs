@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Limits on all connections: in total, and per source address. A node that serves the store has four from each node.
+/// Limits on all connections: in total, and per source address. A node that serves the store has six from each node.
 const OPEN: Limit = Limit { all: 16_384, each: 1024 };
 /// Limits on connections that have not identified themselves yet.
 const UNIDENTIFIED: Limit = Limit { all: 128, each: 32 };
