@@ -15,4 +15,5 @@ pub mod gossip;
 pub mod load;
 pub mod placement;
 pub mod policy;
+mod random;
 pub mod simulation;

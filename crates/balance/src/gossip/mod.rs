@@ -25,8 +25,9 @@ pub mod wire;
 
 use std::time::Duration;
 
-use self::partners::{Partners, Random};
+use self::partners::Partners;
 use crate::load::{NodeLoad, PERIOD};
+use crate::random::Random;
 
 /// The age at which an entry is forgotten.
 pub const EXPIRY: Duration = Duration::from_secs(60);

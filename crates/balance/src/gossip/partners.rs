@@ -5,6 +5,7 @@
 //! heals partitions.
 
 use super::NodeId;
+use crate::random::Random;
 
 /// The number of partners.
 pub const PARTNERS: usize = 4;
@@ -59,27 +60,5 @@ impl Partners {
         }
         self.turn = (self.turn + 1).checked_rem(self.nodes.len())?;
         Some(self.nodes[self.turn])
-    }
-}
-
-/// The SplitMix64 generator.
-#[derive(Debug, Clone)]
-pub struct Random(u64);
-
-impl Random {
-    pub fn new(seed: u64) -> Random {
-        Random(seed)
-    }
-
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// A number below `bound`, or 0 if that is 0.
-    pub fn below(&mut self, bound: usize) -> usize {
-        ((u128::from(self.next()) * bound as u128) >> 64) as usize
     }
 }

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::Scenario;
 use crate::placement::{Constraints, Labels};
+use crate::random::Random;
 
 /// Gossip runs this long before the first job arrives.
 pub const WARM_UP: f64 = 20.0;
@@ -14,35 +15,6 @@ const RUN_TIME: Range<f64> = 6.0..180.0;
 /// A job's memory, with the same distribution.
 const MEMORY_BYTES: Range<f64> = 100e6..3e9;
 const MEMORY_BYTES_PER_CPU: u64 = 4_000_000_000;
-
-/// The SplitMix64 generator.
-#[derive(Debug, Clone)]
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    pub fn within(&mut self, range: Range<f64>) -> f64 {
-        range.start + (range.end - range.start) * (self.bits() >> 11) as f64 / (1_u64 << 53) as f64
-    }
-
-    pub fn below(&mut self, bound: usize) -> usize {
-        self.within(0.0..bound as f64) as usize
-    }
-
-    fn chance(&mut self, probability: f64) -> bool {
-        self.within(0.0..1.0) < probability
-    }
-
-    fn heavy_tailed(&mut self, range: Range<f64>) -> f64 {
-        (range.start / self.within(0.0..1.0)).min(range.end)
-    }
-}
 
 #[derive(Debug, Clone, Default)]
 pub struct NodeSpec {
@@ -87,7 +59,7 @@ impl Workload {
     /// Nodes have 2, 4 or 8 CPUs. Half of the jobs are submitted on a fifth of them. While jobs arrive, 2% of the nodes
     /// join, 1% are drained and 1% die.
     pub fn draw(scenario: &Scenario) -> Workload {
-        let mut random = Random(scenario.seed);
+        let mut random = Random::new(scenario.seed);
         let label = Labels::from(vec!["fast".parse().expect("a valid label")]);
         let changes = scenario.nodes.div_ceil(100);
         let node = |index: usize| {

@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use super::machine::{Machine, Process};
-use super::workload::{End, JobSpec, Random, WARM_UP, Workload};
+use super::workload::{End, JobSpec, WARM_UP, Workload};
 use super::{Report, Strategy};
 use crate::balancer::cost::{self, Limits};
 use crate::balancer::trail::{RETURN_DELAY, Trail};
@@ -16,6 +16,7 @@ use crate::gossip::{EXPIRY, Gossip, NodeId};
 use crate::load::{Cpus, NodeLoad};
 use crate::placement::{self, Candidate, Demand};
 use crate::policy::Motive;
+use crate::random::Random;
 
 const LINK_BYTES_PER_SECOND: u64 = 1_100_000_000;
 /// The time after which the other nodes notice a node's death, and after which an operator removes it.
@@ -120,12 +121,12 @@ fn index(name: &str) -> usize {
 
 impl World {
     pub fn new(Workload { nodes, jobs }: Workload, strategy: Strategy, seed: u64) -> World {
-        let mut random = Random(!seed);
+        let mut random = Random::new(!seed);
         let node = |(index, spec): (usize, _)| {
             let (name, machine) = (index.to_string(), Machine::new(spec));
             let mut balancer = Balancer::new(&name);
             balancer.set_loan(machine.spec.owner.as_ref().map(|_| Loan { idle_seconds: 30, ..Loan::default() }));
-            Node { name, state: State::Absent, machine, gossip: Gossip::new(id(index), random.bits()), balancer }
+            Node { name, state: State::Absent, machine, gossip: Gossip::new(id(index), random.next()), balancer }
         };
         let nodes: Vec<_> = nodes.into_iter().enumerate().map(node).collect();
         let mut world = World {
