@@ -45,6 +45,8 @@
 //!    [`Stack::status`] of the sockets from [`Stack::poll_changed`], until both return `None`;
 //! 4. with [`Config::foreign`], forward non-TCP packets ([`Handled::Foreign`], [`Stack::poll_foreign`]).
 //!
+//! To serve connections in several threads, delegate them to shards: see [`Stack::new_shard`].
+//!
 //! # Modules
 //!
 //! * [`stack`]: the host: socket calls, demultiplexing, timers, loopback, freeze and thaw.
@@ -72,7 +74,9 @@ pub use info::TcpInfo;
 pub use options::{Congestion, TcpOption, TcpOptions};
 pub use packet::{Checksum, Gso, Handled, PartialChecksum, RxPacket, TxPacket};
 pub use socket::{Reuse, Shutdown, SocketError, SocketId, State, Status, Urgent};
-pub use stack::{ImageError, Party, PrecopiedSockets, SocketCopy, Stack, StackImage};
+pub use stack::{
+    DelegatedConnection, DivertedPacket, ImageError, Party, PrecopiedSockets, SocketCopy, Stack, StackImage,
+};
 pub use time::Instant;
 
 #[doc(hidden)]

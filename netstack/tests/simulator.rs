@@ -29,6 +29,7 @@ fn simulate(seeds: impl Iterator<Item = u64>, change: impl Fn(&mut Plan)) -> Tal
         all.failed += tally.failed;
         all.segments += tally.segments;
         all.bytes += tally.bytes;
+        all.diverted += tally.diverted;
     }
     println!("{all:?}");
     all
@@ -36,14 +37,25 @@ fn simulate(seeds: impl Iterator<Item = u64>, change: impl Fn(&mut Plan)) -> Tal
 
 #[test]
 fn connections_over_bad_links() {
+    simulate_bad_links(0);
+}
+
+#[test]
+fn connections_move_between_four_threads_over_bad_links() {
+    let tally = simulate_bad_links(3);
+    assert!(tally.diverted * 20 > tally.segments, "the shards were hardly used: {tally:?}");
+}
+
+fn simulate_bad_links(shards: usize) -> Tally {
     let seeds = match number("SIMULATOR_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..number("SIMULATOR_WORLDS").unwrap_or(150),
     };
-    let tally = simulate(seeds, |_| {});
+    let tally = simulate(seeds, |plan| plan.shards = shards);
     // Each abort also causes one failure on the other side.
     let broken = tally.failed.saturating_sub(tally.aborted);
     assert!(broken * 20 <= tally.connections.max(20), "too many connections broke: {tally:?}");
+    tally
 }
 
 /// On a link without faults, connections fail only because a program aborted them.

@@ -30,6 +30,7 @@ impl Stack {
         status.error = socket.error;
         match &socket.kind {
             Kind::Idle => {}
+            Kind::Delegated(_) => status.state = State::Established,
             Kind::Listener(listener) => {
                 status.state = State::Listen;
                 status.acceptable = listener.queue.len();
@@ -126,6 +127,7 @@ impl Stack {
             Kind::Connection(connection) if connection.state != State::Closed => {
                 return Err(SocketError::InvalidArgument);
             }
+            Kind::Delegated(_) => return Err(SocketError::InvalidArgument),
             _ => {}
         }
         if socket.bound.is_none() {
@@ -177,7 +179,7 @@ impl Stack {
             return Err(SocketError::InvalidArgument);
         }
         match &socket.kind {
-            Kind::Listener(_) => return Err(SocketError::IsConnected),
+            Kind::Listener(_) | Kind::Delegated(_) => return Err(SocketError::IsConnected),
             Kind::Connection(connection) => match connection.state {
                 State::SynSent | State::SynReceived => return Err(SocketError::AlreadyInProgress),
                 State::Closed => {}
@@ -408,7 +410,7 @@ impl Stack {
         let now = self.clock.enter(now);
         let socket = self.socket(id).ok_or(SocketError::NoSuchSocket)?;
         match &socket.kind {
-            Kind::Idle => return Err(SocketError::NotConnected),
+            Kind::Idle | Kind::Delegated(_) => return Err(SocketError::NotConnected),
             Kind::Listener(_) => {
                 // As on Linux, shutdown(SHUT_RD) stops a listener but leaves it bound.
                 if how != Shutdown::Write {
@@ -451,7 +453,7 @@ impl Stack {
             return;
         };
         match &socket.kind {
-            Kind::Idle => self.free(slot),
+            Kind::Idle | Kind::Delegated(_) => self.free(slot),
             Kind::Listener(_) => {
                 self.stop_listening(now, slot);
                 self.free(slot);
@@ -504,8 +506,8 @@ impl Stack {
         let Some(socket) = self.socket(id) else {
             return (None, None);
         };
-        match socket.connection() {
-            Some(connection) => (Some(connection.tuple.local_address()), Some(connection.tuple.remote_address())),
+        match socket.tuple() {
+            Some(tuple) => (Some(tuple.local_address()), Some(tuple.remote_address())),
             None => (socket.bound, None),
         }
     }
@@ -534,6 +536,7 @@ impl Stack {
         };
         match &socket.kind {
             Kind::Idle => TcpInfo { state: Some(State::Closed), ..TcpInfo::default() },
+            Kind::Delegated(_) => TcpInfo { state: Some(State::Established), ..TcpInfo::default() },
             Kind::Listener(listener) => TcpInfo {
                 state: Some(State::Listen),
                 unacked: u32::try_from(listener.queue.len()).unwrap_or(u32::MAX),

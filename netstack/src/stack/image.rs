@@ -95,6 +95,8 @@ impl StackImage {
 
 impl Stack {
     /// Returns the stack's complete state. The stack is unchanged, so it can continue if the migration is aborted.
+    ///
+    /// [Reclaim](Stack::reclaim) delegated connections first, or the image can be neither encoded nor thawed.
     #[must_use]
     pub fn freeze(&self, now: Instant) -> StackImage {
         self.image(now, self.sockets.clone(), None)
@@ -133,6 +135,7 @@ impl Stack {
             default_options: _,
             thawed_at: _,
             takeover: _,
+            delegation: _,
         } = self;
         StackImage {
             version: VERSION,
@@ -309,6 +312,7 @@ impl StackImage {
             }
             match &socket.kind {
                 Kind::Idle => {}
+                Kind::Delegated(_) => return corrupt(format!("connection {:?} wasn't reclaimed", socket.id)),
                 Kind::Listener(listener) => {
                     let mut queued = HashSet::with_capacity_and_hasher(listener.queue.len(), self.keys.table);
                     let waits_once = |&waiting: &u32| {

@@ -5,12 +5,14 @@
 //! * [`receive`]: input processing;
 //! * [`transmit`], [`reply`]: output processing and loopback;
 //! * [`takeover`]: two versions of a program on the same ports;
+//! * [`delegation`]: connections that other threads serve;
 //! * [`image`]: freeze and thaw;
 //! * [`precopied`]: pre-copy of idle sockets;
 //! * [`socket`], [`ports`], [`clock`], [`rate_limit`], [`slab`], [`timer_queue`]: data structures.
 
 mod calls;
 mod clock;
+mod delegation;
 mod image;
 mod ports;
 mod precopied;
@@ -27,11 +29,13 @@ use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
+pub use self::delegation::{DelegatedConnection, DivertedPacket};
 pub use self::image::{ImageError, StackImage};
 pub use self::precopied::{PrecopiedSockets, SocketCopy};
 pub use self::socket::Party;
 
 use self::clock::Clock;
+use self::delegation::Delegation;
 use self::ports::Ports;
 use self::rate_limit::Limiter;
 use self::reply::Replies;
@@ -93,6 +97,7 @@ pub struct Stack {
     /// The time of the last [`Stack::thaw`], on the stack's clock.
     thawed_at: Option<Instant>,
     takeover: Option<takeover::Stage>,
+    delegation: Delegation,
 }
 
 impl Stack {
@@ -128,6 +133,7 @@ impl Stack {
             default_options: TcpOptions::default(),
             thawed_at: None,
             takeover: None,
+            delegation: Delegation::default(),
         }
     }
 
@@ -316,12 +322,16 @@ impl Stack {
         };
         let reuse_address = socket.options.reuse_address;
         let counted = std::mem::take(&mut socket.counted);
-        let Kind::Connection(connection) = &mut socket.kind else {
+        let Some(tuple) = socket.tuple() else {
             return;
         };
-        let tuple = connection.tuple;
-        if connection.state != State::Closed {
-            connection.end();
+        match &mut socket.kind {
+            Kind::Connection(connection) if connection.state == State::Closed => {}
+            Kind::Connection(connection) => connection.end(),
+            placeholder => {
+                *placeholder = Kind::Idle;
+                self.delegation.delegated -= 1;
+            }
         }
         self.socket_timers.remove(slot);
         if self.flows.get(&tuple) == Some(&Flow::Socket(slot)) {

@@ -85,7 +85,9 @@ impl Stack {
             }
         }
         if let Some(fragment) = datagram.fragment {
-            self.collect(now, &arrival, &datagram, &fragment);
+            if !self.divert(&arrival, &datagram) {
+                self.collect(now, &arrival, &datagram, &fragment);
+            }
             return Handled::Taken;
         }
         self.receive_whole(now, &arrival, &datagram, deliver)
@@ -99,6 +101,7 @@ impl Stack {
         deliver: &mut Deliver<'_>,
     ) -> Handled {
         match datagram.protocol {
+            _ if self.divert(arrival, datagram) => {}
             protocol::TCP => self.receive_tcp(now, arrival, datagram, deliver),
             protocol::ICMP if datagram.destination.is_ipv4() => return self.receive_icmp(now, arrival, datagram),
             protocol::ICMPV6 if datagram.destination.is_ipv6() => return self.receive_icmp(now, arrival, datagram),
@@ -128,11 +131,16 @@ impl Stack {
                 // Nested fragmentation is never legitimate.
                 if datagram.fragment.is_none()
                     && self.receive_whole(now, &arrival, &datagram, &mut |_, _| 0) == Handled::Foreign
-                    && self.foreign.len() < FOREIGN_MAX
                 {
-                    self.foreign.push_back(packet);
+                    self.queue_foreign(packet);
                 }
             }
+        }
+    }
+
+    pub(super) fn queue_foreign(&mut self, packet: Vec<u8>) {
+        if self.foreign.len() < FOREIGN_MAX {
+            self.foreign.push_back(packet);
         }
     }
 
@@ -557,7 +565,7 @@ fn offer(env: &Env<'_>, keys: &Keys, tuple: &Tuple, looped: bool, iss: u32) -> O
 }
 
 /// The connection and sequence number of the segment that an ICMP error quotes.
-fn original_segment(original: &[u8]) -> Option<(Tuple, u32)> {
+pub(super) fn original_segment(original: &[u8]) -> Option<(Tuple, u32)> {
     // The error may quote only the first eight bytes of the segment, too few for smoltcp's packet view.
     let (source, destination, tcp): (IpAddr, IpAddr, &[u8]) = match original.first()? >> 4 {
         4 => {

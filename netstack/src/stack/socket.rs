@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::tcp::Tuple;
 use crate::tcp::connection::Connection;
 use crate::tcp::listener::Listener;
 use crate::{SocketError, SocketId, TcpOptions};
@@ -49,6 +50,9 @@ pub(crate) enum Kind {
     Idle,
     Listener(Listener),
     Connection(Box<Connection>),
+    /// The placeholder of a connection that a shard serves.
+    #[serde(skip)]
+    Delegated(Tuple),
 }
 
 impl Socket {
@@ -71,6 +75,15 @@ impl Socket {
         match &self.kind {
             Kind::Connection(connection) => Some(connection),
             _ => None,
+        }
+    }
+
+    /// The 4-tuple of the socket's connection, even if that is delegated.
+    pub(crate) fn tuple(&self) -> Option<Tuple> {
+        match &self.kind {
+            Kind::Connection(connection) => Some(connection.tuple),
+            Kind::Delegated(tuple) => Some(*tuple),
+            Kind::Idle | Kind::Listener(_) => None,
         }
     }
 

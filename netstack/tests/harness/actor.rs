@@ -5,6 +5,8 @@ use std::rc::Rc;
 
 use netstack::{Checksum, Instant, Reuse, RxPacket, Shutdown, SocketError, SocketId, Stack, Status, TcpOption};
 
+use super::shards::Shards;
+
 /// An input to a stack.
 #[derive(Clone, Debug)]
 pub enum Op {
@@ -125,16 +127,26 @@ pub type Trace = Vec<(Instant, Op, Done)>;
 /// A stack with its trace.
 pub struct Actor {
     pub stack: Stack,
+    pub shards: Shards,
     pub trace: Option<Trace>,
 }
 
 impl Actor {
     pub fn new(stack: Stack, record: bool) -> Actor {
-        Actor { stack, trace: record.then(Vec::new) }
+        Actor { stack, shards: Shards::default(), trace: record.then(Vec::new) }
+    }
+
+    pub fn status(&self, id: SocketId) -> Status {
+        let (stack, id) = self.shards.locate(&self.stack, id);
+        stack.status(id)
+    }
+
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.stack.poll_timeout().into_iter().chain(self.shards.poll_timeout()).min()
     }
 
     pub fn apply(&mut self, now: Instant, op: Op) -> Done {
-        let done = apply(&mut self.stack, now, &op);
+        let done = self.shards.apply(&mut self.stack, now, &op);
         if let Some(trace) = &mut self.trace {
             trace.push((now, op, done.clone()));
         }

@@ -5,6 +5,7 @@
 
 pub mod actor;
 pub mod audit;
+pub mod shards;
 pub mod wire;
 pub mod world;
 pub mod zoo;

@@ -47,6 +47,8 @@ pub struct Plan {
     pub backlog: u32,
     pub bytes_max: u64,
     pub record: bool,
+    /// The number of shards of each host, among which its connections move at random.
+    pub shards: usize,
 }
 
 impl Plan {
@@ -86,6 +88,7 @@ impl Plan {
             backlog: 1 + random.below(8) as u32,
             bytes_max: [2_000, 20_000, 120_000][random.below(3) as usize],
             record: false,
+            shards: 0,
         }
     }
 }
@@ -135,6 +138,8 @@ pub struct Tally {
     pub failed: usize,
     pub segments: u64,
     pub bytes: u64,
+    /// Packets that were diverted to a shard.
+    pub diverted: u64,
 }
 
 /// The arguments of `Stack::new`.
@@ -230,6 +235,7 @@ impl World {
         while self.step()? {}
         self.check_end()?;
         self.tally.segments = self.audit.segments;
+        self.tally.diverted = self.actors.iter().map(|actor| actor.shards.diverted).sum();
         Ok(self.tally)
     }
 
@@ -325,7 +331,7 @@ impl World {
     /// Runs the next event. Returns false if there is none.
     fn step(&mut self) -> Result<bool, String> {
         let arrival = self.flying.peek().map(|Reverse(flying)| flying.at);
-        let timers = self.actors.each_ref().map(|actor| actor.stack.poll_timeout());
+        let timers = self.actors.each_ref().map(|actor| actor.poll_timeout());
         let opening = self.openings.iter().min().copied();
         let waking = self.programs.iter().filter(|program| program.waits()).map(|program| program.wake).min();
         let Some(next) = [arrival, timers[0], timers[1], opening, waking].into_iter().flatten().min() else {
@@ -347,9 +353,9 @@ impl World {
             self.act(side, Op::Packet { bytes: flying.bytes, verify, gso: flying.gso })?;
         }
         for side in SIDES {
-            if self.actors[side as usize].stack.poll_timeout().is_some_and(|at| at <= self.now) {
+            if self.actors[side as usize].poll_timeout().is_some_and(|at| at <= self.now) {
                 self.act(side, Op::Timeout)?;
-                let next = self.actors[side as usize].stack.poll_timeout();
+                let next = self.actors[side as usize].poll_timeout();
                 if next.is_some_and(|at| at <= self.now) {
                     return Err(format!("{side:?}: an expired timer was not cleared"));
                 }
@@ -359,12 +365,19 @@ impl World {
             let side = SIDES[self.random.below(2) as usize];
             self.move_host(side)?;
         }
+        if self.plan.shards > 0 && !self.programs.is_empty() && self.random.chance(0.2) {
+            let Program { side, id, .. } = self.programs[self.random.below(self.programs.len() as u64) as usize];
+            let Actor { stack, shards, .. } = &mut self.actors[side as usize];
+            shards.toggle(stack, self.now, id, self.random.below(self.plan.shards as u64) as usize);
+            self.act(side, Op::Poll)?;
+        }
         self.run_programs()?;
         Ok(true)
     }
 
     fn move_host(&mut self, side: Side) -> Verdict {
-        let stack = &mut self.actors[side as usize].stack;
+        let Actor { stack, shards, .. } = &mut self.actors[side as usize];
+        shards.dissolve(stack, self.now);
         let image = codec::to_vec(&stack.freeze(self.now)).map_err(|error| error.to_string())?;
         let image: StackImage = codec::from_slice(&image).map_err(|error| error.to_string())?;
         let config = stack.config().clone();
@@ -398,7 +411,7 @@ impl World {
                 self.run_program(index)?;
                 let program = &mut self.programs[index];
                 if program.waits() && program.wake <= self.now {
-                    let readable = self.actors[program.side as usize].stack.status(program.id).readable;
+                    let readable = self.actors[program.side as usize].status(program.id).readable;
                     let least = Duration::from_millis(if readable > 0 { 1 } else { 100 });
                     program.wake = self.now + program.pause.max(least);
                 }
@@ -487,7 +500,7 @@ impl World {
     fn run_program(&mut self, index: usize) -> Verdict {
         let mut program = self.programs[index].clone();
         let (side, id) = (program.side, program.id);
-        let status = self.actors[side as usize].stack.status(id);
+        let status = self.actors[side as usize].status(id);
         self.check_info(side, id)?;
         if let Some(error) = status.error
             && status.readable == 0
@@ -525,7 +538,7 @@ impl World {
                 program.sent += sent;
             }
         }
-        let status = self.actors[side as usize].stack.status(id);
+        let status = self.actors[side as usize].status(id);
         let heard_all = status.peer_closed && status.readable == 0;
         if program.sent == program.data.len() && !program.finished && (!program.patient || heard_all) {
             program.finished = true;
@@ -568,7 +581,8 @@ impl World {
 
     /// Checks that the values of `TCP_INFO` are plausible.
     fn check_info(&self, side: Side, id: SocketId) -> Verdict {
-        let stack = &self.actors[side as usize].stack;
+        let Actor { stack, shards, .. } = &self.actors[side as usize];
+        let (stack, id) = shards.locate(stack, id);
         let Some(info) = Some(stack.tcp_info(self.now, id)) else {
             return Ok(());
         };
@@ -589,7 +603,8 @@ impl World {
     fn check_end(&mut self) -> Verdict {
         self.act(Side::B, Op::Close(self.listener))?;
         while self.step()? {}
-        for (side, actor) in SIDES.into_iter().zip(&self.actors) {
+        for (side, actor) in SIDES.into_iter().zip(&mut self.actors) {
+            actor.shards.dissolve(&mut actor.stack, self.now);
             let left: Vec<_> = actor.stack.sockets().map(|id| actor.stack.status(id)).collect();
             if !left.is_empty() {
                 return Err(format!("{side:?}: sockets are left: {left:?}"));
