@@ -421,7 +421,7 @@ impl Fixture {
             if logs.contains(words) {
                 return;
             }
-            assert!(Instant::now() < deadline, "{job} did not write {words:?}: {logs}");
+            assert!(Instant::now() < deadline, "{job} did not write {words:?}: {logs}\n{}", self.state_logs());
             std::thread::sleep(Duration::from_millis(20));
         }
     }

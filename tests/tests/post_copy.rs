@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::Exit;
 use tests::fixture::text;
 use tests::nodes::{nft, on_node};
-use tests::python::{Python, assert_says};
+use tests::python::{Python, assert_says, expect};
 use tests::{Fixture, processes};
 
 /// Keeps 96 MB dirty until the job has moved. Few pages have content, so that the first round is short.
@@ -135,6 +135,20 @@ fn the_job_is_lost_with_the_shim_of_the_source() {
     migration.fixture.shims("A").into_iter().for_each(processes::kill);
     migration.fixture.wait_for_log("B", "job", "the job is lost: node A no longer has the rest of its memory");
     migration.assert_lost();
+}
+
+#[test]
+fn a_job_that_has_exited_on_the_target_is_not_lost_with_the_shim_of_the_source() {
+    let PostCopy { command, fixture, job: _job } = PostCopy::begin();
+    let source = fixture.shims("A");
+    source.iter().copied().for_each(processes::stop);
+    expect(&fixture, "B", &["kill", "-s", "KILL", "job"], 0);
+    fixture.wait_until_empty("B");
+    source.into_iter().for_each(processes::kill);
+    command.wait_with_output().expect("its output");
+    let jobs = fixture.lab.names().state("A").join("jobs");
+    wait_until(&fixture, "node A to forget the job", || jobs.read_dir().expect("it exists").next().is_none());
+    assert_eq!(fixture.wait_for_end("job"), Exit::Signal(9));
 }
 
 #[test]

@@ -287,13 +287,23 @@ async fn conclude_death(node: &Arc<Node>, job: &Arc<LocalJob>) {
     let before = job.status().phase;
     job.set(Phase::Unclear, None);
     let record = locate::record_with_retry(&node.store, job.id()).await;
-    match record {
-        Some(record) if record.owner.node != node.name => {
+    let left_for = match &before {
+        Phase::Moving { to } | Phase::Home { to } => Some(to.clone()).filter(|to| *to != node.name),
+        _ => None,
+    };
+    match (record, left_for) {
+        // The owner deletes the record, so the job has exited on the other node, which keeps its status and log.
+        (None, Some(to)) => {
+            tracing::info!(job = job.label(), to, "the shim exited; the job has exited on another node");
+            job.set(Phase::MovedAway { to }, None);
+            forget(&node.jobs, job);
+        }
+        (Some(record), _) if record.owner.node != node.name => {
             tracing::info!(job = job.label(), owner = record.owner.node, "the shim exited; another node owns the job");
             job.set(Phase::MovedAway { to: record.owner.node }, Some(record.owner.epoch));
             forget(&node.jobs, job);
         }
-        None if matches!(before, Phase::Receiving | Phase::Unstarted) => {
+        (None, _) if matches!(before, Phase::Receiving | Phase::Unstarted) => {
             // The job exited on its source before it could migrate.
             let message = format!("job {} exited before it arrived", job.label());
             job.set(Phase::Failed(ApiError::new(ErrorKind::NotFound, message)), None);
