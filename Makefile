@@ -201,6 +201,11 @@ differential: ## Send the same packets to Linux's TCP and to netstack, and compa
 	$(CARGO) build --package netplane --example netplane
 	$(CARGO) test --package netplane --test differential -- --ignored
 
+net-threads: build test-packages ## Test the socket calls, floods and migrations with four net threads, and measure their scaling (needs root, 20 minutes; THREAD_MIGRATIONS=N)
+	NETPLANE_THREADS=4 $(CARGO) test --package netplane -- --include-ignored --test-threads=1
+	MIGD_BINARY=$(MIGD) MIGRATIONS=$(or $(THREAD_MIGRATIONS),1000) $(CARGO) test --package tests --test net_threads -- \
+		--include-ignored --test-threads=1 --nocapture
+
 # Duration of each SIGSTOP or partition, in seconds.
 FAULT_SECONDS ?= 20
 # Selects tests by name: survives_every_fault, cancel, throttling or post_copy.

@@ -43,6 +43,9 @@ pub struct JobDefinition {
     /// Where the job may run.
     #[serde(default, skip_serializing_if = "Constraints::is_empty")]
     pub constraints: Constraints,
+    /// The number of net threads, instead of the node's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub net_threads: Option<crate::NetThreads>,
 }
 
 impl JobDefinition {
@@ -53,8 +56,8 @@ impl JobDefinition {
 
     /// A definition with this storage and these network rules.
     pub fn with(request: RunRequest, storage: StorageRequest, network: NetworkRules) -> JobDefinition {
-        let (lifecycle, window, constraints) = Default::default();
-        JobDefinition { request, storage, network, lifecycle, health: None, terminal: false, window, constraints }
+        let (lifecycle, health, terminal, window, constraints, net_threads) = Default::default();
+        JobDefinition { request, storage, network, lifecycle, health, terminal, window, constraints, net_threads }
     }
 
     /// When the job is restarted.
@@ -78,8 +81,22 @@ impl JobDefinition {
 
     /// An option of the job that only a daemon that keeps definitions supports, for use in messages.
     pub fn service_option(&self) -> Option<&'static str> {
-        let JobDefinition { request: _, storage: _, network: _, lifecycle, health, terminal, window: _, constraints } =
-            self;
+        self.essential_option().or(self.net_threads.map(|_| "--net-threads"))
+    }
+
+    /// Like [`JobDefinition::service_option`], without the options that a running job may lose on an older node.
+    pub fn essential_option(&self) -> Option<&'static str> {
+        let JobDefinition {
+            request: _,
+            storage: _,
+            network: _,
+            lifecycle,
+            health,
+            terminal,
+            window: _,
+            constraints,
+            net_threads: _,
+        } = self;
         let options = [
             (lifecycle.restart != RestartPolicy::No, "restart policies"),
             (health.is_some(), "health checks"),

@@ -15,7 +15,7 @@
 //! | --- | --- |
 //! | [`frame`], `connection`, `client` | framing, file descriptor passing, [`Client`] |
 //! | `daemon`, `shim`, `reply` | requests and the reply |
-//! | `job`, `run_request`, `isolation`, `storage`, `network` | the description of a job |
+//! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads` | the description of a job |
 //! | `definition`, `lifecycle`, `health` | how a job is started, stopped, restarted and checked |
 //! | `status`, [`stats`], [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
@@ -55,6 +55,7 @@ mod migration;
 mod migration_figures;
 mod migration_limits;
 mod move_progress;
+mod net_threads;
 mod network;
 mod placement;
 pub mod port_forward;
@@ -109,6 +110,7 @@ pub use migration::{
 pub use migration_figures::{LinkQuality, MigrationSummary, PostCopySummary, Prediction, Rates};
 pub use migration_limits::{MigrationLimits, RequestedLimits};
 pub use move_progress::{MoveEvent, MoveOutcome, MovePhase, MoveSummary};
+pub use net_threads::{NetThreadStatus, NetThreads};
 pub use network::{
     AllowRule, ConnectionCounts, GatewayConnections, GatewayRequest, GatewayView, JobNetwork, NetworkRules,
     PublishedPort, Transport,

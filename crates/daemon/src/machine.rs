@@ -159,11 +159,12 @@ pub trait Machine: Send + Sync + 'static {
 pub struct Linux {
     network: NodeNetwork,
     tunnel: TunnelCheck,
+    net_threads: api::NetThreads,
 }
 
 impl Linux {
-    pub fn new(network: NodeNetwork) -> Linux {
-        Linux { network, tunnel: TunnelCheck::default() }
+    pub fn new(network: NodeNetwork, net_threads: api::NetThreads) -> Linux {
+        Linux { network, tunnel: TunnelCheck::default(), net_threads }
     }
 }
 
@@ -182,6 +183,7 @@ impl Machine for Linux {
             .arg("--log")
             .arg(LevelFilter::current().to_string())
             .args(self.network.packet_max().map(|bytes| format!("--packet-max={bytes}")))
+            .arg(format!("--net-threads={}", self.net_threads))
             .current_dir("/")
             .env_remove(systemd::SOCKET)
             .stdin(Stdio::from(OwnedFd::from(listener)))

@@ -145,7 +145,8 @@ async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits, store: S
     let _file_too_large = signal(host::job_log::FILE_TOO_LARGE)?;
     let addresses = std::iter::once(args.listen.ip()).chain(hops.iter().copied()).collect();
     let record = paths.root().join(NETWORK_FILE);
-    let machine = Linux::new(NodeNetwork::new(args.firewall, args.uplinks.clone(), addresses, record));
+    let machine =
+        Linux::new(NodeNetwork::new(args.firewall, args.uplinks.clone(), addresses, record), args.net_threads);
     let settings = Settings {
         name,
         paths: paths.clone(),

@@ -13,6 +13,8 @@
 //!
 //! With `NETPLANE_PREVIEW` set, the sockets are pre-copied repeatedly while the program runs, and the result is
 //! discarded.
+//!
+//! `NETPLANE_THREADS=N` gives the plane that many net threads, and delegates every established connection to them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -26,7 +28,7 @@ use std::time::{Duration, Instant};
 use api::NodeAddress;
 use checkpoint::{Event, ExitStatus, Launch, Sandbox, SandboxSpec};
 use netplane::{
-    HomeConnection, NetConfig, NetImage, NetPlane, PeerNode, SharedHomeState, SocketKey, SocketPairPool,
+    HomeConnection, NetConfig, NetImage, NetPlane, PeerNode, SharedHomeState, SocketKey, SocketPairPool, ThreadSetting,
     configure_namespace, filter,
 };
 use sys::fd::epoll::{Epoll, Events, Interest};
@@ -63,7 +65,10 @@ fn run() -> Result<u8, Failure> {
     let device = arguments.next().and_then(|text| text.into_string().ok()).ok_or(usage)?;
     let argv: Vec<OsString> = arguments.collect();
 
-    let tun = sys::net::tun::Tun::create(&device)?;
+    let tun = sys::net::tun::Tun::create_multi_queue(&device)?;
+    let mut netlink = sys::net::netlink::Netlink::open()?;
+    let link = netlink.link(&device)?;
+    netlink.remove_root_qdisc(link.index)?;
     ip(&["link", "set", &device, "up", "mtu", "1500", "txqueuelen", "5000"])?;
     for address in &addresses {
         ip(&["route", "add", &address.to_string(), "dev", &device])?;
@@ -87,6 +92,7 @@ fn run() -> Result<u8, Failure> {
         eth0,
     };
     let mut plane = NetPlane::start(net.config()?, tun.into(), listener)?;
+    set_threads(&plane)?;
     let mut control = None;
     let mut stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
     if std::env::var_os("NETPLANE_SWAP").is_some() {
@@ -205,6 +211,14 @@ impl Net {
     }
 }
 
+fn set_threads(plane: &NetPlane) -> Result<(), Failure> {
+    if let Ok(threads) = std::env::var("NETPLANE_THREADS") {
+        plane.set_threads(ThreadSetting::Node(threads.parse()?));
+        plane.set_threads(ThreadSetting::Eager);
+    }
+    Ok(())
+}
+
 fn through_bytes(image: &NetImage) -> Result<NetImage, Failure> {
     Ok(rmp_serde::from_slice(&rmp_serde::to_vec_named(image)?)?)
 }
@@ -215,6 +229,7 @@ fn swap_on_demand(mut plane: NetPlane, net: &mut Net, control: &mut UnixStream, 
         let keys = plane.descriptor_keys();
         let (thawed, ends) = net.swap(plane)?;
         plane = thawed;
+        set_threads(&plane)?;
         let mut placed = BTreeMap::new();
         let mut descriptors: Vec<RawFd> = Vec::new();
         for entry in std::fs::read_dir(format!("/proc/{pid}/fd"))? {

@@ -1,4 +1,4 @@
-//! The net plane: one thread per job that runs the job's TCP stack, between the network and the job's programs.
+//! The net plane: the *net thread*, which runs a job's TCP stack between the network and the job's programs.
 //!
 //! ```text
 //! TUN  <->  pump  <->  netstack::Stack  <->  bridge  <->  socket pairs  <->  program
@@ -10,6 +10,8 @@
 //! | --- | --- |
 //! | `plane` | [`NetPlane`], the handle through which the shim controls the thread |
 //! | `pump` | the thread's event loop and the packet path |
+//! | `workers` | additional threads for busy connections |
+//! | `device` | the packet format of the TUN device |
 //! | `bridge` | emulates socket syscalls, and copies data between socket pairs and the stack |
 //! | `stack` | one interface to local, home-routed and nested stacks |
 //! | `filters` | the seccomp filter ([`filter()`]) and flood protection |
@@ -21,16 +23,18 @@
 //! | `capture` | packet capture |
 //! | `image` | the state that a migration transfers |
 //!
-//! Invariants: only the net thread touches the stack and the pairs. The plane keeps a duplicate of a program's end for
-//! no longer than one call; otherwise it would miss the program's close. While the plane is *parked* (suspended for a
-//! migration), it transfers no data or packets.
+//! Invariants: a connection and its pair belong to one thread at a time. The plane keeps a duplicate of a program's end
+//! for no longer than one call; otherwise it would miss the program's close. While the plane is *parked* (suspended for
+//! a migration), it transfers no data or packets, and the workers have no connections.
 
 mod bridge;
 mod capture;
+mod clock;
 #[doc(hidden)]
 mod compat;
 mod config;
 mod cpus;
+mod device;
 mod edge;
 mod error;
 mod eth0;
@@ -43,6 +47,7 @@ mod pump;
 mod random;
 mod resolver;
 mod stack;
+mod workers;
 
 pub use api::sockets::{Protocol, SocketDescription, TcpDetail};
 pub use bridge::pair_pool::SocketPairPool;
@@ -61,6 +66,7 @@ pub use image::preview::{NetPreview, Precopied};
 pub use plane::{NetPlane, PacketInlet, PendingFreeze, PortForwarder};
 pub use port_forward::ForwardError;
 pub use resolver::{DnsQuery, RESOLVER};
+pub use workers::ThreadSetting;
 
 #[doc(hidden)]
 #[allow(deprecated)]

@@ -24,8 +24,9 @@ use crate::port_forward::{self, ForwardError};
 use crate::pump::commands::{Command, Mailbox};
 use crate::pump::{Pump, Start};
 use crate::resolver::DnsQuery;
+use crate::workers::ThreadSetting;
 use api::sockets::SocketDescription;
-use api::{GatewayView, JobNetwork, NetworkRules};
+use api::{GatewayView, JobNetwork, NetThreadStatus, NetworkRules};
 
 /// A running net plane. Dropping it stops the thread and discards every connection without notifying the peers.
 #[derive(Debug)]
@@ -302,6 +303,16 @@ impl NetPlane {
     /// Tells the plane about the gateways as its node sees them. Until then it uses none for new connections.
     pub fn set_gateways(&self, view: GatewayView) {
         self.command(Command::SetGateways(view));
+    }
+
+    /// Changes a setting of the net threads. More than one needs a multi-queue TUN device.
+    pub fn set_threads(&self, setting: ThreadSetting) {
+        self.command(Command::SetThreads(setting));
+    }
+
+    /// The state of the net threads.
+    pub fn threads(&self) -> NetThreadStatus {
+        self.request(Command::Threads).unwrap_or_default()
     }
 
     /// The job's rules, and its connections through gateways. Returns after all earlier settings have taken effect.

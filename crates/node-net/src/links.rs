@@ -108,6 +108,7 @@ impl Links {
         prepare_tun(&name);
         prepare_tun6(&name, addresses.iter().any(IpAddr::is_ipv6))?;
         let link = context(netlink.link(&name), || format!("can't find {name}"))?;
+        context(netlink.remove_root_qdisc(link.index), || format!("can't remove the qdisc of {name}"))?;
         context(netlink.set_up(link.index, Some(device_mtu), Some(QUEUE_PACKETS)), || {
             format!("can't bring {name} up")
         })?;
@@ -468,7 +469,7 @@ fn create_tun(existing: &[Link]) -> io::Result<(Tun, String)> {
         if existing.iter().any(|link| link.name == name) {
             continue;
         }
-        match Tun::create(&name) {
+        match Tun::create_multi_queue(&name) {
             // Another shim took this name first.
             Err(error) if error.raw_os_error() == Some(nix::libc::EBUSY) => {}
             other => return other.map(|tun| (tun, name)),

@@ -18,7 +18,7 @@ use super::{Shared, daemon};
 use api::{DaemonRequest, EnvironmentFile, Exit, ExitFile, JobSpec, NetworkRules, NodeSource, ShimEvent, StorageFile};
 use host::cgroups::JobCgroup;
 use identity::LinkEnd;
-use netplane::{CaptureSite, NetConfig, NetPlane, PeerNode, configure_namespace};
+use netplane::{CaptureSite, NetConfig, NetPlane, PeerNode, ThreadSetting, configure_namespace};
 use node_net::links::Links;
 
 /// Delays after the first address announcement at which it is repeated, in case a neighbour missed one.
@@ -195,6 +195,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     let JobEnvironment { mut sandbox, mut links, tun, listener, eth0: _ } = environment;
     let user = shared.file.spec.user.as_ref();
     let definition = api::JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
+    let net_threads = definition.as_ref().and_then(|definition| definition.net_threads);
     let window = definition.filter(|definition| definition.terminal).map(|definition| definition.window);
     let (stdio, ends) = Stdio::create(&shared.paths.output(), &sandbox, user, window)
         .context("can't create the job's standard streams")?;
@@ -205,6 +206,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     shared.services.attach(&plane);
     let rules = NetworkRules::read(&shared.paths).context("can't read the job's published ports and access rules")?;
     plane.set_rules(rules);
+    plane.set_threads(net_threads.map_or(ThreadSetting::Node(shared.net_threads), ThreadSetting::Job));
     plane.set_gateways(shared.gateways());
     // No packet may arrive before the rules apply.
     plane.network();

@@ -85,6 +85,9 @@ pub struct Args {
     /// Upper limit for the job's MTU, so that its packets fit through the tunnel between nodes
     #[arg(long, value_name = "BYTES")]
     pub packet_max: Option<u32>,
+    /// Number of net threads, unless the job has its own setting
+    #[arg(long, value_name = "N", default_value_t)]
+    pub net_threads: api::NetThreads,
 }
 
 /// The state that the main thread and the control thread share.
@@ -94,6 +97,7 @@ struct Shared {
     paths: JobPaths,
     firewall: Option<Firewall>,
     packet_max: Option<u32>,
+    net_threads: api::NetThreads,
     /// The last event for watchers; `None` until the launch has succeeded or failed.
     event: watch::Sender<Option<ShimEvent>>,
     /// The job's standard streams, once they exist.
@@ -129,7 +133,7 @@ struct Status {
 }
 
 impl Shared {
-    fn new(file: JobFile, paths: JobPaths, firewall: Option<Firewall>, packet_max: Option<u32>) -> Shared {
+    fn new(file: JobFile, paths: JobPaths, args: &Args) -> Shared {
         let state = if file.receive { ShimState::Receiving } else { ShimState::Starting };
         let first = file.receive.then_some(ShimEvent::Receiving);
         let status = Status { state, epoch: file.epoch, root: None };
@@ -141,8 +145,9 @@ impl Shared {
             health: health::Health::new(&paths),
             file,
             paths,
-            firewall,
-            packet_max,
+            firewall: args.firewall,
+            packet_max: args.packet_max,
+            net_threads: args.net_threads,
             event,
             stdio,
             status,
@@ -301,7 +306,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     if let Err(error) = room {
         tracing::debug!(%error, "can't preallocate the fd table");
     }
-    let paths = JobPaths::new(args.dir);
+    let paths = JobPaths::new(args.dir.clone());
     let listener = api::shim_listener()
         .context("migd shim is started by the daemon, with the job's control socket as its standard input")?;
     let spec = paths.spec();
@@ -309,7 +314,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     let file: JobFile = serde_json::from_slice(&text).with_context(|| format!("can't parse {}", spec.display()))?;
     tracing::info!(job = file.spec.id, name = file.spec.name, receive = file.receive, "shim starts");
 
-    let shared = Arc::new(Shared::new(file, paths, args.firewall, args.packet_max));
+    let shared = Arc::new(Shared::new(file, paths, &args));
     let (commands, queue) = commands::channel()?;
     let control = control::start(listener, Arc::clone(&shared), commands)?;
     let leftovers = live(&shared, queue).unwrap_or_else(|error| {

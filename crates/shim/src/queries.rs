@@ -41,6 +41,8 @@ fn sockets(job: &Job) -> Vec<SocketDescription> {
 
 /// The report for `migd inspect`.
 fn describe(job: &Job) -> serde_json::Value {
+    // Listing the sockets recalls the delegated ones.
+    let net_threads = job.plane.threads();
     let pending = job.shared.obstacle();
     let blockers = job.inspect_processes().and_then(|mut source| {
         let storage = StorageFile::read(&job.shared.paths).unwrap_or_default().storage;
@@ -60,6 +62,7 @@ fn describe(job: &Job) -> serde_json::Value {
         "home": home,
         "home_bytes": home_bytes,
         "memory_bytes": memory(job.sandbox.init_pid().as_raw()),
+        "net_threads": net_threads,
         "pages_at": job.shared.pages_at(),
         "sockets": socket_counts(&job.plane.describe()),
         "stay_reasons": obstacles.iter().map(ToString::to_string).collect::<Vec<_>>(),

@@ -41,6 +41,7 @@ pub struct Target {
 
 /// The commands.
 #[derive(Debug, Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "there is one value per process, and the variants' types are public")]
 pub enum Command {
     /// Run the node daemon
     Daemon(daemon::Args),
@@ -219,6 +220,10 @@ pub struct RunArgs {
     /// Maximum number of processes and threads
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=PIDS_MAX), help_heading = "Isolation")]
     pub pids: Option<u64>,
+    /// Number of threads that serve the job's TCP connections: N, a range such as 1-4 within which it follows the load,
+    /// or `auto` for up to one thread per two CPUs [default: the setting of the job's node]
+    #[arg(long, value_name = "N")]
+    pub net_threads: Option<api::NetThreads>,
     /// Program to run, followed by its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     pub argv: Vec<String>,

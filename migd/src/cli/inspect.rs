@@ -163,6 +163,13 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
                 counts.iter().map(|(state, count)| format!("{count} {}", socket_state(state))).collect();
             line("sockets", &if counts.is_empty() { "none".into() } else { counts.join(", ") });
         }
+        if let Ok(threads) = serde_json::from_value::<api::NetThreadStatus>(take("net_threads")) {
+            let api::NetThreadStatus { setting, running, .. } = threads;
+            line(
+                "network",
+                &format!("{running} thread{} (--net-threads {setting})", if running == 1 { "" } else { "s" }),
+            );
+        }
         match (take("stay_reasons_error"), take("stay_reasons"), take("can_move_to")) {
             (Value::String(error), ..) => line("can move", &format!("unknown: {}", sanitize(&error))),
             (_, Value::Array(reasons), _) if !reasons.is_empty() => {

@@ -77,6 +77,10 @@ pub struct Args {
     /// them. `respect` uses normal kernel forwarding, so the firewall rules must accept them
     #[arg(long, value_name = "MODE", default_value_t)]
     pub firewall: Firewall,
+    /// Number of threads that serve a job's TCP connections, unless `migd run --net-threads` sets it: N, a range such as
+    /// 1-4 within which it follows the load, or `auto` for up to one thread per two CPUs
+    #[arg(long, value_name = "N", default_value_t)]
+    pub net_threads: api::NetThreads,
     /// Baseline CPU level for jobs started on this node: x86-64-v2, x86-64-v3 or x86-64-v4. CPU features above it are
     /// hidden from jobs, so that they can migrate to nodes with older CPUs [default: all features of this node's CPU]
     #[arg(long, value_name = "LEVEL")]

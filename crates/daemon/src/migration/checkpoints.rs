@@ -135,7 +135,7 @@ pub async fn restore(
     let offered = async {
         let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
         let definition = stored_definition(&node.store, &record).await?;
-        if let Some(definition) = definition.as_ref().filter(|definition| definition.service_option().is_some()) {
+        if let Some(definition) = definition.as_ref().filter(|definition| definition.essential_option().is_some()) {
             launch::refuse_if_older(&target.name, node.peers.revision(target.peer).await?, definition)?;
         }
         let (record, source) = (record.clone(), node.address());

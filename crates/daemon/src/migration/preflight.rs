@@ -168,7 +168,7 @@ pub async fn check(
     if revision < BALANCE && !constraints.is_empty() {
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_CONSTRAINTS)));
     } else if revision < SERVICES
-        && job.state.definition().is_some_and(|definition| definition.service_option().is_some())
+        && job.state.definition().is_some_and(|definition| definition.essential_option().is_some())
     {
         let reason = Reason::OldTarget("can't keep the job's restart policy, stop options, health check or terminal");
         checked.report.obstacles.push(participants.obstacle(reason));

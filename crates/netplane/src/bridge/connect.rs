@@ -76,7 +76,7 @@ impl Bridge {
                 let end = self.revive(call, key, end)?;
                 self.start(key, reachable(address), nonblocking, end.as_fd())
             }
-            Phase::Listening { .. } | Phase::Gone { .. } => Err(libc::EISCONN),
+            Phase::Listening { .. } | Phase::Delegated { .. } | Phase::Gone { .. } => Err(libc::EISCONN),
         }
     }
 
@@ -114,6 +114,7 @@ impl Bridge {
         let socket = self.sockets.get_mut(&key).ok_or(libc::EBADF)?;
         match &mut socket.phase {
             Phase::Idle { .. } => Ok(()),
+            Phase::Delegated { .. } => Err(libc::EISCONN),
             Phase::Gone { ended, .. } => {
                 if *ended == Ended::Shut {
                     socket.error = Some(libc::ECONNRESET);

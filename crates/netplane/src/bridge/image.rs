@@ -25,6 +25,7 @@ use sys::socket::unix::{self, Half};
 use sys::{fd, socket};
 
 use super::connect::fill_up;
+use super::delegation::ThreadsImage;
 use super::native::NativeImage;
 use super::pair_pool::Reserved;
 use super::sockaddr::Family;
@@ -52,6 +53,9 @@ pub struct BridgeImage {
     /// The job's rules and translated flows. They are here because [`crate::NetImage`] can't get another field.
     #[serde(default)]
     pub(crate) edge: EdgeImage,
+    /// The job's number of net threads.
+    #[serde(default)]
+    pub(crate) threads: ThreadsImage,
 }
 
 /// The bridge's state of one socket.
@@ -103,8 +107,8 @@ enum PhaseImage {
 struct SocketLocations(OnceCell<FxHashMap<u64, (i32, i32)>>);
 
 impl Bridge {
-    /// Handles all pending work and returns the bridge's image. The job must be paused, and all epoll events must have
-    /// been passed to the bridge.
+    /// Handles all pending work and returns the bridge's image. The job must be paused, its connections must have been
+    /// recalled from the workers, and all epoll events must have been passed to the bridge.
     ///
     /// With `changed_only`, sockets that haven't changed since pre-copy are omitted.
     pub(crate) fn freeze(&mut self, changed_only: bool) -> Result<BridgeImage, NetError> {
@@ -144,6 +148,7 @@ impl Bridge {
             precopied,
             resolver: ResolverImage::default(),
             edge: EdgeImage::default(),
+            threads: ThreadsImage::default(),
         })
     }
 
@@ -547,6 +552,7 @@ fn phase_image(phase: &Phase, error_pending: bool) -> PhaseImage {
             let Connected { reported, end_passed, finished } = connected;
             PhaseImage::Connected { id: *id, reported: *reported, end_passed: *end_passed, finished: *finished }
         }
+        Phase::Delegated { .. } => unreachable!("delegated sockets are recalled before a freeze, and never pre-copied"),
         Phase::Gone { local, ended } => PhaseImage::Gone { local: *local, ended: *ended, error_pending },
     }
 }

@@ -12,12 +12,14 @@
 //! * `stream` copies data, EOF and resets between pair and stack; `zero_copy` avoids one copy for bulk data.
 //! * `socket` is the state of one socket; `processes` and `keys` locate sockets among the job's fds.
 //! * `packet_sockets` tracks whether the job has packet or raw sockets.
+//! * `delegation` passes connections to other threads, and `shard` serves them there.
 //! * `takeover` tells the sockets of two versions of the job apart during an upgrade.
 //! * `image`, `queued_data` and `pair_pool` implement freeze and thaw.
 
 pub(super) mod abi;
 mod close_detection;
 mod connect;
+pub(crate) mod delegation;
 mod image;
 mod info;
 mod keys;
@@ -32,6 +34,7 @@ mod pending_error;
 mod processes;
 mod queued_data;
 mod recorded;
+pub(crate) mod shard;
 mod sockaddr;
 mod socket;
 mod socket_level;
@@ -42,7 +45,7 @@ pub(crate) mod zero_copy;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::rc::Rc;
 
 use netstack::{Instant, SocketError, SocketId, State};
@@ -69,6 +72,8 @@ pub use keys::DescriptorKeys;
 const PAIR_BUFFER: usize = 512 << 10;
 /// Maximum number of terminated sockets that are remembered; see [`Phase::Gone`].
 const GONE_MAX: usize = 4096;
+/// Maximum number of events per epoll_wait(2).
+pub(super) const EVENTS_PER_ROUND: usize = 256;
 /// Maximum number of sockets served before the pump reads packets again.
 pub(super) const SOCKETS_PER_ROUND: usize = 1024;
 
@@ -93,8 +98,8 @@ impl Pair {
 const WATCHED: Interest = Interest::IN.union(Interest::READ_HANG_UP).union(Interest::EDGE);
 
 /// Adds our end of a socket's pair to the epoll instance.
-pub(super) fn watch(epoll: &Epoll, key: SocketKey, ours: &OwnedFd) -> io::Result<()> {
-    epoll.add(ours.as_fd(), key.0, WATCHED)
+pub(super) fn watch(epoll: &Epoll, key: SocketKey, ours: BorrowedFd<'_>) -> io::Result<()> {
+    epoll.add(ours, key.0, WATCHED)
 }
 
 /// A program's attempt to set up io_uring or Linux AIO, which failed with ENOSYS.
@@ -145,6 +150,7 @@ pub(super) struct Bridge {
     /// Number of landlock_restrict_self(2) calls by the job.
     pub(super) landlock_calls: u64,
     takeover: Option<takeover::Takeover>,
+    delegation: delegation::Delegation,
 }
 
 impl Bridge {
@@ -177,6 +183,7 @@ impl Bridge {
             refused_async_io: None,
             landlock_calls: 0,
             takeover: None,
+            delegation: delegation::Delegation::default(),
         }
     }
 
@@ -202,12 +209,7 @@ impl Bridge {
         let Some(end) = self.sockets.get_mut(&key).and_then(Socket::end_mut) else {
             return;
         };
-        let ended = Interest::READ_HANG_UP | Interest::HANG_UP | Interest::ERROR;
-        end.readable |= ready.intersects(Interest::IN | ended);
-        end.writable |= ready.intersects(Interest::OUT | Interest::HANG_UP | Interest::ERROR);
-        end.read_hung_up |= ready.intersects(ended);
-        end.hung_up |= ready.contains(Interest::HANG_UP);
-        end.perhaps_closed |= ready.contains(Interest::HANG_UP);
+        end.note(ready);
         self.enqueue(key);
     }
 
@@ -284,7 +286,7 @@ impl Bridge {
             Phase::Listening { .. } => self.serve_listener(key),
             Phase::Connecting { .. } => self.serve_connecting(key),
             Phase::Connected { .. } => self.serve_connected(key),
-            Phase::Gone { .. } => {}
+            Phase::Delegated { .. } | Phase::Gone { .. } => {}
         }
     }
 
@@ -353,7 +355,7 @@ impl Bridge {
     }
 
     fn watch(&self, key: SocketKey, ours: &OwnedFd) -> io::Result<()> {
-        watch(&self.epoll, key, ours)
+        watch(&self.epoll, key, ours.as_fd())
     }
 
     /// Reserves capacity for `count` more sockets.

@@ -236,7 +236,7 @@ impl Bridge {
             // Some programs call getpeername(2) after a failed connect, and then read to get the errno.
             Phase::Gone { ended: Ended::Failed, .. } => *error == Some(libc::ECONNREFUSED),
             Phase::Gone { ended, .. } => *ended == Ended::NotConnected,
-            Phase::Connecting { .. } | Phase::Connected { .. } => false,
+            Phase::Connecting { .. } | Phase::Connected { .. } | Phase::Delegated { .. } => false,
         };
         if !is_unconnected {
             return;

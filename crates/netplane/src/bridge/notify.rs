@@ -54,7 +54,7 @@ impl Bridge {
         }
     }
 
-    fn handle_call(&mut self, call: &Notification) {
+    pub(super) fn handle_call(&mut self, call: &Notification) {
         if call.number == libc::SYS_socket && (is_packet_socket(call) || is_raw_socket(call)) {
             self.packet_sockets.expect(is_raw_socket(call));
             self.reply(call, None, Reply::Proceed);
@@ -94,14 +94,17 @@ impl Bridge {
             return;
         }
         if let libc::SYS_splice | libc::SYS_sendfile = call.number {
-            self.note_splice(call);
-            self.reply(call, None, Reply::Proceed);
+            let reply = self.call_splice(call);
+            self.reply(call, None, reply);
             return;
         }
         let Some((key, end)) = self.find(call) else {
             self.reply(call, None, Reply::Proceed);
             return;
         };
+        if self.defer_for(call, key) {
+            return;
+        }
         let end = match if self.needs_pair(call, key, &end) { self.enter_pair(call, key, end) } else { Ok(end) } {
             Ok(end) => end,
             Err(number) => return self.reply(call, Some(key), Reply::Done(Err(number))),
@@ -185,9 +188,9 @@ impl Bridge {
 
     /// Handles splice(2) and sendfile(2). If the input is a bridge socket, zero-copy pages can leave the pair and stay
     /// in use elsewhere. In that case zero-copy is disabled, and the slots in flight get new pages.
-    fn note_splice(&mut self, call: &Notification) {
+    fn call_splice(&mut self, call: &Notification) -> Reply {
         if self.spliced {
-            return;
+            return Reply::Proceed;
         }
         let number = if call.number == libc::SYS_splice { call.args[0] } else { call.args[1] };
         let end = self.processes.duplicate(call.thread, int(number));
@@ -196,6 +199,9 @@ impl Bridge {
             // If the fd can't be inspected, assume that it is a bridge socket.
             Err(error) => error.raw_os_error() != Some(libc::EBADF),
         };
+        if is_ours && self.defer_for_all(call) {
+            return Reply::Taken;
+        }
         if is_ours {
             self.spliced = true;
             for key in self.zero_copy_sockets.drain(..) {
@@ -204,6 +210,7 @@ impl Bridge {
                 }
             }
         }
+        Reply::Proceed
     }
 
     /// Returns the socket that a call's first argument refers to, and a duplicate of that fd. Returns `None` if the fd

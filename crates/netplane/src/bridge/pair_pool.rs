@@ -95,7 +95,7 @@ impl SocketPairPool {
         })?;
         let mut programs_ends = Vec::with_capacity(made.len());
         for (&key, Pair { ours, theirs, inode }) in keys.iter().zip(made) {
-            watch(&self.epoll, key, &ours)?;
+            watch(&self.epoll, key, ours.as_fd())?;
             if self.pairs.insert(key, Reserved { ours, inode, place: None }).is_some() {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("socket {key} occurs twice")));
             }

@@ -68,6 +68,10 @@ impl Bridge {
         is_over || fd::bytes_waiting(program_end.as_fd()).map_or(true, |count| count >= wanted)
     }
 
+    pub(super) fn has_pending_peek(&self, key: SocketKey) -> bool {
+        self.pending_peeks.iter().any(|pending| pending.key == key)
+    }
+
     /// Releases the blocked peeks for which enough data has arrived.
     pub(super) fn serve_pending_peeks(&mut self) {
         for pending in std::mem::take(&mut self.pending_peeks) {

@@ -70,8 +70,7 @@ pub(super) struct Socket {
     pub(super) shut_read: bool,
 }
 
-/// The lifecycle state of a socket. All phases except [`Phase::Gone`] have a socket in the stack and our end of the
-/// pair.
+/// The lifecycle state of a socket. All phases except [`Phase::Gone`] have a socket in the stack.
 pub(super) enum Phase {
     /// Neither connected nor listening; perhaps bound.
     Idle {
@@ -92,6 +91,10 @@ pub(super) enum Phase {
         id: SocketId,
         end: End,
         connected: Connected,
+    },
+    /// Connected, and served by a worker, which has our end of the pair.
+    Delegated {
+        id: SocketId,
     },
     /// Terminated: the stack's socket is gone, and our end was closed so that the program sees the right EOF or error.
     /// The program may still use its end. Since no event reports its close, the number of such sockets is capped.
@@ -154,6 +157,24 @@ pub(super) struct End {
     pub(super) in_flight: VecDeque<InFlightSlot>,
     /// The program has sent urgent data, so each read must first check for the urgent mark.
     pub(super) marks: bool,
+    /// How often the connection has been served recently: see [`super::delegation`].
+    pub(super) uses: u8,
+}
+
+/// Our end of a pair on its way to another thread.
+pub(super) struct DetachedEnd {
+    fd: OwnedFd,
+    small: bool,
+    program_buffer: ProgramBuffer,
+    marks: bool,
+}
+
+impl DetachedEnd {
+    /// The end for the new thread, which must add it to its epoll instance. That reports its state again.
+    pub(super) fn attach(self) -> End {
+        let DetachedEnd { fd, small, program_buffer, marks } = self;
+        End { readable: true, small, program_buffer, marks, ..End::new(fd) }
+    }
 }
 
 impl End {
@@ -172,7 +193,58 @@ impl End {
             written: 0,
             in_flight: VecDeque::new(),
             marks: false,
+            uses: 0,
         }
+    }
+
+    /// Removes the end from this thread's epoll instance. Its slots in flight get new pages.
+    pub(super) fn detach(self, epoll: &Epoll) -> DetachedEnd {
+        let End { fd, small, program_buffer, marks, .. } = self;
+        // This fails only if the end was never added.
+        let _ = epoll.remove(fd.as_fd());
+        DetachedEnd { fd, small, program_buffer, marks }
+    }
+
+    /// Records an epoll event.
+    pub(super) fn note(&mut self, ready: Interest) {
+        let ended = Interest::READ_HANG_UP | Interest::HANG_UP | Interest::ERROR;
+        self.readable |= ready.intersects(Interest::IN | ended);
+        self.writable |= ready.intersects(Interest::OUT | Interest::HANG_UP | Interest::ERROR);
+        self.read_hung_up |= ready.intersects(ended);
+        self.hung_up |= ready.contains(Interest::HANG_UP);
+        self.perhaps_closed |= ready.contains(Interest::HANG_UP);
+    }
+
+    /// Writes the in-order data of a packet of `length` bytes into the pair, if it has space, and returns how many bytes
+    /// it took. `zero_copy` has the list of the sockets with slots in flight, to which this may add `key`.
+    pub(super) fn deliver(
+        &mut self,
+        epoll: &Epoll,
+        key: SocketKey,
+        parts: [&[u8]; 3],
+        length: usize,
+        zero_copy: Option<(&ZeroCopySender, &mut Vec<SocketKey>)>,
+    ) -> usize {
+        if !self.writable || self.hung_up {
+            return 0;
+        }
+        let written = match (parts, zero_copy) {
+            ([[], [], payload], Some((sender, sockets))) => {
+                let had_none = self.in_flight.is_empty();
+                let written = self.write_zero_copy(payload, length, sender);
+                if had_none && !self.in_flight.is_empty() {
+                    sockets.push(key);
+                }
+                written
+            }
+            _ => self.write(&parts.map(IoSlice::new)),
+        };
+        // The data stays in the stack, so an error recurs when the socket is served, and is handled then.
+        written.unwrap_or_else(|error| {
+            self.writable &= error.kind() != io::ErrorKind::WouldBlock || self.small;
+            self.watch_for_room(epoll, key);
+            0
+        })
     }
 
     /// Enables EPOLLOUT if the pair is full. It stays enabled, because a pair that was full once is likely to fill
@@ -200,12 +272,7 @@ impl End {
 
     /// Like [`End::write`], for the payload of a packet of `length` bytes. Uses zero-copy if the payload is large
     /// enough.
-    pub(super) fn write_zero_copy(
-        &mut self,
-        payload: &[u8],
-        length: usize,
-        zero_copy: &ZeroCopySender,
-    ) -> io::Result<usize> {
+    fn write_zero_copy(&mut self, payload: &[u8], length: usize, zero_copy: &ZeroCopySender) -> io::Result<usize> {
         if !ZeroCopySender::is_worthwhile(payload) {
             return self.write(&[IoSlice::new(payload)]);
         }
@@ -226,14 +293,14 @@ impl End {
         Ok(count)
     }
 
-    /// Frees the zero-copy slots whose data the program has read.
-    pub(super) fn reclaim_slots(&mut self) {
-        let Ok(unread) = socket::send_memory(self.fd.as_fd()) else {
-            return;
-        };
-        let read = self.written.saturating_sub(unread as u64);
-        let settled = self.in_flight.partition_point(|slot_in_flight| slot_in_flight.end <= read);
-        self.in_flight.drain(..settled).for_each(InFlightSlot::settle);
+    /// Frees the zero-copy slots whose data the program has read. Returns whether any are still in flight.
+    pub(super) fn reclaim_slots(&mut self) -> bool {
+        if let Ok(unread) = socket::send_memory(self.fd.as_fd()) {
+            let read = self.written.saturating_sub(unread as u64);
+            let settled = self.in_flight.partition_point(|slot_in_flight| slot_in_flight.end <= read);
+            self.in_flight.drain(..settled).for_each(InFlightSlot::settle);
+        }
+        !self.in_flight.is_empty()
     }
 }
 
@@ -354,7 +421,8 @@ impl Socket {
             Phase::Idle { id, .. }
             | Phase::Listening { id, .. }
             | Phase::Connecting { id, .. }
-            | Phase::Connected { id, .. } => Some(*id),
+            | Phase::Connected { id, .. }
+            | Phase::Delegated { id } => Some(*id),
             Phase::Gone { .. } => None,
         }
     }
@@ -365,7 +433,7 @@ impl Socket {
             | Phase::Listening { end, .. }
             | Phase::Connecting { end, .. }
             | Phase::Connected { end, .. } => Some(end),
-            Phase::Gone { .. } => None,
+            Phase::Delegated { .. } | Phase::Gone { .. } => None,
         }
     }
 
@@ -375,7 +443,7 @@ impl Socket {
             | Phase::Listening { end, .. }
             | Phase::Connecting { end, .. }
             | Phase::Connected { end, .. } => Some(end),
-            Phase::Gone { .. } => None,
+            Phase::Delegated { .. } | Phase::Gone { .. } => None,
         }
     }
 }

@@ -41,7 +41,7 @@ enum Pushed {
 
 /// The state of a connection after data was copied in both directions.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+pub(super) enum Verdict {
     Open,
     /// The program closed its last descriptor.
     Closed {
@@ -55,39 +55,21 @@ enum Verdict {
 impl Bridge {
     /// Handles a received packet. In-order data is written directly from the packet to the pair, if the pair has space.
     pub(crate) fn handle_packet(&mut self, packet: RxPacket<'_>, zero_copy: &ZeroCopySender) -> Handled {
-        let Bridge { stack, now, sockets, by_id, zero_copy_sockets, spliced, epoll, .. } = self;
-        let length = packet.data.len();
+        let Bridge { stack, now, sockets, by_id, zero_copy_sockets, spliced, epoll, delegation, .. } = self;
         stack.handle_packet_with(*now, packet, &mut |id, parts| {
-            let key = by_id.get(&id).copied();
-            let socket = key.and_then(|key| sockets.get_mut(&key));
-            let Some(Socket { phase: Phase::Connected { end, .. }, shut_read: false, .. }) = socket else {
+            let Some(&key) = by_id.get(&id) else { return 0 };
+            let Some(Socket { phase: Phase::Connected { end, .. }, shut_read: false, .. }) = sockets.get_mut(&key)
+            else {
                 return 0;
             };
-            if !end.writable || end.hung_up {
-                return 0;
-            }
-            // Write errors can be ignored here: they recur in `push`, which handles them.
-            let written = match parts {
-                [[], [], payload] if !*spliced => {
-                    let before = end.in_flight.len();
-                    let written = end.write_zero_copy(payload, length, zero_copy);
-                    if before == 0 && !end.in_flight.is_empty() {
-                        zero_copy_sockets.extend(key);
-                    }
-                    written
-                }
-                _ => end.write(&parts.map(IoSlice::new)),
-            };
-            match written {
-                Ok(count) => count,
-                Err(error) => {
-                    end.writable &= error.kind() != ErrorKind::WouldBlock || end.small;
-                    if let Some(key) = key {
-                        end.watch_for_room(epoll, key);
-                    }
-                    0
-                }
-            }
+            delegation.note_use(key, end);
+            end.deliver(
+                epoll,
+                key,
+                parts,
+                packet.data.len(),
+                (!*spliced).then_some((zero_copy, &mut *zero_copy_sockets)),
+            )
         })
     }
 
@@ -99,13 +81,7 @@ impl Bridge {
     /// Frees the zero-copy slots whose data the programs have read.
     pub(crate) fn reclaim_slots(&mut self) {
         let Bridge { sockets, zero_copy_sockets, .. } = self;
-        zero_copy_sockets.retain(|key| {
-            let Some(end) = sockets.get_mut(key).and_then(Socket::end_mut) else {
-                return false;
-            };
-            end.reclaim_slots();
-            !end.in_flight.is_empty()
-        });
+        zero_copy_sockets.retain(|key| sockets.get_mut(key).and_then(Socket::end_mut).is_some_and(End::reclaim_slots));
     }
 
     pub(super) fn serve_connected(&mut self, key: SocketKey) {
@@ -129,6 +105,18 @@ impl Bridge {
         };
         self.pulled += std::mem::take(&mut end.pulled);
         end.watch_for_room(&self.epoll, key);
+        self.delegation.note_use(key, end);
+        self.conclude(key, verdict);
+    }
+
+    /// Acts on the state of a connection.
+    pub(super) fn conclude(&mut self, key: SocketKey, verdict: Verdict) {
+        let Some(socket) = self.sockets.get_mut(&key) else {
+            return;
+        };
+        let Phase::Connected { id, ref end, .. } = socket.phase else {
+            return;
+        };
         match verdict {
             Verdict::Open => {
                 if end.program_buffer == ProgramBuffer::NeedsGrowth {
@@ -205,7 +193,8 @@ impl Bridge {
     }
 }
 
-fn move_bytes(
+/// Copies data in both directions, and passes on EOF.
+pub(super) fn move_bytes(
     stack: &mut Stack,
     now: Instant,
     id: SocketId,

@@ -16,10 +16,16 @@ use std::rc::Rc;
 use sys::memory::zero_copy::{PAGE, Pages, SplicePipe};
 use sys::net::tun;
 
-/// Slots per job: enough for eight streams with full pairs. A slot uses memory only after its first use.
+/// Slots per net thread: enough for eight streams with full pairs. A slot uses memory only after its first use.
 const SLOTS: usize = 128;
 /// Packets read before the first of them is handled.
-pub(crate) const BATCH: usize = 8;
+const BATCH: usize = 8;
+/// Bytes of packets read per round before sockets are served: enough for batching, but small enough for low latency and
+/// for the CPU cache.
+const BYTES_PER_ROUND: usize = 512 << 10;
+/// Minimum size that a packet counts against the round's budget. A round must be able to read more ACKs than it sends
+/// packets, or they pile up.
+const PACKET_WEIGHT: usize = 2 << 10;
 /// One page for the headers, and 16 for the largest payload.
 const SLOT_PAGES: usize = 1 + 16;
 /// Capacity of the splice pipe in pages: enough for a payload at any alignment.
@@ -30,6 +36,16 @@ const PAYLOAD_MIN: usize = 16 << 10;
 const HEADERS_DEFAULT: usize = 20 + 20 + 12;
 /// Payloads that follow longer headers than this are not page-aligned.
 const HEADERS_MAX: usize = 40 + 60;
+
+/// Limits the packets that a thread reads in one round.
+#[derive(Debug, Default)]
+pub(crate) struct RoundBudget(usize);
+
+impl RoundBudget {
+    pub(crate) fn is_spent(&self) -> bool {
+        self.0 >= BYTES_PER_ROUND
+    }
+}
 
 /// The slots that are neither in flight nor in the batch.
 #[derive(Debug)]
@@ -64,7 +80,7 @@ impl Drop for InFlightSlot {
     }
 }
 
-/// The receive buffers of a job.
+/// The receive buffers of a net thread.
 pub(crate) struct SlotPool {
     pages: Pages,
     sender: ZeroCopySender,
@@ -106,16 +122,29 @@ impl SlotPool {
         Ok(SlotPool { pages: Pages::new(SLOTS * SLOT_PAGES)?, sender, batch })
     }
 
-    /// The buffer for the packet at `index` in the batch, including its virtio-net header.
-    pub(crate) fn buffer(&mut self, index: usize) -> &mut [u8] {
-        let index = &mut self.batch[index];
-        index.start = PAGE - tun::HEADER_LEN - self.sender.headers.get();
-        &mut self.pages.bytes_mut(pages_of(index.slot))[index.start..]
-    }
-
-    /// Notes how many bytes were read into [`SlotPool::buffer`].
-    pub(crate) fn set_length(&mut self, index: usize, length: usize) {
-        self.batch[index].length = length;
+    /// Fills the batch with packets from `receive`, each with its virtio-net header. Returns their number, and whether
+    /// there may be more.
+    pub(crate) fn read_batch(
+        &mut self,
+        budget: &mut RoundBudget,
+        mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
+    ) -> (usize, bool) {
+        for (index, entry) in self.batch.iter_mut().enumerate() {
+            entry.start = PAGE - tun::HEADER_LEN - self.sender.headers.get();
+            match receive(&mut self.pages.bytes_mut(pages_of(entry.slot))[entry.start..]) {
+                Ok(length) => {
+                    entry.length = length;
+                    budget.0 += length.max(PACKET_WEIGHT);
+                }
+                Err(error) => {
+                    if error.kind() != io::ErrorKind::WouldBlock {
+                        tracing::warn!(%error, "can't read the TUN device");
+                    }
+                    return (index, false);
+                }
+            }
+        }
+        (BATCH, true)
     }
 
     /// The packet at `index` in the batch, and the sender that can splice its payload.

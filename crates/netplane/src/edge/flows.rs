@@ -36,6 +36,10 @@ struct TcpFlow {
     initial_sequence: u32,
 }
 
+/// A TCP connection, and its entry if it has one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct GatewayFlow(FlowKey, Option<TcpFlow>);
+
 /// The saved state of [`Flows`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -189,6 +193,17 @@ impl Flows {
             // Without a SYN, these belong to no connection, and the stack rejects them.
             Kind::SynAck { .. } | Kind::Tcp | Kind::Icmp | Kind::LaterFragment => true,
         }
+    }
+
+    pub(super) fn tcp_flow(&self, key: FlowKey) -> GatewayFlow {
+        GatewayFlow(key, self.tcp.get(&key).copied())
+    }
+
+    pub(super) fn set_tcp_flow(&mut self, GatewayFlow(key, flow): GatewayFlow) {
+        match flow {
+            Some(flow) => self.tcp.insert(key, flow),
+            None => self.tcp.remove(&key),
+        };
     }
 
     pub(super) fn has_tcp(&self) -> bool {

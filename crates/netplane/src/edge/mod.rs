@@ -11,6 +11,7 @@ mod recent;
 mod tests;
 
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 
 use api::{GatewayId, GatewayView, JobNetwork, NetworkRules};
 use netstack::{Instant, Stack, State};
@@ -18,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use sys::net::packet::OffloadSocket;
 use sys::net::tun::{self, ETHERNET_LEN, HEADER_LEN, Tun};
 
-pub(crate) use self::flows::FlowsImage;
 use self::flows::{FlowKey, Flows};
+pub(crate) use self::flows::{FlowsImage, GatewayFlow};
 use self::packet::Packet;
 
 /// The saved state of an [`Edge`].
@@ -59,6 +60,20 @@ impl Edge {
     pub(crate) fn set_view(&mut self, view: GatewayView, now: Instant) {
         self.flows.set_translating(view.translator.is_some(), now);
         self.view = view;
+    }
+
+    pub(crate) fn view(&self) -> &GatewayView {
+        &self.view
+    }
+
+    /// The recorded gateway of a TCP connection, for [`Edge::add_flow`].
+    pub(crate) fn flow(&self, local: SocketAddr, remote: SocketAddr) -> GatewayFlow {
+        self.flows.tcp_flow((local.port(), remote))
+    }
+
+    /// Makes a worker's edge route a connection as the main thread's does.
+    pub(crate) fn add_flow(&mut self, flow: GatewayFlow) {
+        self.flows.set_tcp_flow(flow);
     }
 
     /// Whether an incoming packet may reach the job.

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use api::sockets::{SocketDescription, SocketKey};
-use api::{GatewayView, JobNetwork, NetworkRules};
+use api::{GatewayView, JobNetwork, NetThreadStatus, NetworkRules};
 use crossbeam::channel::{Receiver, Sender};
 use identity::LinkEnd;
 use sys::fd::epoll::EventFd;
@@ -18,6 +18,7 @@ use crate::image::NetImage;
 use crate::image::preview::NetPreview;
 use crate::port_forward;
 use crate::resolver::DnsQuery;
+use crate::workers::ThreadSetting;
 
 /// A command to the net thread.
 pub(crate) enum Command {
@@ -65,6 +66,8 @@ pub(crate) enum Command {
     Describe(Sender<Vec<SocketDescription>>),
     SetRules(NetworkRules),
     SetGateways(GatewayView),
+    SetThreads(ThreadSetting),
+    Threads(Sender<NetThreadStatus>),
     Network(Sender<JobNetwork>),
     Connections(Sender<Option<usize>>),
     Keys(Sender<(DescriptorKeys, u64)>),

@@ -84,16 +84,23 @@ impl Pump {
                     next.ready();
                 }
                 Command::Capture { number, snap_length, reply } => {
+                    self.recall_connections();
                     let _ = reply.send(self.captures.claim(number, snap_length));
                 }
                 Command::Describe(reply) => {
                     if !self.parked {
+                        self.recall_connections();
                         self.bridge.sweep();
                     }
                     let _ = reply.send(self.bridge.describe());
                 }
                 Command::SetRules(rules) => self.edge.rules = rules,
-                Command::SetGateways(view) => self.edge.set_view(view, self.clock.now()),
+                Command::SetGateways(view) => {
+                    self.workers.set_gateways(&view);
+                    self.edge.set_view(view, self.clock.now());
+                }
+                Command::SetThreads(setting) => self.workers.configure(setting),
+                Command::Threads(reply) => _ = reply.send(self.workers.status()),
                 Command::Network(reply) => {
                     let _ = reply.send(self.edge.describe(self.bridge.stack.as_here().as_deref(), self.clock.now()));
                 }
@@ -103,6 +110,7 @@ impl Pump {
                 Command::Keys(reply) => _ = reply.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
                 Command::RefusedAsyncIo(reply) => _ = reply.send(self.bridge.refused_async_io()),
                 Command::IsQuiet(reply) => {
+                    self.recall_connections();
                     let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());
                     let quiet = !home_works && self.bridge.is_quiet() && self.forwards.is_quiet();
                     let _ = reply.send(quiet);
@@ -115,6 +123,7 @@ impl Pump {
                     self.round();
                 }
                 Command::TakeOver(step, reply) => {
+                    self.recall_connections();
                     // A step must see the closes of the processes that have exited.
                     if let Err(error) = self.note_all() {
                         tracing::warn!(%error, "can't read the events of the sockets");
@@ -138,6 +147,7 @@ impl Pump {
         let mut bridge = self.bridge.freeze(changed_only)?;
         bridge.resolver = self.freeze_resolver(now);
         bridge.edge = self.edge.freeze(now);
+        bridge.threads = self.workers.freeze();
         let stack = match (stays, changed_only) {
             (true, _) => None,
             (false, true) => self.bridge.stack.freeze_changed(now),
@@ -147,6 +157,13 @@ impl Pump {
         let packets = self.bridge.stack.as_home().map(|(home, _)| home.recent_packets()).unwrap_or_default();
         let inner = self.bridge.stack.freeze_inner(now);
         Ok(NetImage { stack, away: remote, inner, bridge, recordings: self.captures.freeze(), packets })
+    }
+
+    /// Takes all connections back from the workers. Those that stay busy are delegated again.
+    fn recall_connections(&mut self) {
+        let now = self.clock.now();
+        self.bridge.set_now(now);
+        self.workers.recall_all(&mut self.bridge, now);
     }
 
     /// Collects all pending epoll events.
@@ -170,6 +187,7 @@ impl Pump {
     fn park(&mut self) {
         if !self.parked {
             self.parked = true;
+            self.recall_connections();
             let now = self.clock.now();
             if self.forwards.reset(&mut self.bridge.stack, now) {
                 self.transmit(now);

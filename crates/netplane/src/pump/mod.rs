@@ -32,11 +32,14 @@ use self::busy_poll::{BusyPoll, WINDOW};
 use self::commands::Mailbox;
 use self::cpu_pinning::CpuPinning;
 use self::packet_steering::PacketSteering;
+use crate::bridge::delegation::ThreadsImage;
 use crate::bridge::pair_pool::SocketPairPool;
 use crate::bridge::zero_copy::SlotPool;
-use crate::bridge::{Bridge, SOCKETS_PER_ROUND, SocketKey};
+use crate::bridge::{Bridge, EVENTS_PER_ROUND, SOCKETS_PER_ROUND, SocketKey};
 use crate::capture::Captures;
+use crate::clock::Clock;
 use crate::config::NetConfig;
+use crate::device::BULK_LEN;
 use crate::edge::{Edge, EdgeImage};
 use crate::error::NetError;
 use crate::eth0::forwarder::{Amount, Eth0Forwarder};
@@ -49,6 +52,7 @@ use crate::port_forward::{self, Forwards};
 use crate::random::random;
 use crate::resolver::{Resolver, is_segment_of_resolver};
 use crate::stack::Stack;
+use crate::workers::{self, Workers};
 
 const TOKEN_TUN: u64 = u64::MAX;
 const TOKEN_LISTENER: u64 = u64::MAX - 1;
@@ -56,14 +60,9 @@ const TOKEN_COMMAND: u64 = u64::MAX - 2;
 const TOKEN_ETH0: u64 = u64::MAX - 3;
 const TOKEN_HOME: u64 = u64::MAX - 4;
 const TOKEN_MULTICAST: u64 = u64::MAX - 5;
+const TOKEN_WORKERS: u64 = u64::MAX - 6;
 /// First epoll token for a home's relay connections. It is above all socket keys.
 const TOKEN_RELAYS: u64 = 1 << 62;
-
-/// Packets of at least this length count as bulk traffic.
-const BULK_LEN: usize = 8 << 10;
-
-/// Maximum number of events per epoll_wait(2).
-const EVENTS_PER_ROUND: usize = 256;
 
 /// Whether the plane starts empty or from an image.
 pub(crate) enum Start {
@@ -73,6 +72,7 @@ pub(crate) enum Start {
 
 /// The state of the net thread.
 pub(crate) struct Pump {
+    workers: Workers,
     bridge: Bridge,
     tun: Tun,
     edge: Edge,
@@ -104,15 +104,6 @@ pub(crate) struct Pump {
     refused_packets: u64,
 }
 
-/// The stack's clock: CLOCK_MONOTONIC since the start of the thread.
-pub(crate) struct Clock(std::time::Instant);
-
-impl Clock {
-    fn now(&self) -> Instant {
-        Instant::from_nanos(u64::try_from(self.0.elapsed().as_nanos()).unwrap_or(u64::MAX))
-    }
-}
-
 impl Pump {
     pub(crate) fn new(
         config: NetConfig,
@@ -129,7 +120,7 @@ impl Pump {
                 .map_err(NetError::io("enter the job's network namespace"))?;
         }
         let slots = SlotPool::new().map_err(NetError::io("allocate packet buffers"))?;
-        let clock = Clock(std::time::Instant::now());
+        let clock = Clock::start();
         let parked = matches!(start, Start::Thaw(..));
         let (epoll, pairs, start) = match start {
             Start::Fresh => {
@@ -169,7 +160,7 @@ impl Pump {
         let mut captures = Captures::new(config.site);
         let mut late_packets = Vec::new();
         let mut resolver = Resolver::new(std::sync::Arc::clone(&mailbox.wake));
-        let mut edge = EdgeImage::of_new_job();
+        let (mut edge, mut threads) = (EdgeImage::of_new_job(), ThreadsImage::default());
         let (bridge, programs_ends) = match start {
             None => {
                 let stack = netstack::Stack::new(stack_config, Secrets(random()?), clock.now());
@@ -178,7 +169,7 @@ impl Pump {
             Some((image, home)) => {
                 let NetImage { stack, away, inner, mut bridge, recordings, packets } = *image;
                 resolver.thaw(std::mem::take(&mut bridge.resolver), clock.now())?;
-                edge = std::mem::take(&mut bridge.edge);
+                (edge, threads) = (std::mem::take(&mut bridge.edge), std::mem::take(&mut bridge.threads));
                 if let Some(remote) = &away {
                     let lacking = packets.into_iter().filter(|(number, _)| *number >= remote.packet());
                     late_packets = lacking.map(|(_, packet)| packet).collect();
@@ -203,6 +194,7 @@ impl Pump {
         let flood_filter = FloodFilter::new(u64::from_ne_bytes(random()?), clock.now(), &tun);
         let packet_steering = PacketSteering::new(clock.now(), bridge.sockets_made());
         let pump = Pump {
+            workers: Workers::thaw(threads, clock.now()),
             bridge,
             tun,
             edge: Edge::thaw(edge, clock.now()),
@@ -290,6 +282,7 @@ impl Pump {
             TOKEN_MULTICAST => self.forwarder.iter_mut().for_each(|forwarder| forwarder.groups.readable = true),
             TOKEN_LISTENER => self.note_listener(ready),
             TOKEN_COMMAND => {}
+            TOKEN_WORKERS => self.workers.note_reports(),
             TOKEN_HOME => {
                 if let Some(remote) = self.bridge.stack.as_remote() {
                     remote.note_ready();
@@ -318,6 +311,8 @@ impl Pump {
     fn round(&mut self) {
         let now = self.clock.now();
         self.bridge.set_now(now);
+        self.workers.receive(&mut self.bridge, now);
+        self.pass_foreign();
         if let Some(remote) = self.bridge.stack.as_remote() {
             remote.receive();
             while let Some(packet) = remote.poll_packet() {
@@ -340,6 +335,10 @@ impl Pump {
                 home.flush();
                 return;
             }
+        }
+        if self.bridge.has_deferred_call() {
+            self.serve(now);
+            self.bridge.handle_deferred_calls();
         }
         if self.calls_waiting {
             // Handle the syscall before packets, because its caller is blocked. Handle only one: the caller's earlier
@@ -387,6 +386,12 @@ impl Pump {
         self.packet_steering.note_sockets(self.bridge.sockets_made());
         self.packet_steering.tick(now, &self.tun);
         self.cpu_pinning.tick(now);
+        let is_observed = self.captures.is_on() || self.bridge.packet_sockets.any();
+        let Pump { workers, bridge, edge, tun, epoll, clock, .. } = self;
+        workers.finish_round(
+            &mut workers::Context { bridge, edge, tun, epoll: (epoll, TOKEN_WORKERS), clock: *clock, is_observed },
+            now,
+        );
     }
 
     /// Serves the sockets that changed. Bulk data is transmitted before the next socket is served, so that it is still
@@ -424,7 +429,7 @@ impl Pump {
         if self.tun_readable || from_job || self.bridge.has_work() || home_works {
             return Some(Duration::ZERO);
         }
-        if self.forwards.has_work(&self.bridge.stack) {
+        if self.forwards.has_work(&self.bridge.stack) || self.bridge.has_deferred_call() {
             return Some(Duration::ZERO);
         }
         let due = [
@@ -432,6 +437,7 @@ impl Pump {
             self.bridge.next_deadline(),
             self.flood_filter.due(),
             self.resolver.due(),
+            self.workers.due(),
         ];
         let due = due.into_iter().flatten().min()?;
         Some(due.since(self.clock.now()))

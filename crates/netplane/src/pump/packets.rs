@@ -2,61 +2,36 @@
 
 use std::io;
 
-use netstack::{Checksum, Handled, Instant, RxPacket};
+use netstack::{Handled, Instant};
 use sys::net::tun;
 
-use super::{BULK_LEN, Pump};
+use super::Pump;
 use crate::bridge::Bridge;
-use crate::bridge::zero_copy::BATCH;
+use crate::bridge::zero_copy::RoundBudget;
 use crate::capture::pcapng::Direction;
+use crate::device::{self, BULK_LEN};
 use crate::eth0::forwarder::{self, Amount, Eth0Forwarder, MirrorTo, WHOLE};
 use crate::filters::syn_limiter::is_syn;
 
-/// Bytes of packets read per round before sockets are served: enough for batching, but small enough for low latency and
-/// for the CPU cache.
-const BYTES_PER_ROUND: usize = 512 << 10;
 /// Maximum number of consecutive rounds for which ACKs of in-order data are delayed while more packets are queued.
 const ROUNDS_PER_ACK: u32 = 4;
-/// Minimum size that a packet counts against the round's budget. A round must be able to read more ACKs than it sends
-/// packets, or they pile up.
-const PACKET_WEIGHT: usize = 2 << 10;
 
 impl Pump {
     pub(super) fn receive_packets(&mut self) {
         if self.slots.is_short() {
             self.bridge.reclaim_slots();
         }
-        let mut budget = BYTES_PER_ROUND;
-        while budget > 0 && self.tun_readable {
-            let count = self.read_batch(&mut budget);
+        let mut budget = RoundBudget::default();
+        while self.tun_readable && !budget.is_spent() {
+            let count;
+            (count, self.tun_readable) =
+                self.slots.read_batch(&mut budget, |buffer| match self.delivered.pop_front() {
+                    // Like the device, this truncates a packet that is too long, and the stack then drops it.
+                    Some(packet) => io::Read::read(&mut packet.as_slice(), buffer),
+                    None => self.tun.receive(buffer),
+                });
             (0..count).for_each(|place| self.handle_packet(place));
         }
-    }
-
-    /// Reads packets until there is none or the batch is full; returns how many.
-    fn read_batch(&mut self, budget: &mut usize) -> usize {
-        for place in 0..BATCH {
-            let buffer = self.slots.buffer(place);
-            let received = match self.delivered.pop_front() {
-                // Like the device, this truncates a packet that is too long, and the stack then drops it.
-                Some(packet) => io::Read::read(&mut packet.as_slice(), buffer),
-                None => self.tun.receive(buffer),
-            };
-            match received {
-                Ok(length) => {
-                    self.slots.set_length(place, length);
-                    *budget = budget.saturating_sub(length.max(PACKET_WEIGHT));
-                }
-                Err(error) => {
-                    self.tun_readable = false;
-                    if error.kind() != io::ErrorKind::WouldBlock {
-                        tracing::warn!(%error, "can't read the TUN device");
-                    }
-                    return place;
-                }
-            }
-        }
-        BATCH
     }
 
     /// Handles one packet of the batch.
@@ -76,20 +51,15 @@ impl Pump {
             ..
         } = self;
         let (whole, zero_copy) = slots.packet(place);
-        let Some((header_bytes, data)) = whole.split_first_chunk() else {
+        let Some((header_bytes, packet)) = device::received(whole) else {
             return;
         };
-        let header = tun::Header::decode(header_bytes);
-        let checksum = match header.checksum {
-            tun::Checksum::Full => Checksum::Verify,
-            tun::Checksum::Partial { .. } | tun::Checksum::Verified => Checksum::Verified,
-        };
+        let data = packet.data;
         let is_bulk = whole.len() >= BULK_LEN;
         if is_bulk {
             busy_poll.note_bulk();
             cpu_pinning.note_bulk();
         }
-        let gso_size = header.segmentation.map(|segmentation| segmentation.size);
         if captures.is_on() {
             captures.packet(Direction::In, &[data]);
         }
@@ -103,7 +73,7 @@ impl Pump {
         if is_syn(data) {
             bridge.sweep_for_syn();
         }
-        let handled = bridge.handle_packet(RxPacket { data, checksum, gso_size }, zero_copy);
+        let handled = bridge.handle_packet(packet, zero_copy);
         if is_bulk && bridge.has_several_zero_copy_sockets() {
             packet_steering.note_bulk();
         }
@@ -116,10 +86,15 @@ impl Pump {
                 if bridge.packet_sockets.any_raw() { forwarder::mirror_target(data) } else { MirrorTo::PacketSockets };
             forwarder.mirror(&[data], to);
         }
-        while let Some(packet) = bridge.stack.poll_foreign() {
-            pass_to_job(forwarder.as_mut(), bridge, &WHOLE, &packet);
-        }
         slots.advance(place);
+        self.pass_foreign();
+    }
+
+    /// Passes the non-TCP packets that the stack has queued to the job's kernel.
+    pub(super) fn pass_foreign(&mut self) {
+        while let Some(packet) = self.bridge.stack.poll_foreign() {
+            pass_to_job(self.forwarder.as_mut(), &mut self.bridge, &WHOLE, &packet);
+        }
     }
 
     /// Tells the stack whether more packets are queued, so that it can delay ACKs. Reports `false` every
@@ -150,20 +125,7 @@ impl Pump {
                 self.packet_steering.note_bulk();
             }
             self.is_flooded |= self.flood_filter.note_sent(now, packet.header);
-            let header = tun::Header {
-                checksum: packet.checksum.map_or(tun::Checksum::Full, |checksum| tun::Checksum::Partial {
-                    start: checksum.start,
-                    offset: checksum.offset,
-                }),
-                segmentation: packet.gso.map(|gso| tun::Segmentation {
-                    size: gso.size,
-                    header_len: gso.header_len,
-                    v6: gso.v6,
-                    ecn: gso.ecn,
-                }),
-            }
-            .encode();
-            let parts = [packet.header, packet.payload[0], packet.payload[1]];
+            let (header, parts) = device::to_send(&packet);
             // A write error is treated as packet loss, which TCP retransmits.
             if let Err(error) = self.edge.send(&self.tun, &header, parts, now) {
                 if self.refused_packets.is_power_of_two() || self.refused_packets == 0 {

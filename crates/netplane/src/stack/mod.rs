@@ -11,8 +11,8 @@ mod backend;
 use std::net::SocketAddr;
 
 use netstack::{
-    Handled, Instant, Reuse, RxPacket, Shutdown, SocketCopy, SocketError, SocketId, StackImage, Status, TcpInfo,
-    TcpOption, TcpOptions, TxPacket,
+    DivertedPacket, Handled, Instant, Reuse, RxPacket, Shutdown, SocketCopy, SocketError, SocketId, StackImage, Status,
+    TcpInfo, TcpOption, TcpOptions, TxPacket,
 };
 
 use serde::{Deserialize, Serialize};
@@ -228,6 +228,16 @@ impl Stack {
         deliver: &mut dyn FnMut(SocketId, [&[u8]; 3]) -> usize,
     ) -> Handled {
         self.main.handle_packet_with(now, packet, deliver)
+    }
+
+    pub(crate) fn poll_diverted(&mut self) -> Option<DivertedPacket> {
+        self.as_here()?.poll_diverted()
+    }
+
+    pub(crate) fn handle_diverted(&mut self, now: Instant, packet: DivertedPacket) {
+        if let Some(stack) = self.as_here() {
+            stack.handle_diverted(now, packet);
+        }
     }
 
     pub(crate) fn poll_foreign(&mut self) -> Option<Vec<u8>> {

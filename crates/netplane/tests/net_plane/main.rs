@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 struct Lab {
     node: String,
     client: String,
+    /// The jobs' number of net threads, if more than one. Every connection is then delegated as early as possible.
+    threads: Option<&'static str>,
 }
 
 impl Lab {
@@ -18,6 +20,7 @@ impl Lab {
         let lab = Lab {
             node: format!("migd-net-{test}-{}-n", std::process::id()),
             client: format!("migd-net-{test}-{}-c", std::process::id()),
+            threads: None,
         };
         let (node, client) = (lab.node.as_str(), lab.client.as_str());
         for name in [node, client] {
@@ -41,6 +44,12 @@ impl Lab {
         lab
     }
 
+    fn with_four_threads(test: &str) -> Lab {
+        let mut lab = Lab::new(&format!("{test}4"));
+        lab.threads = Some("4");
+        lab
+    }
+
     fn command(&self, namespace: &str, program: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", namespace]).arg(program).args(arguments).stdin(Stdio::null());
@@ -49,7 +58,9 @@ impl Lab {
 
     /// A program under the plane, with the addresses 10.77.0.5 and fd77::5.
     fn job(&self, program: &[&str]) -> Command {
-        self.command(&self.node, &netplane(), &[&["10.77.0.5,fd77::5", "mig5"], program].concat())
+        let mut command = self.command(&self.node, &netplane(), &[&["10.77.0.5,fd77::5", "mig5"], program].concat());
+        command.envs(self.threads.map(|threads| ("NETPLANE_THREADS", threads)));
+        command
     }
 }
 
@@ -126,6 +137,9 @@ fn sockets_behave_like_the_kernels() {
     swapped.env("NETPLANE_SWAP", "1");
     let swapped = text(&finish(swapped, timeout));
     assert_same(&native, &swapped, "with every socket frozen and thawed at each step");
+    let four = Lab::with_four_threads("semantics");
+    let threaded = text(&finish(four.job(&job), timeout));
+    assert_same(&native, &threaded, "with four net threads");
     let mut routed = lab.job(&job);
     routed.env("NETPLANE_SWAP", "1").env("NETPLANE_HOME", "1");
     let routed = text(&finish(routed, timeout));
@@ -159,19 +173,21 @@ fn assert_same(expected: &str, found: &str, how: &str) {
 /// A zero-copy buffer isn't reused before the program has read it.
 #[test]
 fn readers_get_what_was_sent() {
-    run_readers("readers", &["all", "odd", "peek", "slow", "late"]);
+    for lab in [Lab::new("readers"), Lab::with_four_threads("readers")] {
+        run_readers(&lab, &["all", "odd", "peek", "slow", "late"]);
+    }
 }
 
 /// A zero-copy buffer isn't reused while it is in a pipe that the program spliced it into.
 #[test]
 fn readers_that_splice_get_what_was_sent() {
-    run_readers("splice", &["all", "splice", "slow"]);
-    run_readers("sendfile", &["all", "sendfile", "late"]);
+    run_readers(&Lab::new("splice"), &["all", "splice", "slow"]);
+    run_readers(&Lab::with_four_threads("splice"), &["all", "splice", "slow"]);
+    run_readers(&Lab::new("sendfile"), &["all", "sendfile", "late"]);
 }
 
-fn run_readers(test: &str, kinds: &[&str]) {
+fn run_readers(lab: &Lab, kinds: &[&str]) {
     const BYTES: &str = "40000000";
-    let lab = Lab::new(test);
     let script = program("readers.py");
     let mut command = lab.job(&[&["python3", &script, "serve", "7100"], kinds].concat());
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("spawn");
@@ -191,7 +207,15 @@ fn run_readers(test: &str, kinds: &[&str]) {
 /// Stress test against kernel TCP in both roles: every byte is echoed intact.
 #[test]
 fn every_byte_comes_back() {
-    let lab = Lab::new("stress");
+    stress(&Lab::new("stress"));
+}
+
+#[test]
+fn every_byte_comes_back_with_four_threads() {
+    stress(&Lab::with_four_threads("stress"));
+}
+
+fn stress(lab: &Lab) {
     let script = program("stress.py");
     let timeout = Duration::from_secs(120);
     {
@@ -206,7 +230,7 @@ fn every_byte_comes_back() {
     let _server = serving(lab.command(&lab.client, Path::new("python3"), &serve));
     // The first job's TUN device disappears shortly after its process.
     let until = Instant::now() + Duration::from_secs(10);
-    while lab_has_device(&lab) && Instant::now() < until {
+    while lab_has_device(lab) && Instant::now() < until {
         std::thread::sleep(Duration::from_millis(20));
     }
     let driven = finish(lab.job(&["python3", &script, "drive", "10.99.0.2", "7777", "2", "200"]), timeout);

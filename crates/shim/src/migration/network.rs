@@ -120,6 +120,7 @@ impl Parts<'_> {
         let (plane, ends) = NetPlane::thaw(config, image, tun, listener, pair_pool, relay)?;
         shared.services.attach(&plane);
         plane.set_gateways(shared.gateways());
+        plane.set_threads(netplane::ThreadSetting::Node(shared.net_threads));
         steps.end("thaw");
         let stdio = scopeguard::ScopeGuard::into_inner(stdio);
         Ok((Network { links, plane, stdio, sockets }, ProgramEnds { streams, sockets: ends }))

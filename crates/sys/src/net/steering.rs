@@ -18,7 +18,7 @@ pub struct Steering {
 }
 
 impl Steering {
-    /// Opens the RPS setting of a single-queue TUN device.
+    /// Opens the RPS setting of a TUN device's first queue.
     ///
     /// # Errors
     /// `/sys` can't be mounted for the device's network namespace (this needs `CAP_SYS_ADMIN`), or the kernel has no

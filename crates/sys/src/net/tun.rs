@@ -22,13 +22,17 @@ pub const HEADER_LEN: usize = 10;
 const TUNSETIFF: libc::Ioctl = 0x4004_54ca;
 const TUNSETOFFLOAD: libc::Ioctl = 0x4004_54d0;
 const TUNSETVNETHDRSZ: libc::Ioctl = 0x4004_54d8;
+const TUNSETSTEERINGEBPF: libc::Ioctl = 0x8004_54e0;
 const TUNSETFILTEREBPF: libc::Ioctl = 0x8004_54e1;
 const TUNGETIFF: libc::Ioctl = 0x8004_54d2;
 const TUNGETDEVNETNS: libc::Ioctl = 0x54e3;
 const IFF_TUN: i16 = 0x0001;
 const IFF_TAP: i16 = 0x0002;
+const IFF_MULTI_QUEUE: i16 = 0x0100;
 const IFF_NO_PI: i16 = 0x1000;
 const IFF_VNET_HDR: i16 = 0x4000;
+const IFF_TUN_EXCL: i16 = 0x8000_u16.cast_signed();
+const TUN_FLAGS: i16 = IFF_TUN | IFF_NO_PI | IFF_VNET_HDR;
 const TUN_F_CSUM: u64 = 0x01;
 const TUN_F_TSO4: u64 = 0x02;
 const TUN_F_TSO6: u64 = 0x04;
@@ -149,7 +153,42 @@ impl AsFd for Tun {
 impl Tun {
     /// Creates the device in the calling thread's network namespace. The caller must bring it up.
     pub fn create(name: &str) -> io::Result<Tun> {
-        let fd = open_device(name, IFF_TUN | IFF_NO_PI | IFF_VNET_HDR)?;
+        Tun::create_with(name, TUN_FLAGS)
+    }
+
+    /// Like [`Tun::create`], for a device to which [`Tun::add_queue`] can add queues.
+    ///
+    /// Remove its qdisc before bringing it up ([`crate::net::netlink::Netlink::remove_root_qdisc`]). The default one
+    /// allocates a queue of its own for each of the 256 possible ones.
+    ///
+    /// # Errors
+    /// EBUSY if the name is taken.
+    pub fn create_multi_queue(name: &str) -> io::Result<Tun> {
+        Tun::create_with(name, TUN_FLAGS | IFF_MULTI_QUEUE | IFF_TUN_EXCL)
+    }
+
+    /// Adds a queue to the device. Queues are numbered from 0 in the order of their creation, and the last one takes the
+    /// number of one that is closed. The device lives as long as any of its queues.
+    ///
+    /// # Errors
+    /// EINVAL if the device has a single queue.
+    pub fn add_queue(&self) -> io::Result<Tun> {
+        let name = self.name()?;
+        self.namespace()?.run(|| open_device(&name, TUN_FLAGS | IFF_MULTI_QUEUE)).map(Tun)
+    }
+
+    /// Sets the eBPF program that returns the number of the queue for each packet.
+    ///
+    /// # Errors
+    /// EINVAL from kernels before Linux 4.16.
+    pub fn set_queue_selector(&self, program: &Filter) -> io::Result<()> {
+        let fd: i32 = program.as_fd().as_raw_fd();
+        // SAFETY: the kernel reads one int.
+        check(unsafe { libc::ioctl(self.0.as_raw_fd(), TUNSETSTEERINGEBPF, &raw const fd) }).map(drop)
+    }
+
+    fn create_with(name: &str, flags: i16) -> io::Result<Tun> {
+        let fd = open_device(name, flags)?;
         let length = i32::try_from(HEADER_LEN).expect("ten fits");
         // SAFETY: the kernel reads one int.
         check(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETHDRSZ, &raw const length) })?;

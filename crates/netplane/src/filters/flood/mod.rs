@@ -29,9 +29,10 @@ use netstack::Instant;
 use sys::net::ebpf::{Arithmetic, Assembler, Condition, Jump, Register, SharedWords, Size};
 use sys::net::tun::Tun;
 
-use self::Arithmetic::{Add, And, Multiply, Or, Set, ShiftLeft, ShiftRight, Subtract, Xor};
-use self::Condition::{AnyBit, AtLeast, Equal, Greater, NotEqual};
+use self::Arithmetic::{Add, And, Or, Set, ShiftLeft, ShiftRight, Subtract};
+use self::Condition::{AnyBit, AtLeast, Equal, Greater};
 use self::Register::{R0, R1, R2, R3, R7, R8, R9};
+use super::flow_hash::{flow_hash, hash_packet};
 
 /// A SYN is remembered for at least this long, and at most twice as long. A client sends its second SYN after a second.
 const SYN_MEMORY: Duration = Duration::from_secs(2);
@@ -80,8 +81,6 @@ const SYN: i32 = 0x02;
 const RST: i32 = 0x04;
 const SYN_RST_ACK: i32 = 0x16;
 const EVERYTHING: i32 = i32::MAX;
-/// Knuth's multiplier, 2^64 divided by the golden ratio.
-const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Attaches the filter during a flood, and removes it afterwards.
 #[derive(Debug)]
@@ -248,27 +247,6 @@ fn segment(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
     Some((SocketAddr::new(source, ports[0]), SocketAddr::new(destination, ports[1]), *tcp.get(13)?))
 }
 
-/// The hash of a packet's addresses and ports, as the eBPF program computes it.
-fn flow_hash(seed: u64, source: SocketAddr, destination: SocketAddr) -> u64 {
-    let mut flow_hash = seed;
-    let mut mix = |word: u32| {
-        flow_hash = (flow_hash ^ u64::from(word)).wrapping_mul(GOLDEN);
-        flow_hash ^= flow_hash >> 32;
-    };
-    for address in [source.ip(), destination.ip()] {
-        match address {
-            IpAddr::V4(address) => mix(address.to_bits()),
-            IpAddr::V6(address) => {
-                address.octets().chunks_exact(4).for_each(|word| {
-                    mix(u32::from_be_bytes([word[0], word[1], word[2], word[3]]));
-                });
-            }
-        }
-    }
-    mix(u32::from(source.port()) << 16 | u32::from(destination.port()));
-    flow_hash
-}
-
 /// Assembles the eBPF program. `R7` holds the flow's hash, `R8` the offset of the TCP header, and `R9` the address of a
 /// rate limiter. In C:
 ///
@@ -287,36 +265,7 @@ fn flow_hash(seed: u64, source: SocketAddr, destination: SocketAddr) -> u64 {
 /// ```
 fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     let mut code = Assembler::new();
-    let mut pass: Vec<Jump> = Vec::new();
-    code.set(R7, seed);
-    code.load_packet(Size::Byte, None, 0);
-    code.apply(Set, R8, R0);
-    code.apply(ShiftRight, R0, 4);
-    let v6 = code.jump_if(Equal, R0, 6);
-    pass.push(code.jump_if(NotEqual, R0, 4));
-
-    code.load_packet(Size::Byte, None, 9);
-    pass.push(code.jump_if(NotEqual, R0, IPPROTO_TCP));
-    // Test the More Fragments flag and the fragment offset.
-    code.load_packet(Size::Half, None, 6);
-    pass.push(code.jump_if(AnyBit, R0, 0x3fff));
-    code.apply(And, R8, 15);
-    code.apply(ShiftLeft, R8, 2);
-    for offset in [12, 16] {
-        mix(&mut code, None, offset);
-    }
-    let v4 = code.jump();
-
-    code.patch_jumps([v6]);
-    code.load_packet(Size::Byte, None, 6);
-    pass.push(code.jump_if(NotEqual, R0, IPPROTO_TCP));
-    code.apply(Set, R8, 40);
-    for offset in (8..40).step_by(4) {
-        mix(&mut code, None, offset);
-    }
-
-    code.patch_jumps([v4]);
-    mix(&mut code, Some(R8), 0);
+    let mut pass = hash_packet(&mut code, seed);
     // R0: the flow's bit; R1: the address of its word among the known flows.
     locate_bit(&mut code, shared, FLOWS, FLOW_BITS);
     code.load(R2, R1, 0);
@@ -352,17 +301,6 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     code.patch_jumps([stray, new, again]);
     code.finish(EVERYTHING);
     code
-}
-
-/// Mixes a word of the packet into the hash.
-fn mix(code: &mut Assembler, base: Option<Register>, offset: i32) {
-    code.load_packet(Size::Word, base, offset);
-    code.apply(Xor, R7, R0);
-    code.set(R1, GOLDEN);
-    code.apply(Multiply, R7, R1);
-    code.apply(Set, R1, R7);
-    code.apply(ShiftRight, R1, 32);
-    code.apply(Xor, R7, R1);
 }
 
 /// Emits code that sets `R0` to the hash's bit mask, and `R1` to the address of its word in the first of the two

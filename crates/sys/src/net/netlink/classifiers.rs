@@ -12,6 +12,7 @@ use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, Netl
 use crate::net::ebpf::Classifier;
 
 // linux/pkt_sched.h: the clsact qdisc and its hooks.
+const TC_H_ROOT: u32 = 0xffff_ffff;
 const TC_H_CLSACT: u32 = 0xffff_fff1;
 const CLSACT_HANDLE: u32 = 0xffff_0000;
 const INGRESS: u32 = 0xffff_fff2;
@@ -53,6 +54,17 @@ fn info(priority: u16) -> u32 {
 }
 
 impl Netlink {
+    /// Makes a virtual device transmit packets directly, by setting the qdisc `noqueue`.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn remove_root_qdisc(&mut self, device: u32) -> io::Result<()> {
+        let body = message(device, 0, TC_H_ROOT, 0);
+        let mut request = Request::new(libc::RTM_NEWQDISC, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, &body);
+        request.attribute(TCA_KIND, b"noqueue\0");
+        self.exchange(request, |_, _| {})
+    }
+
     /// Adds the clsact qdisc, which provides the tc hooks, to a device. Returns `false` if it already exists.
     ///
     /// # Errors
