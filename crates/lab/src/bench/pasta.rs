@@ -4,6 +4,11 @@
 use std::io;
 use std::net::Ipv4Addr;
 
+/// States in `/proc/net/tcp`.
+const ESTABLISHED: &str = "01";
+const SYN_RECV: &str = "03";
+const LISTEN: &str = "0A";
+
 /// The command that runs `argv` in a new network namespace.
 pub(super) fn isolated(argv: Vec<String>) -> Vec<String> {
     ["unshare", "--net", "--"].map(String::from).into_iter().chain(argv).collect()
@@ -26,15 +31,24 @@ pub(super) fn relay(pid: u32, address: Ipv4Addr, gateway: Ipv4Addr, port: u16) -
 /// Whether a TCP socket listens on this port in the namespace of a process. A connection would not show that, because
 /// pasta accepts it before the server does.
 pub(super) fn is_listening(pid: u32, port: u16) -> io::Result<bool> {
-    let mut table = std::fs::read_to_string(format!("/proc/{pid}/net/tcp"))?;
-    table += &std::fs::read_to_string(format!("/proc/{pid}/net/tcp6")).unwrap_or_default();
-    Ok(has_listener(&table, port))
+    Ok(has_socket(&sockets(pid)?, port, |state| state == LISTEN))
 }
 
-fn has_listener(table: &str, port: u16) -> bool {
+/// Whether a connection to this port has reached the namespace of a process. Debian 12's pasta completes the handshake
+/// only when the client sends data.
+pub(super) fn has_connection(pid: u32, port: u16) -> io::Result<bool> {
+    Ok(has_socket(&sockets(pid)?, port, |state| [SYN_RECV, ESTABLISHED].contains(&state)))
+}
+
+fn sockets(pid: u32) -> io::Result<String> {
+    let table = std::fs::read_to_string(format!("/proc/{pid}/net/tcp"))?;
+    Ok(table + &std::fs::read_to_string(format!("/proc/{pid}/net/tcp6")).unwrap_or_default())
+}
+
+fn has_socket(table: &str, port: u16, is_wanted: impl Fn(&str) -> bool) -> bool {
     let suffix = format!(":{port:04X}");
     table.lines().any(|line| {
-        matches!(line.split_ascii_whitespace().collect::<Vec<_>>()[..], [_, local, _, "0A", ..] if local.ends_with(&suffix))
+        matches!(line.split_ascii_whitespace().collect::<Vec<_>>()[..], [_, local, _, state, ..] if local.ends_with(&suffix) && is_wanted(state))
     })
 }
 
@@ -46,6 +60,6 @@ mod tests {
     fn only_a_listener_on_the_port_counts() {
         let table = "  sl  local_address rem_address   st\n   0: 00000000:18EB 00000000:0000 0A 0:0\n   \
                      1: 0100630A:0050 6500630A:D431 06 0:0\n";
-        assert_eq!([6379, 80].map(|port| has_listener(table, port)), [true, false]);
+        assert_eq!([6379, 80].map(|port| has_socket(table, port, |state| state == LISTEN)), [true, false]);
     }
 }

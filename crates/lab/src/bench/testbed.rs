@@ -239,6 +239,13 @@ impl Testbed {
         };
         let server = start(pasta::isolated(program.argv(self.files.path())?))?;
         let relay = start(pasta::relay(server.0.id(), node.address, Layout::gateway(0).0, program.port()))?;
+        // pasta listens before the server's namespace is reachable. It doesn't retransmit a SYN that is lost then.
+        let (began, mut probes) = (Instant::now(), Vec::new());
+        while !pasta::has_connection(server.0.id(), program.port())? {
+            ensure!(began.elapsed() < STARTUP_TIMEOUT, "pasta relays no connection");
+            probes.push(self.client()?.run(|| connect_within(address(node.address, program), STARTUP_TIMEOUT))?);
+            self.sleep(Duration::from_millis(100))?;
+        }
         Ok(Server {
             address: address(node.address, program),
             process: Process::Plain { _processes: vec![relay, server] },
