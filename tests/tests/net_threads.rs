@@ -38,13 +38,21 @@ fn wait_for_threads(fixture: &Fixture, job: &str, running: usize, delegated: usi
 }
 
 /// The thread IDs of the net threads on node A.
+///
+/// A thread has its creator's name until it has set its own. So of several named "net", only the oldest is one.
 fn net_threads(fixture: &Fixture) -> Vec<sys::Pid> {
-    let tasks = fixture.shims("A").into_iter().flat_map(|shim| std::fs::read_dir(format!("/proc/{shim}/task")));
-    let is_net = |task: &std::fs::DirEntry| {
-        std::fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name == "net\n" || name.starts_with("net-"))
-    };
-    let ids = tasks.flatten().flatten().filter(is_net).filter_map(|task| task.file_name().to_str()?.parse().ok());
-    ids.map(sys::Pid::from_raw).collect()
+    let mut ids = Vec::new();
+    for tasks in fixture.shims("A").into_iter().flat_map(|shim| std::fs::read_dir(format!("/proc/{shim}/task"))) {
+        let mut has_main = false;
+        // The kernel lists threads in the order of their creation.
+        for task in tasks.flatten() {
+            let name = std::fs::read_to_string(task.path().join("comm")).unwrap_or_default();
+            if name.starts_with("net-") || name == "net\n" && !std::mem::replace(&mut has_main, true) {
+                ids.push(sys::Pid::from_raw(task.file_name().to_str().unwrap().parse().unwrap()));
+            }
+        }
+    }
+    ids
 }
 
 /// Limits each net thread on node A to a share of a CPU. Unlike a cgroup, SCHED_DEADLINE does that on any machine.
