@@ -144,10 +144,10 @@ impl Workers {
             let Some(report) = self.pool.as_ref().and_then(|pool| pool.reports.receiver.try_recv().ok()) else {
                 return;
             };
+            // A returned connection would leave its diverted packets without an owner, and a reset isn't resent.
+            self.pass_on(bridge);
             if let Some(packet) = self.handle_report(report, bridge) {
                 bridge.stack.handle_diverted(now, packet);
-                // It may be another worker's, whose next report would leave it without an owner. A reset isn't resent.
-                self.pass_on(bridge);
             }
         }
     }

@@ -239,6 +239,14 @@ fn stress(lab: &Lab) {
     assert!(driven.status.success(), "{}", String::from_utf8_lossy(&driven.stdout));
 }
 
+/// A FIN or a reset reaches its connection even while that is delegated and recalled again and again.
+#[test]
+fn a_close_arrives_while_its_connection_changes_threads() {
+    let lab = Lab::with_four_threads("endings");
+    let failures = finish(lab.job(&["python3", &program("endings.py"), "400"]), Duration::from_secs(400));
+    assert_eq!(text(&failures), "");
+}
+
 /// Sends 64 KiB over the job's loopback with various buffer sizes, taking the best of three runs for each. Prints the
 /// worst time in milliseconds, and its buffer sizes.
 const SMALL_BUFFERS: &str = "
