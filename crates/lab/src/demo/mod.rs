@@ -27,6 +27,9 @@ pub struct Args {
     /// Print only the result, as JSON
     #[arg(long)]
     json: bool,
+    /// Also show the clients' timeline, and the duration and data of each phase
+    #[arg(short, long)]
+    verbose: bool,
 }
 
 /// Runs `migd demo`. The exit status is 0 only if no connection broke, the counter is exact, all hashes match, the idle
@@ -39,12 +42,13 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
         refuse_too_large(args.dataset_mb)?;
     }
     let interrupt = Interrupt::watch()?;
-    let settings = script::Settings { dataset_mb: args.dataset_mb, quiet: args.json, store: args.store };
+    let settings =
+        script::Settings { dataset_mb: args.dataset_mb, quiet: args.json, verbose: args.verbose, store: args.store };
     let report = script::run(&settings, &interrupt)?;
     if args.json {
         host::stdout::print_json(&report)?;
     } else {
-        report.print_verdict();
+        report.print(args.verbose);
     }
     Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -119,30 +119,39 @@ pub(super) fn milliseconds(duration: Duration) -> f64 {
 }
 
 impl Report {
-    /// Prints the migrations and the results of the checks.
+    /// Prints the migrations with their phases, and the results of the checks.
     pub fn print_verdict(&self) {
-        // Ignore write errors, such as a closed pipe.
-        let _ = self.write_verdict(&mut std::io::stdout().lock());
+        self.print(true);
     }
 
-    fn write_verdict(&self, out: &mut impl Write) -> std::io::Result<()> {
+    /// Prints the migrations and the results of the checks.
+    pub(super) fn print(&self, with_phases: bool) {
+        // Ignore write errors, such as a closed pipe.
+        let _ = self.write_verdict(&mut std::io::stdout().lock(), with_phases);
+    }
+
+    fn write_verdict(&self, out: &mut impl Write, with_phases: bool) -> std::io::Result<()> {
+        writeln!(out)?;
         for (number, one) in (1..).zip(&self.moves) {
+            let MoveReport { from, to, client_stall_ms, downtime_ms, total_ms, .. } = one;
             writeln!(
                 out,
-                "\nmigration {number}, {} -> {}: client stall {:.1} ms, downtime {:.1} ms, total {:.0} ms; \
-                 {} through {} after the first 200 ms",
-                one.from,
-                one.to,
-                one.client_stall_ms,
-                one.downtime_ms,
-                one.total_ms,
-                format_bytes(one.bytes_via_old_node),
-                one.from
+                "migration {number}, {from} -> {to}: client stall {client_stall_ms:.1} ms, \
+                 downtime {downtime_ms:.1} ms, total {total_ms:.0} ms"
             )?;
-            for phase in &one.phases {
-                writeln!(out, "    {:<15} {:>9.2} ms {:>12}", phase.name, phase.ms, format_bytes(phase.bytes))?;
+            if with_phases {
+                for phase in &one.phases {
+                    writeln!(out, "    {:<15} {:>9.2} ms {:>12}", phase.name, phase.ms, format_bytes(phase.bytes))?;
+                }
+                writeln!(out, "    {} through {from} after the first 200 ms\n", format_bytes(one.bytes_via_old_node))?;
             }
         }
+        writeln!(
+            out,
+            "The client stall is the slowest request; without a migration, that took {:.1} ms.\n\
+             The downtime is how long redis was paused.",
+            self.undisturbed_stall_ms
+        )?;
         let verdict = |ok: bool| if ok { "ok  " } else { "FAIL" };
         let Report { connections_broken, ops, downloads, hash_mismatches, .. } = self;
         writeln!(out)?;
@@ -155,8 +164,6 @@ impl Report {
         writeln!(out, "{} the idle subscriber {received} its message", verdict(self.message_received))?;
         let via = format_bytes(self.bytes_via_old_node);
         writeln!(out, "{} traffic through the server's former nodes: {via}", verdict(self.bytes_via_old_node == 0))?;
-        let quiet = self.undisturbed_stall_ms;
-        writeln!(out, "     (longest operation outside the migrations: {quiet:.1} ms)")?;
         writeln!(out, "\n{}", if self.ok { "The demo succeeded." } else { "The demo FAILED." })
     }
 }
@@ -262,6 +269,41 @@ mod tests {
         assert_eq!(longest(&all, at(95), at(125)), Duration::from_millis(69));
         assert_eq!(longest(&all, at(600), at(700)), Duration::ZERO);
         assert_eq!(longest(&[], at(0), at(700)), Duration::ZERO);
+    }
+
+    #[test]
+    fn phases_are_shown_only_on_request() {
+        let migration = MoveReport {
+            from: "A".into(),
+            to: "B".into(),
+            downtime_ms: 10.0,
+            client_stall_ms: 12.0,
+            total_ms: 300.0,
+            precopy_bytes: 0,
+            freeze_bytes: 0,
+            bytes_via_old_node: 0,
+            phases: vec![PhaseReport { name: "freeze".into(), ms: 1.0, bytes: 0 }],
+        };
+        let report = Report {
+            moves: vec![migration],
+            connections_broken: 1,
+            ops: 9,
+            counter_exact: true,
+            downloads: 1,
+            hash_mismatches: 0,
+            message_received: true,
+            bytes_via_old_node: 0,
+            undisturbed_stall_ms: 2.0,
+            ok: false,
+        };
+        for with_phases in [false, true] {
+            let mut out = Vec::new();
+            report.write_verdict(&mut out, with_phases).expect("a vector takes all");
+            let text = String::from_utf8(out).expect("text");
+            assert_eq!(text.contains("freeze"), with_phases, "{text}");
+            assert!(text.contains("A -> B: client stall 12.0 ms, downtime 10.0 ms, total 300 ms\n"), "{text}");
+            assert!(text.contains("FAIL connections broken: 1") && text.ends_with("The demo FAILED.\n"), "{text}");
+        }
     }
 
     #[test]

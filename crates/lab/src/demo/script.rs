@@ -39,6 +39,7 @@ const MESSAGE: &[u8] = b"still there";
 pub(super) struct Settings {
     pub(super) dataset_mb: usize,
     pub(super) quiet: bool,
+    pub(super) verbose: bool,
     pub(super) store: StoreBackend,
 }
 
@@ -86,11 +87,7 @@ pub(super) fn run(settings: &Settings, interrupt: &Interrupt) -> anyhow::Result<
             let disturbed = member.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             disturbed.and(moved)
         })?;
-        settings.say(&format!(
-            "migrated from {from} to {to}: downtime {:.1} ms, total {:.0} ms",
-            milliseconds(Duration::from_micros(moved.summary.downtime_us)),
-            milliseconds(Duration::from_micros(moved.summary.total_us)),
-        ));
+        settings.say(&format!("migrated from {from} to {to}"));
         interrupt.sleep(SETTLE)?;
         let watch = Watch::start(&lab.namespace(from)?, CaptureFilter::Host(address));
         let watch = watch.with_context(|| format!("can't capture on the link of node {from}"))?;
@@ -106,7 +103,7 @@ pub(super) fn run(settings: &Settings, interrupt: &Interrupt) -> anyhow::Result<
     let subscribed = wait_for(subscriber);
     let message_received = published == Reply::Integer(1) && subscribed.messages == [MESSAGE];
 
-    if !settings.quiet {
+    if settings.verbose && !settings.quiet {
         print_timeline(&counted, &downloaded, &moves);
     }
     let broken = [&counted.broken, &downloaded.broken, &subscribed.broken];
