@@ -79,8 +79,10 @@ fn table(runs: &[Run]) -> String {
         format!("{direction:<10} {streams:<8} {direct:<22} {own:<22} {other}\n")
     };
     let row = |run: &Run| {
-        let [direct, own, other] = [&run.direct_gbit_s, &run.own_node, &run.other_node]
-            .map(|spread| format!("{:.2} ({:.2}-{:.2})", spread.median, spread.min, spread.max));
+        let [direct, own, other] =
+            [run.direct_gbit_s, run.own_node, run.other_node].map(|Spread { median, min, max }| {
+                if min < max { format!("{median:.2} ({min:.2}-{max:.2})") } else { format!("{median:.2}") }
+            });
         line([&format!("{:?}", run.direction).to_lowercase(), &run.streams.to_string(), &direct, &own, &other])
     };
     let header = line(["DIRECTION", "STREAMS", "DIRECT, GBIT/S", "RATIO, JOB'S NODE", "RATIO, OTHER NODE"]);

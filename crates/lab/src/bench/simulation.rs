@@ -16,9 +16,6 @@ use serde::Serialize;
 use super::chart::{self, Bar, Chart, Panel, figure};
 use super::report::{self, Section, Table};
 
-/// How far the mean age of load information may be from ln n periods.
-const AGE_TOLERANCE: f64 = 0.2;
-
 /// Arguments of `migd bench simulation`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -156,10 +153,9 @@ impl Simulation {
         let violations: Vec<_> = self.strategies.iter().flat_map(|report| &report.violations).collect();
         vec![
             format!(
-                "The mean age of load information is within {:.0}% of ln n = {:.2} periods; the target is {:.0}%.",
+                "The mean age of load information is within {:.0}% of ln n = {:.2} periods.",
                 (deviation * 100.0).ceil(),
-                self.expected_age_periods,
-                AGE_TOLERANCE * 100.0
+                self.expected_age_periods
             ),
             match violations.first() {
                 None => "No job was moved back and forth or against its constraints, and the limits of concurrent \

@@ -55,9 +55,9 @@ pub(super) fn figure(value: f64) -> String {
     }
 }
 
-/// Formats a median with its range, such as `8.1 (6.5–8.84)`.
+/// Formats a median with its range, such as `8.1 (6.5–8.84)`. A single sample has no range.
 pub(super) fn with_range(Spread { median, min, max }: Spread) -> String {
-    format!("{} ({}–{})", figure(median), figure(min), figure(max))
+    if min < max { format!("{} ({}–{})", figure(median), figure(min), figure(max)) } else { figure(median) }
 }
 
 #[cfg(test)]
@@ -69,5 +69,11 @@ mod tests {
         let figures = [0.0, 0.0123, 0.5, 1.234, 12.34, 123.4, 1234.0, 12_345.6, 100.0, 10.0];
         let expected = ["0", "0.012", "0.5", "1.23", "12.3", "123", "1234", "12,346", "100", "10"];
         assert_eq!(figures.map(figure), expected);
+    }
+
+    #[test]
+    fn a_single_sample_has_no_range() {
+        assert_eq!(with_range(Spread::of(vec![6802.0])), "6802");
+        assert_eq!(with_range(Spread::of(vec![1.0, 3.0])), "2 (1–3)");
     }
 }
