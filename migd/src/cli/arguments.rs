@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use api::Capabilities;
 use clap::{Parser, Subcommand};
 
-use super::env_file::parse_variable;
-use super::help::{
+use super::help::details::{
     CHECKPOINT_HELP, DOCTOR_HELP, DRAIN_HELP, KILL_HELP, MOVE_HELP, PCAP_HELP, PORT_FORWARD_HELP, RESTORE_HELP,
     RUN_HELP,
 };
-use super::lifecycle::{self, LifecycleArgs};
-use super::resources::{PIDS_MAX, parse_cpus, parse_memory};
-use super::storage::StorageArgs;
+use super::run::lifecycle::{self, LifecycleArgs};
+use super::shared::env_file::parse_variable;
+use super::shared::resources::{PIDS_MAX, parse_cpus, parse_memory};
+use super::shared::storage::StorageArgs;
 
 /// Live-migrate unmodified Linux servers between machines without dropping a connection
 #[derive(Debug, Parser)]
@@ -49,36 +49,36 @@ pub enum Command {
     Run(RunArgs),
     /// List jobs
     #[command(visible_aliases = ["ls", "list"])]
-    Ps(super::listing::PsArgs),
+    Ps(super::examine::listing::PsArgs),
     /// Show the load of nodes and jobs interactively
-    #[command(after_help = super::top::TOP_HELP)]
-    Top(super::top::TopArgs),
+    #[command(after_help = super::monitor::top::TOP_HELP)]
+    Top(super::monitor::top::TopArgs),
     /// Print the CPU, memory and traffic of jobs or nodes
-    #[command(after_help = super::stats::STATS_HELP)]
-    Stats(super::stats::StatsArgs),
+    #[command(after_help = super::monitor::stats::STATS_HELP)]
+    Stats(super::monitor::stats::StatsArgs),
     /// Show detailed information about jobs
-    Inspect(super::inspect::InspectArgs),
+    Inspect(super::examine::inspect::InspectArgs),
     /// Replace a job's program without refusing a connection
-    #[command(after_help = super::upgrade::UPGRADE_HELP)]
-    Upgrade(super::upgrade::UpgradeArgs),
+    #[command(after_help = super::run::upgrade::UPGRADE_HELP)]
+    Upgrade(super::run::upgrade::UpgradeArgs),
     /// Restart jobs, and keep new connections waiting meanwhile
-    Restart(super::upgrade::RestartArgs),
+    Restart(super::run::upgrade::RestartArgs),
     /// Run a command in a running job
-    Exec(super::exec::ExecArgs),
+    Exec(super::examine::exec::ExecArgs),
     /// Connect to the standard streams of a running job
-    Attach(super::attach::AttachArgs),
+    Attach(super::examine::attach::AttachArgs),
     /// Capture a job's network packets
     #[command(after_help = PCAP_HELP)]
-    Pcap(super::pcap::PcapArgs),
+    Pcap(super::examine::pcap::PcapArgs),
     /// Forward local TCP ports to ports on a job's loopback
     #[command(after_help = PORT_FORWARD_HELP)]
-    PortForward(super::port_forward::PortForwardArgs),
+    PortForward(super::examine::port_forward::PortForwardArgs),
     /// Print the output of jobs
-    Logs(super::logs::LogsArgs),
+    Logs(super::examine::logs::LogsArgs),
     /// List past migrations
-    History(super::history::HistoryArgs),
+    History(super::monitor::history::HistoryArgs),
     /// Print the events of jobs, migrations and nodes
-    Events(super::events::EventsArgs),
+    Events(super::monitor::events::EventsArgs),
     /// Stop jobs, and wait until their names are free
     Stop(lifecycle::StopArgs),
     /// Start stopped or exited jobs again
@@ -86,46 +86,46 @@ pub enum Command {
     /// Change the limits, restart policy or constraints of jobs
     Update(lifecycle::UpdateArgs),
     /// Wait for jobs to exit, and print their exit statuses
-    Wait(super::wait::WaitArgs),
+    Wait(super::run::wait::WaitArgs),
     /// Send a signal to one or more jobs
     #[command(after_help = KILL_HELP)]
-    Kill(super::jobs::KillArgs),
+    Kill(super::run::kill::KillArgs),
     /// Remove exited or checkpointed jobs and their logs
-    Rm(super::jobs::RmArgs),
+    Rm(super::run::kill::RmArgs),
     /// Live-migrate jobs to another node
     #[command(visible_aliases = ["migrate", "mv"], after_help = MOVE_HELP)]
-    Move(super::migrate::MoveArgs),
+    Move(super::migrate::move_job::MoveArgs),
     /// Save a job to a file, including its memory and connections
     #[command(after_help = CHECKPOINT_HELP)]
-    Checkpoint(super::checkpoints::CheckpointArgs),
+    Checkpoint(super::migrate::checkpoints::CheckpointArgs),
     /// Restore a job from a checkpoint file
     #[command(after_help = RESTORE_HELP)]
-    Restore(super::checkpoints::RestoreArgs),
+    Restore(super::migrate::checkpoints::RestoreArgs),
     /// Migrate all jobs off a node and stop placing jobs on it
     #[command(after_help = DRAIN_HELP)]
-    Drain(super::drain::DrainArgs),
+    Drain(super::migrate::drain::DrainArgs),
     /// Allow a drained node to accept jobs again
-    Undrain(super::undrain::UndrainArgs),
+    Undrain(super::migrate::undrain::UndrainArgs),
     /// Migrate jobs automatically, by the load of the nodes
-    Balance(super::balance::BalanceArgs),
+    Balance(super::migrate::balance::BalanceArgs),
     /// Check a node for problems and suggest fixes
     #[command(after_help = DOCTOR_HELP)]
-    Doctor(super::doctor::DoctorArgs),
+    Doctor(super::manage::doctor::DoctorArgs),
     /// Show the cluster at a glance
     #[command(visible_alias = "info")]
-    Status(super::status::StatusArgs),
+    Status(super::manage::status::StatusArgs),
     /// List nodes (same as `migd node ls`)
-    Nodes(super::listing::NodesArgs),
+    Nodes(super::examine::listing::NodesArgs),
     /// Manage nodes
-    Node(super::node::NodeArgs),
+    Node(super::manage::node::NodeArgs),
     /// Manage container images
-    Image(super::images::ImageArgs),
+    Image(super::manage::images::ImageArgs),
     /// Manage volumes
-    Volume(super::volumes::VolumeArgs),
+    Volume(super::manage::volumes::VolumeArgs),
     /// Manage the IP addresses of jobs
-    Addr(super::addr::AddrArgs),
+    Addr(super::manage::addr::AddrArgs),
     /// Create, join and manage a cluster
-    Cluster(super::cluster::ClusterArgs),
+    Cluster(super::manage::cluster::ClusterArgs),
     /// Manage a test cluster of network namespaces on this machine
     Lab(lab::Args),
     /// Migrate a Redis server under load in a temporary lab
@@ -139,10 +139,10 @@ pub enum Command {
         after_help = "The package and `make install` install these scripts. They also complete the names of jobs, \
         nodes and volumes."
     )]
-    Completion(super::completion::CompletionArgs),
+    Completion(super::help::completion::CompletionArgs),
     /// Write the man pages (run during installation)
     #[command(hide = true)]
-    Manual(super::completion::ManualArgs),
+    Manual(super::help::completion::ManualArgs),
     /// Supervise one job (started by the daemon)
     #[command(hide = true)]
     Shim(shim::Args),
@@ -157,10 +157,10 @@ pub struct RunArgs {
     pub detach: bool,
     /// Waiting for the job to be ready.
     #[command(flatten)]
-    pub ready: super::ready::ReadyArgs,
+    pub ready: super::run::ready::ReadyArgs,
     /// The options `--interactive` and `--tty`.
     #[command(flatten)]
-    pub terminal: super::terminal::TerminalArgs,
+    pub terminal: super::shared::terminal::TerminalArgs,
     /// Name of the job, unique in the cluster [default: derived from the program name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
@@ -227,18 +227,18 @@ pub struct RunArgs {
     #[arg(long, value_name = "N")]
     pub net_threads: Option<api::NetThreads>,
     /// Program to run, followed by its arguments. With an image, they replace its command
-    #[arg(required_unless_present = super::container::GROUP, trailing_var_arg = true, value_name = "PROGRAM")]
+    #[arg(required_unless_present = super::run::container::GROUP, trailing_var_arg = true, value_name = "PROGRAM")]
     pub argv: Vec<String>,
     #[command(flatten)]
-    pub(super) container: super::container::ContainerArgs,
+    pub(super) container: super::run::container::ContainerArgs,
     /// Volumes and private directories.
     #[command(flatten)]
     pub storage: StorageArgs,
     #[command(flatten)]
-    pub(super) constraints: super::placement::ConstraintArgs,
+    pub(super) constraints: super::run::placement::ConstraintArgs,
     /// The health check.
     #[command(flatten)]
-    pub health: super::health::HealthArgs,
+    pub health: super::run::health::HealthArgs,
 }
 
 #[cfg(test)]

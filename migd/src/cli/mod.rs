@@ -3,61 +3,17 @@
 //! Standard output carries only the result of a command; migd's own messages go to standard error.
 //!
 //! `arguments` lists the commands, and [`main`] dispatches each to its module, which also defines its options. `parser`
-//! adds the text of `help`, `examples` and `overview`. `duration`,
-//! `failure`, `limits`, `output`, `storage`, `streams`, `table` and `target` are shared by the commands.
+//! adds the help text. The directories are the groups of `migd help`, and `shared` has what they have in common.
 
-mod addr;
 mod arguments;
-mod attach;
-mod balance;
-mod checkpoints;
-mod cluster;
-mod completion;
-mod container;
-mod doctor;
-mod drain;
-mod duration;
-mod env_file;
-mod events;
-mod examples;
-mod exec;
-mod failure;
-mod filter;
-mod foreground;
-mod health;
+mod examine;
 mod help;
-mod history;
-mod images;
-mod inspect;
-mod jobs;
-mod lifecycle;
-mod limits;
-mod listing;
-mod logs;
+mod manage;
 mod migrate;
-mod node;
-mod output;
-mod overview;
+mod monitor;
 mod parser;
-mod pcap;
-mod placement;
-mod port_forward;
-mod progress;
-mod ready;
-mod resources;
-mod sockets;
-mod stats;
-mod status;
-mod storage;
-mod streams;
-mod table;
-mod target;
-mod terminal;
-mod top;
-mod undrain;
-mod upgrade;
-mod volumes;
-mod wait;
+mod run;
+mod shared;
 
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
@@ -66,7 +22,9 @@ use clap::{ArgMatches, FromArgMatches};
 
 pub use arguments::{Arguments, Command, Target};
 use daemon::configuration;
+use help::completion;
 pub use parser::{definition, parse};
+use shared::{failure, output};
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
@@ -133,43 +91,43 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Lab(args) => lab::main(args),
         Command::Demo(args) => lab::demo::main(args),
         Command::Bench(args) => lab::bench::main(args),
-        Command::Run(args) => block_on(foreground::run(&target, args)),
-        Command::Logs(args) => block_on(logs::logs(&target, args)),
-        Command::History(args) => block_on(history::history(&target, args)),
-        Command::Events(args) => block_on(events::events(&target, args)),
-        Command::Ps(args) => block_on(listing::ps(&target, args)),
-        Command::Stats(args) => block_on(stats::stats(&target, args)),
-        Command::Top(args) => block_on(top::top(&target, args)),
-        Command::Status(args) => block_on(status::status(&target, args)),
-        Command::Version => block_on(status::version(&target)),
+        Command::Run(args) => block_on(run::foreground::run(&target, args)),
+        Command::Logs(args) => block_on(examine::logs::logs(&target, args)),
+        Command::History(args) => block_on(monitor::history::history(&target, args)),
+        Command::Events(args) => block_on(monitor::events::events(&target, args)),
+        Command::Ps(args) => block_on(examine::listing::ps(&target, args)),
+        Command::Stats(args) => block_on(monitor::stats::stats(&target, args)),
+        Command::Top(args) => block_on(monitor::top::top(&target, args)),
+        Command::Status(args) => block_on(manage::status::status(&target, args)),
+        Command::Version => block_on(manage::status::version(&target)),
         Command::Completion(args) => completion::print_script(&args),
         Command::Manual(args) => completion::write_manual(definition(), &args),
-        Command::Nodes(args) => block_on(listing::nodes(&target, args)),
-        Command::Attach(args) => block_on(foreground::attach(&target, args)),
-        Command::Upgrade(args) => block_on(upgrade::upgrade(&target, args)),
-        Command::Restart(args) => block_on(upgrade::restart(&target, args)),
-        Command::Exec(args) => block_on(exec::exec(&target, args)),
-        Command::PortForward(args) => block_on(port_forward::forward(&target, args)),
-        Command::Pcap(args) => block_on(pcap::capture(&target, args)),
-        Command::Inspect(args) => block_on(inspect::inspect(&target, args)),
-        Command::Stop(args) => block_on(lifecycle::stop(&target, args)),
-        Command::Start(args) => block_on(lifecycle::start(&target, args)),
-        Command::Update(args) => block_on(lifecycle::update(&target, args)),
-        Command::Wait(args) => block_on(wait::wait(&target, args)),
-        Command::Kill(args) => block_on(jobs::kill(&target, args)),
-        Command::Rm(args) => block_on(jobs::rm(&target, args)),
-        Command::Node(args) => block_on(node::node(&target, args)),
-        Command::Volume(args) => block_on(volumes::volume(&target, args)),
-        Command::Image(args) => block_on(images::image(&target, args)),
-        Command::Addr(args) => block_on(addr::addr(&target, args)),
-        Command::Cluster(args) => block_on(cluster::cluster(&target, args)),
-        Command::Move(args) => block_on(migrate::move_job(&target, args)),
-        Command::Checkpoint(args) => block_on(checkpoints::checkpoint(&target, args)),
-        Command::Restore(args) => block_on(checkpoints::restore(&target, args)),
-        Command::Balance(args) => block_on(balance::balance(&target, args)),
-        Command::Drain(args) => block_on(drain::drain(&target, args)),
-        Command::Doctor(args) => block_on(doctor::doctor(&target, args)),
-        Command::Undrain(args) => block_on(undrain::undrain(&target, args)),
+        Command::Nodes(args) => block_on(examine::listing::nodes(&target, args)),
+        Command::Attach(args) => block_on(run::foreground::attach(&target, args)),
+        Command::Upgrade(args) => block_on(run::upgrade::upgrade(&target, args)),
+        Command::Restart(args) => block_on(run::upgrade::restart(&target, args)),
+        Command::Exec(args) => block_on(examine::exec::exec(&target, args)),
+        Command::PortForward(args) => block_on(examine::port_forward::forward(&target, args)),
+        Command::Pcap(args) => block_on(examine::pcap::capture(&target, args)),
+        Command::Inspect(args) => block_on(examine::inspect::inspect(&target, args)),
+        Command::Stop(args) => block_on(run::lifecycle::stop(&target, args)),
+        Command::Start(args) => block_on(run::lifecycle::start(&target, args)),
+        Command::Update(args) => block_on(run::lifecycle::update(&target, args)),
+        Command::Wait(args) => block_on(run::wait::wait(&target, args)),
+        Command::Kill(args) => block_on(run::kill::kill(&target, args)),
+        Command::Rm(args) => block_on(run::kill::rm(&target, args)),
+        Command::Node(args) => block_on(manage::node::node(&target, args)),
+        Command::Volume(args) => block_on(manage::volumes::volume(&target, args)),
+        Command::Image(args) => block_on(manage::images::image(&target, args)),
+        Command::Addr(args) => block_on(manage::addr::addr(&target, args)),
+        Command::Cluster(args) => block_on(manage::cluster::cluster(&target, args)),
+        Command::Move(args) => block_on(migrate::move_job::move_job(&target, args)),
+        Command::Checkpoint(args) => block_on(migrate::checkpoints::checkpoint(&target, args)),
+        Command::Restore(args) => block_on(migrate::checkpoints::restore(&target, args)),
+        Command::Balance(args) => block_on(migrate::balance::balance(&target, args)),
+        Command::Drain(args) => block_on(migrate::drain::drain(&target, args)),
+        Command::Doctor(args) => block_on(manage::doctor::doctor(&target, args)),
+        Command::Undrain(args) => block_on(migrate::undrain::undrain(&target, args)),
     }
 }
 

@@ -6,7 +6,8 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches};
 
 use super::arguments::Arguments;
-use super::{examples, overview, target};
+use super::help::{examples, overview};
+use super::shared::target;
 
 /// The definition of all commands, with their help.
 pub fn definition() -> clap::Command {

@@ -1,0 +1,250 @@
+//! `migd inspect`.
+
+use std::fmt::Write;
+use std::process::ExitCode;
+
+use serde_json::Value;
+
+use super::listing::state;
+use super::sockets;
+use crate::cli::Target;
+use crate::cli::shared::duration::age;
+use crate::cli::shared::failure;
+use crate::cli::shared::output::{command_line, sanitize, size};
+use api::{
+    Capabilities, Client, DaemonRequest, GatewayConnections, JobEntry, JobInspection, JobState, JobStorage, Limits,
+    Mount, Source, unix_ms,
+};
+use host::stdout::{print, print_json};
+
+/// Arguments of `migd inspect`.
+#[derive(Debug, clap::Args)]
+pub struct InspectArgs {
+    /// Job name, ID or unique ID prefix
+    #[arg(value_name = "JOB")]
+    pub job: String,
+    /// More jobs
+    #[arg(value_name = "JOB")]
+    pub(crate) more: Vec<String>,
+    /// List the job's sockets with their queues and TCP state, like `ss -tiem`
+    #[arg(short, long)]
+    pub sockets: bool,
+    /// Print as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// `migd inspect`.
+pub async fn inspect(target: &Target, args: InspectArgs) -> anyhow::Result<ExitCode> {
+    let client = target.client()?;
+    let mut code = ExitCode::SUCCESS;
+    for (index, job) in std::iter::once(&args.job).chain(&args.more).enumerate() {
+        if index > 0 && !args.json {
+            print("\n")?;
+        }
+        if let Err(error) = inspect_job(&client, job.clone(), &args).await {
+            failure::show(&error);
+            code = ExitCode::from(failure::GENERAL);
+        }
+    }
+    Ok(code)
+}
+
+async fn inspect_job(client: &Client, job: String, args: &InspectArgs) -> anyhow::Result<()> {
+    if args.sockets {
+        if !args.json && !args.more.is_empty() {
+            print(&format!("{job}:\n"))?;
+        }
+        return sockets::list(client, job, args.json).await;
+    }
+    let inspection: JobEntry<JobInspection> = client.request(&DaemonRequest::Inspect { job }).await?;
+    Ok(if args.json { print_json(&inspection) } else { print(&describe(&inspection)) }?)
+}
+
+fn describe(inspection: &JobEntry<JobInspection>) -> String {
+    let JobEntry { base: JobInspection { job, spec, detail }, service, .. } = inspection;
+    let now = unix_ms();
+    let mut text = String::new();
+    let mut line = |key: &str, value: &str| {
+        let _ = writeln!(text, "{key:<10} {value}");
+    };
+    line("name", &job.name);
+    line("id", &job.id);
+    line("command", &command_line(&job.argv));
+    line("node", &job.node);
+    line("address", &job.address.to_string());
+    if let Some(address) = job.address6 {
+        line("ipv6", &address.to_string());
+    }
+    line("state", &state(job, service, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
+    if let Some(health) = &service.health {
+        let checked = health.checked_ms.map(|at| format!(", checked {} ago", age(now.saturating_sub(at))));
+        let failures = (health.failures > 0).then(|| format!(", {} failed in a row", health.failures));
+        line("health", &format!("{}{}{}", health.state, checked.unwrap_or_default(), failures.unwrap_or_default()));
+        health.output.lines().for_each(|text| line("check", &sanitize(text)));
+    }
+    if service.restart_policy != api::RestartPolicy::No || service.restarts > 0 {
+        line("restart", &service.restart_policy.to_string());
+        line("restarts", &service.restarts.to_string());
+    }
+    let constraints = &service.constraints;
+    constraints.require.iter().for_each(|label| line("requires", &label.to_string()));
+    constraints.anti_affinity.iter().for_each(|other| line("avoids", &sanitize(other)));
+    if constraints.pin {
+        line("pinned", "yes");
+    }
+    // The state has the exit of any other job that has exited.
+    if let Some(exit) = if job.exit.is_some() { job.exit.filter(|_| service.stopped) } else { service.last_exit } {
+        line("last run", &exit.to_string());
+    }
+    if let Some(error) = &service.start_error {
+        line("error", &sanitize(error));
+    }
+    if let Some(release) = &job.shim_release {
+        line("shim", &format!("release {release}; to upgrade it: migd move {} {}", job.name, job.node));
+    }
+    line("started", &format!("{} ago", age(now.saturating_sub(job.created_ms))));
+    match job.pid {
+        Some(pid) => line("pid", &pid.to_string()),
+        None if job.state == JobState::Running => {
+            line("pid", "none (the main process has exited; other processes are still running)")
+        }
+        None => {}
+    }
+    if let Some(spec) = spec {
+        line("workdir", &sanitize(&spec.cwd));
+        line("user", spec.user.as_ref().map_or("root", |user| &user.name));
+        let isolation = &spec.isolation;
+        for (key, set) in [("cap_drop", isolation.cap_drop), ("cap_add", isolation.cap_add)] {
+            if set != Capabilities::default() {
+                line(key, &format!("{set:?}"));
+            }
+        }
+        if isolation.multicast {
+            line("multicast", "enabled");
+        }
+        if isolation.limits != Limits::default() {
+            line("limits", &isolation.limits.to_string());
+        }
+    }
+    if let Some(mut detail) = detail.clone() {
+        // The typed obstacles repeat `stay_reasons`, `pages_at` is part of the state, and `job.home` has the rest.
+        let [storage, ..] = ["storage", "obstacles", "pages_at", "home", "home_bytes", "cpu_demand"]
+            .map(|key| detail.as_object_mut().and_then(|detail| detail.remove(key)));
+        let storage: JobStorage = storage.and_then(|storage| serde_json::from_value(storage).ok()).unwrap_or_default();
+        storage.image.iter().for_each(|image| line("image", &sanitize(&image.to_string())));
+        for mount @ Mount { source, target, read_only, .. } in &storage.mounts {
+            let (key, name) = match source {
+                Source::Volume(volume) if mount.is_root() => ("layer", volume.name().to_owned()),
+                Source::Volume(volume) if volume.name() != target => ("volume", format!("{}:{target}", volume.name())),
+                Source::Volume(_) => ("volume", target.clone()),
+                Source::Tmpfs => ("tmpfs", target.clone()),
+                _ => ("private", target.clone()),
+            };
+            line(key, &sanitize(&format!("{name}{}", if *read_only { ":ro" } else { "" })));
+        }
+        if storage.ship {
+            line("ship", "migrations copy the job's open files");
+        }
+        let mut take = |key| detail.as_object_mut().and_then(|detail| detail.remove(key)).unwrap_or_default();
+        for key in ["publish", "allow"] {
+            take(key).as_array().into_iter().flatten().for_each(|rule| line(key, &show(rule)));
+        }
+        for through in serde_json::from_value::<Vec<GatewayConnections>>(take("depends_on")).unwrap_or_default() {
+            line("depends", &format!("on node {} for {}", through.node, through.counts));
+        }
+        storage.close_sockets.iter().for_each(|socket| line("closes", &sanitize(socket)));
+        if let Some(home) = &job.home {
+            let (node, relayed) = (&home.node, size(home.sent_bytes.saturating_add(home.received_bytes)));
+            let state = home.lost.as_ref().map_or(format!("{relayed} relayed"), |error| format!("lost: {error}"));
+            line("home", &format!("node {node}, {state}"));
+        }
+        if let Some(bytes) = take("memory_bytes").as_u64() {
+            line("memory", &size(bytes));
+        }
+        if let Value::Object(counts) = take("sockets") {
+            let counts: Vec<_> =
+                counts.iter().map(|(state, count)| format!("{count} {}", socket_state(state))).collect();
+            line("sockets", &if counts.is_empty() { "none".into() } else { counts.join(", ") });
+        }
+        if let Ok(threads) = serde_json::from_value::<api::NetThreadStatus>(take("net_threads")) {
+            let api::NetThreadStatus { setting, running, .. } = threads;
+            line(
+                "network",
+                &format!("{running} thread{} (--net-threads {setting})", if running == 1 { "" } else { "s" }),
+            );
+        }
+        match (take("stay_reasons_error"), take("stay_reasons"), take("can_move_to")) {
+            (Value::String(error), ..) => line("can move", &format!("unknown: {}", sanitize(&error))),
+            (_, Value::Array(reasons), _) if !reasons.is_empty() => {
+                line("can move", "no");
+                reasons.iter().for_each(|reason| line("obstacle", &show(reason)));
+            }
+            (.., Value::String(node)) => line("can move", &format!("yes, to node {node}")),
+            (_, Value::Array(_), _) => line("can move", "yes"),
+            _ => {}
+        }
+        if let Some(rest) = detail.as_object_mut() {
+            rest.retain(|_, value| !value.is_null());
+        }
+        outline(&mut text, &detail, 0);
+    }
+    text
+}
+
+/// Spells out a state that ss(8) abbreviates.
+fn socket_state(state: &str) -> String {
+    match state {
+        "LISTEN" => "listening".into(),
+        "ESTAB" => "established".into(),
+        "UNCONN" => "unconnected".into(),
+        other => other.to_lowercase(),
+    }
+}
+
+/// Formats JSON as an indented outline, with one line per scalar and per object in an array.
+fn outline(text: &mut String, value: &Value, depth: usize) {
+    let indent = "  ".repeat(depth);
+    match value {
+        Value::Object(map) => {
+            for (key, value) in map {
+                match value {
+                    Value::Object(_) | Value::Array(_) => {
+                        let _ = writeln!(text, "{indent}{key}:");
+                        outline(text, value, depth + 1);
+                    }
+                    plain => {
+                        let _ = writeln!(text, "{indent}{key:<10} {}", show(plain));
+                    }
+                }
+            }
+        }
+        Value::Array(items) => {
+            if items.is_empty() {
+                let _ = writeln!(text, "{indent}none");
+            }
+            for item in items {
+                match item {
+                    Value::Object(map) => {
+                        let fields: Vec<_> = map.iter().map(|(key, value)| format!("{key}={}", show(value))).collect();
+                        let _ = writeln!(text, "{indent}{}", fields.join(" "));
+                    }
+                    other => {
+                        let _ = writeln!(text, "{indent}{}", show(other));
+                    }
+                }
+            }
+        }
+        plain => {
+            let _ = writeln!(text, "{indent}{}", show(plain));
+        }
+    }
+}
+
+fn show(value: &Value) -> String {
+    match value {
+        Value::String(text) => sanitize(text),
+        Value::Null => "-".into(),
+        other => other.to_string(),
+    }
+}

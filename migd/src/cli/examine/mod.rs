@@ -1,0 +1,11 @@
+//! Commands that examine jobs: `ps`, `inspect`, `logs`, `exec`, `attach`, `port-forward` and `pcap`.
+
+pub mod attach;
+pub mod exec;
+mod filter;
+pub mod inspect;
+pub mod listing;
+pub mod logs;
+pub mod pcap;
+pub mod port_forward;
+mod sockets;

@@ -1,0 +1,102 @@
+//! `migd cluster backup` and `migd cluster restore`.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::Context;
+
+use super::service;
+use crate::cli::Target;
+use crate::cli::shared::output;
+use api::{Backup, DaemonRequest};
+use daemon::configuration::{self, Configuration};
+
+/// Arguments of `migd cluster backup`.
+#[derive(Debug, clap::Args)]
+pub struct BackupArgs {
+    /// Backup file to write, or `-` for standard output
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+}
+
+/// Arguments of `migd cluster restore`.
+#[derive(Debug, clap::Args)]
+pub struct RestoreArgs {
+    /// File written by `migd cluster backup`, or `-` for standard input
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// State directory of a stopped daemon that systemd does not manage; start it with --create afterwards [default:
+    /// the state directory of the migd service, which is stopped and restarted]
+    #[arg(long, value_name = "DIR")]
+    state: Option<PathBuf>,
+    /// Configuration file of the migd service
+    #[arg(long, value_name = "FILE", default_value = configuration::FILE, conflicts_with = "state")]
+    config: PathBuf,
+}
+
+/// `migd cluster backup`.
+pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCode> {
+    let backup: Backup = target.client()?.request(&DaemonRequest::Backup).await?;
+    let text = serde_json::to_vec(&backup)?;
+    if args.file == Path::new("-") {
+        io::stdout().write_all(&text)?;
+    } else {
+        write(&args.file, &text).with_context(|| format!("can't write {}", args.file.display()))?;
+        let (records, cluster, file) = (backup.records.len(), &backup.cluster, args.file.display().to_string());
+        let saved = serde_json::json!({ "cluster": cluster, "records": records, "file": file });
+        output::result(&saved, &format!("saved {records} records of cluster {cluster} to {file}\n"))?;
+    }
+    if backup.is_outdated {
+        output::warning("the cluster store has no quorum, so the latest changes may be missing");
+    }
+    if backup.authority.is_none() {
+        output::warning(
+            "the backup lacks the CA key, so no node could join a cluster restored from it; \
+             take the backup on a node that `migd nodes` lists with the role `directory`",
+        );
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Writes a file atomically and durably, with mode 0600.
+fn write(path: &Path, text: &[u8]) -> io::Result<()> {
+    let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
+    name.push(".new");
+    let new = path.with_file_name(name);
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    file.write_all(text)?;
+    file.sync_all()?;
+    fs::rename(new, path)?;
+    File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()
+}
+
+/// `migd cluster restore`.
+pub async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
+    let from = args.file.display().to_string();
+    let text =
+        if args.file == Path::new("-") { io::read_to_string(io::stdin()) } else { fs::read_to_string(&args.file) };
+    let backup: Backup = serde_json::from_str(&text.with_context(|| format!("can't read {from}"))?)
+        .with_context(|| format!("{from} is not a backup written by `migd cluster backup`"))?;
+    let is_service = args.state.is_none() && service::is_systemd_managed(&args.config);
+    let state = match args.state {
+        Some(state) => state,
+        None => Configuration::read(&args.config, Vec::new())?.state(),
+    };
+    if is_service {
+        service::systemctl(&["stop", service::UNIT])?;
+    }
+    let restored = daemon::restore(&state, &backup).await;
+    if is_service {
+        // Also after a failure, which leaves the state unchanged.
+        service::systemctl(&["start", service::UNIT])?;
+    }
+    restored?;
+    let next =
+        if is_service { "the other nodes will find it automatically" } else { "now start the daemon with --create" };
+    let restored = serde_json::json!({ "cluster": backup.cluster, "started": is_service });
+    output::result(&restored, &format!("restored the store of cluster {}; {next}\n", backup.cluster))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,184 @@
+//! `migd volume`.
+
+use std::fmt::Write;
+use std::process::ExitCode;
+
+use api::{Client, CopyStatus, CopyView, DaemonRequest, VolumeList, VolumeRequest, VolumeView, unix_ms};
+use host::stdout::{print, print_json};
+
+use crate::cli::Target;
+use crate::cli::shared::duration::age;
+use crate::cli::shared::failure;
+use crate::cli::shared::output::{self, sanitize, size, warn};
+use crate::cli::shared::table::print_table;
+
+/// Arguments of `migd volume`.
+#[derive(Debug, clap::Args)]
+pub struct VolumeArgs {
+    #[command(subcommand)]
+    command: VolumeCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum VolumeCommand {
+    /// List volumes and the nodes that hold their current and stale copies
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Print only volume names
+        #[arg(short, long, conflicts_with = "json")]
+        quiet: bool,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Create a managed volume on the local node
+    Create {
+        /// Volume name, unique in the cluster
+        name: String,
+        /// File system size, such as 20g; disk space is allocated on demand [default: the size of the node's disk]
+        #[arg(long, value_name = "SIZE", value_parser = host::units::parse_size)]
+        size: Option<u64>,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show detailed information about a volume and its copies
+    Inspect {
+        /// Volume name, path or ID prefix
+        #[arg(value_name = "VOLUME")]
+        volume: String,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove one or more unused volumes
+    #[command(
+        visible_alias = "remove",
+        after_help = "A managed volume is deleted on all nodes. For a directory volume, the current copy remains as an \
+        ordinary directory, and the stale copies are emptied."
+    )]
+    Rm {
+        /// Volume names, paths or ID prefixes
+        #[arg(required = true, value_name = "VOLUME")]
+        volumes: Vec<String>,
+    },
+    /// Delete stale and partial copies on all nodes; current copies are never deleted
+    Prune {
+        /// Volume to prune, by name, path or ID prefix [default: all volumes]
+        #[arg(value_name = "VOLUME")]
+        volume: Option<String>,
+        /// Also delete copies of managed volumes that contain changes missing from the current copy
+        #[arg(long)]
+        diverged: bool,
+        /// Print the deleted copies as JSON
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// `migd volume`.
+pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCode> {
+    let client = target.client()?;
+    match args.command {
+        VolumeCommand::Ls { quiet, json } => {
+            let volumes = send(&client, VolumeRequest::List { volume: None }).await?;
+            match (json, quiet) {
+                (true, _) => print_json(&volumes)?,
+                (_, true) => {
+                    print(&volumes.iter().map(|volume| format!("{}\n", sanitize(&volume.name))).collect::<String>())?
+                }
+                _ => print_table(
+                    ["NAME", "ID", "KIND", "NODE", "JOB", "OTHER COPIES"].map(str::to_owned),
+                    volumes.iter().map(row),
+                )?,
+            }
+        }
+        VolumeCommand::Create { name, size, json } => {
+            for volume in send(&client, VolumeRequest::Create { name, size_bytes: size }).await? {
+                if json { print_json(&volume)? } else { print(&format!("{}\n", volume.name))? }
+            }
+        }
+        VolumeCommand::Inspect { volume, json } => {
+            for volume in send(&client, VolumeRequest::List { volume: Some(volume) }).await? {
+                if json { print_json(&volume)? } else { print(&describe(&volume))? }
+            }
+        }
+        VolumeCommand::Rm { volumes } => {
+            let mut code = ExitCode::SUCCESS;
+            for volume in volumes {
+                match send(&client, VolumeRequest::Remove { volume }).await {
+                    Ok(removed) => removed.iter().try_for_each(|volume| output::result(volume, ""))?,
+                    Err(error) => {
+                        failure::show(&error);
+                        code = ExitCode::from(failure::GENERAL);
+                    }
+                }
+            }
+            return Ok(code);
+        }
+        VolumeCommand::Prune { volume, diverged, json } => {
+            let mut volumes = send(&client, VolumeRequest::Prune { volume, diverged }).await?;
+            volumes.retain(|volume| !volume.copies.is_empty());
+            let lines = volumes.iter().flat_map(|volume| {
+                volume.copies.iter().map(|copy| {
+                    format!("deleted the {} copy of {} on node {}\n", copy.state, sanitize(&volume.name), copy.node)
+                })
+            });
+            if json { print_json(&volumes)? } else { print(&lines.collect::<String>())? }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn send(client: &Client, request: VolumeRequest) -> anyhow::Result<Vec<VolumeView>> {
+    let list: VolumeList = client.request(&DaemonRequest::Volumes(request)).await?;
+    warn(&list.warnings);
+    Ok(list.volumes)
+}
+
+fn row(volume: &VolumeView) -> [String; 6] {
+    let others = volume.copies.iter().filter(|copy| copy.state != CopyStatus::Current);
+    let others: Vec<_> = others.map(|copy| format!("{} ({})", copy.node, state(copy))).collect();
+    [
+        sanitize(&volume.name),
+        volume.id.chars().take(12).collect(),
+        kind(volume).to_owned(),
+        volume.node.clone(),
+        volume.job.clone().unwrap_or_else(|| "-".into()),
+        if others.is_empty() { "-".into() } else { others.join(", ") },
+    ]
+}
+
+fn describe(volume: &VolumeView) -> String {
+    let mut text = String::new();
+    let mut line = |key: &str, value: &str| {
+        let _ = writeln!(text, "{key:<10} {}", sanitize(value));
+    };
+    line("name", &volume.name);
+    line("id", &volume.id);
+    line("kind", kind(volume));
+    if let Some(bytes) = volume.size_bytes {
+        line("size", &size(bytes));
+    }
+    line("node", &volume.node);
+    if !volume.shared_with.is_empty() {
+        line("shared", &format!("with {}", volume.shared_with.join(", ")));
+    }
+    line("job", volume.job.as_deref().unwrap_or("-"));
+    line("created", &format!("{} ago", age(unix_ms().saturating_sub(volume.created_ms))));
+    for copy in &volume.copies {
+        line("copy", &format!("{}:{} ({})", copy.node, copy.path, state(copy)));
+    }
+    text
+}
+
+fn kind(volume: &VolumeView) -> &'static str {
+    if volume.managed { "managed" } else { "directory" }
+}
+
+fn state(copy: &CopyView) -> String {
+    match (copy.state, copy.since_ms) {
+        (CopyStatus::Stale, Some(since_ms)) => format!("stale, {} old", age(unix_ms().saturating_sub(since_ms))),
+        (state, _) => state.to_string(),
+    }
+}

@@ -1,0 +1,8 @@
+//! Commands that migrate jobs: `move`, `drain`, `undrain`, `balance`, `checkpoint` and `restore`.
+
+pub mod balance;
+pub mod checkpoints;
+pub mod drain;
+mod limits;
+pub mod move_job;
+pub mod undrain;

@@ -1,0 +1,158 @@
+//! The options of `migd run` and `migd upgrade` that concern a job's image.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use api::{
+    ApiError, Client, ContainerFile, ContainerOptions, DaemonRequest, ErrorKind, ImageRef, ImageRequest, JobDefinition,
+    Mount, RequestedSource,
+};
+use clap::ArgGroup;
+use daemon::image_error;
+use images::{ImageInfo, Origin, SourceOptions};
+
+use crate::cli::shared::output;
+
+/// The heading of these options in the help.
+pub const HEADING: &str = "Container";
+/// The group of the options that name an image.
+pub const GROUP: &str = "container";
+/// Maximum total size of the files that `-v` copies into a container. They are part of its definition.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The choice of an image.
+#[derive(Debug, clap::Args)]
+#[command(group(ArgGroup::new(GROUP).args(["image", "rootfs"])))]
+pub struct ImageChoice {
+    /// Container image: a name such as redis:7, an ID, oci:DIR[:TAG], oci-archive:FILE or docker-archive:FILE
+    #[arg(long, value_name = "IMAGE", help_heading = HEADING)]
+    image: Option<String>,
+    /// Use a copy of this directory as the image
+    #[arg(long, value_name = "DIR", help_heading = HEADING)]
+    rootfs: Option<PathBuf>,
+    /// When to pull the image from its registry [default: missing]
+    #[arg(long, value_name = "WHEN", requires = "image", help_heading = HEADING)]
+    pull: Option<Pull>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Pull {
+    Always,
+    Missing,
+    Never,
+}
+
+impl ImageChoice {
+    /// Whether an image was chosen.
+    pub fn is_given(&self) -> bool {
+        self.image.is_some() || self.rootfs.is_some()
+    }
+
+    /// Finds the image on the daemon's node, or stores it there.
+    ///
+    /// # Errors
+    /// If it can't be had.
+    pub async fn resolve(&self, client: &Client) -> anyhow::Result<Option<ImageRef>> {
+        let origin = match (&self.image, &self.rootfs) {
+            (Some(image), _) => image.parse::<Origin>(),
+            (None, Some(directory)) => Origin::rootfs(directory),
+            (None, None) => return Ok(None),
+        };
+        let name = origin.as_ref().ok().and_then(Origin::name);
+        // An ID may look like a name, or like nothing else.
+        if let Some(text) = self.image.as_ref().filter(|_| name.is_some() || origin.is_err())
+            && self.pull != Some(Pull::Always)
+        {
+            let found: Option<ImageInfo> =
+                client.request(&DaemonRequest::Images(ImageRequest::Find(text.clone()))).await?;
+            if let Some(found) = found {
+                let name = name.filter(|name| name.contains('@') || found.names.contains(name));
+                return Ok(Some(ImageRef::new(found.id.to_string(), name)));
+            }
+            if self.pull == Some(Pull::Never) {
+                let error = ApiError::new(ErrorKind::NotFound, format!("the local node has no image {text}"));
+                return Err(error.hint(format!("get it first: migd image pull {text}")).into());
+            }
+        }
+        let origin = origin.map_err(image_error)?;
+        name.iter().for_each(|name| output::inform(&format!("pulling {name}")));
+        let stored = crate::cli::manage::images::store(client, origin, SourceOptions::default()).await?;
+        Ok(Some(ImageRef::new(stored.id.to_string(), name)))
+    }
+}
+
+/// The options of `migd run`.
+#[derive(Debug, clap::Args)]
+pub struct ContainerArgs {
+    /// The image.
+    #[command(flatten)]
+    pub choice: ImageChoice,
+    /// Program to run instead of the image's entry point and command; an empty one runs PROGRAM directly
+    #[arg(long, value_name = "PROGRAM", requires = GROUP, help_heading = HEADING)]
+    entrypoint: Option<String>,
+    /// Make the container's root file system read-only
+    #[arg(long, requires = GROUP, help_heading = HEADING)]
+    read_only: bool,
+}
+
+impl ContainerArgs {
+    /// Turns a definition into that of a container, if an image was chosen. Its command, environment and user then
+    /// override the image's, as do the other `options`.
+    ///
+    /// # Errors
+    /// If the image or a file for `-v` can't be had.
+    pub async fn apply(
+        self,
+        client: &Client,
+        job: &mut JobDefinition,
+        mut options: ContainerOptions,
+    ) -> anyhow::Result<()> {
+        if !self.choice.is_given() {
+            return Ok(());
+        }
+        let request = &mut job.request;
+        options.entrypoint = self.entrypoint.map(|program| Vec::from_iter((!program.is_empty()).then_some(program)));
+        (options.command, options.env) = (std::mem::take(&mut request.argv), std::mem::take(&mut request.env));
+        options.user = request.user.take();
+        options.files = take_files(&mut job.storage.mounts)?;
+        let mut layer = Mount::new(RequestedSource::Anonymous, "/");
+        layer.read_only = self.read_only;
+        job.storage.mounts.push(layer);
+        job.storage.image = self.choice.resolve(client).await?;
+        job.container = Some(Box::new(options));
+        Ok(())
+    }
+}
+
+/// Replaces the mounts of single files with copies, which are the same on every node.
+fn take_files(mounts: &mut Vec<Mount<RequestedSource>>) -> anyhow::Result<Vec<ContainerFile>> {
+    let file_of = |mount: &Mount<RequestedSource>| match &mount.source {
+        RequestedSource::Directory(path) if Path::new(path).is_file() => Some(path.clone()),
+        _ => None,
+    };
+    let taken: Vec<_> = mounts.extract_if(.., |mount| file_of(mount).is_some()).collect();
+    let (mut files, mut bytes) = (Vec::new(), 0);
+    for (mount, path) in taken.iter().filter_map(|mount| Some((mount, file_of(mount)?))) {
+        let refuse = |reason: &str, remedy: String| {
+            Err(ApiError::new(ErrorKind::Invalid, format!("can't mount the file {path}: {reason}")).hint(remedy).into())
+        };
+        let found = std::fs::metadata(&path).with_context(|| path.clone())?;
+        bytes += found.len();
+        if !mount.read_only {
+            let remedy = format!("mount its directory, or a copy of the file: -v {path}:{}:ro", mount.target);
+            return refuse("the job's writes would not reach it", remedy);
+        }
+        if bytes > FILE_BYTES_MAX {
+            return refuse("a job's single files are limited to 1 MiB together", "mount its directory".to_owned());
+        }
+        if let Some(outer) = mounts.iter().find(|other| Path::new(&mount.target).starts_with(&other.target)) {
+            return refuse(&format!("the mount at {} would cover it", outer.target), "put it there".to_owned());
+        }
+        let mut file = ContainerFile::default();
+        (file.path, file.content) = (mount.target.clone(), std::fs::read(&path).with_context(|| path.clone())?);
+        (file.owner, file.mode) = ((found.uid(), found.gid()), found.mode() & 0o555);
+        files.push(file);
+    }
+    Ok(files)
+}

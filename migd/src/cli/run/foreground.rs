@@ -1,0 +1,361 @@
+//! `migd run`: streams a job's output from whichever node it runs on.
+//!
+//! The stream continues across migrations. After a daemon restart, the command reattaches at its last offset.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use tokio::sync::mpsc;
+
+use crate::cli::Target;
+use crate::cli::arguments::RunArgs;
+use crate::cli::examine::attach::{self, AttachArgs};
+use crate::cli::shared::output::inform;
+use crate::cli::shared::streams::{Sink, forwarded_signals, open_with_retry, read_stdin};
+use api::exec::ExecReply;
+use api::{
+    ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, ContainerOptions, DaemonRequest, ErrorKind,
+    Exit, Isolation, JobView, Limits, Receiver, RunRequest, Sender,
+};
+
+/// Bytes of standard input that may be sent before the job's shim has accepted them.
+const WINDOW: u64 = 256 << 10;
+/// Variables that configure migd itself and are not passed to the job.
+const OWN_VARIABLES: [&str; 4] = ["MIGD_SOCKET", "MIGD_NODE", "MIGD_LOG", "MIGD_LAB"];
+/// Variables that describe the user account. With `--user`, the job's node sets them.
+const ACCOUNT_VARIABLES: [&str; 4] = ["HOME", "USER", "LOGNAME", "SHELL"];
+
+/// `migd run`.
+pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
+    let (client, node) = target.client_for_run();
+    let limits = Limits { memory_bytes: args.memory, milli_cpus: args.cpus, pids: args.pids };
+    let isolation = Isolation {
+        cap_drop: args.cap_drop.into_iter().collect(),
+        cap_add: args.cap_add.into_iter().collect(),
+        no_new_privileges: args.no_new_privileges,
+        multicast: args.multicast,
+        limits,
+    };
+    let notify = args.notify.then(|| ("NOTIFY_SOCKET".to_owned(), Some(api::upgrade::NOTIFY_SOCKET.to_owned())));
+    let is_container = args.container.choice.is_given();
+    let is_inherited = |key: &str| {
+        !(is_container || OWN_VARIABLES.contains(&key) || args.user.is_some() && ACCOUNT_VARIABLES.contains(&key))
+    };
+    let mut overrides = ContainerOptions::default();
+    overrides.workdir = args.workdir.as_ref().map(|directory| directory.display().to_string());
+    (overrides.stop_signal, overrides.health) = (args.lifecycle.stop_signal, args.health.to_options());
+    let request = RunRequest {
+        name: args.name,
+        argv: args.argv,
+        env: environment(&args.env_file, args.env.into_iter().chain(notify).collect(), is_inherited)?,
+        cwd: if is_container { "/".to_owned() } else { cwd(args.workdir)? },
+        node,
+        address: args.address,
+        user: args.user,
+        isolation,
+        restart: args.restart,
+        in_place_of: None,
+    };
+    let storage = args.storage.into_request(is_container);
+    let network = api::NetworkRules::new(args.publish, args.allow);
+    let mut definition = api::JobDefinition::with(request, storage, network);
+    args.constraints.to_update().apply_to(&mut definition.constraints);
+    definition.net_threads = args.net_threads;
+    args.terminal.apply(&mut definition, args.detach)?;
+    args.lifecycle.apply(&mut definition, args.detach, args.ready.wait);
+    // This depends on the restart policy.
+    args.health.apply(&mut definition)?;
+    args.container.apply(&client, &mut definition, overrides).await?;
+    let job: JobView = client.request(&DaemonRequest::run(definition)).await?;
+    if args.detach || args.ready.wait {
+        let print_failed =
+            || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);
+        crate::cli::shared::output::result(&job, &format!("{}\n", job.id)).with_context(print_failed)?;
+        return Ok(super::ready::wait(&client, &job.into(), &args.ready).await);
+    }
+    let mut console = ExecReply::default();
+    (console.id, console.name, console.node, console.terminal) = (job.id, job.name, job.node, args.terminal.tty);
+    let mut session = Session::new(client.clone(), &console);
+    let code = match console.terminal {
+        true => session.interact(&console, args.terminal.interactive).await?,
+        false => ExitCode::from(session.run(read_stdin()).await?.shell_status()),
+    };
+    args.lifecycle.clean_up(&client, &console.id).await;
+    Ok(code)
+}
+
+/// `migd attach`.
+pub async fn attach(target: &Target, args: AttachArgs) -> anyhow::Result<ExitCode> {
+    let client = target.client()?;
+    let console = attach::describe(&client, args.job).await?;
+    Session::new(client, &console).interact(&console, !args.no_stdin).await
+}
+
+/// Builds the job's environment from the inherited part of this process's, then the files, then the options; later
+/// values win.
+fn environment(
+    files: &[PathBuf],
+    options: Vec<(String, Option<String>)>,
+    is_inherited: impl Fn(&str) -> bool,
+) -> anyhow::Result<Vec<(String, String)>> {
+    let mut own = BTreeMap::new();
+    for (key, value) in std::env::vars_os() {
+        let text = (key.clone().into_string(), value.into_string());
+        let (Ok(key), Ok(value)) = text else {
+            let key = key.to_string_lossy();
+            anyhow::bail!(
+                "the environment variable {key} is not UTF-8; unset it for the job: env -u {key} migd run ..."
+            );
+        };
+        own.insert(key, value);
+    }
+    let mut variables: BTreeMap<_, _> =
+        own.iter().filter(|(key, _)| is_inherited(key)).map(|(key, value)| (key.clone(), value.clone())).collect();
+    let mut settings = Vec::new();
+    for file in files {
+        settings.extend(crate::cli::shared::env_file::read(file)?);
+    }
+    settings.extend(options);
+    for (key, value) in settings {
+        // As in Docker, a NAME without a value is skipped if it is unset in this process.
+        if let Some(value) = value.or_else(|| own.get(&key).cloned()) {
+            variables.insert(key, value);
+        }
+    }
+    Ok(variables.into_iter().collect())
+}
+
+fn cwd(workdir: Option<PathBuf>) -> anyhow::Result<String> {
+    let path = match workdir {
+        Some(dir) => std::path::absolute(&dir).with_context(|| format!("--workdir {}", dir.display()))?,
+        None => std::env::current_dir().context("the current directory no longer exists; use --workdir DIR")?,
+    };
+    path.into_os_string().into_string().map_err(|path| anyhow::anyhow!("the working directory {path:?} is not UTF-8"))
+}
+
+/// A job in the foreground.
+struct Session {
+    client: Client,
+    job: ExecReply,
+    /// The node where the job runs.
+    node: String,
+    /// The offset up to which output was printed.
+    next: u64,
+    input: Input,
+    sink: Sink,
+}
+
+/// Tracks how much of standard input the job's shim has accepted.
+#[derive(Debug, Default)]
+struct Input {
+    /// Bytes read.
+    read: u64,
+    /// Bytes that the job's shim has accepted.
+    accepted: u64,
+    /// Unacknowledged chunks with their offsets, resent after a reconnect.
+    pending: VecDeque<(u64, Vec<u8>)>,
+    eof: bool,
+}
+
+/// How a connection to the daemon ended.
+enum Disconnect {
+    Exited(Exit),
+    /// The connection broke; the daemon may be restarting.
+    Broken(io::Error),
+}
+
+impl Session {
+    fn new(client: Client, job: &ExecReply) -> Self {
+        let input = Input { read: job.input_bytes, accepted: job.input_bytes, ..Input::default() };
+        Self { client, job: job.clone(), node: job.node.clone(), next: job.output_bytes, input, sink: Sink::default() }
+    }
+
+    async fn interact(mut self, job: &ExecReply, has_input: bool) -> anyhow::Result<ExitCode> {
+        attach::interact(&self.client.clone(), job, has_input, async |stdin| self.run(stdin).await).await
+    }
+
+    async fn run(&mut self, mut stdin: attach::Stdin) -> anyhow::Result<Exit> {
+        let mut signals = forwarded_signals()?;
+        loop {
+            let (receiver, sender) = self.connect(&mut signals).await?.split();
+            match self.relay(receiver, sender, &mut signals, &mut stdin).await? {
+                Disconnect::Exited(exit) => {
+                    if exit == Exit::Lost {
+                        inform(&format!("job {} was lost: its shim on node {} died", self.job.name, self.node));
+                    }
+                    return Ok(exit);
+                }
+                Disconnect::Broken(error) => {
+                    inform(&format!(
+                        "lost the connection to the daemon ({error}); job {} is still running; reconnecting",
+                        self.job.name
+                    ));
+                }
+            }
+        }
+    }
+
+    /// Attaches at the offset reached; waits for a daemon that is restarting.
+    async fn connect(&mut self, signals: &mut mpsc::Receiver<i32>) -> anyhow::Result<Connection> {
+        let request = DaemonRequest::Attach { job: self.job.id.clone(), from_offset: self.next, input: true };
+        // Signals end this wait only while the daemon is down; otherwise the daemon forwards them to the job.
+        match self.client.open::<JobView>(&request).await {
+            Ok((_, connection)) => return Ok(connection),
+            Err(error @ ClientError::Api(_)) => return Err(error.into()),
+            Err(_) => {}
+        }
+        tokio::select! {
+            opened = open_with_retry(&self.client, &request) => Ok(opened?),
+            Some(signal) = signals.recv() => {
+                let name = &self.job.name;
+                anyhow::bail!("can't forward signal {signal}, because the daemon is down; job {name} is still running");
+            }
+        }
+    }
+
+    async fn relay(
+        &mut self,
+        mut receiver: Receiver,
+        mut sender: Sender,
+        signals: &mut mpsc::Receiver<i32>,
+        stdin: &mut mpsc::Receiver<Option<Vec<u8>>>,
+    ) -> anyhow::Result<Disconnect> {
+        // Sending must not block receiving: a job may read its input only after its output has been read. `WINDOW`
+        // bounds the data in the channel.
+        let (outbox, mut messages) = mpsc::unbounded_channel::<AttachInput>();
+        let sending = tokio::spawn(async move {
+            while let Some(message) = messages.recv().await {
+                // The receiving side sees the broken connection, too.
+                if sender.send(&message).await.is_err() {
+                    return;
+                }
+            }
+        });
+        let _sending = AbortOnDrop(sending);
+        for message in self.input.pending.iter().map(chunk).chain(self.input.eof.then_some(AttachInput::StdinEof)) {
+            let _ = outbox.send(message);
+        }
+        loop {
+            let may_read = !self.input.eof && self.input.read - self.input.accepted < WINDOW;
+            let message = tokio::select! {
+                event = receiver.receive::<AttachEvent>() => match event {
+                    Ok(Some(event)) => match self.handle_event(event).await? {
+                        Action::Exited(exit) => return Ok(Disconnect::Exited(exit)),
+                        Action::Reply(message) => Some(message),
+                        Action::Nothing => None,
+                    },
+                    Ok(None) => return Ok(Disconnect::Broken(io::ErrorKind::UnexpectedEof.into())),
+                    Err(error) => return Ok(Disconnect::Broken(error)),
+                },
+                Some(signal) = signals.recv() => Some(AttachInput::Signal { signal }),
+                bytes = stdin.recv(), if may_read => Some(self.input.take(bytes.flatten())),
+            };
+            if let Some(message) = message {
+                let _ = outbox.send(message);
+            }
+        }
+    }
+
+    async fn handle_event(&mut self, event: AttachEvent) -> anyhow::Result<Action> {
+        match event {
+            AttachEvent::Output(output) => {
+                self.next = output.offset + output.bytes.len() as u64;
+                // When the reader of the output is gone, the job gets SIGPIPE, as it would without migd.
+                let print_failed = |error: io::Error| {
+                    let name = &self.job.name;
+                    ApiError::new(ErrorKind::Internal, format!("can't print the output of job {name}: {error}")).hint(
+                        format!(
+                            "the job is still running: `migd logs {name}` shows its output, `migd kill {name}` stops it"
+                        ),
+                    )
+                };
+                let gone = self.sink.write(&output).map_err(print_failed)?;
+                Ok(if gone {
+                    Action::Reply(AttachInput::Signal { signal: nix::libc::SIGPIPE })
+                } else {
+                    Action::Nothing
+                })
+            }
+            AttachEvent::Accepted { bytes } => {
+                self.input.accept(bytes);
+                Ok(Action::Nothing)
+            }
+            AttachEvent::Moved { node } => {
+                self.node = node;
+                Ok(Action::Nothing)
+            }
+            AttachEvent::Exited(exit) => Ok(Action::Exited(exit)),
+            AttachEvent::Failed(error) => Err(ClientError::from(error).into()),
+            AttachEvent::CaughtUp => Ok(Action::Nothing),
+        }
+    }
+}
+
+/// Aborts a task at the end of a scope.
+struct AbortOnDrop(tokio::task::JoinHandle<()>);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+enum Action {
+    Nothing,
+    Reply(AttachInput),
+    Exited(Exit),
+}
+
+fn chunk((offset, bytes): &(u64, Vec<u8>)) -> AttachInput {
+    AttachInput::Stdin { offset: *offset, bytes: bytes.clone() }
+}
+
+impl Input {
+    /// Records a chunk of input and returns the message for it. `None` means end of file.
+    fn take(&mut self, bytes: Option<Vec<u8>>) -> AttachInput {
+        let Some(bytes) = bytes else {
+            self.eof = true;
+            return AttachInput::StdinEof;
+        };
+        let entry = (self.read, bytes);
+        self.read += entry.1.len() as u64;
+        let message = chunk(&entry);
+        self.pending.push_back(entry);
+        message
+    }
+
+    fn accept(&mut self, bytes: u64) {
+        if self.pending.is_empty() {
+            // Another client has sent input.
+            self.read = self.read.max(bytes);
+        }
+        self.accepted = bytes.clamp(self.accepted, self.read);
+        let accepted = self.accepted;
+        self.pending.retain(|(offset, bytes)| offset + bytes.len() as u64 > accepted);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn input_is_kept_until_the_shim_accepts_it() {
+        let mut input = Input::default();
+        input.take(Some(b"abc".to_vec()));
+        let message = input.take(Some(b"de".to_vec()));
+        assert_eq!(message, AttachInput::Stdin { offset: 3, bytes: b"de".to_vec() });
+        input.accept(3);
+        assert_eq!(input.pending, [(3, b"de".to_vec())]);
+        input.accept(1);
+        assert_eq!(input.accepted, 3, "never goes back");
+        input.accept(99);
+        assert_eq!(input.accepted, 5, "never beyond what was read");
+        assert!(input.pending.is_empty());
+        assert_eq!(input.take(None), AttachInput::StdinEof);
+        assert!(input.eof);
+    }
+}

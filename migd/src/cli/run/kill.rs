@@ -1,0 +1,89 @@
+//! `migd kill` and `migd rm`.
+
+use std::process::ExitCode;
+
+use super::wait;
+use crate::cli::Target;
+use crate::cli::shared::{failure, output};
+use api::{Client, ClientError, DaemonRequest, ErrorKind, parse_signal};
+
+/// How often `migd rm -f` kills a job, which its policy may have restarted in between.
+const KILL_ATTEMPTS: usize = 3;
+
+/// Arguments of `migd kill`.
+#[derive(Debug, clap::Args)]
+pub struct KillArgs {
+    /// Signal to send, by name or number
+    #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = parse_signal)]
+    pub signal: i32,
+    /// Job names, IDs or unique ID prefixes
+    #[arg(required = true, value_name = "JOB")]
+    pub jobs: Vec<String>,
+}
+
+/// Arguments of `migd rm`.
+#[derive(Debug, clap::Args)]
+pub struct RmArgs {
+    /// Kill jobs that are running or waiting to be restarted, and ignore jobs that don't exist
+    #[arg(short, long)]
+    force: bool,
+    /// Job names, IDs or unique ID prefixes
+    #[arg(required = true, value_name = "JOB")]
+    pub jobs: Vec<String>,
+}
+
+/// `migd kill`.
+pub async fn kill(target: &Target, args: KillArgs) -> anyhow::Result<ExitCode> {
+    let (client, signal) = (target.client()?, args.signal);
+    each(args.jobs, async |job| client.request(&DaemonRequest::Kill { job, signal }).await, ("signal", signal.into()))
+        .await
+}
+
+/// `migd rm`.
+pub async fn rm(target: &Target, args: RmArgs) -> anyhow::Result<ExitCode> {
+    let client = target.client()?;
+    let remove = async |job| match args.force {
+        true => kill_and_remove(&client, job).await.or_else(|error| ignore(ErrorKind::NotFound, error)),
+        false => client.request(&DaemonRequest::Remove { job }).await,
+    };
+    each(args.jobs, remove, ("removed", true.into())).await
+}
+
+async fn kill_and_remove(client: &Client, mut job: String) -> Result<(), ClientError> {
+    for _ in 0..KILL_ATTEMPTS {
+        match client.request(&DaemonRequest::Remove { job: job.clone() }).await {
+            Err(ClientError::Api(error)) if error.kind == ErrorKind::Conflict => {}
+            removed => return removed,
+        }
+        let (view, events) = wait::subscribe(client, &job).await?;
+        job.clone_from(&view.id);
+        let killed = client.request(&DaemonRequest::Kill { job: job.clone(), signal: nix::libc::SIGKILL }).await;
+        // The job may have just exited.
+        killed.or_else(|error| ignore(ErrorKind::Invalid, error))?;
+        wait::await_exit(client, &view, events).await?;
+    }
+    client.request(&DaemonRequest::Remove { job }).await
+}
+
+fn ignore(kind: ErrorKind, error: ClientError) -> Result<(), ClientError> {
+    if matches!(&error, ClientError::Api(error) if error.kind == kind) { Ok(()) } else { Err(error) }
+}
+
+/// Sends one request per job. A failure sets the exit status but does not stop the remaining requests. With
+/// `--json`, each success prints the job and the field `done`.
+async fn each(
+    jobs: Vec<String>,
+    request: impl AsyncFn(String) -> Result<(), ClientError>,
+    done: (&str, serde_json::Value),
+) -> anyhow::Result<ExitCode> {
+    let mut code = ExitCode::SUCCESS;
+    for job in jobs {
+        if let Err(error) = request(job.clone()).await {
+            failure::show(&error.into());
+            code = ExitCode::from(failure::GENERAL);
+        } else {
+            output::result(&serde_json::json!({ "job": job, done.0: done.1 }), "")?;
+        }
+    }
+    Ok(code)
+}

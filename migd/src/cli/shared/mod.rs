@@ -1,0 +1,13 @@
+//! Options, input and output that commands of several groups use.
+
+pub mod duration;
+pub mod env_file;
+pub mod failure;
+pub mod output;
+pub mod progress;
+pub mod resources;
+pub mod storage;
+pub mod streams;
+pub mod table;
+pub mod target;
+pub mod terminal;
