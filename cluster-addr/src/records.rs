@@ -480,7 +480,7 @@ pub fn encode<T: Serialize>(record: &T) -> Vec<u8> {
 /// [`StoreError::Storage`] if `former` is not a valid record.
 pub fn encode_over<T: Serialize + DeserializeOwned>(record: &T, former: &[u8]) -> Result<Vec<u8>, StoreError> {
     let mut unknown = Vec::new();
-    let note = |path: Path<'_>| {
+    let note: &mut dyn FnMut(Path<'_>) = &mut |path| {
         if let Path::Map { parent: Path::Root, key } = path {
             unknown.push(key);
         }

@@ -66,7 +66,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn open<R: DeserializeOwned>(&self, request: &DaemonRequest) -> Result<(R, Connection), ClientError> {
-        self.request_with(request).await
+        self.decode_reply(self.exchange(request.encode()).await?)
     }
 
     /// Like [`Client::open`], for any request type.
@@ -77,7 +77,13 @@ impl Client {
         &self,
         request: &Q,
     ) -> Result<(R, Connection), ClientError> {
-        let (body, connection) = self.exchange(frame::encode(request)).await?;
+        self.decode_reply(self.exchange(frame::encode(request)).await?)
+    }
+
+    fn decode_reply<R: DeserializeOwned>(
+        &self,
+        (body, connection): (BytesMut, Connection),
+    ) -> Result<(R, Connection), ClientError> {
         let reply = frame::decode::<Reply<R>>(&body).map_err(|source| self.broken(source))?;
         Ok((Result::from(reply)?, connection))
     }

@@ -103,6 +103,14 @@ impl Connection {
         self.receiver.receive().await
     }
 
+    /// Receives the body of a frame without decoding it. Returns `None` at end of file before a frame.
+    ///
+    /// # Errors
+    /// As [`Receiver::receive`].
+    pub async fn receive_body(&mut self) -> io::Result<Option<BytesMut>> {
+        self.receiver.receive_body().await
+    }
+
     /// Closes the descriptors that the peer passes from now on, so that it can't exhaust this process's.
     pub fn discard_descriptors(&mut self) {
         self.receiver.takes_descriptors = false;

@@ -16,7 +16,7 @@ pub const MAX_FRAME: usize = 64 << 20;
 /// [`io::ErrorKind::InvalidData`] when it is longer than [`MAX_FRAME`].
 pub fn encode<T: Serialize>(message: &T) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; 4];
-    serde_json::to_writer(&mut frame, message)?;
+    host::json::append(&mut frame, message)?;
     let length = frame.len() - 4;
     if length > MAX_FRAME {
         return Err(too_long(length, MAX_FRAME));

@@ -13,7 +13,7 @@
 //!
 //! | modules | contents |
 //! | --- | --- |
-//! | [`frame`], `connection`, `client` | framing, file descriptor passing, [`Client`] |
+//! | [`frame`], `encoding`, `connection`, `client` | framing, file descriptor passing, [`Client`] |
 //! | `daemon`, `shim`, `reply` | requests and the reply |
 //! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads` | the description of a job |
 //! | `container` | the image of a job, and requests about images |
@@ -43,6 +43,7 @@ mod daemon;
 mod definition;
 mod doctor;
 mod drain;
+mod encoding;
 mod events;
 pub mod exec;
 pub mod frame;
@@ -100,6 +101,7 @@ pub use daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, StoreMigrat
 pub use definition::JobDefinition;
 pub use doctor::{DoctorReport, Finding, Prevented};
 pub use drain::{DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState};
+pub use encoding::AnyShimRequest;
 pub use events::{Event, EventBatch, EventCursor, EventQuery};
 pub use health::{HealthCheck, HealthOptions, HealthReport, HealthRequest, HealthState, HttpTarget, Probe};
 pub use history::{HistoryQuery, Initiator, MigrationHistory, MigrationRecord, RecordedOutcome};

@@ -23,7 +23,7 @@
 //! | [`doctor`] | the checks of `migd doctor` |
 //! | [`node`] | the struct that composes the state of these subsystems |
 //! | [`machine`] | the operations on the host, behind a trait that tests replace |
-//! | [`state_dir`], [`ids`], [`systemd`] | small helpers |
+//! | [`state_dir`], [`ids`], [`systemd`], [`task`] | small helpers |
 //!
 //! # Invariants
 //!
@@ -56,6 +56,7 @@ mod state_dir;
 mod storage;
 mod store;
 mod systemd;
+mod task;
 #[cfg(test)]
 mod tests;
 

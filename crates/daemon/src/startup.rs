@@ -43,6 +43,7 @@ use crate::server::{control, metrics_port, peer_port};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
 use crate::store::replicas;
+use crate::task;
 use crate::{balancer, doctor, state_dir, systemd};
 
 /// File in the state directory that records the network settings to restore when the last job is gone.
@@ -314,11 +315,11 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     supervise::adopt(&node).await.context("can't read the jobs in the state directory")?;
     recorder::resume(&node);
     let follow_exits = after_exit::watch(Arc::clone(&node));
-    tokio::spawn(crate::load::sampler::run(Arc::clone(&node)));
-    tokio::spawn(control::serve(Arc::clone(&node), control));
-    tokio::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
-    tokio::spawn(names::serve(Arc::clone(&node), node.network.options().dns_listen.clone()));
-    tokio::spawn(metrics_port::serve(Arc::clone(&node), node.network.options().metrics_listen));
+    task::spawn(crate::load::sampler::run(Arc::clone(&node)));
+    task::spawn(control::serve(Arc::clone(&node), control));
+    task::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
+    task::spawn(names::serve(Arc::clone(&node), node.network.options().dns_listen.clone()));
+    task::spawn(metrics_port::serve(Arc::clone(&node), node.network.options().metrics_listen));
     let is_first_or_old = matches!(mode, JoinMode::Create { .. }) || ClusterFile::read(node.paths.root())?.is_some();
     join::join(&node, mode, etcd).await?;
     topology_watch::record_entry(&node, entry, is_first_or_old).await;

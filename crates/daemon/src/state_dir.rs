@@ -59,6 +59,6 @@ pub fn sync_entry(path: &Path) -> io::Result<()> {
 /// If the file can't be written.
 pub fn write_json<T: serde::Serialize>(path: &Path, value: &T) -> std::io::Result<()> {
     let temporary = path.with_extension("tmp");
-    std::fs::write(&temporary, serde_json::to_vec_pretty(value)?)?;
+    std::fs::write(&temporary, host::json::to_string_pretty(value)?)?;
     std::fs::rename(temporary, path)
 }

@@ -6,6 +6,7 @@
 //! - [`job_log`]: the log file of a job's output.
 //! - [`CpuBaseline`]: restricts the CPU features that a job uses.
 //! - [`NodeAddress`]: a node's name and network addresses.
+//! - [`json`]: encodes JSON.
 //! - [`stdout`]: prints a command's results.
 //! - [`text_file`]: reads a file that a user wrote.
 //! - [`units`]: parses sizes.
@@ -16,6 +17,7 @@ mod compat;
 mod cpu_baseline;
 pub mod gateway;
 pub mod job_log;
+pub mod json;
 pub mod lab_paths;
 mod limits;
 mod node_address;

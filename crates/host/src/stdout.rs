@@ -9,7 +9,7 @@ use serde::Serialize;
 /// # Errors
 /// When standard output can't be written.
 pub fn print_json<T: Serialize>(value: &T) -> io::Result<()> {
-    let mut text = serde_json::to_string_pretty(value)?;
+    let mut text = crate::json::to_string_pretty(value)?;
     text.push('\n');
     print(&text)
 }

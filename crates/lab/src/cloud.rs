@@ -126,7 +126,7 @@ fn change_routes(names: &LabNames, layout: &Layout, change: impl FnOnce(&mut Rou
     };
     NetNamespace::open_named(&layout.switch)?.run(install).context("can't change the router's routes")?;
     let temporary = table_file(names).with_extension("tmp");
-    fs::write(&temporary, serde_json::to_vec(&table)?)?;
+    fs::write(&temporary, host::json::to_vec(&table)?)?;
     Ok(fs::rename(temporary, table_file(names))?)
 }
 

@@ -327,7 +327,7 @@ fn describe(lab: &Lab) -> Status {
 fn print(status: &Status, json: bool) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     if json {
-        writeln!(out, "{}", serde_json::to_string_pretty(status)?)?;
+        writeln!(out, "{}", host::json::to_string_pretty(status)?)?;
         return Ok(());
     }
     writeln!(out, "lab {}: jobs get addresses from {} and {}", status.lab, status.prefix, status.prefix6)?;

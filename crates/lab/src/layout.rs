@@ -244,7 +244,7 @@ impl Layout {
     /// When the file can't be written.
     pub fn save(&self, names: &LabNames) -> anyhow::Result<()> {
         let path = names.layout();
-        let text = serde_json::to_vec_pretty(self).context("can't serialize the layout")?;
+        let text = host::json::to_string_pretty(self).context("can't serialize the layout")?;
         std::fs::write(&path, text).with_context(|| format!("can't write {}", path.display()))
     }
 

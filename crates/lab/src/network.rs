@@ -57,7 +57,7 @@ impl Network {
     const FILE: &str = "network.json";
 
     pub(super) fn save(self, names: &LabNames) -> anyhow::Result<()> {
-        Ok(fs::write(names.root().join(Network::FILE), serde_json::to_vec(&self)?)?)
+        Ok(fs::write(names.root().join(Network::FILE), host::json::to_vec(&self)?)?)
     }
 
     pub(super) fn load(names: &LabNames) -> anyhow::Result<Network> {

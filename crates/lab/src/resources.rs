@@ -62,7 +62,7 @@ impl Allotment {
 
     pub(crate) fn save(&self, names: &LabNames) -> anyhow::Result<()> {
         let path = Allotment::path(names);
-        std::fs::write(&path, serde_json::to_vec(self)?).with_context(|| format!("can't write {}", path.display()))
+        std::fs::write(&path, host::json::to_vec(self)?).with_context(|| format!("can't write {}", path.display()))
     }
 
     /// A lab of an earlier release has no such file.

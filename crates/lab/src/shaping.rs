@@ -78,7 +78,7 @@ impl Lab {
             ensure!(self.network != network::Network::Cloud, "a lab with --network cloud can't have a round-trip time");
             self.start_delay(rtt_ms).context("can't start the process that delays packets")?;
         }
-        fs::write(self.shaping_record(), serde_json::to_vec(&shaping)?)?;
+        fs::write(self.shaping_record(), host::json::to_vec(&shaping)?)?;
         self.apply_shaping()
     }
 

@@ -16,9 +16,9 @@ use super::migration::liveness;
 use super::stdio::{Hold, Stdio};
 use super::{Shared, has_left, is_final};
 use api::{
-    ApiError, AttachEvent, AttachInput, CaptureEvent, Connection, DepartureRequest, ErrorKind, FilePlan,
-    MigrationEvent, MigrationLimits, NodeAddress, Output, Receiver, Reply, Sender, ShimEvent, ShimRequest, ShimState,
-    ShimStatus, SocketPlacement,
+    AnyShimRequest, ApiError, AttachEvent, AttachInput, CaptureEvent, Connection, DepartureRequest, ErrorKind,
+    FilePlan, MigrationEvent, MigrationLimits, NodeAddress, Output, Receiver, Reply, Sender, ShimEvent, ShimRequest,
+    ShimState, ShimStatus, SocketPlacement,
 };
 use host::job_log::Reader;
 use identity::{Fingerprint, LinkEnd, LinkKey};
@@ -122,36 +122,25 @@ async fn serve(
     Ok(())
 }
 
-/// The first frame on a connection.
-#[derive(serde::Deserialize)]
-#[serde(untagged)]
-enum Request {
-    General(ShimRequest),
-    Departure(DepartureRequest),
-    Health(api::HealthRequest),
-    Forward(api::port_forward::ForwardRequest),
-    Exec(api::exec::ShimExecRequest),
-    Upgrade(api::upgrade::UpgradeRequest),
-}
-
 impl Server {
     async fn handle(self, mut connection: Connection) -> io::Result<()> {
-        let (request, keys, nodes) = match connection.receive::<Request>().await? {
-            None => return Ok(()),
-            Some(Request::Departure(request)) => return self.handle_departure(connection, request).await,
-            Some(Request::Exec(request)) => {
+        let Some(body) = connection.receive_body().await? else { return Ok(()) };
+        let (request, keys, nodes) = match AnyShimRequest::decode(&body)? {
+            AnyShimRequest::Departure(request) => return self.handle_departure(connection, request).await,
+            AnyShimRequest::Exec(request) => {
                 return super::exec::serve::handle(&self.shared, &self.commands, connection, request).await;
             }
-            Some(Request::Health(request)) => return super::health::activity::serve(connection, request).await,
-            Some(Request::Upgrade(request)) => {
+            AnyShimRequest::Health(request) => return super::health::activity::serve(connection, request).await,
+            AnyShimRequest::Upgrade(request) => {
                 let response = super::upgrade::requests::serve(&self.shared, &self.commands, request).await;
                 return connection.send(&Reply::from(response)).await;
             }
-            Some(Request::Forward(request)) => {
+            AnyShimRequest::Forward(request) => {
                 return self.shared.services.forward(connection, &self.shared.file.spec.name, request).await;
             }
-            Some(Request::General(ShimRequest::Encrypted { keys, nodes, request })) => (*request, keys, nodes),
-            Some(Request::General(request)) => (request, Vec::new(), Vec::new()),
+            AnyShimRequest::General(ShimRequest::Encrypted { keys, nodes, request }) => (*request, keys, nodes),
+            AnyShimRequest::General(request) => (request, Vec::new(), Vec::new()),
+            _ => return Err(io::ErrorKind::Unsupported.into()),
         };
         let (mut keys, mut nodes) = (keys.into_iter(), nodes.into_iter());
         let mut link = || self.link(&mut connection, keys.next().flatten(), nodes.next().flatten());

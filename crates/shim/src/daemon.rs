@@ -53,7 +53,7 @@ fn exchange<R: DeserializeOwned>(stream: UnixStream, request: &DaemonRequest, li
 fn send(mut stream: &UnixStream, request: &DaemonRequest, limit: Duration) -> io::Result<()> {
     stream.set_read_timeout(Some(limit))?;
     stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.write_all(&frame::encode(request)?)
+    stream.write_all(&request.encode()?)
 }
 
 fn receive<R: DeserializeOwned>(mut stream: &UnixStream) -> io::Result<R> {
@@ -84,7 +84,7 @@ pub fn connect(shared: &Shared, node: &str, channel: Channel) -> io::Result<Link
     let request = DaemonRequest::OpenChannel { job: shared.file.spec.id.clone(), node: node.to_owned(), channel };
     let mut stream = UnixStream::connect(&shared.file.control)?;
     stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-    stream.write_all(&frame::encode(&request)?)?;
+    stream.write_all(&request.encode()?)?;
     let (header, socket) = read_header_and_descriptor(&stream)?;
     let (key, peer): (Option<LinkKey>, Option<Fingerprint>) = read_reply(&stream, header)?;
     let socket = socket.ok_or_else(|| io::Error::other("the daemon passed no connection"))?;
@@ -114,7 +114,7 @@ fn read_header_and_descriptor(mut stream: &UnixStream) -> io::Result<([u8; 4], O
 pub fn prepare_transfer(control: &Path) {
     let connect = || {
         let mut stream = UnixStream::connect(control)?;
-        stream.write_all(&frame::encode(&DaemonRequest::Hold)?)?;
+        stream.write_all(&DaemonRequest::Hold.encode()?)?;
         io::Result::Ok((control.to_owned(), stream))
     };
     // After a failure, the transfer connects itself.

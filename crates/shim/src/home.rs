@@ -120,7 +120,7 @@ impl Home {
                         let _ = reply.send(Ok(self.describe()));
                     }
                     Command::Query { query: ShimRequest::Network, reply } => {
-                        let _ = reply.send(serde_json::to_value(self.plane.network()).map_err(ApiError::internal));
+                        let _ = reply.send(host::json::to_value(self.plane.network()).map_err(ApiError::internal));
                     }
                     Command::RepairLinks { announce } => {
                         self.plane.set_gateways(self.shared.gateways());

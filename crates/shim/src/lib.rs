@@ -259,8 +259,7 @@ impl Shared {
 
     /// The job's specification, with the changes of updates and upgrades.
     fn current_spec(&self) -> api::JobSpec {
-        let stored = std::fs::read(self.paths.spec()).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        stored.map_or_else(|| self.file.spec.clone(), |file: JobFile| file.spec)
+        JobFile::read(&self.paths).map_or_else(|_| self.file.spec.clone(), |file| file.spec)
     }
 
     /// The reason why the job can't migrate now, whatever its processes hold.
@@ -310,9 +309,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     let paths = JobPaths::new(args.dir.clone());
     let listener = api::shim_listener()
         .context("migd shim is started by the daemon, with the job's control socket as its standard input")?;
-    let spec = paths.spec();
-    let text = std::fs::read(&spec).with_context(|| format!("can't read {}", spec.display()))?;
-    let file: JobFile = serde_json::from_slice(&text).with_context(|| format!("can't parse {}", spec.display()))?;
+    let file = JobFile::read(&paths).with_context(|| format!("can't read {}", paths.spec().display()))?;
     tracing::info!(job = file.spec.id, name = file.spec.name, receive = file.receive, "shim starts");
 
     let shared = Arc::new(Shared::new(file, paths, &args));

@@ -24,11 +24,11 @@ pub fn handle(job: &Job, query: &ShimRequest) -> Result<serde_json::Value, ApiEr
                 let path = file.path.into_os_string().into_string().ok()?;
                 (is_log || matches!(file.usage, Usage::Read | Usage::Write)).then_some(OpenFile { path, is_log })
             });
-            serde_json::to_value(open.collect::<BTreeSet<_>>()).map_err(ApiError::internal)
+            host::json::to_value(open.collect::<BTreeSet<_>>()).map_err(ApiError::internal)
         }
-        ShimRequest::Sockets => serde_json::to_value(sockets(job)).map_err(ApiError::internal),
+        ShimRequest::Sockets => host::json::to_value(sockets(job)).map_err(ApiError::internal),
         ShimRequest::Connections => Ok(job.plane.connections().into()),
-        ShimRequest::Network => serde_json::to_value(job.plane.network()).map_err(ApiError::internal),
+        ShimRequest::Network => host::json::to_value(job.plane.network()).map_err(ApiError::internal),
         _ => Err(ApiError::new(ErrorKind::Invalid, format!("{query:?} is not a query about a job"))),
     }
 }

@@ -16,6 +16,7 @@ mod run;
 mod shared;
 
 use std::ffi::{OsStr, OsString};
+use std::pin::Pin;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, FromArgMatches};
@@ -133,5 +134,7 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
 
 fn block_on(future: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // As a trait object, so that the scheduler is compiled once for all commands.
+    let future: Pin<Box<dyn Future<Output = _>>> = Box::pin(future);
     runtime.block_on(future)
 }

@@ -1,7 +1,8 @@
 //! The messages between a sandbox's owner and its init.
 //!
-//! A message is a length followed by MessagePack, on a stream socket. Only read(2) and write(2) are used, because
-//! init's seccomp filter may pass socket calls to a supervisor that isn't running yet.
+//! A message is a length followed by an image of [`codec`], on a stream socket. Both ends run the same binary. Only
+//! read(2) and write(2) are used, because init's seccomp filter may pass socket calls to a supervisor that isn't
+//! running yet.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
@@ -182,11 +183,9 @@ pub(crate) enum Notice {
 
 /// Sends a message with one write, so that messages from two processes on one socket don't interleave.
 pub(crate) fn send<T: Serialize>(mut to: impl Write, message: &T) -> io::Result<()> {
-    let mut bytes = vec![0; 4];
-    rmp_serde::encode::write_named(&mut bytes, message).map_err(io::Error::other)?;
-    let length = u32::try_from(bytes.len() - 4).map_err(io::Error::other)?;
-    bytes[..4].copy_from_slice(&length.to_le_bytes());
-    to.write_all(&bytes)
+    let body = codec::to_vec(message).map_err(io::Error::other)?;
+    let length = u32::try_from(body.len()).map_err(io::Error::other)?;
+    to.write_all(&[&length.to_le_bytes(), body.as_slice()].concat())
 }
 
 /// Receives a message. `UnexpectedEof` when the other side is gone.
@@ -199,5 +198,5 @@ pub(crate) fn receive<T: DeserializeOwned>(mut from: impl Read) -> io::Result<T>
     }
     let mut bytes = vec![0; length];
     from.read_exact(&mut bytes)?;
-    rmp_serde::from_slice(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    codec::from_slice(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }

@@ -88,7 +88,7 @@ pub async fn handle_peer(node: &Arc<Node>, request: BalancerRequest) -> Result<V
 }
 
 fn encode(value: impl Serialize) -> Result<Value, ApiError> {
-    serde_json::to_value(value).map_err(ApiError::internal)
+    host::json::to_value(value).map_err(ApiError::internal)
 }
 
 /// Takes the limits that `limits` doesn't set from `base`.

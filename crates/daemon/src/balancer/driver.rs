@@ -18,6 +18,7 @@ use crate::migration::obstacles;
 use crate::node::Node;
 use crate::placement::eligibility::Eligibility;
 use crate::placement::protocol::Refusal;
+use crate::task;
 
 /// The downtime limit of a migration that is not urgent, unless the setting or the node's configuration has one.
 const MAX_DOWNTIME: Duration = Duration::from_secs(1);
@@ -44,7 +45,7 @@ pub async fn run(node: Arc<Node>) {
             shared.balancer.begin(&planned);
             shared.in_progress += 1;
             let options = options(&node, &setting, planned.claim.motive.is_urgent());
-            tokio::spawn(transfer::carry_out(Arc::clone(&node), planned, options));
+            task::spawn(transfer::carry_out(Arc::clone(&node), planned, options));
         }
         if setting.mode != BalanceMode::DryRun {
             next_dry_run = Duration::ZERO;

@@ -12,6 +12,7 @@ use super::registry::LocalJob;
 use super::state::{DELAY_MAX, DELAY_MIN, History, Intent, millis};
 use super::{held_addresses, lifecycle, locate, relaunch, supervise};
 use crate::node::Node;
+use crate::task;
 
 /// Maximum delay between attempts that fail because the store or another node doesn't respond.
 const UNAVAILABLE_DELAY_MAX: Duration = Duration::from_secs(3);
@@ -23,11 +24,11 @@ pub fn watch(node: Arc<Node>) -> impl Future<Output = ()> {
     stopped.retain(|job| job.state.policy() == RestartPolicy::Always && is_stopped(job));
     async move {
         for job in stopped {
-            tokio::spawn(start_stopped(Arc::clone(&node), job));
+            task::spawn(start_stopped(Arc::clone(&node), job));
         }
         loop {
             for job in node.jobs.next_settled().await {
-                tokio::spawn(follow(Arc::clone(&node), job));
+                task::spawn(follow(Arc::clone(&node), job));
             }
         }
     }

@@ -22,6 +22,7 @@ use super::{locate, signals};
 use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, PeerRequest};
+use crate::task;
 
 /// Capacity of the event channel. It is small, so that a slow reader applies backpressure.
 const QUEUE: usize = 16;
@@ -76,7 +77,7 @@ pub struct Request {
 /// Attaches to a job on this node until it exits or migrates.
 pub fn local(job: Arc<LocalJob>, request: Request) -> Attachment {
     let (attachment, mut pump) = Attachment::new();
-    tokio::spawn(async move {
+    task::spawn(async move {
         if !request.follow && send_existing_output(&job, &request, &pump).await {
             return;
         }
@@ -233,7 +234,7 @@ async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<Attac
     let (attachment, mut pump) = Attachment::new();
     let (mut read_half, mut write_half) = tokio::io::split(connection.stream);
     let events = pump.events.clone();
-    let reader = tokio::spawn(async move {
+    let reader = task::spawn(async move {
         while let Ok(Some(event)) = protocol::read::<AttachEvent>(&mut read_half).await {
             let last = is_final(&event);
             if events.send(event).await.is_err() || last {
@@ -243,7 +244,7 @@ async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<Attac
         let lost = ApiError::new(ErrorKind::Unavailable, "the connection to the job's node broke");
         let _ = events.send(AttachEvent::Failed(lost)).await;
     });
-    tokio::spawn(async move {
+    task::spawn(async move {
         loop {
             let message = tokio::select! {
                 message = pump.input.recv() => message,
@@ -265,7 +266,7 @@ async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<Attac
 pub async fn serve_peer(stream: PeerStream, mut attachment: Attachment) -> std::io::Result<()> {
     let (mut read_half, mut write_half) = tokio::io::split(stream);
     let input = attachment.input.clone();
-    let reader = tokio::spawn(async move {
+    let reader = task::spawn(async move {
         while let Ok(Some(message)) = protocol::read::<AttachInput>(&mut read_half).await {
             // Input after the job's exit is discarded. Reading continues in order to detect the peer's disconnect.
             let _ = input.send(message);
@@ -291,7 +292,7 @@ pub async fn serve_peer(stream: PeerStream, mut attachment: Attachment) -> std::
 /// stream.
 pub fn following(node: Arc<Node>, node_name: String, request: Request) -> Attachment {
     let (attachment, pump) = Attachment::new();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let follower = Follower {
             node,
             node_name,
@@ -433,7 +434,7 @@ impl Follower {
             AttachInput::Signal { signal } => {
                 // Not sent over this connection, where the signal would be lost if the job moved at this moment.
                 let (node, id, signal) = (Arc::clone(&self.node), self.request.id.clone(), *signal);
-                tokio::spawn(async move {
+                task::spawn(async move {
                     if let Err(error) = signals::kill(&node, &id, signal).await {
                         tracing::warn!(job = id, signal, %error, "can't forward a signal");
                     }

@@ -14,6 +14,7 @@ use super::locate;
 use super::registry::{LocalJob, Phase};
 use crate::node::Node;
 use crate::peer::protocol::{self, PeerRequest};
+use crate::task;
 
 /// Capacity of the event channel. It is small, so that backpressure reaches the shim, which counts the packets it
 /// drops.
@@ -43,7 +44,7 @@ fn is_final(event: &CaptureEvent) -> bool {
 /// Streams the packets of a job on this node until it exits or migrates, which the last event reports.
 pub fn local(job: Arc<LocalJob>, request: Request) -> mpsc::Receiver<CaptureEvent> {
     let (sender, receiver) = mpsc::channel(QUEUE);
-    tokio::spawn(async move {
+    task::spawn(async move {
         if from_shim(&job, &request, &sender).await {
             return;
         }
@@ -107,7 +108,7 @@ async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<mpsc:
     Result::from(connection.exchange::<Reply<()>>(&ask).await.map_err(broken)?)?;
     let (sender, receiver) = mpsc::channel(QUEUE);
     let mut stream = connection.stream;
-    tokio::spawn(async move {
+    task::spawn(async move {
         loop {
             let event = tokio::select! {
                 event = protocol::read::<CaptureEvent>(&mut stream) => event,
@@ -129,7 +130,7 @@ async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<mpsc:
 /// Streams the packets of a job until it exits. [`CaptureEvent::Moved`] doesn't end this stream.
 pub fn following(node: Arc<Node>, mut node_name: String, request: Request) -> mpsc::Receiver<CaptureEvent> {
     let (sender, receiver) = mpsc::channel(QUEUE);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut lost_since: Option<Instant> = None;
         loop {
             let lost = match at(&node, &node_name, request.clone()).await {

@@ -23,6 +23,7 @@ use crate::containers::{definition, distribution};
 use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, PeerRequest, SERVICES};
+use crate::task;
 
 /// How long a request waits for a job that is migrating, or whose node doesn't respond.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -123,7 +124,7 @@ async fn open(node: &Arc<Node>, job: &Located, request: &ExecRequest) -> Result<
         return Ok((reply, None));
     }
     let (ours, theirs) = UnixStream::pair().map_err(ApiError::internal)?;
-    tokio::spawn(relay(ours, peer.stream));
+    task::spawn(relay(ours, peer.stream));
     Ok((reply, Some(theirs.into_std().map_err(ApiError::internal)?.into())))
 }
 

@@ -34,6 +34,7 @@ use crate::state_dir::write_json;
 use crate::storage::attach::{self, Resolved};
 use crate::storage::mounts::{self, Prepared};
 use crate::store::handle::Store;
+use crate::task;
 
 /// Maximum number of nodes on which `--node best` tries to start a job.
 const ATTEMPTS_MAX: usize = 3;
@@ -408,7 +409,7 @@ pub fn give_mounts(job: &Arc<LocalJob>, Prepared { file, images, lease: _lease }
     job.set_storage_file(file)?;
     if !images.is_empty() {
         let job = Arc::clone(job);
-        tokio::spawn(async move {
+        task::spawn(async move {
             job.wait(MOUNT_TIMEOUT, |phase| !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Home { .. }))
                 .await;
             // The last user's close unmounts, which blocks.

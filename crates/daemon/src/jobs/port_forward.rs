@@ -19,6 +19,7 @@ use super::registry::Phase;
 use crate::node::Node;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, NETWORK, PeerRequest};
+use crate::task;
 
 /// How long a connection waits for a job that is paused, or whose node doesn't respond.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -103,7 +104,7 @@ async fn connect(node: &Node, job: &Located, port: Option<u16>) -> Result<Option
         return Ok(None);
     }
     let (ours, theirs) = UnixStream::pair().map_err(ApiError::internal)?;
-    tokio::spawn(copy(peer.stream, ours));
+    task::spawn(copy(peer.stream, ours));
     Ok(Some(theirs.into_std().map_err(ApiError::internal)?.into()))
 }
 

@@ -64,7 +64,7 @@ pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobEntry<JobIns
             Err(obstacles) if obstacles.is_empty() => {}
             Err(obstacles) => {
                 detail["stay_reasons"] = obstacles.iter().map(ToString::to_string).collect();
-                detail["obstacles"] = serde_json::to_value(obstacles).map_err(ApiError::internal)?;
+                detail["obstacles"] = host::json::to_value(obstacles).map_err(ApiError::internal)?;
             }
         }
     }

@@ -42,7 +42,7 @@ pub fn encode(definition: &JobDefinition) -> Result<Option<Vec<u8>>, ApiError> {
         None if storage == StorageRequest::default() && network.is_empty() => Record::Bare(request),
         None => Record::WithStorage { request, storage, network },
     };
-    let bytes = serde_json::to_vec(&record).map_err(ApiError::internal)?;
+    let bytes = host::json::to_vec(&record).map_err(ApiError::internal)?;
     if bytes.len() > VALUE_MAX {
         let (bytes, most) = (bytes.len() >> 10, VALUE_MAX >> 10);
         let message = format!(

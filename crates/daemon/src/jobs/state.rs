@@ -102,7 +102,7 @@ impl StoredState {
             let path = JobDefinition::path(&self.paths);
             let temporary = path.with_extension("tmp");
             let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-            file.write_all(&serde_json::to_vec_pretty(&definition)?)?;
+            file.write_all(host::json::to_string_pretty(&definition)?.as_bytes())?;
             fs::rename(temporary, path)?;
             *known = Some(Arc::new(definition));
         }

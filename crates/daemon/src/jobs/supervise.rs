@@ -25,6 +25,7 @@ use crate::state_dir::write_json;
 use crate::storage::mounts;
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
+use crate::task;
 
 /// Initial delay before a request to a shim or the store is retried.
 const RETRY: Duration = Duration::from_millis(100);
@@ -41,7 +42,7 @@ const ENDED_LOG_BYTES: u64 = 512 << 20;
 
 /// Supervises a job whose shim was just started (`shim`), or which was found in the state directory (`None`).
 pub fn spawn(node: Arc<Node>, job: Arc<LocalJob>, shim: Option<ShimExit>) {
-    tokio::spawn(async move {
+    task::spawn(async move {
         let fresh = shim.is_some();
         let is_launched = fresh && !job.file.receive;
         let last = tokio::select! {
@@ -84,8 +85,7 @@ pub async fn adopt(node: &Arc<Node>) -> io::Result<()> {
             std::fs::remove_file(paths.root())?;
             continue;
         }
-        let file = std::fs::read(paths.spec()).and_then(|text| Ok(serde_json::from_slice(&text)?));
-        let file: JobFile = match file {
+        let file = match JobFile::read(&paths) {
             Ok(file) => file,
             Err(error) => match recover(&paths, &name).await {
                 Recovered::File(file) => {
@@ -346,7 +346,7 @@ fn end(node: &Arc<Node>, job: &Arc<LocalJob>, ended: ExitFile) {
     // The name must be free as soon as any client can see the end of the job; the shim may still serve attached clients
     // for a while.
     let (node, job) = (Arc::clone(node), Arc::clone(job));
-    tokio::spawn(async move { release_ended(&node, &job).await });
+    task::spawn(async move { release_ended(&node, &job).await });
 }
 
 /// Emits the event of a job's exit, once.
@@ -505,7 +505,7 @@ fn prune(node: &Arc<Node>) {
         {
             forget(&node.jobs, job);
             let (node, job) = (Arc::clone(node), Arc::clone(job));
-            tokio::spawn(async move { crate::containers::own_volumes::remove_of_job(&node, &job).await });
+            task::spawn(async move { crate::containers::own_volumes::remove_of_job(&node, &job).await });
         }
     }
 }

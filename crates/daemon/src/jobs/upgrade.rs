@@ -10,6 +10,7 @@ use super::{launch, locate, redefine};
 use crate::containers::{self, own_volumes};
 use crate::node::Node;
 use crate::peer::protocol::{IMAGES, PeerRequest, SERVICES};
+use crate::task;
 
 /// Begins the upgrade of a job on any node.
 ///
@@ -67,7 +68,7 @@ pub async fn begin_here(
     // Without a response, the shim may have begun all the same.
     if let Some(root) = root.filter(|_| !begun.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable)) {
         let status = begun.clone().ok().flatten();
-        tokio::spawn(containers::upgrade::clean_up(Arc::clone(owner), Arc::clone(&job), root, status));
+        task::spawn(containers::upgrade::clean_up(Arc::clone(owner), Arc::clone(&job), root, status));
     }
     match begun? {
         Some(status) => Ok(Ok(status)),

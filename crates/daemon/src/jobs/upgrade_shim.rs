@@ -11,6 +11,7 @@ use crate::migration::{self, source};
 use crate::node::Node;
 use crate::placement::protocol::Applicant;
 use crate::placement::search::Search;
+use crate::task;
 
 /// As [`source::begin`], but if the job is already on node `to` and has an old
 /// shim, upgrades the shim.
@@ -54,7 +55,7 @@ async fn renew(
     let mut there = source::begin(node, job, &other, options).await?;
     let (events, receiver) = mpsc::unbounded_channel();
     let (node, job, options) = (Arc::clone(node), job.clone(), options.clone());
-    tokio::spawn(async move {
+    task::spawn(async move {
         let first = match forward(&mut there, &events).await {
             MigrationEvent::Done(MigrationOutcome::Moved(first)) => first,
             end => return drop(events.send(end)),

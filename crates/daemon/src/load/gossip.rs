@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use crate::membership::view::HEARTBEAT_TIMEOUT;
 use crate::node::Node;
 use crate::peer::protocol::{BALANCE, PeerRequest};
+use crate::task;
 
 /// How long a period lasts if no measurement ends it. Other nodes take gossip as a sign of life, so it must go on.
 const PERIOD_MAX: Duration = PERIOD.saturating_add(Duration::from_millis(250));
@@ -57,7 +58,7 @@ pub async fn run(node: Arc<Node>) {
         let Some(partner) = node.gossip.table().begin_period(report) else { continue };
         let node = Arc::clone(&node);
         // A dead partner must not delay the next period.
-        tokio::spawn(async move {
+        task::spawn(async move {
             if exchange(&node, &partner).await.is_none() {
                 node.gossip.table().handle_failure(&partner);
             }

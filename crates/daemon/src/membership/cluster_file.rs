@@ -79,5 +79,9 @@ pub fn save_cluster_file(node: &Node, cluster: &ClusterRecord) -> std::io::Resul
     let restored = node.store.last_restore().get();
     let fresh = ClusterFile { cluster: cluster.id.clone(), directory, etcd, prefixes, nodes, restored };
     let there = std::fs::read(&memory).ok().and_then(|text| serde_json::from_slice(&text).ok());
-    if there.as_ref() == Some(&fresh) { Ok(()) } else { write_durably(&memory, &serde_json::to_vec_pretty(&fresh)?) }
+    if there.as_ref() == Some(&fresh) {
+        Ok(())
+    } else {
+        write_durably(&memory, host::json::to_string_pretty(&fresh)?.as_bytes())
+    }
 }

@@ -27,5 +27,5 @@ pub async fn handle(node: &Arc<Node>, request: MembershipRequest) -> Result<serd
 }
 
 fn json(value: impl Serialize) -> Result<serde_json::Value, ApiError> {
-    serde_json::to_value(value).map_err(ApiError::internal)
+    host::json::to_value(value).map_err(ApiError::internal)
 }

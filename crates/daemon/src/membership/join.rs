@@ -29,6 +29,7 @@ use crate::store::handle::Store;
 use crate::store::migrate::{finish, refuse_unfinished};
 use crate::store::{replicas, restore};
 use crate::systemd;
+use crate::task;
 
 /// IPv4 prefix of a new cluster if `--prefix` names none.
 const DEFAULT_PREFIX: &str = "10.77.0.0/16";
@@ -61,7 +62,7 @@ pub async fn join(node: &Arc<Node>, mode: JoinMode, etcd: Option<EtcdLocation>) 
         node.peers.set_cluster(&saved.cluster);
         node.store.last_restore().set(saved.restored.clone(), None);
     }
-    tokio::spawn(replicas::supervise(Arc::clone(node)));
+    task::spawn(replicas::supervise(Arc::clone(node)));
     let replicated = saved.as_ref().and_then(|saved| saved.etcd.as_ref()?.nodes());
     let cluster = match mode {
         // All replicas may be starting at once, and the store is unavailable until they have a quorum.
@@ -421,7 +422,7 @@ fn hold_until_exit(node: &Arc<Node>, record: JobRecord, shim: &RunningShim) {
     );
     node.jobs.add_stray(record.id.as_str());
     let node = Arc::clone(node);
-    tokio::spawn(async move {
+    task::spawn(async move {
         while node.machine.shims().iter().any(|shim| shim.job == record.id.as_str()) {
             tokio::time::sleep(RETRY_MAX).await;
         }

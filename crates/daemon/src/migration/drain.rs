@@ -34,6 +34,7 @@ use crate::placement::search::{Choice, Planned, Search};
 use crate::placement::targets::{self, Targets};
 use crate::store::client::Backend;
 use crate::store::handle::Store;
+use crate::task;
 
 /// Maximum number of jobs that are inspected concurrently.
 const INSPECT_CONCURRENCY: usize = 8;
@@ -127,11 +128,11 @@ pub async fn begin(
     node.events.emit(api::Event::of_node("drain", &name).with_some("user", options.user.as_ref()));
     let (events, receiver) = mpsc::unbounded_channel();
     let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events });
-    tokio::spawn(async move {
+    task::spawn(async move {
         let conduct = async {
             let outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)).await;
             // The role may still be moving, or may have come to the node meanwhile. The task outlives a timeout.
-            let hand_over = || tokio::spawn(entry::hand_over(Arc::clone(&drain.node), drain.name.clone()));
+            let hand_over = || task::spawn(entry::hand_over(Arc::clone(&drain.node), drain.name.clone()));
             let keeps_role = outcome == DrainOutcome::Empty && !matches!(hand_over().await, Ok(Ok(_)));
             if keeps_role { DrainOutcome::Remaining } else { outcome }
         };
@@ -150,7 +151,7 @@ pub async fn begin(
 /// Moves the entry node's role away from the drained node, and returns a note for the operator. With `keep_going`, the
 /// jobs neither wait long for that nor depend on it.
 async fn begin_handover(node: &Arc<Node>, name: &str, keep_going: bool) -> Result<Option<String>, ApiError> {
-    let handover = tokio::spawn(entry::hand_over(Arc::clone(node), name.to_owned()));
+    let handover = task::spawn(entry::hand_over(Arc::clone(node), name.to_owned()));
     if !keep_going {
         return handover.await.map_err(ApiError::internal)?;
     }

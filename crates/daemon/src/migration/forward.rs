@@ -12,6 +12,7 @@ use crate::membership::view::Members;
 use crate::peer::Peers;
 use crate::peer::client::PeerConnection;
 use crate::peer::protocol::{self, BALANCE, LIMITS, PeerRequest, STORAGE};
+use crate::task;
 
 /// Connects to a node that takes part in the migration.
 ///
@@ -81,7 +82,7 @@ pub async fn request(
     Result::from(connection.exchange::<Reply<()>>(request).await.map_err(broken)?)?;
     let (events, receiver) = mpsc::unbounded_channel();
     let name = owner.name.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut stream = connection.stream;
         loop {
             let event = match protocol::read::<MigrationEvent>(&mut stream).await {

@@ -18,6 +18,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::jobs::registry::Registry;
 use crate::peer::PeerStream;
+use crate::task;
 
 /// A connection to another node's shim.
 #[derive(Debug)]
@@ -121,7 +122,7 @@ async fn relay(
     };
     ours.set_nodelay(true)?;
     let socket = TcpStream::from_std(socket)?;
-    tokio::spawn(async move {
+    task::spawn(async move {
         let copy = async {
             if is_client {
                 let mut link =

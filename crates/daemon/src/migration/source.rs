@@ -35,6 +35,7 @@ use crate::placement::returns;
 use crate::storage::plan::Planner;
 use crate::storage::send::Departure;
 use crate::storage::{attach, snapshot};
+use crate::task;
 
 /// How long the target may take to prepare a shim.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -143,7 +144,7 @@ pub async fn depart(
     }
     let (events, receiver) = mpsc::unbounded_channel();
     let (node, local) = (Arc::clone(node), Arc::clone(local));
-    tokio::spawn(async move {
+    task::spawn(async move {
         let limits = match &to {
             Destination::Node(_, options) => node.migrations.limits(options),
             Destination::File { .. } => MigrationLimits::default(),

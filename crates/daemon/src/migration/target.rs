@@ -23,6 +23,7 @@ use crate::placement::admission;
 use crate::placement::ledger::Claim;
 use crate::placement::protocol::Applicant;
 use crate::storage::attach;
+use crate::task;
 
 /// How long to wait for the cleanup of the job's previous migration.
 pub const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,7 +81,7 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
         }
     };
     let arriving = Arc::clone(&job);
-    tokio::spawn(async move {
+    task::spawn(async move {
         // The node's load lacks the job until it runs.
         arriving.wait(Duration::MAX, |phase| !matches!(phase, Phase::Starting | Phase::Receiving)).await;
         drop(claim);

@@ -12,6 +12,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::task;
+
 /// Maximum size of each of the two files.
 const FILE_BYTES: u64 = 2 << 20;
 /// Maximum number of lines that wait for the disk. Further ones are dropped.
@@ -25,7 +27,7 @@ impl Journal {
     /// Starts the task that writes to `path`. It ends when the journal is dropped.
     pub fn start(path: PathBuf) -> Journal {
         let (sender, mut lines) = mpsc::channel::<(Vec<u8>, oneshot::Sender<()>)>(QUEUE_MAX);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut has_failed = false;
             while let Some((line, _done)) = lines.recv().await {
                 let file = path.clone();
@@ -42,7 +44,7 @@ impl Journal {
     /// Queues a line. The future completes once it is written or lost; dropping it doesn't cancel the write.
     pub fn append<T: Serialize>(&self, value: &T) -> impl Future<Output = ()> + use<T> {
         let (done, is_done) = oneshot::channel();
-        if let Ok(line) = serde_json::to_vec(value) {
+        if let Ok(line) = host::json::to_vec(value) {
             let _ = self.0.try_send((line, done));
         }
         async move { is_done.await.unwrap_or_default() }

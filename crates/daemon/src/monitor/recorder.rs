@@ -18,6 +18,7 @@ use crate::jobs::locate;
 use crate::jobs::registry::{LocalJob, Phase};
 use crate::node::Node;
 use crate::peer::client::REQUEST_TIMEOUT;
+use crate::task;
 
 /// How long the result of a migration waits for its record to be saved.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,7 +57,7 @@ impl Recording {
         let record = complete(self.record, self.begun.elapsed(), end);
         let has_moved = record.outcome == RecordedOutcome::Moved;
         let saved = conclude(node, &record);
-        let sent = tokio::spawn(send_to_target(Arc::clone(node), record));
+        let sent = task::spawn(send_to_target(Arc::clone(node), record));
         let both = async {
             saved.await;
             if has_moved {
@@ -71,7 +72,7 @@ impl Recording {
 pub fn receive(node: &Arc<Node>, job: &Arc<LocalJob>, record: MigrationRecord) {
     if record.target == node.name && record.job_id == job.id() && record.outcome == RecordedOutcome::InProgress {
         drop(node.history.keep(record.clone()));
-        tokio::spawn(settle(Arc::clone(node), Some(Arc::clone(job)), record));
+        task::spawn(settle(Arc::clone(node), Some(Arc::clone(job)), record));
     }
 }
 
@@ -79,7 +80,7 @@ pub fn receive(node: &Arc<Node>, job: &Arc<LocalJob>, record: MigrationRecord) {
 /// before any request is served.
 pub fn resume(node: &Arc<Node>) {
     for record in node.history.in_progress() {
-        tokio::spawn(settle(Arc::clone(node), node.jobs.get(&record.job_id), record));
+        task::spawn(settle(Arc::clone(node), node.jobs.get(&record.job_id), record));
     }
 }
 

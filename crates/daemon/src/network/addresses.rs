@@ -91,7 +91,7 @@ pub async fn handle(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
 }
 
 fn json(value: impl Serialize) -> Result<serde_json::Value, ApiError> {
-    serde_json::to_value(value).map_err(ApiError::internal)
+    host::json::to_value(value).map_err(ApiError::internal)
 }
 
 async fn snapshot(store: &Store) -> Result<Snapshot, ApiError> {

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::node::Node;
+use crate::task;
 
 /// Delay before a failed write or bind is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -27,7 +28,7 @@ impl Publisher {
     /// Starts the task that writes the file. It ends when the publisher is dropped.
     pub fn start(paths: &StatePaths) -> Publisher {
         let (sender, changes) = watch::channel(Hosts::new());
-        tokio::spawn(write_changes(paths.clone(), changes));
+        task::spawn(write_changes(paths.clone(), changes));
         Publisher(sender)
     }
 

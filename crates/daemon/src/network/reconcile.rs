@@ -10,6 +10,7 @@ use super::kernel_setup::{Exit, Requirements};
 use crate::jobs::registry::{Phase, Registry};
 use crate::node::Node;
 use crate::store::handle::Store;
+use crate::task;
 
 /// Configures the kernel's network if the cluster has any jobs, which may migrate to this node or route through it, and
 /// undoes the configuration otherwise. Calling it again repairs changes by other programs.
@@ -50,7 +51,7 @@ pub fn apply(node: &Node) {
 pub fn repair_jobs(jobs: &Registry, announce: bool) {
     let has_links = |phase: &Phase| matches!(phase, Phase::Running | Phase::Home { .. });
     for job in jobs.all().into_iter().filter(|job| has_links(&job.status().phase)) {
-        tokio::spawn(async move {
+        task::spawn(async move {
             // A shim of an earlier release doesn't know the request.
             if let Err(error) = job.request::<()>(&ShimRequest::RepairLinks { announce }).await {
                 tracing::debug!(job = job.label(), %error, "can't check the job's routes");

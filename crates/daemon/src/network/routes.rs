@@ -17,6 +17,7 @@ use super::reconcile;
 use crate::machine::Machine;
 use crate::node::Node;
 use crate::store::{lost_records, migrate};
+use crate::task;
 
 /// Delay before a new watch after the last one ended.
 const RETRY: Duration = Duration::from_millis(500);
@@ -139,7 +140,7 @@ async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
         }
     }
     if !new.is_empty() {
-        tokio::spawn(announce(Arc::clone(node), record.clone(), new));
+        task::spawn(announce(Arc::clone(node), record.clone(), new));
     }
     problems
 }

@@ -673,7 +673,7 @@ async fn write_frame(stream: &mut (impl AsyncWrite + Unpin), frame: io::Result<V
 }
 
 /// A frame for `message`.
-fn encode<T: Serialize>(message: &T) -> io::Result<Vec<u8>> {
+fn encode(message: &dyn erased_serde::Serialize) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     // Addresses are written as text, because serde reads flattened fields as if from a text format.
     let mut serializer = rmp_serde::Serializer::new(&mut body).with_struct_map().with_human_readable();

@@ -111,7 +111,7 @@ impl Trust {
     /// # Errors
     /// If the list can't be saved. It then applies only until the daemon restarts.
     pub fn expel(&self, keys: HashSet<Fingerprint>) -> Result<(), CredentialsError> {
-        let text = serde_json::to_vec(&keys).expect("fingerprints are text");
+        let text = host::json::to_vec(&keys).expect("fingerprints are text");
         // The expel command and the store watch may write the file concurrently.
         let _alone = self.state.write().unwrap_or_else(PoisonError::into_inner);
         self.expelled.replace(keys);
@@ -131,7 +131,7 @@ impl Trust {
         if names.as_ref() == Some(&all) {
             return Ok(());
         }
-        let text = serde_json::to_vec(&all).expect("names are text");
+        let text = host::json::to_vec(&all).expect("names are text");
         *names = Some(all);
         write_private(&self.dir, NAMES, &text)
     }

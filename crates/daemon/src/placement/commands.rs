@@ -15,6 +15,7 @@ use crate::jobs::locate::Located;
 use crate::jobs::{launch, query, upgrade_shim};
 use crate::migration::{obstacles, prediction, source};
 use crate::node::Node;
+use crate::task;
 
 /// Carries out a request.
 ///
@@ -22,13 +23,13 @@ use crate::node::Node;
 /// If it is invalid, or the store is unreachable.
 pub async fn handle(node: &Arc<Node>, request: PlacementRequest) -> Result<Value, ApiError> {
     let response = match request {
-        PlacementRequest::Run(definition) => serde_json::to_value(Box::pin(launch::run(node, *definition)).await?),
-        PlacementRequest::Labels => serde_json::to_value(node.placement.all_labels()),
+        PlacementRequest::Run(definition) => host::json::to_value(Box::pin(launch::run(node, *definition)).await?),
+        PlacementRequest::Labels => host::json::to_value(node.placement.all_labels()),
         PlacementRequest::Label { node: name, add, remove } => {
-            serde_json::to_value(labels::change(node, &name, &add, &remove).await?)
+            host::json::to_value(labels::change(node, &name, &add, &remove).await?)
         }
         PlacementRequest::Displaced { node: name } => {
-            serde_json::to_value(returns::displaced(&node.store, &name).await?)
+            host::json::to_value(returns::displaced(&node.store, &name).await?)
         }
         _ => return Err(ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")),
     };
@@ -53,7 +54,7 @@ pub async fn migrate(
     match Box::pin(async { targets?.reserve().await }).await {
         Ok(choice) => {
             let mut progress = source::begin(node, job, &choice.name, options).await?;
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let _reserved = choice;
                 while let Some(event) = progress.recv().await {
                     // The client may have disconnected.

@@ -21,6 +21,7 @@ use crate::membership::heartbeat;
 use crate::migration::obstacles;
 use crate::node::Node;
 use crate::peer::protocol::{BALANCE, PeerRequest, Pong};
+use crate::task;
 
 /// The number of nodes that are asked at a time.
 const SAMPLE_SIZE: usize = 6;
@@ -75,7 +76,7 @@ impl Drop for Choice {
             Some(Hold::Reservation(token)) => {
                 let (node, name) = (Arc::clone(&self.node), self.name.clone());
                 // If this fails, the reservation expires.
-                tokio::spawn(async move { ask(&node, &name, PlacementQuery::Release(token)).await });
+                task::spawn(async move { ask(&node, &name, PlacementQuery::Release(token)).await });
             }
             Some(Hold::Sent(sent)) => {
                 let mut cache = self.node.placement.cache();

@@ -35,6 +35,7 @@ use crate::peer::protocol::PeerRequest;
 use crate::placement;
 use crate::storage::{commands, send};
 use crate::store::{backup, migrate};
+use crate::task;
 
 /// Delay after accept(2) fails, for example because no file descriptors are left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -73,7 +74,7 @@ pub async fn serve(node: Arc<Node>, listener: UnixListener) {
                     // Waiting for the request in order to respond would take a descriptor for each such client.
                     continue;
                 }
-                tokio::spawn(async move {
+                task::spawn(async move {
                     if let Err(error) = handle(&node, stream, connection, arriving).await {
                         tracing::debug!(%error, "a control connection broke");
                     }
@@ -106,7 +107,7 @@ async fn handle(
         connection.accept_up_to(READER_REQUEST_BYTES);
         connection.discard_descriptors();
     }
-    let request = tokio::time::timeout(ARRIVAL_TIMEOUT, connection.receive::<DaemonRequest>()).await;
+    let request = tokio::time::timeout(ARRIVAL_TIMEOUT, receive(&mut connection)).await;
     drop(arriving);
     let request = match request.unwrap_or_else(|late| Err(late.into())) {
         Ok(Some(request)) => request,
@@ -135,7 +136,7 @@ async fn handle(
         Err(error) => return reply::<()>(&mut connection, Err(error)).await,
     };
     let request = match request {
-        DaemonRequest::Hold => match connection.receive().await? {
+        DaemonRequest::Hold => match receive(&mut connection).await? {
             Some(request) => request,
             None => return Ok(()),
         },
@@ -288,6 +289,10 @@ async fn handle(
     }
 }
 
+async fn receive(connection: &mut Connection) -> io::Result<Option<DaemonRequest>> {
+    connection.receive_body().await?.map(|body| DaemonRequest::decode(&body)).transpose()
+}
+
 fn reply<T: Serialize>(
     connection: &mut Connection,
     result: Result<T, ApiError>,
@@ -310,7 +315,7 @@ fn status(node: &Node) -> Result<DaemonStatus, ApiError> {
 
 /// Handles [`DaemonRequest::Sockets`], which clients of release 0.1.0 send.
 async fn sockets(node: &Arc<Node>, selector: &str) -> Result<SocketListing, ApiError> {
-    let query = serde_json::to_value(ShimRequest::Sockets).map_err(ApiError::internal)?;
+    let query = host::json::to_value(ShimRequest::Sockets).map_err(ApiError::internal)?;
     let JobResponse { job, node, answer: response } = query::forward(node, selector, query).await?;
     Ok(SocketListing { job, node, sockets: serde_json::from_value(response).map_err(ApiError::internal)? })
 }

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use super::connection_limits::ConnectionLimits;
 use crate::monitor::metrics;
 use crate::node::Node;
+use crate::task;
 
 /// How long a request may take to arrive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +63,7 @@ pub async fn serve(node: Arc<Node>, address: Option<SocketAddr>) {
             continue;
         };
         let exporter = Arc::clone(&exporter);
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Ok(Err(error)) = tokio::time::timeout(CONNECTION_TIMEOUT, converse(exporter, stream)).await {
                 tracing::debug!(%from, %error, "a connection for metrics broke");
             }
@@ -105,7 +106,7 @@ async fn respond(exporter: Arc<Exporter>, is_found: bool, is_read: bool) -> Resp
         (false, _) => (StatusCode::NOT_FOUND, "the metrics are at /metrics\n".into()),
         (true, false) => (StatusCode::METHOD_NOT_ALLOWED, "use GET\n".into()),
         // In a task, so that a client can't start one collection after another by disconnecting.
-        (true, true) => match tokio::spawn(collect(exporter)).await {
+        (true, true) => match task::spawn(collect(exporter)).await {
             Ok(Ok(text)) => (StatusCode::OK, text),
             Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n").into()),
             Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n").into()),

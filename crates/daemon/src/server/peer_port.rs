@@ -43,6 +43,7 @@ use crate::storage::{commands, receive};
 use crate::store::client::{self, Backend};
 use crate::store::handle::Store;
 use crate::store::{founding, migrate, replicas};
+use crate::task;
 
 /// How long a peer may take to identify itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,7 +90,7 @@ pub async fn serve(node: Arc<Node>, listener: TcpListener) {
                     continue;
                 };
                 let (node, limits) = (Arc::clone(&node), Arc::clone(&limits));
-                tokio::spawn(async move {
+                task::spawn(async move {
                     match serve_connection(&node, stream, ticket).await {
                         Ok(()) => {}
                         Err(Ended::Refused(reason)) => limits.log_refusal(from.ip(), &reason),

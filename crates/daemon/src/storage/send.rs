@@ -22,6 +22,7 @@ use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::client::wait_until_dead;
 use crate::peer::protocol::{Arriving, PeerRequest};
+use crate::task;
 
 /// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
 pub struct Departure {
@@ -48,7 +49,7 @@ impl Departure {
     ) -> Result<Departure, ApiError> {
         let (link, socket) = open(&node.peers, target, &PeerRequest::Storage(arriving)).await?;
         let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
-        let watchdog = tokio::spawn(async move {
+        let watchdog = task::spawn(async move {
             wait_until_dead(&watched).await;
             let _ = TcpStream::from(watched).shutdown(Shutdown::Both);
         });

@@ -21,6 +21,7 @@ use super::etcd_member::EtcdMember;
 use super::{access, membership_access};
 use crate::peer::protocol::{self, PeerRequest, StoreReply, StoreRequest, StoreResponse};
 use crate::peer::{PeerError, Peers};
+use crate::task;
 
 /// How long the store may take to respond before it counts as unreachable.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -239,7 +240,7 @@ impl Remote {
             Err(_) => return Err(StoreError::Unreachable("no response".into())),
         }
         let (sender, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut stream = connection.stream;
             loop {
                 let change = tokio::select! {

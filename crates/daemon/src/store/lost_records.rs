@@ -14,6 +14,7 @@ use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
 use crate::peer::{PeerError, Peers};
 use crate::storage::attach;
+use crate::task;
 
 /// Restores the records of local jobs that the cache lacks or has with an older epoch. The cache may be stale, because
 /// each write is checked against the store.
@@ -33,7 +34,7 @@ fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
         return;
     }
     let node = Arc::clone(node);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let Some(record) = record(&node, &job, status.epoch).await else { return };
         let Ok(cluster) = node.store.cluster() else { return };
         match cluster.restore_job(&record).await {

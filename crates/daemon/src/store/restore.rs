@@ -31,6 +31,7 @@ use crate::membership::view::Member;
 use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, Pong};
 use crate::peer::{PeerError, Peers};
+use crate::task;
 
 /// How long to wait for other nodes' reports of a restore before serving the store.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -129,7 +130,7 @@ pub async fn follow(node: &Arc<Node>, responses: &[(Member, Result<Pong, PeerErr
     node.store.location().change(Backend::Remote(at));
     if let Ok(cluster) = node.store.cluster() {
         drop(save_cluster_file(node, &cluster.record()));
-        tokio::spawn(release_missing(Arc::clone(node)));
+        task::spawn(release_missing(Arc::clone(node)));
     }
 }
 

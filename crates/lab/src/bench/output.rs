@@ -42,7 +42,7 @@ impl Output {
             eprintln!("wrote {}", directory.join("report.html").display());
         }
         let text = if self.json {
-            serde_json::to_string_pretty(results)? + "\n"
+            host::json::to_string_pretty(results)? + "\n"
         } else if self.csv {
             results.csv()
         } else {

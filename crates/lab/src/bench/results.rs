@@ -83,6 +83,6 @@ fn write(out: &Path, compare: &Compare, downtime: &Downtime, timeline: &Timeline
     );
     report::write_markdown(&out.join("results.md"), "pictures", TITLE, &head, &sections)?;
     report::save(&out.join("results.html"), report::page(TITLE, &machine, &sections).as_bytes())?;
-    let json = serde_json::to_string_pretty(&All { compare, downtime })? + "\n";
+    let json = host::json::to_string_pretty(&All { compare, downtime })? + "\n";
     report::save(&out.join("results.json"), json.as_bytes())
 }

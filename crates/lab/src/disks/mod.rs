@@ -125,7 +125,7 @@ impl DiskSet {
     pub(super) fn create(&self, names: &LabNames, nodes: &[&str]) -> anyhow::Result<()> {
         // Write the record first, so that `lab down` finds the images even if this process is killed.
         let draft = record(names).with_extension("new");
-        fs::write(&draft, serde_json::to_vec_pretty(self)?)?;
+        fs::write(&draft, host::json::to_string_pretty(self)?)?;
         fs::rename(draft, record(names))?;
         let private = |path: &Path| {
             fs::DirBuilder::new().mode(0o700).create(path).with_context(|| format!("can't create {}", path.display()))

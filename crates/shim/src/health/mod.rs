@@ -113,7 +113,7 @@ impl Health {
     /// Encodes the job's specification and its health for a migration's offer.
     pub fn offer(&self, spec: &JobSpec) -> serde_json::Result<Vec<u8>> {
         let state = self.lock();
-        serde_json::to_vec(&Offered { spec: spec.clone(), health: state.check.as_ref().map(|_| state.record.clone()) })
+        host::json::to_vec(&Offered { spec: spec.clone(), health: state.check.as_ref().map(|_| state.record.clone()) })
     }
 
     /// Continues with the results in the source's [`Health::offer`].

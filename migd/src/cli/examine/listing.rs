@@ -151,7 +151,7 @@ async fn pages_at(client: &Client, job: &JobView) -> Option<String> {
     if !job.is_in_post_copy() {
         return None;
     }
-    let question = serde_json::to_value(ShimRequest::Status).ok()?;
+    let question = host::json::to_value(ShimRequest::Status).ok()?;
     let response: JobResponse = client.request(&DaemonRequest::Ask { job: job.id.clone(), question }).await.ok()?;
     serde_json::from_value::<ShimReport>(response.answer).ok()?.pages_at
 }

@@ -9,7 +9,7 @@ use host::stdout::{print, print_json};
 
 /// `migd inspect --sockets`.
 pub async fn list(client: &Client, job: String, json: bool) -> anyhow::Result<()> {
-    let request = DaemonRequest::Ask { job, question: serde_json::to_value(ShimRequest::Sockets)? };
+    let request = DaemonRequest::Ask { job, question: host::json::to_value(ShimRequest::Sockets)? };
     let JobResponse { job, node, answer } = client.request(&request).await?;
     let listing = SocketListing { job, node, sockets: serde_json::from_value(answer)? };
     if json {

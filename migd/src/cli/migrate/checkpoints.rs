@@ -80,7 +80,7 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
         None => Err("it did not start".to_owned()),
         Some(socket) => {
             let stop = socket.try_clone()?;
-            let about = serde_json::to_vec(&Metadata { cluster, record, storage: None })?;
+            let about = host::json::to_vec(&Metadata { cluster, record, storage: None })?;
             let (id, control, leave_running) = (job.id.clone(), client.path().to_owned(), args.leave_running);
             let stream = LinkEnd::new(socket, key);
             let mut saving = tokio::task::spawn_blocking(move || {
@@ -137,7 +137,7 @@ fn add_storage(control: &Path, job: &str, about: &[u8]) -> std::io::Result<Vec<u
         Err(ClientError::Api(error)) if error.kind == ErrorKind::Invalid => None,
         storage => storage.map_err(std::io::Error::other)?,
     };
-    Ok(serde_json::to_vec(&Metadata { storage, ..serde_json::from_slice(about)? })?)
+    Ok(host::json::to_vec(&Metadata { storage, ..serde_json::from_slice(about)? })?)
 }
 
 /// Shuts down the connection, which makes the shim abort the checkpoint.

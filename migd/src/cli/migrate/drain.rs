@@ -183,9 +183,9 @@ async fn predict(client: &Client, report: &DrainReport, options: &MigrationOptio
 /// Prints the result of a dry run.
 fn print_plan(report: &DrainReport, predictions: &HashMap<String, Prediction>, json: bool) -> anyhow::Result<()> {
     if json {
-        let mut plan = serde_json::to_value(report)?;
+        let mut plan = host::json::to_value(report)?;
         for (index, job) in report.jobs.iter().enumerate() {
-            plan["jobs"][index]["prediction"] = serde_json::to_value(predictions.get(&job.id))?;
+            plan["jobs"][index]["prediction"] = host::json::to_value(predictions.get(&job.id))?;
         }
         print_json(&plan)?;
     } else if !report.jobs.is_empty() {

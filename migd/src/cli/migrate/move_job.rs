@@ -174,7 +174,7 @@ async fn move_one(
     };
     progress.clear();
     if args.json {
-        let mut named = serde_json::to_value(&outcome)?;
+        let mut named = host::json::to_value(&outcome)?;
         for fields in named.as_object_mut().into_iter().flat_map(|variant| variant.values_mut()) {
             fields["job"] = job.name.as_str().into();
         }

@@ -159,7 +159,7 @@ impl Watch<'_> {
     }
 
     async fn ask<R: DeserializeOwned>(&self, request: impl Serialize) -> Option<R> {
-        let request = DaemonRequest::Ask { job: self.job.id.clone(), question: serde_json::to_value(request).ok()? };
+        let request = DaemonRequest::Ask { job: self.job.id.clone(), question: host::json::to_value(request).ok()? };
         serde_json::from_value(self.client.request::<JobResponse>(&request).await.ok()?.answer).ok()
     }
 

@@ -197,7 +197,7 @@ async fn restart_one(client: &Client, job: &str, timing: &Timing) -> anyhow::Res
 }
 
 async fn next_status(client: &Client, report: &Report) -> anyhow::Result<UpgradeStatus> {
-    let question = serde_json::to_value(UpgradeRequest::FollowUpgrade(Box::new(report.status.clone())))?;
+    let question = host::json::to_value(UpgradeRequest::FollowUpgrade(Box::new(report.status.clone())))?;
     let response: JobResponse = client.request(&DaemonRequest::Ask { job: report.id.clone(), question }).await?;
     Ok(serde_json::from_value(response.answer)?)
 }

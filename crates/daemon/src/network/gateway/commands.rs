@@ -40,7 +40,7 @@ pub async fn handle(node: &Arc<Node>, request: GatewayRequest) -> Result<Value, 
         }
         GatewayRequest::Ports => {
             let ports = node.gateways.settings().unwrap_or_default().ports.into_values();
-            serde_json::to_value(Vec::from_iter(ports.map(|record| (record.job, record.port))))
+            host::json::to_value(Vec::from_iter(ports.map(|record| (record.job, record.port))))
                 .map_err(ApiError::internal)
         }
         GatewayRequest::Connections { node: name } => {
@@ -57,7 +57,7 @@ pub async fn handle(node: &Arc<Node>, request: GatewayRequest) -> Result<Value, 
             let all = asked.join_all().await.into_iter().flatten().flatten();
             let mut through_node: Vec<_> = all.filter(|connections| connections.node == name).collect();
             through_node.sort_by(|a, b| a.job.cmp(&b.job));
-            serde_json::to_value(through_node).map_err(ApiError::internal)
+            host::json::to_value(through_node).map_err(ApiError::internal)
         }
         _ => Err(ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")),
     }

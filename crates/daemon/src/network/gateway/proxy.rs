@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::records::{NodePort, PortRecord};
+use crate::task;
 
 /// The most clients that one port relays at once.
 const CLIENTS_MAX: usize = 16384;
@@ -104,10 +105,10 @@ impl Forward {
 
 fn start(socket: OwnedFd, forward: Forward) -> io::Result<JoinHandle<()>> {
     if forward.record.port.transport == Transport::Udp {
-        return Ok(tokio::spawn(serve_udp(UdpSocket::from_std(socket.into())?, forward)));
+        return Ok(task::spawn(serve_udp(UdpSocket::from_std(socket.into())?, forward)));
     }
     rustix::net::listen(&socket, BACKLOG)?;
-    Ok(tokio::spawn(serve_tcp(TcpListener::from_std(socket.into())?, forward)))
+    Ok(task::spawn(serve_tcp(TcpListener::from_std(socket.into())?, forward)))
 }
 
 /// Binds a port on all addresses of both IP versions.
@@ -137,7 +138,7 @@ async fn serve_tcp(listener: TcpListener, forward: Forward) {
         match forward.target() {
             Ok(target) if forward.admits(from) && relays.len() < CLIENTS_MAX => {
                 // The relay outlives the port, so that the last data of a job that has exited is delivered.
-                relays.spawn(tokio::spawn(relay_tcp(client, target)));
+                relays.spawn(task::spawn(relay_tcp(client, target)));
             }
             _ => reset(&client),
         }

@@ -303,7 +303,8 @@ impl EtcdMember {
         let failed = || format!("can't write in {}", self.dir.display());
         fs::create_dir_all(&self.dir).with_context(failed)?;
         if self.held().proxies.open(self, daemons).with_context(failed)? || !self.dir.join(KNOWN).exists() {
-            write_durably(&self.dir.join(KNOWN), &serde_json::to_vec_pretty(daemons)?).with_context(failed)?;
+            write_durably(&self.dir.join(KNOWN), host::json::to_string_pretty(daemons)?.as_bytes())
+                .with_context(failed)?;
         }
         Ok(())
     }

@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use super::{Daemons, EtcdMember};
 use crate::peer::protocol::{self, EtcdEndpoint, PeerRequest};
 use crate::peer::{PeerStream, Peers};
+use crate::task;
 
 /// Delay after a failed connection.
 const RETRY: Duration = Duration::from_secs(1);
@@ -63,7 +64,7 @@ impl PeerProxies {
             let path = own.dir.join(socket(name, EtcdEndpoint::Members));
             // A previous daemon may have left the socket behind.
             let _ = std::fs::remove_file(&path);
-            let task = tokio::spawn(carry(UnixListener::bind(path)?, Arc::clone(&own.peers), daemon));
+            let task = task::spawn(carry(UnixListener::bind(path)?, Arc::clone(&own.peers), daemon));
             self.0.insert(name.clone(), Proxy { daemon, task });
             changed = true;
         }
@@ -82,7 +83,7 @@ async fn carry(listener: UnixListener, peers: Arc<Peers>, daemon: SocketAddr) {
             }
         };
         let peers = Arc::clone(&peers);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let carried = async {
                 let mut theirs = connect(&peers, daemon, EtcdEndpoint::Members).await?;
                 copy_bidirectional(&mut own, &mut theirs).await

@@ -55,7 +55,7 @@ pub(super) fn write_markdown(
 /// Writes results as JSON, and their sections as Markdown into a file of the same name with the extension `md`.
 pub(super) fn save_results(path: &Path, results: &impl serde::Serialize, sections: &[Section]) -> anyhow::Result<()> {
     save(&path.with_extension("md"), markdown::sections("pictures", sections).as_bytes())?;
-    save(path, (serde_json::to_string_pretty(results)? + "\n").as_bytes())
+    save(path, (host::json::to_string_pretty(results)? + "\n").as_bytes())
 }
 
 fn pictures(directory: &Path, sections: &[Section]) -> anyhow::Result<()> {

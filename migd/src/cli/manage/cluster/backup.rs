@@ -40,7 +40,7 @@ pub struct RestoreArgs {
 /// `migd cluster backup`.
 pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCode> {
     let backup: Backup = target.client()?.request(&DaemonRequest::Backup).await?;
-    let text = serde_json::to_vec(&backup)?;
+    let text = host::json::to_vec(&backup)?;
     if args.file == Path::new("-") {
         io::stdout().write_all(&text)?;
     } else {
