@@ -386,7 +386,8 @@ fn is_of((client, server): (u16, Option<u16>), response: &Response) -> bool {
 
 fn is_repeated(response: &Response, seen: &HashSet<(u32, u8, usize)>, repeats_count: bool) -> bool {
     match &response.kind {
-        Kind::Tcp(tcp) if !repeats_count => key(tcp).is_some_and(|key| seen.contains(&key)),
+        // A repeated SYN-ACK can be the response to a SYN, but only a timer repeats a SYN.
+        Kind::Tcp(tcp) if !repeats_count || tcp.flags & ACK == 0 => key(tcp).is_some_and(|key| seen.contains(&key)),
         _ => false,
     }
 }

@@ -2,25 +2,29 @@
 //!
 //! Each case uses its own connection, so that rate limits on challenge ACKs don't carry over. The kernel runs first,
 //! and its responses determine how many to expect from ours. A difference fails the test unless netstack/specs/linux.md
-//! lists it with a reason, and every listed difference must still occur.
+//! lists it with a reason, and our stack must still respond as listed.
+//!
+//! Both stacks run on the real clock. If the test loses the CPU, a delayed ACK or a probe can fall into another step.
+//! So a case that differs is repeated, and passes only if all its steps match in one attempt.
 
 mod case;
 mod cases;
 mod packet;
 mod rig;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use case::{Case, Step};
+use cases::Script;
 use rig::{Family, Rig, Stack};
 
 /// The table of known differences: case, step, the kernel's responses, ours.
 const RECORDED: &str = include_str!("../../../../netstack/specs/linux.md");
 
-fn run(rig: &mut Rig, expected: Option<&[Vec<Step>]>) -> Vec<Vec<Step>> {
+fn run(rig: &mut Rig, scripts: &[Script], expected: Option<&[Vec<Step>]>) -> Vec<Vec<Step>> {
     let mut transcripts = Vec::new();
     let recorded = recorded();
-    for (index, (name, script)) in cases::all().into_iter().enumerate() {
+    for (index, (name, script)) in scripts.iter().enumerate() {
         let number = u16::try_from(index).expect("few cases");
         let expected = expected.map(|all| all[index].iter().map(|step| expectation(name, step, &recorded)).collect());
         rig.choose_client(number);
@@ -33,16 +37,10 @@ fn run(rig: &mut Rig, expected: Option<&[Vec<Step>]>) -> Vec<Vec<Step>> {
 
 /// The recorded differences as (case and step, kernel, ours).
 fn recorded() -> Vec<[String; 3]> {
-    recorded_because("")
-}
-
-/// The recorded differences whose reason starts with `reason`.
-fn recorded_because(reason: &str) -> Vec<[String; 3]> {
     let rows = RECORDED.lines().filter_map(|line| line.strip_prefix('|')?.strip_suffix('|'));
     let cells = rows.map(|row| row.split('|').map(|cell| cell.trim().replace('`', "")).collect::<Vec<_>>());
     cells
         .filter(|cells| cells.len() == 5 && cells[0] != "case" && !cells[0].starts_with('-'))
-        .filter(|cells| cells[4].starts_with(reason))
         .map(|cells| [format!("{}: {}", cells[0], cells[1]), cells[2].clone(), cells[3].clone()])
         .collect()
 }
@@ -69,60 +67,62 @@ fn summarize(step: &Step) -> (String, String) {
     }
 }
 
-/// Returns the unrecorded differences, and the recorded ones that no longer occur.
-fn differences(family: Family) -> BTreeSet<String> {
-    let kernel = run(&mut Rig::new(Stack::Kernel, family), None);
-    let ours = run(&mut Rig::new(Stack::Ours, family), Some(&kernel));
-    let mut unseen = recorded();
-    let known = unseen.clone();
-    let fixed_in_linux = recorded_because("Older kernels only");
-    let mut found = BTreeSet::new();
-    for ((name, _), (kernel, ours)) in cases::all().into_iter().zip(kernel.iter().zip(&ours)) {
+/// Returns the unrecorded differences, and the recorded ones that no longer occur, by the name of their case.
+fn differences(family: Family, scripts: &[Script]) -> BTreeMap<&'static str, Vec<String>> {
+    let kernel = run(&mut Rig::new(Stack::Kernel, family), scripts, None);
+    let ours = run(&mut Rig::new(Stack::Ours, family), scripts, Some(&kernel));
+    let known = recorded();
+    let mut unseen = known.clone();
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for ((name, _), (kernel, ours)) in scripts.iter().zip(kernel.iter().zip(&ours)) {
         assert_eq!(kernel.len(), ours.len(), "{name}: as many steps");
         for (kernel, ours) in kernel.iter().zip(ours) {
-            let are_equal = kernel == ours;
             let ((step, kernel), (_, ours)) = (summarize(kernel), summarize(ours));
             let row = [format!("{name}: {step}"), kernel, ours];
-            if are_equal {
-                unseen.retain(|seen| !(fixed_in_linux.contains(seen) && seen[0] == row[0] && seen[2] == row[2]));
-                continue;
-            }
-            unseen.retain(|seen| *seen != row);
-            if !known.contains(&row) {
-                let [step, kernel, ours] = row;
-                found.insert(format!("{step}\n    kernel: {kernel}\n    ours:   {ours}"));
+            let [step, kernel, ours] = &row;
+            // A row pins our response. Another version of Linux may give the same one.
+            unseen.retain(|[listed_step, _, listed]| (listed_step, listed) != (step, ours));
+            if kernel != ours && !known.contains(&row) {
+                found.entry(*name).or_default().push(format!("{step}\n    kernel: {kernel}\n    ours:   {ours}"));
             }
         }
     }
-    found.extend(
-        unseen.into_iter().map(|[step, ..]| format!("{step}: recorded in netstack/specs/linux.md, but no longer so")),
-    );
+    for [step, ..] in unseen {
+        if let Some(name) = case_of(&step, scripts) {
+            found.entry(name).or_default().push(format!("{step}: not as recorded in netstack/specs/linux.md"));
+        }
+    }
     found
 }
 
-/// Fails on differences that occur in every attempt. On a busy machine, timers cause others that vary between runs.
+fn case_of(step: &str, scripts: &[Script]) -> Option<&'static str> {
+    scripts.iter().map(|(name, _)| *name).find(|name| step.starts_with(&format!("{name}: ")))
+}
+
 fn compare(family: Family) {
-    const ATTEMPTS: usize = 3;
-    let mut lasting = differences(family);
-    for _ in 1..ATTEMPTS {
-        if lasting.is_empty() {
+    const ATTEMPTS: usize = 5;
+    let mut scripts = cases::all();
+    for [step, ..] in recorded() {
+        assert!(case_of(&step, &scripts).is_some(), "{step}: netstack/specs/linux.md lists an unknown case");
+    }
+    for attempt in 1..=ATTEMPTS {
+        let found = differences(family, &scripts);
+        if found.is_empty() {
             return;
         }
-        let again = differences(family);
-        lasting.retain(|difference| again.contains(difference));
+        found.values().flatten().for_each(|difference| println!("attempt {attempt}: {difference}"));
+        scripts.retain(|(name, _)| found.contains_key(name));
     }
-    let report: Vec<String> = lasting.into_iter().collect();
-    assert!(report.is_empty(), "{family:?}: the responses differ\n{}", report.join("\n"));
+    let names: Vec<_> = scripts.iter().map(|(name, _)| name).collect();
+    panic!("{family:?}: these cases differ in every attempt: {names:?}");
 }
 
 #[test]
-#[ignore = "needs a machine that isn't too busy: make differential"]
 fn responses_match_linux_over_ipv4() {
     compare(Family::V4);
 }
 
 #[test]
-#[ignore = "needs a machine that isn't too busy: make differential"]
 fn responses_match_linux_over_ipv6() {
     compare(Family::V6);
 }
