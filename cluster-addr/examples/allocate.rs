@@ -68,3 +68,8 @@ fn new_job(host: u8, number: u8) -> NewJob {
     let id = JobId::from_entropy(std::array::from_fn(|index| [host, number][index % 2]));
     NewJob { id, name: format!("web-{host}-{number}"), command: vec![], started_ms: 0, wanted: AddressChoice::Any }
 }
+
+#[test]
+fn the_example_succeeds() {
+    main().unwrap();
+}

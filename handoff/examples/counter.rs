@@ -161,3 +161,8 @@ impl Link {
         header.open(&self.payload).map_err(io::Error::other)
     }
 }
+
+#[test]
+fn the_example_succeeds() {
+    main().unwrap();
+}

@@ -1,7 +1,7 @@
 //! Images written by earlier releases still thaw and run.
 //!
 //! The files in `tests/images` are named after their format version and are never regenerated. For a new format, add
-//! files with `NETSTACK_WRITE_IMAGES=v2 cargo test -p netstack --test golden -- --ignored write_images`.
+//! files with `NETSTACK_WRITE_IMAGES=v2 cargo test -p netstack --test golden -- --ignored generate_images`.
 
 mod harness;
 
@@ -52,8 +52,8 @@ fn the_zoo_has_every_state() {
 
 /// Writes images of the current zoo, named after the version in `NETSTACK_WRITE_IMAGES`.
 #[test]
-#[ignore = "generates the images of a new format"]
-fn write_images() {
+#[ignore = "generator: make golden-images"]
+fn generate_images() {
     let version = std::env::var("NETSTACK_WRITE_IMAGES").expect("NETSTACK_WRITE_IMAGES names the format, such as v2");
     for v6 in [false, true] {
         let zoo = zoo(v6);

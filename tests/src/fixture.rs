@@ -108,10 +108,12 @@ impl Fixture {
     pub fn of_with(spec: Spec, arguments: &str) -> Fixture {
         let migd = binary();
         let migd = migd.display();
+        // Replication must not depend on the speed of an unoptimized daemon on a busy machine.
         Fixture::of_script(
             spec,
             &format!(
-                "command=$1\nshift\n[ \"$command\" = daemon ] && set -- {arguments} \"$@\"\nexec {migd} \"$command\" \"$@\""
+                "command=$1\nshift\n[ \"$command\" = daemon ] && set -- {arguments} \"$@\"\n\
+                 MIGD_SKIP_ETCD_TRIAL=1 exec {migd} \"$command\" \"$@\""
             ),
         )
     }
@@ -169,6 +171,7 @@ impl Fixture {
         resources: Resources,
         directory: tempfile::TempDir,
     ) -> Fixture {
+        // A test that was killed at its timeout could not remove its lab.
         remove_abandoned(PURPOSE);
         let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
         let test = std::env::current_exe().expect("the path of the test");
@@ -527,11 +530,7 @@ pub fn binary() -> PathBuf {
         let built = test.parent().and_then(std::path::Path::parent).expect("two directories up");
         built.join("migd")
     });
-    assert!(
-        path.is_file(),
-        "{} is not there; build it (cargo build --bin migd) or name it in MIGD_BINARY",
-        path.display()
-    );
+    assert!(path.is_file(), "{} is not there; build it (make quick) or name it in MIGD_BINARY", path.display());
     path
 }
 

@@ -18,7 +18,7 @@ const REFUSED: i32 = 3;
 /// Exit status of a command that was aborted and rolled back.
 const ABORTED: i32 = 4;
 /// How long rejecting a file of any size may take. Reading a terabyte would take minutes.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
+const REFUSAL_TIMEOUT: Duration = tests::wait::TIMEOUT;
 /// How long a cluster may take to notice that a shim has died.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -166,7 +166,7 @@ fn the_providers_hooks_make_the_documented_requests() {
 }
 
 #[test]
-#[ignore = "waits for probes and timeouts; run by `make cloud`"]
+#[ignore = "slow: waits for probes and timeouts"]
 fn without_a_hook_nodes_follow_the_route_table() {
     let mut fixture = cloud(spec(3), NO_HOOK);
     let servers = serve_redis(&fixture, "C", "redis");
@@ -192,7 +192,7 @@ fn without_a_hook_nodes_follow_the_route_table() {
 }
 
 #[test]
-#[ignore = "waits for probes and timeouts; run by `make cloud`"]
+#[ignore = "slow: waits for probes and timeouts"]
 fn a_node_behind_a_filtering_port_uses_the_tunnel() {
     let fixture = Fixture::of(spec(3));
     let servers = serve_redis(&fixture, "B", "redis");
@@ -219,7 +219,7 @@ fn a_node_behind_a_filtering_port_uses_the_tunnel() {
 }
 
 #[test]
-#[ignore = "waits for probes and timeouts; run by `make cloud`"]
+#[ignore = "slow: waits for probes and timeouts"]
 fn the_entry_role_moves_when_its_node_fails_with_the_store() {
     let mut fixture = cloud(Spec { clients: 2, subnets: 2, ..spec(3) }, "");
     let servers = [serve_redis(&fixture, "B", "one"), serve_redis(&fixture, "C", "two")].concat();
@@ -238,7 +238,7 @@ fn the_entry_role_moves_when_its_node_fails_with_the_store() {
 }
 
 #[test]
-#[ignore = "takes minutes; run by `make cloud`"]
+#[ignore = "slow: takes minutes"]
 fn every_node_is_drained_and_rebooted_under_load() {
     const ECHO_PORT: u16 = 9000;
     const NODES: [&str; 3] = ["A", "B", "C"];

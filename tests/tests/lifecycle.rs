@@ -270,7 +270,7 @@ fn a_policy_outlasts_the_state_directory() {
 }
 
 #[test]
-#[ignore = "takes minutes; run by `make many-jobs`"]
+#[ignore = "slow: starts JOBS (1,000) jobs"]
 fn many_jobs_are_listed() {
     const NODES: [&str; 3] = ["A", "B", "C"];
     let count = std::env::var("JOBS").ok().and_then(|count| count.parse().ok()).unwrap_or(1000);

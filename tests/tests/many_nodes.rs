@@ -92,8 +92,8 @@ fn measure(nodes: usize, jobs: usize) -> [f64; 2] {
 }
 
 #[test]
-#[ignore = "takes minutes; run by `make many-nodes`"]
-fn costs_of_idle_daemons() {
+#[ignore = "benchmark: make many-nodes"]
+fn bench_idle_daemons() {
     let (nodes, jobs) = (setting("NODES", 100), setting("JOBS", 1000));
     assert!(nodes > 1, "NODES must be at least 2");
     let (small, large) = (measure(SMALL, jobs * SMALL / nodes), measure(nodes, jobs));
@@ -109,7 +109,7 @@ fn down(fixture: &Fixture, observer: &str) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "takes a minute; run by `make many-nodes`"]
+#[ignore = "slow: starts 20 nodes"]
 fn failures_are_noticed_without_pinging_all_nodes() {
     let mut fixture = Fixture::of(spec(LARGE));
     let daemon = fixture.daemon("K");
@@ -137,7 +137,7 @@ fn failures_are_noticed_without_pinging_all_nodes() {
 }
 
 #[test]
-#[ignore = "takes a minute; run by `make many-nodes`"]
+#[ignore = "slow: starts 20 nodes"]
 fn a_large_cluster_replaces_its_carrier() {
     // Nodes alternate between the subnets, and the client shares one with A, C and E.
     let mut fixture = Fixture::of(Spec { subnets: 2, ..spec(LARGE) });
@@ -156,7 +156,7 @@ fn a_large_cluster_replaces_its_carrier() {
 }
 
 #[test]
-#[ignore = "takes a minute; run by `make many-nodes`"]
+#[ignore = "slow: starts 20 nodes"]
 fn jobs_migrate_in_a_large_cloud() {
     let fixture = Fixture::on_network(spec(LARGE), Network::Cloud);
     let server = fixture.serve("web", &["python3", "-m", "http.server", "80"], 80);

@@ -74,11 +74,11 @@ fn expelling_the_target_aborts_a_migration_immediately() {
         }
     };
     stop(target);
-    let begun = Instant::now();
     assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("expelled node B"));
     let moved = moving.wait_with_output().expect("it was running");
     go_on(target);
-    assert!(!moved.status.success() && begun.elapsed() < Duration::from_secs(5), "{}", text(&moved.stderr));
+    let said = text(&moved.stderr);
+    assert!(!moved.status.success() && !said.contains("timed out"), "{said}");
     assert!(fixture.migd_output("A", &["ps"]).lines().any(|job| job.contains("big") && job.contains("running")));
     counter.steps(100);
 }

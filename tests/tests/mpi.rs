@@ -134,13 +134,13 @@ fn compare(library: &'static str) {
 }
 
 #[test]
-#[ignore = "needs MPICH: make mpi"]
+#[ignore = "slow: needs MPICH"]
 fn mpich_ranks_migrate_while_they_compute() {
     compare("mpich");
 }
 
 #[test]
-#[ignore = "needs Open MPI: make mpi"]
+#[ignore = "slow: needs Open MPI"]
 fn open_mpi_ranks_migrate_while_they_compute() {
     compare("openmpi");
 }

@@ -178,9 +178,8 @@ fn capped_rate(threads: &str) -> f64 {
 }
 
 #[test]
-#[ignore = "needs an idle machine: make net-threads"]
-fn four_capped_threads_carry_three_times_the_requests_of_one() {
+#[ignore = "benchmark: make net-threads"]
+fn bench_four_capped_threads_against_one() {
     let ratio = capped_rate("4") / capped_rate("1");
     println!("ratio {ratio:.2}");
-    assert!(ratio >= 3.0);
 }

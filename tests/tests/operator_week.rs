@@ -186,7 +186,7 @@ impl Week {
 }
 
 #[test]
-#[ignore = "slow; run by `make week`"]
+#[ignore = "slow: runs a whole guide"]
 fn a_week_of_operations_loses_no_acknowledged_order() {
     let (mut week, steps) = (Week::new(), steps());
     let opens = steps.iter().position(|step| step.machine == "client").expect("a client tries the shop");

@@ -123,7 +123,7 @@ struct States {
 }
 
 impl States {
-    fn find(fixture: &Fixture) -> States {
+    fn find(fixture: &Fixture, step: usize) -> States {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("states");
         // Bypass wrappers that select a Python version on each start.
         let python = output(Command::new("python3").args(["-c", "import sys; print(sys.executable)"]));
@@ -142,7 +142,7 @@ impl States {
             commands.insert(format!("native.{name}"), vec![native.clone(), name.to_owned()]);
         }
         commands.retain(|name, _| is_wanted(name));
-        let step = std::env::var("STATES_STEP").map_or(1, |step| step.parse().expect("a number"));
+        let step = std::env::var("STATES_STEP").map_or(step, |step| step.parse().expect("a number"));
         States { commands: commands.into_iter().step_by(step).collect() }
     }
 }
@@ -255,10 +255,21 @@ fn difference(fixture: &Fixture, name: &str, command: &[String]) -> Option<Strin
 }
 
 #[test]
+fn a_sample_of_process_states_migrates() {
+    migrate_states(if std::env::var_os("STATES").is_some() { 1 } else { 6 });
+}
+
+#[test]
+#[ignore = "slow: migrates hundreds of jobs"]
 fn every_process_state_migrates() {
+    migrate_states(1);
+}
+
+/// Checks every `step`th state.
+fn migrate_states(step: usize) {
     let _pool = HugePagePool::allow();
     let fixture = Fixture::new();
-    let states = States::find(&fixture);
+    let states = States::find(&fixture, step);
     let queue = Mutex::new(states.commands.iter());
     let differences = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {

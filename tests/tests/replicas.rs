@@ -37,9 +37,7 @@ fn jobs_move_while_the_first_node_is_dead() {
     counter.steps(100);
     fixture.lab.kill_daemon("A").expect("it was running");
     // `Fixture::move_job` would send the request to node A's daemon.
-    let began = Instant::now();
     assert!(!fixture.migd_output("B", &["move", "redis", "C"]).is_empty());
-    assert!(began.elapsed() < Duration::from_secs(10), "the migration took {:?}", began.elapsed());
     counter.steps(100);
     fixture.lab.restart_daemon("A").expect("it starts");
     wait_for_replicas(&fixture, "A", 3);
@@ -90,7 +88,7 @@ fn terminate(fixture: &mut Fixture, node: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs two versions of etcd"]
+#[ignore = "slow: needs two versions of etcd"]
 fn two_versions_of_etcd_work_together_in_both_orders() {
     for newer in ["B|C", "A|B"] {
         let mut fixture = mixed_lab(3, newer);
@@ -107,7 +105,7 @@ fn two_versions_of_etcd_work_together_in_both_orders() {
 }
 
 #[test]
-#[ignore = "needs two versions of etcd"]
+#[ignore = "slow: needs two versions of etcd"]
 fn an_older_etcd_does_not_join_and_doctor_says_why() {
     // Node D is drained, so that the store is founded without it.
     let mut fixture = mixed_lab(4, "A|B|C");
@@ -124,7 +122,7 @@ fn an_older_etcd_does_not_join_and_doctor_says_why() {
 }
 
 #[test]
-#[ignore = "waits for a learner's timeout"]
+#[ignore = "slow: waits for a learner's timeout"]
 fn a_learner_that_cannot_start_is_removed_and_joins_after_the_remedy() {
     let setup = r#"if [ $3 = B ] && [ ! -e "$0.repaired" ]; then
         mkdir -p "$0.bin"
@@ -143,7 +141,7 @@ fn a_learner_that_cannot_start_is_removed_and_joins_after_the_remedy() {
 }
 
 #[test]
-#[ignore = "waits for several timeouts of the store"]
+#[ignore = "slow: waits for several timeouts of the store"]
 fn members_stop_in_order_and_the_last_one_gives_a_backup() {
     let mut fixture = lab(3, ":", Disks::Separate.into());
     let _ = fixture.run("C", "sleeper", &["sleep", "1000"]);

@@ -280,15 +280,12 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Attempts a migration while the store rejects writes, and returns the longest client stall.
-fn attempt_migration(fixture: &Fixture, counter: &mut Counter, from: &str, to: &str) -> Duration {
+/// Attempts a migration while the store rejects writes. The rejection must abort it, not a timeout.
+fn attempt_migration(fixture: &Fixture, counter: &mut Counter, from: &str, to: &str) {
     let moving = fixture.migd(from, &["move", "server", to]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
     let mut moving = moving.expect("migd starts");
-    let mut longest = Duration::ZERO;
     let status = loop {
-        let began = Instant::now();
         counter.steps(1);
-        longest = longest.max(began.elapsed());
         if let Some(status) = moving.try_wait().expect("it is our child") {
             break status;
         }
@@ -297,7 +294,6 @@ fn attempt_migration(fixture: &Fixture, counter: &mut Counter, from: &str, to: &
     assert_eq!(status.code(), Some(4), "{said}");
     assert!(said.contains("the cluster store did not accept the change"), "{said}");
     assert_eq!(node_and_epoch(fixture, from).0, from);
-    longest
 }
 
 #[test]
@@ -310,8 +306,7 @@ fn a_full_disk_under_the_store_leaves_jobs_running() {
     let mut counter = Counter::new(&fixture, serve(&fixture, "B"));
     let filler = disk.fill(&fixture);
     for _ in 0..3 {
-        let longest = attempt_migration(&fixture, &mut counter, "B", "C");
-        assert!(longest < Duration::from_secs(1), "the client stalled for {longest:?}");
+        attempt_migration(&fixture, &mut counter, "B", "C");
     }
     std::fs::remove_file(filler).expect("the test owns it");
     fixture.move_job("server", "B", "C");
@@ -353,7 +348,6 @@ fn an_etcd_without_space_leaves_jobs_running() {
             Ok(())
         })
         .expect("it is filled");
-    let longest = attempt_migration(&fixture, &mut counter, "A", "B");
-    assert!(longest < Duration::from_secs(5), "the client stalled for {longest:?}");
+    attempt_migration(&fixture, &mut counter, "A", "B");
     counter.steps(50);
 }

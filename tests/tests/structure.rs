@@ -1,5 +1,6 @@
-//! The modules of a crate don't import each other in a cycle, so that each can be understood from its dependencies.
+//! Rules for the source: every ignored test declares its kind, and imports form no cycle.
 //!
+//! The modules of a crate don't import each other in a cycle, so that each can be understood from its dependencies.
 //! Imports between a module and its own descendants are allowed. Tests and `compat` modules are not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -201,4 +202,60 @@ fn use_trees_are_flattened() {
     let expected = ["crate::d", "crate::g::h", "super::a", "super::b::C", "super::b::self"];
     assert!(expected.iter().all(|path| joined.contains(*path)), "{joined:?}");
     assert!(!joined.iter().any(|path| path.contains("not")));
+}
+
+fn rust_files(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).expect("a directory of sources").map(|entry| entry.expect("an entry").path());
+    let files = paths.flat_map(|path| if path.is_dir() { rust_files(&path) } else { vec![path] });
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
+}
+
+/// The tests whose name and `ignore` attribute disagree about their kind.
+fn mislabelled_tests(code: &str) -> Vec<&str> {
+    let (mut found, mut is_test, mut ignore) = (Vec::new(), false, None);
+    for line in code.lines().map(str::trim) {
+        is_test |= line == "#[test]" || line.starts_with("#[tokio::test");
+        ignore = line.strip_prefix("#[ignore").or(ignore);
+        let Some(function) = line.trim_start_matches("async ").strip_prefix("fn ") else { continue };
+        let name = function.split('(').next().unwrap_or_default();
+        let is = |kind| ignore.is_some_and(|rest| rest.starts_with(&format!(" = \"{kind}: ")));
+        let agrees = match name.split_once('_') {
+            Some(("bench", _)) => is("benchmark"),
+            Some(("generate", _)) => is("generator"),
+            _ => ignore.is_none() || is("slow"),
+        };
+        if is_test && !agrees {
+            found.push(name);
+        }
+        (is_test, ignore) = (false, None);
+    }
+    found
+}
+
+/// `make test-all` runs every ignored test that is not named as a benchmark or a generator.
+#[test]
+fn ignored_tests_declare_their_kind() {
+    let mut found = Vec::new();
+    for file in crates().iter().flat_map(|source| rust_files(source.parent().expect("the crate"))) {
+        let code = fs::read_to_string(&file).expect("a source file");
+        found.extend(mislabelled_tests(&code).iter().map(|name| format!("{}: {name}", file.display())));
+    }
+    let rule = "the reason must start with `benchmark: ` for bench_*, `generator: ` for generate_*, or else `slow: `";
+    assert!(found.is_empty(), "{rule}\n{}", found.join("\n"));
+}
+
+#[test]
+fn a_mislabelled_test_is_found() {
+    for (attribute, name, is_valid) in [
+        ("", "a", true),
+        ("", "bench_a", false),
+        ("#[ignore]", "a", false),
+        (r#"#[ignore = "slow: waits"]"#, "a", true),
+        (r#"#[ignore = "slow: waits"]"#, "generate_a", false),
+        (r#"#[ignore = "benchmark: make a"]"#, "a", false),
+        (r#"#[ignore = "benchmark: make a"]"#, "bench_a", true),
+    ] {
+        let code = format!("#[test]\n{attribute}\nfn {name}() {{}}");
+        assert_eq!(mislabelled_tests(&code).is_empty(), is_valid, "{code}");
+    }
 }

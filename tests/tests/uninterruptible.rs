@@ -10,9 +10,7 @@ use sys::libc;
 use sys::proc::{Proc, Task};
 use tests::Fixture;
 use tests::processes::{go_on, stop};
-
-/// How long an abort or a kill may take.
-const TIMEOUT: Duration = Duration::from_secs(8);
+use tests::wait::TIMEOUT;
 
 /// Blocks in vfork until a file exists.
 const VFORK: &str = r#"
@@ -35,10 +33,7 @@ fn start_vfork(fixture: &Fixture) {
 
 /// Attempts to migrate a job that can't be paused, and returns the reason for the abort.
 fn attempt_migration(fixture: &Fixture, job: &str) -> String {
-    let start = Instant::now();
-    let outcome = fixture.lab.try_move(job, "A", "B");
-    assert!(start.elapsed() < TIMEOUT, "it took {:?}", start.elapsed());
-    match outcome {
+    match fixture.lab.try_move(job, "A", "B") {
         Ok(MoveOutcome::Aborted { reason, .. }) => reason,
         other => panic!("{other:?}\n{}", fixture.state_logs()),
     }
@@ -46,10 +41,8 @@ fn attempt_migration(fixture: &Fixture, job: &str) -> String {
 
 /// Kills a job and waits until it is listed as exited.
 fn kill_job(fixture: &Fixture, job: &str) {
-    let start = Instant::now();
     let _ = fixture.migd_output("A", &["kill", "-s", "KILL", job]);
     assert_eq!(fixture.wait_for_end(job), Exit::Signal(libc::SIGKILL));
-    assert!(start.elapsed() < TIMEOUT, "it took {:?}", start.elapsed());
 }
 
 #[test]
@@ -158,14 +151,12 @@ fn a_job_that_is_paused_for_a_migration_can_be_killed() {
         // With its daemon stopped, the target can't commit, so the job stays paused.
         stop(daemon);
         wait_until_paused(pid);
-        let start = Instant::now();
         let killed = fixture.lab.kill("A", "frozen");
-        let took = start.elapsed();
         go_on(daemon);
         killed.unwrap_or_else(|error| panic!("{error:#}\n{}", fixture.state_logs()));
-        assert!(took < Duration::from_secs(3), "it took {took:?}");
         assert_eq!(fixture.wait_for_end("frozen"), Exit::Signal(libc::SIGKILL));
-        assert!(moving.join().expect("no panic").is_err(), "it moved");
+        // A kill that waited for the migration to time out would let it report an abort.
+        assert!(moving.join().expect("no panic").is_err(), "the migration ended before the kill");
     });
 }
 

@@ -102,8 +102,8 @@ fn measure(volume: &str) {
 }
 
 #[test]
-#[ignore = "a benchmark: make bench-volumes"]
-fn many_small_files() {
+#[ignore = "benchmark: make bench-volumes"]
+fn bench_many_small_files() {
     let rounds = std::env::var("ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().expect("ROUNDS is a number"));
     println!("volume          rsync s   move s  ratio  downtime ms  return s  sent %  downtime ms  daemon MB");
     for volume in ["/srv/data", "data:/srv/data"].repeat(rounds) {

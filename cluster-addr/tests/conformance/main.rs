@@ -74,7 +74,7 @@ fn etcd_tolerates_the_loss_of_one_of_three_members() {
 
 /// A benchmark, run by `make measure-allocation`. `make test` skips it, because the result depends on system load.
 #[test]
-#[ignore = "a measurement"]
-fn how_long_an_allocation_takes_that_needs_a_new_block() {
+#[ignore = "benchmark: make measure-allocation"]
+fn bench_allocation_with_a_new_block() {
     run(guarantees::time_new_blocks(&mut EtcdHost::new(3)));
 }

@@ -69,10 +69,10 @@ fn the_corpus_and_its_mutations_cause_no_panic() {
 }
 
 /// Writes the corpus's seed inputs, which a fuzzer would take long to discover. Run it with
-/// `cargo test -p fuzz --test corpus -- --ignored write_seeds`.
+/// `make fuzz-seeds`.
 #[test]
-#[ignore = "generates the seeds of the corpus"]
-fn write_seeds() {
+#[ignore = "generator: make fuzz-seeds"]
+fn generate_seeds() {
     let images = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../netstack/tests/images");
     for (name, _) in fuzz::TARGETS {
         let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);

@@ -164,7 +164,7 @@ fn run_on_this_machine(lines: &[String]) -> Output {
 }
 
 #[test]
-#[ignore = "takes minutes: make examples"]
+#[ignore = "slow: starts a lab for each example"]
 fn every_example_runs() {
     let selected = std::env::var("EXAMPLES").unwrap_or_default();
     let (mut passed, mut failures) = (0, Vec::new());

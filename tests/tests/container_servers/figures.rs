@@ -22,8 +22,8 @@ fn rounds() -> usize {
 }
 
 #[test]
-#[ignore = "a benchmark: make containers"]
-fn downtime() {
+#[ignore = "benchmark: make containers"]
+fn bench_downtime() {
     let site = Site::with_images(&[LARGE]);
     site.run("container", LARGE, &REDIS);
     site.fixture.wait_until_it_serves("container", site.server("container", REDIS_PORT));
@@ -50,8 +50,8 @@ fn downtime() {
 }
 
 #[test]
-#[ignore = "a benchmark: make containers"]
-fn start_and_disk_use() {
+#[ignore = "benchmark: make containers"]
+fn bench_start_and_disk_use() {
     let site = Site::with_images(&[LARGE]);
     let (image, empty_mb) = (site.registry.name(LARGE), used_mb(&site));
     site.migd("A", &["image", "pull", &image]);
@@ -76,8 +76,8 @@ fn start_and_disk_use() {
 }
 
 #[test]
-#[ignore = "a benchmark: make containers"]
-fn pull() {
+#[ignore = "benchmark: make containers"]
+fn bench_pull() {
     let site = Site::with_images(&["redis", LARGE]);
     for tag in ["redis", LARGE] {
         let image = site.registry.name(tag);

@@ -35,13 +35,13 @@ struct Server {
 }
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images of Debian's servers"]
 fn redis() {
     loses_nothing(&Server { tag: "redis", port: 6379, open: Redis::open, check_files: load_append_only_file });
 }
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images of Debian's servers"]
 fn nginx() {
     let check_files = |site: &Site, ledger: &mut Ledger| {
         has_a_line_per_write(&site.exec(JOB, &["grep", "\"PUT /", "/var/log/nginx/access.log"]), ledger)
@@ -50,20 +50,20 @@ fn nginx() {
 }
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images of Debian's servers"]
 fn postgresql() {
     loses_nothing(&Server { tag: "postgresql", port: 5432, open: Postgres::open, check_files: recover_from_a_crash });
 }
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images of Debian's servers"]
 fn jvm() {
     let check_files = |site: &Site, ledger: &mut Ledger| has_a_line_per_write(&site.exec(JOB, &["cat", "log"]), ledger);
     loses_nothing(&Server { tag: "jvm", port: 7000, open: Store::open, check_files });
 }
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images of Debian's servers"]
 fn static_binary() {
     let check_files =
         |site: &Site, ledger: &mut Ledger| has_a_line_per_write(&site.exec(JOB, &["/store", "cat", "/log"]), ledger);

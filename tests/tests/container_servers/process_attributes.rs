@@ -25,14 +25,14 @@ const PODMAN_RUN: [&str; 7] =
 type Case<'a> = (&'a str, &'a [&'a str], &'a [&'a str]);
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images and podman"]
 fn the_settings_of_an_image_apply_as_with_podman() {
     let reports = ["redis", "nginx", "postgresql", "jvm"].map(|tag| -> Case { (tag, &[], &REPORT) });
     compare(&[&reports[..], &[("static", &[], &["report", "7"])]].concat(), REPORT_STATUS);
 }
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images and podman"]
 fn options_override_an_image_as_with_podman() {
     let cases: [Case; 11] = [
         ("redis", &["-u", "root"], &REPORT),
@@ -51,7 +51,7 @@ fn options_override_an_image_as_with_podman() {
 }
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images and podman"]
 fn a_command_that_cannot_start_has_the_same_status_as_with_podman() {
     compare(&[("static", &["--entrypoint", "/missing"], &[])], 127);
     compare(&[("redis", &[], &["/etc/passwd"])], 126);

@@ -33,19 +33,19 @@ const CHANGE: &str = "
 ";
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images and umoci"]
 fn gzip_layers_unpack_as_with_umoci() {
     equals_umoci("redis");
 }
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images and umoci"]
 fn zstd_layers_unpack_as_with_umoci() {
     equals_umoci("nginx");
 }
 
 #[test]
-#[ignore = "make containers"]
+#[ignore = "slow: needs images and umoci"]
 fn changes_to_the_files_of_the_image_migrate() {
     let site = start("redis");
     let original = list(&site);

@@ -163,15 +163,23 @@ fn loses_nothing(disks: Disks, database: fn(&Fixture) -> Database) {
     }
 }
 
+/// The sample for `make test`.
+#[test]
+fn a_database_loses_no_acknowledged_write() {
+    loses_nothing(Disks::Separate, postgresql);
+}
+
 macro_rules! on_both_kinds_of_disks {
     ($($database:ident),*) => {$(
         mod $database {
             #[test]
+            #[ignore = "slow: one of ten combinations"]
             fn loses_nothing_on_separate_disks() {
                 super::loses_nothing(super::Disks::Separate, super::$database);
             }
 
             #[test]
+            #[ignore = "slow: one of ten combinations"]
             fn loses_nothing_on_cloned_disks() {
                 super::loses_nothing(super::Disks::Cloned, super::$database);
             }

@@ -5,7 +5,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use tests::Fixture;
@@ -88,15 +88,15 @@ impl Job {
         Ok(())
     }
 
-    /// Checks that the writer has about its full rate, which throttling would cut to a quarter at most.
-    pub fn check_rate(&self, fixture: &Fixture) -> Result<()> {
-        if self.program == Program::Writer {
-            let mut socket = self.connect(fixture)?;
-            let (began, before) = (Instant::now(), query(&mut socket, b'W')?);
-            std::thread::sleep(Duration::from_millis(300));
-            let mb_s = (query(&mut socket, b'W')? - before) as f64 / 256.0 / began.elapsed().as_secs_f64();
-            ensure!(mb_s > 0.75 * DIRTY_MB_S as f64, "the job writes {mb_s:.1} MB/s instead of {DIRTY_MB_S}");
+    /// Runs `check`, and fails if the job is the writer and has not written meanwhile.
+    pub fn while_writing(&self, fixture: &Fixture, check: impl FnOnce() -> Result<()>) -> Result<()> {
+        if self.program != Program::Writer {
+            return check();
         }
+        let mut socket = self.connect(fixture)?;
+        let before = query(&mut socket, b'W')?;
+        check()?;
+        ensure!(query(&mut socket, b'W')? > before, "the job has stopped writing");
         Ok(())
     }
 

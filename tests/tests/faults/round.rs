@@ -1,20 +1,5 @@
 //! The faults, and the moments of a migration at which they are injected.
 
-/// The text that a shim logs when each step begins.
-pub const STEPS: [Moment; 10] = [
-    Moment::Step(Node::Source, "SendOffer"),
-    Moment::Step(Node::Target, "Judge"),
-    Moment::Step(Node::Source, "CopyRound"),
-    Moment::Step(Node::Source, "Freeze"),
-    Moment::Step(Node::Source, "SendResidual"),
-    Moment::Step(Node::Target, "Prepare"),
-    Moment::Step(Node::Target, "Transfer"),
-    Moment::Step(Node::Target, "Run"),
-    Moment::Step(Node::Source, "Discard"),
-    // Logged after the last step.
-    Moment::Step(Node::Source, "the job has moved"),
-];
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
     /// The shim on a node logs this text.
@@ -76,9 +61,9 @@ pub struct Round {
 }
 
 impl Round {
-    /// Each fault at each moment.
-    pub fn all(moments: &[Moment], faults: &[Fault]) -> Vec<Round> {
-        moments.iter().flat_map(|&moment| faults.iter().map(move |&fault| Round { moment, fault })).collect()
+    /// Each fault at this moment.
+    pub fn all(moment: Moment, faults: &[Fault]) -> impl Iterator<Item = Round> {
+        faults.iter().map(move |&fault| Round { moment, fault })
     }
 
     /// Whether the job must survive. It dies with the shim under which it runs, and with one that has its pages.

@@ -258,13 +258,21 @@ impl Scenario {
         self.job.verify(&self.fixture)?;
         eventually(|| {
             let pid = self.fixture.lab.jobs(owner)?.pop().and_then(|job| job.pid).context("the job has no PID")?;
-            for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
-                let status = fs::read_to_string(thread?.path().join("status"))?;
-                ensure!(status.contains("TracerPid:\t0\n") && !status.contains("State:\tT"), "a thread has {status}");
-            }
-            self.job.check_rate(&self.fixture)
+            self.job.while_writing(&self.fixture, || check_untraced(pid))
         })
     }
+}
+
+/// Throttling traces a thread only while it pauses it, which is most of the time. So this takes many samples.
+fn check_untraced(pid: i32) -> Result<()> {
+    for _ in 0..50 {
+        for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+            let status = fs::read_to_string(thread?.path().join("status"))?;
+            ensure!(status.contains("TracerPid:\t0\n") && !status.contains("State:\tT"), "a thread has {status}");
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(())
 }
 
 /// A request to cancel may come too late, but its response must be true.

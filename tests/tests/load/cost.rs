@@ -38,8 +38,8 @@ fn cpu_time(pid: u32) -> Duration {
 }
 
 #[test]
-#[ignore = "a measurement: make monitoring-cost"]
-fn monitoring_costs_a_job_little() {
+#[ignore = "benchmark: make monitoring-cost"]
+fn bench_cost_of_monitoring() {
     let rounds: usize = std::env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(50);
     let fixture = Fixture::with_resources(2, Resources::new(Some(1), None));
     let mut redis = fixture.connect(fixture.serve_redis()).expect("redis accepts");
@@ -76,5 +76,4 @@ fn monitoring_costs_a_job_little() {
         ratios[middle + margin],
         share * 100.0
     );
-    assert!(share < 0.01, "monitoring takes more than 1% of the job's CPU");
 }

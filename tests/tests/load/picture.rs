@@ -18,8 +18,8 @@ const FOREGROUND: &str = "#d8dad9";
 const PALETTE: [&str; 8] = [BACKGROUND, "#e06c75", "#98c379", "#e5c07b", "#61afef", "#c678dd", "#56b6c2", "#abb2bf"];
 
 #[test]
-#[ignore = "writes docs/top.svg: make top-picture"]
-fn draw() {
+#[ignore = "generator: make top-picture"]
+fn generate_picture() {
     let fixture = Fixture::with_resources(2, Resources::new(Some(1), Some(1024 * MB)));
     let redis = fixture.serve_redis();
     let _ = fixture.run("A", "web", &["python3", "-m", "http.server", "80"]);

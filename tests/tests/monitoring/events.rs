@@ -78,7 +78,7 @@ fn a_follower_gets_each_event_once_across_restarts() {
 }
 
 #[test]
-#[ignore = "waits for heartbeats: make monitoring"]
+#[ignore = "slow: waits for heartbeats"]
 fn nodes_go_down_come_up_leave_and_join() {
     let mut fixture = Fixture::with_nodes(2);
     let mut follower = Follower::start(&fixture, "A");

@@ -87,7 +87,7 @@ fn a_node_exports_itself_its_jobs_and_its_migrations() {
 }
 
 #[test]
-#[ignore = "waits for a timeout: make monitoring"]
+#[ignore = "slow: waits for a timeout"]
 fn the_port_is_closed_by_default_and_to_silent_clients() {
     let fixture = Fixture::new();
     assert!(fixture.connect(endpoint(&fixture, "A")).is_err());

@@ -58,7 +58,7 @@ fn dashboard_queries() -> Vec<String> {
 }
 
 #[test]
-#[ignore = "takes a minute: make monitoring"]
+#[ignore = "slow: waits for scrapes"]
 fn prometheus_has_data_for_the_dashboard_and_the_alerts() {
     let mut fixture = Fixture::new();
     fixture.lab.serve_metrics().expect("the daemons restart");

@@ -157,8 +157,8 @@ fn jobs_resolve_each_other_without_a_daemon_and_nodes_serve_the_zone() {
 }
 
 #[test]
-#[ignore = "a measurement; run by `make stack`"]
-fn the_time_of_a_lookup() {
+#[ignore = "benchmark: make stack"]
+fn bench_lookup() {
     const MEASURE: &str = "
 def measure(call):
     def once():

@@ -58,7 +58,7 @@ fn count(server: SocketAddr, client: u64, shared: &Shared) -> io::Result<()> {
 }
 
 #[test]
-#[ignore = "slow; run by `make stack`"]
+#[ignore = "slow: drains three servers repeatedly"]
 fn a_stack_of_three_jobs_is_drained_from_node_to_node() {
     let fixture = Fixture::with_nodes(NODES.len());
     NODES.into_iter().for_each(|node| use_stub_resolver(&fixture, node, "."));

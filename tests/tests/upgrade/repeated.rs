@@ -69,7 +69,7 @@ fn outlives_the_grace_period(fixture: &Fixture, server: SocketAddr, open: &std::
 }
 
 #[test]
-#[ignore = "slow; run by `make upgrades`"]
+#[ignore = "slow: upgrades a server hundreds of times"]
 fn python() {
     let fixture = Fixture::new();
     let program = install(&fixture, "version.py", include_str!("../../programs/version.py"));
@@ -77,7 +77,7 @@ fn python() {
 }
 
 #[test]
-#[ignore = "slow; run by `make upgrades`"]
+#[ignore = "slow: upgrades a server hundreds of times"]
 fn go() {
     let fixture = Fixture::new();
     let program = go_version(&fixture);
@@ -85,7 +85,7 @@ fn go() {
 }
 
 #[test]
-#[ignore = "slow; run by `make upgrades`"]
+#[ignore = "slow: upgrades a server hundreds of times"]
 fn nginx() {
     let fixture = Fixture::new();
     let template = std::fs::read_to_string(nginx_configuration(&fixture, 80)).unwrap();

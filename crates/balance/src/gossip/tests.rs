@@ -78,18 +78,6 @@ fn the_mean_age_is_near_ln_n_and_no_entry_is_far_older() {
 }
 
 #[test]
-#[ignore = "prints figures; use --release"]
-fn ages_by_cluster_size() {
-    for size in [2, 3, 10, 17, 30, 100, 160, 512, 2048] {
-        let (mut cluster, began) = (Cluster::new(size), std::time::Instant::now());
-        cluster.run(30);
-        let period = began.elapsed() / 30;
-        let (mean, oldest) = cluster.ages(if size < 500 { 300 } else { 10 });
-        println!("{size} nodes: mean age {mean:.2} ln n, oldest {oldest:.2} ln n; {period:.1?} per period");
-    }
-}
-
-#[test]
 fn a_node_talks_to_few_others() {
     let mut cluster = Cluster::new(50);
     cluster.run(30);

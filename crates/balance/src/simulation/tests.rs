@@ -100,14 +100,3 @@ fn policies_keep_their_promises_and_beat_static_placement() {
     }
     assert_eq!(scenario.run(Strategy::Best), scenario.run(Strategy::Best), "a seed determines the result");
 }
-#[test]
-#[ignore]
-fn tmp() {
-    let n: usize = std::env::var("N").unwrap().parse().unwrap();
-    for s in Strategy::all() {
-        let t = std::time::Instant::now();
-        let mut r = Scenario::new(n, n * 50000 / 2048, 1).run(s);
-        r.violations.truncate(3);
-        println!("{r:?} {:?}", t.elapsed());
-    }
-}

@@ -216,8 +216,8 @@ fn rate(bytes: u64, time: Duration) -> f64 {
 }
 
 #[test]
-#[ignore = "a measurement, to be run with --release"]
-fn speed() {
+#[ignore = "benchmark: make bench-memory"]
+fn bench_tracking_and_copying() {
     let scratch = Scratch::new();
     for megabytes in ["1024"] {
         let mut hoard = Source::start(&scratch, "hoard", &[megabytes, "64", "100000"]);

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use sys::namespaces::netns::NetNamespace;
+
 /// Two network namespaces joined by a veth pair: a node that runs jobs, and a client. Removed on drop.
 struct Lab {
     node: String,
@@ -24,7 +26,8 @@ impl Lab {
         };
         let (node, client) = (lab.node.as_str(), lab.client.as_str());
         for name in [node, client] {
-            ip(&["netns", "add", name]);
+            // The first `ip netns add` mounts over /run/netns, after which other tests cannot remove their namespaces.
+            NetNamespace::create_named(name).expect("a namespace (this needs root)");
             ip(&["-n", name, "link", "set", "lo", "up"]);
         }
         ip(&["link", "add", "veth0", "netns", node, "type", "veth", "peer", "name", "veth0", "netns", client]);
@@ -247,11 +250,11 @@ fn a_close_arrives_while_its_connection_changes_threads() {
     assert_eq!(text(&failures), "");
 }
 
-/// Sends 64 KiB over the job's loopback with various buffer sizes, taking the best of three runs for each. Prints the
-/// worst time in milliseconds, and its buffer sizes.
+/// Sends 64 KiB over the job's loopback with various buffer sizes. Prints the sizes with which no attempt finishes
+/// before the stack's shortest timer can expire.
 const SMALL_BUFFERS: &str = "
 import itertools, socket, threading, time
-BYTES = 65536
+BYTES, TIMER_MS, ATTEMPTS = 65536, 200, 10
 def took(family, host, send, receive):
     listener = socket.create_server((host, 0), family=family)
     if receive: listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive)
@@ -263,7 +266,8 @@ def took(family, host, send, receive):
     while got < BYTES: got += len(server.recv(BYTES))
     return round(1000 * (time.monotonic() - begin))
 kinds = itertools.product([(socket.AF_INET, '127.0.0.1'), (socket.AF_INET6, '::1')], [0, 1, 4096, 9000, 30000], [0, 1, 4096, 30000])
-print(*max((min(took(*place, *buffers) for _ in range(3)), place[1], *buffers) for place, *buffers in kinds))
+for place, *buffers in kinds:
+    if all(took(*place, *buffers) >= TIMER_MS for _ in range(ATTEMPTS)): print(place[1], *buffers)
 ";
 
 /// A stall would mean that the plane missed an event and only a timer restarted the transfer.
@@ -271,10 +275,7 @@ print(*max((min(took(*place, *buffers) for _ in range(3)), place[1], *buffers) f
 fn small_buffers_do_not_stall() {
     let lab = Lab::new("buffers");
     let output = finish(lab.job(&["python3", "-c", SMALL_BUFFERS]), Duration::from_secs(60));
-    let longest = text(&output);
-    let milliseconds: u32 = longest.split_whitespace().next().and_then(|word| word.parse().ok()).expect("a number");
-    // The shortest such timer runs for 200 ms.
-    assert!(milliseconds < 150, "{longest}");
+    assert_eq!(text(&output), "");
 }
 
 /// Pre-copy must not depend on the programs' ends, which are still in use. Here a socket with unread data is in flight

@@ -1,0 +1,170 @@
+# Targets for one subject each: its tests at full length, its measurements, or its generated files. They print their
+# progress and have no timeout.
+
+MPI_PACKAGES := gcc mpich libmpich-dev openmpi-bin libopenmpi-dev
+WEEK_PACKAGES := python3-psycopg2 python3-redis logrotate
+
+unit: nextest test-packages ## Run the tests of all crates, without the system tests (needs root)
+	$(TEST) --doc
+	$(NEXTEST) -E 'not package(tests)'
+
+system: nextest test-packages ## Run the system tests, and unless SHORT=1 all process states and databases (needs root)
+	$(NEXTEST) -E 'package(tests)'
+	$(if $(filter 1,$(SHORT)),,$(NEXTEST) --profile slow --run-ignored only -E '$(FILTER_states) | $(FILTER_databases)')
+
+differential: ## Send the same packets to Linux's TCP and to netstack, and compare the responses (needs root)
+	$(CARGO) build --workspace --example netplane
+	$(TEST) --test differential
+
+compliance: ## List each RFC requirement with the code that meets it and its test
+	$(TEST) --test compliance -- --nocapture --test-threads=1
+
+libraries: ## Package netstack, handoff and cluster-addr, and build each from its archive
+	$(CARGO) package --allow-dirty --package netstack --package handoff --package cluster-addr
+
+# SOAK_WORLDS counts simulated networks, SOAK_MOVES simulated migrations, SOAK_CUTS the points at which a packet trace is
+# frozen and thawed, and SOAK_CASES the cases per property. Each test of random file operations runs for SOAK_FILES_SECONDS.
+SOAK_FILES_SEED ?= $(shell date +%s)
+SOAK_FILES = FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(or $(SOAK_FILES_SECONDS),300)
+
+soak: quick test-packages ## Run the simulations and property tests at length, with new seeds (needs root)
+	SIMULATOR_WORLDS=$(or $(SOAK_WORLDS),30000) $(CARGO) test --release --package netstack --test simulator -- --nocapture
+	SIMULATED_MOVES=$(or $(SOAK_MOVES),1000000) $(CARGO) test --release --package handoff --test simulation
+	CUTS=$(or $(SOAK_CUTS),100000) $(CARGO) test --release --package netstack --test cuts -- --nocapture
+	PROPTEST_CASES=$(or $(SOAK_CASES),20000) $(CARGO) test --workspace --exclude tests
+	$(TEST) --test whole -- --ignored post_copy
+	$(SOAK_FILES) $(TEST) --test transfer -- --nocapture random::
+	$(SOAK_FILES) $(TEST) --test file_operations -- --nocapture
+
+soak-addresses: ## Simulate 200 nodes that allocate addresses under crashes and partitions (SEEDS=N, FIRST=N)
+	SIM_SEEDS=$(or $(SEEDS),1000) SIM_FIRST=$(or $(FIRST),1) SIM_NODES=200 SIM_TAKES=60000 \
+		$(CARGO) test --release --package cluster-addr --test simulation -- --nocapture no_address_is_given_out_twice
+
+net-threads: build test-packages ## Test the socket calls, floods and migrations with four net threads, and measure their scaling (needs root, 20 minutes; THREAD_MIGRATIONS=N)
+	$(CARGO) build --workspace --example netplane
+	NETPLANE_THREADS=4 $(TEST) --test net_plane --test differential -- --test-threads=1
+	$(MIGD) bench flood --net-threads 4
+	MIGD_BINARY=$(MIGD) MIGRATIONS=$(or $(THREAD_MIGRATIONS),1000) $(TEST) --test net_threads -- \
+		--include-ignored --test-threads=1 --nocapture
+
+# FAULT_SECONDS is the duration of each SIGSTOP or partition. FAULT_TESTS selects tests by name: survives_every_fault,
+# cancel, throttling, post_copy, or a step such as freeze.
+faults: quick test-packages ## Inject kill -9, SIGSTOP, partitions and cancels at each step of a migration (needs root, 20 minutes; FAULT_TESTS=NAME)
+	FAULT_SECONDS=$(or $(FAULT_SECONDS),20) $(TEST) --test faults -- \
+		--ignored --nocapture --test-threads=4 $(FAULT_TESTS)
+
+# DATABASE_MIGRATIONS is how often each database migrates by `move`, and again by `drain`.
+databases: quick test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 times each between separate and between cloned disks, and check every write (needs root)
+	MIGRATIONS=$(or $(DATABASE_MIGRATIONS),20) $(TEST) --test databases -- --ignored --test-threads=2 --nocapture
+
+mpi: quick ## Run the guide "MPI programs": move and balance the ranks of MPICH and Open MPI (needs root and two CPUs)
+	@.ci/packages $(MPI_PACKAGES)
+	$(TEST) --test mpi -- --ignored --test-threads=1 --nocapture
+
+upgrades: quick test-packages ## Upgrade a Python, a Go and an nginx server 200 times each under wrk (needs root, ten minutes; UPGRADES=N)
+	$(TEST) --test upgrade -- --ignored --test-threads=1 --nocapture
+
+monitoring: quick test-packages ## Let Prometheus scrape a lab during migrations, and run the dashboard's queries (needs root, two minutes)
+	$(TEST) --test monitoring -- --include-ignored --test-threads=2 --nocapture
+
+examples: quick test-packages ## Run the examples of the help and the manual in labs (needs root, five minutes; EXAMPLES=TEXT selects by source)
+	EXAMPLES='$(EXAMPLES)' $(TEST) --test command_line -- --ignored --nocapture
+
+week: quick test-packages ## Run the guide "Running services" under load: crashes, power cuts, drains and an upgrade (needs root)
+	@.ci/packages $(WEEK_PACKAGES)
+	$(TEST) --test operator_week -- --ignored --nocapture
+
+outages: quick test-packages ## Kill one of three nodes permanently while 20 jobs serve and two migrate (needs root, half an hour; ROUNDS=N)
+	ROUNDS=$(or $(ROUNDS),50) $(TEST) --test outages -- --ignored --nocapture
+
+replicas: quick test-packages ## Test failing members of the store (needs root, 3 minutes); with OTHER_ETCD=DIR of the next version, also both together
+	$(TEST) --test replicas -- --ignored --test-threads=2 $(if $(OTHER_ETCD),,--skip _etcd_)
+
+cloud: quick test-packages ## Drain, reboot and cut off the nodes of an imitated cloud under load (needs root)
+	$(TEST) --test cloud -- --include-ignored --test-threads=2 --nocapture
+
+# The binaries of the earlier releases. By default they are built from their commits.
+BUILT_RELEASE := $(TARGET_DIR)/releases/%/migd
+MIGD_FORMER ?= $(TARGET_DIR)/releases/4a4840d/migd
+MIGD_SECOND ?= $(TARGET_DIR)/releases/b9b7d21/migd
+MIGD_THIRD ?= $(TARGET_DIR)/releases/3acf429/migd
+RELEASES := $(MIGD_FORMER) $(MIGD_SECOND) $(MIGD_THIRD)
+MISSING_RELEASES := $(patsubst $(BUILT_RELEASE),%,$(filter $(BUILT_RELEASE),$(filter-out $(wildcard $(RELEASES)),$(RELEASES))))
+WITH_RELEASES := $(foreach name,MIGD_FORMER MIGD_SECOND MIGD_THIRD,$(name)=$(abspath $($(name))))
+
+$(BUILT_RELEASE):
+	$(COMPILER_MEMORY) .ci/earlier-release $* $(TARGET_DIR)/releases
+
+releases: quick test-packages $(RELEASES) ## Upgrade clusters of the earlier releases under running jobs (needs root; builds each once)
+	$(WITH_RELEASES) $(TEST) --test releases -- --ignored --nocapture --test-threads=2
+
+# Seconds per fuzz target, and the targets (default: all).
+FUZZ_SECONDS ?= 300
+FUZZ_TARGETS ?=
+FUZZ_PACKAGES := g++
+
+fuzz: ## Fuzz packets, options, fragments, images, frames and DNS messages, 5 minutes each (FUZZ_SECONDS=N, FUZZ_TARGETS=...)
+	@.ci/packages $(FUZZ_PACKAGES)
+	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_WORK=$(TARGET_DIR)/fuzz .ci/fuzz $(FUZZ_TARGETS)
+
+# The directory of the container images that the tests build, the tools that build them, and the tests by name.
+IMAGES ?= $(TARGET_DIR)/images
+IMAGE_PACKAGES := mmdebstrap umoci attr libcap2-bin
+CONTAINER_PACKAGES := $(IMAGE_PACKAGES) skopeo docker-registry podman runc e2fsprogs gcc libc6-dev
+CONTAINER_TESTS ?=
+
+containers: build test-packages ## Migrate five servers from container images, compare with umoci and podman, and measure (needs root, 20 minutes; ROUND_TRIPS=N, CONTAINER_TESTS=figures)
+	@.ci/packages $(CONTAINER_PACKAGES)
+	tests/images/build $(IMAGES) redis nginx postgresql jvm static $(if $(filter figures%,$(or $(CONTAINER_TESTS),figures)),large)
+	MIGD_BINARY=$(MIGD) IMAGES=$(abspath $(IMAGES)) $(TEST) --test container_servers -- \
+		--ignored --test-threads=1 --nocapture $(CONTAINER_TESTS)
+
+# The directory of the VM image, and the cases to run (default: all).
+MACHINES ?= $(HOME)/.cache/migd/machines
+CASES ?=
+MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server
+
+machines: deb ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, an hour; CASES="alike update")
+	@.ci/packages $(MACHINE_PACKAGES) $(IMAGE_PACKAGES)
+	[ -e $(MACHINES)/disk.img ] || tests/machines/image $(MACHINES) redis-server haproxy nginx-light postgresql python3 nftables \
+		systemd-resolved libnss-resolve kernel@trixie-backports kernel@bookworm
+	IMAGES=$(IMAGES) tests/machines/run $(MACHINES) $(PACKAGE_DIR)/migd_$(PACKAGE_VERSION)_amd64.deb $(CASES)
+
+stack: build test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)
+	MIGD_BINARY=$(MIGD) $(TEST) --test names -- --ignored --test-threads=1 --nocapture
+
+balancing: build test-packages ## Measure the balancer on nodes with CPUs of their own (needs root, an idle machine and 10 minutes; BALANCING="too_many memory batch")
+	MIGD_BINARY=$(MIGD) $(TEST) --test balancing -- --ignored --test-threads=1 --nocapture $(BALANCING)
+
+many-jobs: build ## Time `migd ps` and the completion of job names with 1,000 jobs on three nodes (needs root and 4 GB; JOBS=N)
+	MIGD_BINARY=$(MIGD) JOBS=$(JOBS) $(TEST) --test lifecycle -- --ignored --nocapture
+
+many-nodes: build test-packages ## Measure idle daemons in labs of 10 and 100 nodes with ten jobs each, and fail nodes of a large lab (needs root, 12 GB and 20 minutes; NODES=N)
+	MIGD_BINARY=$(MIGD) $(TEST) --test many_nodes -- --ignored --test-threads=1 --nocapture
+
+monitoring-cost: build test-packages ## Measure how much measuring and `migd stats` slow down a job (needs root, two minutes; ROUNDS=N)
+	MIGD_BINARY=$(MIGD) ROUNDS=$(or $(ROUNDS),50) $(TEST) --test load -- --ignored --nocapture cost::
+
+measure-allocation: test-packages ## Measure address allocation, from a leased block and with a new lease in etcd
+	$(CARGO) test --release --package cluster-addr --lib -- --nocapture every_address_of_a_block_is_allocated
+	$(CARGO) test --release --package cluster-addr --test conformance -- --ignored --nocapture bench_
+
+bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync (needs root, five minutes; ROUNDS=N)
+	@.ci/packages rsync python3 e2fsprogs
+	MIGD_BINARY=$(MIGD) $(TEST) --test volume_speed -- --ignored --nocapture
+
+bench-memory: ## Measure how fast memory is tracked and copied (needs root)
+	$(CARGO) test --release --package checkpoint --test memory -- --ignored --nocapture bench_
+
+bench-idle: ## Measure the cost of 100,000 idle connections in the stack
+	$(CARGO) bench --package netstack --bench idle
+
+top-picture: quick test-packages ## Redraw the README's picture of `migd top` from a lab under load (needs root)
+	$(TEST) --test load -- --ignored picture::
+
+golden-images: ## Record netstack's current image format as test data (FORMAT=v2)
+	NETSTACK_WRITE_IMAGES=$(or $(FORMAT),$(error set FORMAT to the name of the new format)) \
+		$(TEST) --test golden -- --ignored generate_images
+
+fuzz-seeds: ## Regenerate the seeds of the fuzz corpus
+	$(TEST) --test corpus -- --ignored generate_seeds
