@@ -15,6 +15,7 @@ pub mod programs;
 pub mod python;
 pub mod remote;
 pub mod signals;
+pub mod stored;
 pub mod terminal;
 pub mod wait;
 pub mod wire;

@@ -1,116 +1,22 @@
 //! This release reads, with the right values, what the binary of release 0.2.0 stored (see `fixtures/0.2.0/make`).
 //!
-//! Certificates, tokens and the records of lost jobs expire, so the daemons run with their clocks set back to the day
-//! on which the fixtures were made. The checkpoint needs only the CPU baseline x86-64-v2.
+//! The checkpoint needs only the CPU baseline x86-64-v2.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::Read;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, Instant};
 
-use api::{Exit, JobState, JobView, unix_ms};
+use api::{Exit, JobState};
 use clap::Parser;
 use daemon::{Args, Firewall, Reach, configuration};
-use lab::{Spec, unique_name};
 use serde_json::Value;
 use tests::Fixture;
-use tests::fixture::{binary, text};
+use tests::stored::{Stored, jobs, start, succeeds, wait_until};
 
-/// From Debian's package `libfaketime`.
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+const STORED: Stored = Stored("0.2.0");
 const CLUSTER: &str = "57ca037e2db117be";
 /// The reserved address of the job in the checkpoint file.
 const COUNTER: &str = "10.77.9.9:7";
-
-fn stored(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/0.2.0").join(name)
-}
-
-fn run(command: &mut Command) -> Vec<u8> {
-    let output = command.output().expect("the program starts");
-    assert!(output.status.success(), "{command:?}: {}", text(&output.stderr));
-    output.stdout
-}
-
-/// Decompresses a fixture into the lab's shared directory, and returns its path there.
-fn decompress(fixture: &Fixture, name: &str) -> String {
-    let content = run(Command::new("gzip").arg("-dc").arg(stored(&format!("{name}.gz"))));
-    std::fs::write(fixture.path(name), content).expect("the directory is writable");
-    fixture.path(name)
-}
-
-/// Removes the shared memory that libfaketime leaves behind for each killed daemon. The file lists their PIDs.
-struct FakeClocks(String);
-
-impl Drop for FakeClocks {
-    fn drop(&mut self) {
-        for pid in std::fs::read_to_string(&self.0).unwrap_or_default().lines() {
-            // A daemon that has exited normally has removed them itself.
-            let _ = std::fs::remove_file(format!("/dev/shm/faketime_shm_{pid}"));
-            let _ = std::fs::remove_file(format!("/dev/shm/sem.faketime_sem_{pid}"));
-        }
-    }
-}
-
-/// A lab whose daemons are stopped and whose state directories are empty. A node for which the fixtures have a
-/// configuration file starts with that file.
-fn stopped_lab(nodes: &[&str]) -> (Fixture, FakeClocks) {
-    let made = std::fs::read_to_string(stored("made")).expect("the fixture exists");
-    let made: i128 = made.trim().parse().expect("seconds since 1970");
-    let offset = made + 3600 - i128::from(unix_ms() / 1000);
-    let (migd, fixtures) = (binary(), stored(""));
-    let (migd, fixtures) = (migd.display(), fixtures.display());
-    // The lab passes `daemon --name NODE --state DIR ...`.
-    let script = format!(
-        r#"if [ "$1" = daemon ] && [ -e "$(dirname "$0")/daemons" ]; then
-    echo $$ >> "$(dirname "$0")/daemons"
-    export LD_PRELOAD={FAKETIME} FAKETIME={offset:+} FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1
-    [ -e "{fixtures}/$3.toml" ] && set -- daemon --config "{fixtures}/$3.toml" --state "$5" --control "$5/control.sock"
-fi
-exec {migd} "$@""#
-    );
-    assert!(Path::new(FAKETIME).exists(), "install libfaketime");
-    let spec = Spec { nodes: nodes.len(), plain: true, ..Spec::new(unique_name("formats")).expect("a path") };
-    let mut fixture = Fixture::of_script(spec, &script);
-    for node in nodes {
-        fixture.lab.kill_daemon(node).expect("the daemon runs");
-        run(Command::new("find").arg(fixture.lab.names().state(node)).args(["-mindepth", "1", "-delete"]));
-    }
-    let clocks = FakeClocks(fixture.path("daemons"));
-    std::fs::write(&clocks.0, "").expect("the directory is writable");
-    (fixture, clocks)
-}
-
-fn unpack_state(fixture: &Fixture, node: &str) -> PathBuf {
-    let state = fixture.lab.names().state(node);
-    run(Command::new("tar").arg("-xzf").arg(stored(&format!("{node}.tar.gz"))).arg("-C").arg(&state));
-    state
-}
-
-fn wait_until(fixture: &Fixture, what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}\n{}", fixture.state_logs());
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
-fn succeeds(fixture: &Fixture, node: &str, arguments: &[&str]) -> bool {
-    fixture.migd(node, arguments).output().expect("migd starts").status.success()
-}
-
-fn start(fixture: &mut Fixture, node: &str) {
-    fixture.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
-    wait_until(fixture, &format!("node {node} has joined"), || succeeds(fixture, node, &["addr", "ls"]));
-}
-
-fn jobs(fixture: &Fixture) -> BTreeMap<String, JobView> {
-    let jobs: Vec<JobView> = serde_json::from_str(&fixture.migd_output("A", &["ps", "--all", "--json"])).expect("jobs");
-    jobs.into_iter().map(|job| (job.name.clone(), job)).collect()
-}
 
 /// Connects to the job of the checkpoint file, and returns its response.
 fn count(fixture: &Fixture) -> String {
@@ -122,9 +28,9 @@ fn count(fixture: &Fixture) -> String {
 
 #[test]
 fn a_cluster_continues_from_its_state_directories() {
-    let (mut fixture, _clocks) = stopped_lab(&["A", "B", "C"]);
+    let (mut fixture, _clocks) = STORED.stopped_lab(&["A", "B", "C"]);
     let certificates = ["A", "B"].map(|node| {
-        let certificate = unpack_state(&fixture, node).join("identity/node.pem");
+        let certificate = STORED.unpack_state(&fixture, node).join("identity/node.pem");
         (std::fs::read(&certificate).expect("a certificate"), certificate)
     });
     // Node C has no state: it joins with the token in its configuration.
@@ -185,9 +91,9 @@ fn check_jobs(fixture: &Fixture) {
 /// The job continues with its memory, its pipe, its file offset, its listener and its output, and can migrate.
 fn check_checkpoint(fixture: &Fixture) {
     for node in ["A", "B"] {
-        fixture.sh(node, &format!("tar -xzf {} -C /srv", stored("srv.tar.gz").display()));
+        fixture.sh(node, &format!("tar -xzf {} -C /srv", STORED.path("srv.tar.gz").display()));
     }
-    let _ = fixture.migd_output("B", &["restore", &decompress(fixture, "counter.job")]);
+    let _ = fixture.migd_output("B", &["restore", &STORED.decompress(fixture, "counter.job")]);
     assert_eq!(count(fixture), "3 c C\n");
     assert_eq!(fixture.sh("B", "cat /srv/counter/log"), "1 a A\n2 b B\n3 c C\n");
     fixture.move_job("counter", "B", "A");
@@ -198,15 +104,14 @@ fn check_checkpoint(fixture: &Fixture) {
 /// Node A has lost the cluster store and the CA's key, and node B is gone permanently.
 #[test]
 fn a_backup_is_restored_and_a_lost_job_restarts_from_its_record() {
-    let (mut fixture, _clocks) = stopped_lab(&["A"]);
-    let state = unpack_state(&fixture, "A");
+    let (mut fixture, _clocks) = STORED.stopped_lab(&["A"]);
+    let state = STORED.unpack_state(&fixture, "A");
     let key = state.join("identity/authority.pem");
     let original_key = std::fs::read(&key).expect("the CA's key");
     for lost in [&key, &state.join("directory.redb")] {
         std::fs::remove_file(lost).expect("the fixture has it");
     }
-    let backup = decompress(&fixture, "backup.json");
-    run(Command::new(binary()).args(["cluster", "restore", &backup, "--state"]).arg(&state));
+    STORED.restore_backup(&fixture, "A");
     assert_eq!(std::fs::read(&key).expect("the CA's key"), original_key);
     start(&mut fixture, "A");
 
@@ -230,7 +135,7 @@ fn options(file: &str) -> Args {
         #[command(flatten)]
         args: Args,
     }
-    let given: Vec<OsString> = vec!["daemon".into(), "--config".into(), stored(file).into()];
+    let given: Vec<OsString> = vec!["daemon".into(), "--config".into(), STORED.path(file).into()];
     let expanded = configuration::expand(given, 0).unwrap_or_else(|error| panic!("{error:#}"));
     CommandLine::try_parse_from(expanded).unwrap_or_else(|error| panic!("{error}")).args
 }
