@@ -1,15 +1,28 @@
-//! Programs written against the first release (commit 4a4840d), one for each library crate, as somebody outside would
-//! write them. They stay as they are: what they use keeps working under its old path and name, deprecated or not.
+//! Programs written against the libraries of earlier releases, as an outside user would write them: one for each
+//! library of 0.1.0 (commit 4a4840d), and one for 0.3.0. They stay as they are: the items that they use keep working
+//! under their old paths and names, deprecated or not.
 
 #![allow(deprecated)]
+
+/// Imports the names of one module, in a scope of their own.
+macro_rules! names {
+    ($($import:tt)*) => {
+        const _: () = {
+            #[allow(unused_imports)]
+            use $($import)*;
+        };
+    };
+}
 
 mod checkpoint_program;
 mod cluster_addr_program;
 mod codec_program;
 mod handoff_program;
+mod libraries_0_3_program;
 mod migd_program;
 mod names;
 mod names_0_2;
+mod names_0_3;
 mod netstack_program;
 mod sys_program;
 
@@ -26,7 +39,7 @@ fn main() -> ExitCode {
     if std::env::args().nth(1).as_deref() == Some("init") {
         return checkpoint::init::main();
     }
-    let programs: [(&str, Program); 7] = [
+    let programs: [(&str, Program); 8] = [
         ("codec", codec_program::main),
         ("netstack", netstack_program::main),
         ("cluster_addr", cluster_addr_program::main),
@@ -34,6 +47,7 @@ fn main() -> ExitCode {
         ("checkpoint", checkpoint_program::main),
         ("handoff", handoff_program::main),
         ("migd", migd_program::main),
+        ("libraries_0_3", libraries_0_3_program::main),
     ];
     let trials =
         programs.map(|(name, program)| Trial::test(name, move || program().map_err(|error| format!("{error}").into())));

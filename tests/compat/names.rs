@@ -1,15 +1,5 @@
 //! Every name that the crates had at the first release can still be imported from where it was.
 
-/// One module's names.
-macro_rules! names {
-    ($($import:tt)*) => {
-        const _: () = {
-            #[allow(unused_imports)]
-            use $($import)*;
-        };
-    };
-}
-
 names!(codec::{Error, from_slice, is_packed, to_vec});
 names!(netstack::{
     Checksum, Config, Congestion, Gso, Handled, ImageError, Instant, Offload, PartialChecksum, Reuse, RxPacket, Secrets,

@@ -1,16 +1,5 @@
 //! Every public path of release 0.2.0 (commit b9b7d21) can still be imported.
 
-#![allow(unused_imports)]
-
-/// Imports the names of one module, in a scope of their own.
-macro_rules! names {
-    ($($import:tt)*) => {
-        const _: () = {
-            use $($import)*;
-        };
-    };
-}
-
 names!(api::{
     AddressList, AddressRequest, ApiError, AttachEvent, AttachInput, Backup, BACKUP_FORMAT, BackupRecord, BlockList,
     BlockView, Capabilities, CaptureEvent, CheckFinding, CheckpointBegun, CheckpointSummary, CheckReport, Client,
