@@ -94,7 +94,7 @@ fn ship(to: &str) -> Vec<&str> {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn a_job_with_an_old_shim_gets_a_volume_that_then_follows_it() {
     for disks in [Disks::Separate, Disks::Cloned] {
         let mut lab = Mixed::new(SECOND, 2, disks);
@@ -114,7 +114,7 @@ fn a_job_with_an_old_shim_gets_a_volume_that_then_follows_it() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn a_job_with_an_old_shim_is_drained() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     let mut client = Client::start(&lab, "A", &lab.fixture.path("db"));
@@ -126,7 +126,7 @@ fn a_job_with_an_old_shim_is_drained() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn an_old_daemon_ships_to_a_new_one() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     let mut client = Client::start(&lab, "A", DATA);
@@ -143,7 +143,7 @@ fn an_old_daemon_ships_to_a_new_one() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn a_copy_that_the_old_release_left_is_stale_until_the_job_returns() {
     let mut lab = Mixed::new(SECOND, 3, Disks::Separate);
     let mut client = Client::start(&lab, "A", DATA);
@@ -164,7 +164,7 @@ fn a_copy_that_the_old_release_left_is_stale_until_the_job_returns() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn a_copy_that_the_old_release_left_is_used_with_allow_stale() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     let mut client = Client::start(&lab, "A", DATA);
@@ -180,7 +180,7 @@ fn a_copy_that_the_old_release_left_is_used_with_allow_stale() {
 
 /// Release 0.2.0 takes two files with equal inode numbers for the same file.
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn an_old_target_gets_written_files_only_on_shared_storage() {
     for has_old_shim in [true, false] {
         for is_shared in [false, true] {
@@ -210,7 +210,7 @@ fn an_old_target_gets_written_files_only_on_shared_storage() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn an_old_target_gets_no_unshared_journal_and_is_left_unchanged() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     lab.upgrade(&["A"]);
@@ -225,7 +225,7 @@ fn an_old_target_gets_no_unshared_journal_and_is_left_unchanged() {
 
 /// The old shim doesn't list a shared mapping whose descriptor is closed.
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn the_shared_mapping_of_a_job_with_an_old_shim_is_copied() {
     const MAPPER: &str = r#"
 import ctypes, os, signal
@@ -255,7 +255,7 @@ while True:
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn an_old_target_gets_no_job_with_a_running_exec() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     lab.upgrade(&["B"]);
@@ -275,7 +275,7 @@ fn an_old_target_gets_no_job_with_a_running_exec() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn an_old_target_gets_no_job_with_volumes() {
     let mut lab = Mixed::new(SECOND, 3, Disks::Separate);
     // Node A, which has the cluster store, keeps the old release.
@@ -331,7 +331,7 @@ fn use_commands(lab: &Mixed, migd: fn(&Mixed, &str, &[&str]) -> Output) {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn the_old_command_line_works_with_new_daemons() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     lab.upgrade(&["A", "B"]);
@@ -339,7 +339,7 @@ fn the_old_command_line_works_with_new_daemons() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn the_new_command_line_works_with_old_daemons() {
     let lab = Mixed::new(SECOND, 2, Disks::Separate);
     use_commands(&lab, new);

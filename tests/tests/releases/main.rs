@@ -9,9 +9,9 @@ use std::net::SocketAddr;
 
 use lab::Disks;
 use tests::counter::Counter;
-use tests::fixture::{REDIS, REDIS_PORT};
+use tests::fixture::{REDIS, REDIS_PORT, binary};
 
-use mixed::{FIRST, Mixed, Release, SECOND};
+use mixed::{FIRST, Mixed, Release, SECOND, THIRD};
 
 const NODES: [&str; 3] = ["A", "B", "C"];
 
@@ -29,7 +29,8 @@ fn upgrade_node_by_node(release: Release, order: [&str; 3]) {
         lab.fixture.lab.kill_daemon(node).expect("the daemon runs");
         counters.iter_mut().for_each(|counter| counter.steps(50));
         lab.start_upgraded(node);
-        assert_eq!(lab.shim(&job.name).as_deref(), Some(release.version));
+        assert_eq!(lab.shim(&job.name).as_deref(), release.shim_label());
+        lab.wait_for_shim(node, &release.binary());
         // To the other nodes and back, whichever release they run.
         for other in NODES.into_iter().filter(|other| *other != node) {
             for (from, to) in [(node, other), (other, node)] {
@@ -38,6 +39,7 @@ fn upgrade_node_by_node(release: Release, order: [&str; 3]) {
             }
         }
         assert_eq!(lab.shim(&job.name), None, "the shim is of this release now");
+        lab.wait_for_shim(node, &binary());
     }
     for (job, node) in jobs.iter().zip(order) {
         let refused = lab.fixture.migd("A", &["move", &job.name, node]).output().expect("migd starts");
@@ -50,27 +52,39 @@ fn renew_shim_in_place(release: Release) {
     let mut lab = Mixed::new(release, 2, Disks::Separate);
     let mut counter = Counter::new(&lab.fixture, lab.fixture.serve_redis());
     lab.upgrade(&["A", "B"]);
-    assert_eq!(lab.shim("redis").as_deref(), Some(release.version));
+    assert_eq!(lab.shim("redis").as_deref(), release.shim_label());
+    lab.wait_for_shim("A", &release.binary());
     counter.steps(50);
+    if release.shim_label().is_none() {
+        // The daemon recognizes an old shim only by its version, so it doesn't start the round trip itself.
+        lab.fixture.move_job("redis", "A", "B");
+    }
     let _ = lab.fixture.migd_output("B", &["move", "redis", "A"]);
     counter.steps(50);
     assert_eq!((lab.job("redis").node.as_str(), lab.shim("redis")), ("A", None));
+    lab.wait_for_shim("A", &binary());
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn a_cluster_of_the_first_release_is_upgraded_node_by_node() {
     upgrade_node_by_node(FIRST, NODES);
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn a_cluster_of_the_second_release_is_upgraded_node_by_node() {
     upgrade_node_by_node(SECOND, NODES);
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
+fn a_cluster_of_the_third_release_is_upgraded_node_by_node() {
+    upgrade_node_by_node(THIRD, NODES);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
 fn an_older_node_takes_jobs_but_none_with_constraints() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     lab.upgrade(&["A"]);
@@ -96,7 +110,7 @@ fn an_older_node_takes_jobs_but_none_with_constraints() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn a_job_with_several_net_threads_migrates_to_an_older_node_and_back() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     lab.upgrade(&["A"]);
@@ -120,7 +134,7 @@ fn a_job_with_several_net_threads_migrates_to_an_older_node_and_back() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn an_older_node_takes_no_container() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     lab.upgrade(&["A"]);
@@ -139,19 +153,31 @@ fn an_older_node_takes_no_container() {
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn the_node_with_the_store_is_upgraded_last() {
     upgrade_node_by_node(SECOND, ["C", "B", "A"]);
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
+fn the_node_with_the_store_of_the_third_release_is_upgraded_last() {
+    upgrade_node_by_node(THIRD, ["C", "B", "A"]);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
 fn a_shim_of_the_first_release_is_renewed_in_place() {
     renew_shim_in_place(FIRST);
 }
 
 #[test]
-#[ignore = "needs earlier releases: make releases"]
+#[ignore = "slow: needs earlier releases"]
 fn a_shim_of_the_second_release_is_renewed_in_place() {
     renew_shim_in_place(SECOND);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn a_shim_of_the_third_release_is_renewed_in_place() {
+    renew_shim_in_place(THIRD);
 }

@@ -1,12 +1,14 @@
 //! A lab whose nodes start with an earlier release and are upgraded one by one.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use api::{DaemonRequest, DaemonStatus, JobView};
 use lab::{Disks, Spec, Storage, send_request, unique_name};
 use tests::Fixture;
 use tests::fixture::binary;
+use tests::wait::wait_until;
 
 /// An earlier release.
 #[derive(Clone, Copy)]
@@ -19,8 +21,14 @@ pub struct Release {
 
 pub const FIRST: Release = Release { version: "0.1.0", variable: "MIGD_FORMER", has_certificates: false };
 pub const SECOND: Release = Release { version: "0.2.0", variable: "MIGD_SECOND", has_certificates: true };
+pub const THIRD: Release = Release { version: "0.3.0", variable: "MIGD_THIRD", has_certificates: true };
 
 impl Release {
+    /// The value of [`Mixed::shim`] for its shims. The tested binary has the last release's version until that is raised.
+    pub fn shim_label(self) -> Option<&'static str> {
+        (self.version != env!("CARGO_PKG_VERSION")).then_some(self.version)
+    }
+
     pub fn binary(self) -> PathBuf {
         let path = std::env::var_os(self.variable);
         path.unwrap_or_else(|| panic!("set {} to the binary of release {}", self.variable, self.version)).into()
@@ -86,6 +94,16 @@ impl Mixed {
             jobs.into_iter().find(|job| job.name == name).unwrap_or_else(|| panic!("{name} is not listed"))
         };
         listed_by(&listed_by("A").node)
+    }
+
+    /// Waits until a node has one shim, which runs this program.
+    #[track_caller]
+    pub fn wait_for_shim(&self, node: &str, program: &Path) {
+        let inode = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+        wait_until(&format!("the shim on node {node} runs {}", program.display()), || {
+            let programs = self.fixture.shims(node).into_iter().map(|pid| inode(format!("/proc/{pid}/exe").as_ref()));
+            programs.eq([inode(program)])
+        });
     }
 
     /// The release of a job's shim, if it differs from its daemon's.
