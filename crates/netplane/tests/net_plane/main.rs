@@ -26,7 +26,6 @@ impl Lab {
         };
         let (node, client) = (lab.node.as_str(), lab.client.as_str());
         for name in [node, client] {
-            // The first `ip netns add` mounts over /run/netns, after which other tests cannot remove their namespaces.
             NetNamespace::create_named(name).expect("a namespace (this needs root)");
             ip(&["-n", name, "link", "set", "lo", "up"]);
         }

@@ -36,13 +36,34 @@ pub fn named_path(name: &str) -> PathBuf {
     Path::new(NETNS_DIRECTORY).join(name)
 }
 
+/// Makes [`NETNS_DIRECTORY`] a shared mount, under the same lock as `ip netns add`. Otherwise that command would mount
+/// over the directory later, and the namespaces beneath could no longer be removed.
+fn prepare_directory() -> io::Result<()> {
+    const NOTHING: Option<&str> = None;
+    fs::create_dir_all(NETNS_DIRECTORY)?;
+    let directory = File::open(NETNS_DIRECTORY)?;
+    directory.lock()?;
+    let share = || mount(NOTHING, NETNS_DIRECTORY, NOTHING, MsFlags::MS_SHARED | MsFlags::MS_REC, NOTHING);
+    let shared = match share() {
+        // It is not a mount point yet.
+        Err(nix::errno::Errno::EINVAL) => {
+            mount(Some(NETNS_DIRECTORY), NETNS_DIRECTORY, NOTHING, MsFlags::MS_BIND | MsFlags::MS_REC, NOTHING)
+                .and_then(|()| share())
+        }
+        shared => shared,
+    };
+    // Closing would not release the lock if another thread has forked meanwhile.
+    directory.unlock()?;
+    Ok(shared?)
+}
+
 impl NetNamespace {
     /// Creates a namespace with the file `/run/netns/NAME`.
     ///
     /// # Errors
     /// `AlreadyExists` when the name is taken; otherwise the kernel's error (this needs `CAP_SYS_ADMIN`).
     pub fn create_named(name: &str) -> io::Result<NetNamespace> {
-        fs::create_dir_all(NETNS_DIRECTORY)?;
+        prepare_directory()?;
         let path = named_path(name);
         fs::OpenOptions::new().write(true).create_new(true).open(&path)?;
         let bound = helper_thread::run("netns", || {
@@ -204,5 +225,19 @@ mod tests {
         assert_eq!(again.map(|_| ()), Err(io::ErrorKind::AlreadyExists));
         assert_eq!(listed.expect("can be listed"), std::slice::from_ref(&name));
         assert!(!named_path(&name).exists());
+    }
+
+    #[test]
+    fn a_namespace_is_removed_after_the_first_ip_netns_add() {
+        let removed = helper_thread::run("fresh /run", || {
+            unshare(CloneFlags::CLONE_NEWNS)?;
+            namespaces::make_mounts_slave()?;
+            namespaces::mount_virtual("tmpfs", Path::new("/run"), "")?;
+            NetNamespace::create_named("first")?;
+            assert!(std::process::Command::new("ip").args(["netns", "add", "second"]).status()?.success());
+            remove_named("first")?;
+            named_with_prefix("")
+        });
+        assert_eq!(removed.expect("this test needs root"), ["second"]);
     }
 }
