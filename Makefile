@@ -51,8 +51,9 @@ demo: quick demo-packages ## Migrate a redis between two nodes under load (needs
 build: ## Build the optimized binary
 	$(COMPILER_MEMORY) $(CARGO) build --release --bin migd
 
+# Selecting a test gives the dependencies the features that they have in the tests, which then reuse this build.
 quick: ## Build the development binary for the demo and the tests
-	$(COMPILER_MEMORY) $(CARGO) build --workspace --bin migd
+	$(COMPILER_MEMORY) $(CARGO) build --workspace --bin migd --test reference
 
 install: build ## Install migd, its man pages and shell completions under PREFIX (default: /usr/local)
 	install -D $(MIGD) $(DESTDIR)$(PREFIX)/bin/migd
