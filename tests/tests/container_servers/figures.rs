@@ -46,7 +46,7 @@ fn bench_downtime() {
         }
     }
     let (container, plain) = (median(container), median(plain));
-    println!("downtime: {container:.1} ms, plain {plain:.1} ms, difference {:.1} ms (target: 10)", container - plain);
+    println!("downtime: {container:.1} ms, plain {plain:.1} ms, difference {:.1} ms", container - plain);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn bench_start_and_disk_use() {
             remove(&site, "job");
         }
     }
-    println!("start until redis responds: {:.0} ms (target: 300), plain {:.0} ms", median(container), median(plain));
+    println!("start until redis responds: {:.0} ms, plain {:.0} ms", median(container), median(plain));
 }
 
 #[test]
@@ -91,12 +91,12 @@ fn bench_pull() {
         }
         let [seconds, reference] = [&ours, &theirs].map(|pulls| median(pulls.iter().map(|pull| pull.0).collect()));
         println!(
-            "pull of {tag}: {seconds:.2} s, podman {reference:.2} s, ratio {:.2} (target: 1.2)",
+            "pull of {tag}: {seconds:.2} s, podman {reference:.2} s, ratio {:.2}",
             seconds / reference
         );
         let peak = |part: fn(&Peaks) -> f64| median(ours.iter().map(|pull| part(&pull.1)).collect());
         println!(
-            "  peak memory: command {:.0} MB + skopeo {:.0} MB + daemon's growth {:.0} MB = {:.0} MB (target: 100)",
+            "  peak memory: command {:.0} MB + skopeo {:.0} MB + daemon's growth {:.0} MB = {:.0} MB",
             peak(|peaks| peaks.command_mb),
             peak(|peaks| peaks.descendants_mb),
             peak(|peaks| peaks.daemon_mb),

@@ -29,7 +29,7 @@ fn upgrade_node_by_node(release: Release, order: [&str; 3]) {
         lab.fixture.lab.kill_daemon(node).expect("the daemon runs");
         counters.iter_mut().for_each(|counter| counter.steps(50));
         lab.start_upgraded(node);
-        assert_eq!(lab.shim(&job.name).as_deref(), release.shim_label());
+        assert_eq!(lab.shim(&job.name).as_deref(), Some(release.version));
         lab.wait_for_shim(node, &release.binary());
         // To the other nodes and back, whichever release they run.
         for other in NODES.into_iter().filter(|other| *other != node) {
@@ -52,13 +52,9 @@ fn renew_shim_in_place(release: Release) {
     let mut lab = Mixed::new(release, 2, Disks::Separate);
     let mut counter = Counter::new(&lab.fixture, lab.fixture.serve_redis());
     lab.upgrade(&["A", "B"]);
-    assert_eq!(lab.shim("redis").as_deref(), release.shim_label());
+    assert_eq!(lab.shim("redis").as_deref(), Some(release.version));
     lab.wait_for_shim("A", &release.binary());
     counter.steps(50);
-    if release.shim_label().is_none() {
-        // The daemon recognizes an old shim only by its version, so it doesn't start the round trip itself.
-        lab.fixture.move_job("redis", "A", "B");
-    }
     let _ = lab.fixture.migd_output("B", &["move", "redis", "A"]);
     counter.steps(50);
     assert_eq!((lab.job("redis").node.as_str(), lab.shim("redis")), ("A", None));

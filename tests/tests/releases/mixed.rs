@@ -24,11 +24,6 @@ pub const SECOND: Release = Release { version: "0.2.0", variable: "MIGD_SECOND",
 pub const THIRD: Release = Release { version: "0.3.0", variable: "MIGD_THIRD", has_certificates: true };
 
 impl Release {
-    /// The value of [`Mixed::shim`] for its shims. The tested binary has the last release's version until that is raised.
-    pub fn shim_label(self) -> Option<&'static str> {
-        (self.version != env!("CARGO_PKG_VERSION")).then_some(self.version)
-    }
-
     pub fn binary(self) -> PathBuf {
         let path = std::env::var_os(self.variable);
         path.unwrap_or_else(|| panic!("set {} to the binary of release {}", self.variable, self.version)).into()
