@@ -28,9 +28,9 @@ SOAK_FILES_SEED ?= $(shell date +%s)
 SOAK_FILES = FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(or $(SOAK_FILES_SECONDS),300)
 
 soak: quick test-packages ## Run the simulations and property tests at length, with new seeds (needs root)
-	SIMULATOR_WORLDS=$(or $(SOAK_WORLDS),30000) $(CARGO) test --release --package netstack --test simulator -- --nocapture
+	SIMULATOR_WORLDS=$(or $(SOAK_WORLDS),30000) $(CARGO) test --release --package netstack --test stack -- --nocapture simulator::
 	SIMULATED_MOVES=$(or $(SOAK_MOVES),1000000) $(CARGO) test --release --package handoff --test simulation
-	CUTS=$(or $(SOAK_CUTS),100000) $(CARGO) test --release --package netstack --test cuts -- --nocapture
+	CUTS=$(or $(SOAK_CUTS),100000) $(CARGO) test --release --package netstack --test stack -- --nocapture cuts::
 	PROPTEST_CASES=$(or $(SOAK_CASES),20000) $(CARGO) test --workspace --exclude tests
 	$(TEST) --test whole -- --ignored post_copy
 	$(SOAK_FILES) $(TEST) --test transfer -- --nocapture random::
@@ -164,7 +164,7 @@ top-picture: quick test-packages ## Redraw the README's picture of `migd top` fr
 
 golden-images: ## Record netstack's current image format as test data (FORMAT=v2)
 	NETSTACK_WRITE_IMAGES=$(or $(FORMAT),$(error set FORMAT to the name of the new format)) \
-		$(TEST) --test golden -- --ignored generate_images
+		$(TEST) --test stack -- --ignored generate_images
 
 fuzz-seeds: ## Regenerate the seeds of the fuzz corpus
 	$(TEST) --test corpus -- --ignored generate_seeds

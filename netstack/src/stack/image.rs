@@ -26,7 +26,7 @@ use crate::tcp::time_wait::TimeWait;
 use crate::{Config, Instant, State};
 
 /// The image format's version. Increase it when an earlier release couldn't thaw a new image correctly. Released
-/// formats stay readable, so a new field needs `#[serde(default)]`. `tests/golden.rs` thaws an image of every released
+/// formats stay readable, so a new field needs `#[serde(default)]`. The test `golden` thaws an image of every released
 /// format.
 const VERSION: u32 = 1;
 

@@ -1,11 +1,9 @@
 //! Random segments and random socket calls. The stack must not panic, and its image must always pass validation.
 
-mod harness;
-
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use harness::{Random, config, describe};
+use crate::harness::{Random, config, describe};
 use netstack::{
     Checksum, Config, Instant, Offload, Reuse, RxPacket, Secrets, Shutdown, SocketId, Stack, StackImage, State,
     TcpOption,
@@ -118,7 +116,7 @@ impl Chaos {
             assert!(bytes.len() <= 65_535);
             let length = usize::from(u16::from_be_bytes([bytes[2], bytes[3]]));
             assert_eq!(length, bytes.len(), "the length in the header");
-            let seen = describe(now, harness::Side::A, &bytes);
+            let seen = describe(now, crate::harness::Side::A, &bytes);
             if seen.protocol == 6 {
                 let port = usize::from(u16::from_be_bytes([bytes[22], bytes[23]])).wrapping_sub(5000);
                 if let Some(known) = self.seen.get_mut(port) {

@@ -1,11 +1,9 @@
 //! The stack's replies to raw segments in each state, over IPv4 and IPv6.
 
-mod harness;
-
 use std::time::Duration;
 
-use harness::wire::{CWR, ECE, ISN, MSS, Raw, SACK_PERMITTED, Wire, raw, short};
-use harness::{ACK, FIN, RST, SYN};
+use crate::harness::wire::{CWR, ECE, ISN, MSS, Raw, SACK_PERMITTED, Wire, raw, short};
+use crate::harness::{ACK, FIN, RST, SYN};
 use netstack::{Checksum, RxPacket, Shutdown, SocketError, Stack, State};
 
 #[test]

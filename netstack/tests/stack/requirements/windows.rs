@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use netstack::{Config, State, TcpOption};
 
+use super::{SECOND, both_with, open_window};
 use crate::harness::wire::{MSS, PSH, Wire, plain, raw, short};
 use crate::harness::{ACK, RST};
-use crate::{SECOND, both_with, open_window};
 
 #[test]
 fn psh_marks_the_last_queued_segment() {

@@ -1,11 +1,9 @@
 //! Freeze and thaw: at every point of a connection's life, the thawed stack does what the frozen one would have done.
 
-mod harness;
-
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use harness::{ACK, FIN, Link, Pair, RST, SYN, Seen, Side, stream};
+use crate::harness::{ACK, FIN, Link, Pair, RST, SYN, Seen, Side, stream};
 use netstack::{Instant, Reuse, Shutdown, SocketError, State, TcpOption};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -206,7 +204,7 @@ fn timestamps_continue_on_a_different_driver_clock() {
     for _ in 0..10 {
         while let Some(packet) = thawed.poll_transmit(booted) {
             let bytes = packet.to_vec();
-            told.extend(timestamp(&harness::describe(booted, Side::A, &bytes).options));
+            told.extend(timestamp(&crate::harness::describe(booted, Side::A, &bytes).options));
             pair.inject(Side::B, bytes);
             received += pair.read(Side::B, server).len();
         }

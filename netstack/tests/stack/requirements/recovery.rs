@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use netstack::{Congestion, TcpOption};
 
+use super::{SECOND, both_with, open_window};
 use crate::harness::wire::{MSS, Wire, plain, raw, short};
 use crate::harness::{ACK, Seen};
-use crate::{SECOND, both_with, open_window};
 
 /// A SACK option.
 fn sack(wire: &Wire, blocks: &[(i64, i64)]) -> Vec<u8> {

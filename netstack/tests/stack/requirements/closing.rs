@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use netstack::{Config, SocketError};
 
+use super::{SECOND, both_with};
 use crate::harness::wire::{MSS, Wire, plain, raw, short};
 use crate::harness::{ACK, FIN, RST, SYN};
-use crate::{SECOND, both_with};
 
 #[test]
 fn time_wait_lasts_two_msl() {

@@ -1,15 +1,13 @@
 //! Images written by earlier releases still thaw and run.
 //!
 //! The files in `tests/images` are named after their format version and are never regenerated. For a new format, add
-//! files with `NETSTACK_WRITE_IMAGES=v2 cargo test -p netstack --test golden -- --ignored generate_images`.
-
-mod harness;
+//! files with `NETSTACK_WRITE_IMAGES=v2 cargo test -p netstack --test stack -- --ignored generate_images`.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use harness::zoo::zoo;
-use harness::{Side, config};
+use crate::harness::zoo::zoo;
+use crate::harness::{Side, config};
 use netstack::{Config, Instant, Stack, StackImage, State};
 
 fn directory() -> PathBuf {

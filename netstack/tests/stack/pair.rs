@@ -1,11 +1,9 @@
 //! Two stacks in virtual time: the whole life cycle of connections, over good and bad links.
 
-mod harness;
-
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use harness::{Link, Pair, Side, config, stream};
+use crate::harness::{Link, Pair, Side, config, stream};
 use netstack::{Config, Offload, Shutdown, SocketError, SocketId, State, TcpOption};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -66,7 +64,7 @@ fn a_connection_opens_transfers_and_closes() {
         transfer(&mut pair, Side::A, client, server, &stream(3_000, 1), SECOND);
         transfer(&mut pair, Side::B, server, client, &stream(3_000, 2), SECOND);
         close_all(&mut pair, client, server, listener);
-        assert!(pair.log.iter().all(|seen| seen.flags & harness::RST == 0), "{:#?}", pair.log);
+        assert!(pair.log.iter().all(|seen| seen.flags & crate::harness::RST == 0), "{:#?}", pair.log);
     }
 }
 
@@ -220,7 +218,7 @@ fn connect_to_a_silent_host_times_out() {
         let client = pair.connect(80);
         pair.run_for(300 * SECOND);
         assert_eq!(pair.a.status(client).error, Some(SocketError::TimedOut));
-        let syns = pair.log.iter().filter(|seen| seen.flags & harness::SYN != 0).count();
+        let syns = pair.log.iter().filter(|seen| seen.flags & crate::harness::SYN != 0).count();
         assert_eq!(syns, 7, "one and tcp_syn_retries = 6");
         let waited = pair.log.last().expect("a SYN").at.since(pair.log[0].at).as_secs();
         assert_eq!(waited, 63, "1 + 2 + 4 + 8 + 16 + 32");

@@ -3,10 +3,7 @@
 //! `tables/` has one table per state and one line per event, giving the event, every packet sent in response, and the
 //! connection's status afterwards. Each line starts from a fresh connection, and IPv4 and IPv6 must give the same
 //! table. After an intended change, regenerate the tables with `UPDATE_TABLES=1 cargo test -p netstack --test
-//! exchanges` and review the diff.
-
-#[path = "../harness/mod.rs"]
-mod harness;
+//! stack exchanges` and review the diff.
 
 mod events;
 mod notation;
@@ -15,8 +12,8 @@ mod states;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
+use crate::harness::wire::Family;
 use events::EVENTS;
-use harness::wire::Family;
 use states::{Fixture, STATES};
 
 fn table(state: &str, make: fn(Family) -> Fixture, family: Family, moved: bool) -> String {
@@ -35,7 +32,7 @@ fn table(state: &str, make: fn(Family) -> Fixture, family: Family, moved: bool) 
 }
 
 fn path(state: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/exchanges/tables").join(state).with_extension("txt")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stack/exchanges/tables").join(state).with_extension("txt")
 }
 
 /// The lines that differ.

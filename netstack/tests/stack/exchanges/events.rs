@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use netstack::{Instant, Shutdown, SocketId};
 
+use super::states::Fixture;
 use crate::harness::wire::{Raw, raw};
 use crate::harness::{ACK, FIN, RST, SYN, Seen};
-use crate::states::Fixture;
 
 /// An event. `happen` applies it and returns the packets that the stack sends.
 pub struct Event {

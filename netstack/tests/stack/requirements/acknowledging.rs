@@ -2,9 +2,9 @@
 
 use netstack::Config;
 
+use super::{SECOND, both_with};
 use crate::harness::wire::{CWR, ECE, MSS, SACK_PERMITTED, Wire, plain, raw, short};
 use crate::harness::{ACK, SYN};
-use crate::{SECOND, both_with};
 
 #[test]
 fn several_segments_are_acknowledged_together() {

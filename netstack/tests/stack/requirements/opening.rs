@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use netstack::{Config, Instant, Reuse, Secrets, Shutdown, SocketError, Stack, State};
 
-use crate::SECOND;
+use super::SECOND;
 use crate::harness::wire::{Family, MSS, Wire, raw, short};
 use crate::harness::{ACK, FIN, RST, SYN};
 

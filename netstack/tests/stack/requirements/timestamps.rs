@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use netstack::State;
 
+use super::{SECOND, both_with};
 use crate::harness::wire::{MSS, SACK_PERMITTED, Wire, plain, raw, short};
 use crate::harness::{ACK, RST, SYN, Seen};
-use crate::{SECOND, both_with};
 
 /// A packet's TSval and TSecr.
 fn stamps(seen: &Seen) -> Option<(u32, u32)> {

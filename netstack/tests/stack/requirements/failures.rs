@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use netstack::{SocketError, State, TcpOption};
 
-use crate::SECOND;
+use super::SECOND;
 use crate::harness::wire::{Family, MSS, Wire, raw, short};
 use crate::harness::{ACK, RST};
 

@@ -2,9 +2,9 @@
 
 use netstack::{Config, SocketError, Stack, TcpOption};
 
+use super::{SECOND, both_with, open_window};
 use crate::harness::ACK;
 use crate::harness::wire::{URG, Wire, plain, raw};
-use crate::{SECOND, both_with, open_window};
 
 #[test]
 fn urgent_data_is_sent() {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use netstack::{SocketError, TcpOption};
 
-use crate::both_with;
+use super::both_with;
 use crate::harness::wire::{Family, Raw, Wire, checksum, plain, pseudo, raw};
 use crate::harness::{ACK, SYN};
 

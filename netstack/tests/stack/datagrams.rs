@@ -1,11 +1,9 @@
 //! Non-TCP traffic: packets returned to the driver, fragments and ICMP rate limits, also across a freeze and thaw.
 
-mod harness;
-
 use std::net::IpAddr;
 use std::time::Duration;
 
-use harness::config;
+use crate::harness::config;
 use netstack::{Checksum, Config, Handled, Instant, RxPacket, Secrets, Stack};
 
 const NOW: Instant = Instant::from_millis(1000);

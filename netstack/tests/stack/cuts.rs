@@ -5,11 +5,9 @@
 //! trace up to it, then freezes, encodes, decodes and thaws the stack. Replaying what follows must produce identical
 //! packets, call results and notifications. `CUTS=n` sets the number of cuts.
 
-mod harness;
-
-use harness::Random;
-use harness::actor::{Op, Trace, apply};
-use harness::world::{Plan, World};
+use crate::harness::Random;
+use crate::harness::actor::{Op, Trace, apply};
+use crate::harness::world::{Plan, World};
 use netstack::{Config, Instant, Secrets, Stack, StackImage};
 
 /// The number of steps compared after a cut, enough to include timeouts of several minutes.

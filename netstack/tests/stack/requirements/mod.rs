@@ -1,9 +1,6 @@
 //! Tests for the RFC requirements that no other test covers. Each cites its requirements, and most run over both IPv4
 //! and IPv6.
 
-#[path = "../harness/mod.rs"]
-mod harness;
-
 mod acknowledging;
 mod closing;
 mod failures;
@@ -16,8 +13,8 @@ mod windows;
 
 use std::time::Duration;
 
-use harness::ACK;
-use harness::wire::{Family, Wire, raw};
+use crate::harness::ACK;
+use crate::harness::wire::{Family, Wire, raw};
 use netstack::Config;
 
 const SECOND: Duration = Duration::from_secs(1);

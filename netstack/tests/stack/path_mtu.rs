@@ -1,13 +1,11 @@
 //! Path MTU discovery by ICMP and by probing, over IPv4 and IPv6.
 
-mod harness;
-
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use harness::wire::{Wire, raw};
-use harness::{ACK, Link, Pair, Side, config, stream};
+use crate::harness::wire::{Wire, raw};
+use crate::harness::{ACK, Link, Pair, Side, config, stream};
 use netstack::SocketId;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -3,9 +3,7 @@
 //! A failure prints the simulation's plan. `SIMULATOR_SEED=n` replays one simulation, and `SIMULATOR_WORLDS=n` sets how
 //! many are run (`make soak` uses it).
 
-mod harness;
-
-use harness::world::{Plan, Tally, World};
+use crate::harness::world::{Plan, Tally, World};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -62,7 +60,7 @@ fn simulate_bad_links(shards: usize) -> Tally {
 #[test]
 fn connections_over_a_good_link() {
     let tally = simulate(1_000_000..1_000_030, |plan| {
-        plan.faults = harness::world::Faults::default();
+        plan.faults = crate::harness::world::Faults::default();
         plan.mtu_change = None;
         plan.rate = None;
     });
