@@ -90,10 +90,7 @@ fn bench_pull() {
             site.succeed("A", &mut podman(&site, &["rmi", &image]));
         }
         let [seconds, reference] = [&ours, &theirs].map(|pulls| median(pulls.iter().map(|pull| pull.0).collect()));
-        println!(
-            "pull of {tag}: {seconds:.2} s, podman {reference:.2} s, ratio {:.2}",
-            seconds / reference
-        );
+        println!("pull of {tag}: {seconds:.2} s, podman {reference:.2} s, ratio {:.2}", seconds / reference);
         let peak = |part: fn(&Peaks) -> f64| median(ours.iter().map(|pull| part(&pull.1)).collect());
         println!(
             "  peak memory: command {:.0} MB + skopeo {:.0} MB + daemon's growth {:.0} MB = {:.0} MB",
