@@ -177,3 +177,28 @@ fn a_shim_of_the_second_release_is_renewed_in_place() {
 fn a_shim_of_the_third_release_is_renewed_in_place() {
     renew_shim_in_place(THIRD);
 }
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn images_and_volumes_are_exchanged_with_the_third_release() {
+    let mut lab = Mixed::new(THIRD, 2, Disks::Separate);
+    lab.upgrade(&["A"]);
+    let fixture = &lab.fixture;
+    let migd = |line: String| fixture.migd_output("A", &line.split(' ').collect::<Vec<_>>());
+    for (name, first, second) in [("new", "A", "B"), ("old", "B", "A")] {
+        // Each job has an image of its own, which only its first node stores.
+        let root = fixture.path(&format!("root-{name}"));
+        std::fs::create_dir(&root).unwrap();
+        std::fs::write(format!("{root}/name"), name).unwrap();
+        std::fs::copy("/bin/busybox", format!("{root}/busybox")).unwrap();
+        let run = format!("run -d --name {name} --rootfs {root} -v {name}:/data /busybox sleep 1000");
+        let _ = fixture.migd_output(first, &run.split(' ').collect::<Vec<_>>());
+        for node in [second, first] {
+            migd(format!("exec {name} /busybox mkdir -p /data/to/{node} /layer/{node}"));
+            migd(format!("move {name} {node}"));
+        }
+        for directory in ["/data/to", "/layer"] {
+            assert_eq!(migd(format!("exec {name} /busybox ls {directory}")), "A\nB\n");
+        }
+    }
+}
