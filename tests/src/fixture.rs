@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use api::{Exit, JobView, SocketPlacement};
-use lab::{Disks, Lab, Moved, Network, Resources, Spec, Storage, remove_abandoned, unique_name};
+use api::{DaemonRequest, DaemonStatus, Exit, JobView, NodeList, SocketPlacement};
+use lab::{Disks, Lab, Moved, Network, Resources, Spec, Storage, remove_abandoned, send_request, unique_name};
 use sys::namespaces::netns::NetNamespace;
 
 use crate::processes;
+use crate::wait::eventually;
 
 /// A redis without persistence that listens on [`REDIS_PORT`] of all its addresses.
 pub const REDIS: [&str; 10] =
@@ -158,6 +159,28 @@ impl Fixture {
     pub fn with_resources(nodes: usize, resources: Resources) -> Fixture {
         let spec = Spec { nodes, binary: binary(), ..Spec::new(PURPOSE).expect("this program has a path") };
         Fixture::up(spec, Disks::Separate.into(), Network::Routed, resources, directory())
+    }
+
+    /// Starts a node's stopped daemon, and waits until it has joined its cluster and all nodes see each other.
+    /// [`Lab::restart_daemon`] returns earlier, when the daemon still refuses most commands.
+    ///
+    /// # Panics
+    /// When that fails, with the logs.
+    pub fn rejoin(&mut self, node: &str) {
+        self.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
+        let members = &self.lab.layout().nodes;
+        let sees_all = |name: &str| {
+            send_request::<NodeList>(&self.lab.control(name), &DaemonRequest::Nodes)
+                .is_ok_and(|list| list.nodes.iter().filter(|seen| seen.alive).count() == members.len())
+        };
+        eventually(|| {
+            let status = send_request::<DaemonStatus>(&self.lab.control(node), &DaemonRequest::Status);
+            let has_joined = status.is_ok_and(|status| status.cluster.is_some());
+            if has_joined && members.iter().all(|member| sees_all(&member.name)) {
+                return Ok(());
+            }
+            Err(format!("node {node} has not rejoined its cluster\n{}", self.state_logs()))
+        });
     }
 
     fn with_binary(spec: Spec, storage: Storage, network: Network, directory: tempfile::TempDir) -> Fixture {

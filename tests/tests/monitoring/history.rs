@@ -86,7 +86,7 @@ fn a_migration_whose_daemon_dies_gets_its_outcome() {
 
     let _client = begin_slow_move(&fixture);
     fixture.lab.kill_daemon("B").expect("it runs");
-    fixture.lab.restart_daemon("B").expect("it starts");
+    fixture.rejoin("B");
     let begun = await_last(&fixture, "B", InProgress);
     eventually(|| {
         let output = fixture.migd("B", &["move", "--cancel", "web"]).output().expect("migd starts");

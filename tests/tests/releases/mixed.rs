@@ -2,10 +2,9 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
-use api::{DaemonRequest, DaemonStatus, JobView};
-use lab::{Disks, Spec, Storage, send_request, unique_name};
+use api::JobView;
+use lab::{Disks, Spec, Storage, unique_name};
 use tests::Fixture;
 use tests::fixture::binary;
 use tests::wait::wait_until;
@@ -57,28 +56,7 @@ impl Mixed {
     /// Starts this release on a node whose daemon is stopped, and waits until all nodes see each other again.
     pub fn start_upgraded(&mut self, node: &str) {
         std::fs::write(self.fixture.path(&format!("new-{node}")), "").expect("the directory is writable");
-        self.fixture.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
-        let (control, deadline) = (self.fixture.lab.control(node), Instant::now() + Duration::from_secs(20));
-        while send_request::<DaemonStatus>(&control, &DaemonRequest::Status)
-            .expect("the daemon responds")
-            .cluster
-            .is_none()
-        {
-            assert!(Instant::now() < deadline, "{}", self.fixture.state_logs());
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        for member in &self.fixture.lab.layout().nodes {
-            while !self.sees_all(&member.name) {
-                assert!(Instant::now() < deadline, "{}", self.fixture.state_logs());
-                std::thread::sleep(Duration::from_millis(50));
-            }
-        }
-    }
-
-    fn sees_all(&self, node: &str) -> bool {
-        let nodes = self.fixture.migd_output(node, &["nodes", "--json"]);
-        let nodes: Vec<serde_json::Value> = serde_json::from_str(&nodes).expect("a list of nodes");
-        nodes.len() == self.fixture.lab.layout().nodes.len() && nodes.iter().all(|node| node["alive"] == true)
+        self.fixture.rejoin(node);
     }
 
     /// A running job, as its own node lists it.

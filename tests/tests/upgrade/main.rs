@@ -74,7 +74,7 @@ fn the_old_version_finishes_its_connections_while_the_new_one_serves() {
     assert_says(&expect(&fixture, "A", &["move", "web", "B"], 3), &["being upgraded"]);
     assert_says(&expect(&fixture, "A", &["restart", "web"], 1), &["already being upgraded"]);
     fixture.lab.kill_daemon("A").expect("it runs");
-    fixture.lab.restart_daemon("A").expect("it starts");
+    fixture.rejoin("A");
     assert_eq!(version(&open).unwrap(), "1");
     drop(open);
     let output = upgrade.output();
