@@ -77,7 +77,7 @@ deb: dist ## Build the Debian package target/package/migd_VERSION_amd64.deb
 check test unit: export PROPTEST_RNG_SEED ?= 1
 
 check: quick-lint test-packages ## Run the lints and the unit tests (needs root)
-	$(if $(HAS_NEXTEST),$(NEXTEST) --lib --profile check,$(TEST) --lib -- --skip tests::replicas::)
+	$(if $(HAS_NEXTEST),$(NEXTEST) --lib --profile check,$(TEST) --lib)
 
 ifndef TESTS
 test: quick-lint test-packages demo ## Add the demo and the system tests (needs root); TESTS='FILE [NAME]' runs only those

@@ -34,7 +34,7 @@ soak: quick test-packages ## Run the simulations and property tests at length, w
 	PROPTEST_CASES=$(or $(SOAK_CASES),20000) $(CARGO) test --workspace --exclude tests
 	$(TEST) --test whole -- --ignored post_copy
 	$(SOAK_FILES) $(TEST) --test transfer -- --nocapture random::
-	$(SOAK_FILES) $(TEST) --test file_operations -- --nocapture
+	$(SOAK_FILES) $(TEST) --test file_operations -- --include-ignored --nocapture
 
 soak-addresses: ## Simulate 200 nodes that allocate addresses under crashes and partitions (SEEDS=N, FIRST=N)
 	SIM_SEEDS=$(or $(SEEDS),1000) SIM_FIRST=$(or $(FIRST),1) SIM_NODES=200 SIM_TAKES=60000 \
@@ -42,7 +42,7 @@ soak-addresses: ## Simulate 200 nodes that allocate addresses under crashes and 
 
 net-threads: build test-packages ## Test the socket calls, floods and migrations with four net threads, and measure their scaling (needs root, 20 minutes; THREAD_MIGRATIONS=N)
 	$(CARGO) build --workspace --example netplane
-	NETPLANE_THREADS=4 $(TEST) --test net_plane --test differential -- --test-threads=1
+	NETPLANE_THREADS=4 $(TEST) --test net_plane --test differential -- --include-ignored --test-threads=1
 	$(MIGD) bench flood --net-threads 4
 	MIGD_BINARY=$(MIGD) MIGRATIONS=$(or $(THREAD_MIGRATIONS),1000) $(TEST) --test net_threads -- \
 		--include-ignored --test-threads=1 --nocapture

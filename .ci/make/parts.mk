@@ -1,6 +1,6 @@
 # The parts of `make test-all`. They cover every case, with fewer repetitions than the targets in long.mk.
 
-ALL_PARTS := dependencies faults states databases outages system etcd-versions net-threads simulations balancing mpi \
+ALL_PARTS := dependencies faults states programs databases outages system etcd-versions net-threads simulations balancing mpi \
 	containers releases rustdoc libraries machines
 PARTS ?= $(ALL_PARTS)
 # These need the CPUs to themselves.
@@ -13,6 +13,7 @@ FILTER_databases := binary(databases)
 FILTER_outages := binary(outages)
 FILTER_etcd-versions := binary(replicas) & test(_etcd_)
 FILTER_balancing := binary(balancing)
+FILTER_simulations := binary(file_operations)
 FILTER_mpi := binary(mpi)
 FILTER_containers := binary(container_servers)
 FILTER_releases := binary(releases)
@@ -41,6 +42,9 @@ part-faults:
 part-states:
 	$(SLOW_TESTS)
 
+part-programs:
+	ROUND_TRIPS=$(or $(ROUND_TRIPS),5) $(NEXTEST) --profile slow -E 'binary(programs)'
+
 part-databases:
 	MIGRATIONS=$(or $(DATABASE_MIGRATIONS),2) $(SLOW_TESTS)
 
@@ -57,13 +61,13 @@ part-etcd-versions:
 
 part-net-threads:
 	NETPLANE_THREADS=4 MIGRATIONS=$(or $(THREAD_MIGRATIONS),30) \
-		$(NEXTEST) --profile slow -E '(package(netplane) & kind(test)) | binary(net_threads)'
+		$(NEXTEST) --profile slow --run-ignored all -E '(package(netplane) & kind(test)) | binary(net_threads)'
 
 # The property tests and the file operations get new seeds.
 part-simulations:
 	SIMULATOR_WORLDS=$(or $(SOAK_WORLDS),450) SIMULATED_MOVES=$(or $(SOAK_MOVES),36000) CUTS=$(or $(SOAK_CUTS),4500) \
 		SIM_SEEDS=$(or $(SEEDS),18) PROPTEST_CASES=$(or $(SOAK_CASES),512) \
-		FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(or $(SOAK_FILES_SECONDS),20) $(NEXTEST) --profile slow \
+		FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(or $(SOAK_FILES_SECONDS),20) $(NEXTEST) --profile slow --run-ignored all \
 		-E 'package(/^(netstack|handoff|codec)$$/) | (kind(lib) - package(daemon))' \
 		-E 'binary(/^(simulation|file_operations)$$/) | (package(volumes) & test(random::))'
 

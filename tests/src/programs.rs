@@ -89,9 +89,11 @@ pub fn static_go_udp(fixture: &Fixture) -> Option<String> {
 fn static_go(fixture: &Fixture, name: &str, text: &str) -> String {
     let (source, program) = (fixture.path(&format!("{name}.go")), fixture.path(&format!("{name}-go")));
     std::fs::write(&source, text).expect("the test's directory");
+    // The tests share the compiled standard library.
+    let cache = std::env::current_exe().expect("the path of the test").with_file_name("go-cache");
     let mut command = Command::new("go");
     command.args(["build", "-o", &program, &source]);
-    command.env("CGO_ENABLED", "0").env("GO111MODULE", "off").env("GOCACHE", fixture.path("go-cache"));
+    command.env("CGO_ENABLED", "0").env("GO111MODULE", "off").env("GOCACHE", cache);
     build(&mut command);
     program
 }

@@ -155,6 +155,7 @@ fn compare_with_one_disk(is_managed: bool) {
 }
 
 #[test]
+#[ignore = "slow: repeats the operations of the managed volume"]
 fn a_directory_volume_behaves_like_a_single_disk() {
     compare_with_one_disk(false);
 }

@@ -74,6 +74,7 @@ fn redis_survives_every_transition() {
 }
 
 #[test]
+#[ignore = "slow: repeats the transitions of redis"]
 fn python_echo_survives_every_transition() {
     let fixture = Fixture::with_nodes(3);
     let script = python_echo(&fixture);

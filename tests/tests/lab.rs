@@ -172,6 +172,7 @@ fn a_daemon_that_was_killed_finds_its_jobs_again() {
 }
 
 #[test]
+#[ignore = "slow: runs several benchmarks"]
 fn benchmarks_start_their_servers_in_jobs() {
     let output = Command::new(binary())
         .args(["bench", "rr", "--rounds", "1", "--interval-ms", "50", "--json"])

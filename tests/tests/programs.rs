@@ -1,5 +1,5 @@
-//! Unmodified servers make five round trips between two nodes under load. No connection may break, and every byte is
-//! verified.
+//! Unmodified servers make `ROUND_TRIPS` round trips between two nodes under load. No connection may break, and every
+//! byte is verified.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,14 +15,17 @@ use tests::programs::{
 use tests::signals::uninterrupted;
 use tests::{Fixture, Load};
 
-const ROUND_TRIPS: usize = 5;
 const PORT: u16 = 7000;
+
+fn round_trips() -> usize {
+    std::env::var("ROUND_TRIPS").map_or(2, |text| text.parse().expect("ROUND_TRIPS is a number"))
+}
 
 /// Migrates a server back and forth under load.
 fn survives(fixture: &Fixture, name: &str, load: Load) {
     load.must_progress();
     let mut failed = None;
-    for hop in 0..ROUND_TRIPS * 2 {
+    for hop in 0..round_trips() * 2 {
         let (from, to) = if hop % 2 == 0 { ("A", "B") } else { ("B", "A") };
         if let Err(error) = fixture.lab.move_job(name, from, to) {
             failed = Some(format!("move {}: {error:#}\n{}", hop + 1, fixture.state_logs()));

@@ -23,6 +23,7 @@ impl Daemon {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for etcd's elections"]
 async fn a_replicated_store_survives_the_loss_of_any_node() {
     let cluster = TestCluster { replicas: 3, ..TestCluster::new() };
     let a = cluster.secured().await;

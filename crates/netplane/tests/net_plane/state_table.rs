@@ -122,6 +122,7 @@ fn compare(test: &str, words: &[&str], prepare: impl Fn(&mut Command)) {
 }
 
 #[test]
+#[ignore = "slow: the whole table, of which the other tests take parts"]
 fn calls_match_linux_in_each_state() {
     compare("table", &[], |_| {});
 }
