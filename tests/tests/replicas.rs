@@ -98,7 +98,7 @@ fn two_versions_of_etcd_work_together_in_both_orders() {
             fixture.move_job("redis", node, other);
             terminate(&mut fixture, node);
             let _ = fixture.migd_output(other, &["cluster", "token"]);
-            fixture.lab.restart_daemon(node).expect("it starts");
+            fixture.rejoin(node);
             counter.steps(100);
         }
     }
