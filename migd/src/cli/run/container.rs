@@ -26,6 +26,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[command(group(ArgGroup::new(GROUP).args(["image", "rootfs"])))]
 pub struct ImageChoice {
     /// Container image: a name such as redis:7, an ID, oci:DIR[:TAG], oci-archive:FILE or docker-archive:FILE
+    #[allow(rustdoc::broken_intra_doc_links, reason = "this is help text")]
     #[arg(long, value_name = "IMAGE", help_heading = HEADING)]
     image: Option<String>,
     /// Use a copy of this directory as the image
