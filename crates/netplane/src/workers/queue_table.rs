@@ -149,10 +149,8 @@ mod tests {
             (0..2).for_each(|_| queues.push(queues[0].add_queue().unwrap()));
             for (peer, job, length) in [("10.0.0.1:5000", "10.0.0.2:80", 24), ("[fd00::1]:5000", "[fd00::2]:80", 64)] {
                 let [peer, job]: [SocketAddr; 2] = [peer, job].map(|address| address.parse().unwrap());
-                let added = std::process::Command::new("ip")
-                    .args(["address", "add", &format!("{}/{length}", peer.ip()), "dev", "tun0"])
-                    .status();
-                assert!(added.unwrap().success());
+                netlink.add_address(link, peer.ip(), length).unwrap();
+                netlink.wait_for_addresses().unwrap();
                 assert_eq!(queue_of_syn(&queues, peer, job), Some(0));
                 // Fill the bucket, so that only its last entry matches.
                 let mut entries = Vec::new();

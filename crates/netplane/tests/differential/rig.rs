@@ -95,6 +95,8 @@ impl Rig {
                     Family::V4 => "addr add 10.77.0.5/32 dev lo",
                     Family::V6 => "addr add fd77::5/128 dev lo nodad",
                 });
+                let wait = || sys::net::netlink::Netlink::open()?.wait_for_addresses();
+                NetNamespace::open_named(&namespace).and_then(|inside| inside.run(wait)).expect("a local route");
             }
             Stack::Ours => {
                 command.arg(netplane()).args([&server.to_string(), "mig5"]);
