@@ -38,7 +38,9 @@ fn order() -> Outcome {
     shell("mount --make-rshared /; mkdir -p /srv/t/x /srv/state/v; echo x > /srv/t/x/f; echo v > /srv/state/v/f")?;
     fs::write("/srv/t/covered", "")?;
     symlink("/srv/t", "/srv/link")?;
-    let before = shell("cat /proc/self/mountinfo")?;
+    // Elsewhere the table has copies of other tests' mounts, which vanish with their mount points.
+    let node_mounts = || shell("grep -E '^([^ ]+ ){4}/(srv|proc|sys|dev|etc)?[ /]' /proc/self/mountinfo");
+    let before = node_mounts()?;
     let mounts = [
         Mount::bind("/srv/state/v", "/srv/t/x/new/deep"),
         Mount::bind("/srv/t/x", "/srv/link/x").read_only(),
@@ -52,7 +54,7 @@ fn order() -> Outcome {
     let exists = ["/srv/t/x/no", "/srv/state/v/yes", "/srv/t/own"].map(|path| Path::new(path).exists());
     ensure!(exists == [false, true, false], "{exists:?}");
     let _sandbox = Sandbox::create_with_mounts(SandboxSpec::default(), &mounts)?;
-    ensure!(shell("cat /proc/self/mountinfo")? == before, "a mount has reached the node");
+    ensure!(node_mounts()? == before, "a mount has reached the node");
     Ok(())
 }
 
@@ -78,6 +80,8 @@ fn binds() -> Outcome {
 }
 
 fn ext4() -> Outcome {
+    // The kernel creates a loop device when none is free, and only devtmpfs shows the new one.
+    shell("mount -t devtmpfs dev /dev")?;
     // The loop device is released with the trial's mount namespace.
     let device = shell(
         "cd /srv; truncate -s 8M image; mkfs.ext4 -q image; mkdir daemon
