@@ -61,15 +61,26 @@ impl InitialMounts {
     /// Reports mounts that the job created, and configured mounts that it lost. Mounts propagated from the node are
     /// ignored.
     pub fn obstacles(&self, init: Pid) -> Vec<Blocker> {
-        let now = mounts(&init.to_string());
+        self.obstacles_in(init, mounts)
+    }
+
+    /// As [`InitialMounts::obstacles`], with a function that reads the table of a process.
+    fn obstacles_in(&self, init: Pid, mut read: impl FnMut(&str) -> Vec<Mount>) -> Vec<Blocker> {
+        let now = read(&init.to_string());
         // Read after the job's table, so that it includes every mount that has just propagated into the job.
-        let node_mounts = mounts("thread-self");
+        let node_mounts = read("thread-self");
         let is_known = |mount: &Mount| self.all.iter().chain(&node_mounts).any(|known| known.is_same(mount));
         let is_later = |place: &str| self.is_container && (place == "/" || place.starts_with("/proc/"));
         let is_ours =
             |mount: &Mount| mount.is_hiding || INIT_MOUNTS.contains(&mount.place.as_str()) || is_later(&mount.place);
         let blocker = |path: &PathBuf, cause| Blocker::new(1, format!("mount {}", path.display()), cause);
-        let made = now.iter().filter(|mount| !is_known(mount) && !is_ours(mount)).map(Mount::path);
+        let mut made: Vec<_> = now.iter().filter(|mount| !is_known(mount) && !is_ours(mount)).collect();
+        if !made.is_empty() {
+            // A mount that the node removed between the two reads has left the job too.
+            let later = read(&init.to_string());
+            made.retain(|mount| later.iter().any(|remaining| remaining.is_same(mount)));
+        }
+        let made = made.into_iter().map(Mount::path);
         let made = made.map(|path| blocker(&path, Cause::MountedByJob { path: path.clone(), host_pid: init.as_raw() }));
         // An init that has exited has no mounts.
         let is_lost = |path: &&PathBuf| !now.is_empty() && now.iter().all(|mount| mount.path() != **path);
@@ -106,4 +117,24 @@ pub(crate) fn unescape(word: &[u8]) -> Vec<u8> {
         }
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_that_the_node_removes_during_the_check_is_no_obstacle() {
+        let mount = |place: &str| Mount {
+            id: place.into(),
+            device: "0:4".into(),
+            root: "/".into(),
+            place: place.into(),
+            is_hiding: false,
+        };
+        let initial = InitialMounts { all: [].into(), given: [].into(), is_container: false };
+        let mut tables = [vec![mount("/own"), mount("/run/netns/a")], vec![], vec![mount("/own")]].into_iter();
+        let found = initial.obstacles_in(Pid::from_raw(2), |_| tables.next().unwrap());
+        assert_eq!(found.iter().map(|blocker| blocker.what.as_str()).collect::<Vec<_>>(), ["mount /own"]);
+    }
 }
