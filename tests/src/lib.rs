@@ -22,3 +22,10 @@ pub mod wire;
 
 pub use fixture::Fixture;
 pub use load::Load;
+
+/// How often a test repeats a step: `sample` times, or `full` times if `FULL_LENGTH` is set. The part `repetitions` of
+/// `make test-all` sets it for the test files that call this function.
+#[must_use]
+pub fn repetitions(sample: usize, full: usize) -> usize {
+    if std::env::var_os("FULL_LENGTH").is_some() { full } else { sample }
+}

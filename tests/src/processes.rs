@@ -58,6 +58,11 @@ pub fn kill(pid: u32) {
     signal(pid, libc::SIGKILL);
 }
 
+/// Kills a process that may be exiting.
+pub fn kill_if_alive(pid: u32) {
+    let _ = sys::process::kill(Pid::from_raw(pid.cast_signed()), libc::SIGKILL);
+}
+
 /// Sends SIGINT to a process.
 ///
 /// # Panics

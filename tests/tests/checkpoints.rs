@@ -11,7 +11,7 @@ use api::{CheckpointSummary, JobState, JobView, RestoreSummary};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
-use tests::processes::{interrupt, kill, kill_all_in};
+use tests::processes::{interrupt, kill, kill_all_in, kill_if_alive};
 
 /// Exit status of a command that was refused before it changed anything.
 const REFUSED: i32 = 3;
@@ -194,9 +194,7 @@ fn a_restore_whose_shim_dies_can_be_repeated() {
     for delay_ms in [100, 400, 700, 1000, 1300, 1600] {
         let restoring = start(fixture.migd("A", &["restore", &file, "--node", "B"]));
         std::thread::sleep(Duration::from_millis(delay_ms));
-        for shim in fixture.shims("B") {
-            kill(shim);
-        }
+        fixture.shims("B").into_iter().for_each(kill_if_alive);
         let first = restoring.wait_with_output().expect("its output");
         let begun = Instant::now();
         loop {
@@ -285,8 +283,9 @@ fn a_checkpoint_that_fails_leaves_the_job_running_and_no_file() {
 #[test]
 fn a_migration_obstacle_also_prevents_a_checkpoint() {
     let fixture = Fixture::new();
-    let device = ["sh", "-c", "exec 3<>/dev/net/tun; exec sleep 1000"];
+    let device = ["sh", "-c", "exec 3<>/dev/net/tun; echo open; exec sleep 1000"];
     let _ = fixture.run("A", "reader", &device);
+    fixture.wait_for_log("A", "reader", "open");
     let output =
         fixture.migd("A", &["checkpoint", "reader", "-o", &fixture.path("file")]).output().expect("migd starts");
     assert!(refused(&output, REFUSED).contains("reader"));

@@ -9,6 +9,8 @@ use sha2::{Digest, Sha256};
 use tests::Fixture;
 use tests::fixture::{REDIS, REDIS_PORT};
 use tests::pattern::Pattern;
+use tests::repetitions;
+use tests::wait::wait_until;
 
 fn must_have_succeeded(fixture: &Fixture, name: &str, node: &str) {
     let exit = fixture.wait_for_end(name);
@@ -62,20 +64,25 @@ fn curl_in_the_middle_of_a_download() {
 
 #[test]
 fn redis_cli_in_the_middle_of_its_work() {
-    const COUNT: usize = 40_000;
     let fixture = Fixture::new();
     let _server = fixture.start_in_client(&REDIS);
     let address = fixture.client_address().to_string();
     fixture.wait_until_it_serves("redis", SocketAddr::new(IpAddr::V4(fixture.client_address()), REDIS_PORT));
-    let count = COUNT.to_string();
-    let _ = fixture.run("A", "cli", &["redis-cli", "-h", &address, "-r", &count, "INCR", "counter"]);
+    let _ = fixture.run("A", "cli", &["redis-cli", "-h", &address, "-r", "-1", "INCR", "counter"]);
+    let lines = || fixture.logs("A", "cli").lines().count();
+    let wait_for_more = || {
+        let before = lines();
+        wait_until("the client makes progress", || lines() > before + repetitions(1000, 13_000));
+    };
+    wait_for_more();
     for (from, to) in [("A", "B"), ("B", "A")] {
-        std::thread::sleep(Duration::from_millis(200));
         fixture.move_job("cli", from, to);
+        wait_for_more();
     }
-    must_have_succeeded(&fixture, "cli", "A");
+    let _ = fixture.migd_output("A", &["kill", "-s", "KILL", "cli"]);
+    assert_eq!(fixture.wait_for_end("cli"), Exit::Signal(9));
     let output = fixture.migd_output("A", &["logs", "cli"]);
-    let expected: String = (1..=COUNT).map(|number| format!("{number}\n")).collect();
+    let expected: String = (1..=output.lines().count()).map(|number| format!("{number}\n")).collect();
     assert!(output == expected, "{} bytes instead of {}", output.len(), expected.len());
 }
 
@@ -84,10 +91,10 @@ fn iperf3_in_the_middle_of_a_run_in_each_direction() {
     let fixture = Fixture::new();
     let address = fixture.client_address().to_string();
     let _server = fixture.start_in_client(&["iperf3", "-s"]);
-    std::thread::sleep(Duration::from_millis(300));
     for (name, reverse) in [("iperf-send", None), ("iperf-receive", Some("-R"))] {
+        wait_until("the server listens", || fixture.sh("client1", "ss -ltn").contains(":5201"));
         // Several times as long as the migrations take. iperf3 succeeds only if it runs to the end.
-        let mut argv = vec!["iperf3", "-c", &address, "-t", "5", "-J"];
+        let mut argv = vec!["iperf3", "-c", &address, "-t", "15", "-J"];
         argv.extend(reverse);
         let _ = fixture.run("A", name, &argv);
         for (from, to) in [("A", "B"), ("B", "A"), ("A", "B")] {

@@ -93,7 +93,7 @@ fn a_hung_job_is_unhealthy_and_can_be_restarted() {
 
     // The job exits with status 0 when it is terminated, and only its first run is unhealthy.
     let script = "test -e /srv/ran && exec sleep 1000; trap 'exit 0' TERM; touch /dev/shm/bad /srv/ran; kill -STOP $$";
-    let check = "--health-cmd=test -e /srv/ran && ! test -e /dev/shm/bad && echo again || { echo bad; exit 3; }";
+    let check = "--health-cmd=until test -e /srv/ran; do sleep 0.05; done; ! test -e /dev/shm/bad && echo again || { echo bad; exit 3; }";
     let options = "--name=sick,--restart=on-failure,--health-restart,--health-interval=300ms,--health-retries=1";
     run(&fixture, &format!("{options},{check}"), script, 0);
     wait_for_health(&fixture, "sick", "healthy", "again");

@@ -32,6 +32,11 @@ fn traces(names: &LabNames) -> Vec<String> {
     found
 }
 
+/// An argument for `sleep` that no other test process on the machine uses.
+fn own_seconds(number: u32) -> String {
+    format!("98760{number}.{}", std::process::id())
+}
+
 /// Finds a job's processes by a unique argument.
 fn processes_with(argument: &str) -> Vec<u32> {
     with_argument(|found| found == argument.as_bytes())
@@ -114,22 +119,22 @@ fn commands_create_use_and_remove_a_lab() {
 fn nothing_is_left_after_a_daemon_was_killed() {
     let mut fixture = Fixture::new();
     let names = fixture.lab.names().clone();
-    let _ = fixture.run("A", "sleeper", &["sleep", "987601"]);
+    let _ = fixture.run("A", "sleeper", &["sleep", &own_seconds(1)]);
     fixture.lab.kill_daemon("A").expect("it was running");
-    assert!(!processes_with("987601").is_empty(), "the job does not depend on the daemon");
+    assert!(!processes_with(&own_seconds(1)).is_empty(), "the job does not depend on the daemon");
     drop(fixture);
     assert_eq!(traces(&names), Vec::<String>::new());
-    wait_until_gone("987601");
+    wait_until_gone(&own_seconds(1));
 }
 
 #[test]
 fn nothing_is_left_after_a_shim_was_killed() {
     let fixture = Fixture::new();
     let names = fixture.lab.names().clone();
-    let _ = fixture.run("A", "sleeper", &["sh", "-c", "sleep 987602 & sleep 987602; :"]);
+    let _ = fixture.run("A", "sleeper", &["sh", "-c", "sleep $0 & sleep $0; :", &own_seconds(2)]);
     kill(shim(&fixture, "A"));
     // Its job dies with it, whatever the job is doing.
-    wait_until_gone("987602");
+    wait_until_gone(&own_seconds(2));
     drop(fixture);
     assert_eq!(traces(&names), Vec::<String>::new());
 }
@@ -138,20 +143,20 @@ fn nothing_is_left_after_a_shim_was_killed() {
 fn nothing_is_left_after_everything_was_killed_at_once() {
     let mut fixture = Fixture::new();
     let names = fixture.lab.names().clone();
-    let _ = fixture.run("B", "sleeper", &["sleep", "987603"]);
+    let _ = fixture.run("B", "sleeper", &["sleep", &own_seconds(3)]);
     let shim = shim(&fixture, "B");
     fixture.lab.kill_daemon("A").expect("it was running");
     fixture.lab.kill_daemon("B").expect("it was running");
     kill(shim);
     drop(fixture);
     assert_eq!(traces(&names), Vec::<String>::new());
-    wait_until_gone("987603");
+    wait_until_gone(&own_seconds(3));
 }
 
 #[test]
 fn a_daemon_that_was_killed_finds_its_jobs_again() {
     let mut fixture = Fixture::new();
-    let before = fixture.run("A", "sleeper", &["sleep", "987604"]);
+    let before = fixture.run("A", "sleeper", &["sleep", &own_seconds(4)]);
     fixture.lab.kill_daemon("A").expect("it was running");
     fixture.lab.restart_daemon("A").unwrap_or_else(|error| panic!("{error:#}"));
     let deadline = Instant::now() + Duration::from_secs(10);
@@ -168,7 +173,7 @@ fn a_daemon_that_was_killed_finds_its_jobs_again() {
         std::thread::sleep(Duration::from_millis(20));
     }
     fixture.lab.kill("A", "sleeper").unwrap_or_else(|error| panic!("{error:#}"));
-    wait_until_gone("987604");
+    wait_until_gone(&own_seconds(4));
 }
 
 #[test]
@@ -278,8 +283,8 @@ fn a_reboot_keeps_synced_data_only() {
     let mut fixture = Fixture::new();
     let names = fixture.lab.names().clone();
     let image = names.state("B").join("test.img").display().to_string();
-    let _ = fixture.run("B", "victim", &["sleep", "987605"]);
-    let _ = fixture.run("A", "bystander", &["sleep", "987606"]);
+    let _ = fixture.run("B", "victim", &["sleep", &own_seconds(5)]);
+    let _ = fixture.run("A", "bystander", &["sleep", &own_seconds(6)]);
     // The loop device is not detached automatically, as one that a killed daemon leaves.
     let mount = format!("mount $(losetup --find --show {image}) /srv/volume");
     fixture.sh("B", &format!("truncate -s 16M {image}; mkfs.ext4 -q {image}; mkdir /srv/volume; {mount}"));
@@ -294,7 +299,7 @@ fn a_reboot_keeps_synced_data_only() {
     fixture.reboot("B");
 
     drop(reader);
-    assert_eq!(processes_with("987605"), Vec::<u32>::new());
+    assert_eq!(processes_with(&own_seconds(5)), Vec::<u32>::new());
     fixture.sh("B", &format!("! ip link show left && ! test -e /run/lost && {mount}"));
     assert_eq!(
         fixture.sh("B", "cat /srv/kept /srv/volume/kept; cat /srv/lost /srv/volume/lost || :"),
@@ -345,9 +350,9 @@ fn commands_use_a_lab_with_disks_and_no_other_lab_keeps_its_disks() {
 #[test]
 fn a_reboot_with_shared_disks_kills_the_node_and_leaves_the_files() {
     let mut fixture = Fixture::with_disks(Disks::Shared);
-    let _ = fixture.run("B", "victim", &["sleep", "987607"]);
+    let _ = fixture.run("B", "victim", &["sleep", &own_seconds(7)]);
     fixture.sh("B", &format!("echo unsynced > {}", fixture.path("file")));
     fixture.reboot("B");
-    assert_eq!(processes_with("987607"), Vec::<u32>::new());
+    assert_eq!(processes_with(&own_seconds(7)), Vec::<u32>::new());
     assert_eq!(fs::read_to_string(fixture.file_on("B", fixture.path("file"))).expect("the file"), "unsynced\n");
 }

@@ -125,7 +125,7 @@ fn a_drain_waits_for_the_last_page() {
     let output = command.wait_with_output().expect("its output");
     assert!(output.status.success(), "{output:?}\n{}", fixture.state_logs());
     // As a reboot of the drained node would.
-    fixture.shims("A").into_iter().for_each(processes::kill);
+    fixture.shims("A").into_iter().for_each(processes::kill_if_alive);
     assert_eq!(job.run("all(map(is_right, range(PAGES)))"), "True");
 }
 

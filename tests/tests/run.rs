@@ -8,8 +8,9 @@ use tests::Fixture;
 use tests::fixture::text;
 use tests::processes::interrupt;
 
-/// A script that writes a line for each tenth of a second.
-const COUNT: &str = "i=0; while [ $i -lt 60 ]; do echo line $i; echo error $i >&2; i=$((i+1)); sleep 0.1; done; exit 5";
+/// Writes a line every 20 ms until the file `$0` exists, and then stores the number of lines in it.
+const COUNT: &str =
+    "i=0; until [ -e $0 ]; do echo line $i; echo error $i >&2; i=$((i+1)); sleep 0.02; done; printf $i >$0; exit 5";
 
 fn start(fixture: &Fixture, arguments: &[&str]) -> Child {
     let mut command = fixture.migd("A", arguments);
@@ -57,7 +58,8 @@ fn a_program_that_fails_without_io_uring_gets_a_hint() {
     let run = |rest: &str| {
         let script =
             format!("import ctypes, time; ctypes.CDLL(None).syscall(425, 8, ctypes.create_string_buffer(120)); {rest}");
-        let output = fixture.migd("A", &["run", "--", "python3", "-c", &script]).output().expect("migd starts");
+        let output =
+            fixture.migd("A", &["run", "--", "/usr/bin/python3", "-Sc", &script]).output().expect("migd starts");
         text(&output.stderr)
     };
     let failed = run("raise SystemExit('no ring')");
@@ -69,13 +71,21 @@ fn a_program_that_fails_without_io_uring_gets_a_hint() {
 #[test]
 fn output_and_status_arrive_whole_when_the_job_moves_meanwhile() {
     let fixture = Fixture::new();
-    let child = start(&fixture, &["run", "--name", "counter", "--", "sh", "-c", COUNT]);
-    std::thread::sleep(Duration::from_millis(800));
-    fixture.move_job("counter", "A", "B");
-    std::thread::sleep(Duration::from_millis(800));
-    fixture.move_job("counter", "B", "A");
+    let end = fixture.path("end");
+    let child = start(&fixture, &["run", "--name", "counter", "--", "sh", "-c", COUNT, &end]);
+    let wait_for_more = || {
+        let next = fixture.logs("A", "counter").matches("line").count() + 5;
+        fixture.wait_for_log("A", "counter", &format!("line {next}"));
+    };
+    wait_for_more();
+    for (from, to) in [("A", "B"), ("B", "A")] {
+        fixture.move_job("counter", from, to);
+        wait_for_more();
+    }
+    std::fs::File::create_new(&end).expect("the test's directory");
     let output = child.wait_with_output().expect("our child");
-    let expected = |word: &str| (0..60).map(|number| format!("{word} {number}\n")).collect::<String>();
+    let count: usize = std::fs::read_to_string(&end).expect("it exists").parse().expect("a number");
+    let expected = |word: &str| (0..count).map(|number| format!("{word} {number}\n")).collect::<String>();
     assert_eq!(text(&output.stdout), expected("line"));
     assert_eq!(text(&output.stderr), expected("error"));
     assert_eq!(output.status.code(), Some(5));

@@ -59,13 +59,14 @@ fn every_socket_type_migrates() {
 fn ping_loses_nothing() {
     let fixture = Fixture::new();
     let client = fixture.client_address().to_string();
-    let run = ["run", "-d", "--user", "nobody", "--name", "ping", "--", "ping", "-i", "0.2", "-c", "20", &client];
+    let run = ["run", "-d", "--user", "nobody", "--name", "ping", "--", "ping", "-i", "0.2", &client];
     drop(fixture.migd_output("A", &run));
     fixture.wait_for_log("A", "ping", "icmp_seq=3");
     fixture.move_job("ping", "A", "B");
-    let exit = fixture.wait_for_end("ping");
+    let last = fixture.logs("B", "ping").matches("icmp_seq=").count() + 5;
+    fixture.wait_for_log("B", "ping", &format!("icmp_seq={last} "));
     let logs = fixture.logs("B", "ping");
-    assert!(logs.contains(" 20 received, 0% packet loss"), "{exit:?}: {logs}");
+    assert!((1..=last).all(|number| logs.matches(&format!("icmp_seq={number} ttl")).count() == 1), "{logs}");
 }
 
 /// A migration would silently drop the job's firewall rules.

@@ -1,6 +1,6 @@
 //! etcd processes.
 
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ impl Members {
     /// Starts `count` members and waits until they are healthy.
     pub fn start(count: usize, options: &[&str]) -> Self {
         for _ in 0..10 {
-            // Another process may take a port before etcd binds it; retry with other ports.
+            // Another test may take a port before etcd binds it; retry with other ports.
             let ports = (0..count).map(|_| (free_port(), free_port())).collect();
             let mut members = Self {
                 directory: tempfile::tempdir().expect("a temporary directory"),
@@ -37,7 +37,7 @@ impl Members {
     }
 
     pub fn endpoints(&self) -> Vec<String> {
-        self.ports.iter().map(|(client, _)| format!("http://127.0.0.1:{client}")).collect()
+        self.ports.iter().map(|(client, _)| format!("http://{}:{client}", host())).collect()
     }
 
     fn log(&self, index: usize) -> PathBuf {
@@ -45,8 +45,8 @@ impl Members {
     }
 
     fn spawn(&mut self, index: usize) {
-        let peer = |index: usize| format!("http://127.0.0.1:{}", self.ports[index].1);
-        let client = format!("http://127.0.0.1:{}", self.ports[index].0);
+        let peer = |index: usize| format!("http://{}:{}", host(), self.ports[index].1);
+        let client = format!("http://{}:{}", host(), self.ports[index].0);
         let cluster: Vec<_> = (0..self.ports.len()).map(|index| format!("m{index}={}", peer(index))).collect();
         let log = std::fs::File::options().create(true).append(true).open(self.log(index)).expect("a log");
         let child = Command::new("etcd")
@@ -91,7 +91,7 @@ impl Members {
     fn is_healthy(&self, index: usize) -> bool {
         use std::io::{Read, Write};
         let ask = || {
-            let mut stream = std::net::TcpStream::connect(("127.0.0.1", self.ports[index].0))?;
+            let mut stream = std::net::TcpStream::connect((host(), self.ports[index].0))?;
             stream.set_read_timeout(Some(Duration::from_secs(5)))?;
             stream.write_all(b"GET /health HTTP/1.0\r\n\r\n")?;
             let mut response = String::new();
@@ -129,7 +129,12 @@ impl Drop for Members {
     }
 }
 
+/// A loopback address of this process alone, so that no other process takes the ports of a killed member.
+fn host() -> Ipv4Addr {
+    Ipv4Addr::from_bits(Ipv4Addr::new(127, 128, 0, 0).to_bits() | std::process::id())
+}
+
 fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let listener = TcpListener::bind((host(), 0)).expect("a port");
     listener.local_addr().expect("bound").port()
 }

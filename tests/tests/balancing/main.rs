@@ -73,9 +73,11 @@ fn packing_respects_constraints_and_a_lent_node_evicts_only_guests() {
     wait_for_place(&fixture, "guest", "B");
     assert_says(&migd(&fixture, "B", "balance status", 0), &["node A is lent, and takes no guests", "emptying node B"]);
     assert_eq!(places(&fixture)["A"].len(), 3);
-    let found = initiators(&fixture);
-    let is_expected =
-        matches!(&found[..], [Initiator::Balancer { policy, .. }, .., Initiator::Eviction { .. }] if policy == "pack");
-    assert!(is_expected, "{found:?}");
+    // A migration is recorded after the job has arrived.
+    eventually(|| {
+        let found = initiators(&fixture);
+        let is_expected = matches!(&found[..], [Initiator::Balancer { policy, .. }, .., Initiator::Eviction { .. }] if policy == "pack");
+        is_expected.then_some(()).ok_or(format!("{found:?}"))
+    });
     assert_says(&migd(&fixture, "A", "node unlend A", 0), &["no longer lent"]);
 }

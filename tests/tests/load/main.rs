@@ -60,10 +60,14 @@ fn stats_show_what_jobs_use_on_any_node() {
             && load.dirty_bytes_per_second.is_some_and(|rate| (16 * MB..80 * MB).contains(&rate))
             && connections == Some(0)
     });
-    let [a, b] = [0, 1].map(|index| stats(&fixture, "B").nodes[index].load.expect("the node is up"));
+    // Nodes are sampled separately from their jobs.
+    let [a, b] = eventually(|| {
+        let [a, b] = [0, 1].map(|index| stats(&fixture, "B").nodes[index].load.expect("the node is up"));
+        let is_loaded = b.memory_available_bytes < 416 * MB && b.runnable_upper > Cpus::from_millis(800);
+        if is_loaded { Ok([a, b]) } else { Err(format!("{b:?}")) }
+    });
     assert_eq!((b.cpus, b.memory_total_bytes, b.jobs), (Cpus::ONE, 512 * MB, 1));
-    assert!(b.memory_available_bytes < 416 * MB && a.memory_available_bytes > 416 * MB, "{a:?} {b:?}");
-    assert!(b.runnable_upper > Cpus::from_millis(800), "{b:?}");
+    assert!(a.memory_available_bytes > 416 * MB, "{a:?}");
 
     expect(&fixture, "A", &["rm", "-f", "writer"], 0);
     fixture.move_job("redis", "A", "B");

@@ -39,7 +39,10 @@ mod tests {
         let (process, thread) = (std::process::id(), own.file_name().unwrap().to_str().unwrap().parse().unwrap());
         for files in [StatusFiles::open(&proc, &[(process, thread)]), StatusFiles::default()] {
             let before = files.read(&proc, process, thread).unwrap();
-            std::thread::sleep(std::time::Duration::from_millis(1));
+            // A sleep that is preempted until its timer has expired is no voluntary switch.
+            while proc.status(Task::Thread(process, thread)).unwrap().voluntary_switches == before.voluntary_switches {
+                std::thread::sleep(std::time::Duration::from_millis(1));
+            }
             let after = files.read(&proc, process, thread).unwrap();
             assert_eq!(after.numbers.first(), Some(&thread));
             assert!(after.voluntary_switches > before.voluntary_switches);
