@@ -6,14 +6,14 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::{DaemonRequest, DaemonStatus, Exit, JobView, NodeList, SocketPlacement};
 use lab::{Disks, Lab, Moved, Network, Resources, Spec, Storage, remove_abandoned, send_request, unique_name};
 use sys::namespaces::netns::NetNamespace;
 
 use crate::processes;
-use crate::wait::eventually;
+use crate::wait::{Poll, eventually};
 
 /// A redis without persistence that listens on [`REDIS_PORT`] of all its addresses.
 pub const REDIS: [&str; 10] =
@@ -21,10 +21,6 @@ pub const REDIS: [&str; 10] =
 /// Where [`REDIS`] listens.
 pub const REDIS_PORT: u16 = 6379;
 
-/// How long a job may take to exit.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long a server may take until it accepts connections.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
 const PURPOSE: &str = "test";
 
 /// A lab of two nodes and a client, and a temporary directory. Both are removed on drop.
@@ -287,19 +283,9 @@ impl Fixture {
     /// # Panics
     /// On timeout.
     pub fn wait_until_it_serves(&self, name: &str, server: SocketAddr) {
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            match self.connect(server) {
-                Ok(_) => return,
-                Err(error) => {
-                    assert!(
-                        Instant::now() < deadline,
-                        "{name} does not serve {server}: {error}\n{}",
-                        self.logs("A", name)
-                    );
-                }
-            }
-            std::thread::sleep(Duration::from_millis(20));
+        let poll = Poll::start();
+        while let Err(error) = self.connect(server) {
+            assert!(poll.pause(), "{name} does not serve {server}: {error}\n{}", self.logs("A", name));
         }
     }
 
@@ -371,10 +357,9 @@ impl Fixture {
     /// # Panics
     /// On timeout.
     pub fn wait_until_empty(&self, node: &str) {
-        let begin = Instant::now();
+        let poll = Poll::start();
         while !self.shims(node).is_empty() {
-            assert!(begin.elapsed() < Duration::from_secs(20), "a shim stays on {node}\n{}", self.state_logs());
-            std::thread::sleep(Duration::from_millis(20));
+            assert!(poll.pause(), "a shim stays on {node}\n{}", self.state_logs());
         }
     }
 
@@ -441,14 +426,13 @@ impl Fixture {
     /// # Panics
     /// When it does not in time.
     pub fn wait_for_log(&self, node: &str, job: &str, words: &str) {
-        let deadline = Instant::now() + START_TIMEOUT;
+        let poll = Poll::start();
         loop {
             let logs = self.logs(node, job);
             if logs.contains(words) {
                 return;
             }
-            assert!(Instant::now() < deadline, "{job} did not write {words:?}: {logs}\n{}", self.state_logs());
-            std::thread::sleep(Duration::from_millis(20));
+            assert!(poll.pause(), "{job} did not write {words:?}: {logs}\n{}", self.state_logs());
         }
     }
 
@@ -458,15 +442,14 @@ impl Fixture {
     /// When it does not in time.
     #[must_use]
     pub fn wait_for_end(&self, name: &str) -> Exit {
-        let deadline = Instant::now() + EXIT_TIMEOUT;
+        let poll = Poll::start();
         loop {
             let jobs = self.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}"));
             let job = jobs.into_iter().find(|job| job.name == name).unwrap_or_else(|| panic!("{name} is not listed"));
             if let Some(exit) = job.exit {
                 return exit;
             }
-            assert!(Instant::now() < deadline, "{name} does not end: {job:?}\n{}", self.state_logs());
-            std::thread::sleep(Duration::from_millis(50));
+            assert!(poll.pause(), "{name} does not end: {job:?}\n{}", self.state_logs());
         }
     }
 

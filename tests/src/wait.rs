@@ -4,7 +4,28 @@ use std::time::{Duration, Instant};
 
 /// How long anything may take on a loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(20);
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(250);
+
+/// Paces a polling loop. The pauses grow, because an attempt that starts `migd` takes CPU time from the awaited work.
+#[derive(Debug)]
+pub struct Poll(Instant);
+
+impl Poll {
+    /// Starts the timeout.
+    #[must_use]
+    pub fn start() -> Poll {
+        Poll(Instant::now())
+    }
+
+    /// Sleeps until the next attempt is due. Returns `false` after [`TIMEOUT`].
+    #[must_use]
+    pub fn pause(&self) -> bool {
+        let waited = self.0.elapsed();
+        std::thread::sleep((waited / 4).clamp(MIN_PAUSE, MAX_PAUSE));
+        waited < TIMEOUT
+    }
+}
 
 /// Waits until a condition holds.
 ///
@@ -21,12 +42,11 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
 /// After [`TIMEOUT`], with the last error.
 #[track_caller]
 pub fn eventually<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
+    let poll = Poll::start();
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(found) => assert!(Instant::now() < deadline, "{found}"),
+            Err(found) => assert!(poll.pause(), "{found}"),
         }
-        std::thread::sleep(POLL);
     }
 }

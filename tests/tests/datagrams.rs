@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::{Client, DaemonRequest, JobView, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle};
 use tests::programs::{go_udp, python_udp};
 use tests::signals::uninterrupted;
+use tests::wait::TIMEOUT;
 use tests::{Fixture, Load, datagrams};
 
 const ROUND_TRIPS: usize = 3;
@@ -154,7 +155,7 @@ s.recv(10)
     fixture.move_job("begun", "A", "B");
     fixture.move_process("begun", "B", "A");
     client.send_to(b"go on", (job.address, PORT)).expect("it is sent");
-    client.set_read_timeout(Some(Duration::from_secs(10))).expect("it is a socket");
+    client.set_read_timeout(Some(TIMEOUT)).expect("it is a socket");
     let mut buffer = [0; 100];
     let (length, from) = uninterrupted(|| client.recv_from(&mut buffer)).expect("a datagram");
     assert_eq!((&buffer[..length], from), (&b"half-whole"[..], SocketAddr::from((job.address, PORT))));

@@ -7,6 +7,7 @@ use api::{DrainReport, DrainState, JobView};
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, text};
 use tests::load::redis;
+use tests::wait::TIMEOUT;
 use tests::{Fixture, Load};
 
 const NODES: [&str; 3] = ["A", "B", "C"];
@@ -75,7 +76,7 @@ fn home_routed_sockets_are_moved_and_obstacles_are_reported() {
 
     // A job with its own time namespace can't migrate.
     let _ = fixture.run("B", "boxed", &["unshare", "--time", "--fork", "sleep", "1000"]);
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + TIMEOUT;
     while !fixture.migd_output("B", &["inspect", "boxed"]).contains("namespace") {
         assert!(Instant::now() < deadline, "it makes its namespace");
         std::thread::sleep(Duration::from_millis(50));

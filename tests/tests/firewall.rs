@@ -12,6 +12,7 @@ use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
 use tests::nodes::{STATEFUL, WITH_CONTAINERS, add_container, harden, nft, on_node, set, setting};
+use tests::wait::TIMEOUT;
 
 /// How long a host may take to refuse a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -50,7 +51,7 @@ fn connections_survive_behind_a_firewall_that_forwards_nothing() {
 
 /// Waits until the condition holds.
 fn wait_until(what: impl Fn() -> String, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "{}", what());
         std::thread::sleep(Duration::from_millis(20));

@@ -10,6 +10,7 @@ use lab::{Disks, LabNames, down};
 use tests::Fixture;
 use tests::fixture::{binary, text};
 use tests::processes::{kill, with_argument, with_variable};
+use tests::wait::TIMEOUT;
 
 /// A lab's resources on the host: namespaces, files, mounts, loop devices, images, and processes with its `MIGD_LAB`.
 fn traces(names: &LabNames) -> Vec<String> {
@@ -43,7 +44,7 @@ fn processes_with(argument: &str) -> Vec<u32> {
 }
 
 fn wait_until_gone(argument: &str) {
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = Instant::now() + TIMEOUT;
     while !processes_with(argument).is_empty() {
         assert!(Instant::now() < deadline, "{argument} still runs: {:?}", processes_with(argument));
         std::thread::sleep(Duration::from_millis(5));
@@ -68,7 +69,7 @@ impl Drop for Down {
 
 /// Waits until a node's /var/log/syslog has all of these texts, and returns it.
 fn syslog_with(fixture: &Fixture, node: &str, texts: &[&str]) -> String {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let log = fs::read_to_string(fixture.file_on(node, "/var/log/syslog")).expect("the node's log");
         if texts.iter().all(|text| log.contains(text)) {
@@ -159,7 +160,7 @@ fn a_daemon_that_was_killed_finds_its_jobs_again() {
     let before = fixture.run("A", "sleeper", &["sleep", &own_seconds(4)]);
     fixture.lab.kill_daemon("A").expect("it was running");
     fixture.lab.restart_daemon("A").unwrap_or_else(|error| panic!("{error:#}"));
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let jobs = fixture.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}"));
         if let [job] = jobs.as_slice()

@@ -9,6 +9,7 @@ use tests::Fixture;
 use tests::fixture::{binary, text};
 use tests::processes::kill;
 use tests::python::{Python, assert_says, expect};
+use tests::wait::Poll;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Prints a line at each start, and exits with status 0 on SIGTERM. Its child outlives it.
@@ -26,14 +27,13 @@ fn jobs(fixture: &Fixture) -> Vec<JobEntry> {
 /// Waits until the latest job of this name satisfies a condition.
 #[track_caller]
 fn wait_for(fixture: &Fixture, name: &str, holds: impl Fn(&JobEntry) -> bool) -> JobEntry {
-    let deadline = Instant::now() + TIMEOUT;
+    let poll = Poll::start();
     loop {
         let found = jobs(fixture).into_iter().rfind(|job| job.name == name);
         match found {
             Some(job) if holds(&job) => return job,
-            _ => assert!(Instant::now() < deadline, "timed out: {found:?}\n{}", fixture.state_logs()),
+            _ => assert!(poll.pause(), "timed out: {found:?}\n{}", fixture.state_logs()),
         }
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 

@@ -66,7 +66,7 @@ fn expelling_the_target_aborts_a_migration_immediately() {
     assert_eq!(fixture.run("A", "big", &["python3", "-c", BIG]).node, "A");
     fixture.wait_for_log("A", "big", "filled");
     let moving = fixture.migd("A", &["move", "big", "B"]).stderr(Stdio::piped()).spawn().expect("migd starts");
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     let target = loop {
         match fixture.shims("B")[..] {
             [shim] => break shim,
@@ -92,7 +92,7 @@ fn a_home_node_resets_the_connections_of_a_job_on_an_expelled_node() {
     connection.write_all(b"PING\r\n").expect("it is connected");
     connection.read_exact(&mut response).expect("the process responds");
     assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("expelled node B"));
-    connection.set_read_timeout(Some(Duration::from_secs(5))).expect("a time-out");
+    connection.set_read_timeout(Some(TIMEOUT)).expect("a time-out");
     let ended = uninterrupted(|| connection.read(&mut response));
     assert!(matches!(&ended, Err(error) if error.kind() == ErrorKind::ConnectionReset), "{ended:?}");
 }

@@ -10,6 +10,7 @@ use sys::net::capture::CaptureFilter;
 use tests::load::{echo, http, redis};
 use tests::processes::kill;
 use tests::programs::{python_echo, write_pattern};
+use tests::wait::TIMEOUT;
 use tests::{Fixture, Load};
 
 const PORT: u16 = 7000;
@@ -76,7 +77,7 @@ fn a_target_killed_during_a_migration_leaves_the_job_on_the_source() {
 
 /// Kills the receiving shim on node B shortly after it starts.
 fn kill_when_it_appears(fixture: &Fixture) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(&pid) = fixture.shims("B").first() {
             // Let the transfer begin.
@@ -91,7 +92,7 @@ fn kill_when_it_appears(fixture: &Fixture) {
 
 /// Retries the migration, because other nodes take a moment to notice a restarted node.
 fn move_when_the_node_is_known(fixture: &Fixture) {
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let outcome = fixture.lab.move_job("redis", "A", "B");
         match outcome {

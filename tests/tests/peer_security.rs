@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
 use tests::Fixture;
 use tests::signals::uninterrupted;
+use tests::wait::TIMEOUT;
 
 /// A string that occurs many times in a job's memory, and nowhere else.
 const SECRET: &[u8] = b"wjtjcmf!up!opcpez!cvu!uif!kpc";
@@ -121,7 +122,7 @@ fn connect_with(fixture: &Fixture, credentials: &Credentials) -> Peer<StreamOwne
 /// Asserts that node A has logged exactly one refusal of the client's address, with this reason.
 fn assert_refused_once(fixture: &Fixture, reason: &str) {
     let path = fixture.lab.names().state("A").join("daemon.log");
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let log = std::fs::read_to_string(&path).expect("a log");
         // Node B may have been refused too, before node A learned that it had joined.

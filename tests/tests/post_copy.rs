@@ -79,7 +79,7 @@ fn wait_until(fixture: &Fixture, what: &str, mut condition: impl FnMut() -> bool
     let begin = Instant::now();
     while !condition() {
         assert!(begin.elapsed() < Duration::from_secs(90), "timed out waiting for {what}\n{}", fixture.state_logs());
-        std::thread::sleep(Duration::from_millis(50));
+        std::thread::sleep(Duration::from_millis(200));
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use tests::Fixture;
 use tests::fixture::text;
 use tests::processes::interrupt;
+use tests::wait::TIMEOUT;
 
 /// Writes a line every 20 ms until the file `$0` exists, and then stores the number of lines in it.
 const COUNT: &str =
@@ -20,7 +21,7 @@ fn start(fixture: &Fixture, arguments: &[&str]) -> Child {
 
 /// Waits for the exit, with a timeout.
 fn wait(child: &mut Child) -> Option<i32> {
-    let deadline = Instant::now() + Duration::from_secs(15);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(status) = child.try_wait().expect("our child") {
             return status.code();
@@ -125,7 +126,7 @@ fn logs_returns_for_a_job_that_writes_continuously() {
         child.stdout.take().expect("a pipe").read_to_string(&mut lines).expect("a pipe");
         lines
     };
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     while last_lines("A").is_empty() {
         assert!(Instant::now() < deadline, "nothing is in the log");
     }

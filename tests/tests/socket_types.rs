@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use tests::Fixture;
 use tests::signals::uninterrupted;
+use tests::wait::TIMEOUT;
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 7, 0, 1);
 const PORT: u16 = 7001;
@@ -26,7 +27,7 @@ fn await_rounds(fixture: &Fixture, node: &str) {
 fn ask_group(fixture: &Fixture) {
     let asked = fixture.client().run(|| {
         let socket = UdpSocket::bind((fixture.client_address(), 0))?;
-        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         socket.send_to(b"question", (GROUP, PORT))?;
         let mut buffer = [0; 100];
         let (length, sender) = uninterrupted(|| socket.recv_from(&mut buffer))?;
@@ -106,7 +107,7 @@ fn tcpdump_keeps_capturing() {
     let wait_for_both = |words: &str| {
         let begin = Instant::now();
         while fixture.logs("A", "capture").matches(words).count() < 2 {
-            assert!(begin.elapsed() < Duration::from_secs(20), "{words}: {}", fixture.logs("A", "capture"));
+            assert!(begin.elapsed() < TIMEOUT, "{words}: {}", fixture.logs("A", "capture"));
             std::thread::sleep(Duration::from_millis(50));
         }
     };

@@ -12,6 +12,7 @@ use tests::fixture::{REDIS, REDIS_PORT, text};
 use tests::load::{Load, echo};
 use tests::nodes::{STATEFUL, harden, nft, on_node};
 use tests::programs::python_echo;
+use tests::wait::TIMEOUT;
 
 /// Strict reverse path filtering for IPv6, which has no rp_filter sysctl.
 const STRICT6: &str = "
@@ -54,7 +55,7 @@ fn counters(fixture: &Fixture, client: &str, servers: [SocketAddr; 2]) -> [Count
 
 /// Waits until the condition holds.
 fn wait_until(what: impl Fn() -> String, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(15);
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "{}", what());
         std::thread::sleep(Duration::from_millis(50));

@@ -13,6 +13,7 @@ use tests::Fixture;
 use tests::pattern::Pattern;
 use tests::remote::Remote;
 use tests::signals::uninterrupted;
+use tests::wait::TIMEOUT;
 use tests::wire::{self, Wire};
 
 /// A fixture with the server listening.
@@ -110,7 +111,7 @@ fn in_the_syn_queue() {
     outcome.unwrap_or_else(|error| panic!("{error:#}\n{}", fixture.state_logs()));
     assert_eq!(before, after, "the initial sequence number changed: the connection request was not migrated");
     let mut stream = connecting.join().expect("no panic").expect("the connection is made after the move");
-    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a socket");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
     let number = remote.accept();
     exchange_and_close(&mut remote, &mut stream, &number);
 }
@@ -131,7 +132,7 @@ fn syn_ack(fixture: &Fixture, node: &str, server: SocketAddr) -> u32 {
         sys::net::capture::Capture::open(link, CaptureFilter::Host(address))
     };
     let capture = namespace.run(open).expect("a capture");
-    let deadline = Instant::now() + Duration::from_secs(15);
+    let deadline = Instant::now() + TIMEOUT;
     let mut frame = [0; 128];
     while Instant::now() < deadline {
         match capture.next(&mut frame).expect("a capture") {
@@ -273,7 +274,7 @@ fn connect_from(fixture: &Fixture, own: SocketAddr, server: SocketAddr) -> TcpSt
         socket.set_reuse_address(true)?;
         socket.bind(&own.into())?;
         socket.connect_timeout(&server.into(), Duration::from_secs(10))?;
-        socket.set_read_timeout(Some(Duration::from_secs(20)))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         Ok(socket.into())
     };
     fixture.client().run(connect).unwrap_or_else(|error| panic!("no connection from {own}: {error}"))
@@ -281,7 +282,7 @@ fn connect_from(fixture: &Fixture, own: SocketAddr, server: SocketAddr) -> TcpSt
 
 /// Waits until the kernel's socket has nothing unacknowledged, its FIN included.
 fn wait_until_acknowledged(stream: &TcpStream) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let unsent = sys::socket::send_memory(stream.as_fd()).expect("a socket");
         if unsent == 0 {

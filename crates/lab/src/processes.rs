@@ -155,7 +155,7 @@ mod tests {
             .env(MARK, &lab)
             .spawn()
             .expect("sh starts");
-        let deadline = Instant::now() + Duration::from_secs(5);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while selector.find().len() < 2 && Instant::now() < deadline {
             std::thread::sleep(POLL);
         }

@@ -29,7 +29,7 @@ impl Tracee {
     fn stop(&self) -> Stopped {
         let seized = Seized::new(self.pid()).expect("it can be traced");
         seized.interrupt().expect("it is traced");
-        seized.wait_stop(Duration::from_secs(5)).expect("it stops").expect("it is alive")
+        seized.wait_stop(Duration::from_secs(60)).expect("it stops").expect("it is alive")
     }
 
     fn status(&self, key: &str) -> String {
@@ -155,7 +155,7 @@ fn a_child_forked_by_a_batch_is_traced_and_detached() {
     assert_eq!(children.len(), 1);
     assert_eq!(i64::from(children[0].as_raw()), results.raw(fork));
     let mut child =
-        Seized::auto_attached(children[0]).wait_stop(Duration::from_secs(5)).expect("it stops").expect("it is alive");
+        Seized::auto_attached(children[0]).wait_stop(Duration::from_secs(60)).expect("it stops").expect("it is alive");
     let mut batch = SyscallBatch::new();
     let pid = batch.syscall(libc::SYS_getpid, &[]);
     let results = batch.run(&mut child, region).expect("the child has the region");
@@ -179,7 +179,7 @@ fn threads_run_their_batches_in_parallel() {
         .map(|name| {
             let seized = Seized::new(Pid::from_raw(name.parse().expect("a number"))).expect("it can be traced");
             seized.interrupt().expect("it is traced");
-            seized.wait_stop(Duration::from_secs(5)).expect("it stops").expect("it is alive")
+            seized.wait_stop(Duration::from_secs(60)).expect("it stops").expect("it is alive")
         })
         .collect();
     assert_eq!(threads.len(), THREADS + 1);

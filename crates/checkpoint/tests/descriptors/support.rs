@@ -153,7 +153,7 @@ impl Tree {
         for &Process { process, pid } in &tree.processes {
             let seized = Seized::new(pid).expect("it can be traced");
             seized.interrupt().expect("it can be stopped");
-            let stopped = seized.wait_stop(Duration::from_secs(10)).expect("it stops");
+            let stopped = seized.wait_stop(Duration::from_secs(60)).expect("it stops");
             let mut stopped = stopped.expect("it is alive");
             let region = Region::install(&mut stopped, 0x10_0000, true).expect("there is room");
             tree.stopped.insert(process, (stopped, region));
@@ -206,7 +206,7 @@ impl Tree {
             drop(stopped);
             let begin = Instant::now();
             while std::fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|entries| entries.count() > 0) {
-                assert!(begin.elapsed() < Duration::from_secs(10), "process {pid} doesn't end");
+                assert!(begin.elapsed() < Duration::from_secs(60), "process {pid} doesn't end");
                 std::thread::sleep(Duration::from_millis(1));
             }
         }

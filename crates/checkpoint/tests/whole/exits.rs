@@ -232,7 +232,7 @@ fn start_unstoppable() -> Result<Job, Box<dyn std::error::Error>> {
 fn unstoppable() -> Outcome {
     let mut job = start_unstoppable()?;
     job.input.write_all(b"x")?;
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while sys::ptrace::detach_pending() {
         ensure!(Instant::now() < deadline, "it is still traced");
         std::thread::sleep(Duration::from_millis(1));

@@ -233,7 +233,7 @@ fn stress(lab: &Lab) {
     let serve = [script.as_str(), "serve", "7777"];
     let _server = serving(lab.command(&lab.client, Path::new("python3"), &serve));
     // The first job's TUN device disappears shortly after its process.
-    let until = Instant::now() + Duration::from_secs(10);
+    let until = Instant::now() + Duration::from_secs(60);
     while lab_has_device(lab) && Instant::now() < until {
         std::thread::sleep(Duration::from_millis(20));
     }
