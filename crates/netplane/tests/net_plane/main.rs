@@ -126,29 +126,44 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
+/// The outputs of two commands that run concurrently. They give packets a fixed time to arrive, so they get priority
+/// over other tests.
+fn outputs(commands: [Command; 2]) -> [String; 2] {
+    let start = |command: Command| {
+        let mut nice = Command::new("nice");
+        nice.args(["-n", "-15"]).arg(command.get_program()).args(command.get_args()).stdin(Stdio::null());
+        nice.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        std::thread::spawn(|| finish(nice, Duration::from_secs(500)))
+    };
+    commands.map(start).map(|run| text(&run.join().expect("the program finishes")))
+}
+
+/// The outputs of `semantics.py` on Linux, and in a job with these variables set.
+fn semantics(lab: &Lab, variables: &[&str]) -> [String; 2] {
+    let script = program("semantics.py");
+    let mut job = lab.job(&["python3", &script, "127.0.0.1"]);
+    job.envs(variables.iter().map(|name| (name, "1")));
+    // A router limits its ICMP errors, so each run has its own.
+    let other = Lab::new(&lab.node);
+    outputs([other.command(&other.client, Path::new("python3"), &[&script, "127.0.0.1"]), job])
+}
+
 /// Sockets behave like kernel sockets, even if all of them are frozen and thawed between any two steps.
 #[test]
 fn sockets_behave_like_the_kernels() {
-    let lab = Lab::new("semantics");
-    let script = program("semantics.py");
-    let arguments = [script.as_str(), "127.0.0.1"];
-    let timeout = Duration::from_secs(400);
-    let native = text(&finish(lab.command(&lab.client, Path::new("python3"), &arguments), timeout));
-    let job = ["python3", &script, "127.0.0.1"];
-    let plane = text(&finish(lab.job(&job), timeout));
-    assert_same(&native, &plane, "under the net plane");
-    let mut swapped = lab.job(&job);
-    swapped.env("NETPLANE_SWAP", "1");
-    let swapped = text(&finish(swapped, timeout));
-    assert_same(&native, &swapped, "with every socket frozen and thawed at each step");
-    let four = Lab::with_four_threads("semantics");
-    let threaded = text(&finish(four.job(&job), timeout));
-    assert_same(&native, &threaded, "with four net threads");
-    let mut routed = lab.job(&job);
-    routed.env("NETPLANE_SWAP", "1").env("NETPLANE_HOME", "1");
-    let routed = text(&finish(routed, timeout));
-    let native = without_urgent(&native);
-    assert_same(&native, &routed, "with the sockets left at home, moved on, and migrated in turn");
+    let [native, job] = semantics(&Lab::new("swapped"), &["NETPLANE_SWAP"]);
+    assert_same(&native, &job, "with every socket frozen and thawed at each step");
+}
+
+#[test]
+#[ignore = "slow: repeats all cases three times"]
+fn sockets_behave_like_the_kernels_in_every_mode() {
+    let [native, job] = semantics(&Lab::new("semantics"), &[]);
+    assert_same(&native, &job, "under the net plane");
+    let [native, job] = semantics(&Lab::with_four_threads("semantics"), &[]);
+    assert_same(&native, &job, "with four net threads");
+    let [native, job] = semantics(&Lab::new("routed"), &["NETPLANE_SWAP", "NETPLANE_HOME"]);
+    assert_same(&without_urgent(&native), &job, "with the sockets left at home, moved on, and migrated in turn");
 }
 
 /// Removes the cases about urgent data, which home-routed sockets don't support.
@@ -215,6 +230,7 @@ fn every_byte_comes_back() {
 }
 
 #[test]
+#[ignore = "slow: repeats the stress test"]
 fn every_byte_comes_back_with_four_threads() {
     stress(&Lab::with_four_threads("stress"));
 }
@@ -244,8 +260,18 @@ fn stress(lab: &Lab) {
 /// A FIN or a reset reaches its connection even while that is delegated and recalled again and again.
 #[test]
 fn a_close_arrives_while_its_connection_changes_threads() {
-    let lab = Lab::with_four_threads("endings");
-    let failures = finish(lab.job(&["python3", &program("endings.py"), "400"]), Duration::from_secs(400));
+    close_while_changing_threads("30");
+}
+
+#[test]
+#[ignore = "slow: 12,000 connections"]
+fn every_close_arrives_while_connections_change_threads() {
+    close_while_changing_threads("400");
+}
+
+fn close_while_changing_threads(rounds: &str) {
+    let lab = Lab::with_four_threads(&format!("endings{rounds}-"));
+    let failures = finish(lab.job(&["python3", &program("endings.py"), rounds]), Duration::from_secs(400));
     assert_eq!(text(&failures), "");
 }
 

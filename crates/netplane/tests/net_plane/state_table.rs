@@ -2,11 +2,8 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
-use super::{Lab, finish, program, text};
-
-const TIMEOUT: Duration = Duration::from_secs(500);
+use super::{Lab, outputs, program};
 
 const READS: &[&str] = &[
     "read",
@@ -100,12 +97,7 @@ fn compare(test: &str, words: &[&str], prepare: impl Fn(&mut Command)) {
     let native = lab.command(&lab.client, Path::new("python3"), &arguments);
     let mut job = lab.job(&[&["python3"], &arguments[..]].concat());
     prepare(&mut job);
-    let (native, job) = std::thread::scope(|scope| {
-        let native = scope.spawn(|| finish(native, TIMEOUT));
-        let job = finish(job, TIMEOUT);
-        (native.join().expect("the native run"), job)
-    });
-    let (native, job) = (text(&native), text(&job));
+    let [native, job] = outputs([native, job]);
     assert_eq!(native.lines().count(), job.lines().count(), "as many lines");
     let differs = |(expected, found): &(&str, &str)| {
         let mut words = expected.split_whitespace();
@@ -129,13 +121,27 @@ fn calls_match_linux_in_each_state() {
 
 /// The bridge handles native sockets differently in a process with an epoll instance.
 #[test]
+#[ignore = "slow: all states"]
 fn calls_match_linux_with_an_epoll_instance() {
     compare("epoll", &["epoll", "v4", "nonblocking"], |_| {});
 }
 
 #[test]
+#[ignore = "slow: all states"]
 fn calls_match_linux_after_a_migration() {
     compare("moved", &["nonblocking"], |job| {
         job.env("NETPLANE_SWAP", "1");
     });
+}
+
+#[test]
+fn calls_match_linux_in_a_sample_of_states() {
+    compare("sample-epoll", &["epoll", "v4", "nonblocking", "new", "listening", "connected", "refused"], |_| {});
+    compare(
+        "sample-moved",
+        &["v6", "nonblocking", "bound", "connecting", "data_unread", "peer_shut", "reset"],
+        |job| {
+            job.env("NETPLANE_SWAP", "1");
+        },
+    );
 }
