@@ -73,8 +73,9 @@ dist: ## Build the package's binary into target/package
 deb: dist ## Build the Debian package target/package/migd_VERSION_amd64.deb
 	packaging/build $(PACKAGE_DIR)/migd $(PACKAGE_VERSION) $(PACKAGE_DIR)
 
-# Property tests get new seeds only in `make test-all` and `make soak`.
+# Property tests get new seeds and more cases only in `make test-all` and `make soak`.
 check test unit: export PROPTEST_RNG_SEED ?= 1
+check test unit: export PROPTEST_CASES ?= 64
 
 check: quick-lint test-packages ## Run the lints and the unit tests (needs root)
 	$(if $(HAS_NEXTEST),$(NEXTEST) --lib --profile check,$(TEST) --lib)

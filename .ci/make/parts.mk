@@ -1,7 +1,7 @@
 # The parts of `make test-all`. They cover every case, with fewer repetitions than the targets in long.mk.
 
-ALL_PARTS := dependencies faults states programs databases outages system etcd-versions net-threads simulations balancing mpi \
-	containers releases rustdoc libraries machines
+ALL_PARTS := dependencies faults states programs repetitions databases outages system etcd-versions net-threads simulations \
+	balancing mpi containers releases rustdoc libraries machines
 PARTS ?= $(ALL_PARTS)
 # These need the CPUs to themselves.
 EXCLUSIVE_PARTS := states balancing mpi system
@@ -9,6 +9,8 @@ EXCLUSIVE_PARTS := states balancing mpi system
 # The slow tests that have a part of their own. `system` runs all others, so a new one needs no entry.
 FILTER_faults := binary(faults)
 FILTER_states := binary(process_states)
+FILTER_programs := binary(programs)
+FILTER_net-threads := (package(netplane) & test(/threads$$/)) | binary(net_threads)
 FILTER_databases := binary(databases)
 FILTER_outages := binary(outages)
 FILTER_etcd-versions := binary(replicas) & test(_etcd_)
@@ -20,7 +22,7 @@ FILTER_releases := binary(releases)
 FILTER_system := all() $(foreach part,$(ALL_PARTS),$(if $(FILTER_$(part)),- ($(FILTER_$(part)))))
 
 # Runs the slow tests of the current part, without the variables that would select only some of their cases.
-SLOW_TESTS = env -u FAULTS -u STATES -u STATES_STEP -u EXAMPLES \
+SLOW_TESTS = env -u FAULTS -u STATES -u STATES_STEP -u EXAMPLES FULL_LENGTH=1 \
 	$(NEXTEST) --profile slow --run-ignored only -E '$(FILTER_$(@:part-%=%))'
 # `COMMAND || $(call skip,REASON)` ends a part as skipped.
 skip = { echo "$(1)" | tee $$SKIP_FILE; exit 1; }
@@ -43,7 +45,14 @@ part-states:
 	$(SLOW_TESTS)
 
 part-programs:
-	ROUND_TRIPS=$(or $(ROUND_TRIPS),5) $(NEXTEST) --profile slow -E 'binary(programs)'
+	ROUND_TRIPS=$(or $(ROUND_TRIPS),5) $(NEXTEST) --profile slow --run-ignored all -E '$(FILTER_programs)'
+
+# The test files that call `tests::repetitions`, at full length.
+REPEATING = $(sort $(shell grep -rl -w repetitions tests/tests | cut -d / -f 3 | cut -d . -f 1))
+
+part-repetitions:
+	FULL_LENGTH=1 MIGD_CHURN_SEEDS=4 $(NEXTEST) --profile slow -E 'binary(memory) & test(randomly_changing)' \
+		$(foreach file,$(REPEATING),-E 'binary_id(tests::$(file))')
 
 part-databases:
 	MIGRATIONS=$(or $(DATABASE_MIGRATIONS),2) $(SLOW_TESTS)
@@ -66,7 +75,7 @@ part-net-threads:
 # The property tests and the file operations get new seeds.
 part-simulations:
 	SIMULATOR_WORLDS=$(or $(SOAK_WORLDS),450) SIMULATED_MOVES=$(or $(SOAK_MOVES),36000) CUTS=$(or $(SOAK_CUTS),4500) \
-		SIM_SEEDS=$(or $(SEEDS),18) PROPTEST_CASES=$(or $(SOAK_CASES),512) \
+		FULL_LENGTH=1 SIM_SEEDS=$(or $(SEEDS),18) PROPTEST_CASES=$(or $(SOAK_CASES),512) \
 		FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(or $(SOAK_FILES_SECONDS),20) $(NEXTEST) --profile slow --run-ignored all \
 		-E 'package(/^(netstack|handoff|codec)$$/) | (kind(lib) - package(daemon))' \
 		-E 'binary(/^(simulation|file_operations)$$/) | (package(volumes) & test(random::))'

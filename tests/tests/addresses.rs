@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT};
+use tests::repetitions;
 
 #[test]
 fn a_server_keeps_its_connections_of_both_families() {
@@ -16,7 +17,7 @@ fn a_server_keeps_its_connections_of_both_families() {
         fixture.wait_until_it_serves("server", server);
     }
     let mut counters = servers.map(|server| Counter::new(&fixture, server));
-    fixture.back_and_forth("server", 3, |_| {
+    fixture.back_and_forth("server", repetitions(1, 3), |_| {
         for counter in &mut counters {
             counter.steps(100);
         }

@@ -12,6 +12,7 @@ use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
 use tests::processes::{interrupt, kill, kill_all_in, kill_if_alive};
+use tests::repetitions;
 
 /// Exit status of a command that was refused before it changed anything.
 const REFUSED: i32 = 3;
@@ -191,7 +192,7 @@ fn a_restore_whose_shim_dies_can_be_repeated() {
     let server = fixture.serve_redis();
     let file = fixture.path("redis.job");
     let _ = checkpoint(&fixture, "redis", &file, &[]);
-    for delay_ms in [100, 400, 700, 1000, 1300, 1600] {
+    for delay_ms in [100, 700, 400, 1000, 1300, 1600].into_iter().take(repetitions(2, 6)) {
         let restoring = start(fixture.migd("A", &["restore", &file, "--node", "B"]));
         std::thread::sleep(Duration::from_millis(delay_ms));
         fixture.shims("B").into_iter().for_each(kill_if_alive);

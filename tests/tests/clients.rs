@@ -87,6 +87,7 @@ fn redis_cli_in_the_middle_of_its_work() {
 }
 
 #[test]
+#[ignore = "slow: saturates the CPUs"]
 fn iperf3_in_the_middle_of_a_run_in_each_direction() {
     let fixture = Fixture::new();
     let address = fixture.client_address().to_string();

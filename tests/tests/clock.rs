@@ -7,6 +7,7 @@ use lab::{Spec, unique_name};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::binary;
+use tests::repetitions;
 
 /// From Debian's package `libfaketime`. It offsets a program's clock by a value that it reads from a file.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
@@ -25,7 +26,8 @@ fn a_clock_jump_disturbs_no_job_and_no_migration() {
     let fixture = Fixture::of_script(spec, &script);
     let mut counter = Counter::new(&fixture, fixture.serve_redis());
     counter.steps(50);
-    for (number, (node, time)) in [("B", "+3600"), ("A", "-3600"), ("B", "+0"), ("C", "-3600")].into_iter().enumerate()
+    for (number, (node, time)) in
+        [("B", "+3600"), ("A", "-3600"), ("B", "+0"), ("C", "-3600")].into_iter().take(repetitions(2, 4)).enumerate()
     {
         let name = format!("at{number}");
         std::fs::write(fixture.path(&format!("time-{node}")), format!("{time}\n")).expect("the directory is writable");

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use api::{Client, DaemonRequest, JobView, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle};
 use tests::programs::{go_udp, python_udp};
+use tests::repetitions;
 use tests::signals::uninterrupted;
 use tests::wait::TIMEOUT;
 use tests::{Fixture, Load, datagrams};
 
-const ROUND_TRIPS: usize = 3;
 const PORT: u16 = 7000;
 const CLIENTS: u64 = 4;
 
 /// Migrates a server back and forth under load.
 fn survives(fixture: &Fixture, name: &str, load: Load) {
     load.must_progress();
-    fixture.back_and_forth(name, ROUND_TRIPS, |_| load.must_progress());
+    fixture.back_and_forth(name, repetitions(1, 3), |_| load.must_progress());
     let steps = load.stop().unwrap_or_else(|errors| panic!("{errors}\n{}", fixture.state_logs()));
     assert!(steps > 0);
 }
@@ -53,6 +53,7 @@ fn an_asyncio_echo_server() {
 }
 
 #[test]
+#[ignore = "slow: one more server"]
 fn a_static_echo_server_in_go() {
     let fixture = Fixture::new();
     let program = go_udp(&fixture);
@@ -91,6 +92,7 @@ runpy.run_path(sys.argv[0], run_name='__main__')";
     let servers = datagrams::serve(&fixture, "python", &argv, PORT, b"anybody there?");
     let echo = move |number, shared: &_| datagrams::echo(one_of(&servers, number), number + 1, shared);
     let load = Load::start(|| fixture.client(), CLIENTS, echo);
+    let growth_percent = u32::try_from(repetitions(300, 150)).expect("it is small");
     let mut limit = Duration::from_millis(10);
     loop {
         load.must_progress();
@@ -101,7 +103,7 @@ runpy.run_path(sys.argv[0], run_name='__main__')";
         };
         assert!(matches!(&obstacles[..], [only] if only.code == Obstacle::DOWNTIME_LIMIT), "{obstacles:?}");
         fixture.wait_until_empty("B");
-        limit = limit * 3 / 2;
+        limit = limit * growth_percent / 100;
     }
     load.must_progress();
     load.stop().unwrap_or_else(|errors| panic!("{errors}\n{}", fixture.state_logs()));

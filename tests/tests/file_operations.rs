@@ -11,6 +11,7 @@ use api::JobState;
 use tests::Fixture;
 use tests::fixture::text;
 use tests::processes::{go_on, kill, stop};
+use tests::repetitions;
 
 const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/file_operations.py");
 const DATA: &str = "/srv/data";
@@ -126,7 +127,7 @@ fn compare_with_one_disk(is_managed: bool) {
     seed.hash(&mut scenario.random);
 
     let (begin, mut count, mut disturbed, mut aborted, mut failures) = (Instant::now(), 0, 0, 0, Vec::new());
-    while begin.elapsed() < time || count < 6 {
+    while begin.elapsed() < time || count < repetitions(3, 6) {
         let faults = [Fault::TargetShim, Fault::TargetShim, Fault::SourceDaemon, Fault::TargetDaemon];
         let fault = (count % 3 == 2).then(|| faults[scenario.below(4) as usize]);
         match (scenario.migrate(fault), fault) {

@@ -12,6 +12,7 @@ use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
 use tests::nodes::{STATEFUL, WITH_CONTAINERS, add_container, harden, nft, on_node, set, setting};
+use tests::repetitions;
 use tests::wait::TIMEOUT;
 
 /// How long a host may take to refuse a connection.
@@ -32,7 +33,7 @@ fn connections_survive_behind_a_firewall_that_forwards_nothing() {
     }
     let server = fixture.serve_redis();
     let mut counters = [server, address6(&fixture, "redis")].map(|server| Counter::new(&fixture, server));
-    fixture.back_and_forth("redis", 3, |_| {
+    fixture.back_and_forth("redis", repetitions(1, 3), |_| {
         for counter in &mut counters {
             counter.steps(50);
         }
@@ -125,7 +126,7 @@ fn clients_on_a_node_and_in_its_containers_keep_their_connections() {
     let clients = [fixture.lab.namespace("A").expect("the node"), container];
     let connect = |client: &NetNamespace| client.run(|| TcpStream::connect(server)).expect("it serves");
     let mut counters = clients.each_ref().map(|client| Counter::over(connect(client)));
-    fixture.back_and_forth("redis", 3, |_| {
+    fixture.back_and_forth("redis", repetitions(1, 3), |_| {
         for (counter, client) in counters.iter_mut().zip(&clients) {
             counter.steps(50);
             Counter::over(connect(client)).steps(1);

@@ -85,6 +85,7 @@ fn python_echo_survives_every_transition() {
 
 /// No datagram is lost or duplicated.
 #[test]
+#[ignore = "slow: repeats the transitions of redis"]
 fn udp_echo_survives_every_transition() {
     let fixture = Fixture::with_nodes(3);
     let script = python_udp(&fixture);
@@ -113,6 +114,7 @@ fn wait_until_home_shim_exits(fixture: &Fixture) {
 }
 
 #[test]
+#[ignore = "slow: saturates the CPUs"]
 fn iperf3_server_survives_home_routing_in_each_direction() {
     let fixture = Fixture::new();
     let port = PORT.to_string();

@@ -210,6 +210,7 @@ fn the_comparison_relates_a_job_and_pasta_to_the_kernel() {
 }
 
 #[test]
+#[ignore = "slow: runs several benchmarks"]
 fn scenarios_run_on_shaped_links_and_their_results_are_merged() {
     let directory = tempfile::tempdir().expect("a directory");
     let saved = directory.path().join("scenarios.json");

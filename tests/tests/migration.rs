@@ -10,6 +10,7 @@ use sys::net::capture::CaptureFilter;
 use tests::load::{echo, http, redis};
 use tests::processes::kill;
 use tests::programs::{python_echo, write_pattern};
+use tests::repetitions;
 use tests::wait::TIMEOUT;
 use tests::{Fixture, Load};
 
@@ -26,7 +27,7 @@ fn fill(fixture: &Fixture, server: SocketAddr, megabytes: usize) {
 }
 
 #[test]
-fn ten_migrations_under_load_cause_no_reset_or_icmp_unreachable() {
+fn migrations_under_load_cause_no_reset_or_icmp_unreachable() {
     let fixture = Fixture::new();
     write_pattern(fixture.path("file"), 9, 1 << 20);
     let script = python_echo(&fixture);
@@ -36,7 +37,7 @@ fn ten_migrations_under_load_cause_no_reset_or_icmp_unreachable() {
     let watch = Watch::start(&fixture.client(), CaptureFilter::Refusals).expect("a capture");
     let load = Load::start(|| fixture.client(), 2, move |number, shared| echo(server, number + 1, shared));
     let load = load.and(Load::start(|| fixture.client(), 1, move |_, shared| http(web, "/file", 9, 1 << 20, shared)));
-    for _ in 0..5 {
+    for _ in 0..repetitions(1, 5) {
         for (from, to) in [("A", "B"), ("B", "A")] {
             fixture.move_job("echo", from, to);
             fixture.move_job("web", from, to);

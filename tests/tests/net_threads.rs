@@ -145,6 +145,7 @@ while True:
 }
 
 #[test]
+#[ignore = "slow: throttles a net thread and waits for the load averages"]
 fn the_number_follows_the_load() {
     let fixture = Fixture::new();
     let server = serve(&fixture, "echo", &["--net-threads", "1-2"], &["python3", &python_echo(&fixture), "7000"], 7000);

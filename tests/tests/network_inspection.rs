@@ -70,9 +70,9 @@ fn a_capture_has_every_packet_across_migrations_and_sockets_are_listed() {
     let table = fixture.migd_output("B", &["inspect", "--sockets", "echo"]);
     assert!(table.contains(&peer) && table.contains("cwnd:"), "{table}");
 
-    let times = |number| read(&file).windows(8).filter(|part| *part == word(number)).count();
+    let times = |words: &[[u8; 8]], number| words.iter().filter(|found| **found == word(number)).count();
     let deadline = Instant::now() + Duration::from_secs(30);
-    while times(sent - 1) < 2 {
+    while times(&words(&read(&file)), sent - 1) < 2 {
         assert!(Instant::now() < deadline, "the last word isn't recorded");
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -80,10 +80,11 @@ fn a_capture_has_every_packet_across_migrations_and_sockets_are_listed() {
     assert!(pcap.wait().expect("our child").success());
 
     // Every word passed in both directions, before, between and after the migrations.
-    let missing: Vec<u32> = (0..sent).filter(|number| times(*number) < 2).collect();
-    assert!(missing.is_empty(), "of {sent} words, these were not recorded in both directions: {missing:?}");
     let capture = read(&file);
-    let first = |number| capture.windows(8).position(|part| part == word(number));
+    let words = words(&capture);
+    let missing: Vec<u32> = (0..sent).filter(|number| times(&words, *number) < 2).collect();
+    assert!(missing.is_empty(), "of {sent} words, these were not recorded in both directions: {missing:?}");
+    let first = |number| words.iter().position(|found| *found == word(number));
     assert!((1..sent).all(|number| first(number - 1) < first(number)), "the order of the words");
     let blocks = blocks(&capture);
     let nodes: Vec<char> = blocks.iter().filter_map(|block| section_node(block)).collect();
@@ -91,6 +92,11 @@ fn a_capture_has_every_packet_across_migrations_and_sockets_are_listed() {
     // A packet's time, in nanoseconds, is part of its block.
     let packets = blocks.iter().filter(|block| block[..4] == 6u32.to_ne_bytes());
     assert_eq!(packets.clone().count(), packets.collect::<HashSet<_>>().len(), "a packet is there twice");
+}
+
+/// The words in a capture, in order.
+fn words(capture: &[u8]) -> Vec<[u8; 8]> {
+    capture.windows(8).filter(|part| part.starts_with(b"word")).flat_map(<[u8; 8]>::try_from).collect()
 }
 
 fn read(file: &str) -> Vec<u8> {

@@ -5,6 +5,7 @@ use lab::Disks;
 use serde_json::Value;
 use tests::Fixture;
 use tests::python::{Python, assert_says, expect};
+use tests::repetitions;
 
 const REFUSED: i32 = 3;
 
@@ -175,7 +176,7 @@ fn a_file_that_is_opened_during_a_migration_is_not_lost() {
          print(n, file=file); threading.Event().wait(0.002); file.seek(0); assert file.read() == f'{n}\\n'; os.remove(file.name)\n    \
          except Exception as error: errors.append(error)\nthreading.Thread(target=churn, daemon=True).start()",
     );
-    for target in ["B", "A"].repeat(4) {
+    for target in ["B", "A"].repeat(repetitions(2, 4)) {
         expect(&fixture, "A", &["move", "job", target], 0);
     }
     assert_eq!(job.run("errors"), "[]");

@@ -119,6 +119,7 @@ entry[7] >> 7";
 }
 
 #[test]
+#[ignore = "slow: copies all pages at a low bandwidth"]
 fn a_drain_waits_for_the_last_page() {
     let PostCopy { mut job, command, fixture } = PostCopy::begin_by(&["drain", "A"]);
     job.run("threading.Thread(target=lambda: all(map(is_right, range(PAGES)))).start()");
@@ -138,6 +139,7 @@ fn the_job_is_lost_with_the_shim_of_the_source() {
 }
 
 #[test]
+#[ignore = "slow: one more failure of the source"]
 fn a_job_that_has_exited_on_the_target_is_not_lost_with_the_shim_of_the_source() {
     let PostCopy { command, fixture, job: _job } = PostCopy::begin();
     let source = fixture.shims("A");

@@ -256,7 +256,7 @@ fn difference(fixture: &Fixture, name: &str, command: &[String]) -> Option<Strin
 
 #[test]
 fn a_sample_of_process_states_migrates() {
-    migrate_states(if std::env::var_os("STATES").is_some() { 1 } else { 6 });
+    migrate_states(if std::env::var_os("STATES").is_some() { 1 } else { 18 });
 }
 
 #[test]

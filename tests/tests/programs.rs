@@ -18,7 +18,7 @@ use tests::{Fixture, Load};
 const PORT: u16 = 7000;
 
 fn round_trips() -> usize {
-    std::env::var("ROUND_TRIPS").map_or(2, |text| text.parse().expect("ROUND_TRIPS is a number"))
+    std::env::var("ROUND_TRIPS").map_or(1, |text| text.parse().expect("ROUND_TRIPS is a number"))
 }
 
 /// Migrates a server back and forth under load.
@@ -62,6 +62,7 @@ fn redis_server() {
 }
 
 #[test]
+#[ignore = "slow: one more server"]
 fn memcached_with_its_threads() {
     let fixture = Fixture::new();
     let argv = ["memcached", "-u", "root", "-l", "0.0.0.0", "-p", &PORT.to_string(), "-U", "0"];
@@ -71,6 +72,7 @@ fn memcached_with_its_threads() {
 }
 
 #[test]
+#[ignore = "slow: one more server"]
 fn python_http_server() {
     let fixture = Fixture::new();
     write_pattern(fixture.path("file"), 9, 3 << 20);
@@ -121,6 +123,7 @@ print(ask(port, b'GET /file HTTP/1.0\r\n\r\n').split(b'\r\n\r\n')[1], ask(port +
 }
 
 #[test]
+#[ignore = "slow: one more server"]
 fn python_asyncio_echo() {
     let fixture = Fixture::new();
     let script = python_echo(&fixture);
@@ -128,6 +131,7 @@ fn python_asyncio_echo() {
 }
 
 #[test]
+#[ignore = "slow: one more server"]
 fn static_threaded_rust_echo() {
     let fixture = Fixture::new();
     let program = static_rust_echo(&fixture);
@@ -142,6 +146,7 @@ fn static_go_echo_server() {
 }
 
 #[test]
+#[ignore = "slow: one more server"]
 fn nginx_in_a_single_process() {
     let fixture = Fixture::new();
     write_pattern(fixture.path("file"), 9, 3 << 20);
@@ -245,6 +250,7 @@ fn shell_on_a_terminal_with_its_jobs() {
 }
 
 #[test]
+#[ignore = "slow: saturates the CPUs"]
 fn iperf3_server_in_the_middle_of_a_run_in_each_direction() {
     let fixture = Fixture::new();
     // iperf3 would treat a readiness probe as a failed test.

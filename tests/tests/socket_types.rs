@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use tests::Fixture;
+use tests::repetitions;
 use tests::signals::uninterrupted;
 use tests::wait::TIMEOUT;
 
@@ -119,7 +120,7 @@ fn tcpdump_keeps_capturing() {
         socket.send_to(&vec![0; sent], (job.address, PORT)).expect("it is sent");
     };
     send();
-    fixture.back_and_forth("capture", 6, |_| send());
+    fixture.back_and_forth("capture", repetitions(2, 6), |_| send());
     wait_for_both(&format!("length {sent}\n"));
     let logs = fixture.logs("A", "capture");
     assert!((1..=sent).all(|length| logs.matches(&format!("UDP, length {length}\n")).count() == 2), "{logs}");

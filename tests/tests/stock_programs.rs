@@ -167,6 +167,7 @@ fn one_drain_migrates_nginx_a_jvm_gunicorn_and_postfix() {
 }
 
 #[test]
+#[ignore = "slow: starts several JVMs"]
 fn jvms_with_the_same_pid_keep_their_own_hsperfdata() {
     let fixture = Fixture::new();
     Jvm::compile(&fixture);

@@ -104,6 +104,7 @@ fn nodes(fixture: &Fixture, at: &str) -> Vec<NodeView> {
 }
 
 #[test]
+#[ignore = "slow: waits for heartbeats"]
 fn another_node_forwards_for_a_job_when_the_first_dies() {
     let mut fixture = two_subnets(4, "");
     let _ = fixture.run("B", "redis", &REDIS);
@@ -176,6 +177,7 @@ fn a_blocked_tunnel_is_reported_and_prevents_migration() {
 }
 
 #[test]
+#[ignore = "slow: waits for the tunnel's removal"]
 fn the_last_job_leaves_no_tunnel_behind() {
     for arguments in ["", "--firewall respect"] {
         let fixture = two_subnets(2, arguments);

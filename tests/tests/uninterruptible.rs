@@ -57,6 +57,7 @@ fn a_parent_in_vfork_continues_after_an_aborted_migration() {
 }
 
 #[test]
+#[ignore = "slow: waits for the freeze to time out"]
 fn a_parent_in_vfork_can_be_killed_after_an_aborted_migration() {
     let fixture = Fixture::new();
     start_vfork(&fixture);
@@ -121,6 +122,7 @@ while True:
 "#;
 
 #[test]
+#[ignore = "slow: waits for the freeze to time out"]
 fn a_job_with_a_hung_file_server_continues_and_can_be_killed() {
     let fixture = Fixture::new();
     let (_server, mut wait_for) = SilentServer::start(&fixture, "/srv/silent");

@@ -50,6 +50,7 @@ fn embedded_survives_kills_during_writes() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections"]
 fn etcd_survives_kills_during_writes() {
     run(async { guarantees::acknowledged_writes_survive_kills(&mut EtcdHost::new(1)).await });
 }
@@ -68,6 +69,7 @@ fn etcd_reports_an_exceeded_quota() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections"]
 fn etcd_tolerates_the_loss_of_one_of_three_members() {
     run(async { guarantees::tolerates_member_failures(&mut EtcdHost::new(3)).await });
 }

@@ -18,7 +18,7 @@ use clients::{Client, Postgres, Redis, Store};
 use writer::{Ledger, Writer};
 
 const JOB: &str = "db";
-const DEFAULT_MIGRATIONS: usize = 2;
+const DEFAULT_MIGRATIONS: usize = 1;
 const WRITES_BETWEEN_MIGRATIONS: u64 = 40;
 /// Includes the recovery after a power cut.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

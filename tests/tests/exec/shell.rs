@@ -2,6 +2,7 @@
 
 use tests::Fixture;
 use tests::python::{assert_says, expect};
+use tests::repetitions;
 
 use tests::terminal::Terminal;
 use tests::wait::wait_until;
@@ -26,7 +27,7 @@ fn run(terminal: &mut Terminal, command: &str) -> String {
 }
 
 #[test]
-fn a_shell_that_runs_top_survives_ten_migrations() {
+fn a_shell_that_runs_top_survives_migrations() {
     let fixture = Fixture::new();
     let _ = fixture.run("A", "web", &["sleep", "1000"]);
     let mut terminal = shell(&fixture, "A", &["exec", "-it", "web"]);
@@ -38,7 +39,7 @@ fn a_shell_that_runs_top_survives_ten_migrations() {
     assert_says(&terminal.expect(PROMPT), &["Stopped"]);
 
     terminal.send("top -d 0.1\r");
-    for (from, to) in [("A", "B"), ("B", "A")].repeat(5) {
+    for (from, to) in [("A", "B"), ("B", "A")].repeat(repetitions(1, 5)) {
         terminal.expect("load average");
         fixture.move_job("web", from, to);
         // top shows its help only if the key arrives on the target.

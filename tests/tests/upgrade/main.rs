@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tests::fixture::{Process, text};
 use tests::python::{assert_says, expect};
+use tests::repetitions;
 use tests::{Fixture, Load, load};
 
 use http::{serving, version, visitors};
@@ -177,7 +178,8 @@ fn the_example_of_the_guide_keeps_its_connections() {
     let (source, _) = guide.split_once("```python\n").and_then(|(_, rest)| rest.split_once("```")).unwrap();
     let program = install(&fixture, "echo.py", source);
     let server = run(&fixture, &["--notify", "--", PYTHON, &program, "one"], 7000);
-    let clients: Vec<_> = fixture.client().run(|| (0..1000).map(|_| load::connect(server)).collect()).unwrap();
+    let clients: Vec<_> =
+        fixture.client().run(|| (0..repetitions(300, 1000)).map(|_| load::connect(server)).collect()).unwrap();
     let check = |version: &str| {
         for (number, client) in clients.iter().enumerate() {
             assert_eq!(exchange(client, &number.to_string()).unwrap(), format!("{version}: {number}"));

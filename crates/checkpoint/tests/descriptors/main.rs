@@ -158,6 +158,7 @@ fn unsupported_fds_are_reported_as_obstacles() {
 }
 
 #[test]
+#[ignore = "slow: 10,000 sockets"]
 fn ten_thousand_sockets_are_restored() {
     let source = Program::start("many.py", &["10000"]);
     let target = Program::sleeper();

@@ -66,7 +66,7 @@ fn churn(seed: u64, rounds: u32) {
 
 #[test]
 fn randomly_changing_memory_is_copied_exactly() {
-    let seeds = std::env::var("MIGD_CHURN_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(4);
+    let seeds = std::env::var("MIGD_CHURN_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(1);
     let first = std::env::var("MIGD_CHURN_FIRST").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     for seed in first..first + seeds {
         churn(seed, 6);

@@ -371,7 +371,7 @@ fn guard_pages_in_tracked_memory_are_restored() {
 #[test]
 fn randomly_changing_shared_memory_is_copied_exactly() {
     let scratch = Scratch::new();
-    let seeds = std::env::var("MIGD_CHURN_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(4_u64);
+    let seeds = std::env::var("MIGD_CHURN_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(1_u64);
     let first = std::env::var("MIGD_CHURN_FIRST").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     for seed in first..first + seeds {
         let rarity = ["300", "1500"][seed as usize % 2];

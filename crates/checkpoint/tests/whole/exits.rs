@@ -7,7 +7,7 @@ use checkpoint::{Event, ExitStatus, Sandbox};
 use libtest_mimic::Trial;
 
 use crate::ensure;
-use crate::support::{COUNTER, Job, Moment, Outcome, Precopy, trial, wait_event};
+use crate::support::{COUNTER, Job, Moment, Outcome, Precopy, slow_trial, trial, wait_event};
 
 pub fn trials() -> Vec<Trial> {
     vec![
@@ -16,7 +16,7 @@ pub fn trials() -> Vec<Trial> {
         trial("exits::stopped_job_stays_stopped", stopped),
         trial("exits::abort_leaves_the_job_running", abort),
         trial("exits::abort_leaves_a_thread_running_that_could_not_be_stopped", unstoppable),
-        trial("exits::sigkill_kills_a_job_with_a_thread_that_could_not_be_stopped", unstoppable_killed),
+        slow_trial("exits::sigkill_kills_a_job_with_a_thread_that_could_not_be_stopped", unstoppable_killed),
         trial("exits::the_first_resumed_thread_may_exit_its_process", first_thread_exits),
     ]
 }

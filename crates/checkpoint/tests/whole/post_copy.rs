@@ -11,14 +11,14 @@ use checkpoint::{Event, Sandbox, SandboxSpec, Source, Target};
 use libtest_mimic::Trial;
 
 use crate::ensure;
-use crate::support::{Job, Outcome, Wire, trial, wait_event};
+use crate::support::{Job, Outcome, Wire, slow_trial, trial, wait_event};
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
 
 pub fn trials() -> Vec<Trial> {
     vec![
         trial("post_copy::memory_is_exact_while_the_job_changes_its_mappings", || churn(1..3)),
-        trial("post_copy::memory_is_exact_with_many_seeds", || churn(3..100)).with_ignored_flag(true),
+        slow_trial("post_copy::memory_is_exact_with_many_seeds", || churn(3..100)),
         trial("post_copy::a_child_forked_just_before_the_pause_gets_its_pages", late_child),
         trial("post_copy::an_abort_leaves_the_job_on_the_source", aborted),
         trial("post_copy::a_job_whose_pages_are_lost_is_killed", lost),

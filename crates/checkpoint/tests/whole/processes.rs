@@ -4,14 +4,14 @@ use checkpoint::{Event, ExitStatus};
 use libtest_mimic::Trial;
 
 use crate::ensure;
-use crate::support::{COUNTER, Job, Outcome, Precopy, trial, wait_event};
+use crate::support::{COUNTER, Job, Outcome, Precopy, slow_trial, trial, wait_event};
 
 pub fn trials() -> Vec<Trial> {
     vec![
         trial("processes::a_sleeping_child_can_be_killed_and_reaped", sleep),
         trial("processes::threads_keep_counting", threads),
         trial("processes::thread_churn_continues", churn),
-        trial("processes::python_threads_twenty_times_with_precopy", python_twenty),
+        slow_trial("processes::python_threads_twenty_times_with_precopy", python_twenty),
         trial("processes::kernel_state_is_preserved", || kernel_state(Precopy::None)),
         trial("processes::kernel_state_is_preserved_with_precopy", || kernel_state(Precopy::Rounds(2))),
         trial("processes::clocks_work_under_a_different_vdso", other_kernels),

@@ -9,12 +9,12 @@ use checkpoint::{Event, ExitStatus};
 use libtest_mimic::Trial;
 
 use crate::ensure;
-use crate::support::{Job, Outcome, Precopy, Timings, trial, wait_event};
+use crate::support::{Job, Outcome, Precopy, Timings, slow_trial, trial, wait_event};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("servers::redis_twenty_times_with_precopy", redis),
-        trial("servers::memcached_several_times", memcached),
+        slow_trial("servers::redis_twenty_times_with_precopy", redis),
+        slow_trial("servers::memcached_several_times", memcached),
         trial("servers::nginx_with_workers_several_times", nginx),
         trial("servers::go_program_several_times", go),
     ]
@@ -172,6 +172,8 @@ fn go() -> Outcome {
         .args(["build", "-o"])
         .args([&program, &source])
         .env("CGO_ENABLED", "0")
+        // The tests share the compiled standard library.
+        .env("GOCACHE", std::env::current_exe()?.with_file_name("go-cache"))
         .env("HOME", scratch.path())
         .status();
     ensure!(built.is_ok_and(|status| status.success()), "go build failed; this test needs the Go compiler");

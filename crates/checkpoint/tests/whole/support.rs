@@ -19,6 +19,11 @@ pub fn trial(name: &str, run: fn() -> Outcome) -> libtest_mimic::Trial {
     libtest_mimic::Trial::test(name, move || run().map_err(|error| error.to_string().into()))
 }
 
+/// A trial that only `make test-all` runs.
+pub fn slow_trial(name: &str, run: fn() -> Outcome) -> libtest_mimic::Trial {
+    trial(name, run).with_ignored_flag(true)
+}
+
 /// Fails a trial unless a condition holds.
 #[macro_export]
 macro_rules! ensure {

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Write};
 use libtest_mimic::Trial;
 
 use crate::ensure;
-use crate::support::{Job, Moment, Outcome, Precopy, trial};
+use crate::support::{Job, Moment, Outcome, Precopy, slow_trial, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
@@ -14,7 +14,7 @@ pub fn trials() -> Vec<Trial> {
         trial("terminals::queued_data_is_preserved", content),
         trial("terminals::keep_their_numbers_and_settings", settings),
         trial("terminals::a_write_that_waits_for_a_reader_is_finished", writer),
-        trial("terminals::sessions_created_during_pre_copy_keep_their_terminals", sessions),
+        slow_trial("terminals::sessions_created_during_pre_copy_keep_their_terminals", sessions),
         trial("terminals::obstacles_are_reported", obstacles),
     ]
 }

@@ -8,7 +8,7 @@ use libtest_mimic::Trial;
 
 use crate::ensure;
 use crate::node::{ask, expect, migrate, on_own_node, prepare, python, sandbox, shell};
-use crate::support::{Job, Moment, Outcome, Precopy, Wire, trial};
+use crate::support::{Job, Moment, Outcome, Precopy, Wire, slow_trial, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
@@ -18,8 +18,8 @@ pub fn trials() -> Vec<Trial> {
         trial("tmpfs::submounts_are_not_copied", || on_own_node(inner_mounts)),
         trial("tmpfs::a_nested_namespace_mounts_parts_of_it", || on_own_node(nested)),
         trial("tmpfs::refusals_come_before_the_pause", || on_own_node(refusals)),
-        trial("tmpfs::a_jvm_with_default_options", || on_own_node(jvm)),
-        trial("tmpfs::postgresql_with_its_sockets_in_run", || on_own_node(postgresql)),
+        slow_trial("tmpfs::a_jvm_with_default_options", || on_own_node(jvm)),
+        slow_trial("tmpfs::postgresql_with_its_sockets_in_run", || on_own_node(postgresql)),
     ]
 }
 
