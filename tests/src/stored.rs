@@ -16,6 +16,9 @@ use crate::wait::eventually;
 /// From Debian's package `libfaketime`.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
+/// The number of nodes in the largest stored cluster.
+const NODES_MAX: usize = 5;
+
 /// The fixtures of the release with this version.
 #[derive(Debug, Clone, Copy)]
 pub struct Stored(pub &'static str);
@@ -59,6 +62,10 @@ exec {migd} "$@""#
         for node in nodes {
             fixture.lab.kill_daemon(node).expect("the daemon runs");
             run(Command::new("find").arg(fixture.lab.names().state(node)).args(["-mindepth", "1", "-delete"]));
+            // Each listing would otherwise wait for the stored cluster's other nodes to time out.
+            for absent in nodes.len() + 1..=NODES_MAX {
+                fixture.sh(node, &format!("ip route add unreachable 10.99.0.{absent}"));
+            }
         }
         let clocks = FakeClocks(fixture.path("daemons"));
         std::fs::write(&clocks.0, "").expect("the directory is writable");
