@@ -63,9 +63,12 @@ fn database(fixture: &Fixture) -> (String, String) {
 fn postgresql_keeps_its_user() {
     let fixture = Fixture::new();
     let (programs, data) = database(&fixture);
-    let argv = [&format!("{programs}/postgres"), "-D", &data, "-k", "", "-c", "listen_addresses=*"];
+    // Autovacuum workers would come and go between the comparisons.
+    let argv =
+        [&format!("{programs}/postgres"), "-D", &data, "-k", "", "-c", "listen_addresses=*", "-c", "autovacuum=off"];
     let server = run(&fixture, "db", &["--user", "postgres", "--no-new-privileges"], &argv);
-    fixture.wait_until_it_serves("db", SocketAddr::new(IpAddr::V4(server.address), 5432));
+    // It listens earlier, but rejects clients.
+    fixture.wait_for_log("A", "db", "ready to accept connections");
 
     let mut psql = Command::new("psql");
     psql.args(["-h", &server.address.to_string(), "-U", "postgres", "-qAt"])

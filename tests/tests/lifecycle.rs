@@ -186,7 +186,7 @@ fn a_policy_holds_across_crashes_migrations_and_reboots() {
     fixture.wait_for_log("A", "web", &"started hello\n".repeat(4));
     fixture.lab.kill_daemon("B").expect("it runs");
     fixture.sh("B", &format!("{} cluster stop-jobs", binary().display()));
-    fixture.lab.restart_daemon("B").expect("it starts");
+    fixture.rejoin("B");
     let web = next_run(&fixture, &web);
     assert_eq!((web.service.restarts, web.service.last_exit), (3, Some(Exit::Code(0))));
     migd(&fixture, "move web A", &[], 0);
@@ -262,7 +262,7 @@ fn a_policy_outlasts_the_state_directory() {
     fixture.shims("B").into_iter().for_each(kill);
     fixture.wait_until_empty("B");
     fixture.sh("B", &format!("rm -r {}/jobs/{}", fixture.lab.names().state("B").display(), before.id));
-    fixture.lab.restart_daemon("B").expect("it starts");
+    fixture.rejoin("B");
     wait_for(&fixture, "web", |job| job.state != JobState::Unreachable);
     // This only saves the wait for the next attempt.
     migd(&fixture, "start web", &[], 0);

@@ -102,7 +102,7 @@ fn the_stores_daemon_restarts_during_migrations_between_other_nodes() {
         std::thread::sleep(Duration::from_millis(pause_ms));
         fixture.lab.kill_daemon("A").expect("it was running");
         std::thread::sleep(Duration::from_millis(200));
-        fixture.lab.restart_daemon("A").expect("it starts again");
+        fixture.rejoin("A");
         moving.wait().expect("it ends");
         if node_and_epoch(&fixture, from).0 != to {
             move_until_done(&fixture, from, to);
@@ -230,7 +230,7 @@ fn the_store_migrates_to_etcd_while_a_job_runs() {
     // Restarted daemons find the new store: both the one that created the cluster and the one that joined it.
     for node in ["A", "B"] {
         fixture.lab.kill_daemon(node).expect("it was running");
-        fixture.lab.restart_daemon(node).expect("it starts again");
+        fixture.rejoin(node);
     }
     wait_until_it_takes_jobs(&fixture, "B");
     fixture.back_and_forth("server", 1, |_| counter.steps(50));

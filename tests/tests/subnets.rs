@@ -48,7 +48,7 @@ fn servers(fixture: &Fixture, name: &str) -> [SocketAddr; 2] {
 fn counters(fixture: &Fixture, client: &str, servers: [SocketAddr; 2]) -> [Counter; 2] {
     let client = fixture.lab.namespace(client).expect("the client");
     servers.map(|server| {
-        let stream = client.run(|| TcpStream::connect_timeout(&server, Duration::from_secs(5)));
+        let stream = client.run(|| TcpStream::connect_timeout(&server, TIMEOUT));
         Counter::over(stream.unwrap_or_else(|error| panic!("{server}: {error}\n{}", fixture.state_logs())))
     })
 }

@@ -97,8 +97,7 @@ fn in_the_syn_queue() {
     in_node(&fixture, "A", &wrong_neighbour);
     let server = remote.server;
     let namespace = fixture.client();
-    let connecting =
-        std::thread::spawn(move || namespace.run(|| TcpStream::connect_timeout(&server, Duration::from_secs(15))));
+    let connecting = std::thread::spawn(move || namespace.run(|| TcpStream::connect_timeout(&server, TIMEOUT)));
     // Once node A has sent a SYN-ACK, the request is in its SYN queue.
     let before = syn_ack(&fixture, "A", server);
     assert!(!connecting.is_finished());

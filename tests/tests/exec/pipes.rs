@@ -110,7 +110,7 @@ fn streams_survive_migrations_and_daemon_restarts() {
         for node in ["A", "B"] {
             read();
             fixture.lab.kill_daemon(node).expect("the daemon runs");
-            fixture.lab.restart_daemon(node).expect("the daemon restarts");
+            fixture.rejoin(node);
         }
         read();
         is_done.store(true, Relaxed);
