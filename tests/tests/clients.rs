@@ -9,7 +9,6 @@ use sha2::{Digest, Sha256};
 use tests::Fixture;
 use tests::fixture::{REDIS, REDIS_PORT};
 use tests::pattern::Pattern;
-use tests::repetitions;
 use tests::wait::wait_until;
 
 fn must_have_succeeded(fixture: &Fixture, name: &str, node: &str) {
@@ -63,6 +62,7 @@ fn curl_in_the_middle_of_a_download() {
 }
 
 #[test]
+#[ignore = "slow: one more client"]
 fn redis_cli_in_the_middle_of_its_work() {
     let fixture = Fixture::new();
     let _server = fixture.start_in_client(&REDIS);
@@ -72,7 +72,7 @@ fn redis_cli_in_the_middle_of_its_work() {
     let lines = || fixture.logs("A", "cli").lines().count();
     let wait_for_more = || {
         let before = lines();
-        wait_until("the client makes progress", || lines() > before + repetitions(1000, 13_000));
+        wait_until("the client makes progress", || lines() > before + 13_000);
     };
     wait_for_more();
     for (from, to) in [("A", "B"), ("B", "A")] {

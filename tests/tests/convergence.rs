@@ -76,6 +76,7 @@ thread = threading.Thread(target=write)
 thread.start()";
 
 #[test]
+#[ignore = "slow: two rare ways to write to a file"]
 fn writes_through_mappings_without_access_times_are_copied() {
     let fixture = Fixture::new();
     for (name, use_mount) in [("flag", "False"), ("mount", "True")] {

@@ -111,6 +111,7 @@ runpy.run_path(sys.argv[0], run_name='__main__')";
 
 /// dnsmasq checks each query's interface (IP_PKTINFO), and responds from the query's destination address.
 #[test]
+#[ignore = "slow: one more server"]
 fn dnsmasq() {
     const ANSWER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
     let fixture = Fixture::new();

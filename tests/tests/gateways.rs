@@ -289,6 +289,7 @@ fn the_last_data_of_a_job_passes_its_gateway_and_the_node_is_left_as_it_was() {
 }
 
 #[test]
+#[ignore = "slow: waits for probes to time out"]
 fn doctor_finds_a_missing_route_and_filters_that_shadow_migd() {
     let fixture = lab(Network::Routed, 2, 1, 1);
     let doctor = || tests::fixture::text(&fixture.migd("A", &["doctor"]).output().unwrap().stdout);

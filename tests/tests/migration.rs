@@ -50,6 +50,7 @@ fn migrations_under_load_cause_no_reset_or_icmp_unreachable() {
 }
 
 #[test]
+#[ignore = "slow: copies 300 MB, and the fault tests kill targets too"]
 fn a_target_killed_during_a_migration_leaves_the_job_on_the_source() {
     let mut fixture = Fixture::new();
     let server = fixture.serve_redis();

@@ -77,6 +77,7 @@ fn schedule(fixture: &Fixture, attributes: &SchedulingAttributes) {
 
 /// `MIGRATIONS` sets their number, and `NET_THREADS` gives all nodes the same number of threads.
 #[test]
+#[ignore = "slow: saturates the CPUs"]
 fn bytes_are_exact_through_migrations_between_nodes_with_different_numbers() {
     let [a, b, c] = std::env::var("NET_THREADS").map_or([4, 2, 1], |number| [number.parse::<usize>().unwrap(); 3]);
     let script = format!(

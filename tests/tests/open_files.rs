@@ -133,6 +133,7 @@ fn another_programs_file_or_socket_is_not_replaced() {
 }
 
 #[test]
+#[ignore = "slow: copies thousands of files"]
 fn a_half_read_directory_delays_a_migration() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &["-v", "/srv/spool"]);

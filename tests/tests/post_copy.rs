@@ -154,6 +154,7 @@ fn a_job_that_has_exited_on_the_target_is_not_lost_with_the_shim_of_the_source()
 }
 
 #[test]
+#[ignore = "slow: one more failure of a shim"]
 fn a_waiting_thread_reads_no_zeros_when_the_shim_of_the_target_is_killed() {
     let migration = PostCopy::begin();
     let (fixture, source) = (&migration.fixture, migration.fixture.shims("A"));

@@ -84,6 +84,7 @@ fn python_http_server() {
 
 /// The TLS servers from Python's documentation, whose ssl module calls recv(2) on the listening socket.
 #[test]
+#[ignore = "slow: one more server"]
 fn python_https_servers() {
     const ASK: &str = r"
 import socket, ssl, sys
@@ -170,6 +171,7 @@ fn daemonized_nginx_migrates_and_exits_on_sigterm() {
 }
 
 #[test]
+#[ignore = "slow: a variant of the daemonized server"]
 fn background_server_of_a_shell_that_exits_during_migrations() {
     let fixture = Fixture::new();
     let script = python_echo(&fixture);
@@ -212,6 +214,7 @@ fn read_until(stream: &mut TcpStream, end: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow: repeats the shell of `migd exec`"]
 fn shell_on_a_terminal_with_its_jobs() {
     let fixture = Fixture::new();
     let script = shells(&fixture);

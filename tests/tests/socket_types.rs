@@ -4,7 +4,6 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use tests::Fixture;
-use tests::repetitions;
 use tests::signals::uninterrupted;
 use tests::wait::TIMEOUT;
 
@@ -100,6 +99,7 @@ fn devices_and_firewall_rules_are_obstacles_until_they_are_removed() {
 /// Two captures run at once, because the packets that advance one restored ring must not appear in the other. Each real
 /// packet must appear exactly once.
 #[test]
+#[ignore = "slow: a dozen migrations"]
 fn tcpdump_keeps_capturing() {
     let fixture = Fixture::new();
     let script = "tcpdump -Z root -qlni any 'udp or not (ip or ip6 or arp)' &
@@ -120,7 +120,7 @@ fn tcpdump_keeps_capturing() {
         socket.send_to(&vec![0; sent], (job.address, PORT)).expect("it is sent");
     };
     send();
-    fixture.back_and_forth("capture", repetitions(2, 6), |_| send());
+    fixture.back_and_forth("capture", 6, |_| send());
     wait_for_both(&format!("length {sent}\n"));
     let logs = fixture.logs("A", "capture");
     assert!((1..=sent).all(|length| logs.matches(&format!("UDP, length {length}\n")).count() == 2), "{logs}");

@@ -188,6 +188,7 @@ fn jvms_with_the_same_pid_keep_their_own_hsperfdata() {
 }
 
 #[test]
+#[ignore = "slow: one more migration of PostgreSQL"]
 fn a_tmpfs_keeps_the_pid_file_and_the_socket_of_postgresql_from_the_nodes() {
     let fixture = Fixture::new();
     let options = ["-v", "/var/lib/postgresql", "--tmpfs", "/run/postgresql"];

@@ -131,6 +131,7 @@ fn lower_path_mtu(fixture: &Fixture, mtu: &str) {
 }
 
 #[test]
+#[ignore = "slow: saturates the CPUs"]
 fn large_packets_pass_after_the_path_mtu_shrinks() {
     const PORT: u16 = 9000;
     let fixture = two_subnets(2, "");
@@ -149,6 +150,7 @@ fn large_packets_pass_after_the_path_mtu_shrinks() {
 }
 
 #[test]
+#[ignore = "slow: waits for probes to time out"]
 fn a_blocked_tunnel_is_reported_and_prevents_migration() {
     let fixture = two_subnets(2, "");
     let server = fixture.serve_redis();

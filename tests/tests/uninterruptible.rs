@@ -138,6 +138,7 @@ fn a_job_with_a_hung_file_server_continues_and_can_be_killed() {
 }
 
 #[test]
+#[ignore = "slow: copies 400 MB"]
 fn a_job_that_is_paused_for_a_migration_can_be_killed() {
     let fixture = Fixture::new();
     // So large that the copy takes a while.

@@ -78,6 +78,7 @@ fn records_name_their_initiator_and_outlive_their_source() {
 }
 
 #[test]
+#[ignore = "slow: restarts daemons three times"]
 fn a_migration_whose_daemon_dies_gets_its_outcome() {
     let mut fixture = Fixture::with_nodes(3);
     let program = "import os, time; data = os.urandom(12_000_000); print('ready', flush=True); time.sleep(999)";

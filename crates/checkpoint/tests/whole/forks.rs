@@ -7,8 +7,8 @@ use crate::support::{Job, Moment, Outcome, Precopy, slow_trial, trial};
 
 pub fn trials() -> Vec<Trial> {
     vec![
-        trial("forks::memory_shared_since_a_fork_stays_shared", || shared(Precopy::Rounds(2))),
-        slow_trial("forks::memory_shared_since_a_fork_stays_shared_without_precopy", || shared(Precopy::None)),
+        slow_trial("forks::memory_shared_since_a_fork_stays_shared", || shared(Precopy::Rounds(2))),
+        trial("forks::memory_shared_since_a_fork_stays_shared_without_precopy", || shared(Precopy::None)),
         trial("forks::an_aborted_migration_leaves_memory_shared", aborted),
     ]
 }

@@ -16,7 +16,7 @@ pub fn trials() -> Vec<Trial> {
         slow_trial("servers::redis_twenty_times_with_precopy", redis),
         slow_trial("servers::memcached_several_times", memcached),
         trial("servers::nginx_with_workers_several_times", nginx),
-        trial("servers::go_program_several_times", go),
+        slow_trial("servers::go_program_several_times", go),
     ]
 }
 
