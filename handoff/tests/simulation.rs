@@ -261,6 +261,11 @@ impl World {
             }
             Action::Resume => {
                 assert_ne!(self.nodes[0].job, Job::Absent, "resumed a discarded job");
+                if self.target_ran {
+                    // No record of the commit is left. The source's copy has seen none of the packets.
+                    assert!(!self.nodes[1].alive && self.faults.restore_backup > 0, "resumed a job that has moved");
+                    self.delivered.clear();
+                }
                 self.node(Side::Source).job = Job::Running;
                 self.node(Side::Source).work = None;
                 if self.faults.bug != Some(Bug::DropsSentPackets) {
