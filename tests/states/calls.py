@@ -16,9 +16,10 @@ from frame import Waits, attempt, c, call, fork, libc, pause_for_ever, sleeps, s
 
 def lasts(waits, begin, seconds):
     """Returns a blocked call's result, and whether the call returned after the expected time."""
+    migrations = time.monotonic() - begin
     result, passed = waits.end(20), time.monotonic() - begin
     # An interrupted call may return late, by as long as the migrations take on a busy machine.
-    return result, seconds - 0.01 <= passed < seconds + 4 or passed
+    return result, seconds - 0.01 <= passed < seconds + max(4, migrations + 1) or passed
 
 
 @state

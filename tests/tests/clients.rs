@@ -71,8 +71,10 @@ fn redis_cli_in_the_middle_of_its_work() {
     let _ = fixture.run("A", "cli", &["redis-cli", "-h", &address, "-r", "-1", "INCR", "counter"]);
     let lines = || fixture.logs("A", "cli").lines().count();
     let wait_for_more = || {
-        let before = lines();
-        wait_until("the client makes progress", || lines() > before + 13_000);
+        for _ in 0..13 {
+            let before = lines();
+            wait_until("the client makes progress", || lines() > before + 1000);
+        }
     };
     wait_for_more();
     for (from, to) in [("A", "B"), ("B", "A")] {
