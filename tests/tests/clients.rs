@@ -69,11 +69,11 @@ fn redis_cli_in_the_middle_of_its_work() {
     let address = fixture.client_address().to_string();
     fixture.wait_until_it_serves("redis", SocketAddr::new(IpAddr::V4(fixture.client_address()), REDIS_PORT));
     let _ = fixture.run("A", "cli", &["redis-cli", "-h", &address, "-r", "-1", "INCR", "counter"]);
-    let lines = || fixture.logs("A", "cli").lines().count();
+    let counter = || fixture.sh("client1", &format!("redis-cli -h {address} GET counter")).trim().parse().unwrap_or(0);
     let wait_for_more = || {
         for _ in 0..13 {
-            let before = lines();
-            wait_until("the client makes progress", || lines() > before + 1000);
+            let before = counter();
+            wait_until("the client makes progress", || counter() > before + 1000);
         }
     };
     wait_for_more();
@@ -85,6 +85,7 @@ fn redis_cli_in_the_middle_of_its_work() {
     assert_eq!(fixture.wait_for_end("cli"), Exit::Signal(9));
     let output = fixture.migd_output("A", &["logs", "cli"]);
     let expected: String = (1..=output.lines().count()).map(|number| format!("{number}\n")).collect();
+    assert!(output.lines().count() + 1 >= counter(), "the end of the output is missing");
     assert!(output == expected, "{} bytes instead of {}", output.len(), expected.len());
 }
 
