@@ -4,8 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::records::JobId;
-use crate::store::Revision;
+use crate::records::{JobId, encode};
+use crate::store::{Expect, Revision, Transaction};
 
 /// Prefix of the keys of volumes.
 pub const VOLUMES: &str = "volume/";
@@ -99,6 +99,12 @@ impl VolumeRecord {
         if is_shared && node != self.node {
             self.shared_with.push(node.to_owned());
         }
+    }
+
+    /// The transaction that writes this record, provided that it is still `before` (`None`: absent).
+    pub fn replace(&self, before: Option<&StoredVolume>) -> Transaction {
+        let expected = before.map_or(Expect::Absent, |before| Expect::Revision(before.revision));
+        Transaction::default().expect(self.key(), expected).put(self.key(), encode(self))
     }
 
     pub(crate) fn key(&self) -> String {

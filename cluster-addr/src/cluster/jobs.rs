@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::claim::Claim;
+use super::companion::{self, Companion};
 use super::lost::RestartSpec;
 use super::{Cluster, ClusterError, RACES_MAX, check_name};
 use crate::{
@@ -82,6 +83,15 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::create_job`].
     pub async fn recreate_job(&self, job: NewJob, restart: RestartSpec) -> Result<JobRecord, ClusterError> {
+        self.insert_job(job, restart, &companion::none).await
+    }
+
+    pub(super) async fn insert_job(
+        &self,
+        job: NewJob,
+        restart: RestartSpec,
+        companion: Companion<'_>,
+    ) -> Result<JobRecord, ClusterError> {
         check_name(&job.name)?;
         for _ in 0..RACES_MAX {
             let (reservation, claims) = match &restart.of {
@@ -112,7 +122,13 @@ impl Cluster {
             }
             let held = encode(&AddressRecord::Held { job: job.id.clone() });
             transaction = self.with_claims(transaction, &claims, &held);
-            match self.transact_with_retry(&transaction, &key, &encoded).await {
+            let companion = companion(&record);
+            let is_fenced_by_caller = record.owner.epoch > 1 && !companion.conditions.is_empty();
+            match self.transact_with_retry(&transaction.and(&companion), &key, &encoded).await {
+                Ok(outcome) if companion::has_failed(&companion, &outcome) => {
+                    self.put_back(&claims, None);
+                    return Err(ClusterError::Contended);
+                }
                 Ok(Outcome::Done(revision)) => {
                     self.confirm(&claims, revision);
                     if restart.of.is_some() {
@@ -134,7 +150,7 @@ impl Cluster {
                         return Err(ClusterError::NameTaken { name: job.name, job: holder.to_string() });
                     }
                 }
-                Err(error @ StoreError::Unknown(_)) => {
+                Err(error @ StoreError::Unknown(_)) if !is_fenced_by_caller => {
                     // The addresses stay in use until `Cluster::maintain` has determined the transaction's outcome.
                     let mut state = self.state();
                     if state.unconfirmed.len() < UNCONFIRMED_MAX {
@@ -579,6 +595,15 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`].
     pub async fn release_lost(&self, record: &JobRecord, since_ms: Option<u64>) -> Result<bool, ClusterError> {
+        self.delete_job(record, since_ms, &companion::none).await
+    }
+
+    pub(super) async fn delete_job(
+        &self,
+        record: &JobRecord,
+        since_ms: Option<u64>,
+        companion: Companion<'_>,
+    ) -> Result<bool, ClusterError> {
         let key = job_key(&record.id);
         let mut record = record.clone();
         let mut before = Expect::value(encode(&record));
@@ -605,7 +630,9 @@ impl Cluster {
                 };
                 release = release.put(address_key(address), encode(&after));
             }
-            match self.store.transact(&release).await? {
+            let companion = companion(&record);
+            match self.store.transact(&release.and(&companion)).await? {
+                outcome if companion::has_failed(&companion, &outcome) => return Err(ClusterError::Contended),
                 Outcome::Done(revision) => {
                     let mut state = self.state();
                     for address in record.addresses().filter(|address| !kept.contains(address)) {

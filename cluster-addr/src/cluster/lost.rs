@@ -101,11 +101,13 @@ impl Cluster {
         let mut claims = Vec::new();
         for address in lost.job.addresses() {
             let found = self.store.get(&address_key(address)).await?;
-            if found.is_some_and(|found| found.value == quarantined) {
+            if found.as_ref().is_some_and(|found| found.value == quarantined) {
                 claims.push(Claim { address, before: Expect::value(quarantined.clone()), pick: None });
                 continue;
             }
             match self.claim_address(address).await {
+                // The address is in another node's block, and has been reassigned or reserved.
+                Ok(claim) if claim.pick.is_none() && found.is_some() => {}
                 Ok(claim) => claims.push(claim),
                 Err(ClusterError::AddressUnavailable { .. }) => {}
                 Err(error) => {

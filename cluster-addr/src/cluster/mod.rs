@@ -8,7 +8,7 @@
 //!
 //! | modules | contents |
 //! | --- | --- |
-//! | `jobs`, `amend`, `lost`, `restore` | creating, changing, transferring, releasing and recovering jobs |
+//! | `jobs`, `amend`, `lost`, `restore`, `companion` | creating, changing, transferring, releasing and recovering jobs |
 //! | `blocks`, `claim`, `reservations`, `prefix_removal` | prefixes, block leases and addresses |
 //! | `drain`, `membership`, `entry` | nodes, their keys, and the entry link |
 //! | `volumes` | volume records |
@@ -17,6 +17,7 @@
 mod amend;
 mod blocks;
 mod claim;
+mod companion;
 mod drain;
 mod entry;
 mod jobs;
@@ -49,6 +50,7 @@ use crate::{
 #[allow(deprecated)]
 pub use crate::compat::in_cluster::*;
 pub use blocks::NodeRemoval;
+pub use companion::{Companion, JobChange};
 pub use jobs::{AddressChoice, NewJob, Transfer};
 pub use lost::RestartSpec;
 pub use membership::Claim;

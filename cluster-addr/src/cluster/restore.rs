@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use super::companion::{self, Companion};
 use super::{Cluster, ClusterError, RACES_MAX};
 use crate::{
     records::{AddressRecord, JobId, JobRecord, Owner, address_key, decode, encode, encode_over, job_key, name_key},
@@ -34,6 +35,14 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::Directory`], [`ClusterError::Contended`].
     pub async fn restore_job(&self, job: &JobRecord) -> Result<RestoreOutcome, ClusterError> {
+        self.reinsert_job(job, &companion::none).await
+    }
+
+    pub(super) async fn reinsert_job(
+        &self,
+        job: &JobRecord,
+        companion: Companion<'_>,
+    ) -> Result<RestoreOutcome, ClusterError> {
         let key = job_key(&job.id);
         for _ in 0..RACES_MAX {
             let stored = self.store.get(&key).await?;
@@ -75,10 +84,14 @@ impl Cluster {
                 Some(found) => encode_over(&record, &found.value)?,
                 None => encode(&record),
             };
-            transaction = transaction.put(&key, encoded);
-            if let Outcome::Done(revision) = self.store.transact(&transaction).await? {
-                self.mark_in_use(&record, revision);
-                return Ok(RestoreOutcome::Recorded(record));
+            let companion = companion(&record);
+            match self.store.transact(&transaction.put(&key, encoded).and(&companion)).await? {
+                Outcome::Done(revision) => {
+                    self.mark_in_use(&record, revision);
+                    return Ok(RestoreOutcome::Recorded(record));
+                }
+                outcome if companion::has_failed(&companion, &outcome) => break,
+                Outcome::Conflict { .. } => {}
             }
         }
         Err(ClusterError::Contended)

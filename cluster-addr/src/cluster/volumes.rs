@@ -33,10 +33,7 @@ impl Cluster {
         if let VolumeKind::Managed { name, .. } = &record.kind {
             check_name(name)?;
         }
-        let (key, value) = (record.key(), encode(record));
-        let expected = before.map_or(Expect::Absent, |before| Expect::Revision(before.revision));
-        let put = Transaction::default().expect(&key, expected).put(&key, value.clone());
-        Ok(match self.transact_with_retry(&put, &key, &value).await? {
+        Ok(match self.transact_with_retry(&record.replace(before), &record.key(), &encode(record)).await? {
             Outcome::Done(revision) => Some(StoredVolume { record: record.clone(), revision }),
             Outcome::Conflict { .. } => None,
         })

@@ -122,6 +122,15 @@ impl Transaction {
         self
     }
 
+    /// Adds the conditions and writes of another transaction. Its writes replace those of the same keys.
+    #[must_use]
+    pub fn and(mut self, other: &Transaction) -> Self {
+        self.writes.retain(|(key, _)| other.writes.iter().all(|(replaced, _)| replaced != key));
+        self.writes.extend_from_slice(&other.writes);
+        self.conditions.extend_from_slice(&other.conditions);
+        self
+    }
+
     /// Checks the transaction against the size limits. Backends call this first.
     ///
     /// # Errors

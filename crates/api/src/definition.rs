@@ -49,6 +49,12 @@ pub struct JobDefinition {
     /// The user's settings for a job that runs from [an image](StorageRequest::image).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Box<crate::ContainerOptions>>,
+    /// The IDs of the volumes that the daemon has created for this job alone: writable layers and anonymous volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub own_volumes: Vec<String>,
+    /// The lost job that this one has replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<cluster_addr::JobId>,
 }
 
 impl JobDefinition {
@@ -71,6 +77,8 @@ impl JobDefinition {
             constraints,
             net_threads,
             container,
+            own_volumes: Vec::new(),
+            replaces: None,
         }
     }
 
@@ -111,6 +119,8 @@ impl JobDefinition {
             constraints,
             net_threads: _,
             container: _,
+            own_volumes: _,
+            replaces: _,
         } = self;
         let options = [
             (storage.image.is_some(), "--image"),

@@ -107,7 +107,7 @@ pub use health::{HealthCheck, HealthOptions, HealthReport, HealthRequest, Health
 pub use history::{HistoryQuery, Initiator, MigrationHistory, MigrationRecord, RecordedOutcome};
 pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
-pub use lifecycle::{ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, RestartPolicy, StopOptions};
+pub use lifecycle::{ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, Recovery, RestartPolicy, StopOptions};
 pub use membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
 pub use migration::{
     Channel, Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,

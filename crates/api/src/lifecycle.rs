@@ -129,6 +129,26 @@ pub enum LifecycleRequest {
     Update(JobUpdate),
     /// As [`LifecycleRequest::Update`], and also changes the job's constraints.
     UpdateWithConstraints(JobUpdate, ConstraintUpdate),
+    /// Starts a job although some of its data is unavailable.
+    Recover {
+        /// The node to start it on; by default its last one, or the best if that is lost.
+        node: Option<String>,
+        /// The data that it may start with instead.
+        recovery: Recovery,
+    },
+    /// Changes nothing, and reports the job's definition and the volumes that its removal would delete.
+    Describe,
+}
+
+/// The substitutes that one start may use for the volumes whose current copies are unavailable.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Recovery {
+    /// A stale copy of at most this age.
+    pub allow_stale_ms: Option<u64>,
+    /// An empty volume.
+    pub empty_volumes: bool,
 }
 
 /// Overrides of a job's [`Lifecycle`] for one stop.

@@ -208,12 +208,19 @@ pub struct LifecycleReport {
     /// Anything that the operator may not expect, one sentence each.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// For [`crate::LifecycleRequest::Describe`]: the job's definition, if it has one. If it comes from the store,
+    /// [`crate::HIDDEN_VALUE`] may stand for its secrets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub definition: Option<Box<crate::JobDefinition>>,
+    /// For that request: the names of the volumes that are deleted with the job.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub own_volumes: Vec<String>,
 }
 
 impl LifecycleReport {
     /// A report without warnings.
     pub fn new(job: JobEntry) -> LifecycleReport {
-        LifecycleReport { job, warnings: Vec::new() }
+        LifecycleReport { job, warnings: Vec::new(), definition: None, own_volumes: Vec::new() }
     }
 }
 

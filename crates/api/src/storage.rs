@@ -179,6 +179,9 @@ pub struct StorageSnapshot {
     pub mounts: Vec<Option<String>>,
     /// Other files that it writes to, with their fingerprints.
     pub files: Vec<(crate::migration::FilePath, String)>,
+    /// The job's definition, which names these volumes. Earlier releases saved none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub definition: Option<Box<crate::JobDefinition>>,
 }
 
 /// Requests about volumes.

@@ -25,6 +25,7 @@ use crate::peer::Peers;
 use crate::placement::state::PlacementState;
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
+use crate::task::Supervisor;
 
 /// This node's identity and subsystems.
 pub struct Node {
@@ -48,6 +49,8 @@ pub struct Node {
     pub members: Members,
     /// The other nodes' load.
     pub gossip: GossipState,
+    /// The background tasks.
+    pub tasks: Supervisor,
     /// The jobs on this node.
     pub jobs: Registry,
     /// The records of all jobs in the cluster, as last read from the store.
@@ -80,6 +83,18 @@ impl Node {
     /// The name and addresses by which other nodes reach this one.
     pub fn address(&self) -> NodeAddress {
         NodeAddress { name: self.name.clone(), peer: self.peer, hops: self.hops.clone() }
+    }
+
+    /// Refuses a job that this machine can't run.
+    ///
+    /// # Errors
+    /// The machine's problem, with its remedy.
+    pub fn refuse_to_run(&self, job: &str, limits: &api::Limits) -> Result<(), ApiError> {
+        self.refuse_if_faulty(Prevented::Run)?;
+        self.machine.refuse_limits(limits).map_err(|error| ApiError {
+            message: format!("can't limit job {job} on node {}: {}", self.name, error.message),
+            ..error
+        })
     }
 
     /// Refuses an operation if `migd doctor` finds a problem on this machine that would make it fail.

@@ -11,7 +11,7 @@ use host::paths::JobPaths;
 use nix::libc::SIGTERM;
 use sys::process::{pidfd_open, pidfd_send_signal};
 
-use crate::jobs::state::shutdown_marker;
+use crate::jobs::files::shutdown_marker;
 use crate::machine::{self, RunningShim};
 
 /// How long the shims may take. A shim kills its job at most 40 seconds after SIGTERM, and then closes its connections.

@@ -20,7 +20,7 @@ use crate::configuration::args::{Args, host_name};
 use crate::configuration::network::NetworkArgs;
 use crate::configuration::{errors, legacy_state};
 use crate::jobs::registry::Registry;
-use crate::jobs::{after_exit, failover, supervise};
+use crate::jobs::{adopt, failover, sweep};
 use crate::load::gossip_state::GossipState;
 use crate::load::state::LoadState;
 use crate::machine::{self, Linux, Machine};
@@ -287,6 +287,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     let node = Arc::new(Node {
         members: Members::new(&name, &store, &peers),
         gossip: GossipState::new(&name),
+        tasks: task::Supervisor::default(),
         jobs: Registry::default(),
         job_cache: JobCache::default(),
         placement: crate::placement::state::PlacementState::default(),
@@ -312,40 +313,58 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     tracing::info!(node = node.name, %peer, state = %node.paths.root().display(), "started");
     node.network.paths().load(node.paths.root().join(path_state::FILE));
     node.events.emit(api::Event::of_node("start", &node.name).with("version", env!("CARGO_PKG_VERSION")));
-    supervise::adopt(&node).await.context("can't read the jobs in the state directory")?;
+    let saved = ClusterFile::read(node.paths.root())?;
+    let is_first_or_old = matches!(mode, JoinMode::Create { .. }) || saved.is_some();
+    let restore = saved.and_then(|saved| saved.restored).map_or(0, |restore| restore.at_ms);
+    adopt::all(&node, restore).await.context("can't read the jobs in the state directory")?;
     recorder::resume(&node);
-    let follow_exits = after_exit::watch(Arc::clone(&node));
-    task::spawn(crate::load::sampler::run(Arc::clone(&node)));
-    task::spawn(control::serve(Arc::clone(&node), control));
-    task::spawn(peer_port::serve(Arc::clone(&node), peer_listener));
-    task::spawn(names::serve(Arc::clone(&node), node.network.options().dns_listen.clone()));
-    task::spawn(metrics_port::serve(Arc::clone(&node), node.network.options().metrics_listen));
-    let is_first_or_old = matches!(mode, JoinMode::Create { .. }) || ClusterFile::read(node.paths.root())?.is_some();
-    join::join(&node, mode, etcd).await?;
-    topology_watch::record_entry(&node, entry, is_first_or_old).await;
-    topology_watch::update(&node).await;
-    node.store.notify_systemd(None);
-    systemd::ready();
-    tokio::join!(
-        routes::watch(Arc::clone(&node)),
-        crate::placement::labels::watch(Arc::clone(&node)),
-        repair::watch(Arc::clone(&node)),
-        gateway::watch(Arc::clone(&node)),
-        topology_watch::measure(Arc::clone(&node)),
-        paths::watch(Arc::clone(&node)),
-        entry::watch(Arc::clone(&node)),
-        heartbeat::run(Arc::clone(&node)),
-        crate::load::gossip::run(Arc::clone(&node)),
-        key_sync::watch(Arc::clone(&node)),
-        node_events::watch(Arc::clone(&node)),
-        renew::watch(Arc::clone(&node)),
-        balancer::records::watch(Arc::clone(&node)),
-        balancer::driver::run(Arc::clone(&node)),
-        replicas::reconcile(Arc::clone(&node)),
-        follow_exits,
-        failover::retry_lost_jobs(Arc::clone(&node))
-    );
-    Ok(())
+    start_servers(&node, control, peer_listener);
+    let join = async {
+        join::join(&node, mode, etcd).await?;
+        topology_watch::record_entry(&node, entry, is_first_or_old).await;
+        topology_watch::update(&node).await;
+        node.store.notify_systemd(None);
+        systemd::ready();
+        start_cluster_tasks(&node);
+        std::future::pending().await
+    };
+    tokio::select! {
+        failed = join => failed,
+        name = node.tasks.death() => bail!("the task {name:?} has panicked; jobs keep running"),
+    }
+}
+
+/// Starts the tasks that need no cluster.
+fn start_servers(node: &Arc<Node>, control: UnixListener, peers: TcpListener) {
+    let (tasks, options) = (&node.tasks, node.network.options());
+    tasks.spawn("watchdog", systemd::feed_watchdog());
+    tasks.spawn("load sampler", crate::load::sampler::run(Arc::clone(node)));
+    tasks.spawn("control server", control::serve(Arc::clone(node), control));
+    tasks.spawn("peer server", peer_port::serve(Arc::clone(node), peers));
+    tasks.spawn("name server", names::serve(Arc::clone(node), options.dns_listen.clone()));
+    tasks.spawn("metrics server", metrics_port::serve(Arc::clone(node), options.metrics_listen));
+}
+
+/// Starts the tasks of a node that has joined its cluster.
+fn start_cluster_tasks(node: &Arc<Node>) {
+    let tasks = &node.tasks;
+    tasks.spawn("routes", routes::watch(Arc::clone(node)));
+    tasks.spawn("labels", crate::placement::labels::watch(Arc::clone(node)));
+    tasks.spawn("network repair", repair::watch(Arc::clone(node)));
+    tasks.spawn("gateway", gateway::watch(Arc::clone(node)));
+    tasks.spawn("topology", topology_watch::measure(Arc::clone(node)));
+    tasks.spawn("paths", paths::watch(Arc::clone(node)));
+    tasks.spawn("entry node", entry::watch(Arc::clone(node)));
+    tasks.spawn("heartbeat", heartbeat::run(Arc::clone(node)));
+    tasks.spawn("gossip", crate::load::gossip::run(Arc::clone(node)));
+    tasks.spawn("keys", key_sync::watch(Arc::clone(node)));
+    tasks.spawn("node events", node_events::watch(Arc::clone(node)));
+    tasks.spawn("certificate renewal", renew::watch(Arc::clone(node)));
+    tasks.spawn("balancer records", balancer::records::watch(Arc::clone(node)));
+    tasks.spawn("balancer", balancer::driver::run(Arc::clone(node)));
+    tasks.spawn("replicas", replicas::reconcile(Arc::clone(node)));
+    tasks.spawn("sweep", sweep::run(Arc::clone(node)));
+    tasks.spawn("failover", failover::run(Arc::clone(node)));
 }
 
 /// Listens at `path`. Shims always connect to the socket in the state directory, so that becomes a link to `path`.

@@ -24,6 +24,16 @@ pub fn status(text: &str) {
     notify(&format!("STATUS={}", text.replace('\n', " ")));
 }
 
+/// Shows systemd's watchdog that the runtime still schedules tasks. Returns at once if the unit has none.
+pub async fn feed_watchdog() {
+    let timeout_us = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()).filter(|it| *it > 0);
+    let Some(timeout) = timeout_us.map(std::time::Duration::from_micros) else { return };
+    loop {
+        notify("WATCHDOG=1");
+        tokio::time::sleep(timeout / 4).await;
+    }
+}
+
 fn notify(state: &str) {
     if let Some(socket) = std::env::var_os(SOCKET).filter(|socket| !socket.is_empty())
         && let Err(error) = send(&socket, state)

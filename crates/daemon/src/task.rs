@@ -1,11 +1,75 @@
-//! Starts tasks.
+//! Starts and supervises tasks, and paces their retries.
 
 use std::pin::Pin;
+use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tracing::Instrument;
+
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(3);
 
 /// As [`tokio::spawn`]. The future is boxed, because tokio compiles its task machinery again for each type of future.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let future: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(future);
     tokio::spawn(future)
+}
+
+/// The tasks that the daemon can't do without. If one panics the daemon exits, so that its service manager restarts it.
+#[derive(Debug, Default)]
+pub struct Supervisor {
+    /// The name of the task that has died.
+    dead: watch::Sender<Option<&'static str>>,
+}
+
+impl Supervisor {
+    /// Starts a task. Its name is its span in the debug log.
+    pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
+        let future: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(future);
+        self.supervise(name, spawn(future.instrument(tracing::debug_span!("task", name))));
+    }
+
+    /// Waits for a task to die, and returns its name.
+    pub async fn death(&self) -> &'static str {
+        let mut dead = self.dead.subscribe();
+        dead.wait_for(Option::is_some).await.ok().and_then(|name| *name).expect("`self` has the sender")
+    }
+
+    fn supervise(&self, name: &'static str, task: JoinHandle<()>) {
+        let dead = self.dead.clone();
+        spawn(async move {
+            if task.await.is_err_and(|error| error.is_panic()) {
+                dead.send_replace(Some(name));
+            }
+        });
+    }
+}
+
+/// The delays between the attempts of a request to the store or to another node.
+#[derive(Debug, Default)]
+pub struct Backoff(Duration);
+
+impl Backoff {
+    /// Waits for twice as long as the last time, up to a limit.
+    pub async fn wait(&mut self) {
+        self.0 = (self.0 * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        tokio::time::sleep(self.0).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_task_that_panics_is_reported() {
+        let tasks = Supervisor::default();
+        tasks.spawn("finished", async {});
+        tasks.spawn("broken", async {
+            tokio::task::yield_now().await;
+            panic!("on purpose");
+        });
+        assert_eq!(tasks.death().await, "broken");
+    }
 }

@@ -123,7 +123,12 @@ fn stream_number(stream: Stream) -> u8 {
 
 /// The total size of the log at `path`, including its rotated file.
 pub fn stored_bytes(path: &Path) -> u64 {
-    [path.to_owned(), rotated(path)].iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+    files(path).iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+}
+
+/// The files that the log at `path` may consist of.
+pub fn files(path: &Path) -> [PathBuf; 2] {
+    [path.to_owned(), rotated(path)]
 }
 
 /// The size at which a new log file is rotated, given the file system's free bytes.

@@ -2,6 +2,7 @@
 //!
 //! - [`cgroups`]: the cgroups of the daemon and the jobs, which enforce [`Limits`].
 //! - [`paths`] and [`lab_paths`]: the layout of a daemon's state directory and of a lab's.
+//! - [`durable`]: writes state files so that they survive a power failure.
 //! - [`gateway`]: the addresses of a node's gateway.
 //! - [`job_log`]: the log file of a job's output.
 //! - [`CpuBaseline`]: restricts the CPU features that a job uses.
@@ -15,6 +16,7 @@ pub mod cgroups;
 #[doc(hidden)]
 mod compat;
 mod cpu_baseline;
+pub mod durable;
 pub mod gateway;
 pub mod job_log;
 pub mod json;

@@ -149,8 +149,8 @@ impl Surroundings for Cluster<'_> {
 
     fn permits(&self, job: &str, node: &str) -> Result<(), String> {
         let job = self.node.jobs.get(job).ok_or("it has left")?;
-        if let Some(operation) = job.operation() {
-            return Err(format!("it is being {operation}"));
+        if job.is_busy() {
+            return Err("it is being stopped or updated".to_owned());
         }
         let eligibility = self.eligibility.get_or_init(|| Eligibility::new(self.node));
         eligibility.may_go(&job, node).map_err(|refusal| match refusal {

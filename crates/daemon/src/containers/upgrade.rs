@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use api::upgrade::{ContainerVersion, UpgradeOptions, UpgradeRequest, UpgradeStage, UpgradeStatus};
 use api::{ApiError, ErrorKind, JobDefinition, RequestedSource, Source};
+use lifecycle::Durability;
 
 use super::{definition, own_volumes};
-use crate::jobs::launch;
+use crate::jobs::driver::shim;
 use crate::jobs::registry::LocalJob;
 use crate::node::Node;
 use crate::storage::attach;
@@ -74,8 +75,7 @@ pub async fn prepare(
 }
 
 async fn create_root(node: &Arc<Node>, job: &LocalJob, definition: &mut JobDefinition) -> Result<NewRoot, ApiError> {
-    own_volumes::renew_layer(definition);
-    let name = own_volumes::name(&mut definition.storage)?.concat();
+    let name = attach::own_name(true)?;
     let volume = attach::create_for(node, &name, job).await?;
     let (layer, mut storage) = (volume.id.clone(), job.storage());
     storage.image = definition.storage.image.clone();
@@ -85,12 +85,40 @@ async fn create_root(node: &Arc<Node>, job: &LocalJob, definition: &mut JobDefin
         .filter(|mount| mount.is_root())
         .for_each(|mount| mount.source = Source::Volume(volume.clone()));
     definition.set_storage(&storage);
-    match launch::prepare_mounts(node, storage).await {
+    // The job owns both layers, so that neither is left behind if the upgrade is interrupted.
+    let mut layers = vec![layer.clone()];
+    let owned = job.handle.redefine(Durability::Disk, move |description| {
+        layers.extend(description.own_volumes());
+        description.change(|definition| {
+            layers.retain(|id| !definition.own_volumes.contains(id));
+            definition.own_volumes.extend(layers);
+        });
+    });
+    let prepared = async {
+        owned.await?;
+        shim::prepare_mounts(node, storage).await
+    };
+    match prepared.await {
         Ok(mounts) => Ok(NewRoot { layer, mounts }),
         Err(error) => {
-            own_volumes::remove(node, |volume| volume.id == layer).await;
+            remove_layers(node, job, vec![layer]).await;
             Err(error)
         }
+    }
+}
+
+/// Removes writable layers that a job no longer mounts. After a failure they go with the job.
+pub async fn remove_layers(node: &Arc<Node>, job: &LocalJob, layers: Vec<String>) {
+    if layers.is_empty() {
+        return;
+    }
+    let removed = async {
+        own_volumes::remove(node, &job.handle.description().id, &layers).await?;
+        let disown = move |definition: &mut JobDefinition| definition.own_volumes.retain(|id| !layers.contains(id));
+        job.handle.redefine(Durability::Disk, |description| description.change(disown)).await
+    };
+    if let Err(error) = removed.await {
+        tracing::warn!(job = job.label(), %error, "can't remove a former layer of the container");
     }
 }
 
@@ -107,6 +135,6 @@ pub async fn clean_up(node: Arc<Node>, job: Arc<LocalJob>, root: NewRoot, mut st
     // The last user's close unmounts, which blocks.
     let _ = tokio::task::spawn_blocking(|| drop(root)).await;
     if job.storage().volumes().all(|volume| volume.id != layer) {
-        own_volumes::remove(&node, |volume| volume.id == layer).await;
+        remove_layers(&node, &job, vec![layer]).await;
     }
 }

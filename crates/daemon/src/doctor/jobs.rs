@@ -1,11 +1,8 @@
 //! Reports the jobs of a node that were lost, or that keep failing.
 
-use std::time::Duration;
-
 use api::{Exit, Finding, unix_ms};
 
 use crate::jobs::registry::LocalJob;
-use crate::jobs::state::STABLE_AFTER;
 use crate::node::Node;
 
 /// A job is in a crash loop once its back-off has reached this delay, after three short runs in a row.
@@ -25,14 +22,14 @@ pub fn check(node: &Node) -> Vec<Finding> {
 }
 
 fn examine(job: &LocalJob, node: &str) -> Option<Finding> {
-    let (name, history, ended) = (&job.file.spec.name, job.state.history(), job.ended());
+    let (name, status, ended) = (&job.file.spec.name, job.handle.status().clone(), job.ended());
     let is_waiting = job.restart_at_ms().is_some();
     let ran_ms =
         ended.as_ref().map_or_else(unix_ms, |ended| ended.finished_ms).saturating_sub(job.file.spec.created_ms);
-    let is_looping = history.delay_ms >= LOOP_DELAY_MS && Duration::from_millis(ran_ms) < STABLE_AFTER;
-    let (what, remedy) = match (ended.as_ref().map(|ended| ended.exit), history.error) {
-        (Some(Exit::Lost), _) if !is_waiting => {
-            let again = match job.state.definition() {
+    let is_looping = status.state.delay_ms >= LOOP_DELAY_MS && ran_ms < lifecycle::STABLE_AFTER_MS;
+    let (what, remedy) = match (ended.as_ref().map(|ended| ended.exit), status.start_error) {
+        (Some(Exit::Lost), _) if !is_waiting && !status.state.is_retired => {
+            let again = match status.description.definition {
                 Some(_) => format!("migd update --restart=unless-stopped {name} && migd start {name}"),
                 None => format!("migd run --name {name} --restart=unless-stopped ..."),
             };
@@ -46,7 +43,10 @@ fn examine(job: &LocalJob, node: &str) -> Option<Finding> {
             format!("fix that, and then: migd start {name}; or stop the attempts: migd stop {name}"),
         ),
         (exit, _) if is_looping && (is_waiting || exit.is_none()) => (
-            format!("job {name} on node {node} exits again and again, and was restarted {} times", history.restarts),
+            format!(
+                "job {name} on node {node} exits again and again, and was restarted {} times",
+                status.state.restarts
+            ),
             format!("find the cause: migd logs --tail 20 {name}; or stop the attempts: migd stop {name}"),
         ),
         _ => return None,

@@ -463,10 +463,12 @@ fn unreadable(job: &LocalJob, error: &io::Error) -> ApiError {
 #[cfg(test)]
 mod tests {
     use cluster_addr::JobId;
-    use host::paths::JobPaths;
+    use host::paths::StatePaths;
     use std::net::Ipv4Addr;
 
     use super::*;
+    use crate::jobs::description::Description;
+    use crate::jobs::handle::{JobHandle, Status};
     use api::{Exit, ExitFile, JobFile, JobSpec, NodeAddress};
 
     #[tokio::test]
@@ -495,7 +497,10 @@ mod tests {
             control: "/nowhere".into(),
         };
         let request = Request { id: file.spec.id.clone(), from_offset: 0, follow: true, tail: None, input: false };
-        let job = LocalJob::new(file, JobPaths::new(directory.path()));
+        let description = Description::of(file, None, Default::default()).unwrap();
+        let status = Status::of(&lifecycle::Machine::resume(Default::default(), description));
+        let (handle, _inputs, status) = JobHandle::new("A", Status { has_exited: true, ..status });
+        let job = LocalJob::new(handle, &StatePaths::new(directory.path())).unwrap();
         let exit = Exit::Code(0);
         // The shim exited before the client attached.
         job.set(Phase::Ended(ExitFile { finished_ms: 0, ..ExitFile::now(exit) }), None);
@@ -504,7 +509,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(attachment.events.try_recv().is_err(), "reported too early");
-        job.set_released();
+        status.send_modify(|status| status.is_released = true);
         assert!(matches!(attachment.events.recv().await, Some(AttachEvent::Exited(seen)) if seen == exit));
     }
 }

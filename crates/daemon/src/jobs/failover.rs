@@ -1,148 +1,206 @@
-//! Restarts jobs that were run with `--restart` and were lost with their node.
+//! Jobs that were lost with their nodes, and other records that no node looks after.
 //!
-//! The store keeps such a job's run request. `migd node forget` starts the job on another node, with the same name and
-//! addresses. If that fails, one node keeps retrying ([`retry_lost_jobs`]). The job can't run twice, because job names
-//! are unique.
+//! A lost job is replaced by a new one with its name, addresses and definition. The new ID tells the two apart if the
+//! node was only cut off. `migd node forget` starts the replacements, and one node retries those that fail.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{JobView, RestartedJob, WaitingJob, unix_ms};
-use cluster_addr::records::LostJob;
-use cluster_addr::{ClusterError, JobId};
+use api::{ApiError, ErrorKind, JobView, Recovery, RestartedJob, WaitingJob, unix_ms};
+use cluster_addr::{JobId, JobRecord};
+use lifecycle::{Custody, Intent};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::{launch, restart_record};
+use super::description::StartOptions;
+use super::protocol::JobRequest;
+use super::stored_definition::StoredDefinition;
+use super::{held_addresses, launch};
 use crate::node::Node;
+use crate::peer::protocol::{MANIFESTS, PeerRequest};
 use crate::placement::search;
+use crate::store::census::{self, Census};
 use crate::store::handle::Store;
+use crate::store::manifests::Records;
 
 /// Interval between checks for lost jobs.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between checks of all records, while no job is lost.
+const TIDY_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum delay before a job that failed to start is retried.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// How long lost jobs stay listed.
+/// How long tombstones are kept, and lost jobs that have neither volumes nor a restart policy.
 const KEPT: Duration = Duration::from_hours(7 * 24);
 
-/// Held while this daemon restarts lost jobs, so that no job is tried twice concurrently.
+/// Held while this daemon replaces a lost job, so that no job is tried twice concurrently.
 static LOCK: Mutex<()> = Mutex::const_new(());
 
-/// Restarts the named lost jobs, if they were run with `--restart`.
-pub async fn start_lost(node: &Arc<Node>, names: &[String]) -> (Vec<RestartedJob>, Vec<WaitingJob>) {
-    let (mut restarted, mut waiting) = (Vec::new(), Vec::new());
-    let _alone = LOCK.lock().await;
-    for (lost, with) in find(&node.store).await.unwrap_or_default() {
-        let name = lost.job.name.clone();
-        if names.contains(&name) {
-            match start(node, &lost, &with, None).await {
-                Ok(job) => restarted.push(RestartedJob { name, node: job.node }),
-                Err(reason) => waiting.push(WaitingJob { name, reason }),
-            }
+/// Prepares `migd node forget`: the jobs that are missing since a restore may have been on that node.
+///
+/// # Errors
+/// If the store is unreachable.
+pub async fn before_forget(store: &Store, node: &str) -> Result<(), ApiError> {
+    if Census::read(store).await?.awaits(node) {
+        for records in Records::list(store).await?.iter().filter(|it| it.custody() == Some(Custody::Missing)) {
+            records.release_with(store, &records.lose(false)).await?;
         }
     }
-    (restarted, waiting)
+    Ok(())
 }
 
-/// Restarts one lost job without waiting for its next attempt; `None` if the store doesn't have its definition.
-pub async fn start_now(node: &Arc<Node>, id: &JobId, target: Option<&str>) -> Option<Result<JobView, String>> {
+/// Replaces the jobs of a node that has just been forgotten, as their policies say.
+///
+/// # Errors
+/// If the store is unreachable. The next check for lost jobs makes up for that.
+pub async fn after_forget(node: &Arc<Node>, name: &str) -> Result<(Vec<RestartedJob>, Vec<WaitingJob>), ApiError> {
+    census::set(&node.store, name, None).await?;
+    let (mut restarted, mut waiting, _alone) = (Vec::new(), Vec::new(), LOCK.lock().await);
+    for job in tidy(node).await?.into_iter().filter(|job| job.owner.node == name) {
+        match replace(node, &job, None, Recovery::default()).await {
+            Ok(new) => restarted.push(RestartedJob { name: job.name, node: new.node }),
+            Err(error) => waiting.push(WaitingJob { name: job.name, reason: error.full_message() }),
+        }
+    }
+    Ok((restarted, waiting))
+}
+
+/// Replaces a lost job now, on node `only` or on the best that accepts it.
+///
+/// # Errors
+/// Why no node has started it.
+pub async fn start(
+    node: &Arc<Node>,
+    job: &JobRecord,
+    only: Option<&str>,
+    recovery: Recovery,
+) -> Result<JobView, ApiError> {
     let _alone = LOCK.lock().await;
-    let (lost, with) = match find(&node.store).await {
-        Ok(found) => found.into_iter().find(|(lost, _)| lost.job.id == *id)?,
-        Err(error) => return Some(Err(error.to_string())),
-    };
-    Some(Box::pin(start(node, &lost, &with, target)).await)
+    replace(node, job, only, recovery).await.map_err(|error| {
+        let (name, former) = (&job.name, &job.owner.node);
+        let message = format!("job {name} was lost with node {former}, and can't be restarted yet: {}", error.message);
+        ApiError { message, ..error }
+    })
 }
 
-/// The retry schedule of a job that failed to start.
-struct Attempt {
-    next: Instant,
-    pause: Duration,
-}
-
-/// Retries lost jobs that failed to start. Only the first live node by name does this. Never returns.
-pub async fn retry_lost_jobs(node: Arc<Node>) {
-    let mut attempts: HashMap<JobId, Attempt> = HashMap::new();
+/// Retries the lost jobs that failed to start. Only the first live node by name does this. Never returns.
+pub async fn run(node: Arc<Node>) {
+    let (mut attempts, mut tidied) = (HashMap::<JobId, (Instant, Duration)>::new(), Instant::now());
     loop {
-        tokio::time::sleep(RETRY_DELAY).await;
-        let alive = node.members.all().into_iter().filter(|member| member.is_alive()).map(|member| member.record.name);
-        if alive.min().is_none_or(|first| first != node.name) {
-            attempts.clear();
+        tokio::time::sleep(INTERVAL).await;
+        let is_first = !node.members.any(|member| member.is_alive() && member.record.name < node.name);
+        let Some(cluster) = node.store.cluster().ok().filter(|_| is_first) else { continue };
+        if tidied.elapsed() < TIDY_INTERVAL && cluster.lost_jobs().await.is_ok_and(|lost| lost.is_empty()) {
             continue;
         }
         let _alone = LOCK.lock().await;
-        let lost = match find(&node.store).await {
-            Ok(lost) => lost,
-            Err(error) => {
-                drop(node.store.report_error(error));
-                continue;
-            }
-        };
-        attempts.retain(|id, _| lost.iter().any(|(lost, _)| lost.job.id == *id));
-        for (lost, with) in lost {
-            let id = &lost.job.id;
-            if attempts.get(id).is_some_and(|attempt| attempt.next > Instant::now()) {
-                continue;
-            }
-            if let Err(reason) = start(&node, &lost, &with, None).await {
-                let pause = attempts.get(id).map_or(RETRY_DELAY, |attempt| (attempt.pause * 2).min(RETRY_MAX));
-                attempts.insert(id.clone(), Attempt { next: Instant::now() + pause, pause });
-                tracing::warn!(job = %id, name = lost.job.name, reason, "can't restart the lost job yet");
+        let Ok(due) = tidy(&node).await else { continue };
+        tidied = Instant::now();
+        attempts.retain(|id, _| due.iter().any(|job| job.id == *id));
+        for job in due {
+            let last = attempts.get(&job.id).copied();
+            if last.is_none_or(|(at, delay)| at.elapsed() >= delay)
+                && let Err(error) = replace(&node, &job, None, Recovery::default()).await
+            {
+                let reason = error.full_message();
+                tracing::warn!(job = %job.id, name = job.name, reason, "can't restart the lost job yet");
+                attempts.insert(job.id, (Instant::now(), last.map_or(INTERVAL, |(_, delay)| RETRY_MAX.min(delay * 2))));
             }
         }
     }
 }
 
-/// The lost jobs to restart, with their encoded requests. Also removes obsolete records from the store.
-async fn find(store: &Store) -> Result<Vec<(LostJob, Vec<u8>)>, ClusterError> {
-    let Ok(cluster) = store.cluster() else { return Ok(Vec::new()) };
-    let restarts = cluster.restarts().await?;
-    // List running jobs before lost ones, so that a job that is lost in between appears in at least one list.
-    let jobs = if restarts.is_empty() { Vec::new() } else { cluster.jobs().await?.0 };
-    let mut lost = cluster.lost_jobs().await?;
-    let is_old = |lost: &LostJob| u128::from(unix_ms().saturating_sub(lost.since_ms)) > KEPT.as_millis();
-    for old in lost.extract_if(.., |lost| is_old(lost)) {
-        cluster.forget_lost(&old.job.id).await?;
-    }
-    let mut found = Vec::new();
-    for (id, with) in restarts {
-        match lost.iter().find(|lost| lost.job.id == id) {
-            Some(lost) => found.push((lost.clone(), with)),
-            None if jobs.iter().any(|job| job.id == id) => {}
-            // The job exited on a node of an earlier release, which left the request behind.
-            None => cluster.forget_restart(&id).await?,
-        }
-    }
-    Ok(found)
-}
-
-/// Starts a lost job on node `only`, or on the best node that accepts it.
-async fn start(node: &Arc<Node>, lost: &LostJob, with: &[u8], only: Option<&str>) -> Result<JobView, String> {
-    let mut definition = restart_record::decode(with).map_err(|error| error.to_string())?;
-    definition.request.in_place_of = Some(lost.job.id.to_string());
-    let only = only.filter(|only| !search::means_best(node, only));
-    let mut search = launch::search(node, &definition, |name| only.is_none_or(|only| name == only)).await;
-    let mut failures = Vec::new();
-    while let Some(choice) = search.reserve_next().await {
-        let target = &choice.name;
-        match launch::run_on(node, target, definition.clone()).await {
-            Ok(job) => {
-                tracing::warn!(job = job.id, name = job.name, on = target, "restarted a lost job");
-                if let Ok(cluster) = node.store.cluster()
-                    && let Err(error) = cluster.forget_lost(&lost.job.id).await
-                {
-                    drop(node.store.report_error(error));
+/// Corrects the records that no node looks after. Returns the lost jobs that their policies restart.
+async fn tidy(node: &Node) -> Result<Vec<JobRecord>, ApiError> {
+    let (store, cluster) = (&*node.store, node.store.cluster()?);
+    let explain = |error| store.report_error(error);
+    // In this order, each listing is at least as recent as the conclusions drawn from it need.
+    let is_complete = Census::read(store).await?.require_complete(&node.peers).await.is_ok();
+    let restarts = cluster.restarts().await.map_err(explain)?;
+    let mut all = Records::list(store).await?;
+    let nodes = cluster.nodes().await.map_err(explain)?;
+    let unlisted = restarts.iter().filter(|(id, _)| all.iter().all(|records| records.id != *id));
+    all.extend(Vec::from_iter(unlisted.map(|(id, _)| Records::empty(id.clone()))));
+    let is_old = |since_ms: u64| Duration::from_millis(unix_ms().saturating_sub(since_ms)) > KEPT;
+    let are_all_up = !node.members.any(|member| !member.is_alive());
+    let mut due = Vec::new();
+    for (index, records) in all.iter().enumerate().filter(|(_, records)| records.claim.is_none()) {
+        let manifest = records.manifest();
+        let is_plain = manifest.is_none_or(|it| it.volumes.is_empty() && it.restart_policy == api::RestartPolicy::No);
+        let transaction = match (records.custody(), records.job()) {
+            (Some(Custody::Lost), Some(job)) if restarts.iter().any(|(id, _)| *id == job.id) => {
+                // The later job ends these attempts once it has started.
+                if !all[..index].iter().filter_map(Records::job).any(|later| later.name == job.name) {
+                    due.push(job.clone());
                 }
-                return Ok(job);
+                continue;
+            }
+            (Some(Custody::Lost), _) if is_plain && records.lost().is_some_and(|it| is_old(it.since_ms)) => {
+                records.erase()
+            }
+            (Some(Custody::Held), Some(job)) if nodes.iter().all(|node| node.name != job.owner.node) => {
+                let has_only_a_log = is_plain && manifest.is_some_and(|it| it.version.intent != Intent::Stop);
+                if has_only_a_log { records.erase() } else { records.lose(false) }
+            }
+            (Some(Custody::Removed), _) if are_all_up && manifest.is_some_and(|it| is_old(it.updated_ms)) => {
+                records.erase()
+            }
+            (Some(Custody::Missing), _) if is_complete => records.erase(),
+            // The job has exited on a node of an earlier release.
+            (None, _) => records.erase(),
+            _ => continue,
+        };
+        match records.release_with(store, &transaction).await {
+            Ok(()) if matches!(records.custody(), Some(Custody::Lost | Custody::Missing)) => {
+                held_addresses::release(store, &records.id).await?;
+            }
+            Err(error) if error.kind != ErrorKind::Conflict => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(due)
+}
+
+async fn replace(
+    node: &Arc<Node>,
+    job: &JobRecord,
+    only: Option<&str>,
+    recovery: Recovery,
+) -> Result<JobView, ApiError> {
+    // The job may have left its node since the store's backup.
+    Census::read(&node.store).await?.require_complete(&node.peers).await?;
+    let stored = StoredDefinition::read(&node.store, &job.id).await?;
+    let Some(StoredDefinition { mut definition, is_whole: true }) = stored else {
+        let message = "that node had its only complete definition, because the job has no restart policy";
+        return Err(ApiError::new(ErrorKind::Conflict, message)
+            .hint(format!("run it again; this prints the command: migd inspect --run-command {}", job.name)));
+    };
+    (definition.replaces, definition.request.name) = (Some(job.id.clone()), Some(job.name.clone()));
+    let only = only.filter(|only| !search::means_best(node, only));
+    let search = launch::search(node, &definition, |name| only.is_none_or(|only| name == only)).await;
+    let (mut search, mut failures) = (search.since(MANIFESTS), Vec::new());
+    while let Some(choice) = search.reserve_next().await {
+        let (target, definition) = (&choice.name, definition.clone());
+        let started = async {
+            if *target == node.name {
+                return launch::run_here(node, definition, StartOptions { recovery, ..StartOptions::default() }).await;
+            }
+            let request = PeerRequest::Job(JobRequest::Replace(Box::new(definition), recovery));
+            Ok(node.peers.request_without_timeout(node.members.find(target).await?.peer, &request).await?)
+        };
+        match Box::pin(started).await {
+            Ok(new) => {
+                tracing::warn!(job = new.id, name = new.name, on = target, "restarted a lost job");
+                return Ok(new);
             }
             Err(error) => failures.push(format!("node {target}: {}", error.full_message())),
         }
     }
     failures.extend(search.into_obstacles().iter().map(ToString::to_string));
-    Err(match only {
+    let message = match only {
         _ if !failures.is_empty() => failures.join("; "),
         Some(only) => format!("node {only} is unknown, drained or down"),
         None => "no node takes jobs".to_owned(),
-    })
+    };
+    Err(ApiError::new(ErrorKind::Conflict, message))
 }

@@ -5,23 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, Exit, HomeView, JobEntry, JobListing, JobState, JobView};
-use cluster_addr::records::LostJob;
-use cluster_addr::{JobRecord, NodeRecord};
+use cluster_addr::records::{IN_FILE, LostJob};
+use cluster_addr::{JobId, JobRecord, NodeRecord};
+use lifecycle::{Custody, Intent};
 use tokio::task::JoinSet;
 
 use super::registry::{LocalJob, Phase, Registry};
-use super::state::Intent;
 use super::truncate;
 use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, SERVICES};
+use crate::store::census::Census;
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
+use crate::store::manifests::Records;
+use crate::task::Backoff;
 
 /// How long another node may take to list its jobs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Initial and maximum delay between retries of a store request.
-const RETRY: Duration = Duration::from_millis(100);
-const RETRY_MAX: Duration = Duration::from_secs(3);
 /// How long a job's name may take to become free after the job's stop timeout.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shortest prefix of an ID that selects a job.
@@ -84,46 +84,92 @@ pub fn local(jobs: &Registry, id: &str) -> Result<Arc<LocalJob>, ApiError> {
 /// exited jobs with the same name, the latest wins.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`], [`ErrorKind::Ambiguous`].
+/// [`ErrorKind::NotFound`], [`ErrorKind::Ambiguous`]; [`ErrorKind::Unavailable`] if the job may exist.
 pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError> {
     // Local jobs are found even if the store is unreachable.
-    let mut running: Vec<Located> = records(&node.store, &node.job_cache).await.0.iter().map(from_record).collect();
+    let (claims, failure) = records(&node.store, &node.job_cache).await;
+    let mut running: Vec<Located> = claims.iter().map(from_record).collect();
     for job in node.jobs.all() {
         let known = running.iter().any(|found| found.id == job.id());
-        let phase = job.status().phase;
-        if !known
-            && !matches!(
-                phase,
-                Phase::Ended(_)
-                    | Phase::Receiving
-                    | Phase::Unstarted
-                    | Phase::Home { .. }
-                    | Phase::MovedAway { .. }
-                    | Phase::Failed(_)
-            )
-        {
+        let is_active = match job.status().phase {
+            Phase::Running | Phase::Moving { .. } => true,
+            Phase::Starting | Phase::Unclear => failure.is_some(),
+            _ => false,
+        };
+        if !known && is_active {
             running.push(Located::of_local(&job));
         }
     }
     if let Some(found) = pick(&running, selector)? {
         return Ok(found);
     }
-    let ((mut views, warnings), lost) = tokio::join!(query_all_nodes(node), lost_views(&node.store));
-    views.extend(lost);
-    views.retain(|view| view.state == JobState::Exited);
-    views.sort_by_key(|view| std::cmp::Reverse(view.finished_ms));
-    let ended: Vec<_> = views
-        .iter()
-        .map(|view| Located { id: view.id.clone(), name: view.name.clone(), node: view.node.clone(), ended: true })
-        .collect();
-    if let Some(found) = pick(&ended, selector)? {
+    match failure {
+        // The logs of exited jobs stay readable. Their drivers change nothing without the store.
+        Some(failure) => pick(&exited(query_all_nodes(node).await.0), selector)?.ok_or(failure),
+        None => find_idle(node, selector).await,
+    }
+}
+
+/// As [`find`], for a job that has no claim.
+async fn find_idle(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError> {
+    let census = Census::read(&node.store).await?;
+    let all = Records::list(&node.store).await?;
+    let mut entries: Vec<_> = all.iter().filter_map(entry_of).collect();
+    let located = |entries: &[JobEntry]| Vec::from_iter(entries.iter().map(from_entry));
+    if census.absent.is_empty()
+        && let Some(found) = pick(&located(&entries), selector)?
+    {
         return Ok(found);
     }
-    let mut error = not_found(selector);
-    if !warnings.is_empty() {
-        error = error.hint(format!("some nodes could not be queried: {}", warnings.join("; ")));
+    // Nodes of earlier releases publish no manifests, and a node that was lost keeps the jobs that were replaced.
+    let (mut views, silent) = query_all_nodes(node).await;
+    views.retain(|view| view.state == JobState::Exited && entries.iter().all(|entry| entry.id != view.id));
+    entries.extend(views);
+    entries.sort_by_key(|entry| std::cmp::Reverse(entry.created_ms));
+    if let Some(found) = pick(&located(&entries), selector)? {
+        return Ok(found);
     }
-    Err(error)
+    match silent.iter().find(|silent| census.absent.iter().any(|absent| absent.name == silent.node)) {
+        Some(SilentNode { node, warning }) => Err(ApiError::new(
+            ErrorKind::Unavailable,
+            format!("can't tell whether there is a job {selector:?}: {warning}"),
+        )
+        .hint(format!("start its daemon; or, if it is permanently down: migd node forget {node}"))),
+        None => Err(not_found(selector)),
+    }
+}
+
+/// The records of a job that is lost or in a checkpoint file.
+pub async fn without_node(store: &Store, job: &Located) -> Option<Records> {
+    let id = job.id.parse().ok().filter(|_| job.ended || job.node == IN_FILE)?;
+    let records = Records::read(store, &id).await.ok()?;
+    (records.lost().is_some() || records.claim().is_some_and(JobRecord::is_in_file)).then_some(records)
+}
+
+/// A listing entry built from a job's records alone; `None` if no node is known to have had the job last.
+pub fn entry_of(records: &Records) -> Option<JobEntry> {
+    let job = records.job().filter(|_| records.custody() != Some(Custody::Missing))?;
+    let mut entry = JobEntry::from(records.lost().map_or_else(|| from_record_only(job), lost_view));
+    if let Some(manifest) = records.manifest() {
+        entry.service.restart_policy = manifest.restart_policy;
+        if records.claim.is_none() && records.lost().is_none() {
+            let (view, ended) = (&mut entry.base, manifest.exit.as_ref());
+            (view.state, view.exit, view.finished_ms) =
+                (JobState::Exited, ended.map(|it| it.exit), ended.map(|it| it.finished_ms));
+            entry.service.stopped = manifest.version.intent == Intent::Stop;
+        }
+    }
+    Some(entry)
+}
+
+/// The exited jobs, the latest first.
+fn exited(mut entries: Vec<JobEntry>) -> Vec<Located> {
+    entries.sort_by_key(|entry| std::cmp::Reverse(entry.created_ms));
+    entries.iter().map(from_entry).filter(|job| job.ended).collect()
+}
+
+fn from_entry(job: &JobEntry) -> Located {
+    Located { id: job.id.clone(), name: job.name.clone(), node: job.node.clone(), ended: job.state == JobState::Exited }
 }
 
 fn from_record(record: &JobRecord) -> Located {
@@ -151,8 +197,8 @@ fn pick(jobs: &[Located], selector: &str) -> Result<Option<Located>, ApiError> {
     }
 }
 
-/// All job records. If the store is unreachable, returns the cached records and a warning.
-async fn records(store: &Store, job_cache: &JobCache) -> (Vec<JobRecord>, Option<String>) {
+/// All job records. If the store is unreachable, returns the cached records and the error.
+async fn records(store: &Store, job_cache: &JobCache) -> (Vec<JobRecord>, Option<ApiError>) {
     let failure = match store.cluster() {
         Ok(cluster) => match cluster.jobs().await {
             Ok((records, _)) => {
@@ -163,11 +209,7 @@ async fn records(store: &Store, job_cache: &JobCache) -> (Vec<JobRecord>, Option
         },
         Err(error) => error,
     };
-    let mut warning = format!("the list may be outdated: {failure}");
-    if let Some(hint) = failure.hint {
-        warning = format!("{warning} ({hint})");
-    }
-    (job_cache.all(), Some(warning))
+    (job_cache.all(), Some(failure))
 }
 
 /// The node that currently has the job with this full ID; `None` if that can't be determined.
@@ -184,9 +226,11 @@ pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
     }
 }
 
-/// Waits for a name to become free, if the job that has it was told to exit.
-pub async fn await_name(node: &Node, name: &str) {
-    let Some(holder) = node.job_cache.all().into_iter().find(|record| record.name == name) else { return };
+/// Waits for a name to become free, if a job other than `own` has it and was told to exit.
+pub async fn await_name(node: &Node, name: &str, own: &JobId) {
+    let Some(holder) = node.job_cache.all().into_iter().find(|record| record.name == name && record.id != *own) else {
+        return;
+    };
     if holder.owner.node == node.name {
         return await_release(&node.jobs, holder.id.as_str()).await;
     }
@@ -203,22 +247,28 @@ pub async fn await_name(node: &Node, name: &str) {
 
 /// Waits for the release of a local job's name, if the job was told to exit, or has and is not restarted.
 pub async fn await_release(jobs: &Registry, id: &str) {
-    let Some(job) = jobs.get(id) else { return };
-    let history = job.state.history();
-    let is_told = matches!(history.intent, Intent::Exit | Intent::Stop);
-    let limit = match job.ended() {
-        Some(_) if is_told || job.restart_at_ms().is_none() => RELEASE_TIMEOUT,
-        None if is_told => {
-            let exit_by = Duration::from_millis(history.exit_by_ms) + RELEASE_TIMEOUT;
+    let Some(handle) = jobs.handle(id) else { return };
+    let status = handle.status().clone();
+    let limit = match status.has_exited {
+        true if status.restart_at_ms.is_none() => RELEASE_TIMEOUT,
+        false if status.state.version.intent != Intent::Run => {
+            let exit_by = Duration::from_millis(status.state.exit_by_ms) + RELEASE_TIMEOUT;
             exit_by.saturating_sub(Duration::from_millis(api::unix_ms()))
         }
         _ => return,
     };
-    job.wait_until(limit, |after| after.is_released).await;
+    handle.wait(limit, |status| status.is_released).await;
 }
 
-/// Queries all nodes for their running and exited jobs. Also returns a warning for each node that did not respond.
-pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobEntry>, Vec<String>) {
+/// A node that did not list its jobs.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SilentNode {
+    pub node: String,
+    pub warning: String,
+}
+
+/// Queries all nodes for their running and exited jobs.
+pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobEntry>, Vec<SilentNode>) {
     let mut asked = JoinSet::new();
     let mut warnings = Vec::new();
     for member in node.members.all() {
@@ -228,7 +278,8 @@ pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobEntry>, Vec<String>) {
         }
         // Don't wait for a node that is down; the heartbeat notices when it returns.
         if let Some(heard) = member.last_seen.filter(|_| !member.is_alive()) {
-            warnings.push(format!("node {name} has not responded for {} s", heard.elapsed().as_secs()));
+            let warning = format!("node {name} has not responded for {} s", heard.elapsed().as_secs());
+            warnings.push(SilentNode { node: name.clone(), warning });
             continue;
         }
         let (name, peer) = (name.clone(), *peer);
@@ -247,7 +298,9 @@ pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobEntry>, Vec<String>) {
                 node.members.mark_seen(&name);
                 views.extend(more);
             }
-            Err(error) => warnings.push(format!("node {name} does not respond: {error}")),
+            Err(error) => {
+                warnings.push(SilentNode { warning: format!("node {name} does not respond: {error}"), node: name })
+            }
         }
     }
     warnings.sort();
@@ -265,9 +318,18 @@ pub async fn local_views(jobs: &Registry) -> Vec<JobEntry> {
 
 /// The listing of the cluster's jobs.
 pub async fn list(node: &Arc<Node>, all: bool) -> JobListing {
-    let ((records, stale), (mut views, mut warnings), lost) =
+    let ((records, failure), (mut views, silent), lost) =
         tokio::join!(records(&node.store, &node.job_cache), query_all_nodes(node), lost_views(&node.store));
-    warnings.extend(stale);
+    if all && failure.is_none() && !silent.is_empty() {
+        let stored = Records::list(&node.store).await.unwrap_or_default();
+        let idle = stored.iter().filter(|records| records.claim.is_none()).filter_map(entry_of);
+        views.extend(idle.filter(|entry| silent.iter().any(|silent| silent.node == entry.node)));
+    }
+    let mut warnings: Vec<_> = silent.into_iter().map(|silent| silent.warning).collect();
+    warnings.extend(failure.map(|failure| match &failure.hint {
+        Some(hint) => format!("the list may be outdated: {failure} ({hint})"),
+        None => format!("the list may be outdated: {failure}"),
+    }));
     let owners: HashMap<_, _> = records.iter().map(|record| (record.id.as_str(), &record.owner.node)).collect();
     views.retain(|view| owners.get(view.id.as_str()).is_none_or(|owner| **owner == view.node));
     // Of the runs of one job on several nodes, the latest counts.
@@ -321,7 +383,7 @@ async fn lost_views(store: &Store) -> Vec<JobEntry> {
 }
 
 /// The listing entry of a job that was lost with its node.
-pub fn lost_view(lost: &LostJob) -> JobView {
+fn lost_view(lost: &LostJob) -> JobView {
     JobView {
         state: JobState::Exited,
         exit: Some(Exit::Lost),
@@ -334,7 +396,7 @@ pub fn lost_view(lost: &LostJob) -> JobView {
 /// The job's record. Retries until the store responds.
 pub async fn record_with_retry(store: &Store, id: &str) -> Option<JobRecord> {
     let id = id.parse().ok()?;
-    let mut pause = RETRY;
+    let mut backoff = Backoff::default();
     loop {
         if let Ok(cluster) = store.cluster() {
             match cluster.job(&id).await {
@@ -342,8 +404,7 @@ pub async fn record_with_retry(store: &Store, id: &str) -> Option<JobRecord> {
                 Err(error) => drop(store.report_error(error)),
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY_MAX);
+        backoff.wait().await;
     }
 }
 

@@ -84,6 +84,11 @@ pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspe
 /// # Errors
 /// As [`forward`].
 pub async fn entry_of(node: &Arc<Node>, job: &Located) -> Result<JobEntry<JobInspection>, ApiError> {
+    if let Some(JobEntry { base: job, service, .. }) =
+        locate::without_node(&node.store, job).await.as_ref().and_then(locate::entry_of)
+    {
+        return Ok(JobEntry::new(JobInspection { job, spec: None, detail: None }, service));
+    }
     if job.node == node.name {
         return inspect_here(node, &job.id).await;
     }

@@ -1,30 +1,31 @@
-//! The registry of this node's jobs: one [`LocalJob`] for each directory under `STATE/jobs`.
+//! The jobs of this node: for each its driver, and a [`LocalJob`] for its latest run.
 //!
-//! A job's shim reports the job's phase over a watch connection, and `exit.json` holds its exit status. The daemon can
-//! therefore rebuild the registry after a restart.
+//! A run's phase is an observation of its shim. The job's state belongs to its driver.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, Exit, ExitFile, JobDefinition, JobFile, JobSpec, JobStorage, Reply, ShimReport, ShimRequest,
-    StorageFile, StorageSnapshot, TransferReply, frame,
+    ApiError, ErrorKind, ExitFile, JobDefinition, JobFile, JobSpec, JobStorage, Reply, ShimReport, ShimRequest,
+    StorageSnapshot, TransferReply, frame,
 };
-use host::paths::JobPaths;
-use tokio::sync::{Notify, watch};
+use host::paths::{JobPaths, StatePaths};
+use lifecycle::Operation;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
-use super::state::{History, StoredState};
-use crate::state_dir::write_json;
+use super::handle::{Event, JobHandle};
 
+/// How many drivers may use the store at once for work that no client waits for, as after a restore.
+const BACKGROUND_TURNS: usize = 8;
 /// Timeout of an ordinary request to a shim.
 pub const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request for which the shim scans all processes and file descriptors of its job.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A job's lifecycle phase, as seen from this node.
+/// The phase of a run, as seen from this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Phase {
     /// The shim was started and has not reported anything yet.
@@ -78,53 +79,18 @@ pub struct DepartureState {
     pub is_committed: bool,
 }
 
-/// The progress of the cleanup after a job's exit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Aftermath {
-    /// The job's name and addresses have been released in the store.
-    pub is_released: bool,
-    /// The job keeps them, and is to be restarted at this Unix time in milliseconds.
-    pub restart_at_ms: Option<u64>,
-    /// The job's shim and processes are gone.
-    pub is_settled: bool,
-}
-
-/// The state of a job that is started again, if its program can't be executed.
-#[derive(Debug, Clone)]
-pub enum Fallback {
-    /// It has failed once more, and its restart policy applies.
-    Failure,
-    /// It has exited as before.
-    Former(ExitFile, Box<History>),
-}
-
 /// One run of a job on this node.
 #[derive(Debug)]
 pub struct LocalJob {
     /// The job file with which its shim was started. [`LocalJob::spec`] has the current command and limits.
-    pub file: JobFile,
+    pub file: Arc<JobFile>,
     /// The paths in the job's directory.
     pub paths: JobPaths,
-    /// The job's definition and history.
-    pub state: StoredState,
-    /// Set if the job has run in this directory before.
-    pub fallback: Option<Fallback>,
-    /// Why such a job could not be started.
-    pub launch_error: OnceLock<ApiError>,
-    /// Held while the job is started again or removed, or its intent changes. All runs of the job share it.
-    pub transition: Arc<tokio::sync::Mutex<()>>,
-    /// Held while the job's definition changes.
-    pub redefinition: tokio::sync::Mutex<()>,
-    /// Notified when a job that waits to be restarted has a new intent or policy.
-    pub reconsider: Notify,
-    /// Completed once the event of the job's exit has been emitted.
-    pub exit_event: Once,
+    /// The job's driver.
+    pub handle: JobHandle,
     /// The shim's latest report, while it sends every change.
     pub report: Mutex<Option<ShimReport>>,
     status: watch::Sender<JobStatus>,
-    aftermath: watch::Sender<Aftermath>,
-    /// The operations in progress that exclude a migration.
-    operations: Mutex<Vec<&'static str>>,
     /// The target of the migration in progress. A shim performs only one migration at a time.
     migration_target: Mutex<Option<String>>,
     departure_state: watch::Sender<DepartureState>,
@@ -132,8 +98,6 @@ pub struct LocalJob {
     decision: Mutex<Option<(u64, TransferReply)>>,
     /// Whether the cluster has reassigned the job's addresses.
     cut_off: AtomicBool,
-    /// The content of the job's `storage.json`.
-    storage: Mutex<StorageFile>,
     /// The state of the job's files when it was last paused for a checkpoint.
     snapshot: Mutex<Option<StorageSnapshot>>,
 }
@@ -148,138 +112,55 @@ impl Drop for Departure {
     }
 }
 
-/// Keeps a job from migrating until this is dropped.
-#[derive(Debug)]
-pub struct Occupation<'a>(&'a LocalJob, &'static str);
-
-impl Drop for Occupation<'_> {
-    fn drop(&mut self) {
-        let mut operations = self.0.operations();
-        if let Some(index) = operations.iter().position(|operation| *operation == self.1) {
-            operations.remove(index);
-        }
-    }
-}
-
 impl LocalJob {
-    /// Creates the entry for a job whose shim is being started or is already running.
-    pub fn new(file: JobFile, paths: JobPaths) -> Arc<Self> {
-        Arc::new(Self::read(file, paths))
-    }
-
-    /// Creates the entry for the next run of this job.
-    pub fn successor(&self, file: JobFile, fallback: Fallback) -> Arc<Self> {
-        let (fallback, transition) = (Some(fallback), Arc::clone(&self.transition));
-        Arc::new(Self { fallback, transition, ..Self::read(file, self.paths.clone()) })
-    }
-
-    fn read(file: JobFile, paths: JobPaths) -> Self {
-        let status = watch::Sender::new(JobStatus { phase: Phase::Starting, epoch: file.epoch });
-        let (migration_target, decision, cut_off) = (Mutex::default(), Mutex::default(), AtomicBool::new(false));
-        let storage = Mutex::new(StorageFile::read(&paths).unwrap_or_else(|error| {
-            tracing::error!(path = %paths.storage().display(), %error, "can't read the list of a job's volumes");
-            StorageFile::default()
-        }));
-        Self {
-            state: StoredState::read(&paths, &file.spec),
+    /// The run that the job's description is for.
+    ///
+    /// # Errors
+    /// If the job has never had a claim.
+    pub fn new(handle: JobHandle, paths: &StatePaths) -> Result<Arc<Self>, ApiError> {
+        let file = handle.description().file.ok_or_else(|| ApiError::internal("the job has no addresses yet"))?;
+        Ok(Arc::new(Self {
+            status: watch::Sender::new(JobStatus { phase: Phase::Starting, epoch: file.epoch }),
+            paths: paths.job(&file.spec.id),
             file,
-            paths,
-            fallback: None,
-            launch_error: OnceLock::new(),
-            transition: Arc::default(),
-            redefinition: tokio::sync::Mutex::default(),
-            reconsider: Notify::new(),
-            exit_event: Once::new(),
+            handle,
             report: Mutex::default(),
-            status,
-            aftermath: watch::Sender::default(),
-            operations: Mutex::default(),
-            migration_target,
+            migration_target: Mutex::default(),
             departure_state: watch::Sender::default(),
-            decision,
-            cut_off,
-            storage,
+            decision: Mutex::default(),
+            cut_off: AtomicBool::new(false),
             snapshot: Mutex::default(),
-        }
+        }))
+    }
+
+    /// The job's file with the changes since its shim was started.
+    pub fn current_file(&self) -> Arc<JobFile> {
+        Arc::clone(self.handle.status().description.file.as_ref().unwrap_or(&self.file))
     }
 
     /// The job's current specification.
     pub fn spec(&self) -> JobSpec {
-        self.state.spec().clone()
+        self.current_file().spec.clone()
     }
 
-    /// The job's definition, with the volumes that migrations have added.
     pub fn definition(&self) -> Option<JobDefinition> {
-        let mut definition = JobDefinition::clone(&*self.state.definition()?);
-        // A power failure may have emptied `storage.json`.
-        if let storage = self.storage()
-            && storage != JobStorage::default()
-        {
-            definition.set_storage(&storage);
-        }
-        Some(definition)
+        self.handle.status().description.definition.as_deref().cloned()
     }
 
     /// Where the job may run.
     pub fn constraints(&self) -> api::Constraints {
-        self.state.definition().map(|definition| definition.constraints.clone()).unwrap_or_default()
+        self.handle.status().description.definition.as_ref().map(|it| it.constraints.clone()).unwrap_or_default()
     }
 
-    fn operations(&self) -> MutexGuard<'_, Vec<&'static str>> {
-        self.operations.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Keeps the job from migrating while it is being `done`, such as "stopped". Several operations may do so at once.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Conflict`] if the job is migrating.
-    pub fn occupy(&self, done: &'static str) -> Result<Occupation<'_>, ApiError> {
-        // A migration reserves the job before it reads the operations, so one of the two sees the other.
-        self.operations().push(done);
-        let occupation = Occupation(self, done);
-        let is_elsewhere = matches!(
-            self.status().phase,
-            Phase::Receiving | Phase::Unstarted | Phase::Home { .. } | Phase::MovedAway { .. }
-        );
-        if is_elsewhere || self.destination().is_some() {
-            let message = format!("job {} can't be {done} while it is migrating", self.label());
-            let hint = format!("wait for the migration, or abort it: migd move --cancel {}", self.file.spec.name);
-            return Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
-        }
-        Ok(occupation)
-    }
-
-    /// An operation that keeps the job from migrating; see [`LocalJob::occupy`].
-    pub fn operation(&self) -> Option<&'static str> {
-        self.operations().first().copied()
+    /// Whether the job is being updated or terminated, which keeps it from migrating.
+    pub fn is_busy(&self) -> bool {
+        let status = self.handle.status();
+        status.operation == Some(Operation::Update) || status.state.stop_signal.is_some()
     }
 
     /// The job's volumes and private directories.
     pub fn storage(&self) -> JobStorage {
-        self.storage.lock().unwrap_or_else(PoisonError::into_inner).storage.clone()
-    }
-
-    /// Replaces the job's storage description. The new one must need no additional mounts.
-    ///
-    /// # Errors
-    /// If `storage.json` can't be written.
-    pub fn set_storage(&self, storage: JobStorage) -> io::Result<()> {
-        let mut file = self.storage.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        file.storage = storage;
-        self.set_storage_file(file)
-    }
-
-    /// Replaces the job's storage description and mounts. Call this before the shim creates the job's namespaces.
-    ///
-    /// # Errors
-    /// If `storage.json` can't be written.
-    pub fn set_storage_file(&self, file: StorageFile) -> io::Result<()> {
-        let mut known = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
-        if *known != file {
-            write_json(&self.paths.storage(), &file)?;
-            *known = file;
-        }
-        Ok(())
+        self.handle.status().description.storage.storage.clone()
     }
 
     /// The state of the job's files when it was last paused for a checkpoint.
@@ -335,6 +216,7 @@ impl LocalJob {
 
     /// Records that the job's addresses were reassigned. Returns `false` if that was already known.
     pub fn cut_off(&self) -> bool {
+        self.handle.notify(Event::Disowned);
         !self.cut_off.swap(true, Ordering::Relaxed)
     }
 
@@ -384,28 +266,9 @@ impl LocalJob {
         });
     }
 
-    /// Records that the job's name and addresses have been released.
-    pub fn set_released(&self) {
-        self.aftermath.send_modify(|after| (after.is_released, after.restart_at_ms) = (true, None));
-    }
-
-    /// Records that the job's shim and processes are gone.
-    pub fn set_settled(&self) {
-        self.aftermath.send_modify(|after| after.is_settled = true);
-    }
-
-    /// Records when the job is to be restarted.
-    pub fn set_restart_at(&self, at_ms: u64) {
-        self.aftermath.send_modify(|after| after.restart_at_ms = Some(at_ms));
-    }
-
-    /// When the job is to be restarted, if it has exited and keeps its name for that.
+    /// When the job is to be restarted, if this run has exited and the job keeps its name for that.
     pub fn restart_at_ms(&self) -> Option<u64> {
-        self.aftermath().restart_at_ms
-    }
-
-    pub fn aftermath(&self) -> Aftermath {
-        *self.aftermath.borrow()
+        self.ended().and_then(|_| self.handle.status().restart_at_ms)
     }
 
     /// How the job exited, if it has.
@@ -418,14 +281,12 @@ impl LocalJob {
 
     /// Waits up to `limit` for the job's name and addresses to be released, unless it keeps them to be restarted.
     pub async fn wait_released(&self, limit: Duration) {
+        let released = async {
+            self.wait(limit, |phase| matches!(phase, Phase::Ended(_))).await;
+            self.handle.wait(limit, |it| it.is_released || it.restart_at_ms.is_some() || !it.has_exited).await;
+        };
         // The job's exit must be reported even if the store is unreachable.
-        self.wait_until(limit, |after| after.is_released || after.restart_at_ms.is_some()).await;
-    }
-
-    /// Waits until the cleanup after the job's exit satisfies a condition; `false` when that takes longer than `limit`.
-    pub async fn wait_until(&self, limit: Duration, until: impl FnMut(&Aftermath) -> bool) -> bool {
-        let mut receiver = self.aftermath.subscribe();
-        tokio::time::timeout(limit, receiver.wait_for(until)).await.is_ok()
+        let _ = tokio::time::timeout(limit, released).await;
     }
 
     /// Waits until the phase satisfies a condition; `None` when that takes longer than `limit`.
@@ -483,26 +344,52 @@ impl LocalJob {
     }
 }
 
+/// A job's driver, and its latest run unless it is new.
+type Entry = (JobHandle, Option<Arc<LocalJob>>);
+
 /// The jobs of this node by ID.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Registry {
-    jobs: Mutex<HashMap<String, Arc<LocalJob>>>,
+    jobs: Mutex<HashMap<String, Entry>>,
     /// IDs of jobs that run on this node but whose files are missing or unreadable.
     strays: Mutex<HashSet<String>>,
-    /// The jobs that have settled since the last [`Registry::next_settled`].
-    settled: Mutex<Vec<Arc<LocalJob>>>,
-    has_settled: Notify,
+    sweep: Notify,
+    background: Semaphore,
+}
+
+impl Default for Registry {
+    fn default() -> Registry {
+        let (jobs, strays, sweep) = Default::default();
+        Registry { jobs, strays, sweep, background: Semaphore::new(BACKGROUND_TURNS) }
+    }
 }
 
 impl Registry {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<LocalJob>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
         // Every change of the map is a single call, so the map is consistent whatever panicked.
         self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The job with this full ID.
+    /// The latest run of the job with this full ID.
     pub fn get(&self, id: &str) -> Option<Arc<LocalJob>> {
-        self.lock().get(id).cloned()
+        self.lock().get(id)?.1.clone()
+    }
+
+    /// The driver of the job with this full ID.
+    pub fn handle(&self, id: &str) -> Option<JobHandle> {
+        Some(self.lock().get(id)?.0.clone())
+    }
+
+    /// All drivers, with their jobs' IDs.
+    pub fn handles(&self) -> Vec<(String, JobHandle)> {
+        self.lock().iter().map(|(id, (handle, _))| (id.clone(), handle.clone())).collect()
+    }
+
+    /// Reports an event to a job's driver, if this node has the job.
+    pub fn notify(&self, id: &str, event: Event) {
+        if let Some(handle) = self.handle(id) {
+            handle.notify(event);
+        }
     }
 
     fn strays(&self) -> MutexGuard<'_, HashSet<String>> {
@@ -530,37 +417,30 @@ impl Registry {
     }
 
     /// Adds a job. Returns `false` if its ID is already registered.
-    pub fn insert(&self, job: &Arc<LocalJob>) -> bool {
-        match self.lock().entry(job.id().to_owned()) {
-            std::collections::hash_map::Entry::Occupied(_) => false,
-            std::collections::hash_map::Entry::Vacant(vacant) => {
-                vacant.insert(Arc::clone(job));
-                true
-            }
+    pub fn insert(&self, id: &str, handle: JobHandle) -> bool {
+        let mut jobs = self.lock();
+        !jobs.contains_key(id) && jobs.insert(id.to_owned(), (handle, None)).is_none()
+    }
+
+    /// Sets a job's latest run.
+    pub fn set_run(&self, id: &str, run: Option<Arc<LocalJob>>) {
+        if let Some((_, latest)) = self.lock().get_mut(id) {
+            *latest = run;
         }
     }
 
-    /// Adds a job in place of its last run.
-    pub fn replace(&self, job: &Arc<LocalJob>) {
-        self.lock().insert(job.id().to_owned(), Arc::clone(job));
+    /// Asks for a [sweep](super::sweep).
+    pub fn request_sweep(&self) {
+        self.sweep.notify_one();
     }
 
-    /// Whether this is the latest run of a job that has not been removed.
-    pub fn is_current(&self, job: &LocalJob) -> bool {
-        self.get(job.id()).is_some_and(|current| std::ptr::eq(&*current, job))
+    pub async fn sweep_requested(&self) {
+        self.sweep.notified().await;
     }
 
-    /// Records that the shim and the processes of a job that has exited are gone.
-    pub fn settle(&self, job: &Arc<LocalJob>) {
-        job.set_settled();
-        self.settled.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(job));
-        self.has_settled.notify_one();
-    }
-
-    /// Waits for jobs to settle, and returns each only once.
-    pub async fn next_settled(&self) -> Vec<Arc<LocalJob>> {
-        self.has_settled.notified().await;
-        std::mem::take(&mut *self.settled.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Waits for a turn at the store.
+    pub async fn background_turn(&self) -> SemaphorePermit<'_> {
+        self.background.acquire().await.expect("it is never closed")
     }
 
     pub fn remove(&self, id: &str) {
@@ -569,25 +449,8 @@ impl Registry {
 
     /// All jobs, the oldest first.
     pub fn all(&self) -> Vec<Arc<LocalJob>> {
-        let mut jobs: Vec<_> = self.lock().values().cloned().collect();
+        let mut jobs: Vec<_> = self.lock().values().filter_map(|(_, run)| run.clone()).collect();
         jobs.sort_by(|a, b| (a.file.spec.created_ms, a.id()).cmp(&(b.file.spec.created_ms, b.id())));
         jobs
     }
-}
-
-/// Reads `exit.json`; `None` if there is none.
-pub fn read_exit(paths: &JobPaths) -> Option<ExitFile> {
-    let text = std::fs::read(paths.exit()).ok()?;
-    match serde_json::from_slice(&text) {
-        Ok(exit) => Some(exit),
-        Err(error) => {
-            tracing::warn!(path = %paths.exit().display(), %error, "unreadable exit status");
-            Some(lost_now())
-        }
-    }
-}
-
-/// The exit record of a job whose shim died.
-pub fn lost_now() -> ExitFile {
-    ExitFile::now(Exit::Lost)
 }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, ShimRequest};
+use lifecycle::{Intent, Request};
 
 use super::locate;
 use super::registry::{LocalJob, Phase};
-use super::state::Intent;
 use crate::migration::resolve;
 use crate::node::Node;
 use crate::peer::PeerError;
@@ -76,26 +76,24 @@ fn only_serves_pages(node: &Node, job: &LocalJob) -> bool {
 /// starting.
 pub async fn kill_local(node: &Node, job: &LocalJob, signal: i32) -> Result<(), ApiError> {
     use nix::libc::{SIGINT, SIGKILL, SIGTERM};
-    let is_final = [SIGKILL, SIGTERM, SIGINT, job.state.lifecycle().stop_signal].contains(&signal);
-    if !is_final || (job.ended().is_some() && job.restart_at_ms().is_none()) {
+    let is_final = [SIGKILL, SIGTERM, SIGINT, job.handle.description().lifecycle().stop_signal].contains(&signal);
+    let is_waiting = job.restart_at_ms().is_some();
+    if !is_final || !is_waiting && !matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {
         return deliver(node, job, signal).await;
     }
-    let before = {
-        let _alone = job.transition.lock().await;
-        if !node.jobs.is_current(job) {
-            return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is being restarted", job.label())));
-        }
-        let intent = if job.state.intent() == Intent::Stop { Intent::Stop } else { Intent::Exit };
-        job.state.expect_exit(intent, job.state.lifecycle().stop_timeout())
-    };
-    let delivered = deliver(node, job, signal).await;
-    if job.restart_at_ms().is_some() {
-        job.reconsider.notify_one();
+    let before = job.handle.state().version.intent;
+    job.handle.request(Request::ExpectExit, "killed").await?;
+    // The job may have been restarted before the request was admitted.
+    let job = locate::local(&node.jobs, job.id())?;
+    if job.ended().is_some() {
         return Ok(());
     }
-    // A job that has exited meanwhile stays so.
-    if delivered.is_err() && job.ended().is_none() {
-        job.state.set_intent(before);
+    let delivered = deliver(node, &job, signal).await;
+    if delivered.is_err()
+        && before == Intent::Run
+        && let Err(error) = job.handle.request(Request::Resume, "resumed").await
+    {
+        tracing::debug!(job = job.label(), %error, "the job's restart policy stays suspended");
     }
     delivered
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeRequest, UpgradeStatus, VersionChange};
 use api::{ApiError, ErrorKind};
+use lifecycle::{Durability, Operation, Request};
 
-use super::{launch, locate, redefine};
-use crate::containers::{self, own_volumes};
+use super::{launch, locate};
+use crate::containers;
 use crate::node::Node;
 use crate::peer::protocol::{IMAGES, PeerRequest, SERVICES};
 use crate::task;
@@ -52,13 +53,9 @@ pub async fn begin_here(
     if job.ended().is_some() {
         return impossible("doesn't run", format!("start it first: migd start {name}"));
     }
-    if let Some(operation) = job.operation() {
-        let message = format!("job {name} on node {node} is being {operation}");
-        return Err(ApiError::new(ErrorKind::Conflict, message).hint("try again when that has finished"));
-    }
     // From the shim's response on, the shim refuses migrations.
-    let _occupied = job.occupy("upgraded or restarted")?;
-    let definition = job.definition().ok_or_else(|| redefine::undefined(&job, "upgraded or restarted"))?;
+    let _reservation = job.handle.request(Request::Begin(Operation::Update), "upgraded or restarted").await?;
+    let definition = job.handle.description().require_definition("upgraded or restarted")?;
     if let Some(home) = job.view().await.and_then(|view| view.home) {
         let reason = format!("has its sockets on node {}", home.node);
         return impossible(&reason, format!("return it there first: migd move {name} {}", home.node));
@@ -76,30 +73,27 @@ pub async fn begin_here(
     }
 }
 
-/// Stores a job's new version, and that it has just started.
+/// Saves a job's new version, and that it has just started. This needs no store.
 ///
 /// # Errors
-/// As [`redefine::change`].
-pub async fn record(node: &Arc<Node>, id: &str, change: &VersionChange) -> Result<(), ApiError> {
+/// If the node's disk fails.
+pub async fn record(node: &Arc<Node>, id: &str, change: VersionChange) -> Result<(), ApiError> {
     let job = locate::local(&node.jobs, id)?;
-    redefine::change(node, &job, |definition| change.apply_to(definition)).await?;
-    if let Some(file) = change.container.as_ref().and_then(|version| version.storage.clone()) {
-        let (former, storage) = (job.storage(), file.storage.clone());
-        job.set_storage_file(file).map_err(|error| redefine::unsaved(&job, &error))?;
-        job.state.sync().await;
-        let has = |storage: &api::JobStorage, id: &str| storage.volumes().any(|volume| volume.id == id);
-        own_volumes::remove(node, |volume| has(&former, &volume.id) && !has(&storage, &volume.id)).await;
-    } else if let Some(version) = &change.container {
-        // The same image may have been given under another name.
-        let mut storage = job.storage();
-        storage.image = version.definition.storage.image.clone();
-        job.set_storage(storage).map_err(|error| redefine::unsaved(&job, &error))?;
-    }
-    let spec = api::JobSpec { created_ms: api::unix_ms(), ..job.spec() };
-    // The job's age is no reason to keep the upgrade from finishing.
-    if let Err(error) = redefine::set_spec(&job, spec) {
-        tracing::warn!(job = id, %error, "can't save the start time of the job's new version");
-    }
+    let before = job.handle.description();
+    let saved = job.handle.redefine(Durability::Disk, move |description| {
+        description.change(|definition| change.apply_to(definition));
+        description.change_spec(|spec| spec.created_ms = api::unix_ms());
+        if let Some(version) = change.container {
+            let mut file = version.storage.unwrap_or_else(|| api::StorageFile::clone(&description.storage));
+            // The same image may have been given under another name.
+            file.storage.image = version.definition.storage.image;
+            description.storage = Arc::new(file);
+        }
+    });
+    saved.await?;
     node.events.emit(job.event("upgrade"));
+    let (mut former_layers, mounted) = (before.volumes(), job.handle.description().volumes());
+    former_layers.retain(|id| !mounted.contains(id));
+    containers::upgrade::remove_layers(node, &job, former_layers).await;
     Ok(())
 }

@@ -11,9 +11,10 @@ use std::time::Duration;
 use api::{
     Connection, HealthState, JobEntry, JobState, JobView, ServiceStatus, ShimReport, ShimRequest, ShimState, ShimStatus,
 };
+use lifecycle::Intent;
 
+use super::handle::Status;
 use super::registry::{JobStatus, LocalJob, Phase, SHIM_TIMEOUT};
-use super::state::Intent;
 use crate::monitor::events::Events;
 
 /// How long a job runs before its shim is asked to send its reports, which keeps them out of starts and migrations.
@@ -42,13 +43,15 @@ impl LocalJob {
         let JobStatus { phase, epoch } = self.status();
         let mut service = ServiceStatus::default();
         service.constraints = self.constraints();
-        let history = self.state.history();
-        (service.restart_policy, service.stopped) = (self.state.policy(), history.intent == Intent::Stop);
-        (service.restarts, service.last_exit, service.start_error) =
-            (history.restarts, history.last_exit, history.error);
+        let Status { state: job, description, restart_at_ms, start_error, has_exited, .. } =
+            self.handle.status().clone();
+        (service.restart_policy, service.stopped) = (description.policy(), job.version.intent == Intent::Stop);
+        (service.restarts, service.last_exit) = (job.restarts, description.last_exit);
+        service.start_error = start_error.map(|error| error.message);
+        let epoch = if has_exited { epoch.max(job.version.epoch) } else { epoch };
         let (state, moving_to, ended) = match phase {
-            Phase::Ended(ended) if self.restart_at_ms().is_some() => {
-                (service.restart_at_ms, service.last_exit) = (self.restart_at_ms(), Some(ended.exit));
+            Phase::Ended(ended) if restart_at_ms.is_some() || !has_exited => {
+                (service.restart_at_ms, service.last_exit) = (restart_at_ms, Some(ended.exit));
                 (JobState::Starting, None, None)
             }
             Phase::Starting => (JobState::Starting, None, None),
@@ -60,7 +63,7 @@ impl LocalJob {
                 return None;
             }
         };
-        let has_check = || self.state.definition().is_some_and(|definition| definition.health.is_some());
+        let has_check = || description.definition.as_ref().is_some_and(|definition| definition.health.is_some());
         let mut report = match state == JobState::Running || state == JobState::Moving && has_check() {
             true => match self.known_report(epoch).filter(|_| state == JobState::Running) {
                 None => self.request::<ShimReport>(&ShimRequest::Status).await.ok(),
@@ -82,7 +85,7 @@ impl LocalJob {
         let view = JobView {
             id: spec.id.clone(),
             name: spec.name.clone(),
-            argv: self.state.spec().argv.clone(),
+            argv: self.current_file().spec.argv.clone(),
             created_ms: spec.created_ms,
             address: self.file.address,
             address6: self.file.address6,
@@ -106,7 +109,7 @@ impl LocalJob {
         let report = self.report.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         let is_steady =
             report.status.state == ShimState::Running && report.status.home.is_none() && report.pages_at.is_none();
-        (is_steady && report.status.epoch == epoch && self.operation().is_none()).then_some(report)
+        (is_steady && report.status.epoch == epoch && !self.is_busy()).then_some(report)
     }
 }
 

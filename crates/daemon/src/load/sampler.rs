@@ -64,7 +64,7 @@ impl Sampler {
         self.jobs.retain(|_, (job, _)| runs_here(job));
         let (mut sample, mut sum) = (Sample::default(), JobsLoad::default());
         for (id, (job, meter)) in &mut self.jobs {
-            let limit = job.state.spec().isolation.limits.milli_cpus;
+            let limit = job.current_file().spec.isolation.limits.milli_cpus;
             let limit = limit.and_then(|millis| millis.try_into().ok()).map(Cpus::from_millis);
             let (measured, runnable) = meter.measure(limit, &interfaces, elapsed);
             sum.cpu_used += measured.load.cpu_used;

@@ -82,7 +82,7 @@ pub async fn of_node(node: &Node) -> ClusterStats {
     let mut stats = ClusterStats::default();
     for (connections, job) in counted.join_all().await {
         let mut entry = JobStats::new(job.id().to_owned(), job.file.spec.name.clone(), node.name.clone());
-        entry.command = truncated(&job.state.spec().argv);
+        entry.command = truncated(&job.current_file().spec.argv);
         entry.load = sample.as_ref().and_then(|sample| Some(sample.jobs.get(job.id())?.load));
         (entry.moving_to, entry.connections) = (job.destination(), connections);
         stats.jobs.push(entry);

@@ -10,7 +10,8 @@ use api::ErrorKind;
 use cluster_addr::ClusterError;
 use cluster_addr::cluster::NAME_MAX;
 
-use crate::jobs::registry::{LocalJob, Phase, read_exit};
+use crate::jobs::files::read_exit;
+use crate::jobs::registry::{LocalJob, Phase};
 use crate::network::state::NetworkState;
 use crate::node::Node;
 use crate::peer::PeerError;

@@ -81,7 +81,7 @@ pub async fn run(node: Arc<Node>) {
                 Err(error) => drop(node.store.report_error(error)),
             }
             topology_watch::read_entry(&node.store, &node.network).await;
-            lost_records::restore_all(&node);
+            lost_records::notify_drivers(&node.jobs, &node.job_cache);
             let others = responses.iter().filter(|(member, _)| member.record.name != node.name);
             let (silent, others): (Vec<_>, Vec<_>) =
                 others.map(|(member, response)| (response.is_err(), member.record.peer)).unzip();

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::cluster_file::{BOOTSTRAP_FILE, ClusterFile, FILE, save_cluster_file};
 use super::{foreign_jobs, key_sync};
 use crate::ids::random;
-use crate::jobs::{reassigned_addresses, supervise};
+use crate::jobs::reassigned_addresses;
 use crate::machine::{self, RunningShim};
 use crate::network::gateway;
 use crate::network::topology::Reach;
@@ -29,7 +29,6 @@ use crate::store::handle::Store;
 use crate::store::migrate::{finish, refuse_unfinished};
 use crate::store::{replicas, restore};
 use crate::systemd;
-use crate::task;
 
 /// IPv4 prefix of a new cluster if `--prefix` names none.
 const DEFAULT_PREFIX: &str = "10.77.0.0/16";
@@ -62,7 +61,7 @@ pub async fn join(node: &Arc<Node>, mode: JoinMode, etcd: Option<EtcdLocation>) 
         node.peers.set_cluster(&saved.cluster);
         node.store.last_restore().set(saved.restored.clone(), None);
     }
-    task::spawn(replicas::supervise(Arc::clone(node)));
+    node.tasks.spawn("etcd member", replicas::supervise(Arc::clone(node)));
     let replicated = saved.as_ref().and_then(|saved| saved.etcd.as_ref()?.nodes());
     let cluster = match mode {
         // All replicas may be starting at once, and the store is unavailable until they have a quorum.
@@ -105,7 +104,7 @@ pub async fn join(node: &Arc<Node>, mode: JoinMode, etcd: Option<EtcdLocation>) 
         .with_context(|| format!("can't write {FILE} in {}", node.paths.root().display()))?;
     // Remove the bootstrap file, so that the daemon doesn't create a second cluster if the rest of its state is lost.
     let _ = std::fs::remove_file(node.paths.root().join(BOOTSTRAP_FILE));
-    release_leaks(node, &cluster, &records).await?;
+    node.job_cache.replace_all(&records);
     clear_boot_drain_mark(node, &cluster).await?;
     let nodes = cluster.marked_nodes().await?;
     tracing::info!(cluster = id, prefixes = cluster.record().format_prefixes(), place = ?node.store.backend(), "joined");
@@ -382,53 +381,6 @@ async fn refuse_duplicate_name(node: &Arc<Node>, directory: &dyn ClusterStore) -
         ))),
         _ => Ok(()),
     }
-}
-
-/// Releases the names and addresses of jobs that the store lists on this node but that don't exist: the machine was
-/// powered off, or the daemon was killed between creating the record and starting the job. Runs before any job can
-/// start on this node.
-async fn release_leaks(node: &Arc<Node>, cluster: &Cluster, records: &[JobRecord]) -> anyhow::Result<()> {
-    let shims = node.machine.shims();
-    for record in records.iter().filter(|record| record.owner.node == node.name) {
-        if node.jobs.is_here(record.id.as_str()) {
-            continue;
-        }
-        match shims.iter().find(|shim| shim.job == record.id.as_str()) {
-            Some(shim) => hold_until_exit(node, record.clone(), shim),
-            None => {
-                tracing::warn!(job = %record.id, name = record.name, "the job is gone from this node; releasing its address and name");
-                // A job with a restart policy is recorded as lost, so that any node restarts it.
-                let definition = cluster
-                    .restart_of(&record.id)
-                    .await?
-                    .and_then(|with| crate::jobs::restart_record::decode(&with).ok());
-                let restarts = definition.is_some_and(|definition| definition.restart_policy().is_local());
-                cluster.release_lost(record, restarts.then(api::unix_ms)).await?;
-            }
-        }
-    }
-    let _ = node.job_cache.replace_all(records);
-    Ok(())
-}
-
-/// Keeps the addresses of a running job whose files are gone, for example because the state directory was emptied,
-/// until the job exits. Its shim's socket is gone too.
-fn hold_until_exit(node: &Arc<Node>, record: JobRecord, shim: &RunningShim) {
-    tracing::error!(
-        job = %record.id, name = record.name, process = shim.process,
-        "the job is still running, but its files in {} are gone, so it can't be controlled or migrated; to \
-         stop it, kill this process",
-        shim.directory.display()
-    );
-    node.jobs.add_stray(record.id.as_str());
-    let node = Arc::clone(node);
-    task::spawn(async move {
-        while node.machine.shims().iter().any(|shim| shim.job == record.id.as_str()) {
-            tokio::time::sleep(RETRY_MAX).await;
-        }
-        supervise::release(&node.store, &node.job_cache, &record).await;
-        node.jobs.remove_stray(record.id.as_str());
-    });
 }
 
 /// Refuses to start if jobs from an emptied state directory are still running and the cluster doesn't know them: it

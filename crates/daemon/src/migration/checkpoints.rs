@@ -21,9 +21,10 @@ use super::obstacles;
 use super::shim_link::Link;
 use super::source::{self, Destination};
 use super::waiting_clients::ClientLink;
+use crate::jobs::launch;
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::{LocalJob, Registry};
-use crate::jobs::{launch, restart_record, supervise};
+use crate::jobs::stored_definition::StoredDefinition;
 use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::protocol::{CHECKPOINT, IMAGES, MoveOffer, PeerRequest, STORAGE};
@@ -106,7 +107,7 @@ async fn refuse_old_store_server(node: &Node) -> Result<(), ApiError> {
 pub async fn restore(
     node: &Arc<Node>,
     request: RestoreRequest,
-    snapshot: StorageSnapshot,
+    mut snapshot: StorageSnapshot,
     allow_stale_ms: Option<u64>,
 ) -> Result<(RestoreBegun, Link), ApiError> {
     let RestoreRequest { record, cluster, spec, node: target } = request;
@@ -120,8 +121,14 @@ pub async fn restore(
     if spec.id != record.id.as_str() {
         return Err(ApiError::new(ErrorKind::Invalid, "the checkpoint file has records of two different jobs"));
     }
+    let definition = match snapshot.definition.take() {
+        Some(definition) => Some(*definition),
+        None => stored_definition(&node.store, &record).await?,
+    };
     let choice = match &target {
-        Some(name) if search::means_best(node, name) => Some(Box::pin(choose_target(node, &record)).await?),
+        Some(name) if search::means_best(node, name) => {
+            Some(Box::pin(choose_target(node, &record, definition.as_ref())).await?)
+        }
         _ => None,
     };
     let target = choice.as_ref().map(|choice| choice.name.clone()).or(target);
@@ -134,7 +141,6 @@ pub async fn restore(
     let target = NodeAddress { name: target.name, peer: target.peer, hops: target.hops };
     let offered = async {
         let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
-        let definition = stored_definition(&node.store, &record).await?;
         if let Some(definition) = definition.as_ref().filter(|definition| definition.essential_option().is_some()) {
             launch::refuse_if_older(&target.name, node.peers.revision(target.peer).await?, definition)?;
         }
@@ -148,6 +154,7 @@ pub async fn restore(
             storage,
             definition,
             restarts: 0,
+            state: None,
             // A restored job is no guest on its node.
             trail: balance::balancer::trail::Trail::started_on(&target.name),
         };
@@ -159,23 +166,27 @@ pub async fn restore(
     match offered.await {
         Ok(link) => Ok((RestoreBegun { record, node: target.name, is_new, key: None }, link)),
         Err(error) => {
-            if is_new {
-                supervise::release(&node.store, &node.job_cache, &record).await;
+            if is_new && let Err(error) = release(&node.store, &node.job_cache, record.id.as_str()).await {
+                tracing::warn!(job = %record.id, %error, "the job stays listed as checkpointed");
             }
             Err(error)
         }
     }
 }
 
-/// A checkpoint file has no definition, but the store has that of a job with a restart policy.
+/// A checkpoint file of an earlier release has no definition, but the store has that of a job with a restart policy.
 async fn stored_definition(store: &Store, job: &JobRecord) -> Result<Option<api::JobDefinition>, ApiError> {
-    let stored = store.cluster()?.restart_of(&job.id).await.map_err(|error| store.report_error(error))?;
-    Ok(stored.and_then(|stored| restart_record::decode(&stored).ok()))
+    let stored = StoredDefinition::read(store, &job.id).await?;
+    Ok(stored.map(|stored| stored.definition).filter(|definition| definition.request.restart))
 }
 
-async fn choose_target(node: &Arc<Node>, job: &JobRecord) -> Result<Choice, ApiError> {
-    let search = match stored_definition(&node.store, job).await? {
-        Some(definition) => launch::search(node, &definition, |_| true).await,
+async fn choose_target(
+    node: &Arc<Node>,
+    job: &JobRecord,
+    definition: Option<&api::JobDefinition>,
+) -> Result<Choice, ApiError> {
+    let search = match definition {
+        Some(definition) => launch::search(node, definition, |_| true).await,
         None => {
             let applicant = Applicant { name: job.name.clone(), demand: Demand::UNKNOWN, ..Applicant::default() };
             Search::new(node, applicant, false, |_| true).await
@@ -221,8 +232,8 @@ pub async fn take_snapshot(node: &Arc<Node>, job: &LocalJob, files: Vec<HeldFile
     Ok(())
 }
 
-/// The state of a job's files when it was last paused for a checkpoint; `None` if its shim or node is of an earlier
-/// release.
+/// The state of a job's files when it was last paused for a checkpoint, with its definition; `None` if its node is of an
+/// earlier release.
 ///
 /// # Errors
 /// If the job's node doesn't respond, or the job has volumes that weren't recorded.
@@ -250,7 +261,9 @@ pub fn snapshot_here(jobs: &Registry, node_name: &str, id: &str) -> Result<Optio
         return Err(ApiError::new(ErrorKind::Conflict, message)
             .hint(format!("upgrade the shim: migd move {} {}", job.file.spec.name, node_name)));
     }
-    Ok(snapshot)
+    let mut snapshot = snapshot.unwrap_or_default();
+    snapshot.definition = job.definition().map(Box::new);
+    Ok(Some(snapshot))
 }
 
 /// Ensures that the store lists the job as checkpointed. Returns the job's record, and whether it had to be created.
@@ -296,7 +309,7 @@ async fn ensure_record(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord
                 return Ok((record, true));
             }
             // Since the jobs were listed, another job took the name or another restore took the job.
-            RestoreOutcome::Recorded(record) => supervise::release(&node.store, &node.job_cache, &record).await,
+            RestoreOutcome::Recorded(record) => release(&node.store, &node.job_cache, record.id.as_str()).await?,
             RestoreOutcome::Known(_) => {}
             RestoreOutcome::Taken { address, job } => {
                 let message =
@@ -315,7 +328,8 @@ pub async fn release(store: &Store, job_cache: &JobCache, id: &str) -> Result<()
     let record = store.cluster()?.job(&source::parse(id)?).await.map_err(|error| store.report_error(error))?;
     match record {
         Some(record) if record.is_in_file() => {
-            supervise::release(store, job_cache, &record).await;
+            store.cluster()?.release(&record).await.map_err(|error| store.report_error(error))?;
+            job_cache.update(id, None);
             Ok(())
         }
         Some(record) => {

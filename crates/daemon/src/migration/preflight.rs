@@ -172,8 +172,7 @@ pub async fn check(
     }
     if revision < BALANCE && !constraints.is_empty() {
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_CONSTRAINTS)));
-    } else if revision < SERVICES
-        && job.state.definition().is_some_and(|definition| definition.essential_option().is_some())
+    } else if revision < SERVICES && job.definition().is_some_and(|definition| definition.essential_option().is_some())
     {
         let reason = Reason::OldTarget("can't keep the job's restart policy, stop options, health check or terminal");
         checked.report.obstacles.push(participants.obstacle(reason));
@@ -206,6 +205,7 @@ pub async fn check(
         storage: checked.storage.clone(),
         definition: job.definition().filter(|_| !constraints.is_empty()),
         restarts: 0,
+        state: None,
         trail: Default::default(),
     };
     let request = PeerRequest::Admit(Box::new(offer), survey.offer.into());

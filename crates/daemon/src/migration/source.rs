@@ -15,6 +15,7 @@ use api::{
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
+use lifecycle::{Operation, Request};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -124,23 +125,24 @@ pub async fn depart(
         ApiError::new(ErrorKind::Conflict, message).hint("wait for that migration to finish")
     };
     let departure = local.depart(&to.address().name).map_err(|to| moving(&to))?;
-    if let Some(operation) = local.operation() {
-        let message = format!("job {} is being {operation}", local.label());
-        return Err(ApiError::new(ErrorKind::Conflict, message).hint("wait for that to finish"));
-    }
     // The job may have just arrived, or its last migration may have just failed, and the shim's event may still be in
     // flight.
     let runs = |phase: &Phase| {
         !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Home { .. } | Phase::Moving { .. })
     };
     let status = local.wait(CLEANUP_TIMEOUT, runs).await.unwrap_or_else(|| local.status());
-    match status.phase {
-        Phase::Running => {}
+    let reservation = match status.phase {
+        Phase::Running => local.handle.request(Request::Begin(Operation::Migration), "migrated").await?,
         Phase::Moving { to } => return Err(moving(&to)),
         // The check reports this as an obstacle.
-        Phase::Ended(_) if local.restart_at_ms().is_some() && matches!(to, Destination::Node(..)) => {}
+        Phase::Ended(_) if local.restart_at_ms().is_some() && matches!(to, Destination::Node(..)) => None,
         Phase::Ended(_) => return Err(has_ended(&local.label())),
         _ => return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is not running yet", local.label()))),
+    };
+    if reservation.is_some() && local.handle.description().volumes().len() > local.storage().volumes().count() {
+        let message = format!("job {} can't migrate: node {} can't read its list of mounts", local.label(), node.name);
+        let name = &local.file.spec.name;
+        return Err(ApiError::new(ErrorKind::Conflict, message).hint(format!("migd stop {name} && migd start {name}")));
     }
     let (events, receiver) = mpsc::unbounded_channel();
     let (node, local) = (Arc::clone(node), Arc::clone(local));
@@ -178,7 +180,7 @@ pub async fn depart(
                 last_event(outcome)
             }
         };
-        drop(departure);
+        drop((reservation, departure));
         // The client may have disconnected.
         let _ = events.send(end);
     });
@@ -220,10 +222,12 @@ impl Migration<'_> {
             self.report(MigrationEvent::progress("check", None, 0, None).with_notes(report.notes));
         }
         let relay_to = relay::relay_to(self.node, &record, options.sockets).await?;
-        let (spec, definition, restarts) = (self.job.spec(), self.job.definition(), self.job.state.history().restarts);
+        let (spec, definition, state) = (self.job.spec(), self.job.definition(), self.job.handle.state());
+        let (restarts, state) = (state.restarts, Some(state));
         let (source, migration) = (self.node.address(), Some(started.clone()));
         let trail = trail::for_departure(&self.node.jobs, self.job, &self.node.name);
-        let offer = MoveOffer { spec, record, source, relay_to, migration, storage, definition, restarts, trail };
+        let offer =
+            MoveOffer { spec, record, source, relay_to, migration, storage, definition, restarts, state, trail };
         let Some(mut departure) = departure else {
             return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
         };

@@ -3,17 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, JobDefinition, JobSpec, Obstacle, Prevented, Reply, ShimRequest};
+use api::{ApiError, ErrorKind, JobDefinition, JobFile, JobSpec, Obstacle, Prevented, Reply, ShimRequest, StorageFile};
 use balance::placement::Violation;
 use cluster_addr::JobRecord;
+use lifecycle::{Durability, Event, State, Transit};
 
 use super::obstacles::{Participants, Reason};
 use super::relay;
 use super::shim_link::{self, Link};
 use crate::ids;
+use crate::jobs::description::Description;
+use crate::jobs::driver::{Driver, shim};
+use crate::jobs::files::Saved;
 use crate::jobs::registry::{JobStatus, LocalJob, Phase};
-use crate::jobs::state::History;
-use crate::jobs::{launch, redefine, supervise};
 use crate::monitor::recorder;
 use crate::network::{gateway, paths};
 use crate::node::Node;
@@ -87,10 +89,6 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
         drop(claim);
     });
     crate::balancer::trail::write(&job, offer.trail.clone());
-    if job.state.policy().is_local() {
-        // The job still runs on its source, so this adds nothing to the downtime.
-        job.state.sync().await;
-    }
     tracing::info!(job = job.label(), source = offer.source.name, "receiving a job");
     if let Some(record) = offer.migration.filter(|record| record.source == offer.source.name) {
         recorder::receive(node, &job, record);
@@ -124,48 +122,71 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<(Arc<LocalJob>, 
     attach::volumes_mut(&mut storage).for_each(|volume| *volume = volume.moved_to(&node.name));
     let mut definition = offer.definition.clone();
     definition.iter_mut().for_each(|definition| definition.set_storage(&storage));
-    let history = History { restarts: offer.restarts, ..History::default() };
+    let state = arriving_state(node, offer);
     let deadline = tokio::time::Instant::now() + CLEANUP_TIMEOUT;
-    while let Some(former) = node.jobs.get(&offer.spec.id) {
-        // A job that was restarted on another node has left an exited run on its former home node.
-        let is_earlier_run = former.aftermath().is_settled && offer.record.owner.epoch > former.status().epoch;
-        if (offer.record.is_in_file() || is_earlier_run) && supervise::forget_ended(&node.jobs, &former) {
-            continue;
+    while let Some(handle) = node.jobs.handle(&offer.spec.id) {
+        let former = node.jobs.get(&offer.spec.id);
+        if former.as_ref().is_some_and(|former| former.ended().is_some()) {
+            // A checkpoint replaces the job that has exited since.
+            handle.notify(if offer.record.is_in_file() { Event::Left } else { Event::StoreChanged });
         }
-        match leftover(&former.status(), &offer.record, &node.name) {
-            Leftover::Home => {
-                let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
-                launch::give_mounts(&former, mounts).map_err(|error| Reason::Failed(ApiError::internal(error)))?;
-                catch_up(&former, &offer.spec, definition, history).await.map_err(Reason::Failed)?;
+        match (former.as_ref().map_or(Leftover::Over, |it| leftover(&it.status(), &offer.record, &node.name)), former) {
+            (Leftover::Home, Some(former)) => {
+                let mounts = shim::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
+                handle.notify(Event::Returning(state));
+                catch_up(&former, offer.spec.clone(), definition, mounts.file.clone()).await.map_err(Reason::Failed)?;
+                shim::keep_attached(&former, mounts);
                 return Ok((former, None));
             }
-            Leftover::Over if tokio::time::Instant::now() < deadline => tokio::time::sleep(CLEANUP_POLL_INTERVAL).await,
-            Leftover::Over | Leftover::Present => return Err(Reason::Leftovers),
+            (Leftover::Over, _) if tokio::time::Instant::now() < deadline => {
+                tokio::time::sleep(CLEANUP_POLL_INTERVAL).await
+            }
+            _ => return Err(Reason::Leftovers),
         }
     }
     judge(node, offer).await?;
     let claim =
         admission::claim(node, applicant(offer), false).await.map_err(Reason::Failed)?.map_err(Reason::Constraint)?;
     gateway::ensure_synced(node).await.map_err(Reason::Failed)?;
-    let mounts = launch::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
-    let origin = launch::Origin::Migration(definition, history);
-    let job = launch::start(node, offer.spec.clone(), &offer.record, mounts, origin).map_err(Reason::Failed)?;
-    Ok((job, Some(claim)))
+    let started = async {
+        let mounts = shim::prepare_mounts(node, storage).await?;
+        let file = JobFile { receive: true, ..shim::job_file(node, offer.spec.clone(), &offer.record)? };
+        let description = Description::of(file, definition, mounts.file.clone())?;
+        // The job still runs on its source, so waiting for the disk adds nothing to the downtime.
+        let handle = Driver::receive(node, Saved { state, description }, |_| Ok(())).await?;
+        shim::start(node, &handle, mounts, None).await.inspect_err(|_| handle.notify(Event::Left))
+    };
+    Ok((started.await.map_err(Reason::Failed)?, Some(claim)))
+}
+
+/// The state with which a job arrives. Checkpoint files and earlier releases send none.
+fn arriving_state(node: &Node, offer: &MoveOffer) -> State {
+    let mut state = offer.state.unwrap_or_else(|| {
+        let mut state = State::default();
+        (state.version.generation, state.version.starts) = (1, 1);
+        (state.restarts, state.restore) = (offer.restarts, node.store.last_restore().at_ms());
+        state
+    });
+    state.version.epoch = offer.record.owner.epoch;
+    state.offered(Transit::Migration)
 }
 
 /// Applies to a job's home node the changes that were made to the job while it ran on other nodes.
 async fn catch_up(
     job: &LocalJob,
-    spec: &JobSpec,
+    spec: JobSpec,
     definition: Option<JobDefinition>,
-    history: History,
+    storage: StorageFile,
 ) -> Result<(), ApiError> {
     if spec.isolation.limits != job.spec().isolation.limits {
         job.request::<()>(&ShimRequest::SetLimits(spec.isolation.limits)).await?;
     }
-    job.state.change_history(|known| *known = history);
-    let saved = definition.map_or(Ok(()), |definition| job.state.set_definition(definition));
-    saved.and_then(|()| redefine::set_spec(job, spec.clone())).map_err(|error| redefine::unsaved(job, &error))
+    let edit = |description: &mut Description| {
+        description.definition = definition.map(Arc::new).or(description.definition.take());
+        description.storage = Arc::new(storage);
+        description.change_spec(|known| *known = spec);
+    };
+    job.handle.redefine(Durability::Disk, edit).await
 }
 
 /// Whether the node's state allows it to take a job.

@@ -52,7 +52,10 @@ pub async fn handle(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
         }
         AddressRequest::ForgetNode { node: name, gone } => {
             let forgotten = match gone {
-                true => cluster.mark_node_lost(&name, unix_ms()).await,
+                true => {
+                    failover::before_forget(&node.store, &name).await?;
+                    cluster.mark_node_lost(&name, unix_ms()).await
+                }
                 false => cluster.forget_node(&name, false).await,
             };
             let forgotten = forgotten.map_err(|error| node.store.report_error(error))?;
@@ -69,7 +72,7 @@ pub async fn handle(node: &Arc<Node>, request: AddressRequest) -> Result<serde_j
             if let Err(error) = crate::balancer::records::set_loan(&*node.store.client(), &name, None).await {
                 tracing::warn!(node = name, %error, "can't delete the removed node's mark as lent");
             }
-            let (restarted, waiting) = failover::start_lost(node, &forgotten.jobs).await;
+            let (restarted, waiting) = failover::after_forget(node, &name).await?;
             json(ForgottenNode { forgotten, restarted, waiting })
         }
         AddressRequest::AddPrefix { net } => {

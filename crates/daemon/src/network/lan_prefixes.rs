@@ -3,16 +3,11 @@
 use std::net::IpAddr;
 
 use api::{ApiError, ErrorKind};
-use cluster_addr::cluster::RestartSpec;
-use cluster_addr::{AddressChoice, JobRecord, NewJob};
+use cluster_addr::JobRecord;
 use ipnet::IpNet;
 
 use super::conflicts::{self, Conflict};
-use crate::ids;
 use crate::node::Node;
-
-/// How many addresses a new job tries.
-const ATTEMPTS_MAX: usize = 16;
 
 /// Refuses a new prefix in which a host on this node's networks has an address.
 ///
@@ -32,30 +27,16 @@ pub async fn check_new(node: &Node, net: IpNet) -> Result<(), ApiError> {
     checked.await.map_err(ApiError::internal)?
 }
 
-/// Creates a job's record. An address for which another host replies is released, and so quarantined, and the job gets
-/// the next one.
+/// Refuses a new job's address if another host replies for it.
 ///
 /// # Errors
-/// If the store refuses the job, or another host has the address that the job asks for.
-pub async fn create_job(node: &Node, mut job: NewJob, restart: RestartSpec) -> Result<JobRecord, ApiError> {
-    let cluster = node.store.cluster()?;
-    let mut attempts = 0;
-    loop {
-        let created = cluster.recreate_job(job.clone(), restart.clone()).await;
-        let record = created.map_err(|error| node.store.report_error(error))?;
-        // A lost job keeps its address, for which other nodes may still reply.
-        let conflict = if restart.of.is_none() { find_host(node, &record).await } else { None };
-        let Some(Conflict { address, host }) = conflict else { return Ok(record) };
-        tracing::warn!(%address, host, "another host has an address of the cluster's prefix");
-        cluster.release(&record).await.map_err(|error| node.store.report_error(error))?;
-        attempts += 1;
-        if job.wanted != AddressChoice::Any || attempts == ATTEMPTS_MAX {
-            let message = format!("can't start job {} on node {}: {address} belongs to {host}", job.name, node.name);
-            let hint = "give that host an address outside the cluster's prefixes, and exclude them from the DHCP server's pool";
-            return Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
-        }
-        job.id = ids::new_job().map_err(ApiError::internal)?;
-    }
+/// The conflict.
+pub async fn check_address(node: &Node, job: &JobRecord) -> Result<(), ApiError> {
+    let Some(Conflict { address, host }) = find_host(node, job).await else { return Ok(()) };
+    tracing::warn!(%address, host, "another host has an address of the cluster's prefix");
+    let message = format!("can't start job {} on node {}: {address} belongs to {host}", job.name, node.name);
+    let hint = "give that host an address outside the cluster's prefixes, and exclude them from the DHCP server's pool";
+    Err(ApiError::new(ErrorKind::Conflict, message).hint(hint))
 }
 
 async fn find_host(node: &Node, record: &JobRecord) -> Option<Conflict> {

@@ -16,7 +16,7 @@ use super::names::Publisher;
 use super::reconcile;
 use crate::machine::Machine;
 use crate::node::Node;
-use crate::store::{lost_records, migrate};
+use crate::store::migrate;
 use crate::task;
 
 /// Delay before a new watch after the last one ended.
@@ -63,7 +63,7 @@ async fn watch_once(node: &Arc<Node>, cluster: &Cluster, names: &Publisher) -> R
         apply(node, record).await;
     }
     remove_strays(&*node.machine, cluster, &records);
-    lost_records::restore_all(node);
+    node.jobs.request_sweep();
     let mut watch = cluster.watch_jobs(revision).await?;
     loop {
         let change = tokio::select! {
@@ -94,6 +94,9 @@ async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change, names: &Publi
     match cluster_addr::records::decode::<JobRecord>(&change.key, &value) {
         Ok(record) => {
             names.update(&id, Some(&record));
+            if record.owner.node != node.name {
+                node.jobs.notify(&id, lifecycle::Event::StoreChanged);
+            }
             let is_first = node.job_cache.is_empty();
             node.job_cache.update(&id, Some(record.clone()));
             if is_first {

@@ -27,7 +27,7 @@ use crate::store::restore_record::RestoreRecord;
 pub const PROTOCOL: u32 = 1;
 /// Incremented when requests are added. A node sends another only requests that the other's revision has; release 0.1.0
 /// has revision 0.
-pub const REVISION: u32 = IMAGES;
+pub const REVISION: u32 = MANIFESTS;
 /// The revision with [`PeerRequest::Ask`].
 pub const ASK: u32 = 1;
 /// The revision with [`PeerRequest::Doctor`] and [`PeerRequest::Compare`].
@@ -52,6 +52,8 @@ pub const SERVICES: u32 = 11;
 pub const BALANCE: u32 = 12;
 /// The revision with containers.
 pub const IMAGES: u32 = 13;
+/// The revision with manifests and [`PeerRequest::Job`].
+pub const MANIFESTS: u32 = 14;
 /// Maximum size of a hello, in bytes. It is small, because the sender may be unauthenticated.
 pub const HELLO_MAX: usize = 256 << 10;
 /// Maximum size of a request, in bytes. The largest ones carry a job's arguments and environment, which the kernel
@@ -456,6 +458,8 @@ pub enum PeerRequest {
     WatchEcho(EchoProbe),
     /// `()`. After that the connection carries a measurement of the link.
     Probe,
+    /// A request about a job that doesn't run, which names its reply.
+    Job(crate::jobs::protocol::JobRequest),
 }
 
 /// Describes an incoming file transfer.
@@ -562,6 +566,9 @@ pub struct MoveOffer {
     /// How often the job's policy has restarted it.
     #[serde(default)]
     pub restarts: u32,
+    /// The job's state on the source.
+    #[serde(default)]
+    pub state: Option<lifecycle::State>,
     /// Where the job has been.
     #[serde(default)]
     pub trail: balance::balancer::trail::Trail,

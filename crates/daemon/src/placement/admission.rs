@@ -29,12 +29,23 @@ pub fn applicant(definition: &JobDefinition) -> Applicant {
 /// # Errors
 /// If a constraint forbids that, or the store is unreachable.
 pub async fn claim_new(node: &Node, definition: &JobDefinition) -> Result<Claim, ApiError> {
-    let job = applicant(definition);
-    let name = job.name.clone();
-    claim(node, job, true).await?.map_err(|violation| {
-        let obstacle = obstacles::of_violation(&name, &node.name, &violation, false);
-        obstacles::into_error(&format!("can't start job {name}"), &[obstacle])
-    })
+    claim(node, applicant(definition), true).await?.map_err(|violation| refusal(node, definition, &violation))
+}
+
+/// As [`claim_new`], but changes nothing.
+///
+/// # Errors
+/// As [`claim_new`].
+pub async fn check_new(node: &Node, definition: &JobDefinition) -> Result<(), ApiError> {
+    check(node, &applicant(definition)).await?.map_err(|violation| refusal(node, definition, &violation))
+}
+
+fn refusal(node: &Node, definition: &JobDefinition, violation: &Violation) -> ApiError {
+    let name = definition.request.name.as_deref().unwrap_or_default();
+    obstacles::into_error(
+        &format!("can't start job {name}"),
+        &[obstacles::of_violation(name, &node.name, violation, false)],
+    )
 }
 
 /// Accepts a job that `is_new` or migrating, unless a constraint forbids that.
@@ -98,7 +109,7 @@ async fn labels_for(node: &Node, job: &Applicant) -> Result<Labels, ApiError> {
 /// Checks a job against this node's jobs, and against those that it has accepted or, optionally, reserved room for.
 fn judge(node: &Node, ledger: &Ledger, job: &Applicant, labels: &Labels, with_reserved: bool) -> Result<(), Violation> {
     let jobs = residents(node);
-    let definitions: Vec<_> = jobs.iter().map(|job| job.state.definition()).collect();
+    let definitions: Vec<_> = jobs.iter().map(|job| job.handle.status().description.definition.clone()).collect();
     let present = jobs.iter().zip(&definitions).map(|(job, definition)| {
         (job.file.spec.name.as_str(), definition.as_ref().map_or(Constraints::NONE, |it| &it.constraints))
     });
@@ -117,7 +128,7 @@ fn residents(node: &Node) -> Vec<Arc<LocalJob>> {
     jobs.retain(|job| match job.status().phase {
         Phase::Failed(_) | Phase::MovedAway { .. } => false,
         Phase::Moving { .. } => !job.departure_state().borrow().is_committed,
-        Phase::Ended(_) => !job.aftermath().is_released,
+        Phase::Ended(_) => job.restart_at_ms().is_some(),
         _ => true,
     });
     jobs

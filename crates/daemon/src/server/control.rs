@@ -24,7 +24,7 @@ use crate::doctor::cluster;
 use crate::jobs::attach::{self, Attachment};
 use crate::jobs::locate::{self, Located};
 use crate::jobs::registry::Registry;
-use crate::jobs::{capture, launch, lifecycle, port_forward, query, signals};
+use crate::jobs::{self, capture, launch, port_forward, query, signals};
 use crate::membership::{self, heartbeat};
 use crate::migration::shim_link::Link;
 use crate::migration::{cancel, channels, checkpoints, drain, ownership, resolve};
@@ -165,10 +165,10 @@ async fn handle(
             reply(&mut connection, crate::jobs::upgrade::begin(node, &job, *options).await).await
         }
         DaemonRequest::Upgraded { job, change } => {
-            reply(&mut connection, crate::jobs::upgrade::record(node, &job, &change).await).await
+            reply(&mut connection, crate::jobs::upgrade::record(node, &job, change).await).await
         }
         DaemonRequest::Lifecycle { job, request } => {
-            reply(&mut connection, lifecycle::handle(node, &job, request).await).await
+            reply(&mut connection, jobs::commands::handle(node, &job, request).await).await
         }
         DaemonRequest::Gateways(request) => {
             reply(&mut connection, gateway::commands::handle(node, request).await).await
@@ -201,7 +201,7 @@ async fn handle(
             let result = async { signals::kill(node, &locate::find(node, &job).await?.id, signal).await };
             reply(&mut connection, result.await).await
         }
-        DaemonRequest::Remove { job } => reply(&mut connection, lifecycle::remove(node, &job).await).await,
+        DaemonRequest::Remove { job } => reply(&mut connection, jobs::commands::remove(node, &job).await).await,
         DaemonRequest::Attach { job, from_offset, input } => {
             let begin = async {
                 let found = locate::find(node, &job).await?;

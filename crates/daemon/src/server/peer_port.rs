@@ -19,9 +19,11 @@ use super::connection_limits::{ConnectionLimits, Ticket};
 use super::join_requests;
 use crate::containers::distribution;
 use crate::doctor::cluster;
+use crate::jobs::description::StartOptions;
+use crate::jobs::protocol::JobRequest;
 use crate::jobs::registry::Registry;
 use crate::jobs::{
-    attach, capture, launch, lifecycle, locate, port_forward, query, reassigned_addresses, signals, upgrade_shim,
+    self, attach, capture, launch, locate, port_forward, query, reassigned_addresses, relocate, signals, upgrade_shim,
 };
 use crate::membership::{foreign_jobs, heartbeat, key_sync};
 use crate::migration::source::{self, Destination};
@@ -275,6 +277,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
         PeerRequest::Channel { from, .. } => from,
+        PeerRequest::Job(JobRequest::Receive(offer)) => &offer.job.owner.node,
         PeerRequest::Monitor(MonitorRequest::Keep(record)) => &record.source,
         PeerRequest::Path(request) => request.sender(),
         _ => return Ok(()),
@@ -349,19 +352,35 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         PeerRequest::Certify(request) => reply(stream, issue::handle(node, &request).await).await,
         PeerRequest::MigrateStore { to } => reply(stream, migrate::migrate_here(node, &to).await).await,
         PeerRequest::Run(request) => {
-            reply(stream, launch::run_here(node, JobDefinition::new(request), None).await).await
+            reply(stream, launch::run_here(node, JobDefinition::new(request), StartOptions::default()).await).await
         }
         PeerRequest::RunWithStorage(request, storage) => {
             let definition = JobDefinition::with(*request, storage, NetworkRules::default());
-            reply(stream, launch::run_here(node, definition, None).await).await
+            reply(stream, launch::run_here(node, definition, StartOptions::default()).await).await
         }
         PeerRequest::RunWithNetwork(request, storage, rules) => {
-            reply(stream, launch::run_here(node, JobDefinition::with(*request, storage, rules), None).await).await
+            reply(
+                stream,
+                launch::run_here(node, JobDefinition::with(*request, storage, rules), StartOptions::default()).await,
+            )
+            .await
         }
         PeerRequest::RunDefined(definition, former) => {
-            reply(stream, launch::run_here(node, *definition, former).await).await
+            let options = StartOptions { former: former.map(Box::new), ..StartOptions::default() };
+            reply(stream, launch::run_here(node, *definition, options).await).await
         }
-        PeerRequest::Lifecycle { id, request } => reply(stream, lifecycle::handle_here(node, &id, request).await).await,
+        PeerRequest::Job(JobRequest::Replace(definition, recovery)) => {
+            let options = StartOptions { recovery, ..StartOptions::default() };
+            reply(stream, launch::run_here(node, *definition, options).await).await
+        }
+        PeerRequest::Job(JobRequest::Relocate { id, to }) => {
+            reply(stream, relocate::between(node, &id, &node.name, &to).await).await
+        }
+        PeerRequest::Job(JobRequest::Receive(offer)) => reply(stream, relocate::receive(node, *offer).await).await,
+        PeerRequest::Job(JobRequest::Log(id)) => reply(stream, relocate::read_log(&node.jobs, &id).await).await,
+        PeerRequest::Lifecycle { id, request } => {
+            reply(stream, jobs::commands::handle_here(node, &id, request).await).await
+        }
         PeerRequest::Upgrade { id, options } => {
             reply(stream, crate::jobs::upgrade::begin_here(node, &id, *options).await).await
         }
@@ -449,7 +468,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             reply(stream, result).await
         }
         PeerRequest::Monitor(request) => crate::monitor::peers::serve(node, stream, request).await,
-        PeerRequest::Remove { id } => reply(stream, lifecycle::remove_here(node, &id).await).await,
+        PeerRequest::Remove { id } => reply(stream, jobs::commands::remove_here(node, &id).await).await,
         PeerRequest::LogTimes { id, from } => {
             reply(stream, crate::jobs::log_times::local(&node.jobs, &id, from).await).await
         }

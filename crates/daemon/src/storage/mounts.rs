@@ -8,6 +8,8 @@ use volumes::{Location, Root, Selection, Storage};
 
 use super::copies;
 
+/// The directory that covers a stale copy.
+const NOTICE_DIRECTORY: &str = "stale-notice";
 /// The file that a job finds in place of a stale copy.
 const NOTICE: (&str, &str) = (
     "STALE-COPY-HIDDEN-BY-MIGD",
@@ -75,7 +77,7 @@ pub fn hide(prepared: &mut Prepared, volumes: &Path, stale: &[PathBuf]) -> std::
     if targets.is_empty() {
         return Ok(());
     }
-    let directory = volumes.join("stale-notice");
+    let directory = volumes.join(NOTICE_DIRECTORY);
     std::fs::create_dir_all(&directory)?;
     std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o755))?;
     std::fs::write(directory.join(NOTICE.0), NOTICE.1)?;
@@ -85,6 +87,13 @@ pub fn hide(prepared: &mut Prepared, volumes: &Path, stale: &[PathBuf]) -> std::
         prepared.file.mounts.push(mount);
     }
     Ok(())
+}
+
+/// The stale copies that [`hide`] has covered.
+pub fn hidden(file: &StorageFile) -> Vec<PathBuf> {
+    let is_notice =
+        |mount: &&Mount<_>| matches!(&mount.source, NodeSource::Bind(path) if path.ends_with(NOTICE_DIRECTORY));
+    file.mounts.iter().filter(is_notice).map(|mount| mount.target.clone().into()).collect()
 }
 
 /// Deletes the scratch directories of a job that has ended.

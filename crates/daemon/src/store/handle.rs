@@ -202,6 +202,11 @@ impl Store {
         });
     }
 
+    /// Whether the latest request to the store has failed.
+    pub fn is_unreachable(&self) -> bool {
+        self.failure().is_some()
+    }
+
     /// Where the store is, and whether it is reachable.
     pub fn health(&self) -> StoreHealth {
         let failure = self.failure().clone();

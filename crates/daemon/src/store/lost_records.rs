@@ -1,75 +1,31 @@
-//! Recreates missing store records of jobs that run on this node. Records go missing when the store is restored from an
-//! older backup, or when an operator has declared this node lost.
-
-use std::sync::Arc;
+//! Running jobs whose claims are missing, because the store was restored from an older backup or an operator has
+//! declared this node lost.
 
 use api::{ErrorKind, JobInspection, ShimRequest, ShimStatus};
 use cluster_addr::cluster::RestoreOutcome;
 use cluster_addr::{JobRecord, Owner};
+use lifecycle::Event;
 
-use crate::jobs::registry::{LocalJob, Phase};
-use crate::jobs::{reassigned_addresses, supervise, truncate};
+use super::job_cache::JobCache;
+use crate::jobs::registry::{LocalJob, Phase, Registry};
 use crate::membership::view::Members;
 use crate::node::Node;
 use crate::peer::protocol::PeerRequest;
 use crate::peer::{PeerError, Peers};
-use crate::storage::attach;
-use crate::task;
 
-/// Restores the records of local jobs that the cache lacks or has with an older epoch. The cache may be stale, because
-/// each write is checked against the store.
-pub fn restore_all(node: &Arc<Node>) {
-    for job in node.jobs.all() {
-        let known = node.job_cache.get(job.id());
-        if known.is_none_or(|record| record.owner.epoch < job.status().epoch) {
-            restore(node, job);
+/// Wakes the drivers of the running jobs whose claims the cache lacks, or has with an older epoch.
+pub fn notify_drivers(jobs: &Registry, job_cache: &JobCache) {
+    for job in jobs.all().iter().filter(|job| job.status().phase == Phase::Running) {
+        if job_cache.get(job.id()).is_none_or(|claim| claim.owner.epoch < job.status().epoch) {
+            job.handle.notify(Event::StoreChanged);
         }
     }
 }
 
-fn restore(node: &Arc<Node>, job: Arc<LocalJob>) {
-    let status = job.status();
-    // A migrating job may already run on its target, or have exited there.
-    if status.phase != Phase::Running || job.is_departing() {
-        return;
-    }
-    let node = Arc::clone(node);
-    task::spawn(async move {
-        let Some(record) = record(&node, &job, status.epoch).await else { return };
-        let Ok(cluster) = node.store.cluster() else { return };
-        match cluster.restore_job(&record).await {
-            Ok(RestoreOutcome::Recorded(record)) => {
-                let name = &record.name;
-                tracing::warn!(job = job.label(), name, "restored the job's record, which the store had lost");
-                attach::restore_records(&node.store, &node.name, &job).await;
-                // The job may have exited meanwhile, when there was no record to remove.
-                if matches!(job.status().phase, Phase::Ended(_)) {
-                    supervise::release(&node.store, &node.job_cache, &record).await;
-                }
-            }
-            Ok(RestoreOutcome::Known(_)) => {}
-            Ok(RestoreOutcome::Taken { address, job: other }) => {
-                reassigned_addresses::cut_off(&job, &format!("job {} has {address}", other.short())).await;
-            }
-            Err(error) => drop(node.store.report_error(error)),
-        }
-    });
-}
-
-/// The record that a job of this node should have.
-async fn record(node: &Node, job: &LocalJob, epoch: u64) -> Option<JobRecord> {
+/// The claim that a job of this node should have.
+async fn record(job: &LocalJob, epoch: u64) -> Option<JobRecord> {
     let home = job.request::<ShimStatus>(&ShimRequest::Status).await.ok().and_then(|status| status.home);
-    Some(JobRecord {
-        id: job.id().parse().ok()?,
-        name: job.file.spec.name.clone(),
-        address: job.file.address,
-        address6: job.file.address6,
-        reservation: None,
-        owner: Owner { node: node.name.clone(), epoch },
-        home: home.map(|home| home.node),
-        command: truncate::command(&job.spec().argv, truncate::COMMAND_BYTES),
-        started_ms: job.file.spec.created_ms,
-    })
+    Some(JobRecord { home: home.map(|home| home.node), ..job.handle.description().claim(epoch)? })
 }
 
 /// The location of a job that has no record while its migration is being aborted.
@@ -91,7 +47,7 @@ pub enum Found {
 /// Why the location is not certain yet.
 pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, String> {
     let describe = |error: &dyn std::fmt::Display| error.to_string();
-    let Some(record) = record(node, job, epoch).await else { return Ok(Found::Ended) };
+    let Some(record) = record(job, epoch).await else { return Ok(Found::Ended) };
     let cluster = node.store.cluster().map_err(|error| describe(&error))?;
     if cluster.has_ended(&record).await.map_err(|error| describe(&error))? {
         return Ok(Found::Ended);

@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`handle`] | this daemon's handle: the store's location and health |
+//! | [`manifests`], [`census`] | the records of jobs; which nodes have registered theirs since a restore |
 //! | [`client`] | sends requests to the current backend, and serves those of other nodes |
 //! | [`job_cache`] | the job records as last read |
 //! | [`access`], [`membership_access`] | authorizes other nodes' writes |
@@ -16,6 +17,7 @@
 
 pub mod access;
 pub mod backup;
+pub mod census;
 pub mod client;
 pub mod etcd_member;
 pub mod founding;
@@ -23,6 +25,7 @@ pub mod handle;
 pub mod job_cache;
 pub mod keys;
 pub mod lost_records;
+pub mod manifests;
 pub mod membership_access;
 pub mod migrate;
 pub mod replica_plan;

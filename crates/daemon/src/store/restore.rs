@@ -1,11 +1,10 @@
-//! Discovers a store that was restored from a backup, and reconciles it with the running jobs.
+//! Discovers a store that was restored from a backup.
 //!
 //! The restored store may be on a different node, so nodes report the latest restore in their heartbeat responses. A
 //! report is trusted if the cluster's CA has signed it. A node that serves the previous store then retires it.
 //!
-//! The backup is out of date. Each node re-registers its running jobs ([`super::lost_records`]) and removes the records
-//! of jobs that it no longer runs. No job starts until the nodes have had time for that, because its address might be
-//! in use.
+//! The backup is out of date, so each node then [sweeps](crate::jobs::sweep). No job starts until the nodes have had
+//! time for that, because its address might be in use.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,7 +14,6 @@ use std::time::Duration;
 use anyhow::Context;
 use cluster_addr::records::{decode, encode};
 use cluster_addr::store::{ClusterStore, Transaction};
-use cluster_addr::{Cluster, ClusterError, JobRecord};
 use host::paths::StatePaths;
 use identity::ca::{self, CertificateAuthority};
 use tokio::task::JoinSet;
@@ -24,14 +22,12 @@ use tokio::time::Instant;
 use super::client::Backend;
 use super::handle::Store;
 use super::keys::RESTORED;
-use super::restore_record::{RestoreRecord, SETTLE_TIME};
-use crate::jobs::supervise;
+use super::restore_record::RestoreRecord;
 use crate::membership::cluster_file::{ClusterFile, save_cluster_file};
 use crate::membership::view::Member;
 use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, Pong};
 use crate::peer::{PeerError, Peers};
-use crate::task;
 
 /// How long to wait for other nodes' reports of a restore before serving the store.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -130,30 +126,6 @@ pub async fn follow(node: &Arc<Node>, responses: &[(Member, Result<Pong, PeerErr
     node.store.location().change(Backend::Remote(at));
     if let Ok(cluster) = node.store.cluster() {
         drop(save_cluster_file(node, &cluster.record()));
-        task::spawn(release_missing(Arc::clone(node)));
+        node.jobs.request_sweep();
     }
-}
-
-/// Removes the records of this node's jobs that exited after the backup was made.
-async fn release_missing(node: Arc<Node>) {
-    node.store.last_restore().settle().await;
-    let Ok(known) = node.store.cluster() else { return };
-    // Check twice, because a starting job has a record before it is registered locally.
-    let first = missing(&node, known).await;
-    tokio::time::sleep(SETTLE_TIME).await;
-    if let (Ok(first), Ok(second)) = (first, missing(&node, known).await) {
-        for record in second.iter().filter(|record| first.contains(record)) {
-            tracing::warn!(job = %record.id, name = record.name, "the job exited after the backup was made; releasing its address and name");
-            supervise::release(&node.store, &node.job_cache, record).await;
-        }
-    }
-}
-
-/// The records of jobs that the store lists on this node, but that don't exist on it.
-async fn missing(node: &Node, cluster: &Cluster) -> Result<Vec<JobRecord>, ClusterError> {
-    let (mut records, _) = cluster.jobs().await?;
-    let shims = node.machine.shims();
-    let runs = |id: &str| node.jobs.is_here(id) || shims.iter().any(|shim| shim.job == id);
-    records.retain(|record| record.owner.node == node.name && !runs(record.id.as_str()));
-    Ok(records)
 }

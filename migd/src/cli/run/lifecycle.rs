@@ -8,11 +8,12 @@ use super::placement::ConstraintChanges;
 use super::ready::{self, ReadyArgs};
 use crate::cli::Target;
 use crate::cli::shared::resources::{or_none, parse_cpus, parse_memory, parse_pids};
+use crate::cli::shared::storage::{self, StaleArgs};
 use crate::cli::shared::target::node_name;
 use crate::cli::shared::{duration, failure, output};
 use api::{
-    Client, ClientError, DaemonRequest, JobDefinition, JobUpdate, LifecycleReport, LifecycleRequest, RestartPolicy,
-    StopOptions, parse_signal,
+    Client, ClientError, DaemonRequest, JobDefinition, JobUpdate, LifecycleReport, LifecycleRequest, Recovery,
+    RestartPolicy, StopOptions, parse_signal,
 };
 
 /// The heading of these options in the help of `migd run`.
@@ -141,9 +142,14 @@ Examples:
   migd stop cache
   migd start cache --on b")]
 pub struct StartArgs {
-    /// Start the jobs on this node, or the `best`, with new IDs and logs [default: the node where each ran last]
+    /// Start the jobs on this node, or the `best`, to which their volumes and logs are copied [default: each job's node]
     #[arg(long, value_name = "NODE")]
     on: Option<String>,
+    #[command(flatten)]
+    stale: StaleArgs,
+    /// If a volume's current copy is lost and no stale copy is allowed, start with an empty volume. No copy is deleted
+    #[arg(long, help_heading = storage::HEADING)]
+    empty_volumes: bool,
     #[command(flatten)]
     ready: ReadyArgs,
     /// Job names, IDs or unique ID prefixes
@@ -199,7 +205,12 @@ pub async fn stop(target: &Target, args: StopArgs) -> anyhow::Result<ExitCode> {
 /// `migd start`.
 pub async fn start(target: &Target, args: StartArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
-    let request = LifecycleRequest::Start { node: args.on.map(|name| node_name(&client, name)) };
+    let (node, mut recovery) = (args.on.map(|name| node_name(&client, name)), Recovery::default());
+    (recovery.allow_stale_ms, recovery.empty_volumes) = (args.stale.allowed_ms(), args.empty_volumes);
+    let request = match recovery == Recovery::default() {
+        true => LifecycleRequest::Start { node },
+        false => LifecycleRequest::Recover { node, recovery },
+    };
     let mut code = ExitCode::SUCCESS;
     for job in &args.jobs {
         let started = send(&client, job, &request).await;

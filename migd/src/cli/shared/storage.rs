@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::{MigrationOptions, Mount, RequestedSource, StorageRequest};
 
-const HEADING: &str = "Files";
+pub const HEADING: &str = "Files";
 /// The directories of `--private-tmp`, as in systemd's `PrivateTmp=`.
 const TMP: [&str; 2] = ["/tmp", "/var/tmp"];
 

@@ -48,6 +48,63 @@ pub struct Resolved {
     pub storage: JobStorage,
     /// The records of its volumes as they were read, in the order of the mounts.
     stored: Vec<StoredVolume>,
+    /// The IDs of the volumes that were created for this start.
+    created: Vec<String>,
+}
+
+impl Resolved {
+    /// Finds or creates the volumes of a job that is to start as `user`, brings them to this node, and enters them in
+    /// its definition.
+    ///
+    /// # Errors
+    /// If the request is invalid, a volume is in use, or its current copy can't be had.
+    pub async fn resolve(
+        &mut self,
+        node: &Arc<Node>,
+        job: &JobId,
+        definition: &mut api::JobDefinition,
+        user: Option<&User>,
+        recovery: api::Recovery,
+    ) -> Result<(), ApiError> {
+        let mut request = definition.storage.clone();
+        request.allow_stale_ms = recovery.allow_stale_ms.or(request.allow_stale_ms);
+        for mount in request.mounts.iter_mut().filter(|mount| mount.source == RequestedSource::Anonymous) {
+            let name = own_name(mount.is_root())?;
+            self.created.push(create(node, &name, None).await?.record.id);
+            mount.source = RequestedSource::Managed { name, no_copy: false };
+        }
+        definition.own_volumes.extend_from_slice(&self.created);
+        Resolved { storage: self.storage, stored: self.stored, .. } = resolve(node, &request, user, Some(job)).await?;
+        for volume in volumes_mut(&mut self.storage).filter(|_| definition.request.restart).collect::<Vec<_>>() {
+            fetch::find_sharing(node, volume).await;
+        }
+        definition.set_storage(&self.storage);
+        Ok(())
+    }
+
+    /// The transaction that records the job as the user of the volumes, unless one has changed.
+    pub fn claim(&mut self, job: &JobId) -> cluster_addr::store::Transaction {
+        volumes_mut(&mut self.storage).zip(&self.stored).fold(Default::default(), |transaction, (volume, stored)| {
+            volume.job = Some(job.clone());
+            transaction.and(&volume.replace(Some(stored)))
+        })
+    }
+
+    /// Removes the volumes that were created for a start that has failed.
+    pub async fn abandon(&self, node: &Arc<Node>, job: &JobId) {
+        if let Err(error) = crate::containers::own_volumes::remove(node, job, &self.created).await {
+            tracing::warn!(%error, "can't remove the volumes of a job that did not start");
+        }
+    }
+}
+
+/// A name for a new writable layer or anonymous volume.
+///
+/// # Errors
+/// Without entropy.
+pub fn own_name(is_layer: bool) -> Result<String, ApiError> {
+    let digits = ids::new_volume().map_err(ApiError::internal)?;
+    Ok(format!("{}-{}", if is_layer { "layer" } else { "anonymous" }, &digits[..16]))
 }
 
 /// Finds or creates the volumes of a job that is to start as `user`, and brings them to this node. `own` is the
@@ -127,7 +184,7 @@ pub async fn resolve(
 /// # Errors
 /// [`ErrorKind::Conflict`] when another job was faster.
 pub async fn claim(store: &Store, resolved: Resolved, job: &JobId) -> Result<JobStorage, ApiError> {
-    let Resolved { mut storage, stored } = resolved;
+    let Resolved { mut storage, stored, .. } = resolved;
     for (volume, stored) in volumes_mut(&mut storage).zip(&stored) {
         volume.job = Some(job.clone());
         put(store, Some(stored), volume).await?;
@@ -170,10 +227,12 @@ pub async fn record(node: &Arc<Node>, job: &LocalJob, storage: &JobStorage) -> R
         put(&node.store, stored.as_ref(), volume).await?;
         adopt(node, volume).await?;
     }
-    let id = job.id().parse().map_err(invalid)?;
-    let restart = |with: &[u8]| restart_record::with_storage(with, storage);
-    node.store.cluster()?.update_restart(&id, restart).await.map_err(|error| node.store.report_error(error))?;
-    job.set_storage(storage.clone()).map_err(ApiError::internal)
+    if job.definition().is_none() {
+        let (id, restart) = (job.handle.description().id, |with: &[u8]| restart_record::with_storage(with, storage));
+        node.store.cluster()?.update_restart(&id, restart).await.map_err(|error| node.store.report_error(error))?;
+    }
+    let storage = storage.clone();
+    job.handle.redefine(lifecycle::Durability::Disk, |description| description.set_storage(storage)).await
 }
 
 /// Brings the volumes of a job in a checkpoint file to this node, and makes that job their user.
@@ -189,7 +248,7 @@ pub async fn for_restore(
     if let Some(image) = &snapshot.storage.image {
         distribution::ensure(node, image).await?;
     }
-    let mut resolved = Resolved { storage: snapshot.storage.clone(), stored: Vec::new() };
+    let mut resolved = Resolved { storage: snapshot.storage.clone(), ..Resolved::default() };
     for volume in volumes_mut(&mut resolved.storage) {
         let stored = list(&node.store).await?.into_iter().find(|stored| stored.record.id == volume.id);
         let stored = stored.ok_or_else(|| {
@@ -207,15 +266,14 @@ pub async fn for_restore(
 }
 
 /// Rewrites the records of a running job's volumes, after the store has lost the job's record.
-pub async fn restore_records(store: &Store, node_name: &str, job: &LocalJob) {
-    let storage = job.storage();
+pub async fn restore_records(store: &Store, node_name: &str, storage: &JobStorage) {
     for volume in storage.volumes() {
         let restored = async {
             let stored = list(store).await?.into_iter().find(|stored| stored.record.id == volume.id);
             put(store, stored.as_ref(), &volume.moved_to(node_name)).await
         };
         if let Err(error) = restored.await {
-            tracing::error!(job = job.label(), volume = volume.name(), %error, "can't restore the record of a volume");
+            tracing::error!(volume = volume.name(), %error, "can't restore the record of a volume");
         }
     }
 }

@@ -1,0 +1,392 @@
+//! `migd stop`, `start`, `update` and `rm`. Any node takes the request, and the job's driver carries it out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{
+    ApiError, ConstraintUpdate, ErrorKind, JobDefinition, JobUpdate, Lifecycle, LifecycleReport, LifecycleRequest,
+    Limits, Recovery, ShimRequest, StopOptions,
+};
+use cluster_addr::JobId;
+use cluster_addr::records::IN_FILE;
+use lifecycle::{Durability, Intent, Operation, Request, Termination};
+use nix::libc::SIGKILL;
+use tokio::time::Instant;
+
+use super::description::StartOptions;
+use super::locate::{self, Located};
+use super::registry::{LocalJob, Phase};
+use super::stored_definition::StoredDefinition;
+use super::{failover, held_addresses, launch, query, relocate, restart_record, signals};
+use crate::containers::own_volumes;
+use crate::migration::obstacles;
+use crate::node::Node;
+use crate::peer::protocol::{BALANCE, MANIFESTS, PeerRequest, SERVICES};
+use crate::placement::{admission, search};
+use crate::store::handle::Store;
+use crate::store::manifests::Records;
+
+/// How long a killed job may take to be gone. Its shim delivers the job's last data for up to 20 seconds.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval between checks whether a job has exited on a node of an earlier release.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Carries out a request about a job on any node.
+///
+/// # Errors
+/// If there is no such job, its state doesn't allow the operation, or its node doesn't respond.
+pub async fn handle(node: &Arc<Node>, selector: &str, request: LifecycleRequest) -> Result<LifecycleReport, ApiError> {
+    let found = locate::find(node, selector).await?;
+    match locate::without_node(&node.store, &found).await {
+        Some(records) => Box::pin(handle_without_node(node, &records, request)).await,
+        None if found.node == node.name => handle_here(node, &found.id, request).await,
+        None => forward(node, found, request).await,
+    }
+}
+
+/// As [`handle`], for a job of this node.
+///
+/// # Errors
+/// As [`handle`].
+pub async fn handle_here(node: &Arc<Node>, id: &str, request: LifecycleRequest) -> Result<LifecycleReport, ApiError> {
+    let job = find_here(node, id).await?;
+    let handled = async {
+        match request {
+            LifecycleRequest::Stop(options) => stop(node, &job, options).await,
+            LifecycleRequest::Restart(options) => {
+                job.handle.description().require_definition("restarted")?;
+                let reply = job.handle.request(Request::Restart(termination(&job, options)), "restarted");
+                Ok(LifecycleReport::new(launch::await_start(&node.jobs, id, reply).await?))
+            }
+            LifecycleRequest::Start { node: target } => start(node, &job, target, Recovery::default()).await,
+            LifecycleRequest::Recover { node: target, recovery } => start(node, &job, target, recovery).await,
+            LifecycleRequest::Update(changes) => update(node, &job, changes, ConstraintUpdate::default()).await,
+            LifecycleRequest::UpdateWithConstraints(changes, constraints) => {
+                update(node, &job, changes, constraints).await
+            }
+            LifecycleRequest::Describe => {
+                let (description, report) = (job.handle.description(), report(&job).await?);
+                let own = if job.handle.state().is_retired { Vec::new() } else { description.own_volumes() };
+                describe(&node.store, &description.id, report, job.definition(), &own).await
+            }
+            _ => Err(ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")),
+        }
+    };
+    // Boxed, because this future would add much to the size of every connection's task.
+    Box::pin(handled).await
+}
+
+/// Removes a job that has exited on any node, is checkpointed, or was lost with its node.
+///
+/// # Errors
+/// If there is no such job, or it runs or waits to be restarted.
+pub async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
+    let found = locate::find(node, selector).await?;
+    // Such a job's volumes stay: a checkpoint file can still be restored, and a stale copy may be the last.
+    if let Some(records) = locate::without_node(&node.store, &found).await {
+        held_addresses::release(&node.store, &records.id).await?;
+        return records.release_with(&node.store, &records.bury()).await;
+    }
+    if found.node == node.name {
+        return remove_here(node, &found.id).await;
+    }
+    let (peer, _) = connect(node, &found).await?;
+    Ok(node.peers.request_without_timeout(peer, &PeerRequest::Remove { id: found.id }).await?)
+}
+
+/// Removes a job that has exited on this node, with its log, its reservation and its own volumes.
+///
+/// # Errors
+/// As [`remove`].
+pub async fn remove_here(node: &Node, id: &str) -> Result<(), ApiError> {
+    let handle = node.jobs.handle(id).ok_or_else(|| absent(node, id))?;
+    handle.request(Request::Remove, "removed").await.map(drop)
+}
+
+async fn find_here(node: &Node, id: &str) -> Result<Arc<LocalJob>, ApiError> {
+    let job = node.jobs.get(id).ok_or_else(|| absent(node, id))?;
+    // The source reports the end of a migration before this node has seen it.
+    job.await_arrival().await;
+    Ok(job)
+}
+
+/// The error for a job that the store lists on this node. It has not ceased to exist just because it isn't here.
+fn absent(node: &Node, id: &str) -> ApiError {
+    node.jobs.request_sweep();
+    ApiError::new(ErrorKind::Conflict, format!("job {id} is not on node {} at this moment", node.name))
+        .hint("repeat the command; `migd ps -a` shows where the job is")
+}
+
+/// The address and revision of a job's node.
+async fn connect(node: &Node, job: &Located) -> Result<(std::net::SocketAddr, u32), ApiError> {
+    let connected = async {
+        let peer = node.members.find(&job.node).await?.peer;
+        Ok((peer, node.peers.revision(peer).await?))
+    };
+    connected.await.map_err(|error: ApiError| {
+        let message = format!("job {} is on node {}: {}", job.label(), job.node, error.message);
+        ApiError { kind: ErrorKind::Unavailable, message, ..error }
+    })
+}
+
+async fn forward(node: &Arc<Node>, job: Located, request: LifecycleRequest) -> Result<LifecycleReport, ApiError> {
+    let (peer, revision) = connect(node, &job).await?;
+    let lack = match (revision, request) {
+        (..BALANCE, LifecycleRequest::UpdateWithConstraints(..)) => obstacles::NO_CONSTRAINTS,
+        (..MANIFESTS, LifecycleRequest::Recover { .. } | LifecycleRequest::Describe) => "doesn't support this option",
+        (..SERVICES, LifecycleRequest::Stop(options)) => return stop_on_older_node(node, &job, options).await,
+        (..SERVICES, _) => "can't start or update jobs",
+        (_, request) => {
+            return Ok(node
+                .peers
+                .request_without_timeout(peer, &PeerRequest::Lifecycle { id: job.id, request })
+                .await?);
+        }
+    };
+    Err(launch::too_old(&job.node, lack))
+}
+
+/// As [`handle`], for a job that is lost or in a checkpoint file.
+async fn handle_without_node(
+    node: &Arc<Node>,
+    records: &Records,
+    request: LifecycleRequest,
+) -> Result<LifecycleReport, ApiError> {
+    let missing = || locate::not_found(records.id.as_str());
+    let (job, entry) = records.job().zip(locate::entry_of(records)).ok_or_else(missing)?;
+    let (name, former) = (&job.name, &job.owner.node);
+    let conflict =
+        |state: String, hint: String| Err(ApiError::new(ErrorKind::Conflict, format!("job {name} {state}")).hint(hint));
+    let (target, recovery) = match request {
+        LifecycleRequest::Describe => {
+            let definition = StoredDefinition::read(&node.store, &job.id).await?.map(|stored| stored.definition);
+            return describe(&node.store, &job.id, LifecycleReport::new(entry), definition, &[]).await;
+        }
+        _ if former == IN_FILE => {
+            return conflict("is in a checkpoint file".into(), "restore it: migd restore FILE".into());
+        }
+        LifecycleRequest::Stop(_) => return records.stop_lost(&node.store).await.map(|()| LifecycleReport::new(entry)),
+        LifecycleRequest::Restart(_) => (None, Recovery::default()),
+        LifecycleRequest::Start { node } => (node, Recovery::default()),
+        LifecycleRequest::Recover { node, recovery } => (node, recovery),
+        _ => return conflict(format!("was lost with node {former}"), format!("start it first: migd start {name}")),
+    };
+    Ok(LifecycleReport::new(failover::start(node, job, target.as_deref(), recovery).await?.into()))
+}
+
+async fn describe(
+    store: &Store,
+    id: &JobId,
+    mut report: LifecycleReport,
+    definition: Option<JobDefinition>,
+    own_volumes: &[String],
+) -> Result<LifecycleReport, ApiError> {
+    let deleted = own_volumes::unshared(store, id, own_volumes).await?;
+    report.own_volumes = deleted.iter().map(|volume| volume.record.name().to_owned()).collect();
+    report.definition = definition.map(Box::new);
+    Ok(report)
+}
+
+async fn stop(node: &Node, job: &Arc<LocalJob>, options: StopOptions) -> Result<LifecycleReport, ApiError> {
+    let termination = termination(job, options);
+    let limit = Duration::from_millis(termination.timeout_ms).saturating_add(EXIT_TIMEOUT);
+    let stopped = tokio::time::timeout(limit, job.handle.request(Request::Stop(termination), "stopped")).await;
+    stopped
+        .map_err(|_| survives(&job.label(), &node.name).hint(format!("see {}", job.paths.shim_log().display())))??;
+    // The job may have been restarted before the request was admitted.
+    let job = node.jobs.get(job.id()).unwrap_or_else(|| Arc::clone(job));
+    job.wait(EXIT_TIMEOUT, |phase| matches!(phase, Phase::Ended(_))).await;
+    let report = report(&job).await?;
+    if job.handle.description().lifecycle().remove_after_ms.is_some() {
+        // The job's exit may have removed it already.
+        let _ = job.handle.request(Request::Remove, "removed").await;
+    }
+    // Alternating `stop` and `run` must not use up addresses.
+    for other in node.jobs.all().iter().take_while(|other| other.file.spec.created_ms < job.file.spec.created_ms) {
+        if other.file.spec.name == job.file.spec.name
+            && other.handle.state().version.intent == Intent::Stop
+            && let Err(error) = other.handle.request(Request::Unreserve, "superseded").await
+        {
+            tracing::warn!(job = other.label(), %error, "can't release the addresses of the earlier job");
+        }
+    }
+    Ok(report)
+}
+
+fn termination(job: &LocalJob, options: StopOptions) -> Termination {
+    let default = lifecycle::Definition::termination(&job.handle.description());
+    Termination {
+        signal: options.signal.unwrap_or(default.signal),
+        timeout_ms: options.timeout_ms.unwrap_or(default.timeout_ms),
+    }
+}
+
+/// Stops a job with signals alone. It can't be started again.
+async fn stop_on_older_node(
+    node: &Arc<Node>,
+    job: &Located,
+    options: StopOptions,
+) -> Result<LifecycleReport, ApiError> {
+    let default = Lifecycle::default();
+    let (signal, timeout) = (
+        options.signal.unwrap_or(default.stop_signal),
+        options.timeout_ms.map_or(default.stop_timeout(), Duration::from_millis),
+    );
+    for (signal, timeout) in [(signal, timeout), (SIGKILL, EXIT_TIMEOUT)] {
+        // The error for a job that has exited is `Invalid`.
+        signals::kill(node, &job.id, signal)
+            .await
+            .or_else(|error| if error.kind == ErrorKind::Invalid { Ok(()) } else { Err(error) })?;
+        let begun = Instant::now();
+        loop {
+            match locate::record(&node.store, &job.id).await {
+                Err(error) if error.kind == ErrorKind::NotFound => {
+                    return Ok(LifecycleReport::new(query::inspect_located(node, job).await?.job.into()));
+                }
+                Err(error) => return Err(error),
+                Ok(_) if begun.elapsed() >= timeout => break,
+                Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+    Err(survives(&job.label(), &job.node))
+}
+
+fn survives(job: &str, node: &str) -> ApiError {
+    let seconds = EXIT_TIMEOUT.as_secs();
+    ApiError::new(ErrorKind::Unavailable, format!("job {job} on node {node} has not exited {seconds} s after SIGKILL"))
+}
+
+/// Starts a job of this node, here or on node `target`. A job that runs is left as it is.
+async fn start(
+    node: &Arc<Node>,
+    job: &LocalJob,
+    target: Option<String>,
+    recovery: Recovery,
+) -> Result<LifecycleReport, ApiError> {
+    let (id, name) = (job.id(), &job.file.spec.name);
+    locate::await_release(&node.jobs, id).await;
+    if let Some(target) = target.filter(|target| *target != node.name) {
+        let conflict = |state: &str| {
+            ApiError::new(ErrorKind::Conflict, format!("job {} on node {} {state}", job.label(), node.name))
+        };
+        if job.ended().is_none() {
+            return Err(conflict("is running").hint(format!("to migrate it: migd move {name} {target}")));
+        }
+        if job.restart_at_ms().is_some() {
+            return Err(conflict("waits to be restarted")
+                .hint(format!("stop it first: migd stop {name} && migd start {name} --on {target}")));
+        }
+        let definition = job.handle.description().require_definition("started")?;
+        let choice = match search::means_best(node, &target) {
+            true => Some(launch::search(node, &definition, |_| true).await.since(MANIFESTS).reserve_best().await?),
+            false => None,
+        };
+        let target = choice.as_ref().map_or(&target, |choice| &choice.name);
+        if *target != node.name {
+            return start_on(node, job, target, recovery).await;
+        }
+    }
+    let reply = job.handle.request(Request::Start(StartOptions { recovery, ..StartOptions::default() }), "started");
+    let mut report = LifecycleReport::new(launch::await_start(&node.jobs, id, reply).await?);
+    if let (new, old) = (report.job.address, job.file.address)
+        && new != old
+    {
+        report.warnings.push(format!("job {name} has the address {new}, because {old} was given to another job"));
+    }
+    Ok(report)
+}
+
+/// Hands a job to another node and starts it there. If that fails, the job returns.
+async fn start_on(
+    node: &Arc<Node>,
+    job: &LocalJob,
+    target: &str,
+    recovery: Recovery,
+) -> Result<LifecycleReport, ApiError> {
+    relocate::between(node, job.id(), &node.name, target).await?;
+    let moved = Located { node: target.to_owned(), ..Located::of_local(job) };
+    let started = forward(node, moved, LifecycleRequest::Recover { node: None, recovery }).await;
+    if started.is_err()
+        && let Err(error) = relocate::between(node, job.id(), target, &node.name).await
+    {
+        tracing::warn!(job = job.label(), node = target, %error, "the job stays on the node where it did not start");
+    }
+    started
+}
+
+async fn update(
+    node: &Arc<Node>,
+    job: &LocalJob,
+    changes: JobUpdate,
+    constraints: ConstraintUpdate,
+) -> Result<LifecycleReport, ApiError> {
+    let reservation = job.handle.request(Request::Begin(Operation::Update), "updated").await?;
+    let job = locate::local(&node.jobs, job.id())?;
+    let refused = |error: ApiError| ApiError {
+        message: format!("can't update job {} on node {}: {}", job.label(), node.name, error.message),
+        ..error
+    };
+    let (description, before) = (job.handle.description(), job.spec().isolation.limits);
+    let (limits, wanted) = (changes.apply_to(before), constraints.clone());
+    let edit = move |definition: &mut JobDefinition| {
+        definition.request.isolation.limits = limits;
+        wanted.apply_to(&mut definition.constraints);
+        changes.restart.into_iter().for_each(|policy| definition.set_restart_policy(policy));
+    };
+    let mut definition = match changes.restart {
+        Some(_) => Some(description.require_definition("given a restart policy")?),
+        None if !constraints.is_empty() => Some(description.require_definition("given constraints")?),
+        None => job.definition(),
+    };
+    if let Some(definition) = &mut definition {
+        edit(definition);
+        definition.check().map_err(|problem| refused(ApiError::new(ErrorKind::Invalid, problem)))?;
+        restart_record::encode(definition).map_err(refused)?;
+    }
+    if limits != before {
+        node.machine.refuse_limits(&limits).map_err(refused)?;
+        set_limits(&job, limits).await.map_err(refused)?;
+    }
+    // A job that may be restarted on another node must find the change there.
+    let is_local = changes.restart.is_none() && description.policy() == api::RestartPolicy::No;
+    let saved = job.handle.redefine(if is_local { Durability::Disk } else { Durability::Store }, move |description| {
+        description.change(edit);
+        description.change_spec(|spec| spec.isolation.limits = limits);
+    });
+    if let Err(error) = saved.await {
+        if job.spec().isolation.limits != limits
+            && let Err(error) = set_limits(&job, before).await
+        {
+            tracing::warn!(job = job.label(), %error, "can't return to the job's former limits");
+        }
+        return Err(refused(error));
+    }
+    drop(reservation);
+    let mut report = report(&job).await?;
+    if let Some(definition) = definition.filter(|_| !constraints.is_empty() && job.ended().is_none())
+        && let Ok(Err(violation)) = admission::check(node, &admission::applicant(&definition)).await
+    {
+        let name = &job.file.spec.name;
+        let cause = obstacles::of_violation(name, &node.name, &violation, true).message;
+        report
+            .warnings
+            .push(format!("job {name} stays where it is, although {cause}; to move it: migd move {name} best"));
+    }
+    Ok(report)
+}
+
+/// Applies limits to the processes of a job, if it has any.
+async fn set_limits(job: &LocalJob, limits: Limits) -> Result<(), ApiError> {
+    if job.ended().is_some() {
+        return Ok(());
+    }
+    job.request_if_supported::<()>(&ShimRequest::SetLimits(limits)).await?.ok_or_else(|| {
+        ApiError::new(ErrorKind::Conflict, "its shim is of an older release, which can't change limits")
+            .hint(format!("a migration starts a new shim: migd move {} NODE", job.file.spec.name))
+    })
+}
+
+async fn report(job: &LocalJob) -> Result<LifecycleReport, ApiError> {
+    job.entry().await.map(LifecycleReport::new).ok_or_else(|| locate::not_found(job.id()))
+}

@@ -1,0 +1,115 @@
+//! Hands a job that doesn't run to another node, with its ID, definition, image and log. Its volumes move separately.
+//!
+//! Both nodes save a [`Transit`] mark, and the first of their drivers to raise the job's epoch holds the job.
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use api::{ApiError, ErrorKind, StorageFile};
+use host::{durable, job_log};
+use lifecycle::{Event, Operation, Request, Transit};
+use serde_bytes::ByteBuf;
+
+use super::description::Description;
+use super::driver::{Driver, shim};
+use super::files::{self, Saved};
+use super::launch;
+use super::locate;
+use super::protocol::{JobRequest, Offer};
+use super::registry::{LocalJob, Registry};
+use super::supervise::{self, Origin};
+use crate::containers::distribution;
+use crate::node::Node;
+use crate::peer::protocol::{MANIFESTS, PeerRequest};
+use crate::placement::admission;
+
+/// How long a driver may take to learn which node holds its job.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Hands the job with this ID from node `from` to node `to`.
+///
+/// # Errors
+/// If the job runs, `to` refuses it, or a node or the store doesn't respond. One of the two holds the job then.
+pub async fn between(node: &Node, id: &str, from: &str, to: &str) -> Result<(), ApiError> {
+    if from != node.name {
+        return ask(node, from, JobRequest::Relocate { id: id.to_owned(), to: to.to_owned() }).await;
+    }
+    let handle = locate::local(&node.jobs, id)?.handle.clone();
+    let reservation = handle.request(Request::Begin(Operation::Relocation), "moved").await?;
+    let (job, state, description) = (locate::local(&node.jobs, id)?, handle.state(), handle.description());
+    let offer = Offer {
+        job: description.claim(state.version.epoch).ok_or_else(|| locate::not_found(id))?,
+        state,
+        spec: job.spec(),
+        definition: job.definition(),
+        storage: job.storage(),
+        exit: job.ended().ok_or_else(|| locate::not_found(id))?,
+        last_exit: description.last_exit,
+    };
+    let received = ask(node, to, JobRequest::Receive(Box::new(offer))).await;
+    drop(reservation);
+    handle.wait(DECISION_TIMEOUT, |status| status.state.transit.is_none()).await;
+    received
+}
+
+/// The target's side of [`between`].
+///
+/// # Errors
+/// As [`between`].
+pub async fn receive(node: &Arc<Node>, offer: Offer) -> Result<(), ApiError> {
+    let Offer { job, state, spec, definition, storage, exit, last_exit } = offer;
+    node.members.refuse_if_drained().await?;
+    if let Some(definition) = &definition {
+        admission::check_new(node, definition).await?;
+    }
+    let _image = match &storage.image {
+        Some(image) => Some(distribution::ensure(node, image).await?),
+        None => None,
+    };
+    let log: Vec<ByteBuf> = ask(node, &job.owner.node, JobRequest::Log(spec.id.clone())).await?;
+    if let Some(leftover) = node.jobs.handle(&spec.id) {
+        leftover.notify(Event::StoreChanged);
+        // After a timeout the job is refused below.
+        let _ = tokio::time::timeout(DECISION_TIMEOUT, leftover.closed()).await;
+    }
+    let mut mounts = StorageFile::default();
+    mounts.storage = storage;
+    let description =
+        Description { last_exit, ..Description::of(shim::job_file(node, spec, &job)?, definition, mounts)? };
+    let handle = Driver::receive(node, Saved { state: state.offered(Transit::Arriving), description }, move |paths| {
+        files::create_directory(paths)?;
+        let parts = job_log::files(&paths.output()).into_iter().zip(log).filter(|(_, content)| !content.is_empty());
+        parts.into_iter().try_for_each(|(path, content)| durable::replace(&path, &content))?;
+        durable::replace(&paths.exit(), &host::json::to_vec(&exit)?)
+    });
+    let job = LocalJob::new(handle.await?, &node.paths)?;
+    node.jobs.set_run(job.id(), Some(Arc::clone(&job)));
+    supervise::spawn(node, &job, Origin::Found { is_announced: true }, None);
+    if job.handle.wait(DECISION_TIMEOUT, |status| status.state.transit.is_none()).await {
+        return Ok(());
+    }
+    let message = format!("node {} could not record in the cluster store that it has job {}", node.name, job.label());
+    Err(ApiError::new(ErrorKind::Unavailable, message).hint("`migd ps -a` shows where the job is"))
+}
+
+/// The files of a job's log. A missing one is empty.
+///
+/// # Errors
+/// If there is no such job, or a file can't be read.
+pub async fn read_log(jobs: &Registry, id: &str) -> Result<Vec<ByteBuf>, ApiError> {
+    let read = |path| match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ByteBuf::new()),
+        content => content.map(ByteBuf::from).map_err(ApiError::internal),
+    };
+    let paths = job_log::files(&locate::local(jobs, id)?.paths.output());
+    tokio::task::spawn_blocking(move || paths.into_iter().map(read).collect()).await.map_err(ApiError::internal)?
+}
+
+async fn ask<R: serde::de::DeserializeOwned>(node: &Node, name: &str, request: JobRequest) -> Result<R, ApiError> {
+    let peer = node.members.find(name).await?.peer;
+    if node.peers.revision(peer).await? < MANIFESTS {
+        return Err(launch::too_old(name, "can't move jobs that don't run"));
+    }
+    Ok(node.peers.request_without_timeout(peer, &PeerRequest::Job(request)).await?)
+}

@@ -1,0 +1,39 @@
+//! A job's lifecycle, from `migd run` until `migd rm`, as a state machine without I/O.
+//!
+//! One node *holds* a job: it has the job's directory, and a [`Machine`] for it. The machine compares the job's
+//! [`State`], its processes and its [records in the store](Stored), and asks for the next [`Effect`] that brings them
+//! into agreement. A machine that is built from the disk after a crash therefore continues where the last one stopped.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `state` | the job's state on its node's disk |
+//! | `stored` | its manifest and its claim in the cluster store |
+//! | `standing` | whether a node holds the job, given both |
+//! | `messages` | the machine's inputs and outputs |
+//! | `machine` | admits requests, chooses effects, and applies their outcomes |
+//! | `orphans` | the rules for records whose node doesn't have the job |
+//!
+//! # Invariants
+//!
+//! * A node that has a job's state without a [`Transit`] mark holds the job, unless it was declared lost. So the
+//!   nodes' disks win over a store that was restored from a backup.
+//! * A job's program starts only while its node has the claim.
+//! * A new definition, and the intent to run, reach the disk before the store. The other intents need only one of the
+//!   two, so that a job can be stopped on a full disk.
+//! * Volumes are deleted only after the store has accepted [`Intent::Remove`] from the holder.
+
+mod machine;
+mod messages;
+mod orphans;
+mod standing;
+mod state;
+mod stored;
+
+pub use machine::Machine;
+pub use messages::{
+    Cause, Definition, Durability, Effect, End, Event, Failure, Operation, Outcome, Refusal, Request, Signal, Ticket,
+    Write,
+};
+pub use orphans::Orphan;
+pub use state::{Intent, STABLE_AFTER_MS, State, Termination, Transit, Version};
+pub use stored::{Claim, Custody, Entry, Stored};

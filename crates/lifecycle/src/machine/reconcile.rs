@@ -1,0 +1,229 @@
+//! Chooses the next effect from the differences between the intent, the processes, the disk and the store.
+
+use super::requests::Goal;
+use super::{Directory, Machine, RETRY_MAX_MS, Retry, Run};
+use crate::messages::{Definition, Effect, Operation, Refusal, Signal, Write};
+use crate::standing::Standing;
+use crate::state::{Intent, Version};
+use crate::stored::{Claim, Custody, Stored};
+
+impl<D: Definition> Machine<D> {
+    /// The next effect; `None` while one is in progress, or if there is nothing to do.
+    pub fn poll_effect(&mut self, now_ms: u64) -> Option<Effect> {
+        self.now_ms = now_ms;
+        if self.in_flight.is_some() {
+            return None;
+        }
+        loop {
+            self.follow_store();
+            self.follow_run();
+            self.reply_to_admitted();
+            if !self.take_request() {
+                break;
+            }
+        }
+        let effect = self.next_effect()?;
+        match (effect, &self.run) {
+            (Effect::Read, _) => (self.link.is_outdated, self.link.read_ms) = (false, now_ms),
+            (Effect::Launch(_), Run::Ready(last)) => self.run = Run::Starting(last.clone()),
+            _ => {}
+        }
+        self.in_flight = Some((effect, self.state));
+        Some(effect)
+    }
+
+    /// When [`Machine::poll_effect`] must be called, if there is no input until then.
+    pub fn poll_timeout(&self) -> Option<u64> {
+        let retries = [&self.save_retry, &self.signal_retry, &self.link.retry].map(|retry| retry.at_ms);
+        let kill_ms = self.state.stop_signal.map(|_| self.state.exit_by_ms);
+        let deadlines = [self.launch_at_ms(), self.remove_at_ms(), kill_ms, self.queue.front().map(|it| it.until_ms)];
+        let times = retries.into_iter().chain(deadlines.into_iter().flatten());
+        times.filter(|at_ms| *at_ms > self.now_ms && self.in_flight.is_none()).min()
+    }
+
+    fn remove_at_ms(&self) -> Option<u64> {
+        let Run::Ended { at_ms, .. } = self.run else { return None };
+        Some(at_ms.saturating_add(self.definition.remove_after_ms()?))
+    }
+
+    /// Draws the conclusions from the job's processes.
+    fn follow_run(&mut self) {
+        if self.is_running() {
+            if self.operation != Some(Operation::Migration) {
+                self.state.transit = None;
+            }
+            if self.intent() >= Intent::Stop && self.state.stop_signal.is_none() {
+                self.terminate(self.definition.termination());
+            }
+        } else if self.is_idle() && !self.needs_claim() {
+            let is_expired = self.remove_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms);
+            let is_free = self.state.transit.is_none() && self.operation.is_none();
+            self.hold_down(if is_expired && is_free || self.is_new() { Intent::Remove } else { Intent::Exit });
+            // The first request has failed before it changed anything.
+            if matches!(self.run, Run::Never) && !self.is_new() && self.queue.is_empty() {
+                self.directory = Directory::Closed;
+            }
+        }
+    }
+
+    /// Draws the conclusions from the job's records.
+    fn follow_store(&mut self) {
+        let Some(stored) = self.current().filter(|_| !self.state.is_retired) else { return };
+        let is_listed = stored.entry.is_some_and(|entry| entry.is_own && entry.custody != Custody::Removed);
+        if self.intent() == Intent::Remove
+            && !is_listed
+            && !matches!(self.directory, Directory::Present | Directory::Emptied)
+        {
+            self.directory = Directory::Closed;
+        }
+        if self.directory >= Directory::Deleted {
+            return;
+        }
+        match self.standing(&stored) {
+            Some(Standing::Holder) => self.learn(&stored),
+            Some(Standing::Superseded) => self.run = Run::Left,
+            Some(Standing::Retired) => {
+                self.state.is_retired = true;
+                self.hold_down(Intent::Exit);
+            }
+            Some(Standing::Candidate | Standing::Undecided) => self.reply_if(|machine, admitted| {
+                let waits = matches!(admitted.goal, Goal::Recorded | Goal::Removed | Goal::RolledBack(_));
+                (waits || matches!(admitted.goal, Goal::Stopped) && machine.is_idle())
+                    .then_some(Err(Refusal::Undecided))
+            }),
+            None => {}
+        }
+        if self.is_recorded() {
+            self.state.restore = stored.restore;
+        }
+    }
+
+    /// Takes over the changes that reached the store but not the disk.
+    fn learn(&mut self, stored: &Stored) {
+        let entry = stored.entry.filter(|entry| entry.is_own && entry.version.epoch >= self.state.since_epoch);
+        let is_lost = entry.is_some_and(|entry| entry.custody == Custody::Lost);
+        if let Some(theirs) = entry.map(|entry| entry.version) {
+            let ours = self.state.version;
+            if (theirs.starts, theirs.intent) > (ours.starts, ours.intent) {
+                self.state.version = Version { starts: theirs.starts, intent: theirs.intent, ..ours };
+            }
+            self.state.version.generation = ours.generation.max(theirs.generation);
+            // An operator has stopped the job while this node counted as lost.
+            if is_lost && self.start.fallback.is_none() {
+                self.state.version.raise(theirs.intent);
+            }
+            self.state.is_due &= self.intent() == Intent::Run;
+        }
+        if !self.is_idle() {
+            return;
+        }
+        let claimed = if let Some(Claim::Own(epoch)) = stored.claim { epoch } else { 0 };
+        let epoch = &mut self.state.version.epoch;
+        *epoch = claimed.max(*epoch).max(entry.map_or(0, |entry| entry.version.epoch));
+        let is_in_doubt = match stored.restore == self.state.restore {
+            // The claim was released, so the job was stopped or has been replaced.
+            true => stored.claim.is_none() && !is_lost && !self.state.is_due,
+            // The job may have been stopped or removed on the other node.
+            false => self.state.transit.is_some(),
+        };
+        if is_in_doubt {
+            self.hold_down(Intent::Exit);
+        }
+    }
+
+    fn next_effect(&mut self) -> Option<Effect> {
+        let is_disk_due = self.save_retry.at_ms <= self.now_ms;
+        let is_discarded =
+            matches!(self.run, Run::Left) || self.state.is_retired && self.intent() == Intent::Remove && self.is_idle();
+        match self.directory {
+            Directory::Closed => return None,
+            directory if is_discarded || directory == Directory::Emptied => {
+                return is_disk_due.then_some(Effect::DeleteDirectory);
+            }
+            _ if matches!(self.run, Run::Unknown) => return None,
+            Directory::Present if !self.is_saved() && is_disk_due => return Some(Effect::Save),
+            _ => {}
+        }
+        if matches!(self.run, Run::Ready(_)) {
+            return Some(Effect::Launch(self.cause()));
+        }
+        self.next_signal().or_else(|| self.restart_without_store()).or_else(|| self.next_store_effect())
+    }
+
+    fn next_signal(&self) -> Option<Effect> {
+        if !self.is_running() || self.signal_retry.at_ms > self.now_ms {
+            return None;
+        }
+        if self.state.is_retired && !self.is_disowned {
+            return Some(Effect::CutOff);
+        }
+        match (self.state.stop_signal?, self.signalled) {
+            (signal, None) => Some(Effect::Signal(Signal::Stop(signal))),
+            (_, Some(Signal::Stop(_))) if self.state.exit_by_ms <= self.now_ms => Some(Effect::Signal(Signal::Kill)),
+            _ => None,
+        }
+    }
+
+    /// Since when the job is due to be launched, if nothing on this node prevents that.
+    fn launchable_since_ms(&self) -> Option<u64> {
+        let is_free = matches!(self.run, Run::Never | Run::Ended { is_settled: true, .. })
+            && self.state.transit.is_none()
+            && self.operation.is_none();
+        self.launch_at_ms().filter(|at_ms| is_free && *at_ms <= self.now_ms)
+    }
+
+    /// A restart without the store is as safe as the last run's survival would have been, provided that this machine
+    /// has seen the claim. After a reboot it hasn't, and the node may have been declared lost meanwhile.
+    fn restart_without_store(&self) -> Option<Effect> {
+        let is_safe = self.stored.is_some_and(|stored| self.has_claim(&stored)) && !self.state.is_due;
+        (self.link.is_down && is_safe && self.launchable_since_ms().is_some()).then_some(Effect::Prepare)
+    }
+
+    fn next_store_effect(&mut self) -> Option<Effect> {
+        let has_standing = (self.is_idle() || self.is_running()) && self.operation != Some(Operation::Relocation);
+        if !has_standing || self.state.is_retired || self.link.retry.at_ms > self.now_ms {
+            return None;
+        }
+        let Some(stored) = self.current() else { return Some(Effect::Read) };
+        let version = self.state.version;
+        if self.directory == Directory::Deleted {
+            // Only a job that has been on another node can have left a directory there.
+            return Some(Effect::Write(if self.state.since_epoch > 0 { Write::Bury } else { Write::Erase }, version));
+        }
+        match self.standing(&stored)? {
+            Standing::Holder => self.next_as_holder(&stored),
+            Standing::Candidate if !self.is_published(&stored) => Some(Effect::Write(Write::Publish, version)),
+            _ => {
+                self.link.is_outdated = true;
+                self.link.retry.postpone(self.now_ms, RETRY_MAX_MS);
+                None
+            }
+        }
+    }
+
+    fn next_as_holder(&mut self, stored: &Stored) -> Option<Effect> {
+        let version = self.state.version;
+        let next = Version { epoch: version.epoch.saturating_add(1), ..version };
+        let (has_claim, is_starting) = (self.has_claim(stored), self.is_idle() && self.state.is_due);
+        if stored.claim.is_some() && (!self.needs_claim() || is_starting && !has_claim) {
+            return Some(Effect::Write(Write::Release, version));
+        }
+        if self.is_idle() && self.state.transit.is_some() {
+            return Some(Effect::Write(Write::Fence, next));
+        }
+        if self.needs_claim() && !has_claim && !is_starting {
+            return Some(Effect::Write(Write::Reclaim, version));
+        }
+        match self.launchable_since_ms() {
+            // Volumes are fetched before the transaction, so the records must be recent.
+            Some(since_ms) if self.link.read_ms < since_ms => Some(Effect::Read),
+            Some(_) => Some(Effect::Claim(if has_claim { version } else { next })),
+            None if !self.is_published(stored) => Some(Effect::Write(Write::Publish, version)),
+            None if self.intent() == Intent::Remove && self.is_idle() => Some(Effect::DeleteVolumes),
+            None => {
+                self.link.retry = Retry::default();
+                None
+            }
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! A job's records in the cluster store, as one node sees them.
+
+use crate::state::Version;
+
+/// The store's knowledge of one job.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Stored {
+    /// The job's manifest, which lasts until the job is removed. It lags behind the claim after a migration.
+    pub entry: Option<Entry>,
+    /// The job's claim to its name, addresses and volumes, which it has while it runs or waits to be restarted.
+    pub claim: Option<Claim>,
+    /// Identifies the store's latest restore from a backup; 0 if there was none.
+    pub restore: u64,
+    /// Whether every node has registered its jobs since that restore.
+    pub is_complete: bool,
+}
+
+/// The part of a manifest that decisions depend on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Entry {
+    /// Whether it names this node.
+    pub is_own: bool,
+    /// The version that the node has published.
+    pub version: Version,
+    /// Whether the node still has the job.
+    pub custody: Custody,
+}
+
+/// Whether the node that a manifest names still has the job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Custody {
+    /// It has.
+    Held,
+    /// The node or its disk is gone. A new job may replace this one.
+    Lost,
+    /// The manifest is from a backup, and the job has left the node since. Another node may still register it.
+    Missing,
+    /// The job was removed or replaced. The manifest is a tombstone, for nodes that don't know that yet.
+    Removed,
+}
+
+/// The owner of a claim, with its epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Claim {
+    /// This node.
+    Own(u64),
+    /// Another node.
+    Foreign(u64),
+    /// A checkpoint file.
+    InFile(u64),
+}
+
+impl Claim {
+    pub(crate) fn epoch(self) -> u64 {
+        let (Claim::Own(epoch) | Claim::Foreign(epoch) | Claim::InFile(epoch)) = self;
+        epoch
+    }
+}
