@@ -344,7 +344,12 @@ impl NetPlane {
     /// Whether all connections have had their data and FIN acknowledged (TIME-WAIT doesn't count). Poll this after the
     /// job has exited, so that its last data is delivered.
     pub fn is_quiet(&self) -> bool {
-        self.request(Command::IsQuiet).unwrap_or(true)
+        self.request(|reply| Command::IsQuiet { awaits_fins: true, reply }).unwrap_or(true)
+    }
+
+    /// As [`NetPlane::is_quiet`], for the data alone.
+    pub fn has_delivered(&self) -> bool {
+        self.request(|reply| Command::IsQuiet { awaits_fins: false, reply }).unwrap_or(true)
     }
 
     /// The job's most recent attempt to set up io_uring or Linux AIO, which jobs can't use.

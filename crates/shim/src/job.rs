@@ -30,6 +30,8 @@ const ASYNC_IO_HINT_WINDOW: Duration = Duration::from_secs(2);
 pub(super) const LINGER: Duration = Duration::from_secs(20);
 /// How long data that passes through a gateway may delay the report that the job was killed.
 const LINGER_AFTER_SIGNAL: Duration = Duration::from_secs(2);
+/// How long it keeps running after that for unacknowledged FINs. A peer that has vanished must not delay a restart.
+const LINGER_FOR_FINS: Duration = Duration::from_millis(1500);
 /// Interval between checks whether the stack has delivered all data.
 const LINGER_STEP: Duration = Duration::from_millis(10);
 
@@ -379,8 +381,11 @@ impl External for Externals {
 
 /// Delivers the data that the job sent before it exited, as the kernel would, for at most `limit`.
 pub(super) fn linger(plane: &NetPlane, limit: Duration) {
-    let until = Instant::now() + limit;
+    let mut until = Instant::now() + limit;
     while Instant::now() < until && !plane.is_quiet() {
+        if plane.has_delivered() {
+            until = until.min(Instant::now() + LINGER_FOR_FINS);
+        }
         std::thread::sleep(LINGER_STEP);
     }
 }

@@ -498,8 +498,8 @@ impl Bridge {
         SocketDescription { state, receive_queue, send_queue, tcp, ..SocketDescription::closed(local, remote) }
     }
 
-    /// Whether all data has been sent and acknowledged. Call this only after the job has exited.
-    pub(super) fn is_quiet(&mut self) -> bool {
+    /// Whether all data has been acknowledged, and with `awaits_fins` each FIN. Call this only after the job has exited.
+    pub(super) fn is_quiet(&mut self, awaits_fins: bool) -> bool {
         self.sweep();
         // A closed socket stays in the map while its data waits for space in the stack.
         let leaving = |socket: &Socket| socket.end().is_some_and(|end| end.hung_up);
@@ -508,7 +508,7 @@ impl Bridge {
         }
         match self.stack.as_remote() {
             Some(remote) => remote.finish(),
-            None => !self.stack.sockets().into_iter().any(|id| is_busy(&self.stack.status(id))),
+            None => !self.stack.sockets().into_iter().any(|id| is_busy(&self.stack.status(id), awaits_fins)),
         }
     }
 
@@ -539,10 +539,10 @@ impl Bridge {
     }
 }
 
-/// Whether a socket of the stack has unsent or unacknowledged bytes, or a FIN that isn't acknowledged.
-pub(super) fn is_busy(status: &netstack::Status) -> bool {
+/// Whether a socket of the stack has unsent or unacknowledged bytes, or a FIN that is awaited.
+pub(super) fn is_busy(status: &netstack::Status, awaits_fin: bool) -> bool {
     let closing = matches!(status.state, State::FinWait1 | State::Closing | State::LastAck);
-    status.unsent > 0 || status.unacked > 0 || closing
+    status.unsent > 0 || status.unacked > 0 || closing && awaits_fin
 }
 
 /// Names of states as ss(8) prints them.

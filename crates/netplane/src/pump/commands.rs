@@ -71,7 +71,10 @@ pub(crate) enum Command {
     Network(Sender<JobNetwork>),
     Connections(Sender<Option<usize>>),
     Keys(Sender<(DescriptorKeys, u64)>),
-    IsQuiet(Sender<bool>),
+    IsQuiet {
+        awaits_fins: bool,
+        reply: Sender<bool>,
+    },
     ResolveWith(tokio::sync::mpsc::UnboundedSender<DnsQuery>),
     Forward(port_forward::Request),
     RefusedAsyncIo(Sender<Option<RefusedAsyncIo>>),

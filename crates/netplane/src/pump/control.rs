@@ -109,10 +109,10 @@ impl Pump {
                 }
                 Command::Keys(reply) => _ = reply.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
                 Command::RefusedAsyncIo(reply) => _ = reply.send(self.bridge.refused_async_io()),
-                Command::IsQuiet(reply) => {
+                Command::IsQuiet { awaits_fins, reply } => {
                     self.recall_connections();
                     let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());
-                    let quiet = !home_works && self.bridge.is_quiet() && self.forwards.is_quiet();
+                    let quiet = !home_works && self.bridge.is_quiet(awaits_fins) && self.forwards.is_quiet();
                     let _ = reply.send(quiet);
                 }
                 Command::ResolveWith(queries) => self.resolver.queries = Some(queries),
