@@ -3,6 +3,10 @@
 //! The job's shim conducts an upgrade, so it goes on if the client or a daemon disappears. A client starts it with
 //! [`crate::DaemonRequest::Upgrade`], and follows it through [`crate::DaemonRequest::Ask`].
 
+use std::{fs, io};
+
+use host::durable;
+use host::paths::JobPaths;
 use serde::{Deserialize, Serialize};
 
 use crate::container::ImageRef;
@@ -12,6 +16,9 @@ use crate::storage::StorageFile;
 
 /// The value of `NOTIFY_SOCKET` in the environment of a job whose shim is to receive sd_notify(3) messages.
 pub const NOTIFY_SOCKET: &str = "@migd/notify";
+
+/// The file in a job's directory with the change whose version has clients, until the daemon has stored it.
+const CHANGE_FILE: &str = "upgrade.json";
 
 /// A request to a shim, as the first frame on a connection to `shim.sock`. An older shim closes the connection.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +78,41 @@ impl VersionChange {
             (request.argv, request.env, request.cwd) = (new.request.argv, new.request.env, new.request.cwd);
             (definition.container, definition.storage, definition.health) = (new.container, new.storage, new.health);
             definition.lifecycle.stop_signal = new.lifecycle.stop_signal;
+        }
+    }
+
+    /// Saves the change in a job's directory, durably, unless it is empty.
+    ///
+    /// # Errors
+    /// If the file can't be written.
+    pub fn save(&self, job: &JobPaths) -> io::Result<()> {
+        if self.is_empty() {
+            Ok(())
+        } else {
+            durable::replace(&job.root().join(CHANGE_FILE), &host::json::to_vec(self)?)
+        }
+    }
+
+    /// Reads the saved change, if there is one.
+    ///
+    /// # Errors
+    /// If the file is unreadable.
+    pub fn read(job: &JobPaths) -> io::Result<Option<VersionChange>> {
+        match fs::read(job.root().join(CHANGE_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            bytes => crate::frame::decode(&bytes?).map(Some),
+        }
+    }
+
+    /// Deletes the saved change, if there is one.
+    ///
+    /// # Errors
+    /// If the file system fails.
+    pub fn delete(job: &JobPaths) -> io::Result<()> {
+        let path = job.root().join(CHANGE_FILE);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| durable::sync_entry(&path)),
         }
     }
 

@@ -105,6 +105,18 @@ impl Description {
         }
     }
 
+    /// Records a new version, and that it has just started. Repeating this changes nothing else.
+    pub fn upgrade(&mut self, change: api::upgrade::VersionChange) {
+        self.change(|definition| change.apply_to(definition));
+        self.change_spec(|spec| spec.created_ms = api::unix_ms());
+        if let Some(version) = change.container {
+            let mut file = version.storage.unwrap_or_else(|| StorageFile::clone(&self.storage));
+            // The same image may have been given under another name.
+            file.storage.image = version.definition.storage.image;
+            self.storage = Arc::new(file);
+        }
+    }
+
     /// Replaces the job's storage, also in its definition. Its mounts on this node stay.
     pub fn set_storage(&mut self, storage: JobStorage) {
         self.definition.iter_mut().for_each(|definition| Arc::make_mut(definition).set_storage(&storage));

@@ -7,8 +7,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::upgrade::VersionChange;
 use api::{ApiError, Connection, ErrorKind, Exit, ExitFile, ShimEvent, ShimRequest, unix_ms};
-use lifecycle::{Cause, End, Event};
+use lifecycle::{Cause, Durability, End, Event};
 
 use super::files::{self, read_exit};
 use super::registry::{LocalJob, Phase};
@@ -17,6 +18,7 @@ use crate::machine::ShimExit;
 use crate::migration::rollback;
 use crate::node::Node;
 use crate::storage::mounts;
+use crate::task::Backoff;
 
 /// Delay before a connection to a shim is retried.
 const RETRY: Duration = Duration::from_millis(100);
@@ -84,12 +86,26 @@ impl Watcher {
             let (files, storage) = (Arc::clone(&node.storage), job.storage());
             // A panic has already been logged.
             let _ = tokio::task::spawn_blocking(move || mounts::delete_scratch(&files, &storage)).await;
+            let mut backoff = Backoff::default();
+            while let Err(error) = self.finish_upgrade().await {
+                tracing::error!(job = job.label(), %error, "can't store the job's new version, so it can't start");
+                backoff.wait().await;
+            }
             job.handle.notify(Event::Settled);
             if !matches!(origin, Origin::Found { is_announced: true }) {
                 job.wait_released(Duration::MAX).await;
                 retention::apply(&node.jobs).await;
             }
         }
+    }
+
+    /// Stores the version that had clients when the run ended in the middle of an upgrade.
+    async fn finish_upgrade(&self) -> Result<(), ApiError> {
+        let LocalJob { paths, handle, .. } = &*self.job;
+        let change = VersionChange::read(paths).map_err(ApiError::internal)?;
+        let Some(change) = change.filter(|_| !handle.state().is_retired) else { return Ok(()) };
+        handle.redefine(Durability::Disk, |description| description.upgrade(change)).await?;
+        VersionChange::delete(paths).map_err(ApiError::internal)
     }
 
     /// Follows the shim's events until the shim's socket is closed; returns the final event.

@@ -80,17 +80,7 @@ pub async fn begin_here(
 pub async fn record(node: &Arc<Node>, id: &str, change: VersionChange) -> Result<(), ApiError> {
     let job = locate::local(&node.jobs, id)?;
     let before = job.handle.description();
-    let saved = job.handle.redefine(Durability::Disk, move |description| {
-        description.change(|definition| change.apply_to(definition));
-        description.change_spec(|spec| spec.created_ms = api::unix_ms());
-        if let Some(version) = change.container {
-            let mut file = version.storage.unwrap_or_else(|| api::StorageFile::clone(&description.storage));
-            // The same image may have been given under another name.
-            file.storage.image = version.definition.storage.image;
-            description.storage = Arc::new(file);
-        }
-    });
-    saved.await?;
+    job.handle.redefine(Durability::Disk, |description| description.upgrade(change)).await?;
     node.events.emit(job.event("upgrade"));
     let (mut former_layers, mounted) = (before.volumes(), job.handle.description().volumes());
     former_layers.retain(|id| !mounted.contains(id));

@@ -260,6 +260,13 @@ impl Upgrade {
         }
         let timeout = duration(self.options.timeout_ms);
         let Some(lack) = lack else {
+            // Once the new version has clients, a power failure must not bring back the old one.
+            if self.status.error.is_none()
+                && let Err(error) = self.options.change.save(&job.shared.paths)
+            {
+                self.fail(&job.shared, format!("the new version can't be saved ({error})"));
+                return self.stop(job, Version::New).map(Some);
+            }
             job.plane.take_over(TakeoverStep::Switch);
             self.status.ready_after_ms = Some(millis(waited));
             let until = Instant::now() + duration(self.options.grace_ms);
@@ -299,8 +306,7 @@ impl Upgrade {
         }
         self.status.output_from.get_or_insert(job.stdio.flush());
         if let Some(notifications) = &mut job.notifications {
-            notifications.receive();
-            notifications.is_ready = false;
+            notifications.expect_ready((!self.options.hold).then(|| self.versions.ancestor()));
         }
         let store = job.notifications.as_ref().filter(|store| !store.inodes().is_empty());
         launch.env.extend(store.map(|store| ("LISTEN_FDNAMES".into(), store.names().into())));
@@ -468,7 +474,7 @@ fn failure(new: NewVersion) -> Option<String> {
     }
 }
 
-/// Has the daemon store the change and the time, so that they apply to listings and later starts. Waits for the daemon and the cluster store.
+/// Has the daemon store the change and the time, so that they apply to listings and later starts. Waits for the daemon.
 async fn record(shared: &Shared, change: VersionChange) {
     let client = api::Client::new(shared.file.control.clone());
     let request = DaemonRequest::Upgraded { job: shared.file.spec.id.clone(), change };
@@ -482,6 +488,9 @@ async fn record(shared: &Shared, change: VersionChange) {
 }
 
 fn finish(shared: &Shared, mut status: UpgradeStatus) {
+    if let Err(error) = VersionChange::delete(&shared.paths) {
+        tracing::error!(%error, "can't delete the upgrade's file, so the next start applies it");
+    }
     status.stage = UpgradeStage::Finished;
     tracing::info!(?status, "the upgrade has finished");
     shared.upgrades.status.send_replace(Some(status));

@@ -16,6 +16,7 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use sys::Pid;
 use sys::fd::Compare;
 use sys::namespaces::netns::NetNamespace;
+use sys::proc::{Proc, Task};
 
 use crate::Shared;
 
@@ -38,8 +39,12 @@ pub struct Notifications {
     store: Vec<Stored>,
     /// The length of `LISTEN_FDNAMES`.
     names_bytes: usize,
-    /// Whether `READY=1` has arrived.
+    /// Whether the version that was started last has sent `READY=1`.
     pub(super) is_ready: bool,
+    /// Whether a version has sent it more than once.
+    has_repeated: bool,
+    /// The process from which that version descends, while an older one runs beside it.
+    new_version: Option<Pid>,
 }
 
 #[derive(Debug)]
@@ -56,10 +61,22 @@ impl Notifications {
     pub fn open(shared: &Arc<Shared>, namespace: BorrowedFd<'_>) -> Option<Notifications> {
         let env = JobDefinition::read(&shared.paths).ok()??.request.env;
         env.iter().rfind(|(name, _)| name == "NOTIFY_SOCKET").filter(|(_, value)| value == NOTIFY_SOCKET)?;
-        let bind = || UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&NOTIFY_SOCKET[1..])?);
+        let bind = || {
+            let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&NOTIFY_SOCKET[1..])?)?;
+            rustix::net::sockopt::set_socket_passcred(&socket, true)?;
+            Ok(socket)
+        };
         let bound = namespace.try_clone_to_owned().and_then(|namespace| NetNamespace::from(namespace).run(bind));
         let socket = bound.inspect_err(|error| tracing::warn!(%error, "can't bind the notification socket")).ok()?;
-        Some(Notifications { shared: Arc::clone(shared), socket, store: Vec::new(), names_bytes: 0, is_ready: false })
+        Some(Notifications {
+            shared: Arc::clone(shared),
+            socket,
+            store: Vec::new(),
+            names_bytes: 0,
+            is_ready: false,
+            has_repeated: false,
+            new_version: None,
+        })
     }
 
     /// Handles the queued messages, and closes the stored descriptors that have been hung up.
@@ -71,6 +88,12 @@ impl Notifications {
             self.remove(|stored| stored.is_polled && is_hung_up(&stored.fd));
         }
         self.shared.upgrades.stored.store(self.store.len(), Ordering::Relaxed);
+    }
+
+    /// Begins to wait for the `READY=1` of a new version. If the old one still runs, `ancestor` tells them apart.
+    pub(super) fn expect_ready(&mut self, ancestor: Option<Pid>) {
+        self.receive();
+        (self.is_ready, self.new_version) = (false, ancestor);
     }
 
     /// The stored descriptors, in the order of their arrival.
@@ -90,20 +113,29 @@ impl Notifications {
 
     fn receive_one(&mut self) -> io::Result<()> {
         let mut text = [0; MESSAGE_BYTES_MAX];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(RIGHTS_MAX))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(RIGHTS_MAX), ScmCredentials(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
         let length = rustix::net::recvmsg(&self.socket, &mut [IoSliceMut::new(&mut text)], &mut control, flags)?.bytes;
-        let mut descriptors = Vec::new();
+        let (mut descriptors, mut sender) = (Vec::new(), None);
         for message in control.drain() {
-            if let RecvAncillaryMessage::ScmRights(rights) = message {
-                descriptors.extend(rights);
+            match message {
+                RecvAncillaryMessage::ScmRights(rights) => descriptors.extend(rights),
+                RecvAncillaryMessage::ScmCredentials(from) => {
+                    sender = Some(from.pid.as_raw_nonzero().get().cast_unsigned())
+                }
+                _ => {}
             }
         }
         let text = String::from_utf8_lossy(&text[..length.min(MESSAGE_BYTES_MAX)]);
         let has = |field| text.lines().any(|line| line == field);
         let name = text.lines().find_map(|line| line.strip_prefix("FDNAME=")).filter(|name| is_valid(name));
-        self.is_ready |= has("READY=1");
+        if has("READY=1") {
+            let is_new = self.new_version.map_or(Some(true), |ancestor| descends(sender?, ancestor));
+            self.has_repeated |= self.is_ready || is_new == Some(false);
+            // A sender that has exited already is taken for the new version, unless the old one is known to repeat itself.
+            self.is_ready |= is_new.unwrap_or(!self.has_repeated);
+        }
         if has("FDSTOREREMOVE=1") {
             self.remove(|stored| Some(stored.name.as_str()) == name);
         } else if has("FDSTORE=1") {
@@ -138,6 +170,15 @@ impl AsFd for Notifications {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
+}
+
+/// Whether a process descends from another; `None` if it has exited.
+fn descends(mut process: u32, ancestor: Pid) -> Option<bool> {
+    let ancestor = ancestor.as_raw().cast_unsigned();
+    while process != ancestor && process > 1 {
+        process = Proc::own().stat(Task::Process(process)).ok()?.parent;
+    }
+    Some(process == ancestor)
 }
 
 fn is_valid(name: &str) -> bool {
