@@ -96,9 +96,32 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
+/// Docker's default capabilities.
+const OF_CONTAINER: [&str; 14] = [
+    "AUDIT_WRITE",
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "MKNOD",
+    "NET_BIND_SERVICE",
+    "NET_RAW",
+    "SETFCAP",
+    "SETGID",
+    "SETPCAP",
+    "SETUID",
+    "SYS_CHROOT",
+];
+
 impl Capabilities {
     /// Every capability, including those that later kernels add.
     pub const ALL: Capabilities = Capabilities(u64::MAX);
+
+    /// The capabilities that a container has by default.
+    pub fn of_container() -> Capabilities {
+        OF_CONTAINER.iter().filter_map(|name| name.parse::<Capabilities>().ok()).collect()
+    }
 
     fn names(self) -> Vec<String> {
         if self == Capabilities::ALL {

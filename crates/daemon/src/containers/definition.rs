@@ -15,23 +15,6 @@ use super::image_files::ImageFiles;
 use crate::node::Node;
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Docker's default capabilities.
-const CAPABILITIES: [&str; 14] = [
-    "AUDIT_WRITE",
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "FOWNER",
-    "FSETID",
-    "KILL",
-    "MKNOD",
-    "NET_BIND_SERVICE",
-    "NET_RAW",
-    "SETFCAP",
-    "SETGID",
-    "SETPCAP",
-    "SETUID",
-    "SYS_CHROOT",
-];
 
 /// A container whose definition is complete.
 #[derive(Debug)]
@@ -100,8 +83,7 @@ fn apply(
     request.cwd = absolute(options.workdir.as_ref().or(config.working_dir.as_ref()).map_or("", String::as_str));
     request.user = options.user.clone().or_else(|| config.user.clone());
 
-    let kept = CAPABILITIES.iter().filter_map(|name| name.parse::<Capabilities>().ok()).collect::<Capabilities>();
-    request.isolation.cap_drop.0 |= !kept.0;
+    request.isolation.cap_drop.0 |= !Capabilities::of_container().0;
 
     let of_image = config.stop_signal.as_deref().map(api::parse_signal).transpose();
     definition.lifecycle.stop_signal = match options.stop_signal {

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use serde_json::Value;
 
 use super::listing::state;
-use super::sockets;
+use super::{run_command, sockets};
 use crate::cli::Target;
 use crate::cli::shared::duration::age;
 use crate::cli::shared::failure;
@@ -29,6 +29,9 @@ pub struct InspectArgs {
     /// List the job's sockets with their queues and TCP state, like `ss -tiem`
     #[arg(short, long)]
     pub sockets: bool,
+    /// Print the `migd run` command that creates such a job, with the values of its environment
+    #[arg(long, conflicts_with = "sockets")]
+    pub(crate) run_command: bool,
     /// Print as JSON
     #[arg(long)]
     pub json: bool,
@@ -51,6 +54,9 @@ pub async fn inspect(target: &Target, args: InspectArgs) -> anyhow::Result<ExitC
 }
 
 async fn inspect_job(client: &Client, job: String, args: &InspectArgs) -> anyhow::Result<()> {
+    if args.run_command {
+        return run_command::print(client, job).await;
+    }
     if args.sockets {
         if !args.json && !args.more.is_empty() {
             print(&format!("{job}:\n"))?;

@@ -8,4 +8,5 @@ pub mod listing;
 pub mod logs;
 pub mod pcap;
 pub mod port_forward;
+mod run_command;
 mod sockets;

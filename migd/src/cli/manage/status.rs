@@ -28,7 +28,13 @@ pub struct StatusArgs {
 /// `migd status`.
 pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCode> {
     if let Some((job, more)) = args.jobs.split_first() {
-        let args = InspectArgs { job: job.clone(), more: more.to_vec(), sockets: false, json: output::is_json() };
+        let args = InspectArgs {
+            run_command: false,
+            job: job.clone(),
+            more: more.to_vec(),
+            sockets: false,
+            json: output::is_json(),
+        };
         return inspect::inspect(target, args).await;
     }
     let client = target.client()?;

@@ -5,7 +5,9 @@ use std::process::ExitCode;
 use super::wait;
 use crate::cli::Target;
 use crate::cli::shared::{failure, output};
-use api::{Client, ClientError, DaemonRequest, ErrorKind, parse_signal};
+use api::{
+    ApiError, Client, ClientError, DaemonRequest, ErrorKind, JobState, LifecycleReport, LifecycleRequest, parse_signal,
+};
 
 /// How often `migd rm -f` kills a job, which its policy may have restarted in between.
 const KILL_ATTEMPTS: usize = 3;
@@ -27,6 +29,9 @@ pub struct RmArgs {
     /// Kill jobs that are running or waiting to be restarted, and ignore jobs that don't exist
     #[arg(short, long)]
     force: bool,
+    /// Only show the jobs, and the volumes that would be deleted with them
+    #[arg(long)]
+    dry_run: bool,
     /// Job names, IDs or unique ID prefixes
     #[arg(required = true, value_name = "JOB")]
     pub jobs: Vec<String>,
@@ -42,11 +47,37 @@ pub async fn kill(target: &Target, args: KillArgs) -> anyhow::Result<ExitCode> {
 /// `migd rm`.
 pub async fn rm(target: &Target, args: RmArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
+    if args.dry_run {
+        let mut code = ExitCode::SUCCESS;
+        for job in args.jobs {
+            if let Err(error) = show_removal(&client, job, args.force).await {
+                failure::show(&error);
+                code = ExitCode::from(failure::GENERAL);
+            }
+        }
+        return Ok(code);
+    }
     let remove = async |job| match args.force {
         true => kill_and_remove(&client, job).await.or_else(|error| ignore(ErrorKind::NotFound, error)),
         false => client.request(&DaemonRequest::Remove { job }).await,
     };
     each(args.jobs, remove, ("removed", true.into())).await
+}
+
+async fn show_removal(client: &Client, job: String, force: bool) -> anyhow::Result<()> {
+    let request = DaemonRequest::Lifecycle { job: job.clone(), request: LifecycleRequest::Describe };
+    let LifecycleReport { job: found, own_volumes, .. } = match client.request(&request).await {
+        Err(error) if force => return Ok(ignore(ErrorKind::NotFound, error)?),
+        report => report?,
+    };
+    let name = &found.name;
+    if !force && !matches!(found.state, JobState::Exited | JobState::InFile) {
+        let error = ApiError::new(ErrorKind::Conflict, format!("job {name} on node {} is still running", found.node));
+        return Err(error.hint(format!("stop it first: migd stop {name}; or add -f")).into());
+    }
+    let volumes: String = own_volumes.iter().map(|volume| format!("would delete its volume {volume}\n")).collect();
+    let json = serde_json::json!({ "job": job, "removed": false, "volumes": own_volumes });
+    Ok(output::result(&json, &format!("would remove job {name} and its log\n{volumes}"))?)
 }
 
 async fn kill_and_remove(client: &Client, mut job: String) -> Result<(), ClientError> {

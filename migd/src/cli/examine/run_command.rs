@@ -1,0 +1,157 @@
+//! `migd inspect --run-command`: the command that creates a job with the same definition.
+
+use api::{
+    ApiError, Capabilities, Client, DaemonRequest, ErrorKind, HIDDEN_VALUE, HealthOptions, JobDefinition, Lifecycle,
+    LifecycleReport, LifecycleRequest, Probe, RequestedSource, RestartPolicy, VolumeList, VolumeRequest, VolumeView,
+};
+
+use crate::cli::shared::output::{self, command_line};
+
+/// Prints the command of one job.
+pub async fn print(client: &Client, job: String) -> anyhow::Result<()> {
+    let report: LifecycleReport =
+        client.request(&DaemonRequest::Lifecycle { job, request: LifecycleRequest::Describe }).await?;
+    let (name, node) = (&report.job.name, &report.job.node);
+    let definition = report.definition.ok_or_else(|| {
+        ApiError::new(ErrorKind::Conflict, format!("job {name} on node {node} has no definition"))
+            .hint(format!("it comes from an older release; for its command line: migd inspect {name}"))
+    })?;
+    let volumes = match definition.storage.mounts.is_empty() {
+        true => VolumeList::default(),
+        false => client.request(&DaemonRequest::Volumes(VolumeRequest::List { volume: None })).await?,
+    };
+    let Line { words, warnings } = Line::of(&definition, &volumes.volumes);
+    output::warn(&warnings);
+    Ok(output::result(&serde_json::json!({ "job": name, "command": words }), &format!("{}\n", command_line(&words)))?)
+}
+
+/// A command line, and what it can't express.
+#[derive(Debug, Default)]
+struct Line {
+    words: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl Line {
+    fn of(job: &JobDefinition, volumes: &[VolumeView]) -> Line {
+        let mut line = Line { words: ["migd", "run", "-d"].map(String::from).into(), warnings: Vec::new() };
+        line.option("name", &job.request.name);
+        line.option("restart", Some(job.restart_policy()).filter(|policy| *policy != RestartPolicy::No));
+        line.flag("rm", job.lifecycle.remove_after_ms.is_some());
+        line.duration(
+            "stop-timeout",
+            Some(job.lifecycle.stop_timeout_ms).filter(|ms| *ms != Lifecycle::default().stop_timeout_ms),
+        );
+        line.flag("tty", job.terminal);
+        line.option("address", &job.request.address);
+        line.option("publish", &job.network.publish);
+        line.option("allow", &job.network.allow);
+        line.option("net-threads", job.net_threads);
+        line.option("require", job.constraints.require.iter());
+        line.option("anti-affinity", &job.constraints.anti_affinity);
+        line.flag("pin", job.constraints.pin);
+        line.isolation(job);
+        line.storage(job, volumes);
+        line.program(job);
+        line
+    }
+
+    fn isolation(&mut self, job: &JobDefinition) {
+        let api::Isolation { mut cap_drop, cap_add, no_new_privileges, multicast, limits } =
+            job.request.isolation.clone();
+        if job.container.is_some() && cap_drop != Capabilities::ALL {
+            cap_drop.0 &= Capabilities::of_container().0;
+        }
+        self.option("cap-drop", Vec::<String>::from(cap_drop));
+        self.option("cap-add", Vec::<String>::from(cap_add));
+        self.flag("no-new-privileges", no_new_privileges);
+        self.flag("multicast", multicast);
+        self.option("memory", limits.memory_bytes);
+        self.option("cpus", limits.milli_cpus.map(|milli| milli as f64 / 1000.0));
+        self.option("pids", limits.pids);
+    }
+
+    fn storage(&mut self, job: &JobDefinition, volumes: &[VolumeView]) {
+        for mount in &job.storage.mounts {
+            let (target, mode) = (&mount.target, if mount.read_only { ":ro" } else { "" });
+            match &mount.source {
+                _ if mount.is_root() => self.flag("read-only", mount.read_only),
+                RequestedSource::Volume(id) => match volumes.iter().find(|volume| volume.id == *id) {
+                    Some(volume) => self.option("volume", [format!("{}:{target}{mode}", volume.name)]),
+                    None => self.warnings.push(format!("the volume at {target} was removed, and is left out")),
+                },
+                _ => self.option("tmpfs", [target]),
+            }
+        }
+        for file in job.container.iter().flat_map(|options| &options.files) {
+            self.warnings.push(format!("the origin of a mounted file is not recorded; add: -v FILE:{}:ro", file.path));
+        }
+        self.duration("allow-stale", job.storage.allow_stale_ms);
+        self.flag("ship", job.storage.ship);
+        self.option("close-socket", &job.storage.close_sockets);
+        self.option("image", job.storage.image.as_ref().map(|image| image.name.as_ref().unwrap_or(&image.id)));
+    }
+
+    /// Adds the settings that a container has only where they override its image's.
+    fn program(&mut self, job: &JobDefinition) {
+        let options = job.container.as_deref().cloned().unwrap_or_else(|| as_overrides(job));
+        self.option("entrypoint", options.entrypoint.map(|words| words.concat()));
+        self.option("user", options.user);
+        self.option("workdir", options.workdir);
+        self.option("stop-signal", options.stop_signal);
+        self.health(options.health);
+        if options.env.iter().any(|(_, value)| value == HIDDEN_VALUE) {
+            self.warnings
+                .push("the values of the job's environment were lost with its node; yours are used".to_owned());
+        }
+        let variable = |(name, value)| if value == HIDDEN_VALUE { name } else { format!("{name}={value}") };
+        self.option("env", options.env.into_iter().map(variable));
+        self.flag("", !options.command.is_empty());
+        self.words.extend(options.command);
+    }
+
+    fn health(&mut self, health: HealthOptions) {
+        match health.probe {
+            Some(Probe::Command(command)) if command == HIDDEN_VALUE => {
+                return self.warnings.push("the job's health check was lost with its node, and is left out".to_owned());
+            }
+            Some(Probe::Command(command)) => self.option("health-cmd", [command]),
+            Some(Probe::Exec(argv)) => self.option("health-cmd", [command_line(&argv)]),
+            Some(Probe::Tcp(port)) => self.option("health-tcp", [port]),
+            Some(Probe::Http(target)) => self.option("health-http", [target]),
+            _ => {}
+        }
+        self.duration("health-interval", health.interval_ms);
+        self.duration("health-timeout", health.timeout_ms);
+        self.duration("health-start-period", health.start_period_ms.filter(|ms| *ms > 0));
+        self.option("health-retries", health.retries);
+        self.flag("health-restart", health.restart);
+        self.flag("no-healthcheck", health.is_disabled);
+    }
+
+    fn flag(&mut self, name: &str, is_set: bool) {
+        self.words.extend(is_set.then(|| format!("--{name}")));
+    }
+
+    fn option(&mut self, name: &str, values: impl IntoIterator<Item: std::fmt::Display>) {
+        self.words.extend(values.into_iter().map(|value| format!("--{name}={value}")));
+    }
+
+    fn duration(&mut self, name: &str, ms: Option<u64>) {
+        self.option(name, ms.map(|ms| if ms % 1000 == 0 { format!("{}s", ms / 1000) } else { format!("{ms}ms") }));
+    }
+}
+
+/// The settings of a job without an image, in the form that a container keeps them in.
+fn as_overrides(job: &JobDefinition) -> api::ContainerOptions {
+    let (mut options, request) = (api::ContainerOptions::default(), job.request.clone());
+    (options.command, options.env) = (request.argv, request.env);
+    (options.user, options.workdir) = (request.user, Some(request.cwd));
+    options.stop_signal = Some(job.lifecycle.stop_signal).filter(|signal| *signal != Lifecycle::default().stop_signal);
+    if let (health, Some(check)) = (&mut options.health, job.health.clone()) {
+        (health.probe, health.retries, health.restart) = (Some(check.probe), Some(check.retries), check.restart);
+        (health.interval_ms, health.timeout_ms) = (Some(check.interval_ms), Some(check.timeout_ms));
+        health.start_period_ms = Some(check.start_period_ms);
+    }
+    options
+}
