@@ -4,6 +4,7 @@
 
 mod files;
 mod mixed;
+mod states;
 
 use std::net::SocketAddr;
 

@@ -61,3 +61,17 @@ async fn a_lost_job_waits_until_a_node_takes_it() {
     until(async || a.job("web").await.filter(|job| job.state == JobState::Running)).await;
     assert_eq!(a.jobs().await.jobs.len(), 1, "it isn't lost any more");
 }
+
+#[tokio::test]
+async fn a_stopped_job_outlasts_its_node_and_starts_only_on_request() {
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
+    let b = cluster.join("B", &a, a.token(None).await).await;
+    let web = b.run_for("web", "prog", "B", true).await.unwrap();
+    a.lifecycle("web", LifecycleRequest::Stop(StopOptions::default())).await.unwrap();
+    let _ = b.kill();
+    assert_eq!(a.forget("B").await.restarted.len(), 0);
+    assert_eq!(a.job("web").await.unwrap().exit, Some(Exit::Lost));
+    let again = a.lifecycle("web", LifecycleRequest::Start { node: None }).await.unwrap().job;
+    assert_eq!((again.node.as_str(), again.address, a.jobs().await.jobs.len()), ("A", web.address, 1));
+}

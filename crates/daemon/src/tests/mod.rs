@@ -200,6 +200,10 @@ impl Daemon {
         self.client.request(&DaemonRequest::Kill { job: job.into(), signal }).await
     }
 
+    async fn lifecycle(&self, job: &str, request: LifecycleRequest) -> Result<LifecycleReport, ClientError> {
+        self.client.request(&DaemonRequest::Lifecycle { job: job.into(), request }).await
+    }
+
     async fn move_job(&self, job: &str, node: &str) -> MoveEvent {
         let request = DaemonRequest::Move { job: job.into(), node: node.into(), sockets: SocketPlacement::Along };
         let (_, mut connection) = self.client.open::<JobView>(&request).await.unwrap();

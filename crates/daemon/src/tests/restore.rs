@@ -78,3 +78,29 @@ async fn a_backup_of_another_cluster_is_refused() {
     let error = restore(&state, &newer).await.unwrap_err().to_string();
     assert!(error.contains("migd 9.9"), "{error}");
 }
+
+#[tokio::test]
+async fn a_backup_revives_no_job_that_has_moved_or_was_removed() {
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
+    let token = a.token(None).await;
+    let (b, c) = (cluster.join("B", &a, token.clone()).await, cluster.join("C", &a, token).await);
+    let moved = a.run_for("moved", "prog", "A", true).await.unwrap();
+    b.run_for("removed", "prog", "B", true).await.unwrap();
+    let copy = a.backup().await;
+    assert!(matches!(a.move_job("moved", "C").await, MoveEvent::Done(_)));
+    b.lifecycle("removed", LifecycleRequest::Stop(StopOptions::default())).await.unwrap();
+    b.client.request::<()>(&DaemonRequest::Remove { job: "removed".into() }).await.unwrap();
+
+    let [_, place, silent] = [a, b, c].map(Daemon::kill);
+    restore(&cluster.dir.path().join("B"), &copy).await.unwrap();
+    let b = cluster.daemon_with("B", Some(place), JoinMode::Create { prefixes: Vec::new() }, Enrollment::NewCa).await;
+    until(async || b.job("removed").await.is_none().then_some(())).await;
+    let ForgottenNode { restarted, waiting, .. } = b.forget("A").await;
+    assert!(restarted.is_empty() && waiting[0].reason.contains("has not registered"), "{waiting:?}");
+
+    let c = cluster.daemon("C", Some(silent), JoinMode::Join(place)).await;
+    until(async || (b.running().await == places(&[("moved", "C")])).then_some(())).await;
+    assert_eq!(c.lifecycle("moved", LifecycleRequest::Stop(StopOptions::default())).await.unwrap().job.id, moved.id);
+    assert_eq!(b.job("moved").await.unwrap().exit, Some(Exit::Signal(15)));
+}
