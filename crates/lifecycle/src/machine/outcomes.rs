@@ -90,7 +90,7 @@ impl<D: Definition> Machine<D> {
         }
         self.stored = Some(stored);
         match (effect, stored.claim) {
-            (Effect::Write(Write::Fence | Write::Release, version), _) if self.is_idle() => {
+            (Effect::Write(Write::Fence | Write::Reclaim | Write::Release, version), _) if self.is_idle() => {
                 (self.state.version.epoch, self.state.transit) = (version.epoch, None);
             }
             (Effect::Claim(_), Some(Claim::Own(epoch))) => {

@@ -187,6 +187,7 @@ impl<D: Definition> Machine<D> {
         let Some(stored) = self.current() else { return Some(Effect::Read) };
         let version = self.state.version;
         if self.directory == Directory::Deleted {
+if stored.claim.is_some() { return Some(Effect::Write(Write::Release, version)); }
             // Only a job that has been on another node can have left a directory there.
             return Some(Effect::Write(if self.state.since_epoch > 0 { Write::Bury } else { Write::Erase }, version));
         }
@@ -209,7 +210,8 @@ impl<D: Definition> Machine<D> {
             return Some(Effect::Write(Write::Release, version));
         }
         if self.is_idle() && self.state.transit.is_some() {
-            return Some(Effect::Write(Write::Fence, next));
+            let write = if self.needs_claim() && !has_claim { Write::Reclaim } else { Write::Fence };
+return Some(Effect::Write(write, next));
         }
         if self.needs_claim() && !has_claim && !is_starting {
             return Some(Effect::Write(Write::Reclaim, version));
