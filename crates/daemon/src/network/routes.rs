@@ -96,6 +96,9 @@ async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change, names: &Publi
             names.update(&id, Some(&record));
             if record.owner.node != node.name {
                 node.jobs.notify(&id, lifecycle::Event::StoreChanged);
+            } else if !node.jobs.is_here(&id) {
+                // The transaction may have arrived after its driver gave up.
+                node.jobs.request_sweep();
             }
             let is_first = node.job_cache.is_empty();
             node.job_cache.update(&id, Some(record.clone()));

@@ -80,8 +80,10 @@ impl Writer {
         let (store, description) = (&*node.store, &step.description);
         let known = description.claim(version.epoch).or_else(|| self.records.job().cloned());
         let job = known.ok_or(Failure::Conflict)?;
+        // After a crash, only its intent shows that a replacement has failed.
+        let has_taken_over = !step.is_new && version.intent != Intent::Remove;
         if let Some(former) =
-            description.definition.as_ref().and_then(|it| it.replaces.as_ref()).filter(|_| !step.is_new)
+            description.definition.as_ref().and_then(|it| it.replaces.as_ref()).filter(|_| has_taken_over)
         {
             held_addresses::bury(store, former).await.map_err(Failure::Store)?;
         }
