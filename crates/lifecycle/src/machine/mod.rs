@@ -46,6 +46,9 @@ pub struct Machine<D: Definition> {
     signalled: Option<Signal>,
     /// See [`Event::Disowned`](crate::Event::Disowned).
     is_disowned: bool,
+    /// Whether the last run ended unobserved. It may have been migrating with a mark that couldn't be saved, so the next
+    /// run needs a new epoch, which keeps that target from taking the claim.
+    needs_fence: bool,
     /// The effect in progress, with the state at its beginning.
     in_flight: Option<(Effect, State)>,
     save_retry: Retry,
@@ -102,6 +105,8 @@ struct Link {
     read_ms: u64,
     /// Whether the last request has failed.
     is_down: bool,
+    /// Whether a write has got no response, and so may still be applied.
+    has_unconfirmed_write: bool,
     retry: Retry,
 }
 
@@ -160,6 +165,7 @@ impl<D: Definition> Machine<D> {
             operation: None,
             signalled: None,
             is_disowned: false,
+            needs_fence: false,
             in_flight: None,
             save_retry: Retry::default(),
             signal_retry: Retry::default(),

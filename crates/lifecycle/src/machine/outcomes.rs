@@ -65,7 +65,10 @@ impl<D: Definition> Machine<D> {
                 self.get_ready(definition);
             }
             Err(Failure::Conflict) => self.retry_store(),
-            Err(Failure::Store(error)) => self.lose_store(error),
+            Err(Failure::Store(error)) => {
+                self.link.has_unconfirmed_write |= effect != Effect::Read;
+                self.lose_store(error);
+            }
             Err(Failure::Other(error)) => self.fail(effect, error),
         }
     }
@@ -95,6 +98,7 @@ impl<D: Definition> Machine<D> {
             }
             (Effect::Claim(_), Some(Claim::Own(epoch))) => {
                 (self.state.version.epoch, self.state.restore) = (epoch, stored.restore);
+                self.needs_fence = false;
             }
             // The claim must not be mistaken for a permission to restart without the store.
             _ if self.standing(&stored) == Some(Standing::Superseded) && self.link.is_outdated => self.stored = None,
@@ -196,6 +200,7 @@ impl<D: Definition> Machine<D> {
     }
 
     fn end(&mut self, end: End<D::Exit>) {
+        self.needs_fence = matches!(self.run, Run::Unknown);
         self.link.is_outdated |= self.state.transit.is_some();
         (self.link.retry, self.save_retry) = Default::default();
         (self.state.stop_signal, self.signalled) = (None, None);

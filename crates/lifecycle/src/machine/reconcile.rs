@@ -105,7 +105,9 @@ impl<D: Definition> Machine<D> {
         if let Some(theirs) = entry.map(|entry| entry.version) {
             let ours = self.state.version;
             if (theirs.starts, theirs.intent) > (ours.starts, ours.intent) {
-                self.state.version = Version { starts: theirs.starts, intent: theirs.intent, ..ours };
+                // A start that isn't on the disk has failed, unless the state was unreadable.
+                let intent = if theirs.intent == Intent::Run && ours.starts > 0 { ours.intent } else { theirs.intent };
+                self.state.version = Version { starts: theirs.starts, intent, ..ours };
             }
             self.state.version.generation = ours.generation.max(theirs.generation);
             // An operator has stopped the job while this node counted as lost.
@@ -175,7 +177,8 @@ impl<D: Definition> Machine<D> {
     /// A restart without the store is as safe as the last run's survival would have been, provided that this machine
     /// has seen the claim. After a reboot it hasn't, and the node may have been declared lost meanwhile.
     fn restart_without_store(&self) -> Option<Effect> {
-        let is_safe = self.stored.is_some_and(|stored| self.has_claim(&stored)) && !self.state.is_due;
+        let is_safe =
+            self.stored.is_some_and(|stored| self.has_claim(&stored)) && !self.state.is_due && !self.needs_fence;
         (self.link.is_down && is_safe && self.launchable_since_ms().is_some()).then_some(Effect::Prepare)
     }
 
@@ -187,9 +190,13 @@ impl<D: Definition> Machine<D> {
         let Some(stored) = self.current() else { return Some(Effect::Read) };
         let version = self.state.version;
         if self.directory == Directory::Deleted {
-if stored.claim.is_some() { return Some(Effect::Write(Write::Release, version)); }
-            // Only a job that has been on another node can have left a directory there.
-            return Some(Effect::Write(if self.state.since_epoch > 0 { Write::Bury } else { Write::Erase }, version));
+            if stored.claim.is_some() {
+                return Some(Effect::Write(Write::Release, version));
+            }
+            // Only a job that has been on another node can have left a directory there. A delayed write that
+            // expects no manifest would bring the job back too.
+            let may_return = self.state.since_epoch > 0 || self.link.has_unconfirmed_write;
+            return Some(Effect::Write(if may_return { Write::Bury } else { Write::Erase }, version));
         }
         match self.standing(&stored)? {
             Standing::Holder => self.next_as_holder(&stored),
@@ -211,7 +218,7 @@ if stored.claim.is_some() { return Some(Effect::Write(Write::Release, version));
         }
         if self.is_idle() && self.state.transit.is_some() {
             let write = if self.needs_claim() && !has_claim { Write::Reclaim } else { Write::Fence };
-return Some(Effect::Write(write, next));
+            return Some(Effect::Write(write, next));
         }
         if self.needs_claim() && !has_claim && !is_starting {
             return Some(Effect::Write(Write::Reclaim, version));
@@ -219,7 +226,7 @@ return Some(Effect::Write(write, next));
         match self.launchable_since_ms() {
             // Volumes are fetched before the transaction, so the records must be recent.
             Some(since_ms) if self.link.read_ms < since_ms => Some(Effect::Read),
-            Some(_) => Some(Effect::Claim(if has_claim { version } else { next })),
+            Some(_) => Some(Effect::Claim(if has_claim && !self.needs_fence { version } else { next })),
             None if !self.is_published(stored) => Some(Effect::Write(Write::Publish, version)),
             None if self.intent() == Intent::Remove && self.is_idle() => Some(Effect::DeleteVolumes),
             None => {

@@ -223,7 +223,7 @@ impl<D: Definition> Machine<D> {
                 Goal::Saved | Goal::Marked => machine.is_saved().then_some(Ok(())),
                 Goal::Recorded | Goal::Started if machine.state.is_retired => Some(Err(Refusal::Retired)),
                 // Not the claim: a start gets that only after the update that waits here.
-Goal::Recorded => machine.current().is_some_and(|it| machine.is_published(&it)).then_some(Ok(())),
+                Goal::Recorded => machine.current().is_some_and(|it| machine.is_published(&it)).then_some(Ok(())),
                 Goal::Stopped => (machine.is_idle() && is_recorded).then_some(Ok(())),
                 Goal::Started => (machine.intent() != Intent::Run).then_some(Err(Refusal::Stopping)),
                 Goal::RolledBack(error) => {
