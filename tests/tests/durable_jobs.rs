@@ -168,3 +168,46 @@ fn an_idle_client_that_has_vanished_does_not_hold_up_a_restart() {
     kill(first.pid.expect("it runs").cast_unsigned());
     assert!(next_run(&fixture, "A", first.pid).created_ms < killed_ms + 20_000);
 }
+
+#[test]
+#[ignore = "slow: waits for the attempts to restart a lost job"]
+fn a_lost_job_that_was_replaced_by_hand_does_not_return() {
+    let mut fixture = Fixture::new();
+    let run = "run -d --name web --restart=unless-stopped -v data:/mnt";
+    migd(&fixture, "A", &format!("{run} -e VERSION=1 sleep 1000"), 0);
+    fixture.move_job("web", "A", "B");
+    fixture.lab.kill_daemon("B").expect("it runs");
+    fixture.shims("B").into_iter().for_each(kill);
+    migd(&fixture, "A", "addr release --holder B --gone", 0);
+    assert_says(&migd(&fixture, "A", "inspect --run-command web", 0), &["--volume=data:/mnt", "--env=VERSION=1"]);
+    for line in [&format!("{run} --allow-stale 1h -e VERSION=2 sleep 1000"), "stop web", "start web"] {
+        migd(&fixture, "A", line, 0);
+    }
+    assert_eq!(version(&fixture), "2\n");
+    migd(&fixture, "A", "rm -f web", 0);
+    std::thread::sleep(std::time::Duration::from_secs(25));
+    assert!(jobs(&fixture, "A").iter().all(|job| job.state == JobState::Exited));
+}
+
+#[test]
+#[ignore = "slow: starts 3 nodes, and waits for one that doesn't respond"]
+fn a_container_keeps_its_layer_if_the_daemon_dies_during_its_start() {
+    let mut fixture = Fixture::with_nodes(3);
+    let root = fixture.path("root");
+    fixture.sh("A", &format!("mkdir -p {root}/bin; cp /bin/busybox {root}/bin"));
+    let run = format!("run -d --name web -p 8080:80 --stop-timeout 0 --rootfs {root} busybox sleep 1000");
+    for line in [&run, "exec web busybox touch /written", "stop web"] {
+        migd(&fixture, "A", line, 0);
+    }
+    // After its claim, the start waits for node C to publish the port.
+    let slow = fixture.daemon("C");
+    fixture.sh("A", &format!("kill -STOP {slow}"));
+    let mut start = fixture.migd("A", &words("start web --on B")).spawn().expect("migd starts");
+    wait_until("the claim", || migd(&fixture, "A", "addr ls", 0).contains("web"));
+    fixture.lab.kill_daemon("B").expect("it runs");
+    fixture.sh("A", &format!("kill -CONT {slow}"));
+    start.wait().expect("it is a child");
+    fixture.rejoin("B");
+    assert_eq!(next_run(&fixture, "A", None).node, "B");
+    migd(&fixture, "A", "exec web busybox cat /written", 0);
+}

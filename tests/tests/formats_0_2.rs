@@ -120,7 +120,10 @@ fn a_backup_is_restored_and_a_lost_job_restarts_from_its_record() {
     let addresses = fixture.migd_output("A", &["addr", "ls"]);
     assert!(addresses.lines().any(|line| line.starts_with("10.77.9.9 ") && line.contains("web")), "{addresses}");
 
-    wait_until(&fixture, "node B is forgotten", || succeeds(&fixture, "A", &["node", "forget", "B"]));
+    // The job may have moved to node E since the backup.
+    for node in ["B", "E"] {
+        wait_until(&fixture, "the node is forgotten", || succeeds(&fixture, "A", &["node", "forget", node]));
+    }
     let restarted = || jobs(&fixture).remove("restarts").filter(|job| job.state == JobState::Running);
     wait_until(&fixture, "the job has restarted", || restarted().is_some());
     let job = restarted().expect("the job runs");

@@ -244,7 +244,10 @@ fn a_backup_is_restored_and_a_lost_job_restarts_from_its_record() {
     start(&mut fixture, "A");
     check_records(&fixture);
 
-    wait_until(&fixture, "node B is forgotten", || succeeds(&fixture, "A", &["node", "forget", "B"]));
+    // The job may have moved to node E since the backup.
+    for node in ["B", "E"] {
+        wait_until(&fixture, "the node is forgotten", || succeeds(&fixture, "A", &["node", "forget", node]));
+    }
     let job = wait_for_job(&fixture, "upgraded", |job| job["state"] == "running" && job["node"] == "A");
     assert_extends(&job, &select(&named(&printed("ps"), "upgraded"), "argv address address6 restart_policy"));
     fixture.wait_for_log("A", "upgraded", "new 2\n");

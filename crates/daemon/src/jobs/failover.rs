@@ -56,9 +56,11 @@ pub async fn before_forget(store: &Store, node: &str) -> Result<(), ApiError> {
 pub async fn after_forget(node: &Arc<Node>, name: &str) -> Result<(Vec<RestartedJob>, Vec<WaitingJob>), ApiError> {
     census::set(&node.store, name, None).await?;
     let (mut restarted, mut waiting, _alone) = (Vec::new(), Vec::new(), LOCK.lock().await);
-    for job in tidy(node).await?.into_iter().filter(|job| job.owner.node == name) {
+    // Other nodes' jobs may have waited for this one to register.
+    for job in tidy(node).await? {
         match replace(node, &job, None, Recovery::default()).await {
             Ok(new) => restarted.push(RestartedJob { name: job.name, node: new.node }),
+            Err(_) if job.owner.node != name => {}
             Err(error) => waiting.push(WaitingJob { name: job.name, reason: error.full_message() }),
         }
     }
@@ -104,6 +106,8 @@ pub async fn run(node: Arc<Node>) {
             {
                 let reason = error.full_message();
                 tracing::warn!(job = %job.id, name = job.name, reason, "can't restart the lost job yet");
+                // Only attempts that have reached a node are worth spacing out.
+                let last = last.filter(|_| error.kind != ErrorKind::Unavailable);
                 attempts.insert(job.id, (Instant::now(), last.map_or(INTERVAL, |(_, delay)| RETRY_MAX.min(delay * 2))));
             }
         }

@@ -139,7 +139,9 @@ pub async fn run_here(
         definition.replaces = Some(lost.parse().map_err(invalid)?);
     }
     let image = definition.storage.image.as_ref().map(containers::definition::short_name);
-    let default_name = derive_name(image.or(request.argv.first().map(String::as_str)).unwrap_or_default(), &id);
+    let program = image.or(request.argv.first().map(String::as_str)).unwrap_or_default();
+    node.refuse_to_run(request.name.as_deref().unwrap_or(program), &request.isolation.limits)?;
+    let default_name = derive_name(program, &id);
     let name = request.name.get_or_insert(default_name).clone();
     request.node = None;
     let container = match image {

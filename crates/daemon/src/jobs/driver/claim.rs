@@ -100,7 +100,10 @@ async fn admit(
     definition: &JobDefinition,
 ) -> Result<Option<Claim>, ApiError> {
     let Description { id, name, .. } = &step.description;
-    node.refuse_to_run(name, &definition.request.isolation.limits)?;
+    // A new job was checked before its image was fetched.
+    if !step.is_new {
+        node.refuse_to_run(name, &definition.request.isolation.limits)?;
+    }
     node.store.last_restore().settle().await;
     let own = writer.own_claim(&node.name);
     match own {
