@@ -107,7 +107,8 @@ impl VolumeRecord {
         Transaction::default().expect(self.key(), expected).put(self.key(), encode(self))
     }
 
-    pub(crate) fn key(&self) -> String {
+    /// Its key in the store.
+    pub fn key(&self) -> String {
         match &self.kind {
             VolumeKind::Directory { .. } => format!("{VOLUMES}id/{}", self.id),
             VolumeKind::Managed { name, .. } => format!("{VOLUMES}name/{name}"),

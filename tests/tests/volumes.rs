@@ -74,10 +74,14 @@ fn a_directory_follows_its_job_and_stale_copies_are_not_used() {
     assert_eq!(cat(&fixture, "C", &["-v", "/srv/app/db"], "/srv/app/db/data", 0), "abc");
 
     fixture.sh("B", "echo by hand >/srv/app/db/notes");
-    assert_eq!(expect(&fixture, "A", &["volume", "prune"], 0), "deleted the stale copy of /srv/app/db on node A\n");
+    assert_says(&expect(&fixture, "A", &["volume", "prune"], 0), &["on node A is kept", "prune --force"]);
+    assert_eq!(
+        expect(&fixture, "A", &["volume", "prune", "--force"], 0),
+        "deleted the stale copy of /srv/app/db on node A\n"
+    );
     assert_eq!(copies(&fixture, "/srv/app/db"), "C B:diverged C:current");
     assert_eq!(fixture.sh("A", "ls -A /srv/app/db"), "");
-    expect(&fixture, "A", &["volume", "rm", "/srv/app/db"], 0);
+    expect(&fixture, "A", &["volume", "rm", "--force", "/srv/app/db"], 0);
     assert_eq!(fixture.sh("C", "cat /srv/app/db/data") + &fixture.sh("B", "cat /srv/app/db/notes"), "abcby hand\n");
 }
 
@@ -132,7 +136,7 @@ fn a_managed_volume_keeps_inode_numbers_and_directory_order() {
         &["Read-only"],
     );
     assert_eq!(copies(&fixture, "data"), "A A:current B:stale");
-    expect(&fixture, "B", &["volume", "rm", "data"], 0);
+    expect(&fixture, "B", &["volume", "rm", "--force", "data"], 0);
     for node in ["A", "B"] {
         let volumes = fixture.lab.control(node).with_file_name("volumes");
         assert_eq!(fixture.sh(node, &format!("ls {}", volumes.display())), "");

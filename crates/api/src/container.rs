@@ -109,4 +109,8 @@ pub enum ImageRequest {
         /// Whether to remove those with a name too.
         all: bool,
     },
+    /// Replies as a removal or a prune would, and changes nothing.
+    DryRun(Box<ImageRequest>),
+    /// Lets a removal disregard the jobs that aren't on this node.
+    Force(Box<ImageRequest>),
 }

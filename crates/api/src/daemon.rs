@@ -276,6 +276,8 @@ pub enum DaemonRequest {
     },
     /// A request about volumes.
     Volumes(super::VolumeRequest),
+    /// A request about the stopped jobs and unused volumes of a node.
+    Idle(super::IdleRequest),
     /// A request about the node's images.
     Images(super::ImageRequest),
     /// Sent by a shim to open an additional connection to the other shim of its migration. Reply: `(Option<LinkKey>,

@@ -106,3 +106,36 @@ pub enum DrainEvent {
     /// The drain has finished. Last event of the stream.
     Done(DrainOutcome),
 }
+
+/// Requests about the jobs and volumes that remain on a node after its running jobs have left.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum IdleRequest {
+    /// Lists those of the node with this name, with their planned targets. Reply: `Vec<IdleItem>`.
+    Plan(String),
+    /// Moves one off a drained node. Reply: `Vec<IdleItem>` with the outcome; empty if it is no longer there.
+    Move {
+        /// The drained node.
+        node: String,
+        /// See [`IdleItem::id`].
+        id: String,
+    },
+}
+
+/// A job that doesn't run, with its volumes, or a volume that no job of its node has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct IdleItem {
+    /// The ID of the job, or else of the volume.
+    pub id: String,
+    /// The job's name.
+    pub job: Option<String>,
+    /// The names of the volumes whose current copies are on the node.
+    pub volumes: Vec<String>,
+    /// The target; `None` if it stays.
+    pub to: Option<String>,
+    /// Why it stays.
+    pub reason: Option<String>,
+}

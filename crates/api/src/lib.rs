@@ -100,7 +100,9 @@ pub use container::{ContainerFile, ContainerOptions, ImageRef, ImageRequest};
 pub use daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, StoreMigrationReport, TransferReply};
 pub use definition::JobDefinition;
 pub use doctor::{DoctorReport, Finding, Prevented};
-pub use drain::{DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState};
+pub use drain::{
+    DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState, IdleItem, IdleRequest,
+};
 pub use encoding::AnyShimRequest;
 pub use events::{Event, EventBatch, EventCursor, EventQuery};
 pub use health::{HealthCheck, HealthOptions, HealthReport, HealthRequest, HealthState, HttpTarget, Probe};

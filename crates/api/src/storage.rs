@@ -213,6 +213,10 @@ pub enum VolumeRequest {
         /// Whether to delete diverged copies of managed volumes too.
         diverged: bool,
     },
+    /// Replies as a removal or a prune would, and changes nothing.
+    DryRun(Box<VolumeRequest>),
+    /// Lets a removal delete a job's volume or a last copy, or a prune empty directories that migd didn't create.
+    Force(Box<VolumeRequest>),
 }
 
 /// Volumes with their copies.
@@ -241,8 +245,11 @@ pub struct VolumeView {
     pub node: String,
     /// Other nodes that see that copy through shared storage.
     pub shared_with: Vec<String>,
-    /// The name of the job that uses it.
+    /// The name of the job that uses it, or else the first of `jobs`.
     pub job: Option<String>,
+    /// The names of the jobs that have it, in any state.
+    #[serde(default)]
+    pub jobs: Vec<String>,
     /// When it was created, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// Its copies on the nodes that respond.

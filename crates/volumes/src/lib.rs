@@ -8,6 +8,7 @@
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
 //! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
 //! | `tracking`, `ranges` | which files and byte ranges change during a transfer |
+//! | `provenance` | which directories migd has created |
 //! | `sharing` | detection of shared storage |
 //! | [`tree`] | file access confined to a directory, without following symbolic links |
 //! | `scan`, `content`, `metadata`, `lookup` | reading trees, blocks, attributes and paths |
@@ -28,6 +29,7 @@ mod lookup;
 mod mark;
 mod metadata;
 mod mount_table;
+mod provenance;
 mod ranges;
 mod root;
 mod scan;

@@ -127,6 +127,11 @@ impl Marker<'_> {
         self.write(file, &format!("{name} {}", since.as_ns()))
     }
 
+    /// Marks a copy as stale since an earlier time.
+    pub fn backdate(&self, file: &File, since_ms: u64) -> io::Result<()> {
+        self.write(file, &format!("stale {}", Duration::from_millis(since_ms).as_nanos()))
+    }
+
     fn write(&self, file: &File, rest: &str) -> io::Result<()> {
         let value = format!("{} {} {rest}", self.owner, self.node);
         Ok(rustix::fs::fsetxattr(file, MARK, value.as_bytes(), XattrFlags::empty())?)

@@ -77,6 +77,21 @@ impl Root {
         inner.chain([&[][..]]).try_for_each(|path| self.set_mark_at(path, owner, state))
     }
 
+    /// Durably marks a copy of the volume `owner` as stale since an earlier time, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// As [`Root::set_mark`].
+    pub fn mark_stale_since(&self, owner: &str, since_ms: u64) -> Result<()> {
+        for Item { path, .. } in self.scan(&self.own_selection(owner)?)?.iter().rev().filter(|item| is_marked(item)) {
+            let marked = mark::open(&self.folder, path).and_then(|file| {
+                Marker { owner, node: &self.node }.backdate(&file, since_ms)?;
+                file.sync_all()
+            });
+            marked.at(|| self.shown(path))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn set_mark_at(&self, path: &[u8], owner: &str, state: CopyState) -> Result<()> {
         let marked = mark::open(&self.folder, path).and_then(|file| {
             Marker { owner, node: &self.node }.set(&file, state)?;
@@ -91,7 +106,9 @@ impl Root {
     /// As removexattr(2).
     pub fn remove_marks(&self, items: &[Item]) -> Result<()> {
         for Item { path, .. } in items.iter().filter(|item| is_marked(item)) {
-            mark::open(&self.folder, path).and_then(|file| mark::remove(&file)).at(|| self.shown(path))?;
+            let removed =
+                mark::open(&self.folder, path).and_then(|file| mark::remove(&file).and_then(|()| file.sync_all()));
+            removed.at(|| self.shown(path))?;
         }
         Ok(())
     }

@@ -92,6 +92,17 @@ impl Storage {
         }
     }
 
+    /// Takes the lock of a volume, unless another operation holds it.
+    pub fn try_lock(self: &Arc<Self>, id: &str) -> Option<Lock> {
+        let is_free = self.locked.lock().unwrap_or_else(PoisonError::into_inner).insert(id.to_owned());
+        is_free.then(|| Lock { storage: Arc::clone(self), id: id.to_owned() })
+    }
+
+    /// The directory of the images, which may not exist yet.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
     /// Looks up an absolute path.
     ///
     /// # Errors
@@ -253,7 +264,11 @@ impl Storage {
         File::open(&self.root).map(|root| DirHandle::of(root.into(), "/".into())).at(|| self.root.clone())
     }
 
-    fn own_file(&self, name: &str, extension: &str) -> Result<PathBuf> {
+    /// The path of a file that the node keeps about a volume.
+    ///
+    /// # Errors
+    /// As [`Storage::path`].
+    pub fn own_file(&self, name: &str, extension: &str) -> Result<PathBuf> {
         let path = self.directory.join(format!("{name}.{extension}"));
         match name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
             true => Ok(path),
@@ -267,6 +282,6 @@ pub(crate) fn relative(path: &Path) -> &[u8] {
     path.strip_prefix("/").unwrap_or(path).as_os_str().as_bytes()
 }
 
-fn create_private_dir(path: &Path) -> io::Result<()> {
+pub(crate) fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

@@ -107,3 +107,36 @@ fn a_lost_container_restarts_from_another_copy_of_its_image() {
     assert_eq!(exec(&fixture, "web", "test ! -e /layer; wget -qO- localhost"), "v1");
     assert_eq!(volumes(&fixture), ["layer"]);
 }
+
+#[test]
+fn the_image_of_a_checkpointed_container_is_removed_only_by_force() {
+    let fixture = Fixture::with_nodes(1);
+    migd(&fixture, &format!("run -d --name web --image {}", image::web(&fixture, "v1")), &[]);
+    server(&fixture, "web", 80);
+    migd(&fixture, "checkpoint web -o", &[&fixture.path("web.checkpoint")]);
+    let id = migd(&fixture, "image ls -q", &[]).trim().to_owned();
+    wait_until("the job has left", || refused(&fixture, &format!("image rm {id}"), 1).contains("image rm --force"));
+    assert_eq!(migd(&fixture, "image prune --all", &[]), "");
+    assert_says(&migd(&fixture, "image rm --force --dry-run", &[&id]), &["would delete", "would free"]);
+    assert_eq!(crate::json(&fixture, "A", "image ls")[0]["jobs"], json!(["web"]));
+    migd(&fixture, "image rm --force", &[&id]);
+    assert_eq!(image_count(&fixture, "A"), 0);
+}
+
+#[test]
+#[ignore = "slow: cuts a node's power"]
+fn prune_finds_the_layer_of_an_interrupted_upgrade() {
+    let mut fixture = Fixture::new();
+    migd(&fixture, &format!("run -d --name web --node B --restart=always --image {}", image::web(&fixture, "v1")), &[]);
+    let address = server(&fixture, "web", 80);
+    exec(&fixture, "web", "touch /kept; sync -f /");
+    let stuck = image::build(&fixture, "stuck", "touch new", json!({ "Cmd": ["sh", "-c", "echo stuck; sleep 9999"] }));
+    let mut upgrade = fixture.migd("A", &["upgrade", "web", "--image", &stuck]).spawn().unwrap();
+    fixture.wait_for_log("A", "web", "stuck");
+    assert_eq!(migd(&fixture, "volume prune", &[]), "");
+    fixture.reboot("B");
+    upgrade.wait().unwrap();
+    fixture.wait_until_it_serves("web", address);
+    assert_says(&migd(&fixture, "volume prune", &[]), &["copy of layer-"]);
+    assert_eq!((volumes(&fixture), exec(&fixture, "web", "ls /kept")), (vec!["layer".into()], "/kept\n".into()));
+}

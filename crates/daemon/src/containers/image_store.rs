@@ -1,13 +1,17 @@
 //! This node's images, and the requests of `migd image`.
 
+use std::cell::Cell;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use api::{ApiError, Connection, ErrorKind, ImageRef, ImageRequest, Reply};
-use images::{Digest, Image, ImageInfo, Store};
+use images::{Digest, Image, ImageInfo, Removed, Store};
+use lifecycle::Custody;
 
 use crate::node::Node;
+use crate::storage::{records, registration};
+use crate::store::manifests::Records;
 
 /// Responds to a request.
 ///
@@ -15,7 +19,7 @@ use crate::node::Node;
 /// If the connection breaks.
 pub async fn serve(node: &Arc<Node>, mut connection: Connection, request: ImageRequest) -> io::Result<()> {
     match request {
-        ImageRequest::List => connection.send(&Reply::from(with(node, |_, store| store.list()).await)).await,
+        ImageRequest::List => connection.send(&Reply::from(list(node).await)).await,
         ImageRequest::Find(name) => {
             let found = with(node, move |_, store| Ok(store.find(&name)?.map(|image| image.info()))).await;
             connection.send(&Reply::from(found)).await
@@ -26,16 +30,58 @@ pub async fn serve(node: &Arc<Node>, mut connection: Connection, request: ImageR
             let stream = UnixStream::from(connection.take_descriptor().ok_or(io::ErrorKind::InvalidInput)?);
             connection.send(&Reply::from(receive(node, stream).await)).await
         }
-        ImageRequest::Remove(name) => {
-            let removed = with(node, move |node, store| store.remove(&name, &|id| user_of(node, id))).await;
-            connection.send(&Reply::from(removed)).await
-        }
-        ImageRequest::Prune { all } => {
-            let removed = with(node, move |node, store| store.prune(all, &|id| user_of(node, id))).await;
-            connection.send(&Reply::from(removed)).await
-        }
-        _ => Err(io::ErrorKind::InvalidInput.into()),
+        request => connection.send(&Reply::from(remove(node, request).await)).await,
     }
+}
+
+async fn list(node: &Arc<Node>) -> Result<Vec<ImageInfo>, ApiError> {
+    let mut images = with(node, |_, store| store.list()).await?;
+    // The listing works without the cluster store.
+    let others = if node.store.is_unreachable() { Vec::new() } else { dependents(node).await.unwrap_or_default() };
+    images.iter_mut().for_each(|image| image.jobs = users_of(node, &others, &image.id));
+    Ok(images)
+}
+
+async fn remove(node: &Arc<Node>, mut request: ImageRequest) -> Result<Removed, ApiError> {
+    let (mut is_dry_run, mut is_forced) = (false, false);
+    let (name, all) = loop {
+        match request {
+            ImageRequest::DryRun(inner) => (is_dry_run, request) = (true, *inner),
+            ImageRequest::Force(inner) => (is_forced, request) = (true, *inner),
+            ImageRequest::Remove(name) => break (Some(name), false),
+            ImageRequest::Prune { all } => break (None, all),
+            _ => return Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
+        }
+    };
+    let force = format!("migd image rm --force {}", name.as_deref().unwrap_or("IMAGE"));
+    let unknown = |error: ApiError| {
+        ApiError::new(error.kind, format!("node {} can't tell which images other jobs need: {error}", node.name))
+            .hint(format!("to remove one anyway: {force}"))
+    };
+    let mut others = Vec::new();
+    if !is_forced {
+        registration::require_complete(node).await.map_err(unknown)?;
+        others = dependents(node).await.map_err(unknown)?;
+    }
+    with(node, move |node, store| {
+        let store = if is_dry_run { store.dry_run() } else { Arc::clone(store) };
+        let hint = Cell::new(None);
+        let in_use = |id: &Digest| {
+            let job = users_of(node, &others, id).into_iter().next()?;
+            let anyway =
+                users_of(node, &[], id).is_empty().then(|| format!("; or, to remove the image anyway: {force}"));
+            hint.set(Some(format!("remove the job first: migd rm -f {job}{}", anyway.unwrap_or_default())));
+            Some(job)
+        };
+        match name.map_or_else(|| store.prune(all, &in_use), |name| store.remove(&name, &in_use)) {
+            Err(error) if error.kind() == images::ErrorKind::InUse => Ok(Err(ApiError {
+                hint: hint.take(),
+                ..ApiError::new(ErrorKind::Conflict, format!("node {}: {error}", node.name))
+            })),
+            removed => removed.map(Ok),
+        }
+    })
+    .await?
 }
 
 /// Stores the image that the other end of a blocking stream sends.
@@ -101,9 +147,36 @@ pub fn to_api_error(error: images::Error) -> ApiError {
     ApiError { hint, ..ApiError::new(kind, format!("{:#}", anyhow::Error::new(error))) }
 }
 
-/// A job of this node that has the image. One that has exited counts too, because it may be started again.
-fn user_of(node: &Node, id: &Digest) -> Option<String> {
+/// A container that may depend on this node's copy of its image, because no other live node has it.
+struct Dependent {
+    name: String,
+    /// The image's ID. Earlier releases didn't record it, so it may be any.
+    image: Option<String>,
+}
+
+async fn dependents(node: &Node) -> Result<Vec<Dependent>, ApiError> {
+    let (volumes, all) = (records::list(&node.store).await?, Records::list(&node.store).await?);
+    let dependent = |records: &Records| {
+        let job = records.job()?;
+        let is_up =
+            job.owner.node != node.name && node.members.any(|it| it.record.name == job.owner.node && it.is_alive());
+        let image = records.manifest().and_then(|manifest| Some(manifest.image.as_ref()?.id.clone()));
+        let has_layer =
+            || volumes.iter().any(|it| records::is_layer(&it.record) && it.record.job.as_ref() == Some(&job.id));
+        let is_served = is_up && records.custody() == Some(Custody::Held);
+        (!is_served && (image.is_some() || has_layer())).then(|| Dependent { name: job.name.clone(), image })
+    };
+    Ok(all.iter().filter_map(dependent).collect())
+}
+
+/// The names of the jobs of this node, in any state, and of the `others` that have the image.
+fn users_of(node: &Node, others: &[Dependent], id: &Digest) -> Vec<String> {
     let id = id.to_string();
-    let job = node.jobs.all().into_iter().find(|job| job.storage().image.is_some_and(|image| image.id == id))?;
-    Some(job.file.spec.name.clone())
+    let local = node.jobs.all().into_iter().filter(|job| job.storage().image.is_some_and(|image| image.id == id));
+    let others = others.iter().filter(|job| job.image.as_ref().is_none_or(|image| *image == id));
+    let mut names =
+        Vec::from_iter(local.map(|job| job.file.spec.name.clone()).chain(others.map(|job| job.name.clone())));
+    names.sort();
+    names.dedup();
+    names
 }

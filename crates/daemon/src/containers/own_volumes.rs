@@ -1,12 +1,17 @@
 //! Deletes the volumes that belong to one container: see [`crate::jobs::description::Description::own_volumes`].
 
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use api::ApiError;
-use cluster_addr::{JobId, StoredVolume};
+use cluster_addr::{JobId, StoredVolume, VolumeRecord};
+use sys::fs::loop_device::LoopDevice;
 
 use crate::node::Node;
-use crate::storage::{attach, commands};
+use crate::peer::protocol::{MANIFESTS, PeerRequest};
+use crate::storage::protocol::CopyRequest;
+use crate::storage::users::Users;
+use crate::storage::{copies, deletion, records};
 use crate::store::handle::Store;
 use crate::store::manifests::Records;
 
@@ -19,7 +24,7 @@ pub async fn unshared(store: &Store, job: &JobId, ids: &[String]) -> Result<Vec<
         return Ok(Vec::new());
     }
     // The volumes come first: a job that takes one later changes its record, which makes the removal fail.
-    let (mut volumes, mut others) = (attach::list(store).await?, Records::list(store).await?);
+    let (mut volumes, mut others) = (records::list(store).await?, Records::list(store).await?);
     others.retain(|other| other.id != *job);
     volumes.retain(|StoredVolume { record, .. }| {
         let uses =
@@ -35,7 +40,46 @@ pub async fn unshared(store: &Store, job: &JobId, ids: &[String]) -> Result<Vec<
 /// If the store is unreachable, or another job has just taken one.
 pub async fn remove(node: &Arc<Node>, job: &JobId, ids: &[String]) -> Result<(), ApiError> {
     for volume in unshared(&node.store, job, ids).await? {
-        commands::remove_unused(node, volume).await?;
+        deletion::remove(node, volume, false, false).await?;
     }
     Ok(())
+}
+
+/// Whether a volume is certainly a writable layer that an interrupted upgrade has left behind.
+pub async fn is_unused_layer(node: &Node, users: &Users, volume: &VolumeRecord) -> bool {
+    let [user] = users.of(volume)[..] else { return false };
+    let Some(manifest) = user.records.as_ref().and_then(Records::manifest) else { return false };
+    if !records::is_layer(volume)
+        || volume.job.as_ref() != Some(&manifest.job.id)
+        || manifest.volumes.contains(&volume.id)
+    {
+        return false;
+    }
+    if user.job.node == node.name {
+        return is_unused_here(node, volume);
+    }
+    let Some(member) = node.members.get(&user.job.node) else { return false };
+    node.peers.revision(member.peer).await.is_ok_and(|revision| revision >= MANIFESTS)
+        && node
+            .peers
+            .request(member.peer, &PeerRequest::Copy(CopyRequest::IsUnused(volume.clone())))
+            .await
+            .unwrap_or(false)
+}
+
+/// The part of [`is_unused_layer`] that only the job's node knows. An upgrade reserves the job, then keeps the new
+/// layer attached, and then enters it in the description, so the checks are made in that order.
+pub fn is_unused_here(node: &Node, layer: &VolumeRecord) -> bool {
+    let Some(job) = layer.job.as_ref().and_then(|job| node.jobs.handle(job.as_str())) else { return false };
+    let Ok(path) = node.storage.path(&copies::location(layer)) else { return false };
+    let is_free = job.status().operation.is_none();
+    let is_detached = match path.metadata() {
+        Ok(image) => {
+            matches!(LoopDevice::find(path.file_name().unwrap_or_default(), (image.dev(), image.ino())), Ok(None))
+        }
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    };
+    let mounted = job.description().volumes();
+    // A container without any volume has an unreadable description.
+    is_free && is_detached && !mounted.is_empty() && !mounted.contains(&layer.id)
 }

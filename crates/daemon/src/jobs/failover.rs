@@ -181,26 +181,32 @@ async fn replace(
     };
     (definition.replaces, definition.request.name) = (Some(job.id.clone()), Some(job.name.clone()));
     let only = only.filter(|only| !search::means_best(node, only));
-    let search = launch::search(node, &definition, |name| only.is_none_or(|only| name == only)).await;
-    let (mut search, mut failures) = (search.since(MANIFESTS), Vec::new());
-    while let Some(choice) = search.reserve_next().await {
-        let (target, definition) = (&choice.name, definition.clone());
-        let started = async {
-            if *target == node.name {
-                return launch::run_here(node, definition, StartOptions { recovery, ..StartOptions::default() }).await;
+    let best = crate::storage::attach::fallback::best_nodes(node, &definition, recovery).await?;
+    let mut failures = Vec::new();
+    for is_best in [true, false].into_iter().skip(best.is_empty().into()) {
+        let is_allowed =
+            |name: &str| only.is_none_or(|only| name == only) && best.iter().any(|it| it == name) == is_best;
+        let mut search = launch::search(node, &definition, is_allowed).await.since(MANIFESTS);
+        while let Some(choice) = search.reserve_next().await {
+            let (target, definition) = (&choice.name, definition.clone());
+            let started = async {
+                if *target == node.name {
+                    return launch::run_here(node, definition, StartOptions { recovery, ..StartOptions::default() })
+                        .await;
+                }
+                let request = PeerRequest::Job(JobRequest::Replace(Box::new(definition), recovery));
+                Ok(node.peers.request_without_timeout(node.members.find(target).await?.peer, &request).await?)
+            };
+            match Box::pin(started).await {
+                Ok(new) => {
+                    tracing::warn!(job = new.id, name = new.name, on = target, "restarted a lost job");
+                    return Ok(new);
+                }
+                Err(error) => failures.push(format!("node {target}: {}", error.full_message())),
             }
-            let request = PeerRequest::Job(JobRequest::Replace(Box::new(definition), recovery));
-            Ok(node.peers.request_without_timeout(node.members.find(target).await?.peer, &request).await?)
-        };
-        match Box::pin(started).await {
-            Ok(new) => {
-                tracing::warn!(job = new.id, name = new.name, on = target, "restarted a lost job");
-                return Ok(new);
-            }
-            Err(error) => failures.push(format!("node {target}: {}", error.full_message())),
         }
+        failures.extend(search.into_obstacles().iter().map(ToString::to_string));
     }
-    failures.extend(search.into_obstacles().iter().map(ToString::to_string));
     let message = match only {
         _ if !failures.is_empty() => failures.join("; "),
         Some(only) => format!("node {only} is unknown, drained or down"),

@@ -55,6 +55,7 @@ async fn sweep(node: &Arc<Node>) -> Result<bool, ApiError> {
             correct(node, records, orphan).await?;
         }
     }
+    crate::storage::registration::register(node, &census).await?;
     if is_registered && census.absent.iter().any(|absent| absent.name == node.name) {
         census::set(&node.store, &node.name, Some(census.restore)).await?;
     }

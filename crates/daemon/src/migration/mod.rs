@@ -16,7 +16,7 @@
 //! | [`rollback`] | returns a job that the target could not start |
 //! | [`resolve`] | ends a migration that is stuck on an unreachable store |
 //! | [`checkpoints`], [`checkpoint_link`], [`waiting_clients`] | migration to and from a file |
-//! | [`drain`] | migrates all jobs off a node |
+//! | [`drain`], [`idle`] | migrates all jobs off a node, and moves its stopped jobs and unused volumes |
 //! | [`legacy_files`], [`legacy_obstacles`] | compatibility with shims and daemons of earlier releases |
 
 pub mod cancel;
@@ -25,6 +25,7 @@ pub mod checkpoint_link;
 pub mod checkpoints;
 pub mod drain;
 pub mod forward;
+pub mod idle;
 pub mod legacy_files;
 pub mod legacy_obstacles;
 pub mod limits;

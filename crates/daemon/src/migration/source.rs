@@ -33,6 +33,7 @@ use crate::node::Node;
 use crate::peer::Peers;
 use crate::peer::protocol::{MoveOffer, OfferResponse, PeerRequest};
 use crate::placement::returns;
+use crate::storage::leaving::Leaving;
 use crate::storage::plan::Planner;
 use crate::storage::send::Departure;
 use crate::storage::{attach, snapshot};
@@ -243,22 +244,26 @@ impl Migration<'_> {
             // Dropping the transfer closes its connection, after which the target rolls back.
             obstacle = is_stuck => return Ok(MigrationOutcome::aborted("files", vec![obstacle])),
         };
-        // After an error the job may be running on the target, so the target decides whether to keep its copies.
-        let mut outcome = match obstacles.is_empty() {
-            true => {
-                self.with_files(&departure, offer, options.sockets, shim, begun_copying.elapsed() > LONG_COPY).await?
-            }
-            false => self.refused_files(obstacles),
-        };
+        if !obstacles.is_empty() {
+            departure.abort().await;
+            return Ok(self.refused_files(obstacles));
+        }
+        let is_outdated = begun_copying.elapsed() > LONG_COPY;
+        let leaving = Leaving::begin(self.node, &offer.storage).await;
+        let mut outcome = self.with_files(&departure, offer, options.sockets, shim, is_outdated).await;
+        let is_committed = self.job.departure_state().borrow().is_committed;
         match &mut outcome {
-            MigrationOutcome::Moved(summary) => {
+            Ok(MigrationOutcome::Moved(summary)) => {
                 let sent = departure.with(|planner| planner.file_plan().copied.first().map(|_| planner.sent)).await;
                 add_files(summary, begun.elapsed(), sent.ok().flatten());
                 departure.commit().await;
             }
-            _ => departure.abort().await,
+            Ok(_) if !is_committed => departure.abort().await,
+            // The job may have run on the target, so each node settles its copies by the store.
+            _ => return outcome,
         }
-        Ok(outcome)
+        leaving.end().await;
+        outcome
     }
 
     /// Sends the layers of a container's image that the target lacks.

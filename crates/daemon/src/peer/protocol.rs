@@ -19,7 +19,7 @@ use crate::doctor::echo::EchoProbe;
 use crate::monitor::protocol::MonitorRequest;
 use crate::network::path_protocol::PathRequest;
 use crate::network::topology::NodeLinks;
-use crate::storage::copies::Deletion;
+use crate::storage::protocol::{CopyRequest, Deletion};
 use crate::store::etcd_member::report::EtcdReport;
 use crate::store::restore_record::RestoreRecord;
 
@@ -386,6 +386,8 @@ pub enum PeerRequest {
         /// Which copies to delete.
         deletion: Option<Deletion>,
     },
+    /// A request about copies of volumes, which names its reply. Since [`MANIFESTS`].
+    Copy(CopyRequest),
     /// `Option<StorageSnapshot>`: the state of a job's files when it was last paused for a checkpoint.
     CheckpointStorage {
         /// Full job ID.

@@ -177,6 +177,9 @@ async fn handle(
             reply(&mut connection, crate::balancer::commands::handle(node, *request).await).await
         }
         DaemonRequest::Volumes(request) => reply(&mut connection, commands::handle(node, request).await).await,
+        DaemonRequest::Idle(request) => {
+            reply(&mut connection, Box::pin(crate::migration::idle::handle(node, request)).await).await
+        }
         DaemonRequest::Images(request) => crate::containers::image_store::serve(node, connection, request).await,
         DaemonRequest::Jobs { all } => reply(&mut connection, Ok(locate::list(node, all).await)).await,
         DaemonRequest::Nodes => reply(&mut connection, Ok(heartbeat::list(node).await)).await,

@@ -41,7 +41,8 @@ use crate::peer::protocol::{
 use crate::peer::{PeerStream, TlsMode};
 use crate::pki::issue;
 use crate::storage::attach::{fetch, for_restore};
-use crate::storage::{commands, receive};
+use crate::storage::protocol::CopyRequest;
+use crate::storage::{deletion, receive, survey};
 use crate::store::client::{self, Backend};
 use crate::store::handle::Store;
 use crate::store::{founding, migrate, replicas};
@@ -413,9 +414,17 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         PeerRequest::SendImage { image, to } => {
             reply(stream, distribution::send(node, &image, &to, |_| Ok(())).await).await
         }
-        PeerRequest::Copies { volumes, deletion } => {
-            reply(stream, commands::handle_locally(node, volumes, deletion).await).await
+        PeerRequest::Copies { volumes, deletion: None } => reply(stream, Ok(survey::here(node, volumes).await)).await,
+        PeerRequest::Copies { volumes, deletion: Some(which) } => {
+            reply(stream, deletion::for_earlier_release(node, volumes, which).await).await
         }
+        PeerRequest::Copy(CopyRequest::Delete(volumes, which, options)) => {
+            reply(stream, deletion::here(node, volumes, which, options).await).await
+        }
+        PeerRequest::Copy(CopyRequest::IsUnused(layer)) => {
+            reply(stream, Ok(crate::containers::own_volumes::is_unused_here(node, &layer))).await
+        }
+        PeerRequest::Copy(CopyRequest::Fetch(id)) => reply(stream, fetch::take_over(node, &id).await).await,
         PeerRequest::CheckpointStorage { id } => {
             reply(stream, checkpoints::snapshot_here(&node.jobs, &node.name, &id)).await
         }

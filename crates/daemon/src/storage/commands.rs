@@ -1,88 +1,105 @@
-//! `migd volume`. The store has the volumes; each node is asked about its own copies.
+//! `migd volume`, and the rules for what it may delete.
 
 use std::sync::Arc;
 
-use api::{ApiError, CopyView, ErrorKind, Reply, VolumeList, VolumeRequest, VolumeView};
+use api::{ApiError, CopyView, ErrorKind, VolumeList, VolumeRequest, VolumeView};
 use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
-use tokio::task::JoinSet;
-use volumes::{Location, Selection};
 
-use super::attach::{self, blocking};
-use super::copies::{self, Deletion};
+use super::protocol::{Deletion, Options, Verdict};
+use super::survey::{self, Found};
+use super::users::Users;
+use super::{attach, deletion, records, registration};
+use crate::containers::own_volumes;
 use crate::node::Node;
-use crate::peer::Peers;
-use crate::peer::protocol::{PeerRequest, STORAGE};
 use crate::store::handle::Store;
 
 /// Shortest prefix of an ID that selects a volume.
 const PREFIX_MIN: usize = 4;
 
+#[derive(Clone, Copy, Default)]
+struct Flags {
+    dry_run: bool,
+    force: bool,
+}
+
 /// Responds to a request about volumes.
 ///
 /// # Errors
 /// If the store doesn't respond, or as the request says.
-pub async fn handle(node: &Arc<Node>, request: VolumeRequest) -> Result<VolumeList, ApiError> {
-    match request {
-        VolumeRequest::List { volume } => survey(node, select(&node.store, volume.as_deref()).await?, None).await,
-        VolumeRequest::Create { name, size_bytes } => {
-            survey(node, vec![attach::create(node, &name, size_bytes).await?], None).await
+pub async fn handle(node: &Arc<Node>, mut request: VolumeRequest) -> Result<VolumeList, ApiError> {
+    let mut flags = Flags::default();
+    let volumes = loop {
+        match request {
+            VolumeRequest::DryRun(inner) => (flags.dry_run, request) = (true, *inner),
+            VolumeRequest::Force(inner) => (flags.force, request) = (true, *inner),
+            VolumeRequest::List { volume } => {
+                break select(&node.store, volume.as_deref()).await?.into_iter().map(|it| it.record).collect();
+            }
+            VolumeRequest::Create { name, size_bytes } if !flags.dry_run => {
+                registration::require_complete(node).await?;
+                break vec![attach::create(node, &name, size_bytes, None).await?];
+            }
+            VolumeRequest::Prune { volume, diverged } => {
+                let deletion = if diverged { Deletion::Diverged } else { Deletion::Stale };
+                return Box::pin(prune(node, volume.as_deref(), deletion, flags)).await;
+            }
+            VolumeRequest::Remove { volume } => return Box::pin(remove(node, &volume, flags)).await,
+            _ => return Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
         }
-        VolumeRequest::Prune { volume, diverged } => {
-            let deletion = if diverged { Deletion::Diverged } else { Deletion::Stale };
-            survey(node, select(&node.store, volume.as_deref()).await?, Some(deletion)).await
-        }
-        VolumeRequest::Remove { volume } => remove(node, &volume).await,
-        _ => Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
-    }
-}
-
-/// Lists or deletes this node's copies of `volumes`, and returns them in the same order.
-///
-/// # Errors
-/// If the store doesn't respond before a deletion.
-pub async fn handle_locally(
-    node: &Arc<Node>,
-    volumes: Vec<VolumeRecord>,
-    deletion: Option<Deletion>,
-) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
-    let mut copies = Vec::new();
-    for volume in volumes {
-        copies.push(Reply::from(match deletion {
-            None => blocking(node, move |node| copies::describe(&node.storage, &node.name, &volume)).await,
-            Some(deletion) => delete(node, volume, deletion).await,
-        }));
-    }
-    if deletion.is_some() {
-        delete_orphaned_scratch(node).await?;
-    }
-    Ok(copies)
-}
-
-async fn delete(node: &Arc<Node>, volume: VolumeRecord, deletion: Deletion) -> Result<Option<CopyView>, ApiError> {
-    let id = volume.id.clone();
-    let lock = blocking(node, move |node| node.storage.lock(&id)).await?;
-    // With the lock, no transfer to this node is under way, so a record that is read now says whether the copy is
-    // current.
-    let now = attach::list(&node.store).await?.into_iter().find(|stored| stored.record.id == volume.id);
-    let volume = match (now, deletion) {
-        (Some(_), Deletion::Removed) | (None, Deletion::Stale | Deletion::Diverged) => return Ok(None),
-        (now, _) => now.map_or(volume, |now| now.record),
     };
-    blocking(node, move |node| copies::delete(&node.storage, &node.name, &volume, deletion, &lock)).await
+    let mut report = Report::new(node).await?;
+    survey::all(node, volumes).await.into_iter().for_each(|found| report.add(found));
+    Ok(report.list)
 }
 
-/// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's ID.
-async fn delete_orphaned_scratch(node: &Arc<Node>) -> Result<(), ApiError> {
-    let mut names = node.storage.scratch_names();
-    let (jobs, _) = node.store.cluster()?.jobs().await.map_err(|error| node.store.report_error(error))?;
-    names.retain(|name| !jobs.iter().any(|job| name.starts_with(job.id.as_str())));
-    blocking(node, |node| {
-        names.into_iter().try_for_each(|name| node.storage.delete(&Location::Scratch(name), &Selection::all()))
-    })
-    .await
+async fn prune(
+    node: &Arc<Node>,
+    selector: Option<&str>,
+    deletion: Deletion,
+    flags: Flags,
+) -> Result<VolumeList, ApiError> {
+    registration::require_complete(node).await?;
+    let removed = if selector.is_none() { records::tombstones(&node.store).await? } else { Vec::new() };
+    let volumes = select(&node.store, selector).await?;
+    let mut report = Report::new(node).await?;
+    for volume in removed {
+        // A job that was cut off from the cluster may have brought the record back.
+        if volumes.iter().all(|stored| stored.record.id != volume.id) {
+            let is_named = !report.users.of(&volume).is_empty();
+            report
+                .add_deleted(deletion::finish_removal(node, volume, is_named, flags.dry_run).await?, Deletion::Removed);
+        }
+    }
+    let (mut used, mut confirmed) = (Vec::new(), Vec::new());
+    for stored in volumes {
+        match own_volumes::is_unused_layer(node, &report.users, &stored.record).await {
+            true => report.add_deleted(deletion::remove(node, stored, false, flags.dry_run).await?, Deletion::Removed),
+            false => used.push(stored.record),
+        }
+    }
+    for mut found in survey::all(node, used).await {
+        if found.has_current() {
+            confirmed.push(found.record);
+            continue;
+        }
+        let (name, holder) = (found.record.name(), &found.record.node);
+        for CopyView { node, state, .. } in found.copies.drain(..) {
+            report.warn(format!(
+                "the {state} copy of {name} on node {node} is kept: it may be the last, because the current copy on \
+                 node {holder} is unavailable"
+            ));
+        }
+        report.add(found);
+    }
+    let options = Options { is_dry_run: flags.dry_run, empties_any_directory: flags.force };
+    for found in deletion::everywhere(node, confirmed, deletion, options).await {
+        report.add_deleted(found, deletion);
+    }
+    Ok(report.list)
 }
 
-async fn remove(node: &Arc<Node>, selector: &str) -> Result<VolumeList, ApiError> {
+async fn remove(node: &Arc<Node>, selector: &str, flags: Flags) -> Result<VolumeList, ApiError> {
+    registration::require_complete(node).await?;
     let volumes = select(&node.store, Some(selector)).await?;
     let [volume] = volumes.as_slice() else {
         let ids: Vec<_> = volumes
@@ -92,27 +109,45 @@ async fn remove(node: &Arc<Node>, selector: &str) -> Result<VolumeList, ApiError
         let message = format!("{selector:?} names several volumes: {}", ids.join(", "));
         return Err(ApiError::new(ErrorKind::Ambiguous, message).hint("give one of their ids"));
     };
-    attach::refuse_if_used(&node.store, &volume.record).await?;
-    remove_unused(node, volume.clone()).await
+    records::refuse_if_used(&node.store, &volume.record).await?;
+    let mut report = Report::new(node).await?;
+    if !flags.force {
+        refuse_if_needed(&survey::one(node, &volume.record).await, &report.users)?;
+    }
+    let is_named = !report.users.of(&volume.record).is_empty();
+    report.add_deleted(deletion::remove(node, volume.clone(), is_named, flags.dry_run).await?, Deletion::Removed);
+    Ok(report.list)
 }
 
-/// Removes a volume that the caller knows to be unused, with its copies.
-///
-/// # Errors
-/// If its record has changed, or the store doesn't respond.
-pub async fn remove_unused(node: &Arc<Node>, volume: StoredVolume) -> Result<VolumeList, ApiError> {
-    if !node.store.cluster()?.remove_volume(&volume).await.map_err(|error| node.store.report_error(error))? {
-        return Err(ApiError::new(
-            ErrorKind::Conflict,
-            format!("a job has just taken volume {}", volume.record.name()),
-        ));
-    }
-    survey(node, vec![volume], Some(Deletion::Removed)).await
+/// Refuses to remove a job's volume, or what may be the last copy of a directory.
+fn refuse_if_needed(found: &Found, users: &Users) -> Result<(), ApiError> {
+    let (volume, jobs) = (&found.record, users.of(&found.record));
+    let (name, holder) = (volume.name(), &volume.node);
+    let mut hint = format!("to remove the volume anyway: migd volume rm --force {}", records::selector(volume));
+    let unknown = found.unknown.iter().map(|(node, _)| node).filter(|node| *node != holder);
+    let other = found.copies.iter().map(|copy| &copy.node).chain(unknown).next();
+    let message = match (users.silent.first(), other) {
+        _ if found.is_nowhere() => return Ok(()),
+        _ if !jobs.is_empty() => {
+            let ids = Vec::from_iter(jobs.iter().map(|user| format!("{:.12}", user.job.id)));
+            let labels = Vec::from_iter(jobs.iter().map(|user| format!("job {}", user.job.label())));
+            hint = format!("first run: migd rm {}; or, {hint}", ids.join(" "));
+            format!("volume {name} on node {holder} belongs to {}", labels.join(", "))
+        }
+        (Some(silent), _) if volume.job.is_some() => {
+            format!("volume {name} may belong to a job on node {silent}, which doesn't respond")
+        }
+        (_, Some(other)) if volume.directory().is_some() && !found.has_current() => {
+            format!("node {other} may have the last copy of volume {name}: the one on node {holder} is unavailable")
+        }
+        _ => return Ok(()),
+    };
+    Err(ApiError::new(ErrorKind::Conflict, message).hint(hint))
 }
 
 /// The volumes that match a name, a path or an ID prefix; all volumes without a selector.
 async fn select(store: &Store, selector: Option<&str>) -> Result<Vec<StoredVolume>, ApiError> {
-    let mut volumes = attach::list(store).await?;
+    let mut volumes = records::list(store).await?;
     volumes.sort_by(|one, other| (one.record.name(), &one.record.node).cmp(&(other.record.name(), &other.record.node)));
     let Some(selector) = selector else { return Ok(volumes) };
     let is_named = |stored: &StoredVolume| std::path::Path::new(stored.record.name()) == std::path::Path::new(selector);
@@ -127,61 +162,55 @@ async fn select(store: &Store, selector: Option<&str>) -> Result<Vec<StoredVolum
     Ok(volumes)
 }
 
-/// The volumes with the copies that the nodes have, or have deleted.
-async fn survey(
-    node: &Arc<Node>,
-    volumes: Vec<StoredVolume>,
-    deletion: Option<Deletion>,
-) -> Result<VolumeList, ApiError> {
-    let records: Vec<VolumeRecord> = volumes.into_iter().map(|stored| stored.record).collect();
-    let mut list = VolumeList::default();
-    for record in &records {
-        list.volumes.push(view(record, attach::user_of(&node.store, record).await?.map(|job| job.name)));
+/// Collects the reply.
+struct Report {
+    users: Users,
+    list: VolumeList,
+}
+
+impl Report {
+    async fn new(node: &Arc<Node>) -> Result<Report, ApiError> {
+        Ok(Report { users: Users::read(node).await?, list: VolumeList::default() })
     }
-    let mut asked = JoinSet::new();
-    for member in node.members.all() {
-        let (node, volumes) = (Arc::clone(node), records.clone());
-        asked.spawn(async move {
-            let copies = match member.record.name == node.name {
-                true => handle_locally(&node, volumes, deletion).await,
-                false => ask(&node.peers, member.record.peer, PeerRequest::Copies { volumes, deletion }).await,
-            };
-            (member.record.name, copies)
-        });
+
+    fn add(&mut self, found: Found) {
+        let jobs = self.users.of(&found.record).iter().map(|user| user.job.name.clone()).collect();
+        self.list.volumes.push(view(&found.record, jobs, found.copies));
+        found.unknown.into_iter().for_each(|(_, warning)| self.warn(warning));
     }
-    let mut responses = asked.join_all().await;
-    responses.sort_by(|(one, _), (other, _)| one.cmp(other));
-    for (name, copies) in responses {
-        match copies {
-            Err(error) => list.warnings.push(format!("copies on node {name} are left out: {}", error.message)),
-            Ok(copies) => {
-                for (volume, copy) in list.volumes.iter_mut().zip(copies) {
-                    match Result::from(copy) {
-                        Ok(copy) => volume.copies.extend(copy),
-                        Err(error) => list.warnings.push(format!("volume {}: {}", volume.name, error.message)),
-                    }
-                }
+
+    fn add_deleted(&mut self, Found { record, copies: verdicts, unknown }: Found<Verdict>, deletion: Deletion) {
+        let sequel = match deletion {
+            Deletion::Removed => "its files may be out of date".to_owned(),
+            _ => format!("to empty it: migd volume prune --force {}", records::selector(&record)),
+        };
+        let mut copies = Vec::new();
+        for verdict in verdicts {
+            match verdict {
+                Verdict::Kept => {}
+                Verdict::Deleted(copy) => copies.push(copy),
+                Verdict::Protected(CopyView { node, state, path, .. }) => self.warn(format!(
+                    "the {state} copy of {path} on node {node} is kept, because migd isn't known to have created that \
+                     directory; {sequel}"
+                )),
             }
         }
+        self.add(Found { record, copies, unknown });
     }
-    Ok(list)
+
+    fn warn(&mut self, warning: String) {
+        if !self.list.warnings.contains(&warning) {
+            self.list.warnings.push(warning);
+        }
+    }
 }
 
-async fn ask(
-    peers: &Peers,
-    peer: std::net::SocketAddr,
-    request: PeerRequest,
-) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
-    if peers.revision(peer).await? < STORAGE {
-        return Ok(Vec::new());
-    }
-    Ok(peers.request_without_timeout(peer, &request).await?)
-}
-
-fn view(record: &VolumeRecord, job: Option<String>) -> VolumeView {
+fn view(record: &VolumeRecord, jobs: Vec<String>, copies: Vec<CopyView>) -> VolumeView {
     let mut view = VolumeView::default();
     (view.name, view.id, view.node) = (record.name().to_owned(), record.id.clone(), record.node.clone());
-    (view.shared_with, view.job, view.created_ms) = (record.shared_with.clone(), job, record.created_ms);
+    (view.shared_with, view.job, view.created_ms) =
+        (record.shared_with.clone(), jobs.first().cloned(), record.created_ms);
+    (view.jobs, view.copies) = (jobs, copies);
     if let VolumeKind::Managed { size_bytes, .. } = record.kind {
         (view.managed, view.size_bytes) = (true, Some(size_bytes));
     }

@@ -1,11 +1,14 @@
 //! The state of this node's copy of a volume. The store records which copy is current, and each copy's mark (an
 //! extended attribute) records its own state. All functions block.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use api::{CopyStatus, CopyView};
 use cluster_addr::{VolumeKind, VolumeRecord};
 use volumes::{Baseline, CopyState, ImageSpec, Location, Lock, Mark, Root, Selection, Storage, StorageError, Time};
+
+use super::inventory;
+use super::protocol::{Deletion, Options, Verdict};
 
 type Result<T> = std::result::Result<T, StorageError>;
 
@@ -20,8 +23,18 @@ pub fn location(volume: &VolumeRecord) -> Location {
 }
 
 /// This node's copy, if it has one. Finding out whether an old copy has diverged takes a scan.
+///
+/// A current copy whose disk isn't mounted is unknown rather than absent, and so an error.
 pub fn describe(storage: &Storage, node: &str, volume: &VolumeRecord) -> Result<Option<CopyView>> {
     let location = location(volume);
+    match volume.is_current_on(node).then(|| gap(storage, volume)).transpose()?.flatten() {
+        Some(Gap::Unmounted(path)) => {
+            let source = std::io::Error::other("its file system is not mounted");
+            return Err(StorageError::File { side: volumes::Side::Local, path, source });
+        }
+        Some(_) => return Ok(None),
+        None => {}
+    }
     let Some(root) = storage.open(&location)? else { return Ok(None) };
     let path = storage.path(&location)?.display().to_string();
     let view = |state, since: Option<Time>| {
@@ -41,6 +54,61 @@ pub fn describe(storage: &Storage, node: &str, volume: &VolumeRecord) -> Result<
         Some(mark) if mark.state == CopyState::Partial => view(CopyStatus::Partial, None),
         Some(mark) => view(CopyStatus::Stale, mark.since),
     }
+}
+
+/// Why the path of a directory volume doesn't lead to its data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Gap {
+    /// The volume had a file system at this mount point.
+    Unmounted(PathBuf),
+    /// The directory was deleted from a file system that is still mounted.
+    Deleted,
+    /// The directory is missing, empty or another volume's, for an unknown reason.
+    Unexplained,
+}
+
+impl Gap {
+    pub fn message(&self, node: &str, volume: &VolumeRecord) -> String {
+        let cause = match self {
+            Gap::Unmounted(point) => format!("no file system is mounted at {}", point.display()),
+            Gap::Deleted => "its directory was deleted".to_owned(),
+            Gap::Unexplained => "its directory was deleted or replaced, or its disk is not mounted".to_owned(),
+        };
+        format!("volume {} is missing on node {node}: {cause}", volume.name())
+    }
+}
+
+/// Checks a volume that this node should have. A directory that the user has replaced with other files, as from a
+/// backup, has lost its mark and still counts.
+pub fn gap(storage: &Storage, volume: &VolumeRecord) -> Result<Option<Gap>> {
+    let Some(path) = volume.directory().map(Path::new) else { return Ok(None) };
+    let root = storage.open(&location(volume))?;
+    let mark = root.as_ref().map(Root::mark).transpose()?.flatten();
+    let own = mark.as_ref().filter(|mark| mark.owner == volume.id);
+    let points = inventory::entry(storage, &volume.id).map(|entry| entry.mount_points).unwrap_or_default();
+    for point in points.iter().filter(|_| own.is_none_or(|mark| mark.state == CopyState::Complete)) {
+        let is_missed = match path.starts_with(point) {
+            true => own.is_none(),
+            false => storage.children(point).is_ok_and(|entries| entries.is_empty()),
+        };
+        if is_missed && storage.look_up(point)?.mount_depth + 1 < point.components().count() {
+            return Ok(Some(Gap::Unmounted(point.clone())));
+        }
+    }
+    let space = storage.look_up(path)?.space;
+    let is_markable = space.supports_marks && space.is_local && !space.is_read_only;
+    Ok(match (root, mark) {
+        // Release 0.2 marked copies with the job's ID, which is shorter.
+        (_, Some(mark)) => (mark.owner != volume.id && mark.owner.len() == volume.id.len()).then_some(Gap::Unexplained),
+        (Some(root), None) if !is_markable || !root.is_empty()? => None,
+        _ if points.is_empty() => Some(Gap::Unexplained),
+        _ => Some(Gap::Deleted),
+    })
+}
+
+/// Whether `node` has marked its copy as the volume's current one.
+pub fn is_completed_by(mark: &Mark, node: &str, volume: &VolumeRecord) -> bool {
+    mark.owner == volume.id && mark.state == CopyState::Complete && mark.node.as_deref() == Some(node)
 }
 
 /// The store can be wrong, as after its restore from a backup, so a mark that says otherwise wins.
@@ -80,52 +148,59 @@ fn is_unmarkable(error: &std::io::Error) -> bool {
     matches!(error.kind(), Unsupported | PermissionDenied | ReadOnlyFilesystem)
 }
 
-/// Which copies to delete.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Deletion {
-    /// Stale and partial ones.
-    Stale,
-    /// Every image but the current one, and stale or partial directories.
-    Diverged,
-    /// The volume was removed: every image, and stale or partial directories. The current directory only loses its
-    /// marks.
-    Removed,
+/// Undoes the creation of a volume that has no record, and that no job has used.
+pub fn discard_new(storage: &Storage, volume: &VolumeRecord) -> Result<()> {
+    let location = location(volume);
+    if volume.directory().is_none() {
+        storage.delete(&location, &Selection::all())?;
+    } else if let Some(root) = storage.open(&location)?
+        && root.mark()?.is_some_and(|mark| mark.owner == volume.id)
+    {
+        root.remove_marks(&root.scan(&root.own_selection(&volume.id)?)?)?;
+    }
+    inventory::forget(storage, &volume.id);
+    Ok(())
 }
 
-/// Deletes this node's copy if `deletion` selects it, and returns its previous state. Keeps a directory that may hold
-/// the only copy of its files.
+/// Deletes this node's copy if `deletion` selects it. The caller has checked that it isn't the last.
 pub fn delete(
     storage: &Storage,
     node: &str,
     volume: &VolumeRecord,
     deletion: Deletion,
+    options: Options,
     _: &Lock,
-) -> Result<Option<CopyView>> {
-    let Some(copy) = describe(storage, node, volume)? else { return Ok(None) };
-    let location = location(volume);
-    let Some(root) = storage.open(&location)? else { return Ok(None) };
-    // A directory that is marked as complete may be the current one on shared storage, or of a migration that is about
-    // to commit.
-    let may_be_current =
-        volume.is_current_on(node) || root.mark()?.is_some_and(|mark| mark.state == CopyState::Complete);
-    let is_deleted = match (copy.state, deletion, root.image().is_some()) {
-        (_, Deletion::Removed, true) => true,
-        (_, Deletion::Diverged, true) => !volume.is_current_on(node),
-        (CopyStatus::Stale | CopyStatus::Partial, ..) => !may_be_current,
-        _ => false,
-    };
-    // Only file systems that bear the volume's mark are its own. Others are mounted here from elsewhere.
-    let own = root.own_selection(&volume.id)?;
-    if deletion == Deletion::Removed && !is_deleted {
-        root.remove_marks(&root.scan(&own)?)?;
+) -> Result<Verdict> {
+    let (location, is_removed) = (location(volume), deletion == Deletion::Removed);
+    let mut verdict = Verdict::Kept;
+    if let (Some(copy), Some(root)) = (describe(storage, node, volume)?, storage.open(&location)?) {
+        let is_image = root.image().is_some();
+        // A copy that is marked as complete may be the current one on shared storage, or of a migration that is about
+        // to commit.
+        let is_complete = root.mark()?.is_some_and(|mark| mark.state == CopyState::Complete);
+        if deletion.selects(volume, &copy) && (!is_complete || is_image && deletion != Deletion::Stale) {
+            let is_allowed = is_image || options.empties_any_directory || storage.has_created(&volume.id, &root);
+            verdict = if is_allowed { Verdict::Deleted(copy) } else { Verdict::Protected(copy) };
+        }
+        // Only file systems that bear the volume's mark are its own. Others are mounted here from elsewhere.
+        let own = root.own_selection(&volume.id)?;
+        match verdict {
+            _ if options.is_dry_run => {}
+            Verdict::Deleted(_) => {
+                if !is_image {
+                    // After a power failure, the remaining files must not pass for a consistent copy.
+                    root.set_mark(&volume.id, CopyState::Partial, &[])?;
+                }
+                drop(root);
+                storage.delete(&location, &own)?;
+                storage.set_baseline(&volume.id, &Baseline::default())?;
+            }
+            _ if is_removed => root.remove_marks(&root.scan(&own)?)?,
+            _ => {}
+        }
     }
-    drop(root);
-    if is_deleted {
-        storage.delete(&location, &own)?;
+    if is_removed && !options.is_dry_run {
+        inventory::forget(storage, &volume.id);
     }
-    if is_deleted || deletion == Deletion::Removed {
-        storage.set_baseline(&volume.id, &Baseline::default())?;
-    }
-    Ok(is_deleted.then_some(copy))
+    Ok(verdict)
 }

@@ -5,7 +5,11 @@
 //! | [`attach`] | attaches volumes to a job, and fetches their current copies |
 //! | [`mounts`] | the mounts that a job's shim sets up |
 //! | [`copies`] | the state of this node's copy of a volume |
+//! | [`records`], [`users`] | the volumes in the store, and the jobs that have them |
+//! | [`inventory`], [`registration`] | this node's own list of its volumes, which corrects a restored store |
 //! | [`commands`] | `migd volume` |
+//! | [`survey`], [`deletion`], [`protocol`] | finds and deletes copies on all nodes |
+//! | [`leaving`] | marks a copy as stale after an interrupted transfer |
 //! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
 //! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
 //! | [`send`], [`receive`] | the two sides of a file transfer; [`transfers`] lists those in progress |
@@ -17,14 +21,43 @@
 //!   the transaction that changes the job's owner, after the copy is durable at the target.
 //! * A volume has at most one job.
 //! * No job starts on a copy that isn't current, unless `--allow-stale` is given.
+//! * Only `--force` deletes a job's volume, a directory's last copy, or files in a directory that migd didn't create.
 
 pub mod attach;
 pub mod commands;
 pub mod copies;
+pub mod deletion;
+pub mod inventory;
+pub mod leaving;
 pub mod mounts;
 pub mod paths;
 pub mod plan;
+pub mod protocol;
 pub mod receive;
+pub mod records;
+pub mod registration;
 pub mod send;
 pub mod snapshot;
+pub mod survey;
 pub mod transfers;
+pub mod users;
+
+use std::sync::Arc;
+
+use api::{ApiError, ErrorKind};
+use volumes::StorageError;
+
+use crate::node::Node;
+
+/// Runs file operations on a blocking thread.
+///
+/// # Errors
+/// The error of `work`, prefixed with the node's name.
+pub async fn blocking<T: Send + 'static>(
+    node: &Arc<Node>,
+    work: impl FnOnce(&Node) -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let owned = Arc::clone(node);
+    let done = tokio::task::spawn_blocking(move || work(&owned)).await.map_err(ApiError::internal)?;
+    done.map_err(|error| ApiError::new(ErrorKind::Conflict, format!("node {}: {error}", node.name)))
+}

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use api::{ApiError, ErrorKind, JobStorage, Mount, NodeSource, Source, StorageFile};
 use volumes::{Location, Root, Selection, Storage};
 
-use super::copies;
+use super::{copies, inventory};
 
 /// The directory that covers a stale copy.
 const NOTICE_DIRECTORY: &str = "stale-notice";
@@ -35,7 +35,13 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
     let mut prepared = Prepared::default();
     for mount in &storage.mounts {
         let location = match &mount.source {
-            Source::Volume(volume) => copies::location(volume),
+            Source::Volume(volume) => {
+                if let Some(gap) = copies::gap(node, volume).map_err(ApiError::internal)? {
+                    return Err(ApiError::new(ErrorKind::Conflict, gap.message(&volume.node, volume)));
+                }
+                inventory::note(node, volume);
+                copies::location(volume)
+            }
             Source::Scratch(name) => Location::Scratch(name.clone()),
             _ => {
                 prepared.file.mounts.push(mount.with(NodeSource::Tmpfs));

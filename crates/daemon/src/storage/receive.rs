@@ -37,6 +37,7 @@ pub async fn take(node: &Arc<Node>, stream: PeerStream, arriving: Arriving) -> i
             tokio::time::sleep(REMAINS_STEP).await;
         }
     }
+    super::leaving::settle(node).await;
     let (link, storage) = (accept(stream).await?, Arc::clone(&node.storage));
     let served = tokio::task::spawn_blocking(move || volumes::transfer::serve(link, &storage))
         .await

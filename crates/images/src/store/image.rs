@@ -35,6 +35,9 @@ pub struct ImageInfo {
     pub size_bytes: u64,
     /// The number of layers.
     pub layers: usize,
+    /// The names of the jobs that have it. The store leaves this to its caller.
+    #[serde(default)]
+    pub jobs: Vec<String>,
 }
 
 impl Image {
@@ -108,6 +111,7 @@ impl fmt::Debug for Image {
 impl ImageInfo {
     pub(super) fn new(entry: &Entry, index: &Index) -> ImageInfo {
         ImageInfo {
+            jobs: Vec::new(),
             id: entry.document.id.clone(),
             names: index.names_of(&entry.document.id),
             created_ms: entry.document.created_ms,

@@ -112,6 +112,14 @@ impl Index {
         self.images.values().map(|slot| &*slot.entry)
     }
 
+    /// The size of the layers that only these images need.
+    pub(super) fn exclusive_bytes(&self, ids: &[Digest]) -> u64 {
+        let others = self.entries().filter(|entry| !ids.contains(&entry.document.id));
+        let needed: HashSet<_> =
+            others.flat_map(|entry| &entry.layers).map(|layer| &layer.0).chain(self.pins.keys()).collect();
+        self.layers.iter().filter(|(id, _)| !needed.contains(id)).map(|(_, record)| record.size_bytes()).sum()
+    }
+
     pub(super) fn contains(&self, id: &Digest) -> bool {
         self.images.contains_key(id)
     }

@@ -31,6 +31,7 @@ use crate::wire::Channel;
 pub struct Store {
     shared: Arc<Shared>,
     limits: Limits,
+    is_dry_run: bool,
 }
 
 /// The effect of [`Store::remove`] or [`Store::prune`].
@@ -57,7 +58,12 @@ impl Store {
 
     /// Like [`Store::open`], with other limits for the layers that it receives.
     pub fn open_with_limits(directory: &Path, limits: Limits) -> Result<Arc<Store>> {
-        Ok(Arc::new(Store { shared: Arc::new(Shared::load(directory)?), limits }))
+        Ok(Arc::new(Store { shared: Arc::new(Shared::load(directory)?), limits, is_dry_run: false }))
+    }
+
+    /// A view of the store in which [`Store::remove`] and [`Store::prune`] only report their effect.
+    pub fn dry_run(&self) -> Arc<Store> {
+        Arc::new(Store { shared: Arc::clone(&self.shared), limits: self.limits, is_dry_run: true })
     }
 
     /// Stores the image that [`send`](crate::send) writes to the other end of `stream`. It is on disk on return.
@@ -107,7 +113,9 @@ impl Store {
                 .with_hint("`migd image ls` lists the images"));
         };
         if let Some(name) = name.filter(|_| index.names_of(&id).len() > 1) {
-            index.untag(&self.shared.disk, &name)?;
+            if !self.is_dry_run {
+                index.untag(&self.shared.disk, &name)?;
+            }
             return Ok(Removed { untagged: vec![name], ..Removed::default() });
         }
         let idle = index.idle_since(&id);
@@ -148,6 +156,12 @@ impl Store {
         }
         if idle.is_none() || index.idle_since(id) != idle {
             return Ok(false);
+        }
+        if self.is_dry_run {
+            removed.untagged.extend(index.names_of(id));
+            removed.images.push(id.clone());
+            removed.freed_bytes = index.exclusive_bytes(&removed.images);
+            return Ok(true);
         }
         removed.untagged.extend(index.delete(&self.shared.disk, id)?);
         removed.images.push(id.clone());

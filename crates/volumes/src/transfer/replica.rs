@@ -94,6 +94,11 @@ impl ExaminedTree {
             Some(_) => Before::Filled,
         };
         let root = root.map_or_else(|| storage.open_or_create(&spec.location), Ok)?;
+        if let (Before::Absent, Location::Directory(_), Selection::AllExcept(_)) =
+            (&before, &spec.location, &spec.selection)
+        {
+            storage.set_created(&spec.owner, Some(&root));
+        }
         if marked.is_empty() && !matches!(spec.selection, Selection::Files(_)) {
             marked.push(Vec::new());
         }
@@ -254,6 +259,9 @@ impl Replica {
         self.stash.clear(&self.root.folder).at(|| self.root.shown(&[]))?;
         let Replica { storage, spec, root, .. } = &self;
         let is_directory = matches!(spec.location, Location::Directory(_));
+        if matches!(self.before, Before::Absent) {
+            storage.set_created(&spec.owner, None);
+        }
         if let (Before::Filled, _) | (_, Selection::Files(_)) = (&self.before, &spec.selection)
             && !matches!(spec.location, Location::Scratch(_))
         {

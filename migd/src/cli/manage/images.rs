@@ -68,12 +68,21 @@ enum ImageCommand {
         /// Image names, IDs or unique ID prefixes. Removing one of several names keeps the image
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
+        /// Also remove the image of a job that is checkpointed, lost, or on a node that is down
+        #[arg(short, long)]
+        force: bool,
+        /// Show what would be deleted, without changing anything
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Remove the images that have no name and that no job uses
     Prune {
         /// Also remove unused images that have a name
         #[arg(short, long)]
         all: bool,
+        /// Show what would be deleted, without changing anything
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 
@@ -82,8 +91,11 @@ pub async fn image(target: &Target, args: ImageArgs) -> anyhow::Result<ExitCode>
     let (client, mut options) = (target.client()?, SourceOptions::default());
     let origin = match args.command {
         ImageCommand::Ls { quiet } => return list(&client, quiet).await,
-        ImageCommand::Prune { all } => return remove(&client, [ImageRequest::Prune { all }]).await,
-        ImageCommand::Rm { images } => return remove(&client, images.into_iter().map(ImageRequest::Remove)).await,
+        ImageCommand::Prune { all, dry_run } => return remove(&client, [ImageRequest::Prune { all }], dry_run).await,
+        ImageCommand::Rm { images, force, dry_run } => {
+            let qualify = |request| if force { ImageRequest::Force(Box::new(request)) } else { request };
+            return remove(&client, images.into_iter().map(ImageRequest::Remove).map(qualify), dry_run).await;
+        }
         ImageCommand::Pull { image, insecure } => {
             options.tls_verify = !insecure;
             image.parse()
@@ -149,22 +161,31 @@ async fn list(client: &Client, quiet: bool) -> anyhow::Result<ExitCode> {
     let rows = images.iter().flat_map(|image| {
         let created = image.created_ms.map_or("-".into(), |at| format!("{} ago", age(unix_ms().saturating_sub(at))));
         let names = image.names.iter().map(|name| sanitize(name)).chain(image.names.is_empty().then(|| "-".into()));
-        names.map(move |name| [name, image.id.short().to_owned(), created.clone(), size(image.size_bytes)])
+        let jobs = if image.jobs.is_empty() { "-".to_owned() } else { sanitize(&image.jobs.join(",")) };
+        names
+            .map(move |name| [name, image.id.short().to_owned(), created.clone(), size(image.size_bytes), jobs.clone()])
     });
-    print_table(["NAME", "ID", "CREATED", "SIZE"].map(str::to_owned), rows)?;
+    print_table(["NAME", "ID", "CREATED", "SIZE", "JOBS"].map(str::to_owned), rows)?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Sends requests that remove images. A failure of one doesn't stop the others.
-async fn remove(client: &Client, requests: impl IntoIterator<Item = ImageRequest>) -> anyhow::Result<ExitCode> {
+async fn remove(
+    client: &Client,
+    requests: impl IntoIterator<Item = ImageRequest>,
+    dry_run: bool,
+) -> anyhow::Result<ExitCode> {
     let mut code = ExitCode::SUCCESS;
+    let [untag, delete, free] =
+        if dry_run { ["would untag", "would delete", "would free"] } else { ["untagged", "deleted", "freed"] };
     for request in requests {
+        let request = if dry_run { ImageRequest::DryRun(Box::new(request)) } else { request };
         match client.request::<Removed>(&DaemonRequest::Images(request)).await {
             Ok(removed) if output::is_json() => output::result(&removed, "")?,
             Ok(Removed { untagged, images, freed_bytes, .. }) => {
-                let names = untagged.iter().map(|name| format!("untagged {}\n", sanitize(name)));
-                let images = images.iter().map(|id| format!("deleted {id}\n"));
-                let freed = (freed_bytes > 0).then(|| format!("freed {}\n", size(freed_bytes)));
+                let names = untagged.iter().map(|name| format!("{untag} {}\n", sanitize(name)));
+                let images = images.iter().map(|id| format!("{delete} {id}\n"));
+                let freed = (freed_bytes > 0).then(|| format!("{free} {}\n", size(freed_bytes)));
                 print(&names.chain(images).chain(freed).collect::<String>())?;
             }
             Err(error) => {

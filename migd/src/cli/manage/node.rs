@@ -10,10 +10,14 @@ use crate::cli::migrate::balance::{self, LendArgs, UnlendArgs};
 use crate::cli::migrate::drain::{self, DrainArgs};
 use crate::cli::migrate::undrain::{self, UndrainArgs};
 use crate::cli::run::placement::{self, LabelArgs};
-use crate::cli::shared::output::{self, command_line};
+use crate::cli::shared::duration::age;
+use crate::cli::shared::output::{self, command_line, sanitize};
 use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
-use api::{AddressRequest, ApiError, DaemonRequest, ErrorKind, ForgottenNode, JobList, JobView, NodeList};
+use api::{
+    AddressRequest, ApiError, DaemonRequest, ErrorKind, ForgottenNode, JobListing, JobState, JobView, NodeList,
+    VolumeList, VolumeRequest, VolumeView, unix_ms,
+};
 use host::stdout::{print, print_json};
 
 /// Arguments of `migd node`.
@@ -39,7 +43,7 @@ enum NodeCommand {
     Lend(LendArgs),
     /// Make a lent node an ordinary one again
     Unlend(UnlendArgs),
-    /// Remove a permanently lost node from the cluster, and list its jobs
+    /// Remove a permanently lost node from the cluster, and list its jobs and volumes
     #[command(
         after_help = "Releases the node's name and the addresses of its jobs. Jobs started with --restart are restarted \
         on other nodes; `migd ps -a` lists the others as lost. A node that still responds cannot be removed: migrate \
@@ -50,6 +54,9 @@ enum NodeCommand {
         // The ID `node` is taken by the global option.
         #[arg(value_name = "NODE", id = "to_forget")]
         to_forget: String,
+        /// Show the jobs and volumes that would be lost, without changing anything
+        #[arg(long)]
+        dry_run: bool,
         /// Print as JSON
         #[arg(long)]
         json: bool,
@@ -58,14 +65,14 @@ enum NodeCommand {
 
 /// `migd node`.
 pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
-    let (name, json) = match args.command {
+    let (name, dry_run, json) = match args.command {
         NodeCommand::Ls(args) => return listing::nodes(target, args).await,
         NodeCommand::Drain(args) => return drain::drain(target, *args).await,
         NodeCommand::Undrain(args) => return undrain::undrain(target, args).await,
         NodeCommand::Label(args) => return placement::label(target, args).await,
         NodeCommand::Lend(args) => return balance::lend(target, args).await,
         NodeCommand::Unlend(args) => return balance::unlend(target, args).await,
-        NodeCommand::Forget { to_forget, json } => (to_forget, json),
+        NodeCommand::Forget { to_forget, dry_run, json } => (to_forget, dry_run, json),
     };
     let client = target.client()?;
     let name = node_name(&client, name);
@@ -79,20 +86,32 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
         .hint(remedy)
         .into());
     }
-    let JobList { mut jobs, .. } = client.request(&DaemonRequest::Jobs { all: false }).await?;
-    jobs.retain(|job| job.node == name);
+    let Losses { mut jobs, idle, volumes } = Losses::of(&client, &name).await?;
+    if dry_run {
+        if nodes.iter().all(|node| node.name != name) {
+            let error = ApiError::new(ErrorKind::NotFound, format!("there is no node {name}"));
+            return Err(error.hint("`migd nodes` lists the nodes").into());
+        }
+        let mut text = format!("would remove node {name}\n");
+        text.extend(jobs.iter().chain(&idle).map(|job| format!("job {} would be lost\n", sanitize(&job.name))));
+        text.extend(volumes.iter().map(|volume| describe_loss(volume, "would lose")));
+        output::result(&serde_json::json!({ "node": name, "lost": jobs, "stopped": idle, "volumes": volumes }), &text)?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let request = AddressRequest::ForgetNode { node: name.clone(), gone: true };
     let ForgottenNode { forgotten, restarted, waiting } = client.request(&DaemonRequest::Addresses(request)).await?;
     jobs.retain(|job| forgotten.jobs.contains(&job.name));
     if json {
         let blocks = forgotten.blocks;
         print_json(&serde_json::json!({
-            "node": name, "blocks": blocks, "lost": jobs, "restarted": restarted, "waiting": waiting
+            "node": name, "blocks": blocks, "lost": jobs, "restarted": restarted, "waiting": waiting,
+            "stopped": idle, "volumes": volumes
         }))?;
         return Ok(ExitCode::SUCCESS);
     }
-    if jobs.is_empty() {
-        print(&format!("removed node {name}; it had no jobs\n"))?;
+    let volumes: String = volumes.iter().map(|volume| describe_loss(volume, "has lost")).collect();
+    if jobs.is_empty() && idle.is_empty() {
+        print(&format!("removed node {name}; it had no jobs\n{volumes}"))?;
         return Ok(ExitCode::SUCCESS);
     }
     print(&format!("removed node {name}. Its jobs:\n"))?;
@@ -100,15 +119,61 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
         let again = restarted.iter().find(|other| other.name == job.name);
         let waits = waiting.iter().any(|other| other.name == job.name);
         match (again, waits) {
+            _ if idle.iter().any(|other| other.id == job.id) => "lost while stopped".to_owned(),
             (Some(again), _) => format!("restarted on {}", again.node),
             (None, true) => "restart pending".to_owned(),
             (None, false) => "lost".to_owned(),
         }
     };
     let row = |job: &JobView| [job.name.clone(), outcome(job), job.address.to_string(), command_line(&job.argv)];
-    print_table(["NAME", "STATE", "ADDRESS", "COMMAND"].map(str::to_owned), jobs.iter().map(row))?;
+    print_table(["NAME", "STATE", "ADDRESS", "COMMAND"].map(str::to_owned), jobs.iter().chain(&idle).map(row))?;
+    print(&volumes)?;
     for job in waiting {
         output::inform(&format!("job {} can't be restarted yet and will be retried: {}", job.name, job.reason));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The jobs and data that are lost with a node.
+struct Losses {
+    jobs: Vec<JobView>,
+    /// Its stopped jobs, and its exited jobs that have volumes.
+    idle: Vec<JobView>,
+    volumes: Vec<VolumeView>,
+}
+
+impl Losses {
+    async fn of(client: &api::Client, node: &str) -> anyhow::Result<Losses> {
+        let volumes = DaemonRequest::Volumes(VolumeRequest::List { volume: None });
+        let (listing, volumes) = tokio::join!(
+            client.request::<JobListing>(&DaemonRequest::Jobs { all: true }),
+            client.request::<VolumeList>(&volumes)
+        );
+        // A daemon of an early release has no volumes.
+        let mut volumes = volumes.map(|list| list.volumes).unwrap_or_else(|error| {
+            output::note(&format!("can't list the volumes of node {node}: {error}"));
+            Vec::new()
+        });
+        let (mut jobs, mut idle) = (Vec::new(), Vec::new());
+        for job in listing?.jobs.into_iter().filter(|job| job.node == node) {
+            if job.state != JobState::Exited {
+                jobs.push(job.base);
+            } else if job.service.stopped || volumes.iter().any(|volume| volume.jobs.contains(&job.name)) {
+                idle.push(job.base);
+            }
+        }
+        volumes.retain(|volume| volume.node == node && volume.shared_with.is_empty());
+        Ok(Losses { jobs, idle, volumes })
+    }
+}
+
+fn describe_loss(volume: &VolumeView, verb: &str) -> String {
+    let job = volume.job.as_ref().map(|job| format!(" of job {job}")).unwrap_or_default();
+    let rest = match volume.copies.iter().filter_map(|copy| Some((copy.since_ms?, &copy.node))).max() {
+        Some((since_ms, node)) => {
+            format!("node {node} has one that is {} old", age(unix_ms().saturating_sub(since_ms)))
+        }
+        None => "no node that responds has another".to_owned(),
+    };
+    format!("volume {}{job} {verb} its current copy; {rest}\n", sanitize(&volume.name))
 }

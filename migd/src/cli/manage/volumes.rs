@@ -51,18 +51,26 @@ enum VolumeCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Remove one or more unused volumes
+    /// Remove one or more volumes that no job has
     #[command(
         visible_alias = "remove",
         after_help = "A managed volume is deleted on all nodes. For a directory volume, the current copy remains as an \
-        ordinary directory, and the stale copies are emptied."
+        ordinary directory, and the stale copies are emptied if migd created their directories."
     )]
     Rm {
         /// Volume names, paths or ID prefixes
         #[arg(required = true, value_name = "VOLUME")]
         volumes: Vec<String>,
+        /// Also remove the volume of a stopped, exited or lost job, and the last copy of a directory volume
+        #[arg(short, long)]
+        force: bool,
+        /// Show what would be deleted, without changing anything
+        #[arg(long)]
+        dry_run: bool,
     },
-    /// Delete stale and partial copies on all nodes; current copies are never deleted
+    /// Delete stale and partial copies on all nodes, if the current copy is confirmed to exist
+    #[command(after_help = "Also deletes the copies of volumes that were removed while their node was down, and the \
+        unused writable layers of interrupted upgrades.")]
     Prune {
         /// Volume to prune, by name, path or ID prefix [default: all volumes]
         #[arg(value_name = "VOLUME")]
@@ -70,6 +78,13 @@ enum VolumeCommand {
         /// Also delete copies of managed volumes that contain changes missing from the current copy
         #[arg(long)]
         diverged: bool,
+        /// Also empty the stale copies in directories that migd didn't create
+        // No -f, which Docker's users type out of habit.
+        #[arg(long)]
+        force: bool,
+        /// Show what would be deleted, without changing anything
+        #[arg(long)]
+        dry_run: bool,
         /// Print the deleted copies as JSON
         #[arg(long)]
         json: bool,
@@ -103,10 +118,16 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
                 if json { print_json(&volume)? } else { print(&describe(&volume))? }
             }
         }
-        VolumeCommand::Rm { volumes } => {
+        VolumeCommand::Rm { volumes, force, dry_run } => {
             let mut code = ExitCode::SUCCESS;
             for volume in volumes {
-                match send(&client, VolumeRequest::Remove { volume }).await {
+                match send(&client, qualify(VolumeRequest::Remove { volume }, force, dry_run)).await {
+                    Ok(removed) if dry_run => removed.iter().try_for_each(|volume| {
+                        output::result(
+                            volume,
+                            &format!("would remove volume {}\n{}", sanitize(&volume.name), deleted(volume, true)),
+                        )
+                    })?,
                     Ok(removed) => removed.iter().try_for_each(|volume| output::result(volume, ""))?,
                     Err(error) => {
                         failure::show(&error);
@@ -116,18 +137,30 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
             }
             return Ok(code);
         }
-        VolumeCommand::Prune { volume, diverged, json } => {
-            let mut volumes = send(&client, VolumeRequest::Prune { volume, diverged }).await?;
+        VolumeCommand::Prune { volume, diverged, force, dry_run, json } => {
+            let mut volumes = send(&client, qualify(VolumeRequest::Prune { volume, diverged }, force, dry_run)).await?;
             volumes.retain(|volume| !volume.copies.is_empty());
-            let lines = volumes.iter().flat_map(|volume| {
-                volume.copies.iter().map(|copy| {
-                    format!("deleted the {} copy of {} on node {}\n", copy.state, sanitize(&volume.name), copy.node)
-                })
-            });
+            let lines = volumes.iter().map(|volume| deleted(volume, dry_run));
             if json { print_json(&volumes)? } else { print(&lines.collect::<String>())? }
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Adds the options in a form that a daemon of an earlier release refuses.
+fn qualify(request: VolumeRequest, force: bool, dry_run: bool) -> VolumeRequest {
+    let request = if force { VolumeRequest::Force(Box::new(request)) } else { request };
+    if dry_run { VolumeRequest::DryRun(Box::new(request)) } else { request }
+}
+
+/// One line for each deleted copy.
+fn deleted(volume: &VolumeView, dry_run: bool) -> String {
+    let (verb, name) = (if dry_run { "would delete" } else { "deleted" }, sanitize(&volume.name));
+    volume
+        .copies
+        .iter()
+        .map(|copy| format!("{verb} the {} copy of {name} on node {}\n", copy.state, copy.node))
+        .collect()
 }
 
 async fn send(client: &Client, request: VolumeRequest) -> anyhow::Result<Vec<VolumeView>> {
@@ -165,6 +198,11 @@ fn describe(volume: &VolumeView) -> String {
         line("shared", &format!("with {}", volume.shared_with.join(", ")));
     }
     line("job", volume.job.as_deref().unwrap_or("-"));
+    if let [_, others @ ..] = &volume.jobs[..]
+        && !others.is_empty()
+    {
+        line("other jobs", &others.join(", "));
+    }
     line("created", &format!("{} ago", age(unix_ms().saturating_sub(volume.created_ms))));
     for copy in &volume.copies {
         line("copy", &format!("{}:{} ({})", copy.node, copy.path, state(copy)));

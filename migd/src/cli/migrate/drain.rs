@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use super::idle::{self, Mode};
 use super::limits::LimitOverrides;
 use super::move_job::{span, time};
 use crate::cli::Target;
@@ -19,6 +20,7 @@ use api::{
 };
 use host::stdout::{print, print_json};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// How long after `--timeout` the command waits for the daemon to report the timeout.
 const GRACE: Duration = Duration::from_secs(5);
@@ -78,12 +80,8 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         until_boot: args.shutdown,
     };
     let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
-    let deadline = async {
-        match args.timeout {
-            Some(limit) => tokio::time::sleep(limit + GRACE).await,
-            None => std::future::pending().await,
-        }
-    };
+    let end = args.timeout.and_then(|limit| Instant::now().checked_add(limit));
+    let deadline = sleep_until(end.map(|end| end + GRACE));
     tokio::pin!(deadline);
     let mut options = args.files.to_options(&[])?;
     options.limits = args.limits.to_limits();
@@ -104,14 +102,17 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
         }
     };
     report.notes.iter().for_each(|note| output::note(note));
+    let mut predictions = HashMap::new();
     if args.dry_run {
         note_connections(&client, &mut report).await;
-        let predictions = tokio::select! {
+        predictions = tokio::select! {
             predictions = predict(&client, &report, &options) => predictions,
             () = &mut deadline => HashMap::new(),
             _ = interrupt.recv() => return Ok(ExitCode::from(failure::INTERRUPTED)),
         };
-        print_plan(&report, &predictions, args.json)?;
+        if !args.json {
+            print_plan(&report, &predictions)?;
+        }
     }
     let mut list = ProgressTable::new(!args.json && !args.dry_run, &report);
     list.begin(&report)?;
@@ -141,11 +142,41 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
     if !args.dry_run && report.outcome != Some(DrainOutcome::TimedOut) {
         note_connections(&client, &mut report).await;
     }
-    if args.json && !args.dry_run {
-        print_json(&report)?;
+    let mut items = Vec::new();
+    if matches!(report.outcome, Some(DrainOutcome::Empty | DrainOutcome::Remaining | DrainOutcome::Planned)) {
+        let mode = match (args.shutdown, args.dry_run) {
+            (true, _) => Mode::Leave,
+            (_, true) => Mode::Plan,
+            _ => Mode::Move,
+        };
+        let is_finished = tokio::select! {
+            finished = idle::drain(&client, &report.node, mode, &mut items) => finished.map(|()| true)?,
+            () = sleep_until(end) => false,
+            _ = interrupt.recv() => return Ok(interrupted(&report)),
+        };
+        if !is_finished && mode == Mode::Move {
+            report.outcome = Some(DrainOutcome::TimedOut);
+        }
+    }
+    let staying = idle::staying(&report.node, &items);
+    output::warn(&staying);
+    if args.json {
+        let mut result = host::json::to_value(&report)?;
+        result["idle"] = host::json::to_value(&items)?;
+        for (index, job) in report.jobs.iter().enumerate().filter(|_| args.dry_run) {
+            result["jobs"][index]["prediction"] = host::json::to_value(predictions.get(&job.id))?;
+        }
+        print_json(&result)?;
     }
     let outcome = report.outcome.unwrap_or(DrainOutcome::Remaining);
-    Ok(print_outcome(&report, outcome, &args)?)
+    Ok(print_outcome(&report, outcome, !staying.is_empty(), &args)?)
+}
+
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
 }
 
 /// Names the connections that a reboot of the node would cut, because they still pass through its gateway.
@@ -181,14 +212,8 @@ async fn predict(client: &Client, report: &DrainReport, options: &MigrationOptio
 }
 
 /// Prints the result of a dry run.
-fn print_plan(report: &DrainReport, predictions: &HashMap<String, Prediction>, json: bool) -> anyhow::Result<()> {
-    if json {
-        let mut plan = host::json::to_value(report)?;
-        for (index, job) in report.jobs.iter().enumerate() {
-            plan["jobs"][index]["prediction"] = host::json::to_value(predictions.get(&job.id))?;
-        }
-        print_json(&plan)?;
-    } else if !report.jobs.is_empty() {
+fn print_plan(report: &DrainReport, predictions: &HashMap<String, Prediction>) -> anyhow::Result<()> {
+    if !report.jobs.is_empty() {
         let row = |job: &DrainJob| {
             let [name, target, state, _] = cells(job);
             let [downtime, duration, bytes] = predictions.get(&job.id).map_or_else(Default::default, |prediction| {
@@ -235,7 +260,12 @@ fn interrupted(report: &DrainReport) -> ExitCode {
 }
 
 /// Prints the outcome and the operator's next step, and returns the exit status.
-fn print_outcome(report: &DrainReport, outcome: DrainOutcome, args: &DrainArgs) -> std::io::Result<ExitCode> {
+fn print_outcome(
+    report: &DrainReport,
+    outcome: DrainOutcome,
+    has_data: bool,
+    args: &DrainArgs,
+) -> std::io::Result<ExitCode> {
     let node = &report.node;
     let blocked: Vec<&DrainJob> = report.jobs.iter().filter(|job| job.state == DrainState::Stays).collect();
     // Jobs with the same obstacles are listed together.
@@ -253,11 +283,12 @@ fn print_outcome(report: &DrainReport, outcome: DrainOutcome, args: &DrainArgs) 
         failure::report(failure::REFUSED, &message, None);
     }
     let left = count(report, DrainState::Waiting) + count(report, DrainState::Moving) + blocked.len();
+    let state = if has_data { "runs no jobs, still has data," } else { "is empty" };
     let (status, message, hint) = match outcome {
         DrainOutcome::Empty => {
             let until = if args.shutdown { "its next boot".into() } else { format!("you run: migd undrain {node}") };
             if !args.json {
-                print(&format!("node {node} is empty and accepts no jobs until {until}\n"))?;
+                print(&format!("node {node} {state} and accepts no jobs until {until}\n"))?;
             }
             return Ok(ExitCode::SUCCESS);
         }
@@ -279,6 +310,10 @@ fn print_outcome(report: &DrainReport, outcome: DrainOutcome, args: &DrainArgs) 
                 jobs(left)
             );
             (failure::REMAINING, message, None)
+        }
+        DrainOutcome::TimedOut if left == 0 && has_data => {
+            let message = format!("timed out with stopped jobs or volumes left on node {node}");
+            (failure::TIMED_OUT, message, Some(format!("continue with: migd drain {node}")))
         }
         DrainOutcome::TimedOut => {
             let moving = jobs(count(report, DrainState::Moving));

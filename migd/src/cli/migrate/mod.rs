@@ -3,6 +3,7 @@
 pub mod balance;
 pub mod checkpoints;
 pub mod drain;
+mod idle;
 mod limits;
 pub mod move_job;
 pub mod undrain;

@@ -18,7 +18,7 @@ use crate::network::{gateway, lan_prefixes};
 use crate::node::Node;
 use crate::placement::admission;
 use crate::placement::ledger::Claim;
-use crate::storage::attach::{self, Resolved};
+use crate::storage::attach::{self, Resolved, Start};
 use crate::storage::mounts::{self, Prepared};
 use crate::store::manifests::{Read, Records};
 
@@ -44,13 +44,22 @@ pub async fn claim(
     let mut definition = step.description.require_definition("started").map_err(Failure::Other)?;
     let (id, user) = (&step.description.id, user_of(step));
     let admission = admit(node, writer, step, &definition).await.map_err(refused)?;
+    let start = Start {
+        node,
+        id,
+        name: &step.description.name,
+        user: user.as_ref(),
+        last: &step.description.storage.storage,
+        is_replacement: step.is_new && definition.replaces.is_some(),
+        recovery: step.options.recovery,
+    };
     let mut resolved = Resolved::default();
     let claimed = async {
-        resolved.resolve(node, id, &mut definition, user.as_ref(), step.options.recovery).await.map_err(refused)?;
-        let mounted = resolved.storage.mounts.iter().map(|mount| mount.target.clone().into()).collect();
-        let stale = attach::directory::stale_copies(node, &definition.request, mounted).await.map_err(refused)?;
+        resolved.resolve(&start, &mut definition).await.map_err(refused)?;
+        let stale =
+            attach::directory::stale_copies(node, &definition.request, &resolved.storage).await.map_err(refused)?;
         let description = Description { definition: Some(Arc::new(definition.clone())), ..step.description.clone() };
-        let record = take_addresses(node, writer, step, &description, version, resolved.claim(id)).await?;
+        let record = take_addresses(node, writer, step, &description, version, resolved.claim()).await?;
         let finished = async {
             if admission.is_some() {
                 // After the claim: a drain lists the claims after it marks the node, so it either finds this job or
@@ -60,13 +69,14 @@ pub async fn claim(
             }
             gateway::ensure_synced(node).await?;
             held_addresses::release_used(&node.store, &record).await?;
+            resolved.confirm(node).await?;
             describe_run(node, step, definition, &record, resolved.storage.clone(), &stale).await
         };
         finished.await.map_err(refused)
     };
     let claimed = Box::pin(claimed).await;
-    if claimed.is_err() {
-        resolved.abandon(node, id).await;
+    if let Err(failure) = &claimed {
+        resolved.abandon(node, matches!(failure, Failure::Store(_))).await;
     }
     claimed.map(|(description, mounts)| (description, Ready { mounts, admission }))
 }

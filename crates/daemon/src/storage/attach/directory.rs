@@ -5,69 +5,117 @@
 //! volume.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use api::{ApiError, ErrorKind, RunRequest, User, unix_ms};
 use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
+use tokio::sync::watch;
 use volumes::{CopyState, Mark};
 
-use super::{blocking, fetch, list, put, refuse_if_used, user_of};
+use super::fallback;
 use crate::ids;
 use crate::migration::obstacles::quoted;
 use crate::node::Node;
-use crate::storage::copies;
+use crate::storage::records::{list, refuse_if_used, user_of};
+use crate::storage::{blocking, copies};
 
-/// Held while a directory is looked up and recorded, so that concurrent commands don't create two volumes for it.
-static LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static RESERVED: LazyLock<watch::Sender<Vec<String>>> = LazyLock::new(watch::Sender::default);
 
-/// The volume for a new job's directory. If there is none, records a new one, and creates the directory for `user` if
-/// necessary.
+/// Held from the lookup of directories until they are recorded, so that concurrent commands don't create two volumes
+/// for one.
+#[derive(Debug)]
+pub struct Reservation(Vec<String>);
+
+impl Reservation {
+    /// Waits until no other reservation overlaps these paths.
+    pub async fn new(paths: Vec<String>) -> Reservation {
+        let mut changes = RESERVED.subscribe();
+        let reserve = |reserved: &mut Vec<String>| {
+            let is_free = !reserved.iter().any(|other| paths.iter().any(|path| overlap(path, other)));
+            reserved.extend(paths.iter().filter(|_| is_free).cloned());
+            is_free
+        };
+        while !RESERVED.send_if_modified(reserve) {
+            changes.changed().await.expect("the sender is static");
+        }
+        Reservation(paths)
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        RESERVED.send_modify(|reserved| reserved.retain(|path| !self.0.contains(path)));
+    }
+}
+
+/// Whether one directory is or contains the other.
+pub fn overlap(one: &str, other: &str) -> bool {
+    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
+}
+
+/// The volume for a new job's directory; `None` if the directory is to become a new one.
 ///
 /// # Errors
 /// If the directory overlaps another volume, is a stale copy of an unknown volume, or matches several volumes.
-pub async fn find(
-    node: &Arc<Node>,
-    path: &str,
-    allow_stale_ms: Option<u64>,
-    user: Option<&User>,
-) -> Result<StoredVolume, ApiError> {
-    let _alone = LOCK.lock().await;
+pub async fn find(node: &Arc<Node>, path: &str, allow_stale_ms: Option<u64>) -> Result<Option<StoredVolume>, ApiError> {
     let (mut same_path, mark) = look_up(node, path).await?;
-    let stored = match take_own(node, &mut same_path, mark.as_ref()) {
-        Some(stored) => stored,
-        None => {
-            let mut idle = Vec::new();
-            for stored in same_path {
-                if mark.is_none() && user_of(&node.store, &stored.record).await?.is_none() {
-                    idle.push(stored);
-                }
-            }
-            match idle.len() {
-                0 => {
-                    refuse_orphan(node, path, mark.as_ref(), allow_stale_ms)?;
-                    put(&node.store, None, &new(node, path)?).await?
-                }
-                1 => idle.remove(0),
-                _ => {
-                    let places: Vec<_> = idle
-                        .iter()
-                        .map(|stored| format!("{} on node {}", &stored.record.id[..12], stored.record.node))
-                        .collect();
-                    let message = format!("several volumes have the path {path}: {}", places.join(", "));
-                    return Err(ApiError::new(ErrorKind::Ambiguous, message)
-                        .hint("start the job on one of those nodes, or forget the others: migd volume rm ID"));
-                }
-            }
+    if let Some(stored) = take_own(node, &mut same_path, mark.as_ref()) {
+        return Ok(Some(stored));
+    }
+    refuse_orphan(node, path, mark.as_ref(), allow_stale_ms)?;
+    let mut idle = Vec::new();
+    for stored in same_path {
+        if mark.is_none() && user_of(&node.store, &stored.record).await?.is_none() {
+            idle.push(stored);
         }
-    };
-    if stored.record.node == node.name && !Path::new(path).exists() {
+    }
+    if idle.len() < 2 {
+        return Ok(idle.pop());
+    }
+    let places = Vec::from_iter(idle.iter().map(|it| format!("{:.12} on node {}", it.record.id, it.record.node)));
+    let message = format!("several volumes have the path {path}: {}", places.join(", "));
+    Err(ApiError::new(ErrorKind::Ambiguous, message)
+        .hint("start the job on one of those nodes, or forget the others: migd volume rm ID"))
+}
+
+/// Creates the directory of a volume for `user` if it is missing, and marks it unless it has a mark. Returns the
+/// directories that it has created, innermost first.
+///
+/// # Errors
+/// As mkdir(2).
+pub async fn create(node: &Arc<Node>, volume: &VolumeRecord, user: Option<&User>) -> Result<Vec<PathBuf>, ApiError> {
+    let (path, volume) = (volume.name(), volume.clone());
+    let missing = Vec::from_iter(Path::new(path).ancestors().take_while(|it| !it.exists()).map(Path::to_owned));
+    let is_created = !missing.is_empty();
+    if is_created {
         let (uid, gid) = (user.map(|user| user.uid), user.map(|user| user.gid));
         let created = std::fs::create_dir_all(path).and_then(|()| std::os::unix::fs::chown(path, uid, gid));
         created.map_err(|error| {
             ApiError::new(ErrorKind::Invalid, format!("can't create {path} on node {}: {error}", node.name))
         })?;
     }
-    Ok(stored)
+    blocking(node, move |node| {
+        if let Some(root) = node.storage.open(&copies::location(&volume))?
+            && root.mark()?.is_none()
+        {
+            node.storage.set_created(&volume.id, is_created.then_some(&root));
+            copies::adopt(&node.storage, &volume, &root)?;
+        }
+        Ok(missing)
+    })
+    .await
+}
+
+/// Refuses to put an empty volume in the place of a surviving copy.
+///
+/// # Errors
+/// If the directory is marked, or overlaps a volume.
+pub async fn require_unmarked(node: &Arc<Node>, path: &str) -> Result<(), ApiError> {
+    if look_up(node, path).await?.1.is_none() {
+        return Ok(());
+    }
+    let message = format!("{path} on node {} holds a copy of a volume, which an empty one doesn't replace", node.name);
+    Err(ApiError::new(ErrorKind::Conflict, message).hint(move_away(node, path)))
 }
 
 /// The volume that a directory becomes for a job that is using it already.
@@ -98,9 +146,14 @@ pub async fn of_running_job(node: &Arc<Node>, path: &str) -> Result<VolumeRecord
 pub async fn stale_copies(
     node: &Arc<Node>,
     request: &RunRequest,
-    mounts: Vec<PathBuf>,
+    storage: &api::JobStorage,
 ) -> Result<Vec<PathBuf>, ApiError> {
-    let volumes = list(&node.store).await?;
+    let mut volumes = list(&node.store).await?;
+    // The job's own copies are about to become current.
+    volumes.retain(|stored| storage.volumes().all(|own| own.id != stored.record.id));
+    let targets = storage.mounts.iter().map(|mount| mount.target.as_str());
+    let mounts =
+        Vec::from_iter(targets.chain(storage.volumes().filter_map(VolumeRecord::directory)).map(PathBuf::from));
     let words = request.argv.iter().flat_map(|argument| argument.split([' ', '=', '\'', '"', '\n', ';', '<', '>']));
     let named: Vec<PathBuf> =
         words.filter(|word| word.starts_with('/')).take(256).chain([&*request.cwd]).map(Into::into).collect();
@@ -137,14 +190,14 @@ async fn look_up(node: &Arc<Node>, path: &str) -> Result<(Vec<StoredVolume>, Opt
     let overlaps = |StoredVolume { record, .. }: &&StoredVolume| {
         let is_here =
             record.is_current_on(&node.name) || mark.as_ref().is_some_and(|(_, mark)| mark.owner == record.id);
-        is_here
-            && record
-                .directory()
-                .is_some_and(|other| Path::new(other).starts_with(path) || Path::new(path).starts_with(other))
+        is_here && record.directory().is_some_and(|other| overlap(path, other))
     };
     if let Some(StoredVolume { record, .. }) = others.iter().find(overlaps) {
         let message = format!("{path} overlaps the volume {} on node {}", record.name(), node.name);
-        let hint = format!("use that volume, or forget it, which keeps its files: migd volume rm {}", &record.id[..12]);
+        let hint = format!(
+            "use that volume, or forget it, which keeps its files on node {}: migd volume rm {:.12}",
+            record.node, record.id
+        );
         return Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
     }
     Ok((same_path, mark.filter(|(marked, _)| *marked == depth).map(|(_, mark)| mark)))
@@ -162,18 +215,28 @@ fn take_own(node: &Node, volumes: &mut Vec<StoredVolume>, mark: Option<&Mark>) -
 fn refuse_orphan(node: &Node, path: &str, mark: Option<&Mark>, allow_stale_ms: Option<u64>) -> Result<(), ApiError> {
     let Some(mark) = mark.filter(|mark| mark.state != CopyState::Complete) else { return Ok(()) };
     let since_ms = mark.since.filter(|_| mark.state == CopyState::Stale).map(volumes::Time::unix_ms);
-    fetch::allow_stale(&format!("{path} has moved to another node"), &node.name, since_ms, allow_stale_ms).map_err(
-        |error| {
-            if since_ms.is_some() {
-                error
-            } else {
-                error.hint(format!("move it away: mv {0} {0}.old", quoted(Path::new(path))))
-            }
-        },
-    )
+    if fallback::is_allowed(since_ms, allow_stale_ms) {
+        return Ok(());
+    }
+    let (state, hint) = match since_ms.map(fallback::age) {
+        Some((age, enough)) => (
+            format!("the stale copy on node {} is {age} old", node.name),
+            format!("to start on that copy and lose all later changes, add: --allow-stale {enough}"),
+        ),
+        None => (format!("node {} has no complete copy", node.name), move_away(node, path)),
+    };
+    Err(ApiError::new(ErrorKind::Conflict, format!("{path} has moved to another node, and {state}")).hint(hint))
 }
 
-fn new(node: &Node, path: &str) -> Result<VolumeRecord, ApiError> {
+fn move_away(node: &Node, path: &str) -> String {
+    format!("move it away on node {1}: mv {0} {0}.old", quoted(Path::new(path)), node.name)
+}
+
+/// The record of a new volume, which the store doesn't have yet.
+///
+/// # Errors
+/// Without entropy.
+pub fn new(node: &Node, path: &str) -> Result<VolumeRecord, ApiError> {
     let id = ids::new_volume().map_err(ApiError::internal)?;
     Ok(VolumeRecord::new(id, VolumeKind::Directory { path: path.to_owned() }, node.name.clone(), unix_ms()))
 }

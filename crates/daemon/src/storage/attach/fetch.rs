@@ -1,102 +1,114 @@
-//! Brings the current copy of a volume that no running job uses to this node, or falls back to a stale one.
+//! Brings the current copy of a volume that no running job uses to this node.
 //!
 //! The node with the current copy sends it as in a migration, and then changes the volume's record.
 
 use std::sync::Arc;
 
-use api::{ApiError, CopyStatus, ErrorKind, JobStorage, Mount, NodeAddress, Obstacle, Source, unix_ms};
+use api::{ApiError, CopyStatus, ErrorKind, JobStorage, Mount, NodeAddress, Obstacle, Source};
 use cluster_addr::{StoredVolume, VolumeRecord};
 use volumes::Time;
 use volumes::transfer::Conflict;
 
-use super::{adopt, blocking, list, put, user_of};
+use super::adopt;
+use super::fallback::Absence;
 use crate::migration::obstacles::{self, Participants, Reason};
 use crate::node::Node;
 use crate::peer::protocol::{Arriving, PeerRequest, STORAGE};
-use crate::storage::copies;
+use crate::storage::leaving::{self, Leaving};
 use crate::storage::plan::{Planner, Subject};
+use crate::storage::records::{self, list, put, user_of};
 use crate::storage::send::{self, Departure};
+use crate::storage::{blocking, copies, inventory};
 
-/// Makes this node's copy of a volume the current one, and returns the record that says so.
-///
-/// # Errors
-/// If the current copy can't be had, and this node has no stale one of at most the allowed age.
-pub async fn make_current(
-    node: &Arc<Node>,
-    stored: StoredVolume,
-    allow_stale_ms: Option<u64>,
-) -> Result<StoredVolume, ApiError> {
-    let (name, holder) = (stored.record.name().to_owned(), stored.record.node.clone());
-    let missing = if holder == node.name {
-        format!("the cluster store has the current copy of volume {name} on node {holder}, which doesn't have it")
-    } else {
-        match request(node, &stored.record).await {
-            Ok(obstacles) if obstacles.is_empty() => {
-                let now = list(&node.store)
-                    .await?
-                    .into_iter()
-                    .find(|now| now.record.id == stored.record.id && now.record.node == node.name);
-                return now.ok_or_else(|| {
-                    ApiError::new(ErrorKind::Conflict, format!("volume {name} has left node {} again", node.name))
-                });
-            }
-            Ok(obstacles) => {
-                return Err(obstacles::into_error(&format!("can't copy volume {name} from node {holder}"), &obstacles));
-            }
-            Err(error) => {
-                format!("the current copy of volume {name} is on node {holder} and is unavailable ({})", error.message)
-            }
-        }
-    };
-    let volume = stored.record.clone();
-    let (copy, is_marked) = blocking(node, move |node| {
-        let root = node.storage.open(&copies::location(&volume))?;
-        let is_marked =
-            root.map_or(Ok(false), |root| Ok(root.mark()?.is_some() || !root.supports_marks()? && !root.is_empty()?))?;
-        Ok((copies::describe(&node.storage, &node.name, &volume)?, is_marked))
-    })
-    .await?;
-    let mut record = stored.record.moved_to(&node.name);
-    match copy {
-        // Shared storage that isn't mounted shows as an empty directory.
-        Some(copy) if copy.state == CopyStatus::Current && (holder == node.name || is_marked) => {}
-        copy => {
-            let since_ms = copy.filter(|copy| copy.state != CopyStatus::Current).and_then(|copy| copy.since_ms);
-            allow_stale(&missing, &node.name, since_ms, allow_stale_ms)?;
-            tracing::warn!(volume = name, holder, since_ms, "a stale copy becomes the current one");
-            record.shared_with.clear();
-        }
-    }
-    let stored = if record == stored.record { stored } else { put(&node.store, Some(&stored), &record).await? };
-    adopt(node, &record).await?;
-    Ok(stored)
+/// The result of [`fetch`].
+pub struct Fetched {
+    /// The volume's record in the store.
+    pub stored: StoredVolume,
+    /// The record that names this node, which has the current copy.
+    pub current: Result<VolumeRecord, Absence>,
 }
 
-/// Allows a stale copy on `node` that was current at `since_ms`, if the user has allowed its age.
+/// Brings the current copy of a volume to this node, if it is available.
 ///
 /// # Errors
-/// [`ErrorKind::Conflict`], with the `situation` and the copy's age.
-pub fn allow_stale(
-    situation: &str,
-    node: &str,
-    since_ms: Option<u64>,
-    allowed_ms: Option<u64>,
-) -> Result<(), ApiError> {
-    let Some(age_ms) = since_ms.map(|since_ms| unix_ms().saturating_sub(since_ms)) else {
-        return Err(ApiError::new(ErrorKind::Conflict, format!("{situation}, and node {node} has no complete copy"))
-            .hint("`migd volume ls` shows which nodes have copies; `migd volume rm` removes the volume"));
-    };
-    if allowed_ms.is_some_and(|allowed_ms| age_ms <= allowed_ms) {
-        return Ok(());
+/// If it is available but can't be copied, or the store doesn't respond.
+pub async fn fetch(node: &Arc<Node>, stored: StoredVolume) -> Result<Fetched, ApiError> {
+    let (name, holder) = (stored.record.name().to_owned(), stored.record.node.clone());
+    leaving::settle(node).await;
+    let (mut situation, mut is_lost) = (
+        format!("the cluster store has the current copy of volume {name} on node {holder}, which doesn't have it"),
+        true,
+    );
+    if holder != node.name {
+        let nodes = node.store.cluster()?.nodes().await.map_err(|error| node.store.report_error(error))?;
+        let sent = match nodes.iter().find(|member| member.name == holder) {
+            Some(member) => request(node, member.peer, &stored.record).await,
+            None => Err(ApiError::new(ErrorKind::NotFound, "that node has left the cluster")),
+        };
+        let error = match sent {
+            Ok(obstacles) if !obstacles.is_empty() => {
+                return Err(obstacles::into_error(&format!("can't copy volume {name} from node {holder}"), &obstacles));
+            }
+            sent => sent.err(),
+        };
+        // The transfer may have committed although its response was lost.
+        match (records::find(&node.store, &stored.record.id).await?, error) {
+            (Some(stored), _) if stored.record.node == node.name => {
+                let volume = stored.record.clone();
+                let noted = blocking(node, move |node| {
+                    inventory::note(&node.storage, &volume);
+                    Ok(volume)
+                });
+                return Ok(Fetched { stored, current: Ok(noted.await?) });
+            }
+            (Some(now), Some(error)) if now.record.node == holder => {
+                situation =
+                    format!("the current copy of volume {name} is on node {holder} and is unavailable ({error})");
+                let is_shared =
+                    nodes.iter().any(|it| it.name != node.name && now.record.shared_with.contains(&it.name));
+                is_lost = error.kind == ErrorKind::NotFound && !is_shared;
+            }
+            _ => {
+                let message = format!("another command has taken volume {name} on its way to node {}", node.name);
+                return Err(ApiError::new(ErrorKind::Conflict, message).hint("repeat the command"));
+            }
+        }
     }
-    // With a margin for the time that it takes to repeat the command.
-    let (age, enough) = match age_ms / 1000 {
-        seconds @ ..120 => (format!("{seconds} s"), "5m".to_owned()),
-        seconds @ ..7200 => (format!("{} min", seconds / 60), format!("{}m", seconds / 60 + 5)),
-        seconds => (format!("{} h", seconds / 3600), format!("{}h", seconds / 3600 + 2)),
-    };
-    Err(ApiError::new(ErrorKind::Conflict, format!("{situation}, and the stale copy on node {node} is {age} old"))
-        .hint(format!("to start on that copy and lose all later changes, add: --allow-stale {enough}")))
+    let volume = stored.record.clone();
+    let current = blocking(node, move |node| {
+        let mut absence = Absence { situation, is_lost, since_ms: None, gap: None };
+        if volume.is_current_on(&node.name)
+            && let Some(gap) = copies::gap(&node.storage, &volume)?
+        {
+            return Ok(Err(Absence { situation: gap.message(&node.name, &volume), gap: Some(gap), ..absence }));
+        }
+        let root = node.storage.open(&copies::location(&volume))?;
+        let is_marked = root
+            .as_ref()
+            .map_or(Ok(false), |root| Ok(root.mark()?.is_some() || !root.supports_marks()? && !root.is_empty()?))?;
+        match copies::describe(&node.storage, &node.name, &volume)? {
+            // Shared storage that isn't mounted shows as an empty directory.
+            Some(copy) if copy.state == CopyStatus::Current && (holder == node.name || is_marked) => {
+                return Ok(Ok(volume.moved_to(&node.name)));
+            }
+            copy => absence.since_ms = copy.and_then(|copy| copy.since_ms),
+        }
+        Ok(Err(absence))
+    });
+    Ok(Fetched { stored, current: current.await? })
+}
+
+/// Fetches the volume with this ID from a drained node.
+///
+/// # Errors
+/// If this node is drained too, or the current copy can't be had.
+pub async fn take_over(node: &Arc<Node>, id: &str) -> Result<(), ApiError> {
+    node.members.refuse_if_drained().await?;
+    let Some(stored) = records::find(&node.store, id).await? else { return Ok(()) };
+    match fetch(node, stored).await?.current {
+        Ok(volume) => adopt(node, &volume).await,
+        Err(absence) => Err(ApiError::new(ErrorKind::Conflict, absence.situation)),
+    }
 }
 
 /// Records which other nodes see a directory volume on shared storage, so that its job can restart there after this
@@ -122,10 +134,9 @@ pub async fn find_sharing(node: &Arc<Node>, volume: &mut VolumeRecord) {
     }
 }
 
-async fn request(node: &Node, volume: &VolumeRecord) -> Result<Vec<Obstacle>, ApiError> {
-    let holder = node.members.find(&volume.node).await?;
+async fn request(node: &Node, holder: std::net::SocketAddr, volume: &VolumeRecord) -> Result<Vec<Obstacle>, ApiError> {
     let request = PeerRequest::SendVolume { id: volume.id.clone(), to: node.address() };
-    Ok(node.peers.request_without_timeout(holder.peer, &request).await?)
+    Ok(node.peers.request_without_timeout(holder, &request).await?)
 }
 
 /// Sends this node's current copy of a volume to another node, whose copy then becomes the current one. Returns the
@@ -177,15 +188,18 @@ pub async fn send(node: &Arc<Node>, id: &str, target: &NodeAddress) -> Result<Ve
         departure.abort().await;
         return Ok(obstacles);
     };
+    let leaving = Leaving::begin(node, &storage).await;
     match put(&node.store, Some(&stored), &volume.moved_to(&target.name)).await {
         Ok(_) => departure.commit().await,
         Err(error) => {
             // After any other error the write may have been made, and the target keeps its copy.
             if error.kind == ErrorKind::Conflict {
                 departure.abort().await;
+                leaving.end().await;
             }
             return Ok(vec![obstacles::of_error(&error)]);
         }
     }
+    leaving.end().await;
     Ok(Vec::new())
 }

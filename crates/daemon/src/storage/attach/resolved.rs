@@ -1,0 +1,216 @@
+//! The volumes of one start of a job.
+//!
+//! [`Resolved::resolve`] prepares the copies on this node. Apart from a fetch, which loses nothing, only the
+//! transaction of [`Resolved::claim`] changes their records. [`Resolved::confirm`] or [`Resolved::abandon`] follows.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use api::{ApiError, JobDefinition, JobStorage, Mount, RequestedSource, Source};
+use cluster_addr::records::encode;
+use cluster_addr::store::{Expect, Transaction};
+use cluster_addr::{ClusterError, StoredVolume, VolumeRecord};
+
+use super::choice::{Blank, Choice, Start};
+use super::directory::{self, Reservation};
+use super::{adopt, fetch, invalid, managed, request};
+use crate::node::Node;
+use crate::storage::{blocking, copies, records, registration, survey};
+use crate::store::census::Census;
+use crate::store::manifests;
+
+/// A job's storage whose volumes are on this node.
+#[derive(Debug, Default)]
+pub struct Resolved {
+    pub storage: JobStorage,
+    /// The records to write, each with the one that its key has now.
+    writes: Vec<(Option<StoredVolume>, VolumeRecord)>,
+    /// The volumes that were created for this start.
+    created: Vec<VolumeRecord>,
+    /// The directories that were created for them, in the order of their creation.
+    directories: Vec<PathBuf>,
+    /// The ID of the lost writable layer that an empty one replaces.
+    lost_layer: Option<String>,
+    is_claimed: bool,
+    reservation: Option<Reservation>,
+}
+
+impl Resolved {
+    /// Finds or creates the job's volumes, brings them to this node, and enters them in its definition.
+    ///
+    /// # Errors
+    /// If the request is invalid, a volume is in use, or its current copy can't be had.
+    pub async fn resolve(&mut self, start: &Start<'_>, definition: &mut JobDefinition) -> Result<(), ApiError> {
+        let (node, wanted) = (start.node, definition.storage.clone());
+        let mounts = request::normalize(&node.paths, &wanted.mounts, wanted.image.is_some())?;
+        (self.storage.ship, self.storage.close_sockets, self.storage.image) =
+            (wanted.ship, wanted.close_sockets, wanted.image);
+        let paths = mounts.iter().filter_map(|mount| match &mount.source {
+            RequestedSource::Directory(path) => Some(path.clone()),
+            _ => None,
+        });
+        self.reservation = Some(Reservation::new(paths.collect()).await);
+        if !mounts.is_empty() {
+            let census = Census::read(&node.store).await?;
+            if census.awaits(&node.name) {
+                registration::register(node, &census).await?;
+            }
+        }
+        for mount in &mounts {
+            let source = match Box::pin(start.choose(mount, definition)).await? {
+                Some(choice) => Source::Volume(Box::pin(self.add(start, mount, choice, definition)).await?),
+                None => Source::Tmpfs,
+            };
+            self.storage.mounts.push(mount.with(source));
+        }
+        definition.set_storage(&self.storage);
+        Ok(())
+    }
+
+    /// The transaction that records the volumes with the job as their user, unless one has changed.
+    pub fn claim(&mut self) -> Transaction {
+        self.is_claimed = true;
+        self.writes
+            .iter()
+            .fold(Transaction::default(), |all, (before, volume)| all.and(&volume.replace(before.as_ref())))
+    }
+
+    /// Marks the copies as current, once nothing can refuse the start any more.
+    ///
+    /// # Errors
+    /// If a mark can't be written.
+    pub async fn confirm(&mut self, node: &Arc<Node>) -> Result<(), ApiError> {
+        // A stale copy loses its age with its mark, so its record is no longer undone.
+        self.writes
+            .retain(|(before, now)| now.job.is_none() || before.as_ref().is_none_or(|it| it.record.id != now.id));
+        for volume in self.storage.volumes() {
+            adopt(node, volume).await?;
+        }
+        // This leaves no tombstone, so the layer's node registers it again if it ever returns.
+        if let Some(id) = &self.lost_layer
+            && let Ok(Some(layer)) = records::find(&node.store, id).await
+            && survey::one(node, &layer.record).await.is_nowhere()
+            && let Err(error) = node.store.cluster()?.remove_volume(&layer).await
+        {
+            tracing::warn!(%error, "can't remove the record of a lost layer");
+        }
+        Ok(())
+    }
+
+    /// Undoes a start that has failed. If the claim `may_arrive` at the store later, the new copies stay.
+    pub async fn abandon(self, node: &Arc<Node>, may_arrive: bool) {
+        if let Err(error) = self.undo(node, may_arrive).await {
+            tracing::warn!(%error, "can't remove the new volumes of a job that did not start");
+        }
+    }
+
+    async fn undo(mut self, node: &Arc<Node>, may_arrive: bool) -> Result<(), ApiError> {
+        self.writes.retain(|(before, volume)| before.as_ref().is_none_or(|before| before.record != *volume));
+        if self.is_claimed && !self.writes.is_empty() {
+            let reverse = self.writes.iter().fold(Transaction::default(), |all, (before, volume)| {
+                let all = all.expect(volume.key(), Expect::value(encode(volume)));
+                match before {
+                    Some(before) => all.put(volume.key(), encode(&before.record)),
+                    None => all.delete(volume.key()),
+                }
+            });
+            match manifests::commit(&node.store, &reverse).await {
+                Ok(()) => {}
+                Err(ClusterError::Contended) if !may_arrive => {
+                    let all = records::list(&node.store).await?;
+                    // Another job has taken the volume since the claim.
+                    if all.iter().any(|stored| self.created.iter().any(|new| new.id == stored.record.id)) {
+                        return Ok(());
+                    }
+                }
+                Err(error) => return Err(node.store.report_error(error)),
+            }
+        }
+        let (created, directories) = (self.created, self.directories);
+        blocking(node, move |node| {
+            created.iter().try_for_each(|volume| copies::discard_new(&node.storage, volume))?;
+            // A directory stays if another program has written to it.
+            directories.iter().rev().for_each(|path| drop(std::fs::remove_dir(path)));
+            Ok(())
+        })
+        .await
+    }
+
+    async fn add(
+        &mut self,
+        start: &Start<'_>,
+        mount: &Mount<RequestedSource>,
+        choice: Choice,
+        definition: &mut JobDefinition,
+    ) -> Result<VolumeRecord, ApiError> {
+        let (before, mut volume) = match choice {
+            Choice::Existing(stored, volume) => (Some(stored), volume),
+            Choice::New(blank) => (None, self.create(start, mount, blank, definition).await?),
+            Choice::Substitute(blank, lost) => {
+                let (volume, mut kept) = (self.create(start, mount, blank, definition).await?, lost.record.clone());
+                tracing::warn!(volume = kept.name(), "an empty volume is to replace the lost one");
+                kept.job = None;
+                if mount.is_root() {
+                    self.lost_layer = Some(kept.id.clone());
+                }
+                if volume.key() == kept.key() {
+                    self.writes.push((None, records::renamed(&kept)));
+                    (Some(lost), volume)
+                } else {
+                    self.writes.push((Some(lost), kept));
+                    (None, volume)
+                }
+            }
+        };
+        let name = volume.name();
+        if let Some(other) = self.storage.volumes().map(VolumeRecord::name).find(|it| directory::overlap(it, name)) {
+            return Err(match other == name {
+                true => invalid(format!("volume {name} is given twice")),
+                false => invalid(format!("{name} overlaps the volume {other} on node {}", start.node.name)),
+            });
+        }
+        if volume.directory().is_none() && volume.job.is_none() && !mount.is_root() {
+            let no_copy = matches!(mount.source, RequestedSource::Managed { no_copy: true, .. });
+            // The files that a named volume covers on the node may be an old version of its data.
+            let no_copy = no_copy || self.storage.image.is_none() && matches!(mount.source, RequestedSource::Volume(_));
+            managed::fill(start.node, &volume, &mount.target, no_copy, self.storage.image.as_ref(), start.user).await?;
+        }
+        if definition.request.restart {
+            fetch::find_sharing(start.node, &mut volume).await;
+        }
+        if let RequestedSource::Volume(former) = &mount.source {
+            definition.own_volumes.retain(|id| id != former || *id == volume.id);
+        }
+        volume.job = Some(start.id.clone());
+        self.writes.push((before, volume.clone()));
+        Ok(volume)
+    }
+
+    async fn create(
+        &mut self,
+        start: &Start<'_>,
+        mount: &Mount<RequestedSource>,
+        blank: Blank,
+        definition: &mut JobDefinition,
+    ) -> Result<VolumeRecord, ApiError> {
+        let node = start.node;
+        if mount.source != RequestedSource::Anonymous {
+            // A node that has not registered yet may have the volume.
+            registration::require_complete(node).await?;
+        }
+        let volume = match &blank {
+            Blank::Own => managed::format(node, &managed::own_name(mount.is_root())?, None).await?,
+            Blank::Managed(name, size_bytes) => managed::format(node, name, *size_bytes).await?,
+            Blank::Directory(path) => directory::new(node, path)?,
+        };
+        self.created.push(volume.clone());
+        match blank {
+            Blank::Own => definition.own_volumes.push(volume.id.clone()),
+            Blank::Managed(..) => {}
+            Blank::Directory(_) => {
+                self.directories.extend(directory::create(node, &volume, start.user).await?.into_iter().rev())
+            }
+        }
+        Ok(volume)
+    }
+}

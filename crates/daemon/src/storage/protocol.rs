@@ -1,0 +1,60 @@
+//! Requests between daemons about volumes.
+
+use api::{CopyStatus, CopyView};
+use cluster_addr::VolumeRecord;
+use serde::{Deserialize, Serialize};
+
+/// Each variant's documentation begins with its response type.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyRequest {
+    /// `Vec<Reply<Verdict>>`, in the order of the volumes.
+    Delete(Vec<VolumeRecord>, Deletion, Options),
+    /// `bool`: whether this writable layer is left over from an upgrade of its job, which is on that node.
+    IsUnused(VolumeRecord),
+    /// `()`: that node fetches the current copy of the volume with this ID.
+    Fetch(String),
+}
+
+/// Which copies to delete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Deletion {
+    /// Stale and partial ones.
+    Stale,
+    /// Every image but the current one, and stale or partial directories.
+    Diverged,
+    /// The volume was removed: every image, and stale or partial directories. The current directory only loses its
+    /// marks.
+    Removed,
+}
+
+impl Deletion {
+    pub fn selects(self, volume: &VolumeRecord, copy: &CopyView) -> bool {
+        match (self, volume.directory()) {
+            (Deletion::Removed, None) => true,
+            _ if volume.is_current_on(&copy.node) => false,
+            (Deletion::Diverged, None) => true,
+            _ => matches!(copy.state, CopyStatus::Stale | CopyStatus::Partial),
+        }
+    }
+}
+
+/// The options of a deletion.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Options {
+    pub is_dry_run: bool,
+    /// Whether it includes the directories that migd didn't create.
+    pub empties_any_directory: bool,
+}
+
+/// The effect of a deletion on one node's copy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    /// The node has no copy that the deletion selects.
+    Kept,
+    Deleted(CopyView),
+    /// It is in a directory that migd isn't known to have created.
+    Protected(CopyView),
+}

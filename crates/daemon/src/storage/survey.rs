@@ -1,0 +1,113 @@
+//! Finds the copies of volumes on all nodes.
+
+use std::sync::Arc;
+
+use api::{ApiError, CopyStatus, CopyView, Reply};
+use cluster_addr::{NodeRecord, VolumeRecord};
+use tokio::task::JoinSet;
+
+use super::{blocking, copies, leaving};
+use crate::membership::heartbeat;
+use crate::node::Node;
+use crate::peer::protocol::{PeerRequest, STORAGE};
+
+/// The nodes' responses about one volume.
+#[derive(Debug, Clone)]
+pub struct Found<T = CopyView> {
+    pub record: VolumeRecord,
+    pub copies: Vec<T>,
+    /// The nodes that could not tell, each with a warning.
+    pub unknown: Vec<(String, String)>,
+}
+
+impl Found {
+    pub fn has_current(&self) -> bool {
+        self.copies.iter().any(|copy| copy.state == CopyStatus::Current)
+    }
+
+    /// Whether every node of the cluster has confirmed that it has no copy.
+    pub fn is_nowhere(&self) -> bool {
+        self.copies.is_empty() && self.unknown.is_empty()
+    }
+
+    /// The newest of the old copies on which a job can start.
+    pub fn newest_stale(&self) -> Option<&CopyView> {
+        self.copies.iter().filter(|copy| copy.since_ms.is_some()).max_by_key(|copy| copy.since_ms)
+    }
+}
+
+/// The copies of these volumes, in the same order.
+pub async fn all(node: &Arc<Node>, volumes: Vec<VolumeRecord>) -> Vec<Found> {
+    gather(node, volumes, |node, member, volumes| async move { on(&node, &member, volumes).await }).await
+}
+
+pub async fn one(node: &Arc<Node>, volume: &VolumeRecord) -> Found {
+    all(node, vec![volume.clone()]).await.pop().expect("each volume has a result")
+}
+
+/// One node's copy of each volume.
+///
+/// # Errors
+/// If it doesn't respond.
+pub async fn on(
+    node: &Arc<Node>,
+    member: &NodeRecord,
+    volumes: Vec<VolumeRecord>,
+) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
+    if member.name == node.name {
+        return Ok(here(node, volumes).await);
+    }
+    if node.peers.revision(member.peer).await? < STORAGE {
+        return Ok(Vec::new());
+    }
+    Ok(node.peers.request_without_timeout(member.peer, &PeerRequest::Copies { volumes, deletion: None }).await?)
+}
+
+/// This node's copy of each volume.
+pub async fn here(node: &Arc<Node>, volumes: Vec<VolumeRecord>) -> Vec<Reply<Option<CopyView>>> {
+    leaving::settle(node).await;
+    let mut copies = Vec::new();
+    for volume in volumes {
+        copies.push(blocking(node, move |node| copies::describe(&node.storage, &node.name, &volume)).await.into());
+    }
+    copies
+}
+
+/// Runs `ask` for all nodes at once, and groups the responses by volume.
+pub async fn gather<T, F>(
+    node: &Arc<Node>,
+    volumes: Vec<VolumeRecord>,
+    ask: impl Fn(Arc<Node>, NodeRecord, Vec<VolumeRecord>) -> F,
+) -> Vec<Found<T>>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<Vec<Reply<Option<T>>>, ApiError>> + Send + 'static,
+{
+    // A node may just have joined, or been forgotten.
+    heartbeat::refresh(&node.store, &node.members).await;
+    let mut asked = JoinSet::new();
+    for member in node.members.all() {
+        let response = ask(Arc::clone(node), member.record.clone(), volumes.clone());
+        asked.spawn(async move { (member.record.name, response.await) });
+    }
+    let mut responses = asked.join_all().await;
+    responses.sort_by(|(one, _), (other, _)| one.cmp(other));
+    let mut all =
+        Vec::from_iter(volumes.into_iter().map(|record| Found { record, copies: Vec::new(), unknown: Vec::new() }));
+    for (name, response) in responses {
+        let replies = response.unwrap_or_else(|error| {
+            let warning = format!("copies on node {name} are left out: {}", error.message);
+            all.iter_mut().for_each(|found| found.unknown.push((name.clone(), warning.clone())));
+            Vec::new()
+        });
+        for (found, reply) in all.iter_mut().zip(replies) {
+            match reply {
+                Reply::Ok(copy) => found.copies.extend(copy),
+                Reply::Error(error) => {
+                    found.unknown.push((name.clone(), format!("volume {}: {error}", found.record.name())))
+                }
+            }
+        }
+    }
+    all
+}

@@ -1,0 +1,170 @@
+//! No command or failure deletes or hides a volume's data, and the printed remedies work.
+
+use tests::Fixture;
+use tests::fixture::text;
+use tests::processes::kill_all_in;
+use tests::python::{assert_says, expect};
+use tests::wait::{eventually, wait_until};
+
+const RUN_FAILED: i32 = 125;
+
+/// Runs `migd` for node A, with arguments that contain no spaces.
+fn migd(fixture: &Fixture, line: &str, status: i32) -> String {
+    expect(fixture, "A", &Vec::from_iter(line.split(' ')), status)
+}
+
+/// Repeats a command until it succeeds.
+fn retry(fixture: &Fixture, line: &str) -> String {
+    eventually(|| {
+        let output = fixture.migd("A", &Vec::from_iter(line.split(' '))).output().expect("migd starts");
+        let said = text(&output.stdout) + &text(&output.stderr);
+        if output.status.success() { Ok(said) } else { Err(said) }
+    })
+}
+
+/// Runs the commands that follow these words in a message.
+fn follow(fixture: &Fixture, message: &str, words: &str) {
+    let (_, rest) = message.split_once(&format!("{words}: migd ")).unwrap_or_else(|| panic!("{words:?}: {message}"));
+    for line in rest.split([';', '\n']).next().expect("a command").split(" && migd ") {
+        migd(fixture, line, 0);
+    }
+}
+
+/// Starts a job, which creates `/mnt/file`.
+fn start(fixture: &Fixture, name: &str, options: &str) {
+    migd(fixture, &format!("run -d --name {name} {options} sleep infinity"), 0);
+    migd(fixture, &format!("exec {name} cp /etc/passwd /mnt/file"), 0);
+}
+
+fn files(fixture: &Fixture, job: &str) -> String {
+    retry(fixture, &format!("exec {job} ls /mnt"))
+}
+
+fn stored_files(fixture: &Fixture, node: &str) -> String {
+    fixture.sh(node, &format!("ls {} || true", fixture.lab.control(node).with_file_name("volumes").display()))
+}
+
+#[test]
+fn a_stopped_job_keeps_its_volumes_and_a_drain_moves_them() {
+    let fixture = Fixture::new();
+    fixture.sh("A", "mkdir /srv/own; echo code >/srv/own/file");
+    start(&fixture, "db", "-p 8080:80 -v data:/mnt -v /srv/own");
+    migd(&fixture, "run -d --node B -p 8080:80 -v new:/mnt -v /srv/new/inner true", RUN_FAILED);
+    assert_eq!(migd(&fixture, "volume ls -q", 0), "/srv/own\ndata\n");
+    assert_eq!(stored_files(&fixture, "B") + &fixture.sh("B", "test ! -e /srv/new"), "");
+
+    migd(&fixture, "stop db", 0);
+    migd(&fixture, "volume create spare --size 16M", 0);
+    let plan = ["would move stopped job db with volumes /srv/own, data to node B", "would move volume spare"];
+    assert_says(&migd(&fixture, "drain A --dry-run", 0), &plan);
+    assert_says(&migd(&fixture, "drain --shutdown", 0), &["spare stays on node A", "still has data"]);
+    assert_says(&migd(&fixture, "drain A", 0), &["moved stopped job db", "moved volume spare", "is empty"]);
+
+    assert_says(&migd(&fixture, "volume prune --force --dry-run", 0), &["would delete the stale copy of /srv/own"]);
+    let pruned = migd(&fixture, "volume prune", 0);
+    assert_says(&pruned, &["deleted the stale copy of data on node A"]);
+    assert_eq!(fixture.sh("A", "cat /srv/own/file"), "code\n");
+    follow(&fixture, &pruned, "to empty it");
+    assert_eq!(fixture.sh("A", "ls /srv/own"), "");
+
+    let refusal = migd(&fixture, "volume rm data", 1);
+    assert_says(&refusal, &["belongs to job db"]);
+    assert_says(&migd(&fixture, "volume rm --force --dry-run data", 0), &["would delete the current copy"]);
+    migd(&fixture, "start db", 0);
+    assert_eq!(files(&fixture, "db"), "file\n");
+    migd(&fixture, "stop db", 0);
+    follow(&fixture, &refusal, "anyway");
+    assert_says(&migd(&fixture, "start db", 1), &["volume data", "was removed"]);
+    migd(&fixture, "volume create data --size 16M", 0);
+    migd(&fixture, "start db", 0);
+    migd(&fixture, "stop db", 0);
+    follow(&fixture, &refusal, "first run");
+    migd(&fixture, "volume rm data", 0);
+}
+
+#[test]
+fn a_job_waits_for_its_disk_and_can_start_without_a_deleted_directory() {
+    let fixture = Fixture::new();
+    let mount = "mount --bind /srv/disk /srv/db";
+    fixture.sh("A", &format!("mkdir /srv/disk /srv/db; touch /srv/db/beneath; {mount}"));
+    start(&fixture, "db", "-v /srv/db:/mnt -v /srv/cache");
+    migd(&fixture, "stop db", 0);
+    fixture.sh("A", "umount -l /srv/db");
+    assert_says(&migd(&fixture, "start db", 1), &["no file system is mounted at /srv/db"]);
+    assert_says(&migd(&fixture, "run --node B -v /srv/db true", RUN_FAILED), &["not mounted"]);
+    fixture.sh("A", &format!("{mount}; rmdir /srv/cache"));
+    follow(&fixture, &migd(&fixture, "start db", 1), "without the data");
+    assert_eq!(files(&fixture, "db"), "file\n");
+    for _ in 0..2 {
+        migd(&fixture, "run -v /srv/output touch /srv/output/file", 0);
+        fixture.sh("A", "rm -r /srv/output");
+    }
+}
+
+#[test]
+#[ignore = "slow: waits until a node counts as down"]
+fn lost_jobs_start_on_their_last_copies_or_empty() {
+    let fixture = Fixture::with_nodes(3);
+    for name in ["old", "empty"] {
+        start(&fixture, name, &format!("--node C --restart=always -v {name}:/mnt"));
+        migd(&fixture, &format!("move {name} B"), 0);
+    }
+    start(&fixture, "stopped", "--node B --restart=always -v only:/mnt");
+    migd(&fixture, "stop stopped", 0);
+    kill_all_in(&fixture.lab.namespace("B").expect("the node"));
+    assert_says(&retry(&fixture, "node forget B --dry-run"), &["job stopped would be lost", "node C has one"]);
+    assert_says(&retry(&fixture, "node forget B"), &["lost while stopped", "volume only of job stopped"]);
+    assert_says(&migd(&fixture, "volume prune --force --diverged", 0), &["copy of old on node C is kept"]);
+
+    follow(&fixture, &migd(&fixture, "start old --on A", 1), "later changes");
+    follow(&fixture, &migd(&fixture, "start empty", 1), "without the data");
+    migd(&fixture, "volume rm only", 0);
+    follow(&fixture, &migd(&fixture, "start stopped", 1), "without the data");
+    assert_eq!(["old", "empty", "stopped"].map(|job| files(&fixture, job)), ["file\n", "", ""]);
+    let names = migd(&fixture, "volume ls -q", 0);
+    let kept = names.lines().find(|name| name.starts_with("empty-")).expect("the old volume");
+    assert_eq!(migd(&fixture, &format!("run --node C --allow-stale 1h -v {kept}:/mnt ls /mnt"), 0), "file\n");
+}
+
+#[test]
+#[ignore = "slow: restarts daemons, and restores the store"]
+fn only_a_removal_makes_a_copy_garbage() {
+    let mut fixture = Fixture::new();
+    migd(&fixture, "run --node B -v removed:/mnt true", 0);
+    fixture.lab.kill_daemon("B").unwrap();
+    migd(&fixture, "volume rm --force removed", 0);
+    fixture.rejoin("B");
+    assert_says(&migd(&fixture, "volume prune", 0), &["copy of removed on node B"]);
+    assert_eq!(stored_files(&fixture, "B"), "");
+
+    let backup = fixture.path("backup");
+    migd(&fixture, "volume create moved --size 16M", 0);
+    migd(&fixture, &format!("cluster backup {backup}"), 0);
+    migd(&fixture, "run --name writer --node B -v moved:/mnt -v young:/media touch /mnt/one /media/two", 0);
+    migd(&fixture, "rm writer", 0);
+    ["A", "B"].iter().for_each(|node| fixture.lab.kill_daemon(node).unwrap());
+    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
+    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
+    fixture.rejoin("A");
+    assert_says(&migd(&fixture, "volume prune", 1), &["has not registered"]);
+    fixture.rejoin("B");
+    assert_says(&retry(&fixture, "volume prune"), &["stale copy of moved on node A"]);
+    migd(&fixture, "run -v moved:/mnt -v young:/media ls /mnt/one /media/two", 0);
+}
+
+#[test]
+#[ignore = "slow: needs a long post-copy phase"]
+fn a_source_that_dies_after_the_commit_has_a_stale_copy() {
+    let mut fixture = Fixture::new();
+    let mut job = tests::python::Python::start(&fixture, "B", "db", &["-v", "/srv/db"]);
+    job.run("open('/srv/db/file', 'w').write('x'); data = bytearray(os.urandom(8 << 20)); import threading, time");
+    job.run("def dirty():\n while data: data[::4096] = os.urandom(2048); time.sleep(0.1)");
+    job.run("threading.Thread(target=dirty).start()");
+    let mut moving = fixture.migd("A", &["move", "db", "A", "--post-copy", "--bandwidth", "2M"]).spawn().unwrap();
+    wait_until("the migration commits", || migd(&fixture, "volume inspect /srv/db", 0).contains("node       A"));
+    fixture.lab.kill_daemon("B").unwrap();
+    moving.wait().unwrap();
+    fixture.rejoin("B");
+    assert_says(&migd(&fixture, "volume inspect /srv/db", 0), &["B:/srv/db (stale"]);
+    retry(&fixture, "move db B");
+}
