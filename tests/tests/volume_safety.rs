@@ -30,14 +30,14 @@ fn follow(fixture: &Fixture, message: &str, words: &str) {
     }
 }
 
-/// Starts a job, which creates `/mnt/file`.
+/// Starts a job, which creates `/srv/mnt/file`.
 fn start(fixture: &Fixture, name: &str, options: &str) {
     migd(fixture, &format!("run -d --name {name} {options} sleep infinity"), 0);
-    migd(fixture, &format!("exec {name} cp /etc/passwd /mnt/file"), 0);
+    migd(fixture, &format!("exec {name} cp /etc/passwd /srv/mnt/file"), 0);
 }
 
 fn files(fixture: &Fixture, job: &str) -> String {
-    retry(fixture, &format!("exec {job} ls /mnt"))
+    retry(fixture, &format!("exec {job} ls /srv/mnt"))
 }
 
 fn stored_files(fixture: &Fixture, node: &str) -> String {
@@ -48,8 +48,8 @@ fn stored_files(fixture: &Fixture, node: &str) -> String {
 fn a_stopped_job_keeps_its_volumes_and_a_drain_moves_them() {
     let fixture = Fixture::new();
     fixture.sh("A", "mkdir /srv/own; echo code >/srv/own/file");
-    start(&fixture, "db", "-p 8080:80 -v data:/mnt -v /srv/own");
-    migd(&fixture, "run -d --node B -p 8080:80 -v new:/mnt -v /srv/new/inner true", RUN_FAILED);
+    start(&fixture, "db", "-p 8080:80 -v data:/srv/mnt -v /srv/own");
+    migd(&fixture, "run -d --node B -p 8080:80 -v new:/srv/mnt -v /srv/new/inner true", RUN_FAILED);
     assert_eq!(migd(&fixture, "volume ls -q", 0), "/srv/own\ndata\n");
     assert_eq!(stored_files(&fixture, "B") + &fixture.sh("B", "test ! -e /srv/new"), "");
 
@@ -87,7 +87,7 @@ fn a_job_waits_for_its_disk_and_can_start_without_a_deleted_directory() {
     let fixture = Fixture::new();
     let mount = "mount --bind /srv/disk /srv/db";
     fixture.sh("A", &format!("mkdir /srv/disk /srv/db; touch /srv/db/beneath; {mount}"));
-    start(&fixture, "db", "-v /srv/db:/mnt -v /srv/cache");
+    start(&fixture, "db", "-v /srv/db:/srv/mnt -v /srv/cache");
     migd(&fixture, "stop db", 0);
     fixture.sh("A", "umount -l /srv/db");
     assert_says(&migd(&fixture, "start db", 1), &["no file system is mounted at /srv/db"]);
@@ -95,6 +95,7 @@ fn a_job_waits_for_its_disk_and_can_start_without_a_deleted_directory() {
     fixture.sh("A", &format!("{mount}; rmdir /srv/cache"));
     follow(&fixture, &migd(&fixture, "start db", 1), "without the data");
     assert_eq!(files(&fixture, "db"), "file\n");
+    assert_eq!(migd(&fixture, "volume ls -q", 0), "/srv/cache\n/srv/db\n");
     for _ in 0..2 {
         migd(&fixture, "run -v /srv/output touch /srv/output/file", 0);
         fixture.sh("A", "rm -r /srv/output");
@@ -106,10 +107,10 @@ fn a_job_waits_for_its_disk_and_can_start_without_a_deleted_directory() {
 fn lost_jobs_start_on_their_last_copies_or_empty() {
     let fixture = Fixture::with_nodes(3);
     for name in ["old", "empty"] {
-        start(&fixture, name, &format!("--node C --restart=always -v {name}:/mnt"));
+        start(&fixture, name, &format!("--node C --restart=always -v {name}:/srv/mnt"));
         migd(&fixture, &format!("move {name} B"), 0);
     }
-    start(&fixture, "stopped", "--node B --restart=always -v only:/mnt");
+    start(&fixture, "stopped", "--node B --restart=always -v only:/srv/mnt");
     migd(&fixture, "stop stopped", 0);
     kill_all_in(&fixture.lab.namespace("B").expect("the node"));
     assert_says(&retry(&fixture, "node forget B --dry-run"), &["job stopped would be lost", "node C has one"]);
@@ -123,14 +124,14 @@ fn lost_jobs_start_on_their_last_copies_or_empty() {
     assert_eq!(["old", "empty", "stopped"].map(|job| files(&fixture, job)), ["file\n", "", ""]);
     let names = migd(&fixture, "volume ls -q", 0);
     let kept = names.lines().find(|name| name.starts_with("empty-")).expect("the old volume");
-    assert_eq!(migd(&fixture, &format!("run --node C --allow-stale 1h -v {kept}:/mnt ls /mnt"), 0), "file\n");
+    assert_eq!(migd(&fixture, &format!("run --node C --allow-stale 1h -v {kept}:/srv/mnt ls /srv/mnt"), 0), "file\n");
 }
 
 #[test]
 #[ignore = "slow: restarts daemons, and restores the store"]
 fn only_a_removal_makes_a_copy_garbage() {
     let mut fixture = Fixture::new();
-    migd(&fixture, "run --node B -v removed:/mnt true", 0);
+    migd(&fixture, "run --node B -v removed:/srv/mnt true", 0);
     fixture.lab.kill_daemon("B").unwrap();
     migd(&fixture, "volume rm --force removed", 0);
     fixture.rejoin("B");
@@ -140,16 +141,20 @@ fn only_a_removal_makes_a_copy_garbage() {
     let backup = fixture.path("backup");
     migd(&fixture, "volume create moved --size 16M", 0);
     migd(&fixture, &format!("cluster backup {backup}"), 0);
-    migd(&fixture, "run --name writer --node B -v moved:/mnt -v young:/media touch /mnt/one /media/two", 0);
+    migd(
+        &fixture,
+        "run --name writer --node B -v moved:/srv/mnt -v young:/srv/media touch /srv/mnt/one /srv/media/two",
+        0,
+    );
     migd(&fixture, "rm writer", 0);
     ["A", "B"].iter().for_each(|node| fixture.lab.kill_daemon(node).unwrap());
     let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
     fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
-    fixture.rejoin("A");
-    assert_says(&migd(&fixture, "volume prune", 1), &["has not registered"]);
+    fixture.lab.restart_daemon("A").unwrap();
+    wait_until("node B is missed", || migd(&fixture, "volume prune", 1).contains("node B has not registered"));
     fixture.rejoin("B");
     assert_says(&retry(&fixture, "volume prune"), &["stale copy of moved on node A"]);
-    migd(&fixture, "run -v moved:/mnt -v young:/media ls /mnt/one /media/two", 0);
+    migd(&fixture, "run -v moved:/srv/mnt -v young:/srv/media ls /srv/mnt/one /srv/media/two", 0);
 }
 
 #[test]

@@ -83,10 +83,14 @@ async fn prune(
             continue;
         }
         let (name, holder) = (found.record.name(), &found.record.node);
+        let fate = match found.unknown.is_empty() {
+            true => format!("lost; to discard the volume: migd volume rm --force {}", records::selector(&found.record)),
+            false => "unavailable".to_owned(),
+        };
         for CopyView { node, state, .. } in found.copies.drain(..) {
             report.warn(format!(
                 "the {state} copy of {name} on node {node} is kept: it may be the last, because the current copy on \
-                 node {holder} is unavailable"
+                 node {holder} is {fate}"
             ));
         }
         report.add(found);

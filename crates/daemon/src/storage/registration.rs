@@ -57,6 +57,8 @@ fn has_copy(node: &Node, volume: &VolumeRecord) -> bool {
     let Ok(path) = node.storage.path(&copies::location(volume)) else { return false };
     match volume.directory() {
         None => path.exists(),
+        // A file server that doesn't respond must not hang the registration.
+        Some(_) if volumes::remote_mounts().is_ok_and(|all| all.iter().any(|mount| path.starts_with(mount))) => false,
         Some(_) => node.storage.look_up(&path).is_ok_and(|it| it.mark.is_some_and(|(_, mark)| mark.owner == volume.id)),
     }
 }

@@ -8,6 +8,7 @@ use lifecycle::{Custody, Intent};
 
 use crate::jobs::locate::{self, Located};
 use crate::node::Node;
+use crate::peer::protocol::MANIFESTS;
 use crate::store::census::Census;
 use crate::store::manifests::Records;
 
@@ -48,10 +49,17 @@ impl Users {
         let census = Census::read(&node.store).await?;
         let mut jobs = Vec::from_iter(Records::list(&node.store).await?.into_iter().filter_map(of_records));
         jobs.sort_by_key(|user| user.job.ended);
-        if census.absent.is_empty() {
+        let mut absent = Vec::from_iter(census.absent.into_iter().map(|absent| absent.name));
+        // A node may have returned to an earlier release since its registration.
+        for member in node.members.all().into_iter().filter(|it| it.is_alive() && it.record.name != node.name) {
+            if node.peers.revision(member.record.peer).await.is_ok_and(|revision| revision < MANIFESTS) {
+                absent.push(member.record.name);
+            }
+        }
+        if absent.is_empty() {
             return Ok(Users { jobs, silent: Vec::new() });
         }
-        let is_absent = |name: &String| census.absent.iter().any(|absent| absent.name == *name);
+        let is_absent = |name: &String| absent.contains(name);
         let (entries, silent) = locate::query_all_nodes(node).await;
         for entry in entries {
             if is_absent(&entry.node) && jobs.iter().all(|user| user.job.id != entry.id) {

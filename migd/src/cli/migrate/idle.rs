@@ -24,8 +24,10 @@ pub async fn drain(client: &Client, node: &str, mode: Mode, items: &mut Vec<Idle
             return Err(error.into());
         }
         // A daemon of an earlier release doesn't know the request.
-        planned => planned.unwrap_or_else(|error| {
-            output::note(&format!("any stopped jobs and unused volumes stay on node {node}: {error}"));
+        planned => planned.unwrap_or_else(|_| {
+            output::note(&format!(
+                "any stopped jobs and unused volumes stay on node {node}: the daemon can't list them"
+            ));
             Vec::new()
         }),
     };

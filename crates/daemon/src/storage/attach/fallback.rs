@@ -44,12 +44,12 @@ impl Absence {
             Some(since_ms) => Some((node.name.clone(), since_ms)),
             None => survey::one(node, volume).await.newest_stale().and_then(|it| Some((it.node.clone(), it.since_ms?))),
         };
-        // A job that waits to be restarted can't change its node.
         if let Some((holder, since_ms)) = &stale {
             let (age, enough) = age(*since_ms);
             message += &format!(", and the stale copy on node {holder} is {age} old");
             let command = match (job, *holder == node.name) {
                 (Some(job), true) => format!(": migd start {job} --allow-stale {enough}"),
+                // A job that waits to be restarted can't change its node.
                 (Some(job), false) => {
                     format!(": migd stop {job} && migd start {job} --allow-stale {enough} --on {holder}")
                 }

@@ -29,8 +29,8 @@ pub struct Resolved {
     created: Vec<VolumeRecord>,
     /// The directories that were created for them, in the order of their creation.
     directories: Vec<PathBuf>,
-    /// The ID of the lost writable layer that an empty one replaces.
-    lost_layer: Option<String>,
+    /// The IDs of the lost volumes that empty ones replace.
+    lost: Vec<String>,
     is_claimed: bool,
     reservation: Option<Reservation>,
 }
@@ -86,13 +86,14 @@ impl Resolved {
         for volume in self.storage.volumes() {
             adopt(node, volume).await?;
         }
-        // This leaves no tombstone, so the layer's node registers it again if it ever returns.
-        if let Some(id) = &self.lost_layer
-            && let Ok(Some(layer)) = records::find(&node.store, id).await
-            && survey::one(node, &layer.record).await.is_nowhere()
-            && let Err(error) = node.store.cluster()?.remove_volume(&layer).await
-        {
-            tracing::warn!(%error, "can't remove the record of a lost layer");
+        // This leaves no tombstone, so a forgotten node that returns registers its copy again.
+        for id in &self.lost {
+            if let Ok(Some(lost)) = records::find(&node.store, id).await
+                && survey::one(node, &lost.record).await.is_nowhere()
+                && let Err(error) = node.store.cluster()?.remove_volume(&lost).await
+            {
+                tracing::warn!(%error, "can't remove the record of a lost volume");
+            }
         }
         Ok(())
     }
@@ -150,9 +151,7 @@ impl Resolved {
                 let (volume, mut kept) = (self.create(start, mount, blank, definition).await?, lost.record.clone());
                 tracing::warn!(volume = kept.name(), "an empty volume is to replace the lost one");
                 kept.job = None;
-                if mount.is_root() {
-                    self.lost_layer = Some(kept.id.clone());
-                }
+                self.lost.push(kept.id.clone());
                 if volume.key() == kept.key() {
                     self.writes.push((None, records::renamed(&kept)));
                     (Some(lost), volume)
