@@ -165,10 +165,12 @@ fn a_source_that_dies_after_the_commit_has_a_stale_copy() {
     job.run("open('/srv/db/file', 'w').write('x'); data = bytearray(os.urandom(8 << 20)); import threading, time");
     job.run("def dirty():\n while data: data[::4096] = os.urandom(2048); time.sleep(0.1)");
     job.run("threading.Thread(target=dirty).start()");
-    let mut moving = fixture.migd("A", &["move", "db", "A", "--post-copy", "--bandwidth", "2M"]).spawn().unwrap();
+    fixture.sh("B", "tc qdisc replace dev eth0 root tbf rate 10mbit burst 64k latency 50ms");
+    let mut moving = fixture.migd("A", &["move", "db", "A", "--post-copy"]).spawn().unwrap();
     wait_until("the migration commits", || migd(&fixture, "volume inspect /srv/db", 0).contains("node       A"));
     fixture.lab.kill_daemon("B").unwrap();
-    moving.wait().unwrap();
+    assert!(!moving.wait().unwrap().success(), "the migration has ended before the daemon");
+    fixture.sh("B", "tc qdisc del dev eth0 root");
     fixture.rejoin("B");
     assert_says(&migd(&fixture, "volume inspect /srv/db", 0), &["B:/srv/db (stale"]);
     retry(&fixture, "move db B");
