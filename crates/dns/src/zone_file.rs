@@ -42,9 +42,7 @@ impl ZoneFile {
     /// # Errors
     /// The file can't be written. The previous one then stays in place.
     pub fn write(&self, hosts: Vec<Host>) -> io::Result<()> {
-        let temporary = self.path.with_extension("tmp");
-        fs::write(&temporary, serde_json::to_vec(&Content { hosts })?)?;
-        fs::rename(temporary, &self.path)
+        host::durable::replace_unsynced(&self.path, &serde_json::to_vec(&Content { hosts })?)
     }
 
     /// The current zone. If the file is missing or invalid, returns the one that was read last.

@@ -3,6 +3,7 @@
 //! - [`cgroups`]: the cgroups of the daemon and the jobs, which enforce [`Limits`].
 //! - [`paths`] and [`lab_paths`]: the layout of a daemon's state directory and of a lab's.
 //! - [`durable`]: writes state files so that they survive a power failure.
+//! - [`reserve`]: disk space for state files when the disk is full.
 //! - [`gateway`]: the addresses of a node's gateway.
 //! - [`job_log`]: the log file of a job's output.
 //! - [`CpuBaseline`]: restricts the CPU features that a job uses.
@@ -24,6 +25,7 @@ pub mod lab_paths;
 mod limits;
 mod node_address;
 pub mod paths;
+pub mod reserve;
 pub mod stdout;
 pub mod text_file;
 pub mod units;

@@ -1,8 +1,7 @@
 //! `migd cluster backup` and `migd cluster restore`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -44,7 +43,7 @@ pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCod
     if args.file == Path::new("-") {
         io::stdout().write_all(&text)?;
     } else {
-        write(&args.file, &text).with_context(|| format!("can't write {}", args.file.display()))?;
+        host::durable::replace(&args.file, &text).with_context(|| format!("can't write {}", args.file.display()))?;
         let (records, cluster, file) = (backup.records.len(), &backup.cluster, args.file.display().to_string());
         let saved = serde_json::json!({ "cluster": cluster, "records": records, "file": file });
         output::result(&saved, &format!("saved {records} records of cluster {cluster} to {file}\n"))?;
@@ -59,18 +58,6 @@ pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCod
         );
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Writes a file atomically and durably, with mode 0600.
-fn write(path: &Path, text: &[u8]) -> io::Result<()> {
-    let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
-    name.push(".new");
-    let new = path.with_file_name(name);
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(text)?;
-    file.sync_all()?;
-    fs::rename(new, path)?;
-    File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()
 }
 
 /// `migd cluster restore`.
