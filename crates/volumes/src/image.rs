@@ -13,12 +13,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use sys::fs::loop_device::LoopDevice;
 
+use crate::backing::Backing;
 use crate::tree::DirHandle;
 
 const BLOCK_BYTES: u32 = 4096;
@@ -32,6 +34,7 @@ const SPARE_INODES: u64 = 1024;
 
 /// Serializes attaching: an image attached to two loop devices gets two superblocks, which corrupts it.
 static ATTACHING: Mutex<()> = Mutex::new(());
+static MOUNT_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// The parameters of a managed volume's file system.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +91,8 @@ impl Image {
             None => LoopDevice::attach_direct(backing.as_fd(), spec.device, BLOCK_BYTES)
                 .map_err(|error| io::Error::other(format!("can't attach a loop device: {error}")))?,
         };
-        let mount = sys::namespaces::mounts::make("ext4", device.path().as_os_str().as_bytes(), MOUNT_OPTIONS)?;
+        let mount = mount(device.path())?;
+        MOUNT_COUNT.fetch_add(1, Ordering::Release);
         Ok(Image { device, mount })
     }
 
@@ -105,6 +109,8 @@ impl Image {
     pub(crate) fn inode_goal(&self) -> io::Result<InodeGoal> {
         let name = self.device.path().file_name().unwrap_or_default();
         let file = File::options().write(true).open(Path::new("/sys/fs/ext4").join(name).join("inode_goal"))?;
+        // The lock keeps the `SpaceGuard` from changing the goal.
+        file.lock_shared()?;
         let spare = rustix::fs::fstatvfs(&self.mount)?.f_files.saturating_sub(SPARE_INODES);
         Ok(InodeGoal { file, spare })
     }
@@ -137,15 +143,26 @@ impl Drop for InodeGoal {
     }
 }
 
+/// How often this process has opened an image. No job mounts an image before that.
+pub(crate) fn mount_count() -> u64 {
+    MOUNT_COUNT.load(Ordering::Acquire)
+}
+
+/// Makes a detached mount of an image's loop device.
+pub(crate) fn mount(device: &Path) -> io::Result<OwnedFd> {
+    sys::namespaces::mounts::make("ext4", device.as_os_str().as_bytes(), MOUNT_OPTIONS)
+}
+
 fn format(path: &Path, spec: &ImageSpec) -> io::Result<()> {
     let id = &spec.id;
     if id.len() != 32 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{id:?} is not a valid volume id")));
     }
     let uuid = format!("{}-{}-{}-{}-{}", &id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]);
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
     file.set_len(spec.size_bytes)?;
-    let journal_mb = (spec.size_bytes >> 26).clamp(4, 128);
+    // The journal takes its space from the start, and a node may have hundreds of images.
+    let journal_mb = (spec.size_bytes >> 26).clamp(4, 32);
     let output = Command::new("mkfs.ext4")
         .env("PATH", "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin")
         .args(["-q", "-F", "-T", "default", "-m", "0", "-I", "256", "-i", "16384", "-O", FEATURES, "-U", &uuid])
@@ -158,5 +175,6 @@ fn format(path: &Path, spec: &ImageSpec) -> io::Result<()> {
     if !output.status.success() {
         return Err(io::Error::other(format!("mkfs.ext4: {}", String::from_utf8_lossy(&output.stderr).trim())));
     }
+    Backing::read(&file)?.update(&file, &file, 0)?;
     file.sync_all()
 }

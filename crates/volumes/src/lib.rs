@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`Storage`], [`Root`] | a node's directories, ext4 images and scratch directories, with a lock per volume |
 //! | [`Image`] | the file system of a managed volume, which keeps inode numbers and directory order |
+//! | [`SpaceGuard`], `backing` | limits managed volumes to their disk's free space, and allocates the blocks that they use |
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
 //! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
@@ -18,6 +19,7 @@
 //! This crate doesn't depend on jobs, the cluster store or migrations. The caller decides which copy of a volume is
 //! current.
 
+mod backing;
 mod baseline;
 #[doc(hidden)]
 mod compat;
@@ -34,6 +36,7 @@ mod ranges;
 mod root;
 mod scan;
 mod sharing;
+mod space;
 mod status;
 mod storage;
 mod tracking;
@@ -52,6 +55,7 @@ pub use mark::{CopyState, Mark};
 pub use mount_table::remote_mounts;
 pub use root::Root;
 pub use scan::{Item, Selection};
+pub use space::{DiskUsage, SpaceGuard, VolumeState};
 pub use status::{FileKind, Status, Time};
 pub use storage::{Location, Lock, Storage};
 pub use users::User;

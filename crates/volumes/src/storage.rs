@@ -245,7 +245,7 @@ impl Storage {
             bytes if bytes.is_empty() => {
                 fs::remove_file(&path).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })
             }
-            bytes => create_private_dir(&self.directory).and_then(|()| fs::write(&path, bytes)),
+            bytes => create_private_dir(&self.directory).and_then(|()| host::durable::replace_unsynced(&path, &bytes)),
         };
         written.at(|| path)
     }

@@ -1,5 +1,5 @@
 //! Files and file systems: [`inodes`] and their metadata, [`extents`], [`leases`], disk images on a [`loop_device`],
-//! [`overlay`] mounts, [`opens`] of a file, and changes as [`fanotify`] and [`tracepoints`] report them.
+//! [`overlay`] mounts, [`opens`] of a file, [`usage`], and changes as [`fanotify`] and [`tracepoints`] report them.
 
 mod btf;
 pub mod extents;
@@ -10,3 +10,4 @@ pub mod loop_device;
 pub mod opens;
 pub mod overlay;
 pub mod tracepoints;
+pub mod usage;

@@ -1,0 +1,179 @@
+//! Allocates the parts of a sparse image that its ext4 file system uses but may not have written yet: the journal, new
+//! metadata, preallocated extents, and the next inodes. Writing them then succeeds on a full disk.
+//!
+//! The layout is that of the kernel's Documentation/filesystems/ext4, with the parameters that `image` formats with.
+//! A mounted file system keeps its metadata in the page cache of its device, so reading the device gives the current
+//! state. A torn read is harmless, because allocating never changes an image's content.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{Advice, FallocateFlags};
+use rustix::io::Errno;
+
+pub(crate) const BLOCK_BYTES: u64 = 4096;
+const GROUP_BLOCKS: u64 = 8 * BLOCK_BYTES;
+const DESCRIPTOR_BYTES: usize = 64;
+const INODES_PER_BLOCK: u64 = 16;
+/// How many of the lowest free inodes are backed.
+const NEXT_INODES: u64 = 2048;
+
+/// The record of which parts of an image are allocated.
+#[derive(Debug)]
+pub(crate) struct Backing {
+    /// The size of the file system.
+    pub blocks: u64,
+    group_inodes: u64,
+    /// The groups' descriptors as they were when each group was last backed. They contain its bitmaps' checksums.
+    backed: Vec<[u8; DESCRIPTOR_BYTES]>,
+    /// The bitmaps and inode tables, merged and in order. They count as used, but most are never written.
+    tables: Vec<Range<u64>>,
+}
+
+/// `struct ext4_group_desc`. The high halves of its fields are zero below 16 TiB.
+struct Group {
+    block_bitmap: u64,
+    inode_bitmap: u64,
+    inode_table: u64,
+    free_blocks: u64,
+    free_inodes: u64,
+    has_block_bitmap: bool,
+    /// The inodes at the end of the table that were never used.
+    unused_inodes: u64,
+}
+
+impl Group {
+    fn parse(bytes: &[u8; DESCRIPTOR_BYTES]) -> Group {
+        const BLOCK_UNINIT: u64 = 2;
+        Group {
+            block_bitmap: number(&bytes[0x0..0x4]),
+            inode_bitmap: number(&bytes[0x4..0x8]),
+            inode_table: number(&bytes[0x8..0xc]),
+            free_blocks: number(&bytes[0xc..0xe]),
+            free_inodes: number(&bytes[0xe..0x10]),
+            has_block_bitmap: number(&bytes[0x12..0x14]) & BLOCK_UNINIT == 0,
+            unused_inodes: number(&bytes[0x1c..0x1e]),
+        }
+    }
+}
+
+impl Backing {
+    /// Reads the layout from an image, or from its device if it is mounted.
+    pub fn read(source: &File) -> io::Result<Backing> {
+        let mut superblock = [0; 1024];
+        source.read_exact_at(&mut superblock, 1024)?;
+        let (blocks, group_inodes) = (number(&superblock[0x4..0x8]), number(&superblock[0x28..0x2c]));
+        let backed = (0..blocks.div_ceil(GROUP_BLOCKS)).map(|_| [0; DESCRIPTOR_BYTES]).collect();
+        let mut backing = Backing { blocks, group_inodes, backed, tables: Vec::new() };
+        let mut tables = Vec::new();
+        for group in backing.descriptors(source)?.iter().map(Group::parse) {
+            let inodes = group.inode_table..group.inode_table + group_inodes / INODES_PER_BLOCK;
+            tables.extend([block(group.block_bitmap), block(group.inode_bitmap), inodes]);
+        }
+        tables.sort_by_key(|table| table.start);
+        tables.into_iter().for_each(|table| append(&mut backing.tables, table));
+        Ok(backing)
+    }
+
+    /// Backs the groups that have changed. Skips used blocks that might leave the disk less than `keep_bytes`.
+    pub fn update(&mut self, source: &File, image: &File, keep_bytes: u64) -> io::Result<()> {
+        rustix::fs::fadvise(source, 0, None, Advice::Random)?;
+        let mut next_inodes = NEXT_INODES;
+        for (index, descriptor) in self.descriptors(source)?.into_iter().enumerate() {
+            let has_changed = self.backed[index] != descriptor;
+            if !has_changed && next_inodes == 0 {
+                continue;
+            }
+            let group = Group::parse(&descriptor);
+            let next = next_inodes.min(group.free_inodes);
+            next_inodes -= next;
+            let inodes = (self.group_inodes + next).saturating_sub(group.unused_inodes).min(self.group_inodes);
+            let used = if has_changed { self.used_blocks(source, index as u64, &group)? } else { Vec::new() };
+            if next > 0 || has_changed && inodes > 0 {
+                allocate(image, block(group.inode_bitmap))?;
+                allocate(image, group.inode_table..group.inode_table + inodes.div_ceil(INODES_PER_BLOCK))?;
+            }
+            if next > 0 || has_changed && group.has_block_bitmap {
+                allocate(image, block(group.block_bitmap))?;
+            }
+            for range in used {
+                let free = || rustix::fs::fstatvfs(image).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+                if keep_bytes == 0 || free()? >= keep_bytes + (range.end - range.start) * BLOCK_BYTES {
+                    allocate(image, range)?;
+                }
+            }
+            self.backed[index] = descriptor;
+        }
+        Ok(())
+    }
+
+    fn descriptors(&self, source: &File) -> io::Result<Vec<[u8; DESCRIPTOR_BYTES]>> {
+        let mut descriptors = self.backed.clone();
+        source.read_exact_at(descriptors.as_flattened_mut(), BLOCK_BYTES)?;
+        Ok(descriptors)
+    }
+
+    /// The used blocks of a group, without the tables.
+    fn used_blocks(&self, source: &File, index: u64, group: &Group) -> io::Result<Vec<Range<u64>>> {
+        if !group.has_block_bitmap {
+            return Ok(Vec::new());
+        }
+        let first = index * GROUP_BLOCKS;
+        let candidates = without(first..self.blocks.min(first + GROUP_BLOCKS), &self.tables);
+        if group.free_blocks == 0 {
+            return Ok(candidates);
+        }
+        if group.free_blocks == candidates.iter().map(|range| range.end - range.start).sum::<u64>() {
+            return Ok(Vec::new());
+        }
+        let mut bitmap = [[0; 8]; 512];
+        source.read_exact_at(bitmap.as_flattened_mut(), group.block_bitmap * BLOCK_BYTES)?;
+        let mut used = Vec::new();
+        for (at, word) in (first..).step_by(64).zip(bitmap.map(u64::from_le_bytes)) {
+            match word {
+                0 => {}
+                u64::MAX => append(&mut used, at..at + 64),
+                _ => (0..64).filter(|bit| (word >> bit) & 1 == 1).for_each(|bit| append(&mut used, block(at + bit))),
+            }
+        }
+        Ok(used.into_iter().flat_map(|range| without(range.start..range.end.min(self.blocks), &self.tables)).collect())
+    }
+}
+
+fn allocate(image: &File, blocks: Range<u64>) -> io::Result<()> {
+    let (at, length) = (blocks.start * BLOCK_BYTES, (blocks.end - blocks.start) * BLOCK_BYTES);
+    match rustix::fs::fallocate(image, FallocateFlags::KEEP_SIZE, at, length) {
+        Err(Errno::OPNOTSUPP) => Ok(()),
+        result => Ok(result?),
+    }
+}
+
+/// The parts of `range` that are outside the ordered ranges `others`.
+fn without(mut range: Range<u64>, others: &[Range<u64>]) -> Vec<Range<u64>> {
+    let (mut parts, end) = (Vec::new(), range.end);
+    let from = others.partition_point(|other| other.end <= range.start);
+    for other in others[from..].iter().take_while(|other| other.start < end) {
+        parts.push(range.start..other.start);
+        range.start = other.end;
+    }
+    parts.push(range);
+    parts.retain(|part| !part.is_empty());
+    parts
+}
+
+fn append(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
+    match ranges.last_mut() {
+        Some(last) if last.end == range.start => last.end = range.end,
+        _ => ranges.push(range),
+    }
+}
+
+fn block(number: u64) -> Range<u64> {
+    number..number + 1
+}
+
+fn number(little_endian: &[u8]) -> u64 {
+    little_endian.iter().rev().fold(0, |high, byte| (high << 8) | u64::from(*byte))
+}
