@@ -56,6 +56,51 @@ groups:
           summary: "Node {{ $labels.node }} has more than two runnable tasks per CPU"
           description: "Move a job to another node. See: migd stats"
 
+      - alert: MigdDiskLow
+        expr: min by (job, node) (migd_disk_available_bytes / migd_disk_size_bytes) < 0.1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A disk of node {{ $labels.node }} has less than 10% free"
+          description: "Free some space, or move a job to another node. See: migd volume ls"
+
+      - alert: MigdDiskFull
+        expr: max by (job, node) (migd_disk_full) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A disk of node {{ $labels.node }} is full"
+          description: "Its jobs' writes fail. See: migd doctor {{ $labels.node }}"
+
+      - alert: MigdVolumeFull
+        expr: migd_job_volumes{state="full"} > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A volume of job {{ $labels.name }} is full"
+          description: "See: migd doctor {{ $labels.node }}"
+
+      - alert: MigdVolumeFailed
+        expr: migd_job_volumes{state="failed"} > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A volume of job {{ $labels.name }} is read-only after an I/O error"
+          description: "Check the disk of node {{ $labels.node }}, and then: migd restart {{ $labels.name }}"
+
+      - alert: MigdJobWaiting
+        expr: migd_job_waiting == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Job {{ $labels.name }} can't start on node {{ $labels.node }}"
+          description: "See: migd doctor {{ $labels.node }}"
+
       - alert: MigdJobUnhealthy
         expr: max by (job, name) (migd_job_health{state="unhealthy"}) == 1
         for: 2m

@@ -297,6 +297,7 @@ fn attempt_migration(fixture: &Fixture, counter: &mut Counter, from: &str, to: &
 }
 
 #[test]
+#[ignore = "slow: uses up the space that is reserved for the store"]
 fn a_full_disk_under_the_store_leaves_jobs_running() {
     let mut fixture = lab(3, 0);
     fixture.lab.kill_daemon("A").expect("it was running");

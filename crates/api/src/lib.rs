@@ -130,7 +130,7 @@ pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimReport, ShimRequest, Sh
 pub use signal::parse_signal;
 pub use status::{
     DaemonStatus, JobEntry, JobInspection, JobList, JobListing, JobState, JobView, LifecycleReport, NodeList,
-    NodeRoute, NodeView, ServiceStatus, SocketListing, StoreHealth,
+    NodeRoute, NodeView, ServiceStatus, SocketListing, StorageHealth, StoreHealth,
 };
 pub use storage::{
     CopyStatus, CopyView, JobStorage, Mount, NodeSource, RequestedSource, Source, StorageFile, StorageRequest,

@@ -151,6 +151,31 @@ pub struct ServiceStatus {
     /// Where the job may run.
     #[serde(skip_serializing_if = "Constraints::is_empty")]
     pub constraints: Constraints,
+    /// The problems of the job's volumes and of its node's disk.
+    #[serde(skip_serializing_if = "StorageHealth::is_good")]
+    pub storage_health: StorageHealth,
+}
+
+/// The problems of a running job's storage.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StorageHealth {
+    /// Whether a disk with the node's state directory or its managed volumes is full.
+    pub disk_full: bool,
+    /// Whether such a disk is full or nearly full.
+    pub disk_low: bool,
+    /// The names of the job's volumes that have no free space or no free inode.
+    pub full_volumes: Vec<String>,
+    /// The names of the job's managed volumes that reject writes after an I/O error, until the job is restarted.
+    pub failed_volumes: Vec<String>,
+}
+
+impl StorageHealth {
+    /// Whether no problem is known.
+    pub fn is_good(&self) -> bool {
+        *self == StorageHealth::default()
+    }
 }
 
 /// A [`JobView`] or [`JobInspection`] with the job's [`ServiceStatus`]. It and `T` decode as each other.

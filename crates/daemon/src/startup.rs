@@ -243,6 +243,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     } = settings;
     state_dir::create(&paths.jobs())?;
     let _lock = state_dir::lock(&paths)?;
+    state_dir::reserve_space(&paths);
     let elsewhere = control.parent().filter(|parent| *parent != paths.root());
     let _second_lock = match elsewhere {
         None => None,
@@ -338,6 +339,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
 fn start_servers(node: &Arc<Node>, control: UnixListener, peers: TcpListener) {
     let (tasks, options) = (&node.tasks, node.network.options());
     tasks.spawn("watchdog", systemd::feed_watchdog());
+    crate::storage::health::start(node);
     tasks.spawn("load sampler", crate::load::sampler::run(Arc::clone(node)));
     tasks.spawn("control server", control::serve(Arc::clone(node), control));
     tasks.spawn("peer server", peer_port::serve(Arc::clone(node), peers));

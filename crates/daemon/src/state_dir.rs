@@ -1,17 +1,20 @@
 //! Creates and locks the state directory, and writes files in it.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, bail};
 use host::paths::StatePaths;
+use host::{durable, reserve};
 
-/// Creates a directory and its parents, accessible only to their owner.
+/// Creates a directory and its parents durably, accessible only to their owner.
 pub fn create(path: &Path) -> anyhow::Result<()> {
+    let missing: Vec<_> =
+        path.ancestors().take_while(|above| !above.as_os_str().is_empty() && !above.exists()).collect();
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    let made = made.and_then(|()| missing.into_iter().try_for_each(durable::sync_entry));
     made.with_context(|| format!("can't create the state directory {}", path.display()))
 }
 
@@ -28,28 +31,12 @@ pub fn lock(paths: &StatePaths) -> anyhow::Result<File> {
     }
 }
 
-/// Replaces a file atomically, and returns once it is on the disk. For the files that a node needs after a power failure.
-///
-/// # Errors
-/// If the file can't be written.
-pub fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
-    /// Concurrent writers of one file would share the temporary file.
-    static LOCK: Mutex<()> = Mutex::new(());
-    let _alone = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(temporary, path)?;
-    sync_entry(path)
-}
-
-/// Makes the creation, renaming or removal of `path` durable, and the creation of its directory.
-///
-/// # Errors
-/// If fsync(2) fails.
-pub fn sync_entry(path: &Path) -> io::Result<()> {
-    std::path::absolute(path)?.ancestors().skip(1).take(2).try_for_each(|directory| File::open(directory)?.sync_all())
+/// Sets disk space aside for the state files and for the embedded store, as far as there is any.
+pub fn reserve_space(paths: &StatePaths) {
+    let results = [reserve::preallocate(&paths.store_file()), reserve::fill(paths.root())];
+    for error in results.into_iter().filter_map(Result::err).filter(|error| error.kind() != io::ErrorKind::NotFound) {
+        tracing::trace!(%error, "can't reserve disk space");
+    }
 }
 
 /// Writes JSON atomically: readers see all of it or nothing. It doesn't wait for the disk, which would delay
@@ -58,7 +45,5 @@ pub fn sync_entry(path: &Path) -> io::Result<()> {
 /// # Errors
 /// If the file can't be written.
 pub fn write_json<T: serde::Serialize>(path: &Path, value: &T) -> std::io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    std::fs::write(&temporary, host::json::to_string_pretty(value)?)?;
-    std::fs::rename(temporary, path)
+    durable::replace_unsynced(path, host::json::to_string_pretty(value)?.as_bytes())
 }

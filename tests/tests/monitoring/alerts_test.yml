@@ -15,6 +15,12 @@ tests:
       - {series: 'migd_migrations_total{node="a",outcome="refused"}', values: 0+1x30}
       - {series: 'migd_migration_downtime_seconds_count{node="a"}', values: 0x20 1x10}
       - {series: 'migd_migration_downtime_seconds_bucket{node="a",le="1"}', values: 0x20 1x10}
+      - {series: 'migd_disk_size_bytes{node="a",disk="state"}', values: 100x30}
+      - {series: 'migd_disk_available_bytes{node="a",disk="state"}', values: 11x30}
+      - {series: 'migd_disk_full{node="a",disk="state"}', values: 0x30}
+      - {series: 'migd_job_waiting{node="a",name="fine"}', values: 0x30}
+      - {series: 'migd_job_volumes{node="a",name="fine",state="full"}', values: 0x30}
+      - {series: 'migd_job_volumes{node="a",name="fine",state="failed"}', values: 0x30}
       - {series: 'migd_peer_down{node="a",peer="b"}', values: 1x30}
       - {series: 'up{job="migd",instance="b"}', values: 0x30}
       - {series: 'migd_store_up{node="b"}', values: 0x30}
@@ -28,6 +34,12 @@ tests:
       - {series: 'migd_migrations_total{node="b",outcome="failed"}', values: 0+1x30}
       - {series: 'migd_migration_downtime_seconds_count{node="b"}', values: 0x20 1x10}
       - {series: 'migd_migration_downtime_seconds_bucket{node="b",le="1"}', values: 0x30}
+      - {series: 'migd_disk_size_bytes{node="b",disk="state"}', values: 100x30}
+      - {series: 'migd_disk_available_bytes{node="b",disk="state"}', values: 0x30}
+      - {series: 'migd_disk_full{node="b",disk="state"}', values: 1x30}
+      - {series: 'migd_job_waiting{node="b",name="broken"}', values: 1x30}
+      - {series: 'migd_job_volumes{node="b",name="broken",state="full"}', values: 1x30}
+      - {series: 'migd_job_volumes{node="b",name="broken",state="failed"}', values: 1x30}
     promql_expr_test:
       - expr: max without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -37,6 +49,11 @@ tests:
           - {labels: '{alertname="MigdStoreUnreachable",node="b"}', value: 1}
           - {labels: '{alertname="MigdCertificateExpiring",node="b"}', value: 1}
           - {labels: '{alertname="MigdNodeMemoryLow",node="b"}', value: 1}
+          - {labels: '{alertname="MigdDiskLow",node="b"}', value: 1}
+          - {labels: '{alertname="MigdDiskFull",node="b"}', value: 1}
+          - {labels: '{alertname="MigdJobWaiting",node="b",name="broken"}', value: 1}
+          - {labels: '{alertname="MigdVolumeFull",node="b",name="broken",state="full"}', value: 1}
+          - {labels: '{alertname="MigdVolumeFailed",node="b",name="broken",state="failed"}', value: 1}
           - {labels: '{alertname="MigdNodeOverloaded",node="b"}', value: 1}
           - {labels: '{alertname="MigdJobUnhealthy",name="broken"}', value: 1}
           - {labels: '{alertname="MigdJobRestarting",name="broken"}', value: 1}

@@ -4,7 +4,7 @@
 //! Running jobs keep their directories, because their shims have them open; the service's state directory gets symbolic
 //! links to them. A reboot ends those jobs and clears their directories in /run.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::Path;
 
@@ -69,11 +69,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     if !from.exists() || to.exists() {
         return Ok(());
     }
-    let temporary = to.with_extension("tmp");
-    fs::copy(from, &temporary)?;
-    File::open(&temporary)?.sync_all()?;
-    fs::rename(temporary, to)?;
-    crate::state_dir::sync_entry(to)
+    host::durable::replace(to, &fs::read(from)?)
 }
 
 #[cfg(test)]

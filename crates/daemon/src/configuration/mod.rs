@@ -256,7 +256,7 @@ fn cluster_options(settings: &[Setting]) -> Vec<String> {
 pub fn write_bootstrap_file(state: &Path, lines: &[String]) -> anyhow::Result<()> {
     state_dir::create(state)?;
     let (choice, text) = (state.join(BOOTSTRAP_FILE), lines.join("\n") + "\n");
-    state_dir::write_durably(&choice, text.as_bytes()).with_context(|| format!("can't write {}", choice.display()))
+    host::durable::replace(&choice, text.as_bytes()).with_context(|| format!("can't write {}", choice.display()))
 }
 
 #[cfg(test)]

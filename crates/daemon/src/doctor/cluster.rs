@@ -19,7 +19,8 @@ use crate::peer::protocol::{DOCTOR, NodeProperties, PeerRequest, Pong};
 use crate::store::handle::Store;
 
 /// Checks of this node that need its daemon and no other node. They may block.
-const CHECKS: &[fn(&Node) -> Vec<Finding>] = &[uplinks, super::dns::check, firewall, reverse_paths, super::jobs::check];
+const CHECKS: &[fn(&Node) -> Vec<Finding>] =
+    &[uplinks, super::dns::check, firewall, reverse_paths, super::volumes::check, super::jobs::check];
 
 /// How long another node may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

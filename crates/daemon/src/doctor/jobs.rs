@@ -40,7 +40,10 @@ fn examine(job: &LocalJob, node: &str) -> Option<Finding> {
         }
         (_, Some(error)) if is_waiting => (
             format!("job {name} can't be restarted on node {node}: {error}"),
-            format!("fix that, and then: migd start {name}; or stop the attempts: migd stop {name}"),
+            match &error.hint {
+                Some(hint) => format!("{hint}; or stop the attempts: migd stop {name}"),
+                None => format!("fix that, and then: migd start {name}; or stop the attempts: migd stop {name}"),
+            },
         ),
         (exit, _) if is_looping && (is_waiting || exit.is_none()) => (
             format!(

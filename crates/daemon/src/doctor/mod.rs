@@ -19,6 +19,7 @@ mod reachability;
 mod replicas;
 mod settings;
 mod storage;
+mod volumes;
 
 pub(crate) use settings::set;
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use api::{Finding, Prevented};
-use nix::sys::statvfs::statvfs;
+use volumes::DiskUsage;
 
 use super::Machine;
 
@@ -32,12 +32,12 @@ pub(super) fn state(machine: &Machine) -> Vec<Finding> {
         return vec![Finding::new(what, why, remedy).preventing(prevented)];
     }
     let mut findings = Vec::new();
-    if let Ok(system) = statvfs(present) {
-        let free = system.blocks_available() * system.fragment_size();
-        if free < LITTLE_SPACE {
+    if let Ok(disk) = DiskUsage::of(present) {
+        let free = disk.available_bytes;
+        if free < LITTLE_SPACE || disk.is_low() {
             findings.push(Finding::new(
                 format!("the state directory {shown} has only {} MB of free space", free >> 20),
-                "when it is full, jobs can't be started or moved, and their output is lost",
+                "when it is full, jobs can't be started or received, their writes fail, and their output is lost",
                 format!(
                     "free some space: du -xh --max-depth=2 {shown} | sort -h | tail; `migd rm JOB` removes \
                      an exited job's log"

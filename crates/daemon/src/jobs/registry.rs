@@ -90,6 +90,8 @@ pub struct LocalJob {
     pub handle: JobHandle,
     /// The shim's latest report, while it sends every change.
     pub report: Mutex<Option<ShimReport>>,
+    /// The state of the job's storage when it was last examined.
+    pub storage_health: Mutex<api::StorageHealth>,
     status: watch::Sender<JobStatus>,
     /// The target of the migration in progress. A shim performs only one migration at a time.
     migration_target: Mutex<Option<String>>,
@@ -125,6 +127,7 @@ impl LocalJob {
             file,
             handle,
             report: Mutex::default(),
+            storage_health: Mutex::default(),
             migration_target: Mutex::default(),
             departure_state: watch::Sender::default(),
             decision: Mutex::default(),

@@ -53,6 +53,10 @@ pub async fn begin_here(
     if job.ended().is_some() {
         return impossible("doesn't run", format!("start it first: migd start {name}"));
     }
+    // Only a new mount repairs a volume, and an upgrade keeps the mounts.
+    if !job.storage_health().failed_volumes.is_empty() {
+        return impossible("has a failed volume", format!("repair it first: migd restart {name}"));
+    }
     // From the shim's response on, the shim refuses migrations.
     let _reservation = job.handle.request(Request::Begin(Operation::Update), "upgraded or restarted").await?;
     let definition = job.handle.description().require_definition("upgraded or restarted")?;

@@ -9,7 +9,8 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use api::{
-    Connection, HealthState, JobEntry, JobState, JobView, ServiceStatus, ShimReport, ShimRequest, ShimState, ShimStatus,
+    Connection, HealthState, JobEntry, JobState, JobView, ServiceStatus, ShimReport, ShimRequest, ShimState,
+    ShimStatus, StorageHealth,
 };
 use lifecycle::Intent;
 
@@ -43,6 +44,7 @@ impl LocalJob {
         let JobStatus { phase, epoch } = self.status();
         let mut service = ServiceStatus::default();
         service.constraints = self.constraints();
+        service.storage_health = self.storage_health();
         let Status { state: job, description, restart_at_ms, start_error, has_exited, .. } =
             self.handle.status().clone();
         (service.restart_policy, service.stopped) = (description.policy(), job.version.intent == Intent::Stop);
@@ -102,6 +104,14 @@ impl LocalJob {
             shim_release: release.filter(|release| release != env!("CARGO_PKG_VERSION")),
         };
         Some(JobEntry::new(view, service))
+    }
+
+    /// The problems of the job's storage, until it exits.
+    pub fn storage_health(&self) -> StorageHealth {
+        match self.ended() {
+            None => self.storage_health.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            Some(_) => StorageHealth::default(),
+        }
     }
 
     /// The shim's latest report, unless it has fields that change without notice.

@@ -11,7 +11,6 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::node::Node;
-use crate::state_dir::write_durably;
 use crate::store::client::Backend;
 use crate::store::restore_record::RestoreRecord;
 
@@ -75,13 +74,17 @@ pub fn save_cluster_file(node: &Node, cluster: &ClusterRecord) -> std::io::Resul
     };
     let directory = node.store.server_address().unwrap_or(node.peer);
     let prefixes = cluster.prefixes.iter().map(|prefix| prefix.net).collect();
-    let nodes = node.members.all().into_iter().map(|member| member.record.peer).collect();
+    let there = ClusterFile::read(node.paths.root()).ok().flatten();
+    let mut nodes: Vec<_> = node.members.all().into_iter().map(|member| member.record.peer).collect();
+    // A daemon that is still joining has not listed the nodes yet.
+    if let Some(there) = there.as_ref().filter(|_| nodes.is_empty()) {
+        nodes.clone_from(&there.nodes);
+    }
     let restored = node.store.last_restore().get();
     let fresh = ClusterFile { cluster: cluster.id.clone(), directory, etcd, prefixes, nodes, restored };
-    let there = std::fs::read(&memory).ok().and_then(|text| serde_json::from_slice(&text).ok());
     if there.as_ref() == Some(&fresh) {
         Ok(())
     } else {
-        write_durably(&memory, host::json::to_string_pretty(&fresh)?.as_bytes())
+        host::durable::replace(&memory, host::json::to_string_pretty(&fresh)?.as_bytes())
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use cluster_addr::records::CLUSTER_KEY;
 use cluster_addr::store::etcd::EtcdLocation;
-use cluster_addr::{Cluster, ClusterRecord, ClusterStore, Embedded, JobRecord, NodeRecord};
+use cluster_addr::{Cluster, ClusterError, ClusterRecord, ClusterStore, Embedded, JobRecord, NodeRecord, StoreError};
 use host::paths::StatePaths;
 use ipnet::{IpNet, Ipv6Net};
 use tokio::task::JoinSet;
@@ -28,7 +28,8 @@ use crate::store::client::Backend;
 use crate::store::handle::Store;
 use crate::store::migrate::{finish, refuse_unfinished};
 use crate::store::{replicas, restore};
-use crate::systemd;
+use crate::task::Backoff;
+use crate::{state_dir, systemd};
 
 /// IPv4 prefix of a new cluster if `--prefix` names none.
 const DEFAULT_PREFIX: &str = "10.77.0.0/16";
@@ -83,7 +84,17 @@ pub async fn join(node: &Arc<Node>, mode: JoinMode, etcd: Option<EtcdLocation>) 
                 bail!(missing_store_error(saved, node));
             }
             let etcd = etcd.or_else(|| saved.as_ref().and_then(|known| known.etcd.clone()));
-            create(node, &prefixes, etcd, saved.as_ref()).await?
+            match &saved {
+                Some(saved) if etcd.is_none() => {
+                    let backend = until_store_responds(node, || open_store(&node.store, &node.paths, None)).await?;
+                    node.store.location().set(backend);
+                    until_store_responds(node, || create(node, &prefixes, Some(saved))).await?
+                }
+                _ => {
+                    node.store.location().set(open_store(&node.store, &node.paths, etcd).await?);
+                    create(node, &prefixes, saved.as_ref()).await?
+                }
+            }
         }
         JoinMode::Join(through) => join_until(node, through, saved.as_ref(), etcd.as_ref()).await?,
     };
@@ -94,19 +105,23 @@ pub async fn join(node: &Arc<Node>, mode: JoinMode, etcd: Option<EtcdLocation>) 
             credentials.cluster()
         );
     }
-    let is_restored = restore::read_record(node).await?;
-    key_sync::register(node, &cluster, is_restored).await?;
-    let (records, _) = cluster.jobs().await?;
+    let is_restored = until_store_responds(node, || restore::read_record(node)).await?;
+    until_store_responds(node, || key_sync::register(node, &cluster, is_restored)).await?;
+    let (records, _) = until_store_responds(node, || cluster.jobs()).await?;
     if saved.is_none() {
         refuse_orphans(node, &records)?;
     }
-    save_cluster_file(node, &cluster.record())
-        .with_context(|| format!("can't write {FILE} in {}", node.paths.root().display()))?;
+    match save_cluster_file(node, &cluster.record()) {
+        // The former file still leads to the cluster, and the heartbeat tries again.
+        Err(error) if saved.is_some() => tracing::warn!(%error, "can't update {FILE}"),
+        written => written.with_context(|| format!("can't write {FILE} in {}", node.paths.root().display()))?,
+    }
     // Remove the bootstrap file, so that the daemon doesn't create a second cluster if the rest of its state is lost.
     let _ = std::fs::remove_file(node.paths.root().join(BOOTSTRAP_FILE));
+    state_dir::reserve_space(&node.paths);
     node.job_cache.replace_all(&records);
-    clear_boot_drain_mark(node, &cluster).await?;
-    let nodes = cluster.marked_nodes().await?;
+    until_store_responds(node, || clear_boot_drain_mark(node, &cluster)).await?;
+    let nodes = until_store_responds(node, || cluster.marked_nodes()).await?;
     tracing::info!(cluster = id, prefixes = cluster.record().format_prefixes(), place = ?node.store.backend(), "joined");
     node.store.set_cluster(cluster);
     // After `set_cluster`: a client that sees the node list may start jobs on this node at once.
@@ -115,6 +130,38 @@ pub async fn join(node: &Arc<Node>, mode: JoinMode, etcd: Option<EtcdLocation>) 
     drop(save_cluster_file(node, &node.store.cluster()?.record()));
     node.store.set_failure(None);
     Ok(())
+}
+
+/// Repeats a step of the join while the store is unavailable. The daemon serves its jobs meanwhile.
+async fn until_store_responds<T, E: Into<anyhow::Error>, F: Future<Output = Result<T, E>>>(
+    node: &Node,
+    step: impl Fn() -> F,
+) -> anyhow::Result<T> {
+    let (began, mut backoff) = (Instant::now(), Backoff::default());
+    loop {
+        match step().await.map_err(Into::into) {
+            Err(error) if is_outage(&error) => node.store.set_failure(Some(format!("{error:#}"))),
+            result => return result,
+        }
+        if began.elapsed() > FIRST_JOIN_TIMEOUT {
+            systemd::ready();
+        }
+        backoff.wait().await;
+    }
+}
+
+/// Whether the store didn't respond, or its disk is full.
+fn is_outage(error: &anyhow::Error) -> bool {
+    let cause = match error.downcast_ref() {
+        Some(ClusterError::Directory(cause)) => Some(cause),
+        _ => error.downcast_ref(),
+    };
+    match cause {
+        Some(StoreError::Unreachable(_) | StoreError::Unknown(_)) => true,
+        // The cause may come from another node, and is only text.
+        Some(StoreError::Storage(cause)) => cause.contains("(os error 28)"),
+        _ => false,
+    }
 }
 
 /// Removes a drain mark that was set only until the next boot, if the machine has rebooted since.
@@ -137,12 +184,13 @@ async fn open_store(store: &Store, paths: &StatePaths, etcd: Option<EtcdLocation
     let path = paths.store_file();
     // The embedded store's file takes precedence, because it records whether the store was migrated to etcd.
     if path.exists() || etcd.is_none() {
-        let backend = Embedded::open(&path).with_context(|| {
+        let backend = Embedded::open(&path).map_err(anyhow::Error::from).map_err(|error| {
+            let remedy = match is_outage(&error) {
+                true => "free some space on its disk",
+                false => "restore a complete copy of the file and start again",
+            };
             let path = path.display();
-            format!(
-                "can't open the cluster store {path}; running jobs are not affected: restore a complete copy \
-                 of the file and start again"
-            )
+            error.context(format!("can't open the cluster store {path}; running jobs are not affected: {remedy}"))
         })?;
         let Some(to) = backend.moved() else {
             if let Some(etcd) = etcd {
@@ -186,13 +234,7 @@ fn missing_store_error(saved: &ClusterFile, node: &Node) -> String {
     }
 }
 
-async fn create(
-    node: &Arc<Node>,
-    prefixes: &[IpNet],
-    etcd: Option<EtcdLocation>,
-    saved: Option<&ClusterFile>,
-) -> anyhow::Result<Cluster> {
-    node.store.location().set(open_store(&node.store, &node.paths, etcd).await?);
+async fn create(node: &Arc<Node>, prefixes: &[IpNet], saved: Option<&ClusterFile>) -> anyhow::Result<Cluster> {
     let backend = node.store.client();
     refuse_unfinished(backend.as_ref()).await?;
     let exists = refuse_other(backend.as_ref(), saved).await?;
@@ -324,7 +366,7 @@ async fn join_once(
     refuse_other(directory.as_ref(), saved).await.map_err(transient)?;
     refuse_duplicate_name(node, directory.as_ref()).await?;
     let cluster = Cluster::open(directory, own_record(node)).await.map_err(|error| match error {
-        cluster_addr::ClusterError::BadName(_) => Failure::Final(error.into()),
+        ClusterError::BadName(_) => Failure::Final(error.into()),
         error => transient(error.into()),
     })?;
     Ok(cluster)

@@ -16,6 +16,7 @@ use crate::jobs::registry::Phase;
 use crate::load::state::{JobSample, Sample};
 use crate::load::stats;
 use crate::node::Node;
+use crate::storage::health::{self, Disk};
 
 /// The metrics in Prometheus' text format.
 ///
@@ -31,6 +32,7 @@ pub async fn render(node: &Arc<Node>) -> prometheus::Result<String> {
     if let Some(sample) = &sample {
         add_node(&mut metrics, sample);
     }
+    health::disks(&node.paths).iter().for_each(|disk| add_disk(&mut metrics, disk));
     add_job_counts(&mut metrics, &jobs);
     for job in &jobs {
         add_service(&mut metrics, job);
@@ -84,6 +86,16 @@ fn add_node(metrics: &mut Metrics, Sample { node: load, totals, .. }: &Sample) {
     }
 }
 
+fn add_disk(metrics: &mut Metrics, Disk { role, usage, .. }: &Disk) {
+    for (name, help, value) in [
+        ("disk_size_bytes", "Size of the disk of the state directory or the volumes.", usage.total_bytes as f64),
+        ("disk_available_bytes", "Free space of that disk.", usage.available_bytes as f64),
+        ("disk_full", "Whether that disk is full.", flag(usage.is_full())),
+    ] {
+        metrics.add(name, help, &[("disk", role)], value);
+    }
+}
+
 fn add_job_counts(metrics: &mut Metrics, jobs: &[JobEntry]) {
     let state = |job: &JobEntry| match job.state {
         _ if job.service.restart_at_ms.is_some() => "restarting",
@@ -104,6 +116,13 @@ fn add_service(metrics: &mut Metrics, job: &JobEntry) {
     metrics.add("job_up", "Whether the job runs.", &name, flag(is_up));
     metrics.add("job_start_time_seconds", "When the job's program started.", &name, job.created_ms as f64 / 1e3);
     metrics.add("job_restarts_total", "Restarts by the job's restart policy.", &name, service.restarts.into());
+    let is_waiting = !is_up && service.start_error.is_some();
+    metrics.add("job_waiting", "Whether the job waits after a failed attempt to start.", &name, flag(is_waiting));
+    let storage = &service.storage_health;
+    for (state, volumes) in [("full", &storage.full_volumes), ("failed", &storage.failed_volumes)] {
+        let labels = [name[0], ("state", state)];
+        metrics.add("job_volumes", "The job's volumes that reject writes.", &labels, volumes.len() as f64);
+    }
     if let Some(health) = &service.health {
         for state in [HealthState::Starting, HealthState::Healthy, HealthState::Unhealthy] {
             let labels = [name[0], ("state", &state.to_string())];

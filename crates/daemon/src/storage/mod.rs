@@ -10,6 +10,7 @@
 //! | [`commands`] | `migd volume` |
 //! | [`survey`], [`deletion`], [`protocol`] | finds and deletes copies on all nodes |
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
+//! | [`health`] | full disks, and full or failed volumes |
 //! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
 //! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
 //! | [`send`], [`receive`] | the two sides of a file transfer; [`transfers`] lists those in progress |
@@ -27,6 +28,7 @@ pub mod attach;
 pub mod commands;
 pub mod copies;
 pub mod deletion;
+pub mod health;
 pub mod inventory;
 pub mod leaving;
 pub mod mounts;

@@ -113,7 +113,7 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
         fs::hard_link(paths.store_file(), former)?;
     }
     fs::rename(&new, paths.store_file())?;
-    state_dir::sync_entry(&paths.store_file())?;
+    host::durable::sync_entry(&paths.store_file())?;
     program::kill_leftover(&paths.replica());
     for left in [state.join(cluster_file::FILE), paths.replica()] {
         let removed = if left.is_dir() { fs::remove_dir_all(&left) } else { fs::remove_file(&left) };
@@ -124,5 +124,5 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
             _ => {}
         }
     }
-    Ok(state_dir::sync_entry(&paths.replica())?)
+    Ok(host::durable::sync_entry(&paths.replica())?)
 }

@@ -15,7 +15,8 @@ use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
 use api::{
     ApiError, Client, DaemonRequest, ErrorKind, Exit, GatewayRequest, JobEntry, JobListing, JobResponse, JobState,
-    JobView, NodeList, NodeRoute, NodeView, PublishedPort, ServiceStatus, ShimReport, ShimRequest, unix_ms,
+    JobView, NodeList, NodeRoute, NodeView, PublishedPort, ServiceStatus, ShimReport, ShimRequest, StorageHealth,
+    unix_ms,
 };
 
 /// Maximum width of the COMMAND column, in characters.
@@ -85,6 +86,7 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
     } else if args.quiet {
         print_lines(list.jobs.iter().map(|job| job.id.clone()))?;
     } else {
+        warn(waiting_warning(&list.jobs).as_slice());
         let now = unix_ms();
         let header = ["NAME", "ID", "NODE", "ADDRESS", "STATE", "STARTED", "COMMAND"].map(str::to_owned);
         let mut rows = Vec::new();
@@ -115,6 +117,14 @@ fn lost_warning(names: &[String]) -> Option<String> {
         [name] => Some(format!("job {name} was lost; to start it again: migd start {name}")),
         _ => Some(format!("{} jobs were lost; to list them: migd ps -f state=lost", names.len())),
     }
+}
+
+/// The reason why the first job that waits to start does so.
+fn waiting_warning(jobs: &[JobEntry]) -> Option<String> {
+    jobs.iter().filter(|job| job.state == JobState::Starting).find_map(|job| {
+        let error = job.service.start_error.as_ref()?;
+        Some(format!("job {} waits to start: {error}; for a remedy: migd doctor {}", job.name, job.node))
+    })
 }
 
 /// Checks that the filters name nodes of the cluster, so that a typo doesn't look like an empty node.
@@ -195,6 +205,7 @@ pub fn state_name(job: &JobEntry) -> &'static str {
 /// The job's state as shown in tables. `pages_at` is the source of its post-copy migration, if that is known.
 pub fn state(job: &JobView, service: &ServiceStatus, pages_at: Option<&str>, now: u64) -> String {
     match (job.state, &job.moving_to, job.exit) {
+        (JobState::Starting, ..) if service.start_error.is_some() => "waiting to start".into(),
         (JobState::Starting, ..) => match (service.restart_at_ms, service.last_exit) {
             (Some(at), Some(exit)) if at >= now + 1000 => format!("restarting in {}, {exit}", age(at - now)),
             (Some(_), Some(exit)) => format!("restarting, {exit}"),
@@ -208,7 +219,8 @@ pub fn state(job: &JobView, service: &ServiceStatus, pages_at: Option<&str>, now
         (JobState::Running, ..) => {
             let health = service.health.as_ref().map(|health| format!(" ({})", health.state));
             let shim = job.shim_release.as_ref().map(|release| format!(", shim {release}"));
-            format!("running{}{}", health.unwrap_or_default(), shim.unwrap_or_default())
+            let storage = storage_problem(&service.storage_health);
+            format!("running{}{storage}{}", health.unwrap_or_default(), shim.unwrap_or_default())
         }
         _ if job.is_in_post_copy() => format!("running, pages still on {}", pages_at.unwrap_or("its source")),
         (JobState::Moving, Some(to), _) => format!("moving to {to}"),
@@ -226,6 +238,17 @@ pub fn state(job: &JobView, service: &ServiceStatus, pages_at: Option<&str>, now
             }
         }
     }
+}
+
+/// The worst problem of a job's storage, as a suffix of its state.
+fn storage_problem(health: &StorageHealth) -> &'static str {
+    let problems = [
+        (!health.failed_volumes.is_empty(), ", volume failed"),
+        (health.disk_full, ", disk full"),
+        (!health.full_volumes.is_empty(), ", volume full"),
+        (health.disk_low, ", disk nearly full"),
+    ];
+    problems.into_iter().find_map(|(applies, text)| applies.then_some(text)).unwrap_or_default()
 }
 
 fn command(argv: &[String]) -> String {

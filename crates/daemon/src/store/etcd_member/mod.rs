@@ -27,7 +27,6 @@ use cluster_addr::store::etcd::{Replica, peer_url};
 use crate::machine;
 use crate::peer::Peers;
 use crate::peer::protocol::EtcdEndpoint;
-use crate::state_dir::write_durably;
 use program::DATA;
 use proxies::{PeerProxies, socket};
 use report::{EtcdReport, Version};
@@ -303,7 +302,8 @@ impl EtcdMember {
         let failed = || format!("can't write in {}", self.dir.display());
         fs::create_dir_all(&self.dir).with_context(failed)?;
         if self.held().proxies.open(self, daemons).with_context(failed)? || !self.dir.join(KNOWN).exists() {
-            write_durably(&self.dir.join(KNOWN), host::json::to_string_pretty(daemons)?.as_bytes())
+            host::durable::replace(&self.dir.join(KNOWN), host::json::to_string_pretty(daemons)?.as_bytes())
+                .and_then(|()| host::durable::sync_entry(&self.dir))
                 .with_context(failed)?;
         }
         Ok(())
