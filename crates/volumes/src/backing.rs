@@ -109,6 +109,17 @@ impl Backing {
         Ok(())
     }
 
+    /// The byte ranges of the groups that have been in use.
+    pub fn used_groups(&self, source: &File) -> io::Result<Vec<Range<u64>>> {
+        let (mut ranges, size) = (Vec::new(), GROUP_BLOCKS * BLOCK_BYTES);
+        for (index, descriptor) in (0_u64..).zip(self.descriptors(source)?) {
+            if Group::parse(&descriptor).has_block_bitmap {
+                append(&mut ranges, index * size..(index + 1) * size);
+            }
+        }
+        Ok(ranges)
+    }
+
     fn descriptors(&self, source: &File) -> io::Result<Vec<[u8; DESCRIPTOR_BYTES]>> {
         let mut descriptors = self.backed.clone();
         source.read_exact_at(descriptors.as_flattened_mut(), BLOCK_BYTES)?;

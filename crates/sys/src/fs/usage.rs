@@ -1,6 +1,8 @@
-//! The free space of a file system that is known only by its device.
+//! Queries and discards the free space of a file system.
 
 use std::io;
+use std::ops::Range;
+use std::os::fd::{AsRawFd, BorrowedFd};
 
 use crate::errno::check;
 
@@ -33,6 +35,18 @@ pub fn free(device: u64) -> io::Result<Free> {
     // SAFETY: the kernel writes a `struct ustat`, whose layout `Ustat` has.
     check(unsafe { libc::syscall(libc::SYS_ustat, device, &raw mut found) })?;
     Ok(Free { blocks: found.blocks.into(), inodes: found.inodes })
+}
+
+/// Discards the free blocks in a byte range of the file system that contains `file`.
+///
+/// # Errors
+/// As the `FITRIM` ioctl.
+pub fn trim(file: BorrowedFd<'_>, bytes: Range<u64>) -> io::Result<()> {
+    // linux/fs.h
+    const FITRIM: libc::Ioctl = 0xc018_5879;
+    let mut range = [bytes.start, bytes.end.saturating_sub(bytes.start), 0];
+    // SAFETY: the kernel reads and writes a `struct fstrim_range`, which is three `u64`.
+    check(unsafe { libc::ioctl(file.as_raw_fd(), FITRIM, &raw mut range) }).map(drop)
 }
 
 const _: () = assert!(size_of::<Ustat>() == 32);

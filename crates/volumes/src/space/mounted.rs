@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -157,9 +158,16 @@ impl Mounted {
 
     /// Writes all dirty data to the image, and discards the blocks of deleted files.
     pub fn flush(&mut self) -> io::Result<()> {
-        let _attached = self.open_device()?;
+        let source = self.open_device()?;
         let mount = image::mount(&Path::new("/dev").join(&self.name))?;
-        rustix::fs::syncfs(File::open(proc_path(&mount))?)?;
+        let root = File::open(proc_path(&mount))?;
+        rustix::fs::syncfs(&root)?;
+        // ext4 drops its own discards while a writer is out of space. Not every disk supports them.
+        for range in self.backing.used_groups(&source)? {
+            // Otherwise older kernels skip a group that they have trimmed before.
+            let _ = fs::write(attribute(&self.sysfs, "last_trim_minblks"), "2");
+            let _ = usage::trim(root.as_fd(), range);
+        }
         self.measure()
     }
 
