@@ -193,9 +193,9 @@ impl<D: Definition> Machine<D> {
             if stored.claim.is_some() {
                 return Some(Effect::Write(Write::Release, version));
             }
-            // Only a job that has been on another node can have left a directory there. A delayed write that
-            // expects no manifest would bring the job back too.
-            let may_return = self.state.since_epoch > 0 || self.link.has_unconfirmed_write;
+            // Without a tombstone, a directory on a former node could bring the job back; after a restore, also one on
+            // a node that never got the job. So could a delayed write that expects no manifest.
+            let may_return = self.state.since_epoch > 0 || stored.restore > 0 || self.link.has_unconfirmed_write;
             return Some(Effect::Write(if may_return { Write::Bury } else { Write::Erase }, version));
         }
         match self.standing(&stored)? {
@@ -212,7 +212,10 @@ impl<D: Definition> Machine<D> {
     fn next_as_holder(&mut self, stored: &Stored) -> Option<Effect> {
         let version = self.state.version;
         let next = Version { epoch: version.epoch.saturating_add(1), ..version };
-        let (has_claim, is_starting) = (self.has_claim(stored), self.is_idle() && self.state.is_due);
+        let is_lost = stored.entry.is_some_and(|entry| entry.custody == Custody::Lost);
+        // A restart that the node's loss has interrupted gets its claim back, so that it outlasts a failed attempt.
+        let is_starting = self.is_idle() && self.state.is_due && !(is_lost && self.start.fallback.is_none());
+        let has_claim = self.has_claim(stored);
         if stored.claim.is_some() && (!self.needs_claim() || is_starting && !has_claim) {
             return Some(Effect::Write(Write::Release, version));
         }

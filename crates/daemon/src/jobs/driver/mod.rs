@@ -108,6 +108,10 @@ impl Driver {
             let effect = inbox.machine.poll_effect(inbox.now_ms());
             if inbox.machine.is_closed() {
                 node.jobs.remove(inbox.machine.definition().id.as_str());
+                if inbox.machine.is_new() {
+                    // A claim that has timed out may have arrived since the last read.
+                    node.jobs.request_sweep();
+                }
                 return inbox.publish();
             }
             inbox.publish();
