@@ -49,9 +49,12 @@ async fn sweep(node: &Arc<Node>) -> Result<bool, ApiError> {
             handle.notify(Event::StoreChanged);
         }
     }
-    for records in all.iter().filter(|records| !node.jobs.is_here(records.id.as_str())) {
+    // A backup may list a job that was replaced since, and whose driver no longer uses the store.
+    let is_retired = |records: &Records| node.jobs.handle(records.id.as_str()).is_some_and(|it| it.state().is_retired);
+    for records in all.iter().filter(|records| !node.jobs.is_here(records.id.as_str()) || is_retired(records)) {
         let is_from_backup = census.awaits(&node.name) && !is_older_than_disk(node, records);
         if let Some(orphan) = Orphan::of(&records.seen_from(&node.name), is_from_backup) {
+            let orphan = if is_retired(records) && orphan != Orphan::Outdated { Orphan::Removed } else { orphan };
             correct(node, records, orphan).await?;
         }
     }
@@ -81,7 +84,8 @@ fn is_older_than_disk(node: &Node, records: &Records) -> bool {
 async fn correct(node: &Arc<Node>, records: &Records, orphan: Orphan) -> Result<(), ApiError> {
     let (store, id) = (&*node.store, &records.id);
     let has_claim = records.claim().is_some_and(|claim| claim.owner.node == node.name);
-    if let Some(shim) = node.machine.shims().iter().find(|shim| has_claim && shim.job == id.as_str()) {
+    let may_serve = has_claim && orphan != Orphan::Removed;
+    if let Some(shim) = node.machine.shims().iter().find(|shim| may_serve && shim.job == id.as_str()) {
         hold_until_exit(node, shim);
         return Ok(());
     }

@@ -108,8 +108,10 @@ impl Driver {
             let effect = inbox.machine.poll_effect(inbox.now_ms());
             if inbox.machine.is_closed() {
                 node.jobs.remove(inbox.machine.definition().id.as_str());
-                if inbox.machine.is_new() {
-                    // A claim that has timed out may have arrived since the last read.
+                // A claim may be left: one that has timed out and arrived after all, or one from a backup.
+                if inbox.machine.is_new()
+                    || effects.records.seen_from(&node.name).restore > inbox.machine.state().restore
+                {
                     node.jobs.request_sweep();
                 }
                 return inbox.publish();
