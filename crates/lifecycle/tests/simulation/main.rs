@@ -1,0 +1,90 @@
+//! Drives the state machines of three nodes through random commands and failures. A seed determines a history.
+//!
+//! | module | simulates |
+//! | --- | --- |
+//! | `world` | the nodes, the clock and the order of all steps |
+//! | `job` | a job's definition, directory and shim |
+//! | `store` | the cluster store |
+//! | `driver`, `effects` | the daemon's `jobs::{driver, supervise, adopt}` |
+//! | `recovery` | its `jobs::{sweep, failover}` |
+//! | `transfers` | live migration and relocation |
+//! | `commands`, `failures` | the operators, and what goes wrong |
+//! | `promises` | the checks, and their exemptions |
+//!
+//! `HISTORIES=N` sets the number of histories. `HISTORY=SEED` prints each step of one.
+//!
+//! Checkpoint files, home-routed sockets, earlier releases and the copies of volumes are left out.
+
+/// Prints a line of the history that is replayed.
+macro_rules! trace {
+    ($world:expr, $($argument:tt)*) => {
+        if $world.is_traced {
+            println!("{:>6} {}", $world.now_ms, format_args!($($argument)*));
+        }
+    };
+}
+
+mod commands;
+mod driver;
+mod effects;
+mod failures;
+mod job;
+mod promises;
+mod recovery;
+mod store;
+mod transfers;
+mod world;
+
+use std::collections::BTreeMap;
+
+use promises::Violation;
+use world::{Defect, World};
+
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().expect("a number"))
+}
+
+#[test]
+fn every_history_keeps_the_promises() {
+    let replayed = variable("HISTORY");
+    let seeds = replayed.map_or(0..variable("HISTORIES").unwrap_or(20_000), |seed| seed..seed + 1);
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for seed in seeds {
+        let mut world = World::new(seed, None, replayed.is_some());
+        if let Some(violation) = world.run() {
+            found.entry(violation).or_default().push((world.steps, seed));
+        }
+    }
+    for (violation, histories) in &mut found {
+        histories.sort_unstable();
+        println!("{violation:?} in {} histories; the shortest is HISTORY={}", histories.len(), histories[0].1);
+    }
+    assert!(found.is_empty());
+}
+
+#[track_caller]
+fn assert_finds(defect: Defect, violation: Violation) {
+    let run = |seed, defect| World::new(seed, defect, false).run();
+    let seed = (0..20_000).find(|seed| run(*seed, Some(defect)) == Some(violation)).expect("a history shows it");
+    assert_eq!(run(seed, None), None);
+}
+
+#[test]
+fn it_finds_a_removed_job_that_returns_after_a_power_cut() {
+    assert_finds(Defect::UnsyncedDeletion, Violation::RemovedJobReturns);
+}
+
+#[test]
+fn it_finds_an_upgrade_that_is_forgotten_while_the_store_is_down() {
+    assert_finds(Defect::StoreBeforeDisk, Violation::OldDefinition);
+}
+
+#[test]
+fn it_finds_a_second_instance_after_a_restore() {
+    assert_finds(Defect::BackupIsTrusted, Violation::SecondInstance);
+}
+
+#[test]
+fn it_finds_the_deletion_of_a_stopped_jobs_volume() {
+    assert_finds(Defect::OnlyClaimsProtectVolumes, Violation::VolumeDeleted);
+}

@@ -1,0 +1,144 @@
+//! The daemon's `jobs::sweep` and `jobs::failover`: they correct the records that no driver looks after.
+
+use lifecycle::{Claim, Custody, Event, Failure, Machine, Orphan};
+
+use crate::commands::Verb;
+use crate::job::{Definition, Error, JobId, NodeId, Policy};
+use crate::store::{Records, Status};
+use crate::world::{Defect, Place, World};
+
+const SWEEP_RETRY_MS: u64 = 1000;
+
+impl World {
+    pub fn request_sweep(&mut self, node: NodeId) {
+        self.nodes[node].sweep_at_ms = Some(self.now_ms);
+    }
+
+    pub fn sweep(&mut self, node: NodeId) {
+        let is_done = !self.is_online(node) || self.try_sweep(node) == Ok(true);
+        self.nodes[node].sweep_at_ms = (!is_done).then_some(self.now_ms + SWEEP_RETRY_MS);
+    }
+
+    fn try_sweep(&mut self, node: NodeId) -> Result<bool, Failure<Error>> {
+        self.reach_store(node)?;
+        let mut is_registered = true;
+        for place in self.jobs().map(|job| (job, node)) {
+            let Some(machine) =
+                self[place].driver.as_ref().map(|driver| &driver.machine).filter(|it| !it.state().is_retired)
+            else {
+                self.correct(place)?;
+                continue;
+            };
+            is_registered &= machine.registered_in() == self.store.restore;
+            if !self.agrees(place, machine) {
+                self.notify(place, Event::StoreChanged);
+            }
+        }
+        if is_registered && self.store.awaits(node) {
+            trace!(self, "node {node} registers");
+            self.store.members[node] = Some(self.store.restore);
+        }
+        Ok(is_registered)
+    }
+
+    /// Whether a machine has nothing to learn from the store.
+    pub fn agrees(&self, (job, node): Place, machine: &Machine<Definition>) -> bool {
+        let (stored, version) = (self.store.jobs[job].seen_from(node), machine.state().version);
+        stored.entry.is_some_and(|entry| entry.is_own && entry.custody == Custody::Held && entry.version == version)
+            && stored.claim == (!machine.is_released()).then_some(Claim::Own(version.epoch))
+            && machine.state().restore == self.store.restore
+            && machine.restart_at_ms().is_none()
+    }
+
+    fn correct(&mut self, place @ (job, node): Place) -> Result<(), Failure<Error>> {
+        let records = self.store.jobs[job];
+        let is_from_backup = self.store.awaits(node) && self.defect != Some(Defect::BackupIsTrusted);
+        let Some(orphan) = Orphan::of(&records.seen_from(node), is_from_backup) else { return Ok(()) };
+        trace!(self, "{place:?} is an orphan: {orphan:?}");
+        let orphan = if self[place].driver.is_some() && orphan != Orphan::Outdated { Orphan::Removed } else { orphan };
+        let has_claim = records.is_claimed_by(node);
+        let own = Records { claim: records.claim.filter(|_| has_claim), ..records };
+        let after = match orphan {
+            Orphan::Lost => own.given_up(true, self.now_ms),
+            Orphan::Missing => own.marked(Status::Missing, self.now_ms),
+            Orphan::Removed => own.buried(self.now_ms),
+            Orphan::Outdated => own.released(),
+        };
+        self.rewrite(
+            place,
+            if has_claim { after } else { Records { claim: records.claim, name: records.name, ..after } },
+        )
+    }
+
+    /// `migd node forget`.
+    pub fn forget(&mut self, node: NodeId) {
+        trace!(self, "node {node} is forgotten");
+        self.excuse_for_forget(node);
+        for job in self.jobs() {
+            let records = self.store.jobs[job];
+            if records.is_claimed_by(node) {
+                self.set_records(
+                    job,
+                    Records { lost: records.claim, restarts: records.restarts, ..records.released() },
+                );
+            } else if self.store.awaits(node) && records.custody() == Some(Custody::Missing) {
+                self.set_records(job, records.given_up(false, self.now_ms));
+            }
+        }
+        self.store.members[node] = None;
+    }
+
+    /// Corrects the records of forgotten nodes, and replaces lost jobs on this node.
+    pub fn fail_over(&mut self, node: NodeId) {
+        for job in self.jobs() {
+            let records = self.store.jobs[job];
+            let after = match (records.custody(), records.owner()) {
+                _ if records.claim.is_some() || records.manifest.is_none() => continue,
+                (Some(Custody::Lost), _) if records.restarts => {
+                    self.replace((job, node));
+                    continue;
+                }
+                (Some(Custody::Held), Some(owner)) if self.store.members[owner.node].is_none() => {
+                    records.given_up(false, self.now_ms)
+                }
+                (Some(Custody::Missing), _) if self.store.is_complete() => Records::default(),
+                (None, _) => Records::default(),
+                _ => continue,
+            };
+            if self.rewrite((job, node), after).is_err() {
+                return;
+            }
+        }
+    }
+
+    pub fn replace(&mut self, (job, node): Place) {
+        let definition = self.store.jobs[job].manifest.expect("a lost job has a manifest").definition;
+        let is_known = self.store.is_complete() || self.defect == Some(Defect::BackupIsTrusted);
+        if self.is_online(node) && is_known && definition.policy != Policy::No && !self.has_successor(job, definition) {
+            self.create(node, Definition { replaces: Some(job), ..definition });
+        }
+    }
+
+    /// Whether a later job has the name of a lost one, or a replacement is in progress.
+    fn has_successor(&self, job: JobId, definition: Definition) -> bool {
+        let has_name =
+            |it: &Records| it.owner().and(it.manifest).is_some_and(|it| it.definition.name == definition.name);
+        let mut machines = self.slots.iter().flatten().flat_map(|slot| &slot.driver).map(|driver| &driver.machine);
+        self.store.jobs[job + 1..].iter().any(has_name) || machines.any(|it| it.definition().replaces == Some(job))
+    }
+
+    /// Buries a job that was replaced, unless its node has returned first.
+    pub fn supersede(&mut self, place: Place) -> Result<(), Failure<Error>> {
+        let records = self.store.jobs[place.0];
+        if records.custody() == Some(Custody::Held) && records.owner().is_some_and(|it| !self.store.awaits(it.node)) {
+            return Ok(());
+        }
+        self.note_command(place.0, Verb::Remove);
+        self.bury(place)
+    }
+
+    pub fn bury(&mut self, place: Place) -> Result<(), Failure<Error>> {
+        let records = self.store.jobs[place.0];
+        if records.owner().is_some() { self.rewrite(place, records.buried(self.now_ms)) } else { Ok(()) }
+    }
+}
