@@ -30,11 +30,19 @@ SOAK_FILES = FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(or $(SOAK_FILES_SECON
 soak: quick test-packages ## Run the simulations and property tests at length, with new seeds (needs root)
 	SIMULATOR_WORLDS=$(or $(SOAK_WORLDS),30000) $(CARGO) test --release --package netstack --test stack -- --nocapture simulator::
 	SIMULATED_MOVES=$(or $(SOAK_MOVES),1000000) $(CARGO) test --release --package handoff --test simulation
+	$(MAKE) histories
 	CUTS=$(or $(SOAK_CUTS),100000) $(CARGO) test --release --package netstack --test stack -- --nocapture cuts::
 	PROPTEST_CASES=$(or $(SOAK_CASES),20000) $(CARGO) test --workspace --exclude tests
 	$(TEST) --test whole -- --ignored post_copy
 	$(SOAK_FILES) $(TEST) --test transfer -- --nocapture random::
 	$(SOAK_FILES) $(TEST) --test file_operations -- --include-ignored --nocapture
+
+histories: ## Simulate a million histories of commands and failures on three nodes (HISTORIES=N; HISTORY=SEED prints one)
+	HISTORIES=$(or $(HISTORIES),1000000) $(CARGO) test --release --package lifecycle --test simulation -- --nocapture
+
+random-operator: quick test-packages ## Issue random commands in a lab while nodes, disks and the store fail, for 100 rounds on each store (needs root; ROUNDS=N, SEED=N)
+	ROUNDS=$(or $(ROUNDS),100) SEED=$(or $(SEED),$$(date +%s)) $(TEST) --test random_operator -- \
+		--ignored --nocapture --test-threads=1
 
 soak-addresses: ## Simulate 200 nodes that allocate addresses under crashes and partitions (SEEDS=N, FIRST=N)
 	SIM_SEEDS=$(or $(SEEDS),1000) SIM_FIRST=$(or $(FIRST),1) SIM_NODES=200 SIM_TAKES=60000 \

@@ -1,7 +1,7 @@
 # The parts of `make test-all`. They cover every case, with fewer repetitions than the targets in long.mk.
 
 ALL_PARTS := dependencies faults states programs repetitions databases outages system etcd-versions net-threads simulations \
-	balancing mpi containers releases rustdoc libraries machines
+	histories random-operator balancing mpi containers releases rustdoc libraries machines
 PARTS ?= $(ALL_PARTS)
 # These need the CPUs to themselves.
 EXCLUSIVE_PARTS := states balancing mpi system
@@ -16,6 +16,7 @@ FILTER_outages := binary(outages)
 FILTER_etcd-versions := binary(replicas) & test(_etcd_)
 FILTER_balancing := binary(balancing)
 FILTER_simulations := binary(file_operations)
+FILTER_random-operator := binary(random_operator)
 FILTER_mpi := binary(mpi)
 FILTER_containers := binary(container_servers)
 FILTER_releases := binary(releases)
@@ -28,7 +29,7 @@ SLOW_TESTS = env -u FAULTS -u STATES -u STATES_STEP -u EXAMPLES FULL_LENGTH=1 \
 skip = { echo "$(1)" | tee $$SKIP_FILE; exit 1; }
 need-packages = .ci/packages $(1) || $(call skip,can't install $(1))
 
-$(addprefix part-,$(filter-out dependencies rustdoc libraries machines,$(ALL_PARTS))): nextest test-packages
+$(addprefix part-,$(filter-out dependencies histories rustdoc libraries machines,$(ALL_PARTS))): nextest test-packages
 
 nextest:
 	@.ci/tool cargo-nextest $(TOOLS)
@@ -79,6 +80,11 @@ part-simulations:
 		FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(or $(SOAK_FILES_SECONDS),20) $(NEXTEST) --profile slow --run-ignored all \
 		-E 'package(/^(netstack|handoff|codec)$$/) | (kind(lib) - package(daemon))' \
 		-E 'binary(/^(simulation|file_operations)$$/) | (package(volumes) & test(random::))'
+
+part-histories: histories
+
+part-random-operator:
+	$(SLOW_TESTS)
 
 part-balancing:
 	@[ $$(nproc) -ge 2 ] || $(call skip,needs two CPUs)

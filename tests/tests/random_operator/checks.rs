@@ -1,0 +1,106 @@
+//! The checks after a round. They use only everyday commands, unless a node was lost permanently.
+
+use std::collections::HashSet;
+
+use fastrand::Rng;
+use tests::wait::eventually;
+
+use crate::cluster::{Cluster, NODES};
+use crate::commands::{self, RUNNING, Turn};
+use crate::history::{Fact, State};
+use crate::jobs::Job;
+
+/// Leaves every job running.
+pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
+    eventually(|| cluster.check_whole());
+    for node in NODES {
+        assert!(!cluster.daemon_log(node).contains("panicked"), "the daemon of node {node} has panicked");
+        eventually(|| cluster.query(node, &format!("undrain {node}")));
+    }
+    for job in jobs {
+        if job.known().is_lost {
+            recover(cluster, job);
+        } else {
+            eventually(|| check_intent(cluster, job));
+            eventually(|| bring_up(cluster, job));
+        }
+        eventually(|| check_service(cluster, job));
+        // No leftover keeps the job from a node.
+        let node = NODES[rng.usize(..NODES.len())];
+        eventually(|| match job.find(cluster, node)? {
+            Some(row) if row["node"] == node => Ok(()),
+            _ => cluster.migd(node, &format!("move {} {node}", job.name)),
+        });
+        eventually(|| check_service(cluster, job));
+    }
+    let writes: usize = jobs.iter().map(|job| job.known().acknowledged.len()).sum();
+    cluster.log(&format!("the jobs have all {writes} acknowledged writes"));
+}
+
+/// The job's state, if it is at rest and has as many processes as it should.
+fn state_of(cluster: &Cluster, job: &Job) -> Result<State, String> {
+    let row = job.find(cluster, "A")?.unwrap_or_default();
+    match (row["state"].as_str(), job.instances()) {
+        (None, 0) => Ok(State::Removed),
+        (Some("running"), 1) if row["stopped"] != true => Ok(State::Running),
+        (Some("exited"), 0) if row["restart_at_ms"].is_null() => Ok(State::Down),
+        (Some("in_file"), 0) => Ok(State::InFile),
+        (_, instances) => Err(format!("job {} has {instances} instances: {row}", job.name)),
+    }
+}
+
+fn check_intent(cluster: &Cluster, job: &Job) -> Result<(), String> {
+    conclude(job, &[Fact::State(state_of(cluster, job)?)])
+}
+
+fn bring_up(cluster: &Cluster, job: &Job) -> Result<(), String> {
+    match state_of(cluster, job)? {
+        State::Running => Ok(()),
+        State::Down => Turn::new(cluster, "A", job).migd("start JOB", &[RUNNING]),
+        State::InFile => Turn::new(cluster, "A", job).migd("restore FILE", &[RUNNING]),
+        State::Removed => commands::run(cluster, "A", job),
+    }
+}
+
+/// Starts a job whose data was lost with a node. Its latest changes may have been only there too.
+fn recover(cluster: &Cluster, job: &Job) {
+    let turn = Turn::new(cluster, "A", job);
+    eventually(|| match state_of(cluster, job) {
+        Ok(State::InFile | State::Removed) => {
+            turn.migd("rm -f JOB", &[])?;
+            // An earlier attempt may have removed it.
+            let _ = turn.migd("volume rm --force VOLUME", &[]);
+            commands::run(cluster, "A", job)
+        }
+        _ => turn.migd("start JOB --allow-stale 24h --empty-volumes", &[RUNNING]),
+    });
+    let (facts, numbers) = eventually(|| observe(cluster, job));
+    let mut known = job.known();
+    facts.into_iter().for_each(|fact| known.history.allow(fact));
+    (known.acknowledged, known.is_lost) = (numbers, false);
+}
+
+/// Checks the definition and the data of a job that runs.
+fn check_service(cluster: &Cluster, job: &Job) -> Result<(), String> {
+    let (facts, numbers) = observe(cluster, job)?;
+    let stored = HashSet::<_>::from_iter(&numbers);
+    assert_eq!(stored.len(), numbers.len(), "job {} has repeated a write", job.name);
+    let missing = Vec::from_iter(job.known().acknowledged.iter().copied().filter(|number| !stored.contains(number)));
+    assert!(missing.is_empty(), "job {} has lost the acknowledged writes {missing:?}", job.name);
+    conclude(job, &facts)?;
+    job.write(cluster)
+}
+
+fn observe(cluster: &Cluster, job: &Job) -> Result<([Fact; 3], Vec<u64>), String> {
+    let (state, (version, mut numbers)) = (state_of(cluster, job)?, job.read(cluster)?);
+    // A write that was never synced may read as zeros.
+    numbers.retain(|number| *number != 0);
+    let row = job.find(cluster, "A")?.unwrap_or_default();
+    let limit = row["restart_policy"].as_str().and_then(|policy| policy.strip_prefix("on-failure:")?.parse().ok());
+    let limit = limit.ok_or_else(|| format!("job {} has another policy: {row}", job.name))?;
+    Ok(([Fact::State(state), Fact::Version(version), Fact::Limit(limit)], numbers))
+}
+
+fn conclude(job: &Job, facts: &[Fact]) -> Result<(), String> {
+    job.known().history.conclude(facts).map_err(|error| format!("job {}: {error}", job.name))
+}

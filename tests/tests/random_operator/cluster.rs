@@ -1,0 +1,86 @@
+//! The lab as its operators and clients see it. They use it while a failure has the fixture.
+
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use host::lab_paths::LabNames;
+use serde_json::Value;
+use sys::namespaces::netns::NetNamespace;
+use tests::Fixture;
+use tests::fixture::{binary, text};
+
+pub const NODES: [&str; 3] = ["A", "B", "C"];
+/// A command that takes longer hangs.
+const COMMAND_TIMEOUT: &str = "180s";
+/// How many lines of each daemon's log a failed test prints.
+const LOG_LINES: usize = 40;
+
+pub struct Cluster {
+    pub names: LabNames,
+    pub client: NetNamespace,
+    pub replicas: usize,
+    pub backup: String,
+    began: Instant,
+}
+
+impl Cluster {
+    pub fn of(fixture: &Fixture, replicas: usize) -> Cluster {
+        let (names, backup) = (fixture.lab.names().clone(), fixture.path("backup"));
+        Cluster { names, client: fixture.client(), replicas, backup, began: Instant::now() }
+    }
+
+    pub fn log(&self, line: &str) {
+        println!("{:7.2} {line}", self.began.elapsed().as_secs_f64());
+    }
+
+    /// Runs a command line without quotes, and logs it.
+    pub fn migd(&self, node: &str, line: &str) -> Result<(), String> {
+        let (began, result) = (Instant::now(), self.query(node, line).map(drop));
+        let outcome = result.as_ref().err().map_or("ok", String::as_str);
+        self.log(&format!("{node}: {line} ({:.1?}): {outcome}", began.elapsed()));
+        result
+    }
+
+    /// Returns a command's result, or its error as JSON text.
+    pub fn query(&self, node: &str, line: &str) -> Result<Value, String> {
+        let mut command = Command::new("timeout");
+        command.args(["--signal=KILL", COMMAND_TIMEOUT]).arg(binary()).arg("--json");
+        command.arg("--socket").arg(self.names.state(node).join("control.sock")).args(line.split_whitespace());
+        let output = command.current_dir("/").stdin(Stdio::null()).output().expect("migd starts");
+        let said = Vec::from_iter((text(&output.stdout) + &text(&output.stderr)).split_whitespace()).join(" ");
+        assert!(output.status.code().is_some() && !said.contains("panicked"), "`{line}` hangs or crashes: {said}");
+        if output.status.success() { Ok(serde_json::from_slice(&output.stdout).unwrap_or_default()) } else { Err(said) }
+    }
+
+    pub fn list(&self, node: &str, line: &str) -> Result<Vec<Value>, String> {
+        self.query(node, line).map(|list| list.as_array().expect("a list").clone())
+    }
+
+    pub fn back_up(&self) -> Result<(), String> {
+        self.migd("A", &format!("cluster backup {}", self.backup))
+    }
+
+    /// Checks that all nodes see each other, and that the store has its replicas.
+    pub fn check_whole(&self) -> Result<(), String> {
+        NODES.iter().try_for_each(|node| {
+            let nodes = self.list(node, "nodes")?;
+            let count = |flag| nodes.iter().filter(|node| node[flag] == true).count();
+            let is_whole = count("alive") == NODES.len() && count("directory") == self.replicas;
+            is_whole.then_some(()).ok_or_else(|| format!("node {node} sees {}", Value::from(nodes)))
+        })
+    }
+
+    pub fn daemon_log(&self, node: &str) -> String {
+        text(&std::fs::read(self.names.state(node).join("daemon.log")).unwrap_or_default())
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for node in NODES.iter().filter(|_| std::thread::panicking()) {
+            let log = self.daemon_log(node);
+            let lines = Vec::from_iter(log.lines());
+            println!("--- node {node}\n{}", lines[lines.len().saturating_sub(LOG_LINES)..].join("\n"));
+        }
+    }
+}

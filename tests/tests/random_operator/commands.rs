@@ -1,0 +1,122 @@
+//! The commands of the operators, and what each promises if it succeeds.
+
+use std::time::Instant;
+
+use fastrand::Rng;
+
+use crate::cluster::{Cluster, NODES};
+use crate::history::{Fact, State};
+use crate::jobs::{Job, unique_number};
+
+pub const RUNNING: Fact = Fact::State(State::Running);
+const DOWN: Fact = Fact::State(State::Down);
+
+type Outcome = Result<(), String>;
+
+enum Command {
+    Concurrent(fn(&Turn) -> Outcome),
+    /// No other operator picks the job meanwhile.
+    Alone(fn(&Turn) -> Outcome),
+}
+use Command::{Alone, Concurrent};
+
+/// The commands with their weights. See [`Turn::migd`] for the words in capitals.
+const COMMANDS: &[(usize, Command)] = &[
+    (2, Concurrent(|it| it.migd("stop JOB", &[DOWN]))),
+    (1, Concurrent(|it| it.migd("kill JOB", &[DOWN]))),
+    // The server crashes, and its policy restarts it.
+    (1, Concurrent(|it| it.migd("kill -s USR1 JOB", &[]))),
+    (3, Concurrent(|it| it.migd("start JOB", &[RUNNING]))),
+    (2, Concurrent(|it| it.migd("stop JOB", &[DOWN]).and_then(|()| it.migd("start JOB --on NODE", &[RUNNING])))),
+    (1, Concurrent(|it| it.migd("restart JOB", &[RUNNING]))),
+    (2, Concurrent(|it| it.migd("update --restart=on-failure:NUMBER JOB", &[Fact::Limit(it.number)]))),
+    (2, Concurrent(|it| it.migd("upgrade --hold JOB IMAGE -- PROGRAM", &[Fact::Version(it.number)]))),
+    (4, Concurrent(|it| it.migd("move JOB NODE", &[]))),
+    (1, Concurrent(|it| it.migd("move JOB NODE --post-copy", &[]))),
+    (1, Concurrent(|it| it.migd("drain NODE --keep-going --timeout 20s", &[]).and(it.migd("undrain NODE", &[])))),
+    (1, Concurrent(|it| it.migd("node label NODE turn=NUMBER", &[]))),
+    (1, Concurrent(|it| it.migd("volume prune", &[]))),
+    (1, Concurrent(|it| it.migd("image prune", &[]))),
+    (1, Concurrent(|it| it.migd("volume create v-NUMBER --size 16m", &[]).and(it.migd("volume rm v-NUMBER", &[])))),
+    (1, Concurrent(|it| it.migd("addr reserve a-NUMBER", &[]).and(it.migd("addr release a-NUMBER", &[])))),
+    (1, Concurrent(|it| it.cluster.back_up())),
+    (2, Alone(replace)),
+    (1, Alone(checkpoint)),
+    (1, Alone(|it| it.migd("stop JOB", &[DOWN]).map(|()| it.expect_refusal("volume rm VOLUME")))),
+    (
+        1,
+        Alone(|it| {
+            it.migd("start JOB", &[RUNNING]).map(|()| it.expect_refusal("run -d --name JOB -v VOLUME:/mnt true"))
+        }),
+    ),
+];
+
+/// The random arguments of one command.
+pub struct Turn<'a> {
+    cluster: &'a Cluster,
+    job: &'a Job,
+    /// The node that gets the command.
+    via: &'a str,
+    node: &'a str,
+    number: u64,
+}
+
+impl<'a> Turn<'a> {
+    pub fn new(cluster: &'a Cluster, via: &'a str, job: &'a Job) -> Turn<'a> {
+        Turn { cluster, job, via, node: via, number: unique_number() }
+    }
+
+    /// Fills in a command line and runs it. The facts hold if it succeeds, and may hold if it fails.
+    pub fn migd(&self, template: &str, facts: &[Fact]) -> Outcome {
+        let Turn { cluster, job, via, node, number } = *self;
+        let words = [
+            ("JOB", job.name),
+            ("NODE", node),
+            ("NUMBER", &number.to_string()),
+            ("VOLUME", job.volume),
+            ("FILE", &job.file),
+            ("IMAGE", &job.image()),
+            ("PROGRAM", &job.program(number)),
+        ];
+        let line = words.iter().fold(template.to_owned(), |line, (word, value)| line.replace(word, value));
+        let (began, outcome) = (Instant::now(), cluster.migd(via, &line));
+        let history = &mut job.known().history;
+        facts
+            .iter()
+            .for_each(|fact| if outcome.is_ok() { history.confirm(*fact, began) } else { history.allow(*fact) });
+        outcome
+    }
+
+    fn expect_refusal(&self, template: &str) {
+        let is_refused = self.migd(template, &[]).is_err();
+        assert!(is_refused || self.job.known().is_lost, "`{template}` has succeeded for job {}", self.job.name);
+    }
+}
+
+pub fn issue_any(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
+    let [via, node] = [(); 2].map(|()| NODES[rng.usize(..NODES.len())]);
+    let turn = Turn { node, ..Turn::new(cluster, via, &jobs[rng.usize(..jobs.len())]) };
+    let deck = Vec::from_iter(COMMANDS.iter().flat_map(|(weight, command)| std::iter::repeat_n(command, *weight)));
+    // Any command may fail. The job's history has the consequences.
+    let _ = match deck[rng.usize(..deck.len())] {
+        Concurrent(command) => turn.job.turn.read().ok().map(|_shared| command(&turn)),
+        Alone(command) => turn.job.turn.write().ok().map(|_exclusive| command(&turn)),
+    };
+}
+
+pub fn run(cluster: &Cluster, node: &str, job: &Job) -> Outcome {
+    let turn = Turn::new(cluster, node, job);
+    let line = "run -d --name JOB --restart=on-failure:NUMBER -v VOLUME:/mnt IMAGE -- PROGRAM";
+    turn.migd(line, &[RUNNING, Fact::Version(turn.number), Fact::Limit(turn.number)])?;
+    job.find(cluster, node).map(drop)
+}
+
+fn replace(turn: &Turn) -> Outcome {
+    turn.migd("rm -f JOB", &[Fact::State(State::Removed)]).inspect_err(|_| turn.job.known().history.allow(DOWN))?;
+    run(turn.cluster, turn.node, turn.job)
+}
+
+fn checkpoint(turn: &Turn) -> Outcome {
+    turn.migd("checkpoint JOB -o FILE", &[Fact::State(State::InFile)])?;
+    turn.migd("restore FILE --node NODE", &[RUNNING])
+}

@@ -1,0 +1,126 @@
+//! The jobs, which run `programs/ledger.c`, and their clients.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpStream};
+use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, RwLock};
+use std::time::Duration;
+
+use serde_json::Value;
+use tests::Fixture;
+
+use crate::cluster::Cluster;
+use crate::history::History;
+
+/// The name, the volume, and whether it is a container.
+const KINDS: [(&str, &str, bool); 4] = [
+    ("plain-directory", "/srv/ledgers/plain", false),
+    ("plain-managed", "plain", false),
+    ("container-directory", "/srv/ledgers/container", true),
+    ("container-managed", "container", true),
+];
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct Job {
+    pub name: &'static str,
+    pub volume: &'static str,
+    /// The path of its checkpoint file. As an argument, it also identifies the job's processes.
+    pub file: String,
+    /// A command that could create a namesake has the job to itself.
+    pub turn: RwLock<()>,
+    /// Each job has its own, because addresses are reused.
+    port: u16,
+    root: String,
+    is_container: bool,
+    known: Mutex<Known>,
+}
+
+/// The test's knowledge of a job.
+#[derive(Default)]
+pub struct Known {
+    pub history: History,
+    pub acknowledged: Vec<u64>,
+    pub address: Option<Ipv4Addr>,
+    /// Whether the job or its volume was on a node that was forgotten in this round.
+    pub is_lost: bool,
+}
+
+/// A number that no other write, version or limit has.
+pub fn unique_number() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(100);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+impl Job {
+    pub fn all(fixture: &Fixture) -> Vec<Job> {
+        let (root, source) = (fixture.path("root"), concat!(env!("CARGO_MANIFEST_DIR"), "/programs/ledger.c"));
+        std::fs::create_dir(&root).expect("the test's directory");
+        let built = Command::new("cc").args(["-static", "-o", &format!("{root}/ledger"), source]).status();
+        assert!(built.expect("cc is installed").success());
+        let job = |((name, volume, is_container), port)| {
+            let (turn, known) = Default::default();
+            Job { name, volume, file: fixture.path(name), turn, port, root: root.clone(), is_container, known }
+        };
+        KINDS.into_iter().zip(7000..).map(job).collect()
+    }
+
+    pub fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().expect("no thread has panicked")
+    }
+
+    /// The option that names its image, if it has one.
+    pub fn image(&self) -> String {
+        if self.is_container { format!("--rootfs {}", self.root) } else { String::new() }
+    }
+
+    pub fn program(&self, version: u64) -> String {
+        let root = if self.is_container { "" } else { &self.root };
+        format!("{root}/ledger {} {version} /mnt/numbers {}", self.port, self.file)
+    }
+
+    pub fn instances(&self) -> usize {
+        let is_server = |pid: &u32| std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"ledger\n");
+        tests::processes::with_argument(|it| it == self.file.as_bytes()).into_iter().filter(is_server).count()
+    }
+
+    /// The job's row in `migd ps -a`. Its client learns the address from it.
+    pub fn find(&self, cluster: &Cluster, node: &str) -> Result<Option<Value>, String> {
+        let mut rows = cluster.list(node, "ps -a")?;
+        rows.retain(|row| row["name"] == self.name);
+        if rows.len() > 1 {
+            return Err(format!("job {} is listed more than once: {}", self.name, Value::from(rows)));
+        }
+        self.known().address = rows.first().and_then(|row| row["address"].as_str()?.parse().ok());
+        Ok(rows.pop())
+    }
+
+    pub fn write(&self, cluster: &Cluster) -> Result<(), String> {
+        let number = unique_number();
+        if self.ask(cluster, number)? != [number] {
+            return Err(format!("job {} can't write", self.name));
+        }
+        self.known().acknowledged.push(number);
+        Ok(())
+    }
+
+    /// The version that serves, and the numbers that it has.
+    pub fn read(&self, cluster: &Cluster) -> Result<(u64, Vec<u64>), String> {
+        let response = self.ask(cluster, 0)?;
+        let (version, numbers) = response.split_first().ok_or("the response is empty")?;
+        Ok((*version, numbers.to_vec()))
+    }
+
+    fn ask(&self, cluster: &Cluster, number: u64) -> Result<Vec<u64>, String> {
+        let server = (self.known().address.ok_or("the job has no address")?, self.port).into();
+        let mut response = Vec::new();
+        let exchange = cluster.client.run(|| {
+            let mut stream = TcpStream::connect_timeout(&server, REQUEST_TIMEOUT)?;
+            stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+            stream.write_all(&number.to_ne_bytes())?;
+            stream.read_to_end(&mut response)
+        });
+        exchange.map_err(|error| format!("job {} at {server}: {error}", self.name))?;
+        Ok(response.as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect())
+    }
+}

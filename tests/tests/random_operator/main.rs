@@ -1,0 +1,111 @@
+//! Two operators issue random commands in a lab while its nodes fail and clients write. After each round the failure
+//! ends, and every job must be as the acknowledged commands and writes have left it, without a repair.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `commands` | the table of commands: a new command gets an entry |
+//! | `failures` | the table of failures |
+//! | `cluster` | the lab's command line |
+//! | `jobs` | the jobs and their clients |
+//! | `history` | the states that concurrent commands may have left |
+//! | `checks` | the checks after a round |
+//!
+//! `SEED` determines the commands and failures, but not their timing. `FAILURE=TEXT` selects failures by name.
+
+mod checks;
+mod cluster;
+mod commands;
+mod failures;
+mod history;
+mod jobs;
+
+use std::thread;
+use std::time::Duration;
+
+use fastrand::Rng;
+use lab::{Spec, unique_name};
+use tests::Fixture;
+use tests::wait::eventually;
+
+use cluster::{Cluster, NODES};
+use failures::{FAILURES, Failure, Scene};
+use jobs::Job;
+
+const OPERATORS: usize = 2;
+const COMMANDS_PER_ROUND: usize = 6;
+/// The pause of a client between two writes.
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+
+#[test]
+fn jobs_survive_a_round_with_a_power_cut() {
+    play(1, 1, 1, "power cut");
+}
+
+#[test]
+#[ignore = "slow: plays ROUNDS (12) rounds"]
+fn jobs_survive_on_the_embedded_store() {
+    play_as_configured(1);
+}
+
+#[test]
+#[ignore = "slow: plays ROUNDS (12) rounds"]
+fn jobs_survive_on_the_replicated_store() {
+    play_as_configured(NODES.len());
+}
+
+fn play_as_configured(replicas: usize) {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
+    play(replicas, number("SEED", 1), number("ROUNDS", 12), &std::env::var("FAILURE").unwrap_or_default());
+}
+
+fn play(replicas: usize, seed: u64, rounds: u64, selection: &str) {
+    let spec = Spec { nodes: NODES.len(), ..Spec::new(unique_name("operator")).expect("this program has a path") };
+    let mut fixture = Fixture::of_with(spec, &format!("--replicas {replicas}"));
+    let (cluster, jobs) = (Cluster::of(&fixture, replicas), Job::all(&fixture));
+    eventually(|| cluster.check_whole());
+    for (job, node) in jobs.iter().zip(NODES.iter().cycle()) {
+        commands::run(&cluster, node, job).expect("the job starts");
+    }
+    cluster.back_up().expect("a backup");
+    let (mut rng, mut deck) = (Rng::with_seed(seed), Vec::new());
+    for round in 1..=rounds {
+        if deck.is_empty() {
+            deck.extend(FAILURES.iter().filter(|failure| failure.name.contains(selection)));
+            rng.shuffle(&mut deck);
+        }
+        let failure = deck.pop().expect("a failure has that name");
+        let node = *rng.choice(failure.nodes).expect("it has a node");
+        cluster.log(&format!("=== SEED={seed}, round {round}: {}, node {node}", failure.name));
+        play_round(&mut Scene { fixture: &mut fixture, cluster: &cluster, jobs: &jobs, node }, failure, &mut rng);
+        checks::after_round(&cluster, &jobs, &mut rng);
+    }
+}
+
+fn play_round(scene: &mut Scene, failure: &Failure, rng: &mut Rng) {
+    let (cluster, jobs) = (scene.cluster, scene.jobs);
+    thread::scope(|scope| {
+        // The clients stop when this is dropped, also by a panic.
+        let round = std::sync::Arc::new(());
+        for job in jobs {
+            let round = std::sync::Arc::downgrade(&round);
+            scope.spawn(move || {
+                while round.strong_count() > 0 {
+                    // Only an acknowledged write is a promise.
+                    let _ = job.write(cluster);
+                    thread::sleep(WRITE_INTERVAL);
+                }
+            });
+        }
+        let operators = [(); OPERATORS].map(|()| {
+            let mut rng = rng.fork();
+            scope.spawn(move || (0..COMMANDS_PER_ROUND).for_each(|_| commands::issue_any(cluster, jobs, &mut rng)))
+        });
+        thread::sleep(Duration::from_millis(rng.u64(..2000)));
+        cluster.log("the failure begins");
+        (failure.begin)(scene);
+        thread::sleep(Duration::from_millis(rng.u64(..=failure.longest_ms)));
+        (failure.end)(scene);
+        cluster.log("the failure has ended");
+        operators.into_iter().for_each(|operator| operator.join().expect("every command returns"));
+    });
+}
