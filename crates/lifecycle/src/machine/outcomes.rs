@@ -143,6 +143,8 @@ impl<D: Definition> Machine<D> {
         self.saved = None;
         self.save_retry.postpone(self.now_ms, RETRY_MAX_MS);
         let is_undone = self.former.take().map(|former| self.definition = former).is_some();
+        // If the store got this generation, a crash could make the node use it again for another definition.
+        self.state.version.generation -= u64::from(is_undone);
         let is_marking = self.admitted.iter().any(|admitted| matches!(admitted.goal, Goal::Marked));
         self.reply_if(|machine, admitted| match admitted.goal {
             // A failing disk must not keep jobs on their node.
