@@ -97,12 +97,17 @@ fn replace_node(scene: &mut Scene) {
     }
     eventually(|| cluster.migd("A", &format!("node forget {node}")));
     let state = cluster.names.state(node).display().to_string();
-    // The node's jobs still create files.
+    // The node's jobs still create files. Without `identity`, the lab would issue a certificate.
     tests::wait::wait_until("the node is empty", || {
-        let wipe = format!("rm -rf --one-file-system /srv/ledgers {state}/*; sync -f {state}");
+        let wipe =
+            format!("rm -rf --one-file-system /srv/ledgers {state}/*; mkdir -m 700 {state}/identity; sync -f {state}");
         scene.fixture.try_sh(node, &wipe).status.success()
     });
+    let invitation = eventually(|| cluster.query("A", "cluster token"));
+    let options = scene.fixture.path(&format!("migd.{node}"));
+    fs::write(&options, format!("--token {}", invitation["token"].as_str().expect("a token"))).expect("a file");
     reboot(scene);
+    fs::remove_file(options).expect("it was written");
     // An older backup would have the key of the former machine.
     eventually(|| cluster.back_up());
 }

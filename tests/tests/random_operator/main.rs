@@ -60,7 +60,8 @@ fn play_as_configured(replicas: usize) {
 
 fn play(replicas: usize, seed: u64, rounds: u64, selection: &str) {
     let spec = Spec { nodes: NODES.len(), ..Spec::new(unique_name("operator")).expect("this program has a path") };
-    let mut fixture = Fixture::of_with(spec, &format!("--replicas {replicas}"));
+    // The file `migd.NODE` has further options of a node's daemon.
+    let mut fixture = Fixture::of_with(spec, &format!("--replicas {replicas} $(cat $0.$2 2>/dev/null)"));
     let (cluster, jobs) = (Cluster::of(&fixture, replicas), Job::all(&fixture));
     eventually(|| cluster.check_whole());
     for (job, node) in jobs.iter().zip(NODES.iter().cycle()) {
