@@ -129,7 +129,7 @@ fn a_checkpoint_and_the_printed_command_carry_the_whole_definition() {
 #[test]
 fn a_stop_continues_after_a_crash_of_the_daemon() {
     let mut fixture = Fixture::with_nodes(1);
-    fixture.run("A", "web", &["sh", "-c", "trap 'echo asked' TERM; echo ready; while :; do sleep 0.1; done"]);
+    let _ = fixture.run("A", "web", &["sh", "-c", "trap 'echo asked' TERM; echo ready; while :; do sleep 0.1; done"]);
     fixture.wait_for_log("A", "web", "ready");
     let mut stop = fixture.migd("A", &words("stop -t 3 web")).spawn().expect("migd starts");
     fixture.wait_for_log("A", "web", "asked");

@@ -834,6 +834,8 @@ mod tests {
                     | PeerRequest::AwaitRelease { .. }
                     | PeerRequest::Balancer(_)
                     | PeerRequest::SyncGateway
+                    | PeerRequest::Copy(_)
+                    | PeerRequest::Job(_)
                     | PeerRequest::Gossip(_)
                     | PeerRequest::WatchEcho(_)
                     | PeerRequest::Certify(_) => {
