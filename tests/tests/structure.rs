@@ -187,6 +187,23 @@ fn sibling_directories_form_no_import_cycle() {
     assert_acyclic(&sources, |source| between_siblings(&imports(source)));
 }
 
+/// The table in the daemon's `lib.rs` lists its layers from the top.
+#[test]
+fn the_subsystems_of_the_daemon_use_only_lower_layers() {
+    let source = crates().into_iter().find(|source| source.ends_with("daemon/src")).expect("the daemon");
+    let map = fs::read_to_string(source.join("lib.rs")).expect("a source file");
+    let layers: Vec<_> = map.lines().filter_map(|line| line.strip_prefix("//! | ")?.split('|').next()).collect();
+    let depth = |module: &Module| {
+        let found = layers.iter().position(|layer| layer.contains(&format!("[`{}`]", module[0])));
+        found.unwrap_or_else(|| panic!("the table lacks {}", module[0]))
+    };
+    for (from, used) in imports(&source) {
+        for to in used {
+            assert!(depth(&from) <= depth(&to), "{} uses {}, a higher layer", from.join("::"), to.join("::"));
+        }
+    }
+}
+
 #[test]
 fn a_cycle_through_different_files_of_two_directories_is_found() {
     let module = |path: &str| path.split("::").map(str::to_owned).collect::<Module>();

@@ -17,34 +17,30 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::configuration::args::{Args, host_name};
-use crate::configuration::network::NetworkArgs;
 use crate::configuration::{errors, legacy_state};
-use crate::jobs::registry::Registry;
 use crate::jobs::{adopt, failover, sweep};
-use crate::load::gossip_state::GossipState;
-use crate::load::state::LoadState;
-use crate::machine::{self, Linux, Machine};
-use crate::membership::cluster_file::ClusterFile;
+use crate::machine::kernel_setup::NodeNetwork;
+use crate::machine::{self, Linux, Machine, checks};
 use crate::membership::join::{self, JoinMode};
-use crate::membership::view::Members;
 use crate::membership::{heartbeat, key_sync};
-use crate::migration::state::Migrations;
-use crate::monitor::history::History;
 use crate::monitor::{node_events, recorder};
-use crate::network::kernel_setup::NodeNetwork;
-use crate::network::state::NetworkState;
-use crate::network::topology::Reach;
+use crate::network::context::NetworkContext;
+use crate::network::options::NetworkArgs;
 use crate::network::{conflicts, entry, gateway, names, path_state, paths, repair, routes, topology_watch};
 use crate::node::Node;
+use crate::node::cluster_file::ClusterFile;
+use crate::node::members::Members;
+use crate::node::registry::Registry;
 use crate::peer::{Peers, TlsMode, Trust};
 use crate::pki::enroll::{self, Enrollment};
 use crate::pki::renew;
+use crate::replication::replicas;
+use crate::server::context::Daemon;
 use crate::server::{control, metrics_port, peer_port};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
-use crate::store::replicas;
-use crate::task;
-use crate::{balancer, doctor, state_dir, systemd};
+use crate::topology::Reach;
+use crate::{balancer, state_dir, systemd, task};
 
 /// File in the state directory that records the network settings to restore when the last job is gone.
 const NETWORK_FILE: &str = "network.json";
@@ -126,14 +122,14 @@ async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits, store: S
     }
     let root = std::path::absolute(&args.state).context("the state directory")?;
     let paths = StatePaths::new(root);
-    let faults = doctor::examine(&doctor::Machine::own(Some(paths.root())));
+    let faults = checks::examine(&checks::Machine::own(Some(paths.root())));
     if let Some(fault) = faults.first().filter(|fault| fault.prevents == Some(Prevented::Daemon)) {
-        return Err(doctor::refusal(fault).into());
+        return Err(checks::refusal(fault).into());
     }
     let state = paths.root().to_owned();
     // In the background, because systemd may respond slowly during boot.
     let _unawaited = tokio::task::spawn_blocking(move || {
-        for fault in doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()) {
+        for fault in checks::examine(&checks::Machine::own(Some(&state)).with_unit()) {
             tracing::warn!(remedy = fault.remedy, "{}", fault.sentence());
         }
     });
@@ -287,21 +283,10 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     slot.get_or_init(|| Arc::clone(&store));
     let node = Arc::new(Node {
         members: Members::new(&name, &store, &peers),
-        gossip: GossipState::new(&name),
         tasks: task::Supervisor::default(),
         jobs: Registry::default(),
         job_cache: JobCache::default(),
-        placement: crate::placement::state::PlacementState::default(),
-        network: NetworkState::new(uplinks, reach, network),
-        gateways: gateway::state::Gateways::default(),
-        history: History::open(paths.root()),
         events: Default::default(),
-        counters: Default::default(),
-        migrations: Migrations::new(limits),
-        balancer: balancer::state::BalancerState::new(&name),
-        load: LoadState::default(),
-        storage: volumes::Storage::new(&name, Path::new("/"), &paths.volumes()),
-        images: Default::default(),
         name,
         peer,
         hops,
@@ -311,19 +296,20 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         peers,
         store,
     });
+    let node = Arc::new(Daemon::new(NetworkContext::new(node, uplinks, reach, network), limits));
     tracing::info!(node = node.name, %peer, state = %node.paths.root().display(), "started");
-    node.network.paths().load(node.paths.root().join(path_state::FILE));
+    node.network.path_state().load(node.paths.root().join(path_state::FILE));
     node.events.emit(api::Event::of_node("start", &node.name).with("version", env!("CARGO_PKG_VERSION")));
     let saved = ClusterFile::read(node.paths.root())?;
     let is_first_or_old = matches!(mode, JoinMode::Create { .. }) || saved.is_some();
     let restore = saved.and_then(|saved| saved.restored).map_or(0, |restore| restore.at_ms);
-    adopt::all(&node, restore).await.context("can't read the jobs in the state directory")?;
-    recorder::resume(&node);
+    adopt::all(&node.lifecycle, restore).await.context("can't read the jobs in the state directory")?;
+    recorder::resume(&node.monitor);
     start_servers(&node, control, peer_listener);
     let join = async {
-        join::join(&node, mode, etcd).await?;
-        topology_watch::record_entry(&node, entry, is_first_or_old).await;
-        topology_watch::update(&node).await;
+        join::join(&node.membership, mode, etcd).await?;
+        topology_watch::record_entry(&node.network, entry, is_first_or_old).await;
+        topology_watch::update(&node.network).await;
         node.store.notify_systemd(None);
         systemd::ready();
         start_cluster_tasks(&node);
@@ -336,37 +322,37 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
 }
 
 /// Starts the tasks that need no cluster.
-fn start_servers(node: &Arc<Node>, control: UnixListener, peers: TcpListener) {
+fn start_servers(node: &Arc<Daemon>, control: UnixListener, peers: TcpListener) {
     let (tasks, options) = (&node.tasks, node.network.options());
     tasks.spawn("watchdog", systemd::feed_watchdog());
     crate::storage::health::start(node);
-    tasks.spawn("load sampler", crate::load::sampler::run(Arc::clone(node)));
+    tasks.spawn("load sampler", crate::load::sampler::run(Arc::clone(&node.load)));
     tasks.spawn("control server", control::serve(Arc::clone(node), control));
     tasks.spawn("peer server", peer_port::serve(Arc::clone(node), peers));
     tasks.spawn("name server", names::serve(Arc::clone(node), options.dns_listen.clone()));
-    tasks.spawn("metrics server", metrics_port::serve(Arc::clone(node), options.metrics_listen));
+    tasks.spawn("metrics server", metrics_port::serve(Arc::clone(&node.monitor), options.metrics_listen));
 }
 
 /// Starts the tasks of a node that has joined its cluster.
-fn start_cluster_tasks(node: &Arc<Node>) {
+fn start_cluster_tasks(node: &Arc<Daemon>) {
     let tasks = &node.tasks;
-    tasks.spawn("routes", routes::watch(Arc::clone(node)));
-    tasks.spawn("labels", crate::placement::labels::watch(Arc::clone(node)));
-    tasks.spawn("network repair", repair::watch(Arc::clone(node)));
-    tasks.spawn("gateway", gateway::watch(Arc::clone(node)));
-    tasks.spawn("topology", topology_watch::measure(Arc::clone(node)));
-    tasks.spawn("paths", paths::watch(Arc::clone(node)));
-    tasks.spawn("entry node", entry::watch(Arc::clone(node)));
-    tasks.spawn("heartbeat", heartbeat::run(Arc::clone(node)));
-    tasks.spawn("gossip", crate::load::gossip::run(Arc::clone(node)));
+    tasks.spawn("routes", routes::watch(Arc::clone(&node.network)));
+    tasks.spawn("labels", crate::placement::labels::watch(Arc::clone(&node.placement)));
+    tasks.spawn("network repair", repair::watch(Arc::clone(&node.network)));
+    tasks.spawn("gateway", gateway::watch(Arc::clone(&node.network)));
+    tasks.spawn("topology", topology_watch::measure(Arc::clone(&node.network)));
+    tasks.spawn("paths", paths::watch(Arc::clone(&node.network)));
+    tasks.spawn("entry node", entry::watch(Arc::clone(&node.network)));
+    tasks.spawn("heartbeat", heartbeat::run(Arc::clone(&node.membership)));
+    tasks.spawn("gossip", crate::load::gossip::run(Arc::clone(&node.load)));
     tasks.spawn("keys", key_sync::watch(Arc::clone(node)));
     tasks.spawn("node events", node_events::watch(Arc::clone(node)));
     tasks.spawn("certificate renewal", renew::watch(Arc::clone(node)));
-    tasks.spawn("balancer records", balancer::records::watch(Arc::clone(node)));
-    tasks.spawn("balancer", balancer::driver::run(Arc::clone(node)));
+    tasks.spawn("balancer records", balancer::records::watch(Arc::clone(&node.balancer)));
+    tasks.spawn("balancer", balancer::driver::run(Arc::clone(&node.balancer)));
     tasks.spawn("replicas", replicas::reconcile(Arc::clone(node)));
-    tasks.spawn("sweep", sweep::run(Arc::clone(node)));
-    tasks.spawn("failover", failover::run(Arc::clone(node)));
+    tasks.spawn("sweep", sweep::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn("failover", failover::run(Arc::clone(&node.lifecycle)));
 }
 
 /// Listens at `path`. Shims always connect to the socket in the state directory, so that becomes a link to `path`.

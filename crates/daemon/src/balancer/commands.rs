@@ -17,10 +17,11 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::protocol::BalancerRequest;
+use super::context::BalancerContext;
 use super::state::{BalancerState, Pass};
 use super::{driver, records, transfer};
 use crate::node::Node;
+use crate::peer::protocol::balancer::BalancerRequest;
 use crate::peer::protocol::{BALANCE, PeerRequest};
 
 /// A pass ends on a node that has had nothing to do for this long. The load of new jobs is known by then.
@@ -34,7 +35,7 @@ const STAYING_MAX: usize = 100;
 ///
 /// # Errors
 /// If the store is unreachable, or the request names no suitable node.
-pub async fn handle(node: &Arc<Node>, request: BalanceRequest) -> Result<Value, ApiError> {
+pub async fn handle(node: &Arc<BalancerContext>, request: BalanceRequest) -> Result<Value, ApiError> {
     node.store.cluster()?;
     let store = node.store.client();
     let failed = |error: StoreError| node.store.report_error(error.into());
@@ -72,7 +73,7 @@ pub async fn handle(node: &Arc<Node>, request: BalanceRequest) -> Result<Value, 
 ///
 /// # Errors
 /// If a pass is in progress already.
-pub async fn handle_peer(node: &Arc<Node>, request: BalancerRequest) -> Result<Value, ApiError> {
+pub async fn handle_peer(node: &Arc<BalancerContext>, request: BalancerRequest) -> Result<Value, ApiError> {
     let now = node.balancer.now();
     match request {
         BalancerRequest::Claim(claim) => {
@@ -117,7 +118,7 @@ async fn check_loan(node: &Node, lent: &NodeRecord, loan: Option<Loan>) -> Resul
 }
 
 /// Collects the status of all nodes, or with `pass` the result of a pass on each.
-async fn ask_all(node: &Arc<Node>, setting: BalanceSetting, pass: Option<BalanceSetting>) -> BalanceReport {
+async fn ask_all(node: &Arc<BalancerContext>, setting: BalanceSetting, pass: Option<BalanceSetting>) -> BalanceReport {
     let mut report = BalanceReport::default();
     report.setting = setting;
     // A pass runs on all nodes at once.
@@ -146,7 +147,11 @@ async fn ask_all(node: &Arc<Node>, setting: BalanceSetting, pass: Option<Balance
     report
 }
 
-async fn ask(node: &Arc<Node>, other: &NodeRecord, pass: Option<BalanceSetting>) -> Result<NodeBalance, ApiError> {
+async fn ask(
+    node: &Arc<BalancerContext>,
+    other: &NodeRecord,
+    pass: Option<BalanceSetting>,
+) -> Result<NodeBalance, ApiError> {
     if other.name != node.name && node.peers.revision(other.peer).await? < BALANCE {
         let message = "it runs an older release of migd, and takes no part in balancing";
         return Err(ApiError::new(ErrorKind::Conflict, message));
@@ -162,7 +167,7 @@ async fn ask(node: &Arc<Node>, other: &NodeRecord, pass: Option<BalanceSetting>)
     }
 }
 
-fn status(node: &Node) -> NodeBalance {
+fn status(node: &BalancerContext) -> NodeBalance {
     let (setting, decisions) = {
         let shared = node.balancer.lock();
         (shared.setting, shared.decisions.iter().cloned().collect())
@@ -170,13 +175,13 @@ fn status(node: &Node) -> NodeBalance {
     describe(node, &preview(node, &setting, None), decisions)
 }
 
-fn preview(node: &Node, setting: &BalanceSetting, asked_at: Option<Duration>) -> Plan {
+fn preview(node: &BalancerContext, setting: &BalanceSetting, asked_at: Option<Duration>) -> Plan {
     let mut rules = driver::rules(node, setting);
     (rules.is_preview, rules.asked_at) = (true, asked_at);
     driver::plan(node, &node.balancer.lock(), &rules)
 }
 
-fn describe(node: &Node, plan: &Plan, decisions: Vec<BalanceDecision>) -> NodeBalance {
+fn describe(node: &BalancerContext, plan: &Plan, decisions: Vec<BalanceDecision>) -> NodeBalance {
     let mut balance = NodeBalance::default();
     (balance.name, balance.decisions) = (node.name.clone(), decisions);
     for (id, stay) in plan.stays.iter().take(STAYING_MAX) {
@@ -203,7 +208,7 @@ impl Drop for EndOfPass<'_> {
 }
 
 /// Lets the balancer run under `setting` until it has nothing more to do.
-async fn once(node: &Arc<Node>, setting: BalanceSetting) -> Result<NodeBalance, ApiError> {
+async fn once(node: &Arc<BalancerContext>, setting: BalanceSetting) -> Result<NodeBalance, ApiError> {
     if setting.mode != BalanceMode::On {
         return Ok(dry_run(node, &setting).await);
     }
@@ -232,7 +237,7 @@ async fn once(node: &Arc<Node>, setting: BalanceSetting) -> Result<NodeBalance, 
 }
 
 /// Plans a pass, and checks its migrations against their targets.
-async fn dry_run(node: &Arc<Node>, setting: &BalanceSetting) -> NodeBalance {
+async fn dry_run(node: &Arc<BalancerContext>, setting: &BalanceSetting) -> NodeBalance {
     let deadline = node.balancer.now() + QUIET;
     while node.balancer.now() < deadline && has_unmeasured_jobs(node) {
         tokio::time::sleep(PERIOD / 4).await;
@@ -252,7 +257,7 @@ async fn dry_run(node: &Arc<Node>, setting: &BalanceSetting) -> NodeBalance {
 }
 
 /// Whether a job is so new that its load doesn't count yet.
-fn has_unmeasured_jobs(node: &Node) -> bool {
+fn has_unmeasured_jobs(node: &BalancerContext) -> bool {
     let shared = node.balancer.lock();
     let is_new = |id: &str| shared.balancer.residence(id).is_none_or(|time| time < FIRST_RESIDENCE + PERIOD / 2);
     node.jobs.all().iter().any(|job| job.ended().is_none() && is_new(job.id()))

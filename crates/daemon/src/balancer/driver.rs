@@ -9,16 +9,16 @@ use balance::balancer::cost::Limits;
 use balance::balancer::{Observed, Peer, Plan, Rejection, Rules, Surroundings};
 use balance::placement::Violation;
 
+use super::context::BalancerContext;
 use super::state::Shared;
-use super::{trail, transfer};
-use crate::jobs::registry::Phase;
+use super::transfer;
+use crate::load::context::Sample;
 use crate::load::gossip::{self, KnownLoad};
-use crate::load::state::Sample;
-use crate::migration::obstacles;
-use crate::node::Node;
+use crate::migration::trail;
+use crate::node::registry::Phase;
+use crate::peer::protocol::placement::Refusal;
 use crate::placement::eligibility::Eligibility;
-use crate::placement::protocol::Refusal;
-use crate::task;
+use crate::{obstacles, task};
 
 /// The downtime limit of a migration that is not urgent, unless the setting or the node's configuration has one.
 const MAX_DOWNTIME: Duration = Duration::from_secs(1);
@@ -26,8 +26,8 @@ const MAX_DOWNTIME: Duration = Duration::from_secs(1);
 const DRY_RUN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs the balancer. Never returns.
-pub async fn run(node: Arc<Node>) {
-    let mut samples = node.load.subscribe();
+pub async fn run(node: Arc<BalancerContext>) {
+    let mut samples = node.load.samples();
     let mut next_dry_run = Duration::ZERO;
     while samples.changed().await.is_ok() {
         let Some(sample) = samples.borrow_and_update().clone() else { continue };
@@ -61,7 +61,7 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-fn observe(node: &Node, shared: &mut Shared, sample: &Sample) {
+fn observe(node: &BalancerContext, shared: &mut Shared, sample: &Sample) {
     let jobs = node.jobs.all();
     let (mut observed, mut is_receiving) = (Vec::new(), false);
     for job in &jobs {
@@ -78,7 +78,7 @@ fn observe(node: &Node, shared: &mut Shared, sample: &Sample) {
     let trail_of = |id: &str| node.jobs.get(id).map(|job| trail::read(&job, &node.name)).unwrap_or_default();
     shared.balancer.observe(node.balancer.now(), &sample.node, &observed, is_receiving, trail_of);
     let reason = shared.balancer.reclaimed();
-    match (node.gossip.is_reclaimed(), reason) {
+    match (node.load.gossip.is_reclaimed(), reason) {
         (false, Some(reason)) => {
             tracing::info!(reason, "the lent node is reclaimed; its guests leave");
             node.events.emit(Event::of_node("reclaim", &node.name).with("reason", reason));
@@ -89,16 +89,16 @@ fn observe(node: &Node, shared: &mut Shared, sample: &Sample) {
         }
         _ => {}
     }
-    node.gossip.set_reclaimed(reason.is_some());
+    node.load.gossip.set_reclaimed(reason.is_some());
 }
 
 /// The balancer's plan under these rules.
-pub fn plan(node: &Node, shared: &Shared, rules: &Rules) -> Plan {
+pub fn plan(node: &BalancerContext, shared: &Shared, rules: &Rules) -> Plan {
     shared.balancer.plan(rules, &Cluster { node, known: OnceCell::new(), eligibility: OnceCell::new() })
 }
 
 /// The rules under a setting, as if a dry run were real.
-pub fn rules(node: &Node, setting: &BalanceSetting) -> Rules {
+pub fn rules(node: &BalancerContext, setting: &BalanceSetting) -> Rules {
     let limits = |is_urgent| {
         let resolved = node.migrations.limits(&options(node, setting, is_urgent));
         let mut limits = Limits::default();
@@ -113,7 +113,7 @@ pub fn rules(node: &Node, setting: &BalanceSetting) -> Rules {
 }
 
 /// The options of a migration under a setting. It throttles or post-copies a job only if the setting asks for that.
-pub fn options(node: &Node, setting: &BalanceSetting, is_urgent: bool) -> MigrationOptions {
+pub fn options(node: &BalancerContext, setting: &BalanceSetting, is_urgent: bool) -> MigrationOptions {
     let mut options = MigrationOptions::default();
     options.limits = setting.limits;
     options.limits.throttle.get_or_insert(false);
@@ -126,14 +126,14 @@ pub fn options(node: &Node, setting: &BalanceSetting, is_urgent: bool) -> Migrat
 
 /// This node's view of the others. It is assembled only if a job should leave.
 struct Cluster<'a> {
-    node: &'a Node,
+    node: &'a BalancerContext,
     known: OnceCell<Vec<KnownLoad>>,
     eligibility: OnceCell<Eligibility<'a>>,
 }
 
 impl Cluster<'_> {
     fn known(&self) -> &[KnownLoad] {
-        self.known.get_or_init(|| gossip::known(self.node))
+        self.known.get_or_init(|| gossip::known(&self.node.load))
     }
 }
 
@@ -152,7 +152,7 @@ impl Surroundings for Cluster<'_> {
         if job.is_busy() {
             return Err("it is being stopped or updated".to_owned());
         }
-        let eligibility = self.eligibility.get_or_init(|| Eligibility::new(self.node));
+        let eligibility = self.eligibility.get_or_init(|| Eligibility::new(&self.node.placement));
         eligibility.may_go(&job, node).map_err(|refusal| match refusal {
             Refusal::Drained => format!("node {node} is drained"),
             Refusal::Down => format!("node {node} does not respond"),

@@ -6,13 +6,11 @@
 //! | [`records`] | the setting and the lent nodes in the store, and their watch |
 //! | [`driver`] | feeds the balancer once per period, and asks it for a plan |
 //! | [`transfer`] | carries out one decision |
-//! | [`trail`] | the file that says where a job has been |
-//! | [`protocol`], [`commands`] | requests of other nodes and of the command line |
+//! | [`commands`] | requests of other nodes and of the command line |
 
 pub mod commands;
+pub mod context;
 pub mod driver;
-pub mod protocol;
 pub mod records;
 pub mod state;
-pub mod trail;
 mod transfer;

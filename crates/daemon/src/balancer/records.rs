@@ -9,7 +9,7 @@ use cluster_addr::records::{decode, encode};
 use cluster_addr::store::{ClusterStore, Listing, StoreError, Transaction};
 use serde::de::DeserializeOwned;
 
-use crate::node::Node;
+use super::context::BalancerContext;
 
 const PREFIX: &str = "balance/";
 const SETTING_KEY: &str = "balance/setting";
@@ -57,7 +57,7 @@ pub async fn setting(store: &dyn ClusterStore) -> Result<BalanceSetting, StoreEr
 }
 
 /// Follows the records. While the store is unreachable, the last setting applies. Never returns.
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch(node: Arc<BalancerContext>) {
     loop {
         if let Err(error) = watch_once(&node).await {
             tracing::debug!(%error, "can't watch the balancing setting");
@@ -66,7 +66,7 @@ pub async fn watch(node: Arc<Node>) {
     }
 }
 
-async fn watch_once(node: &Node) -> Result<(), StoreError> {
+async fn watch_once(node: &BalancerContext) -> Result<(), StoreError> {
     let (store, own_key) = (node.store.client(), loan_key(&node.name));
     let mut moves = node.store.location().changes();
     let Listing { entries, revision } = store.list(PREFIX).await?;
@@ -90,7 +90,7 @@ async fn watch_once(node: &Node) -> Result<(), StoreError> {
     }
 }
 
-fn apply_setting(node: &Node, value: Option<&[u8]>) {
+fn apply_setting(node: &BalancerContext, value: Option<&[u8]>) {
     let setting: BalanceSetting = value.and_then(|value| parse(SETTING_KEY, value)).unwrap_or_default();
     let mut shared = node.balancer.lock();
     if std::mem::replace(&mut shared.setting, setting) != setting {
@@ -99,7 +99,7 @@ fn apply_setting(node: &Node, value: Option<&[u8]>) {
     }
 }
 
-fn apply_loan(node: &Node, key: &str, value: Option<&[u8]>) {
+fn apply_loan(node: &BalancerContext, key: &str, value: Option<&[u8]>) {
     let loan = value.and_then(|value| parse(key, value));
     let mut shared = node.balancer.lock();
     shared.loan = loan;

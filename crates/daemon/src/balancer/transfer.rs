@@ -11,12 +11,12 @@ use balance::balancer::cost::ASSUMED_BYTES_PER_SECOND;
 use balance::balancer::{Move, Outcome};
 use balance::policy::Motive;
 
-use super::protocol::BalancerRequest;
-use crate::jobs::locate;
+use super::context::BalancerContext;
 use crate::migration::preflight::{self, Checked};
 use crate::migration::source::{self, Destination};
-use crate::node::Node;
+use crate::node::{Node, locate};
 use crate::peer::protocol::PeerRequest;
+use crate::peer::protocol::balancer::BalancerRequest;
 
 /// How long a target may take to respond to a claim.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ pub fn describe(node: &Node, planned: &Move) -> BalanceDecision {
 }
 
 /// Carries out a decision that the balancer has begun, and tells the balancer the outcome.
-pub async fn carry_out(node: Arc<Node>, planned: Move, mut options: MigrationOptions) {
+pub async fn carry_out(node: Arc<BalancerContext>, planned: Move, mut options: MigrationOptions) {
     let reason = planned.reason.clone();
     options.initiator = match planned.claim.motive {
         Motive::Eviction => Initiator::Eviction { reason },
@@ -64,7 +64,7 @@ pub async fn carry_out(node: Arc<Node>, planned: Move, mut options: MigrationOpt
 }
 
 /// Why a migration would be refused, if it would.
-pub async fn find_obstacle(node: &Arc<Node>, planned: &Move, options: &MigrationOptions) -> Option<String> {
+pub async fn find_obstacle(node: &Arc<BalancerContext>, planned: &Move, options: &MigrationOptions) -> Option<String> {
     match check(node, planned, options).await {
         Ok((_, checked)) => checked.report.obstacles.first().map(ToString::to_string),
         Err(error) => Some(error.message),
@@ -72,18 +72,18 @@ pub async fn find_obstacle(node: &Arc<Node>, planned: &Move, options: &Migration
 }
 
 async fn check(
-    node: &Arc<Node>,
+    node: &Arc<BalancerContext>,
     planned: &Move,
     options: &MigrationOptions,
 ) -> Result<(NodeAddress, Checked), ApiError> {
     let job = locate::local(&node.jobs, &planned.claim.job)?;
-    let target = preflight::find_target(node, &planned.target).await?;
-    let checked = preflight::check(node, &job, &target, options).await?;
+    let target = preflight::find_target(&node.migrations, &planned.target).await?;
+    let checked = preflight::check(&node.migrations, &job, &target, options).await?;
     Ok((target, checked))
 }
 
 /// Measures the link to the target, and the files that the migration would copy.
-async fn survey(node: &Arc<Node>, planned: &Move, options: &MigrationOptions) -> Result<Outcome, ApiError> {
+async fn survey(node: &Arc<BalancerContext>, planned: &Move, options: &MigrationOptions) -> Result<Outcome, ApiError> {
     let (target, Checked { report, departure, .. }) = check(node, planned, options).await?;
     if !report.obstacles.is_empty() {
         return Ok(failure(&report.obstacles));
@@ -98,7 +98,7 @@ async fn survey(node: &Arc<Node>, planned: &Move, options: &MigrationOptions) ->
 }
 
 async fn claim_and_migrate(
-    node: &Arc<Node>,
+    node: &Arc<BalancerContext>,
     planned: &Move,
     options: MigrationOptions,
     decision: &BalanceDecision,
@@ -124,10 +124,10 @@ async fn claim_and_migrate(
     outcome
 }
 
-async fn migrate(node: &Arc<Node>, planned: &Move, options: MigrationOptions) -> Result<Outcome, ApiError> {
+async fn migrate(node: &Arc<BalancerContext>, planned: &Move, options: MigrationOptions) -> Result<Outcome, ApiError> {
     let job = locate::local(&node.jobs, &planned.claim.job)?;
-    let target = preflight::find_target(node, &planned.target).await?;
-    let mut events = source::depart(node, &job, Destination::Node(target, options)).await?;
+    let target = preflight::find_target(&node.migrations, &planned.target).await?;
+    let mut events = source::depart(&node.migrations, &job, Destination::Node(target, options)).await?;
     while let Some(event) = events.recv().await {
         match event {
             MigrationEvent::Done(api::MigrationOutcome::Moved(_)) => return Ok(Outcome::Moved),

@@ -12,8 +12,8 @@ use node_net::node_settings::Firewall;
 use tracing::level_filters::LevelFilter;
 
 use super::limits::LimitArgs;
-use super::network::NetworkArgs;
-use crate::network::topology::Reach;
+use crate::network::options::NetworkArgs;
+use crate::topology::Reach;
 
 /// Arguments of `migd daemon`. The command also accepts the options of [`NetworkArgs`] and [`LimitArgs`], which are
 /// parsed separately.

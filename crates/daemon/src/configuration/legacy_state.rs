@@ -11,7 +11,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use host::paths::StatePaths;
 
-use crate::membership::cluster_file::{ClusterFile, FILE};
+use crate::node::cluster_file::{ClusterFile, FILE};
 
 /// Takes over the state directory `earlier`, if it exists. No daemon may be using either directory. Can be repeated
 /// after an interruption.

@@ -11,7 +11,6 @@ mod file;
 mod late_network;
 pub(crate) mod legacy_state;
 pub(crate) mod limits;
-pub(crate) mod network;
 
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};

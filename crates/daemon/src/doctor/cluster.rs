@@ -11,16 +11,14 @@ use std::time::Duration;
 use api::{ApiError, DoctorReport, Finding, NodeAddress, Prevented, unix_ms};
 use tokio::task::JoinSet;
 
-use crate::doctor;
-use crate::membership::view::Member;
+use super::{dns, jobs, volumes};
+use crate::machine::checks;
+use crate::network::context::NetworkContext;
 use crate::node::Node;
+use crate::node::members::Member;
 use crate::peer::PeerError;
 use crate::peer::protocol::{DOCTOR, NodeProperties, PeerRequest, Pong};
 use crate::store::handle::Store;
-
-/// Checks of this node that need its daemon and no other node. They may block.
-const CHECKS: &[fn(&Node) -> Vec<Finding>] =
-    &[uplinks, super::dns::check, firewall, reverse_paths, super::volumes::check, super::jobs::check];
 
 /// How long another node may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,7 +33,7 @@ const CLOCK_SKEW_MAX_MS: u64 = 1000;
 ///
 /// # Errors
 /// If there is no such node, or its release has no checks.
-pub async fn report(node: &Arc<Node>, name: Option<String>) -> Result<DoctorReport, ApiError> {
+pub async fn report(node: &Arc<NetworkContext>, name: Option<String>) -> Result<DoctorReport, ApiError> {
     let name = name.unwrap_or_else(|| node.name.clone());
     if name == node.name {
         return Ok(DoctorReport { node: Some(name), findings: examine(node).await });
@@ -53,11 +51,11 @@ pub async fn report(node: &Arc<Node>, name: Option<String>) -> Result<DoctorRepo
 }
 
 /// Runs all checks on this node, and returns the findings with the most severe first.
-pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
+pub async fn examine(node: &Arc<NetworkContext>) -> Vec<Finding> {
     let state = node.paths.root().to_owned();
-    let machine = tokio::task::spawn_blocking(move || doctor::examine(&doctor::Machine::own(Some(&state)).with_unit()));
+    let machine = tokio::task::spawn_blocking(move || checks::examine(&checks::Machine::own(Some(&state)).with_unit()));
     let here = Arc::clone(node);
-    let own = tokio::task::spawn_blocking(move || CHECKS.iter().flat_map(|check| check(&here)).collect::<Vec<_>>());
+    let own = tokio::task::spawn_blocking(move || local(&here));
     let (machine, own, directory, others) = tokio::join!(machine, own, store_health(&node.store), others(node));
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
@@ -66,17 +64,23 @@ pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
     findings.extend(others);
     findings.extend(super::paths::entry_node(node).await);
     findings.extend(super::reachability::examine(node).await);
-    doctor::sort(&mut findings);
+    checks::sort(&mut findings);
     findings
 }
 
+/// Checks of this node that need its daemon and no other node. They may block.
+fn local(node: &NetworkContext) -> Vec<Finding> {
+    [uplinks(node), dns::check(node), firewall(node), reverse_paths(node), volumes::check(node), jobs::check(node)]
+        .concat()
+}
+
 /// Reports uplinks that are down or missing.
-fn uplinks(node: &Node) -> Vec<Finding> {
+fn uplinks(node: &NetworkContext) -> Vec<Finding> {
     let Ok(links) = sys::net::netlink::Netlink::open().and_then(|mut netlink| netlink.links()) else {
         return Vec::new();
     };
     let mut findings = Vec::new();
-    for uplink in node.network.uplinks() {
+    for uplink in node.uplinks() {
         let (what, remedy) = match links.iter().find(|link| link.name == *uplink) {
             Some(link) if link.up => continue,
             Some(_) => (format!("the uplink {uplink} is down"), format!("ip link set {uplink} up")),
@@ -93,7 +97,7 @@ fn uplinks(node: &Node) -> Vec<Finding> {
 /// Reports firewall rules that drop job traffic. Uses the addresses of a local job, or else the first address of each
 /// prefix.
 fn firewall(node: &Node) -> Vec<Finding> {
-    let of_job = |job: &Arc<crate::jobs::registry::LocalJob>| {
+    let of_job = |job: &Arc<crate::node::registry::LocalJob>| {
         node.job_cache.get(job.id()).map(|record| record.addresses().collect())
     };
     let addresses: Vec<IpAddr> = node.jobs.all().iter().find_map(of_job).unwrap_or_else(|| {
@@ -124,7 +128,7 @@ fn reverse_paths(node: &Node) -> Vec<Finding> {
     vec![Finding::new(
         format!("reverse path filtering is enabled on all interfaces (net.ipv4.conf.all.rp_filter is {value})"),
         "packets queued during a migration are dropped, so clients stall until they retransmit",
-        doctor::set("net.ipv4.conf.all.rp_filter", "0"),
+        checks::set("net.ipv4.conf.all.rp_filter", "0"),
     )]
 }
 
@@ -139,7 +143,7 @@ async fn store_health(store: &Store) -> Vec<Finding> {
 }
 
 /// Checks connectivity and compatibility with each other node.
-async fn others(node: &Arc<Node>) -> Vec<Finding> {
+async fn others(node: &Arc<NetworkContext>) -> Vec<Finding> {
     let own = Arc::new(properties(node, node.address(), String::new()).await);
     let mut asked = JoinSet::new();
     for Member { record, .. } in node.members.all().into_iter().filter(|member| member.record.name != node.name) {
@@ -264,13 +268,13 @@ fn differences(
 }
 
 /// The properties of this node that must be compatible with other nodes; the response to [`PeerRequest::Compare`].
-pub async fn properties(node: &Node, from: NodeAddress, padding: String) -> NodeProperties {
+pub async fn properties(node: &NetworkContext, from: NodeAddress, padding: String) -> NodeProperties {
     let unreachable = match from.name == node.name {
         true => None,
         false => node.peers.connect(from.peer).await.err().map(|error| error.to_string()),
     };
     let links = sys::net::netlink::Netlink::open().and_then(|mut netlink| netlink.links()).unwrap_or_default();
-    let mtus = links.iter().filter(|link| node.network.uplinks().contains(&link.name)).map(|link| link.mtu);
+    let mtus = links.iter().filter(|link| node.uplinks().contains(&link.name)).map(|link| link.mtu);
     let pid_max = std::fs::read_to_string("/proc/sys/kernel/pid_max").unwrap_or_default();
     let mut machine = checkpoint::Machine::own();
     if let Some(baseline) = node.cpu_baseline {

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use api::GatewayId;
 use rustix::net::{SendFlags, sendto};
-use serde::{Deserialize, Serialize};
 use sys::libc;
 use sys::net::packet::{FrameSocket, OffloadSocket};
 use sys::net::tun;
+
+use crate::peer::protocol::EchoProbe;
 
 const ROUNDS: u32 = 3;
 const ROUND: Duration = Duration::from_millis(300);
@@ -43,16 +44,6 @@ impl Replies {
     pub fn to(&self, sender: Sender) -> &[Ipv4Addr] {
         &self.0[sender as usize]
     }
-}
-
-/// Identifies the packets of one test.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EchoProbe {
-    /// The job's address.
-    pub address: Ipv4Addr,
-    /// Whether no job has the address. An ARP request for it then counts as a reply, because no node responds to it.
-    pub is_unused: bool,
-    pub nonce: [u8; 4],
 }
 
 impl EchoProbe {

@@ -2,8 +2,8 @@
 
 use api::{Exit, Finding, unix_ms};
 
-use crate::jobs::registry::LocalJob;
 use crate::node::Node;
+use crate::node::registry::LocalJob;
 
 /// A job is in a crash loop once its back-off has reached this delay, after three short runs in a row.
 const LOOP_DELAY_MS: u64 = 400;

@@ -1,74 +1,12 @@
-//! Finds problems that prevent or degrade migd on a machine, each with a remedy.
-//!
-//! The same checks run in `migd doctor`, at the daemon's start, and before `migd run` and `migd move`. Those in
-//! [`CHECKS`] need no daemon and no other node; the others are in the `cluster` module.
-//!
-//! To add a check, write a function that takes a [`Machine`] and returns findings, and list it in [`CHECKS`]. A check
-//! reads files relative to the machine's roots, so that a test can inject a fault, and reports nothing if it can't
-//! determine the result. No check changes the machine.
+//! Finds problems that prevent or degrade migd, each with a remedy: [`CHECKS`] on a machine, and others in its cluster.
 
 pub(crate) mod cluster;
 mod dns;
-pub(crate) mod echo;
+mod echo;
 mod jobs;
-mod kernel;
-mod machine;
 mod paths;
-mod process;
 mod reachability;
 mod replicas;
-mod settings;
-mod storage;
 mod volumes;
 
-pub(crate) use settings::set;
-#[cfg(test)]
-mod tests;
-
-use api::{ApiError, ErrorKind, Finding, Prevented};
-
-pub use machine::{Abilities, Machine, Unit};
-
-/// A check of this machine.
-pub type Check = fn(&Machine) -> Vec<Finding>;
-
-/// All checks of this machine.
-pub const CHECKS: &[Check] = &[
-    process::capabilities,
-    process::system_call_filter,
-    process::open_files,
-    process::service,
-    kernel::write_tracking,
-    kernel::notifications,
-    kernel::flood_filter,
-    kernel::tun,
-    kernel::namespaces,
-    settings::ptrace,
-    settings::pid_usage,
-    settings::files,
-    storage::state,
-    storage::access,
-    storage::memory,
-];
-
-/// Runs all checks, and returns the findings with the most severe first.
-pub fn examine(machine: &Machine) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = CHECKS.iter().flat_map(|check| check(machine)).collect();
-    sort(&mut findings);
-    findings
-}
-
-/// Sorts findings with the most severe first.
-pub fn sort(findings: &mut [Finding]) {
-    findings.sort_by_key(|finding| match finding.prevents {
-        Some(Prevented::Daemon) => 0,
-        Some(Prevented::Run) => 1,
-        Some(Prevented::Move) => 2,
-        None => 3,
-    });
-}
-
-/// The error for an operation that a finding prevents, with the finding's remedy as its hint.
-pub fn refusal(finding: &Finding) -> ApiError {
-    ApiError::new(ErrorKind::Unavailable, finding.sentence()).hint(format!("remedy: {}", finding.remedy))
-}
+pub use crate::machine::checks::{Abilities, CHECKS, Check, Machine, Unit, examine, refusal, sort};

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use api::{Finding, NodeAddress};
 use cluster_addr::NodeRecord;
 
-use crate::network::path_protocol::ProbeKind;
-use crate::network::topology::Reach;
-use crate::network::tunnel_check::{self, TunnelState};
+use crate::machine::tunnel_check::{self, TunnelState};
+use crate::network::context::NetworkContext;
 use crate::network::{entry, entry_hook, paths};
-use crate::node::Node;
+use crate::peer::protocol::paths::ProbeKind;
+use crate::topology::Reach;
 
 /// Probes the path from another node. A link that filters job addresses is no fault as long as the tunnel works.
-pub async fn between(node: &Arc<Node>, other: &NodeRecord) -> Option<Finding> {
+pub async fn between(node: &Arc<NetworkContext>, other: &NodeRecord) -> Option<Finding> {
     paths::probe_link(node, other).await;
     if !node.job_cache.all().is_empty() {
         return paths::confirm_tunnel(node, &other.name).await;
     }
     // Without jobs there is no tunnel, but the network's treatment of its datagrams can be tested.
-    let is_needed = node.network.topology().is_tunnelled(&other.name);
+    let is_needed = node.topology().is_tunnelled(&other.name);
     if !is_needed || paths::probe(node, other, ProbeKind::TunnelPort, false, 2 * paths::ROUNDS).await != Some(false) {
         return None;
     }
@@ -27,8 +27,8 @@ pub async fn between(node: &Arc<Node>, other: &NodeRecord) -> Option<Finding> {
 }
 
 /// Checks the entry hooks, and that the network routes the prefixes to a node where it has to.
-pub async fn entry_node(node: &Arc<Node>) -> Vec<Finding> {
-    if node.network.reach() == Reach::Routed {
+pub async fn entry_node(node: &Arc<NetworkContext>) -> Vec<Finding> {
+    if node.reach() == Reach::Routed {
         return Vec::new();
     }
     let mut findings = hook_failures(node);
@@ -52,7 +52,7 @@ pub async fn entry_node(node: &Arc<Node>) -> Vec<Finding> {
         false => holder.links.as_ref().and_then(|links| links.is_routed),
     };
     if is_routed == Some(false) {
-        let remedy = match &node.network.options().entry_hook {
+        let remedy = match &node.options().entry_hook {
             Some(hook) => format!(
                 "disable the nodes' source and destination checks, allow UDP port {} from the nodes to the prefixes, and \
                  on node {}: {}",
@@ -75,9 +75,9 @@ pub async fn entry_node(node: &Arc<Node>) -> Vec<Finding> {
     findings
 }
 
-fn hook_failures(node: &Node) -> Vec<Finding> {
+fn hook_failures(node: &NetworkContext) -> Vec<Finding> {
     let why = "the entry node's role can't move to that node at a drain or a failure";
-    let own = node.network.paths().hook_failure().map(|failure| {
+    let own = node.path_state().hook_failure().map(|failure| {
         let log = entry_hook::log(node);
         let remedy = format!("repair the hook, whose output is in {}, then: systemctl restart migd", log.display());
         Finding::new(format!("the entry hook of node {} failed: {failure}", node.name), why, remedy)

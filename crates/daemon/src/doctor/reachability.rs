@@ -16,11 +16,12 @@ use ipnet::{IpNet, Ipv4Net};
 use sys::net::netlink::Netlink;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::echo::{EchoProbe, Replies, Sender};
-use crate::jobs::registry::{LocalJob, Phase};
+use super::echo::{Replies, Sender};
+use crate::network::context::NetworkContext;
 use crate::network::gateway;
 use crate::node::Node;
-use crate::peer::protocol::PeerRequest;
+use crate::node::registry::{LocalJob, Phase};
+use crate::peer::protocol::{EchoProbe, PeerRequest};
 
 /// The most hosts that are pinged.
 const HOSTS_MAX: usize = 4;
@@ -28,13 +29,13 @@ const HOSTS_MAX: usize = 4;
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs the checks.
-pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
+pub async fn examine(node: &Arc<NetworkContext>) -> Vec<Finding> {
     let mut findings = gateway_findings(node);
     findings.extend(route_finding(node).await);
     findings
 }
 
-async fn route_finding(node: &Arc<Node>) -> Option<Finding> {
+async fn route_finding(node: &Arc<NetworkContext>) -> Option<Finding> {
     let is_here = |job: &Arc<LocalJob>| node.job_cache.get(job.id()).is_some_and(|record| record.home.is_none());
     let jobs: Vec<_> =
         node.jobs.all().into_iter().filter(|job| job.status().phase == Phase::Running).filter(is_here).collect();
@@ -49,7 +50,7 @@ async fn route_finding(node: &Arc<Node>) -> Option<Finding> {
     let view = node.machine.gateway_status().map(|status| status.view).unwrap_or_default();
     let gateway = view.translator_for(address.into(), first.into());
     // Behind an exit node, the job's own packets take another path than this node's.
-    let is_direct = node.network.topology().exit.is_none();
+    let is_direct = node.topology().exit.is_none();
     let respects_firewall = node.machine.respects_firewall();
     if jobs.is_empty() && (!is_direct || (settings.nat == Some(true) && !respects_firewall)) {
         return None;
@@ -69,7 +70,7 @@ async fn route_finding(node: &Arc<Node>) -> Option<Finding> {
         return Some(Finding::new(
             format!("{host} replies to node {name}, but not through the node's gateway"),
             "jobs on that node can't open connections to hosts outside the cluster, perhaps because a tc filter drops the replies",
-            format!("tc filter show ingress dev {}", node.network.uplinks().first()?),
+            format!("tc filter show ingress dev {}", node.uplinks().first()?),
         ));
     }
     // A route may lead to another node, which forwards only the addresses of jobs.
@@ -110,7 +111,7 @@ async fn others_see(node: &Arc<Node>, probe: EchoProbe) -> bool {
     asked.join_all().await.into_iter().any(|has_seen| has_seen.unwrap_or(true))
 }
 
-fn gateway_findings(node: &Node) -> Vec<Finding> {
+fn gateway_findings(node: &NetworkContext) -> Vec<Finding> {
     let (name, health) = (&node.name, gateway::health(node));
     let mut findings: Vec<_> = health.failure.iter().map(|failure| gateway::failure_finding(name, failure)).collect();
     for (record, error) in health.unbound {
@@ -147,10 +148,10 @@ async fn listening_port(job: &LocalJob) -> Option<u16> {
 }
 
 /// The router and the neighbours on the uplinks, except nodes and addresses in the `prefixes`.
-fn hosts(node: &Node, prefixes: &[IpNet]) -> io::Result<Vec<Ipv4Addr>> {
+fn hosts(node: &NetworkContext, prefixes: &[IpNet]) -> io::Result<Vec<Ipv4Addr>> {
     let mut netlink = Netlink::open()?;
     let mut uplinks = netlink.links()?;
-    uplinks.retain(|link| node.network.uplinks().contains(&link.name));
+    uplinks.retain(|link| node.uplinks().contains(&link.name));
     // A documentation address (RFC 5737), for which only the route is looked up.
     let path = netlink.path_to([198, 51, 100, 1].into())?;
     let router = path.filter(|path| uplinks.iter().any(|link| link.index == path.device)).and_then(|path| path.gateway);

@@ -8,10 +8,10 @@ use cluster_addr::store::ClusterStore;
 
 use crate::node::Node;
 use crate::peer::TlsMode;
+use crate::replication::founding;
+use crate::replication::replica_plan::{Candidate, Replicas, Unfit};
 use crate::store::client::Backend;
-use crate::store::founding;
 use crate::store::keys::REPLICAS;
-use crate::store::replica_plan::{Candidate, Replicas, Unfit};
 
 /// Reports a store that has fewer working voters than configured.
 pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
@@ -116,7 +116,7 @@ fn restart(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::replica_plan::tests::{nodes, voters};
+    use crate::replication::replica_plan::tests::{nodes, voters};
 
     #[test]
     fn an_unreplicated_store_is_reported_once_enough_nodes_are_up() {

@@ -8,14 +8,13 @@ use api::{Connection, JobFile, Reply, RestartPolicy, ShimRequest};
 use host::paths::JobPaths;
 use lifecycle::{Intent, Machine, Request};
 
+use super::context::JobContext;
 use super::driver::Driver;
-use super::files::{self, Saved};
-use super::locate;
-use super::registry::LocalJob;
 use super::supervise::{self, Origin};
-use crate::ids;
-use crate::node::Node;
-use crate::task;
+use crate::node::files::{self, Saved};
+use crate::node::registry::LocalJob;
+use crate::node::{Node, locate};
+use crate::{ids, task};
 
 /// How long a shim may take to send the job's file.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +23,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// If the directory of the jobs can't be read.
-pub async fn all(node: &Arc<Node>, restore: u64) -> anyhow::Result<()> {
+pub async fn all(node: &Arc<JobContext>, restore: u64) -> anyhow::Result<()> {
     let mut found = Vec::new();
     for entry in fs::read_dir(node.paths.jobs())? {
         let id = entry?.file_name().to_string_lossy().into_owned();

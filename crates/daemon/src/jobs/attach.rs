@@ -17,9 +17,9 @@ use host::job_log::{Frame, Reader, Snapshot};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::registry::{LocalJob, Phase};
-use super::{locate, signals};
-use crate::node::Node;
+use super::signals;
+use crate::node::registry::{LocalJob, Phase};
+use crate::node::{Node, locate};
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, PeerRequest};
 use crate::task;
@@ -467,8 +467,8 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::jobs::description::Description;
-    use crate::jobs::handle::{JobHandle, Status};
+    use crate::node::description::Description;
+    use crate::node::handle::{JobHandle, Status};
     use api::{Exit, ExitFile, JobFile, JobSpec, NodeAddress};
 
     #[tokio::test]

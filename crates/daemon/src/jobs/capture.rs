@@ -10,9 +10,8 @@ use api::{ApiError, CaptureEvent, Connection, ErrorKind, Reply, ShimRequest};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::locate;
-use super::registry::{LocalJob, Phase};
-use crate::node::Node;
+use crate::node::registry::{LocalJob, Phase};
+use crate::node::{Node, locate};
 use crate::peer::protocol::{self, PeerRequest};
 use crate::task;
 

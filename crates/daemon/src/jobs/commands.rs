@@ -13,18 +13,20 @@ use lifecycle::{Durability, Intent, Operation, Request, Termination};
 use nix::libc::SIGKILL;
 use tokio::time::Instant;
 
-use super::description::StartOptions;
-use super::locate::{self, Located};
-use super::registry::{LocalJob, Phase};
+use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
-use super::{failover, held_addresses, launch, query, relocate, restart_record, signals};
-use crate::containers::own_volumes;
-use crate::migration::obstacles;
+use super::{failover, held_addresses, launch, query, relocate, signals};
 use crate::node::Node;
+use crate::node::description::StartOptions;
+use crate::node::locate::{self, Located};
+use crate::node::registry::{LocalJob, Phase};
+use crate::obstacles::{self, too_old};
 use crate::peer::protocol::{BALANCE, MANIFESTS, PeerRequest, SERVICES};
 use crate::placement::{admission, search};
+use crate::storage::containers::own_volumes;
 use crate::store::handle::Store;
 use crate::store::manifests::Records;
+use crate::store::restart_record;
 
 /// How long a killed job may take to be gone. Its shim delivers the job's last data for up to 20 seconds.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,7 +37,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// If there is no such job, its state doesn't allow the operation, or its node doesn't respond.
-pub async fn handle(node: &Arc<Node>, selector: &str, request: LifecycleRequest) -> Result<LifecycleReport, ApiError> {
+pub async fn handle(
+    node: &Arc<JobContext>,
+    selector: &str,
+    request: LifecycleRequest,
+) -> Result<LifecycleReport, ApiError> {
     let found = locate::find(node, selector).await?;
     match locate::without_node(&node.store, &found).await {
         Some(records) => Box::pin(handle_without_node(node, &records, request)).await,
@@ -48,7 +54,11 @@ pub async fn handle(node: &Arc<Node>, selector: &str, request: LifecycleRequest)
 ///
 /// # Errors
 /// As [`handle`].
-pub async fn handle_here(node: &Arc<Node>, id: &str, request: LifecycleRequest) -> Result<LifecycleReport, ApiError> {
+pub async fn handle_here(
+    node: &Arc<JobContext>,
+    id: &str,
+    request: LifecycleRequest,
+) -> Result<LifecycleReport, ApiError> {
     let job = find_here(node, id).await?;
     let handled = async {
         match request {
@@ -129,7 +139,7 @@ async fn connect(node: &Node, job: &Located) -> Result<(std::net::SocketAddr, u3
     })
 }
 
-async fn forward(node: &Arc<Node>, job: Located, request: LifecycleRequest) -> Result<LifecycleReport, ApiError> {
+async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest) -> Result<LifecycleReport, ApiError> {
     let (peer, revision) = connect(node, &job).await?;
     let lack = match (revision, request) {
         (..BALANCE, LifecycleRequest::UpdateWithConstraints(..)) => obstacles::NO_CONSTRAINTS,
@@ -143,12 +153,12 @@ async fn forward(node: &Arc<Node>, job: Located, request: LifecycleRequest) -> R
                 .await?);
         }
     };
-    Err(launch::too_old(&job.node, lack))
+    Err(too_old(&job.node, lack))
 }
 
 /// As [`handle`], for a job that is lost or in a checkpoint file.
 async fn handle_without_node(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     records: &Records,
     request: LifecycleRequest,
 ) -> Result<LifecycleReport, ApiError> {
@@ -223,7 +233,7 @@ fn termination(job: &LocalJob, options: StopOptions) -> Termination {
 
 /// Stops a job with signals alone. It can't be started again.
 async fn stop_on_older_node(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     job: &Located,
     options: StopOptions,
 ) -> Result<LifecycleReport, ApiError> {
@@ -259,7 +269,7 @@ fn survives(job: &str, node: &str) -> ApiError {
 
 /// Starts a job of this node, here or on node `target`. A job that runs is left as it is.
 async fn start(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     job: &LocalJob,
     target: Option<String>,
     recovery: Recovery,
@@ -278,7 +288,7 @@ async fn start(
                 .hint(format!("stop it first: migd stop {name} && migd start {name} --on {target}")));
         }
         let definition = job.handle.description().require_definition("started")?;
-        let choice = match search::means_best(node, &target) {
+        let choice = match search::means_best(&node.placement, &target) {
             true => Some(launch::search(node, &definition, |_| true).await.since(MANIFESTS).reserve_best().await?),
             false => None,
         };
@@ -299,7 +309,7 @@ async fn start(
 
 /// Hands a job to another node and starts it there. If that fails, the job returns.
 async fn start_on(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     job: &LocalJob,
     target: &str,
     recovery: Recovery,
@@ -316,7 +326,7 @@ async fn start_on(
 }
 
 async fn update(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     job: &LocalJob,
     changes: JobUpdate,
     constraints: ConstraintUpdate,
@@ -365,7 +375,7 @@ async fn update(
     drop(reservation);
     let mut report = report(&job).await?;
     if let Some(definition) = definition.filter(|_| !constraints.is_empty() && job.ended().is_none())
-        && let Ok(Err(violation)) = admission::check(node, &admission::applicant(&definition)).await
+        && let Ok(Err(violation)) = admission::check(&node.placement, &admission::applicant(&definition)).await
     {
         let name = &job.file.spec.name;
         let cause = obstacles::of_violation(name, &node.name, &violation, true).message;

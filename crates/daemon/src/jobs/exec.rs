@@ -16,13 +16,14 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::locate::{self, Located};
-use super::registry::Phase;
+use super::containers::definition;
+use super::context::JobContext;
 use super::users;
-use crate::containers::{definition, distribution};
-use crate::node::Node;
+use crate::node::locate::{self, Located};
+use crate::node::registry::Phase;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, PeerRequest, SERVICES};
+use crate::storage::containers::distribution;
 use crate::task;
 
 /// How long a request waits for a job that is migrating, or whose node doesn't respond.
@@ -38,7 +39,7 @@ type Opened = (ExecReply, Option<OwnedFd>);
 
 /// Handles [`api::DaemonRequest::Exec`].
 pub async fn serve_client(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     mut connection: Connection,
     selector: &str,
     request: ExecRequest,
@@ -58,7 +59,12 @@ pub async fn serve_client(
 }
 
 /// Handles [`PeerRequest::Exec`].
-pub async fn serve_peer(node: &Arc<Node>, mut stream: PeerStream, id: &str, request: ExecRequest) -> io::Result<()> {
+pub async fn serve_peer(
+    node: &Arc<JobContext>,
+    mut stream: PeerStream,
+    id: &str,
+    request: ExecRequest,
+) -> io::Result<()> {
     let (reply, socket) = match open_here(node, id, &request, true).await {
         Ok((reply, Some(socket))) => (reply, std::os::unix::net::UnixStream::from(socket)),
         other => return protocol::write(&mut stream, &Reply::from(other.map(|(reply, _)| reply))).await,
@@ -84,7 +90,7 @@ pub async fn serve_peer(node: &Arc<Node>, mut stream: PeerStream, id: &str, requ
 }
 
 /// Sends the request to the job's node, retrying while the job migrates.
-async fn follow(node: &Arc<Node>, selector: &str, request: &ExecRequest) -> Result<Opened, ApiError> {
+async fn follow(node: &Arc<JobContext>, selector: &str, request: &ExecRequest) -> Result<Opened, ApiError> {
     let (deadline, mut delay) = (Instant::now() + LOCATE_TIMEOUT, RETRY);
     loop {
         let found = locate::find(node, selector).await?;
@@ -105,7 +111,7 @@ async fn follow(node: &Arc<Node>, selector: &str, request: &ExecRequest) -> Resu
     }
 }
 
-async fn open(node: &Arc<Node>, job: &Located, request: &ExecRequest) -> Result<Opened, ApiError> {
+async fn open(node: &Arc<JobContext>, job: &Located, request: &ExecRequest) -> Result<Opened, ApiError> {
     if job.node == node.name {
         return open_here(node, &job.id, request, false).await;
     }
@@ -129,7 +135,12 @@ async fn open(node: &Arc<Node>, job: &Located, request: &ExecRequest) -> Result<
 }
 
 /// Sends the request to a job of this node. [`ErrorKind::Unavailable`] means that the job must be located again.
-async fn open_here(node: &Arc<Node>, id: &str, request: &ExecRequest, is_relayed: bool) -> Result<Opened, ApiError> {
+async fn open_here(
+    node: &Arc<JobContext>,
+    id: &str,
+    request: &ExecRequest,
+    is_relayed: bool,
+) -> Result<Opened, ApiError> {
     let absent = |label: &str| format!("job {label} doesn't run on node {}", node.name);
     let job = node.jobs.get(id).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, absent(id)))?;
     let name = &job.file.spec.name;
@@ -174,14 +185,14 @@ fn unanswered(request: &ExecRequest, message: String) -> ApiError {
 
 /// Looks up the command's user in the job's image or on this node, and adds the variables that describe the account.
 async fn resolve_user(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     image: Option<api::ImageRef>,
     request: &mut ExecRequest,
 ) -> Result<Option<User>, ApiError> {
     let ExecRequest::Start { command, .. } = request else { return Ok(None) };
     let Some(text) = command.user.clone() else { return Ok(None) };
     if let Some(image) = image {
-        let (_, user, home) = definition::find_user(distribution::ensure(node, &image).await?, text).await?;
+        let (_, user, home) = definition::find_user(distribution::ensure(&node.storage, &image).await?, text).await?;
         command.env.insert(0, ("HOME".to_owned(), home));
         return Ok(Some(user));
     }

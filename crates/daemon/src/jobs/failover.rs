@@ -13,11 +13,12 @@ use lifecycle::{Custody, Intent};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::description::StartOptions;
-use super::protocol::JobRequest;
+use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
 use super::{held_addresses, launch};
 use crate::node::Node;
+use crate::node::description::StartOptions;
+use crate::peer::protocol::jobs::JobRequest;
 use crate::peer::protocol::{MANIFESTS, PeerRequest};
 use crate::placement::search;
 use crate::store::census::{self, Census};
@@ -53,7 +54,10 @@ pub async fn before_forget(store: &Store, node: &str) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// If the store is unreachable. The next check for lost jobs makes up for that.
-pub async fn after_forget(node: &Arc<Node>, name: &str) -> Result<(Vec<RestartedJob>, Vec<WaitingJob>), ApiError> {
+pub async fn after_forget(
+    node: &Arc<JobContext>,
+    name: &str,
+) -> Result<(Vec<RestartedJob>, Vec<WaitingJob>), ApiError> {
     census::set(&node.store, name, None).await?;
     let (mut restarted, mut waiting, _alone) = (Vec::new(), Vec::new(), LOCK.lock().await);
     // Other nodes' jobs may have waited for this one to register.
@@ -72,7 +76,7 @@ pub async fn after_forget(node: &Arc<Node>, name: &str) -> Result<(Vec<Restarted
 /// # Errors
 /// Why no node has started it.
 pub async fn start(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     job: &JobRecord,
     only: Option<&str>,
     recovery: Recovery,
@@ -86,7 +90,7 @@ pub async fn start(
 }
 
 /// Retries the lost jobs that failed to start. Only the first live node by name does this. Never returns.
-pub async fn run(node: Arc<Node>) {
+pub async fn run(node: Arc<JobContext>) {
     let (mut attempts, mut tidied) = (HashMap::<JobId, (Instant, Duration)>::new(), Instant::now());
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -166,7 +170,7 @@ async fn tidy(node: &Node) -> Result<Vec<JobRecord>, ApiError> {
 }
 
 async fn replace(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     job: &JobRecord,
     only: Option<&str>,
     recovery: Recovery,
@@ -180,8 +184,8 @@ async fn replace(
             .hint(format!("run it again; this prints the command: migd inspect --run-command {}", job.name)));
     };
     (definition.replaces, definition.request.name) = (Some(job.id.clone()), Some(job.name.clone()));
-    let only = only.filter(|only| !search::means_best(node, only));
-    let best = crate::storage::attach::fallback::best_nodes(node, &definition, recovery).await?;
+    let only = only.filter(|only| !search::means_best(&node.placement, only));
+    let best = crate::storage::attach::fallback::best_nodes(&node.storage, &definition, recovery).await?;
     let mut failures = Vec::new();
     for is_best in [true, false].into_iter().skip(best.is_empty().into()) {
         let is_allowed =

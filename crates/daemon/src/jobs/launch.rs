@@ -8,20 +8,21 @@ use api::{ApiError, ErrorKind, JobDefinition, JobEntry, JobView, RunRequest, Sto
 use cluster_addr::JobId;
 use lifecycle::{Machine, Request};
 
-use super::description::{Description, StartOptions};
+use super::context::JobContext;
 use super::driver::Driver;
-use super::registry::{Phase, Registry};
-use super::{held_addresses, locate, restart_record, users};
-use crate::containers::{self, NO_CONTAINERS};
+use super::{containers, held_addresses, users};
 use crate::ids;
-use crate::migration::obstacles::NO_CONSTRAINTS;
-use crate::node::Node;
+use crate::node::description::{Description, StartOptions};
+use crate::node::registry::{Phase, Registry};
+use crate::node::{Node, locate};
+use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, too_old};
 use crate::peer::client::LAUNCH_TIMEOUT;
 use crate::peer::protocol::{BALANCE, IMAGES, ISOLATION, NETWORK, PeerRequest, RESTART, SERVICES, STORAGE};
 use crate::placement::admission;
 use crate::placement::search::{self, Search};
 use crate::store::handle::Store;
 use crate::store::manifests::Records;
+use crate::store::restart_record;
 
 /// Maximum number of nodes on which `--node best` tries to start a job.
 const ATTEMPTS_MAX: usize = 3;
@@ -32,23 +33,23 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// Why the job did not start. Nothing is left behind.
-pub async fn run(node: &Arc<Node>, mut definition: JobDefinition) -> Result<JobView, ApiError> {
+pub async fn run(node: &Arc<JobContext>, mut definition: JobDefinition) -> Result<JobView, ApiError> {
     definition.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
     (definition.own_volumes, definition.replaces) = (Vec::new(), None);
     match definition.request.node.take() {
-        Some(name) if search::means_best(node, &name) => Box::pin(run_on_best(node, definition)).await,
+        Some(name) if search::means_best(&node.placement, &name) => Box::pin(run_on_best(node, definition)).await,
         Some(name) => run_on(node, &name, definition).await,
         None => run_here(node, definition, StartOptions::default()).await,
     }
 }
 
 /// A search for the nodes that may start a job, among those for which `is_allowed` holds.
-pub async fn search(node: &Arc<Node>, definition: &JobDefinition, is_allowed: impl Fn(&str) -> bool) -> Search {
+pub async fn search(node: &Arc<JobContext>, definition: &JobDefinition, is_allowed: impl Fn(&str) -> bool) -> Search {
     let revision = needs(definition).into_iter().map(|(since, _)| since).max().unwrap_or(0);
-    Search::new(node, admission::applicant(definition), false, is_allowed).await.since(revision)
+    Search::new(&node.placement, admission::applicant(definition), false, is_allowed).await.since(revision)
 }
 
-async fn run_on_best(node: &Arc<Node>, definition: JobDefinition) -> Result<JobView, ApiError> {
+async fn run_on_best(node: &Arc<JobContext>, definition: JobDefinition) -> Result<JobView, ApiError> {
     node.store.cluster()?;
     let mut search = search(node, &definition, |_| true).await;
     let mut first_error = None;
@@ -94,7 +95,7 @@ pub fn refuse_if_older(name: &str, revision: u32, definition: &JobDefinition) ->
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_on(node: &Arc<Node>, name: &str, definition: JobDefinition) -> Result<JobView, ApiError> {
+pub async fn run_on(node: &Arc<JobContext>, name: &str, definition: JobDefinition) -> Result<JobView, ApiError> {
     if name == node.name {
         return run_here(node, definition, StartOptions::default()).await;
     }
@@ -116,18 +117,12 @@ pub async fn run_on(node: &Arc<Node>, name: &str, definition: JobDefinition) -> 
     Ok(node.peers.request_without_timeout(peer, &request).await?)
 }
 
-/// The error for a node whose release lacks something.
-pub fn too_old(node: &str, lack: &str) -> ApiError {
-    ApiError::new(ErrorKind::Unavailable, format!("node {node} runs an older release of migd, which {lack}"))
-        .hint("update migd on that node")
-}
-
 /// Starts a job on this node, whichever its definition names.
 ///
 /// # Errors
 /// As [`run`].
 pub async fn run_here(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     mut definition: JobDefinition,
     mut options: StartOptions,
 ) -> Result<JobView, ApiError> {

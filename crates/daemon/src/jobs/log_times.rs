@@ -6,9 +6,8 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind};
 use host::job_log::{Cursor, Snapshot, Times};
 
-use super::locate;
-use super::registry::Registry;
-use crate::node::Node;
+use crate::node::registry::Registry;
+use crate::node::{Node, locate};
 use crate::peer::protocol::{PeerRequest, SERVICES};
 
 /// The times of the output from `from` on, for a job on any node.

@@ -14,9 +14,9 @@ use cluster_addr::records::IN_FILE;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::locate::{self, Located};
-use super::registry::Phase;
 use crate::node::Node;
+use crate::node::locate::{self, Located};
+use crate::node::registry::Phase;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, NETWORK, PeerRequest};
 use crate::task;

@@ -1,21 +1,18 @@
-//! Forwards queries to a job's shim on any node, and implements `migd inspect`.
+//! Forwards queries to a job's shim on any node, and collects its details.
 //!
 //! The daemon doesn't parse a query or its response. Only the client and the shim do: see [`ShimRequest`].
 
 use std::sync::Arc;
 
-use api::{
-    ApiError, ErrorKind, JobEntry, JobInspection, JobResponse, JobStorage, MigrationOptions, Prevented, ShimRequest,
-};
+use api::{ApiError, ErrorKind, JobEntry, JobInspection, JobResponse, JobStorage, Prevented, ShimRequest};
 use serde_json::Value;
 
-use super::locate::{self, Located, local};
-use super::registry::Phase;
-use crate::migration::obstacles;
-use crate::network::gateway;
+use super::context::JobContext;
 use crate::node::Node;
+use crate::node::locate::{self, Located, local};
+use crate::node::registry::Phase;
+use crate::obstacles;
 use crate::peer::protocol::{ASK, PeerRequest};
-use crate::placement::targets::{self, Targets};
 
 /// Forwards a query to the job that `selector` names.
 ///
@@ -42,40 +39,11 @@ pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<J
     Ok(JobResponse { job: found.label(), node: found.node, answer: response })
 }
 
-/// A job's details, from its daemon and its shim, with the node that `migd drain` would choose or why none takes the
-/// job.
-///
-/// # Errors
-/// As [`forward`].
-pub async fn inspect(node: &Arc<Node>, selector: &str) -> Result<JobEntry<JobInspection>, ApiError> {
-    let found = locate::find(node, selector).await?;
-    let entry = entry_of(node, &found).await?;
-    let applicant = targets::applicant(&entry);
-    let JobEntry { base: mut inspection, service, .. } = entry;
-    if let Some(detail) = &mut inspection.detail {
-        gateway::commands::add_details(node, &found.id, detail).await;
-    }
-    let is_free = |detail: &&mut Value| detail["stay_reasons"].as_array().is_some_and(Vec::is_empty);
-    if let Some(detail) = inspection.detail.as_mut().filter(is_free) {
-        let options = MigrationOptions::default();
-        let plan = async { Targets::new(node, &found, applicant, &options, None).await?.plan(&Vec::new()).await };
-        match Box::pin(plan).await {
-            Ok(target) => detail["can_move_to"] = target.into(),
-            Err(obstacles) if obstacles.is_empty() => {}
-            Err(obstacles) => {
-                detail["stay_reasons"] = obstacles.iter().map(ToString::to_string).collect();
-                detail["obstacles"] = host::json::to_value(obstacles).map_err(ApiError::internal)?;
-            }
-        }
-    }
-    Ok(JobEntry::new(inspection, service))
-}
-
 /// A job's details, without asking other nodes whether they would take it.
 ///
 /// # Errors
 /// As [`forward`].
-pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspection, ApiError> {
+pub async fn inspect_located(node: &Arc<JobContext>, job: &Located) -> Result<JobInspection, ApiError> {
     Ok(entry_of(node, job).await?.base)
 }
 
@@ -83,7 +51,7 @@ pub async fn inspect_located(node: &Arc<Node>, job: &Located) -> Result<JobInspe
 ///
 /// # Errors
 /// As [`forward`].
-pub async fn entry_of(node: &Arc<Node>, job: &Located) -> Result<JobEntry<JobInspection>, ApiError> {
+pub async fn entry_of(node: &Arc<JobContext>, job: &Located) -> Result<JobEntry<JobInspection>, ApiError> {
     if let Some(JobEntry { base: job, service, .. }) =
         locate::without_node(&node.store, job).await.as_ref().and_then(locate::entry_of)
     {
@@ -96,11 +64,11 @@ pub async fn entry_of(node: &Arc<Node>, job: &Located) -> Result<JobEntry<JobIns
     Ok(node.peers.request(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?)
 }
 
-/// [`inspect`] for a job of this node.
+/// [`entry_of`] for a job of this node.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`].
-pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobEntry<JobInspection>, ApiError> {
+pub async fn inspect_here(node: &Arc<JobContext>, id: &str) -> Result<JobEntry<JobInspection>, ApiError> {
     let job = local(&node.jobs, id)?;
     let JobEntry { base: view, service, .. } = job.entry().await.ok_or_else(|| locate::not_found(id))?;
     let alive = !matches!(job.status().phase, Phase::Ended(_) | Phase::Unclear);
@@ -123,9 +91,9 @@ pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobEntry<JobInsp
                 }
             }
         }
-        let load = node.load.latest().and_then(|sample| Some(sample.jobs.get(id)?.load));
+        let load = node.load.sample().and_then(|sample| Some(sample.jobs.get(id)?.load));
         if let (Some(detail), Some(load)) = (detail.as_object_mut(), load) {
-            detail.insert(targets::CPU_DEMAND.to_owned(), serde_json::json!(load.runnable));
+            detail.insert(CPU_DEMAND.to_owned(), serde_json::json!(load.runnable));
         }
         let storage = job.storage();
         if let Some(detail) = detail.as_object_mut().filter(|_| storage != JobStorage::default()) {
@@ -135,3 +103,6 @@ pub async fn inspect_here(node: &Arc<Node>, id: &str) -> Result<JobEntry<JobInsp
     });
     Ok(JobEntry::new(JobInspection { job: view, spec: Some(job.spec()), detail }, service))
 }
+
+/// The key in [`JobInspection::detail`] of the CPU that the job would use on an idle node.
+pub const CPU_DEMAND: &str = "cpu_demand";

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 
 use api::{ApiError, ErrorKind, ShimRequest};
 
-use super::registry::{LocalJob, Phase};
 use crate::node::Node;
+use crate::node::registry::{LocalJob, Phase};
 use crate::peer::protocol::PeerRequest;
 use crate::pki::enroll;
 use crate::store::handle::Store;

@@ -11,18 +11,18 @@ use host::{durable, job_log};
 use lifecycle::{Event, Operation, Request, Transit};
 use serde_bytes::ByteBuf;
 
-use super::description::Description;
+use super::context::JobContext;
 use super::driver::{Driver, shim};
-use super::files::{self, Saved};
-use super::launch;
-use super::locate;
-use super::protocol::{JobRequest, Offer};
-use super::registry::{LocalJob, Registry};
 use super::supervise::{self, Origin};
-use crate::containers::distribution;
-use crate::node::Node;
+use crate::node::description::Description;
+use crate::node::files::{self, Saved};
+use crate::node::registry::{LocalJob, Registry};
+use crate::node::{Node, locate};
+use crate::obstacles::too_old;
+use crate::peer::protocol::jobs::{JobRequest, Offer};
 use crate::peer::protocol::{MANIFESTS, PeerRequest};
 use crate::placement::admission;
+use crate::storage::containers::distribution;
 
 /// How long a driver may take to learn which node holds its job.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,14 +57,14 @@ pub async fn between(node: &Node, id: &str, from: &str, to: &str) -> Result<(), 
 ///
 /// # Errors
 /// As [`between`].
-pub async fn receive(node: &Arc<Node>, offer: Offer) -> Result<(), ApiError> {
+pub async fn receive(node: &Arc<JobContext>, offer: Offer) -> Result<(), ApiError> {
     let Offer { job, state, spec, definition, storage, exit, last_exit } = offer;
     node.members.refuse_if_drained().await?;
     if let Some(definition) = &definition {
-        admission::check_new(node, definition).await?;
+        admission::check_new(&node.placement, definition).await?;
     }
     let _image = match &storage.image {
-        Some(image) => Some(distribution::ensure(node, image).await?),
+        Some(image) => Some(distribution::ensure(&node.storage, image).await?),
         None => None,
     };
     let log: Vec<ByteBuf> = ask(node, &job.owner.node, JobRequest::Log(spec.id.clone())).await?;
@@ -109,7 +109,7 @@ pub async fn read_log(jobs: &Registry, id: &str) -> Result<Vec<ByteBuf>, ApiErro
 async fn ask<R: serde::de::DeserializeOwned>(node: &Node, name: &str, request: JobRequest) -> Result<R, ApiError> {
     let peer = node.members.find(name).await?.peer;
     if node.peers.revision(peer).await? < MANIFESTS {
-        return Err(launch::too_old(name, "can't move jobs that don't run"));
+        return Err(too_old(name, "can't move jobs that don't run"));
     }
     Ok(node.peers.request_without_timeout(peer, &PeerRequest::Job(request)).await?)
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use host::job_log;
 use lifecycle::{Intent, Request};
 
-use super::registry::Registry;
+use crate::node::registry::Registry;
 
 /// Maximum number of such jobs that a node keeps.
 const ENDED_MAX: usize = 200;

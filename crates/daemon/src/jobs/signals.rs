@@ -6,10 +6,9 @@ use std::time::Duration;
 use api::{ApiError, ErrorKind, ShimRequest};
 use lifecycle::{Intent, Request};
 
-use super::locate;
-use super::registry::{LocalJob, Phase};
-use crate::migration::resolve;
-use crate::node::Node;
+use super::resolve;
+use crate::node::registry::{LocalJob, Phase};
+use crate::node::{Node, locate};
 use crate::peer::PeerError;
 use crate::peer::protocol::PeerRequest;
 

@@ -5,9 +5,10 @@ use cluster_addr::JobId;
 use cluster_addr::store::{ClusterStore, VALUE_MAX};
 use serde::{Deserialize, Serialize};
 
-use super::{restart_record, truncate};
+use crate::node::truncate;
 use crate::store::handle::Store;
 use crate::store::manifests::definition_key;
+use crate::store::restart_record;
 
 /// The value of `definition/ID`.
 #[derive(Debug, Serialize, Deserialize)]

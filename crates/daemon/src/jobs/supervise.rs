@@ -11,12 +11,12 @@ use api::upgrade::VersionChange;
 use api::{ApiError, Connection, ErrorKind, Exit, ExitFile, ShimEvent, ShimRequest, unix_ms};
 use lifecycle::{Cause, Durability, End, Event};
 
-use super::files::{self, read_exit};
-use super::registry::{LocalJob, Phase};
-use super::{locate, retention, view};
+use super::context::JobContext;
+use super::{retention, rollback};
 use crate::machine::ShimExit;
-use crate::migration::rollback;
-use crate::node::Node;
+use crate::node::files::{self, read_exit};
+use crate::node::registry::{LocalJob, Phase};
+use crate::node::{locate, view};
 use crate::storage::mounts;
 use crate::task::Backoff;
 
@@ -35,7 +35,7 @@ pub enum Origin {
 }
 
 /// Supervises a run, with the exit of its shim if this daemon has started that.
-pub fn spawn(node: &Arc<Node>, job: &Arc<LocalJob>, origin: Origin, shim: Option<ShimExit>) {
+pub fn spawn(node: &Arc<JobContext>, job: &Arc<LocalJob>, origin: Origin, shim: Option<ShimExit>) {
     node.tasks.spawn("shim watcher", Watcher { node: Arc::clone(node), job: Arc::clone(job), origin }.run(shim));
 }
 
@@ -53,7 +53,7 @@ pub fn exit_event(job: &LocalJob, ended: &ExitFile) -> api::Event {
 }
 
 struct Watcher {
-    node: Arc<Node>,
+    node: Arc<JobContext>,
     job: Arc<LocalJob>,
     origin: Origin,
 }
@@ -69,21 +69,21 @@ impl Watcher {
         if has_moved {
             // The shim has removed the job's routes and no longer uses its files. Its process can take a while to exit,
             // and the job may return with a new shim before that.
-            node.migrations.transfers().add_leftover(job.id());
+            node.storage.transfers.add_leftover(job.id());
             job.handle.notify(Event::Left);
         }
         if let Some(shim) = shim {
             shim.await;
         }
         if has_moved {
-            node.migrations.transfers().remove_leftover(job.id());
+            node.storage.transfers.remove_leftover(job.id());
         } else {
             self.clean_up();
             self.conclude(last).await;
         }
         node.machine.remove_cgroup(job.id()).await;
         if job.ended().is_some() {
-            let (files, storage) = (Arc::clone(&node.storage), job.storage());
+            let (files, storage) = (Arc::clone(&node.storage.volumes), job.storage());
             // A panic has already been logged.
             let _ = tokio::task::spawn_blocking(move || mounts::delete_scratch(&files, &storage)).await;
             let mut backoff = Backoff::default();

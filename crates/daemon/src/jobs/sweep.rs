@@ -10,11 +10,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use api::ApiError;
 use lifecycle::{Claim, Custody, Event, Orphan};
 
-use super::handle::Status as JobStatus;
-use super::registry::Phase;
+use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
 use crate::machine::RunningShim;
 use crate::node::Node;
+use crate::node::handle::Status as JobStatus;
+use crate::node::registry::Phase;
 use crate::store::census::{self, Census};
 use crate::store::manifests::{self, Records, Status};
 use crate::task::{self, Backoff};
@@ -23,7 +24,7 @@ use crate::task::{self, Backoff};
 const STRAY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Sweeps at the start, and then on request. Never returns.
-pub async fn run(node: Arc<Node>) {
+pub async fn run(node: Arc<JobContext>) {
     loop {
         let mut backoff = Backoff::default();
         while !sweep(&node).await.inspect_err(|error| tracing::debug!(%error, "can't sweep yet")).unwrap_or(false) {
@@ -34,7 +35,7 @@ pub async fn run(node: Arc<Node>) {
 }
 
 /// Returns whether the store has all jobs of this node.
-async fn sweep(node: &Arc<Node>) -> Result<bool, ApiError> {
+async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
     let census = Census::read(&node.store).await?;
     let handles = node.jobs.handles();
     let is_registered = handles.iter().all(|(id, handle)| {
@@ -58,7 +59,7 @@ async fn sweep(node: &Arc<Node>) -> Result<bool, ApiError> {
             correct(node, records, orphan).await?;
         }
     }
-    crate::storage::registration::register(node, &census).await?;
+    crate::storage::registration::register(&node.storage, &census).await?;
     if is_registered && census.absent.iter().any(|absent| absent.name == node.name) {
         census::set(&node.store, &node.name, Some(census.restore)).await?;
     }

@@ -7,9 +7,10 @@ use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeRequest, UpgradeStatus, 
 use api::{ApiError, ErrorKind};
 use lifecycle::{Durability, Operation, Request};
 
-use super::{launch, locate};
-use crate::containers;
-use crate::node::Node;
+use super::containers;
+use super::context::JobContext;
+use crate::node::locate;
+use crate::obstacles::{NO_CONTAINERS, too_old};
 use crate::peer::protocol::{IMAGES, PeerRequest, SERVICES};
 use crate::task;
 
@@ -17,7 +18,7 @@ use crate::task;
 ///
 /// # Errors
 /// If there is no such job, its node doesn't respond, or its shim refuses.
-pub async fn begin(node: &Arc<Node>, selector: &str, options: UpgradeOptions) -> Result<UpgradeBegun, ApiError> {
+pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptions) -> Result<UpgradeBegun, ApiError> {
     let found = locate::find(node, selector).await?;
     let status = if found.node == node.name {
         begin_here(node, &found.id, options).await?
@@ -25,10 +26,10 @@ pub async fn begin(node: &Arc<Node>, selector: &str, options: UpgradeOptions) ->
         let peer = node.members.find(&found.node).await?.peer;
         let revision = node.peers.revision(peer).await?;
         if revision < IMAGES && options.image.is_some() {
-            return Err(launch::too_old(&found.node, containers::NO_CONTAINERS));
+            return Err(too_old(&found.node, NO_CONTAINERS));
         }
         if revision < SERVICES {
-            return Err(launch::too_old(&found.node, "can't upgrade or restart jobs"));
+            return Err(too_old(&found.node, "can't upgrade or restart jobs"));
         }
         let request = PeerRequest::Upgrade { id: found.id.clone(), options: Box::new(options) };
         node.peers.request_without_timeout(peer, &request).await?
@@ -41,7 +42,7 @@ pub async fn begin(node: &Arc<Node>, selector: &str, options: UpgradeOptions) ->
 /// # Errors
 /// As [`begin`].
 pub async fn begin_here(
-    owner: &Arc<Node>,
+    owner: &Arc<JobContext>,
     id: &str,
     mut options: UpgradeOptions,
 ) -> Result<Result<UpgradeStatus, ApiError>, ApiError> {
@@ -81,7 +82,7 @@ pub async fn begin_here(
 ///
 /// # Errors
 /// If the node's disk fails.
-pub async fn record(node: &Arc<Node>, id: &str, change: VersionChange) -> Result<(), ApiError> {
+pub async fn record(node: &Arc<JobContext>, id: &str, change: VersionChange) -> Result<(), ApiError> {
     let job = locate::local(&node.jobs, id)?;
     let before = job.handle.description();
     job.handle.redefine(Durability::Disk, |description| description.upgrade(change)).await?;

@@ -7,8 +7,8 @@ use balance::gossip::wire::{Report, WireMessage};
 use balance::load::{NodeLoad, PERIOD};
 use tokio::time::timeout;
 
-use crate::membership::view::HEARTBEAT_TIMEOUT;
-use crate::node::Node;
+use super::context::LoadContext;
+use crate::node::members::HEARTBEAT_TIMEOUT;
 use crate::peer::protocol::{BALANCE, PeerRequest};
 use crate::task;
 
@@ -26,7 +26,7 @@ pub struct KnownLoad {
 
 /// The load of this node and of the other live nodes, by name. Nodes of earlier releases are missing, and so are those
 /// that have just started.
-pub fn known(node: &Node) -> Vec<KnownLoad> {
+pub fn known(node: &LoadContext) -> Vec<KnownLoad> {
     let others = node.members.filter_map(|member| {
         (member.record.name != node.name && member.is_alive()).then(|| member.record.name.clone())
     });
@@ -42,8 +42,8 @@ pub fn known(node: &Node) -> Vec<KnownLoad> {
 }
 
 /// Sends one request after each measurement. Never returns.
-pub async fn run(node: Arc<Node>) {
-    let mut samples = node.load.subscribe();
+pub async fn run(node: Arc<LoadContext>) {
+    let mut samples = node.samples();
     let mut roster = None;
     loop {
         let _ = timeout(PERIOD_MAX, samples.changed()).await;
@@ -66,7 +66,7 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-async fn exchange(node: &Node, partner: &str) -> Option<()> {
+async fn exchange(node: &LoadContext, partner: &str) -> Option<()> {
     let peer = node.members.get(partner)?.peer;
     // This also connects, so that the ages in the request are current when it is sent.
     node.peers.revision(peer).await.ok().filter(|revision| *revision >= BALANCE)?;
@@ -76,8 +76,8 @@ async fn exchange(node: &Node, partner: &str) -> Option<()> {
     Some(())
 }
 
-fn own_load(node: &Node) -> Option<NodeLoad> {
-    let mut load = node.load.latest()?.node;
+fn own_load(node: &LoadContext) -> Option<NodeLoad> {
+    let mut load = node.sample()?.node;
     load.is_reclaimed = node.gossip.is_reclaimed();
     Some(load)
 }

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use balance::load::{Cpus, JobLoad, Pressure, smooth};
 
+use super::context::{JobSample, Totals};
 use super::dirty_rate::PageSample;
 use super::kernel_files::{Interfaces, Stalls, cpus, rate};
 use super::processes::Processes;
-use super::state::{JobSample, Totals};
 
 /// A job's memory and stalls are read again when it has used this much CPU time, or at least some in [`DETAILS_AGE`].
 const DETAILS_CPU_TIME: Duration = Duration::from_millis(5);

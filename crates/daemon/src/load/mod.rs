@@ -3,11 +3,12 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`gossip`], [`gossip_state`] | exchanges load with other nodes, and keeps their entries |
-//! | [`state`] | the latest measurement |
+//! | [`context`] | the latest measurement |
 //! | [`sampler`] | measures once per period, with [`node_meter`] and [`job_meter`] |
 //! | [`memory`], [`processes`], [`dirty_rate`], [`kernel_files`] | the sources of the measurements |
 //! | [`stats`] | the load of the whole cluster, for the command line |
 
+pub mod context;
 mod dirty_rate;
 pub mod gossip;
 pub mod gossip_state;
@@ -17,5 +18,4 @@ mod memory;
 mod node_meter;
 mod processes;
 pub mod sampler;
-pub mod state;
 pub mod stats;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use balance::load::{Cpus, LoadAverage, NodeLoad};
 
+use super::context::Totals;
 use super::kernel_files::{self, Interfaces, Stalls, TICK, cpus, numbers, rate, read, value};
 use super::memory::MemoryLimits;
 use super::processes;
-use super::state::Totals;
 
 /// After how many periods the CPUs and the memory limits are looked up again.
 const LOOKUP_PERIODS: u32 = 30;

@@ -10,16 +10,15 @@ use host::cgroups::ServiceCgroup;
 use sys::net::netlink::Netlink;
 use tokio::task::spawn_blocking;
 
+use super::context::{LoadContext, Sample};
 use super::job_meter::JobMeter;
 use super::kernel_files::Interfaces;
 use super::node_meter::{JobsLoad, NodeMeter};
 use super::processes::Processes;
-use super::state::Sample;
-use crate::jobs::registry::{LocalJob, Phase};
-use crate::node::Node;
+use crate::node::registry::{LocalJob, Phase};
 
 /// Publishes a [`Sample`] in each period. Never returns.
-pub async fn run(node: Arc<Node>) {
+pub async fn run(node: Arc<LoadContext>) {
     let mut sampler: Option<Sampler> = None;
     loop {
         let node = Arc::clone(&node);
@@ -27,7 +26,7 @@ pub async fn run(node: Arc<Node>) {
         let period = spawn_blocking(move || match sampler {
             None => Sampler::new(&node),
             Some(mut sampler) => {
-                node.load.publish(sampler.measure(&node));
+                node.publish_sample(sampler.measure(&node));
                 sampler
             }
         });
@@ -45,9 +44,9 @@ struct Sampler {
 }
 
 impl Sampler {
-    fn new(node: &Node) -> Sampler {
+    fn new(node: &LoadContext) -> Sampler {
         let service = ServiceCgroup::find().filter(ServiceCgroup::expects_daemon);
-        let uplinks = match node.network.uplinks() {
+        let uplinks = match node.uplinks.as_slice() {
             [] => Vec::from_iter(device_name(|netlink| netlink.device_of(node.peer.ip()).ok()?)),
             uplinks => uplinks.to_vec(),
         };
@@ -58,7 +57,7 @@ impl Sampler {
         sampler
     }
 
-    fn measure(&mut self, node: &Node) -> Sample {
+    fn measure(&mut self, node: &LoadContext) -> Sample {
         let elapsed = std::mem::replace(&mut self.period_began, Instant::now()).elapsed();
         let interfaces = Interfaces::read();
         self.jobs.retain(|_, (job, _)| runs_here(job));
@@ -85,7 +84,7 @@ impl Sampler {
     }
 
     /// Begins to measure the jobs that have started or arrived.
-    fn add_jobs(&mut self, node: &Node, interfaces: &Interfaces) {
+    fn add_jobs(&mut self, node: &LoadContext, interfaces: &Interfaces) {
         let mut shims = None;
         for job in node.jobs.all().into_iter().filter(|job| runs_here(job)) {
             if self.jobs.contains_key(job.id()) {

@@ -11,9 +11,9 @@ use balance::load::PERIOD;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::jobs::registry::{LocalJob, Phase};
-use crate::membership::view::Member;
-use crate::node::Node;
+use super::context::LoadContext;
+use crate::node::members::Member;
+use crate::node::registry::{LocalJob, Phase};
 use crate::peer::protocol::{BALANCE, PeerRequest};
 
 /// How long a shim may take to count its connections.
@@ -24,7 +24,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const COMMAND_BYTES: usize = 256;
 
 /// The load of the whole cluster.
-pub async fn of_cluster(node: &Arc<Node>) -> ClusterStats {
+pub async fn of_cluster(node: &Arc<LoadContext>) -> ClusterStats {
     let mut asked = JoinSet::new();
     for member in node.members.all() {
         let node = Arc::clone(node);
@@ -51,7 +51,7 @@ pub async fn of_cluster(node: &Arc<Node>) -> ClusterStats {
     all
 }
 
-async fn of_member(node: &Node, member: &Member) -> Result<ClusterStats, String> {
+async fn of_member(node: &LoadContext, member: &Member) -> Result<ClusterStats, String> {
     if member.record.name == node.name {
         return Ok(of_node(node).await);
     }
@@ -69,10 +69,10 @@ async fn of_member(node: &Node, member: &Member) -> Result<ClusterStats, String>
 }
 
 /// The load of this node and its jobs.
-pub async fn of_node(node: &Node) -> ClusterStats {
+pub async fn of_node(node: &LoadContext) -> ClusterStats {
     // A daemon that has just started has no sample yet.
-    let _ = timeout(PERIOD * 2, node.load.subscribe().wait_for(Option::is_some)).await;
-    let sample = node.load.latest();
+    let _ = timeout(PERIOD * 2, node.samples().wait_for(Option::is_some)).await;
+    let sample = node.sample();
     let mut counted = JoinSet::new();
     for job in node.jobs.all() {
         if matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {

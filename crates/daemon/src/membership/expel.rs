@@ -9,13 +9,12 @@ use api::{ApiError, ErrorKind, Expelled, unix_ms};
 use cluster_addr::membership::{Membership, Security};
 use identity::{CredentialsError, Fingerprint};
 
-use crate::jobs::registry::Registry;
-use crate::migration::shim_link;
-use crate::node::Node;
+use crate::node::registry::Registry;
+use crate::node::{Node, shim_link};
 use crate::peer::Peers;
 use crate::pki::tokens;
+use crate::replication::replicas;
 use crate::store::client::Backend;
-use crate::store::replicas;
 
 /// Expels a node.
 ///

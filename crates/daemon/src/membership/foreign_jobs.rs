@@ -10,10 +10,10 @@ use api::ErrorKind;
 use cluster_addr::ClusterError;
 use cluster_addr::cluster::NAME_MAX;
 
-use crate::jobs::files::read_exit;
-use crate::jobs::registry::{LocalJob, Phase};
-use crate::network::state::NetworkState;
+use crate::network::context::NetworkContext;
 use crate::node::Node;
+use crate::node::files::read_exit;
+use crate::node::registry::{LocalJob, Phase};
 use crate::peer::PeerError;
 use crate::peer::protocol::{ForeignJob, Hello};
 use crate::store::handle::Store;
@@ -38,7 +38,7 @@ pub async fn report(node: &Node, stranger: SocketAddr) {
 }
 
 /// Reserves the addresses of another cluster's jobs that lie in this cluster's prefixes.
-pub async fn reserve(store: &Store, network: &NetworkState, hello: &Hello) {
+pub async fn reserve(store: &Store, network: &NetworkContext, hello: &Hello) {
     let Ok(cluster) = store.cluster() else { return };
     // Nodes refuse each other for other reasons, too.
     if hello.cluster.as_ref().is_none_or(|theirs| *theirs == cluster.record().id) {

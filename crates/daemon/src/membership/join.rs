@@ -13,22 +13,23 @@ use ipnet::{IpNet, Ipv6Net};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::cluster_file::{BOOTSTRAP_FILE, ClusterFile, FILE, save_cluster_file};
+use super::context::MembershipContext;
 use super::{foreign_jobs, key_sync};
 use crate::ids::random;
 use crate::jobs::reassigned_addresses;
 use crate::machine::{self, RunningShim};
 use crate::network::gateway;
-use crate::network::topology::Reach;
 use crate::node::Node;
+use crate::node::cluster_file::{BOOTSTRAP_FILE, ClusterFile, FILE, save_cluster_file};
 use crate::peer::PeerError;
 use crate::peer::protocol::{PeerRequest, Pong, Welcome};
 use crate::pki::renew;
+use crate::replication::migrate::{finish, refuse_unfinished};
+use crate::replication::{replicas, restore};
 use crate::store::client::Backend;
 use crate::store::handle::Store;
-use crate::store::migrate::{finish, refuse_unfinished};
-use crate::store::{replicas, restore};
 use crate::task::Backoff;
+use crate::topology::Reach;
 use crate::{state_dir, systemd};
 
 /// IPv4 prefix of a new cluster if `--prefix` names none.
@@ -56,7 +57,7 @@ pub enum JoinMode {
 ///
 /// # Errors
 /// If the cluster refuses this node, or a node that has never been in a cluster finds none.
-pub async fn join(node: &Arc<Node>, mode: JoinMode, etcd: Option<EtcdLocation>) -> anyhow::Result<()> {
+pub async fn join(node: &Arc<MembershipContext>, mode: JoinMode, etcd: Option<EtcdLocation>) -> anyhow::Result<()> {
     let saved = ClusterFile::read(node.paths.root())?;
     if let Some(saved) = &saved {
         node.peers.set_cluster(&saved.cluster);
@@ -214,7 +215,7 @@ async fn open_store(store: &Store, paths: &StatePaths, etcd: Option<EtcdLocation
 }
 
 /// The error for a node that is started with --create and already belongs to a cluster, but has no store.
-fn missing_store_error(saved: &ClusterFile, node: &Node) -> String {
+fn missing_store_error(saved: &ClusterFile, node: &MembershipContext) -> String {
     let ClusterFile { cluster, directory, etcd, .. } = saved;
     if let Some(etcd) = etcd {
         format!(
@@ -234,7 +235,11 @@ fn missing_store_error(saved: &ClusterFile, node: &Node) -> String {
     }
 }
 
-async fn create(node: &Arc<Node>, prefixes: &[IpNet], saved: Option<&ClusterFile>) -> anyhow::Result<Cluster> {
+async fn create(
+    node: &Arc<MembershipContext>,
+    prefixes: &[IpNet],
+    saved: Option<&ClusterFile>,
+) -> anyhow::Result<Cluster> {
     let backend = node.store.client();
     refuse_unfinished(backend.as_ref()).await?;
     let exists = refuse_other(backend.as_ref(), saved).await?;

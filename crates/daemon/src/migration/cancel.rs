@@ -11,9 +11,9 @@ use cluster_addr::records::IN_FILE;
 use tokio::time::Instant;
 
 use super::source::has_ended;
-use crate::jobs::registry::{LocalJob, Phase};
-use crate::jobs::{launch, locate};
-use crate::node::Node;
+use crate::node::registry::{LocalJob, Phase};
+use crate::node::{Node, locate};
+use crate::obstacles::too_old;
 use crate::peer::protocol::{LIMITS, PeerRequest};
 
 /// How long a migration may take to abort.
@@ -35,7 +35,7 @@ pub async fn cancel(node: &Arc<Node>, selector: &str) -> Result<ResolvedMove, Ap
     } else {
         let owner = node.members.find(&job.node).await?;
         if node.peers.revision(owner.peer).await? < LIMITS {
-            return Err(launch::too_old(&job.node, "can't cancel migrations"));
+            return Err(too_old(&job.node, "can't cancel migrations"));
         }
         let request = PeerRequest::CancelMigration { id: job.id.clone() };
         node.peers.request_without_timeout::<()>(owner.peer, &request).await?;

@@ -8,10 +8,9 @@ use std::os::fd::AsFd;
 
 use api::{ApiError, Channel, Connection, DepartureRequest, ErrorKind, Reply};
 
-use super::shim_link::{self, Link};
-use crate::jobs::locate;
-use crate::jobs::registry::Registry;
-use crate::node::Node;
+use crate::node::registry::Registry;
+use crate::node::shim_link::{self, Link};
+use crate::node::{Node, locate};
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, LIMITS, PeerRequest};
 

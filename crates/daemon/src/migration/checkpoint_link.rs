@@ -5,9 +5,9 @@ use std::io;
 use api::{ApiError, ErrorKind, NodeAddress, Obstacle, Reply};
 use cluster_addr::JobRecord;
 
-use super::shim_link::Link;
-use super::state::Migrations;
-use crate::jobs::registry::LocalJob;
+use super::context::MigrationContext;
+use crate::node::registry::LocalJob;
+use crate::node::shim_link::Link;
 use crate::peer::protocol::{self, PeerRequest};
 use crate::peer::{PeerStream, Peers};
 
@@ -36,7 +36,7 @@ pub async fn connect(peers: &Peers, at: &NodeAddress, ticket: u64) -> Result<Lin
 ///
 /// # Errors
 /// If the stream fails.
-pub async fn take(migrations: &Migrations, mut stream: PeerStream, ticket: u64) -> io::Result<()> {
+pub async fn take(migrations: &MigrationContext, mut stream: PeerStream, ticket: u64) -> io::Result<()> {
     let Some(client) = migrations.waiting_clients().take(ticket) else {
         let error = ApiError::new(ErrorKind::Unavailable, "the command that was to write the checkpoint has exited");
         return protocol::write(&mut stream, &Reply::<()>::Error(error)).await;

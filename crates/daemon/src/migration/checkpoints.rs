@@ -17,18 +17,19 @@ use cluster_addr::records::IN_FILE;
 use cluster_addr::{JobRecord, Owner};
 use tokio::sync::mpsc;
 
-use super::obstacles;
-use super::shim_link::Link;
+use super::context::MigrationContext;
 use super::source::{self, Destination};
 use super::waiting_clients::ClientLink;
 use crate::jobs::launch;
-use crate::jobs::locate::{self, Located};
-use crate::jobs::registry::{LocalJob, Registry};
 use crate::jobs::stored_definition::StoredDefinition;
 use crate::node::Node;
+use crate::node::locate::{self, Located};
+use crate::node::registry::{LocalJob, Registry};
+use crate::node::shim_link::Link;
+use crate::obstacles::{self, NO_CONTAINERS, too_old};
 use crate::peer::Peers;
+use crate::peer::protocol::placement::Applicant;
 use crate::peer::protocol::{CHECKPOINT, IMAGES, MoveOffer, PeerRequest, STORAGE};
-use crate::placement::protocol::Applicant;
 use crate::placement::search::{self, Choice, Search};
 use crate::storage::{attach, snapshot};
 use crate::store::handle::Store;
@@ -51,19 +52,19 @@ pub struct Begun {
 ///
 /// # Errors
 /// If the checkpoint can't begin. The job is then unaffected.
-pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
+pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun, ApiError> {
     if job.ended {
         return Err(source::has_ended(&job.label()));
     }
     let owner = node.members.find(&job.node).await?;
     if node.peers.revision(owner.peer).await? < CHECKPOINT {
-        return Err(launch::too_old(&job.node, "can't checkpoint jobs"));
+        return Err(too_old(&job.node, "can't checkpoint jobs"));
     }
     refuse_old_store_server(node).await?;
     let record =
         node.store.cluster()?.job(&source::parse(&job.id)?).await.map_err(|error| node.store.report_error(error))?;
     let record = record.ok_or_else(|| locate::not_found(&job.id))?;
-    let (ticket, mut arrival) = node.migrations.waiting_clients().expect()?;
+    let (ticket, mut arrival) = node.waiting_clients().expect()?;
     let mut events = if job.node == node.name {
         let to = Destination::File { at: node.address(), ticket };
         source::depart(node, &locate::local(&node.jobs, &job.id)?, to).await?
@@ -92,10 +93,9 @@ pub async fn begin(node: &Arc<Node>, job: &Located) -> Result<Begun, ApiError> {
 /// Refuses if the store's node runs an earlier release, which rejects a file as a job's owner.
 async fn refuse_old_store_server(node: &Node) -> Result<(), ApiError> {
     match node.store.server_address().filter(|server| *server != node.peer) {
-        Some(server) if node.peers.revision(server).await? < CHECKPOINT => Err(launch::too_old(
-            &format!("at {server}, which serves the cluster store,"),
-            "doesn't support checkpoints",
-        )),
+        Some(server) if node.peers.revision(server).await? < CHECKPOINT => {
+            Err(too_old(&format!("at {server}, which serves the cluster store,"), "doesn't support checkpoints"))
+        }
         _ => Ok(()),
     }
 }
@@ -105,7 +105,7 @@ async fn refuse_old_store_server(node: &Node) -> Result<(), ApiError> {
 /// # Errors
 /// If the job is running, its name or addresses are taken, or the node refuses it.
 pub async fn restore(
-    node: &Arc<Node>,
+    node: &Arc<MigrationContext>,
     request: RestoreRequest,
     mut snapshot: StorageSnapshot,
     allow_stale_ms: Option<u64>,
@@ -126,7 +126,7 @@ pub async fn restore(
         None => stored_definition(&node.store, &record).await?,
     };
     let choice = match &target {
-        Some(name) if search::means_best(node, name) => {
+        Some(name) if search::means_best(&node.placement, name) => {
             Some(Box::pin(choose_target(node, &record, definition.as_ref())).await?)
         }
         _ => None,
@@ -134,7 +134,7 @@ pub async fn restore(
     let target = choice.as_ref().map(|choice| choice.name.clone()).or(target);
     let target = node.members.find(target.as_ref().unwrap_or(&node.name)).await?;
     if node.peers.revision(target.peer).await? < CHECKPOINT {
-        return Err(launch::too_old(&target.name, "can't restore checkpoints"));
+        return Err(too_old(&target.name, "can't restore checkpoints"));
     }
     refuse_old_store_server(node).await?;
     let (record, is_new) = ensure_record(node, &record).await?;
@@ -181,15 +181,15 @@ async fn stored_definition(store: &Store, job: &JobRecord) -> Result<Option<api:
 }
 
 async fn choose_target(
-    node: &Arc<Node>,
+    node: &Arc<MigrationContext>,
     job: &JobRecord,
     definition: Option<&api::JobDefinition>,
 ) -> Result<Choice, ApiError> {
     let search = match definition {
-        Some(definition) => launch::search(node, definition, |_| true).await,
+        Some(definition) => launch::search(&node.lifecycle, definition, |_| true).await,
         None => {
             let applicant = Applicant { name: job.name.clone(), demand: Demand::UNKNOWN, ..Applicant::default() };
-            Search::new(node, applicant, false, |_| true).await
+            Search::new(&node.placement, applicant, false, |_| true).await
         }
     };
     search.since(CHECKPOINT).reserve_best().await
@@ -208,10 +208,10 @@ async fn prepare_files(
     }
     let revision = peers.revision(target.peer).await?;
     if revision < IMAGES && snapshot.storage.image.is_some() {
-        return Err(launch::too_old(&target.name, crate::containers::NO_CONTAINERS));
+        return Err(too_old(&target.name, NO_CONTAINERS));
     }
     if revision < STORAGE {
-        return Err(launch::too_old(&target.name, "can't check the job's files"));
+        return Err(too_old(&target.name, "can't check the job's files"));
     }
     Ok(peers
         .request_without_timeout(
@@ -225,9 +225,9 @@ async fn prepare_files(
 ///
 /// # Errors
 /// If a file can't be read.
-pub async fn take_snapshot(node: &Arc<Node>, job: &LocalJob, files: Vec<HeldFile>) -> Result<(), ApiError> {
+pub async fn take_snapshot(node: &Arc<MigrationContext>, job: &LocalJob, files: Vec<HeldFile>) -> Result<(), ApiError> {
     let storage = job.storage();
-    let taken = attach::blocking(node, |node| snapshot::take(&node.storage, storage, files)).await?;
+    let taken = attach::blocking(&node.storage, |node| snapshot::take(&node.volumes, storage, files)).await?;
     *job.snapshot() = Some(taken);
     Ok(())
 }

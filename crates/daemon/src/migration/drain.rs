@@ -19,22 +19,21 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{legacy_obstacles, obstacles, preflight, source};
-use crate::jobs::locate::{self, Located};
+use super::context::MigrationContext;
+use super::targets::{self, Targets};
+use super::{legacy_obstacles, preflight, source};
 use crate::jobs::query;
-use crate::machine;
-use crate::membership::heartbeat;
-use crate::membership::view::Members;
 use crate::network::entry;
-use crate::node::Node;
+use crate::node::locate::{self, Located};
+use crate::node::members::Members;
+use crate::node::{Node, ping};
 use crate::peer::protocol::Load;
-use crate::placement::protocol::Applicant;
+use crate::peer::protocol::placement::Applicant;
 use crate::placement::returns;
 use crate::placement::search::{Choice, Planned, Search};
-use crate::placement::targets::{self, Targets};
 use crate::store::client::Backend;
 use crate::store::handle::Store;
-use crate::task;
+use crate::{machine, obstacles, task};
 
 /// Maximum number of jobs that are inspected concurrently.
 const INSPECT_CONCURRENCY: usize = 8;
@@ -57,7 +56,7 @@ struct Listed {
 
 /// A drain that is under way.
 struct Drain {
-    node: Arc<Node>,
+    node: Arc<MigrationContext>,
     /// The node that is drained.
     name: String,
     options: MigrationOptions,
@@ -72,7 +71,7 @@ struct Drain {
 /// If there is no such node, the store is unreachable, or the entry node's role can't move. The node's previous mark is
 /// then restored.
 pub async fn begin(
-    node: &Arc<Node>,
+    node: &Arc<MigrationContext>,
     request: DrainRequest,
     mut options: MigrationOptions,
 ) -> Result<(DrainReport, Option<mpsc::UnboundedReceiver<DrainEvent>>), ApiError> {
@@ -85,7 +84,7 @@ pub async fn begin(
     }
     node.store.cluster()?;
     node.members.find(&name).await?;
-    heartbeat::refresh(&node.store, &node.members).await;
+    node.members.refresh().await;
     let before = match request.dry_run {
         true => None,
         false => Some(mark(&node.store, &node.members, &name, request.until_boot).await?),
@@ -100,7 +99,7 @@ pub async fn begin(
     };
     let handover = match outcome {
         None if listed.is_ok() => begin_handover(node, &name, request.keep_going).await,
-        Some(DrainOutcome::Planned) => Ok(match entry::plan_handover(node, &name) {
+        Some(DrainOutcome::Planned) => Ok(match entry::plan_handover(&node.network, &name) {
             Ok(able) => {
                 able.first().map(|next| format!("the entry node's role would move to node {}", next.record.name))
             }
@@ -132,7 +131,7 @@ pub async fn begin(
         let conduct = async {
             let outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)).await;
             // The role may still be moving, or may have come to the node meanwhile. The task outlives a timeout.
-            let hand_over = || task::spawn(entry::hand_over(Arc::clone(&drain.node), drain.name.clone()));
+            let hand_over = || task::spawn(entry::hand_over(Arc::clone(&drain.node.network), drain.name.clone()));
             let keeps_role = outcome == DrainOutcome::Empty && !matches!(hand_over().await, Ok(Ok(_)));
             if keeps_role { DrainOutcome::Remaining } else { outcome }
         };
@@ -150,8 +149,12 @@ pub async fn begin(
 
 /// Moves the entry node's role away from the drained node, and returns a note for the operator. With `keep_going`, the
 /// jobs neither wait long for that nor depend on it.
-async fn begin_handover(node: &Arc<Node>, name: &str, keep_going: bool) -> Result<Option<String>, ApiError> {
-    let handover = task::spawn(entry::hand_over(Arc::clone(node), name.to_owned()));
+async fn begin_handover(
+    node: &Arc<MigrationContext>,
+    name: &str,
+    keep_going: bool,
+) -> Result<Option<String>, ApiError> {
+    let handover = task::spawn(entry::hand_over(Arc::clone(&node.network), name.to_owned()));
     if !keep_going {
         return handover.await.map_err(ApiError::internal)?;
     }
@@ -246,7 +249,7 @@ fn is_at(record: &JobRecord, name: &str) -> bool {
 
 /// The jobs to migrate, each with a planned target or its obstacles. The smallest come first, so that a timeout leaves
 /// few behind.
-async fn list(node: &Arc<Node>, name: &str, options: &MigrationOptions) -> Result<Vec<Listed>, ApiError> {
+async fn list(node: &Arc<MigrationContext>, name: &str, options: &MigrationOptions) -> Result<Vec<Listed>, ApiError> {
     let gate = Arc::new(Semaphore::new(INSPECT_CONCURRENCY));
     let mut asked = JoinSet::new();
     for record in records(&node.store, name).await? {
@@ -303,7 +306,7 @@ fn block(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
 }
 
 /// Queries a job's constraints and demand. Its obstacles are determined later, together with its target.
-async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
+async fn examine(node: &Arc<MigrationContext>, record: &JobRecord) -> Listed {
     let owner = &record.owner.node;
     let mut job = DrainJob {
         id: record.id.to_string(),
@@ -316,7 +319,7 @@ async fn examine(node: &Arc<Node>, record: &JobRecord) -> Listed {
         obstacles: Vec::new(),
     };
     let unknown = Applicant { name: record.name.clone(), ..Applicant::default() };
-    let applicant = match query::entry_of(node, &located(&job, owner)).await {
+    let applicant = match query::entry_of(&node.lifecycle, &located(&job, owner)).await {
         Ok(inspection) => targets::applicant(&inspection),
         Err(error) if error.kind == ErrorKind::Unavailable => {
             let obstacle =
@@ -389,7 +392,7 @@ impl Drain {
             if !waiting.is_empty() {
                 continue;
             }
-            let load = heartbeat::load(&self.node, &self.name).await;
+            let load = ping::load(&self.node, &self.name).await;
             if self.is_needed_for_migrations(load).await {
                 clearing = None;
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -421,7 +424,8 @@ impl Drain {
             .filter(api::JobView::is_in_post_copy)
         {
             let job = Located { id: view.id, name: view.name, node: view.node, ended: false };
-            let detail = query::inspect_located(&self.node, &job).await.ok().and_then(|inspection| inspection.detail);
+            let detail =
+                query::inspect_located(&self.node.lifecycle, &job).await.ok().and_then(|inspection| inspection.detail);
             if detail.is_none_or(|detail| detail["pages_at"] == *self.name) {
                 return true;
             }
@@ -548,7 +552,7 @@ impl Drain {
     ) -> Result<Choice, Vec<Obstacle>> {
         let is_allowed =
             |name: &str| name != self.name && name != record.owner.node && failed.iter().all(|(node, _)| node != name);
-        let mut search = Search::new(&self.node, job.clone(), true, is_allowed).await;
+        let mut search = Search::new(&self.node.placement, job.clone(), true, is_allowed).await;
         search.reserve_next().await.ok_or_else(|| search.into_obstacles())
     }
 

@@ -6,9 +6,9 @@ use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, MigrationOutcom
 use tokio::sync::mpsc;
 
 use super::limits;
-use crate::jobs::launch;
-use crate::jobs::locate::Located;
-use crate::membership::view::Members;
+use crate::node::locate::Located;
+use crate::node::members::Members;
+use crate::obstacles::too_old;
 use crate::peer::Peers;
 use crate::peer::client::PeerConnection;
 use crate::peer::protocol::{self, BALANCE, LIMITS, PeerRequest, STORAGE};
@@ -59,7 +59,7 @@ pub async fn migration(
         protocol::CHECKPOINT.. if options.close_sockets.is_empty() => {
             PeerRequest::MoveWithFiles { id, node: to, volumes: options.volumes }
         }
-        _ => return Err(launch::too_old(&job.node, "doesn't support these options")),
+        _ => return Err(too_old(&job.node, "doesn't support these options")),
     };
     request(members, peers, job, &message).await
 }

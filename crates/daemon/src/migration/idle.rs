@@ -8,15 +8,17 @@ use api::{ApiError, ErrorKind, IdleItem, IdleRequest};
 use cluster_addr::VolumeRecord;
 use cluster_addr::records::IN_FILE;
 
-use crate::jobs::locate::Located;
-use crate::jobs::{launch, query, relocate};
+use super::context::MigrationContext;
+use super::targets;
+use crate::jobs::{query, relocate};
 use crate::node::Node;
+use crate::node::locate::Located;
+use crate::obstacles::too_old;
+use crate::peer::protocol::placement::Applicant;
+use crate::peer::protocol::storage::CopyRequest;
 use crate::peer::protocol::{MANIFESTS, PeerRequest};
-use crate::placement::protocol::Applicant;
 use crate::placement::search::{Planned, Search};
-use crate::placement::targets;
 use crate::storage::attach::fetch;
-use crate::storage::protocol::CopyRequest;
 use crate::storage::records;
 use crate::storage::users::Users;
 
@@ -31,7 +33,7 @@ struct Item {
 
 /// # Errors
 /// If the store is unreachable, or a move is requested from a node that isn't drained.
-pub async fn handle(node: &Arc<Node>, request: IdleRequest) -> Result<Vec<IdleItem>, ApiError> {
+pub async fn handle(node: &Arc<MigrationContext>, request: IdleRequest) -> Result<Vec<IdleItem>, ApiError> {
     let (from, moved) = match request {
         IdleRequest::Plan(from) => (from, None),
         IdleRequest::Move { node, id } => (node, Some(id)),
@@ -85,7 +87,7 @@ async fn list(node: &Arc<Node>, from: &str) -> Result<Vec<Item>, ApiError> {
 }
 
 /// Returns the best target. If it `moves` the item, that is the first one that accepts it.
-async fn place(node: &Arc<Node>, item: &Item, from: &str, moves: bool) -> Result<String, ApiError> {
+async fn place(node: &Arc<MigrationContext>, item: &Item, from: &str, moves: bool) -> Result<String, ApiError> {
     let applicant = match &item.job {
         Some(job) => applicant(node, job).await?,
         None => Applicant::default(),
@@ -93,7 +95,7 @@ async fn place(node: &Arc<Node>, item: &Item, from: &str, moves: bool) -> Result
     let mut failures = Vec::new();
     for is_preferred in [true, false].into_iter().skip(item.preferred.iter().all(|name| name == from).into()) {
         let is_allowed = |name: &str| name != from && item.preferred.iter().any(|it| it == name) == is_preferred;
-        let mut search = Search::new(node, applicant.clone(), true, is_allowed).await.since(MANIFESTS);
+        let mut search = Search::new(&node.placement, applicant.clone(), true, is_allowed).await.since(MANIFESTS);
         while let Some(target) = search.plan_next(&Planned::new()).await {
             match if moves { transfer(node, item, &target).await } else { Ok(()) } {
                 Ok(()) => return Ok(target),
@@ -107,11 +109,11 @@ async fn place(node: &Arc<Node>, item: &Item, from: &str, moves: bool) -> Result
     Err(ApiError::new(ErrorKind::Conflict, message))
 }
 
-async fn applicant(node: &Arc<Node>, job: &Located) -> Result<Applicant, ApiError> {
+async fn applicant(node: &Arc<MigrationContext>, job: &Located) -> Result<Applicant, ApiError> {
     if job.node != node.name && node.peers.revision(node.members.find(&job.node).await?.peer).await? < MANIFESTS {
-        return Err(launch::too_old(&job.node, "can't move jobs that don't run"));
+        return Err(too_old(&job.node, "can't move jobs that don't run"));
     }
-    let applicant = targets::applicant(&query::entry_of(node, job).await?);
+    let applicant = targets::applicant(&query::entry_of(&node.lifecycle, job).await?);
     if applicant.constraints.pin {
         let hint = format!("to let it move: migd update --unpin {}", job.name);
         return Err(ApiError::new(ErrorKind::Conflict, "the job is pinned").hint(hint));
@@ -120,10 +122,10 @@ async fn applicant(node: &Arc<Node>, job: &Located) -> Result<Applicant, ApiErro
 }
 
 /// The volumes go first. If the job then stays, its next start fetches them.
-async fn transfer(node: &Arc<Node>, item: &Item, target: &str) -> Result<(), ApiError> {
+async fn transfer(node: &Arc<MigrationContext>, item: &Item, target: &str) -> Result<(), ApiError> {
     for volume in &item.volumes {
         if target == node.name {
-            fetch::take_over(node, &volume.id).await?;
+            fetch::take_over(&node.storage, &volume.id).await?;
         } else {
             let request = PeerRequest::Copy(CopyRequest::Fetch(volume.id.clone()));
             node.peers.request_without_timeout::<()>(node.members.find(target).await?.peer, &request).await?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use api::{MigrationLimits, Obstacle};
 use tokio::sync::watch;
 
-use crate::jobs::registry::{DepartureState, LocalJob};
+use crate::node::registry::{DepartureState, LocalJob};
 
 /// The longest that the pacer sleeps without checking for a cancellation.
 const SLEEP_MAX: Duration = Duration::from_millis(20);

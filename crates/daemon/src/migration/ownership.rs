@@ -11,12 +11,13 @@ use cluster_addr::records::IN_FILE;
 use cluster_addr::store::StoreError;
 use cluster_addr::{Cluster, ClusterError, JobId, Owner, Transfer};
 
-use super::rollback::{self, Begun};
 use super::source::parse;
-use crate::jobs::registry::LocalJob;
+use crate::jobs::lost_records::{self, Found};
+use crate::jobs::rollback;
 use crate::node::Node;
+use crate::node::registry::LocalJob;
+use crate::peer::protocol::Begun;
 use crate::store::handle::Store;
-use crate::store::lost_records::{self, Found};
 
 /// How long to spend checking whether an unacknowledged transfer was committed, before the shim has to retry.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use api::{ApiError, DepartureRequest, ErrorKind, MigrationCheck, MigrationLimits, MigrationOptions, Prediction};
 
+use super::context::MigrationContext;
 use super::limits::transfer_time;
 use super::preflight::{self, Checked};
-use crate::jobs::locate::{self, Located};
-use crate::jobs::registry::LocalJob;
-use crate::node::Node;
+use crate::node::locate::{self, Located};
+use crate::node::registry::LocalJob;
 use crate::peer::protocol::{LIMITS, PeerRequest};
 
 /// The time that the target takes to sync the last round of files, during the pause.
@@ -21,7 +21,7 @@ const FILE_SYNC_TIME: Duration = Duration::from_millis(15);
 /// # Errors
 /// As [`preflight::dry_run`]. A failed prediction only adds a note.
 pub async fn dry_run(
-    node: &Arc<Node>,
+    node: &Arc<MigrationContext>,
     job: &Located,
     to: &str,
     options: &MigrationOptions,
@@ -42,7 +42,7 @@ pub async fn dry_run(
 /// # Errors
 /// As [`dry_run`].
 pub async fn dry_run_here(
-    node: &Arc<Node>,
+    node: &Arc<MigrationContext>,
     id: &str,
     to: &str,
     options: &MigrationOptions,
@@ -59,7 +59,7 @@ pub async fn dry_run_here(
         }
         None => None,
     };
-    let limits = node.migrations.limits(options);
+    let limits = node.limits(options);
     match predict_processes(node, &job, &target, limits).await {
         Ok(mut prediction) => {
             if let Some(bytes) = file_bytes {
@@ -74,7 +74,7 @@ pub async fn dry_run_here(
 }
 
 async fn predict_processes(
-    node: &Node,
+    node: &MigrationContext,
     job: &LocalJob,
     target: &api::NodeAddress,
     limits: MigrationLimits,
@@ -83,7 +83,7 @@ async fn predict_processes(
     if node.peers.revision(target.peer).await? < LIMITS {
         return Err(old(&format!("the daemon of node {}", target.name)));
     }
-    let link = node.migrations.link_probes().measure(&node.peers, target).await?;
+    let link = node.link_probes().measure(&node.peers, target).await?;
     job.request_if_supported(&DepartureRequest::Predict { link, limits }).await?.ok_or_else(|| old("its shim"))
 }
 

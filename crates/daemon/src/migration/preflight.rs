@@ -17,12 +17,13 @@ use checkpoint::Mismatch;
 use cluster_addr::JobRecord;
 use volumes::Time;
 
-use super::obstacles::{self, Participants, Reason};
+use super::context::MigrationContext;
 use super::{legacy_files, legacy_obstacles, limits, relay};
-use crate::jobs::locate;
-use crate::jobs::registry::{LocalJob, Phase};
+use crate::machine::checks;
 use crate::network::{self, gateway};
-use crate::node::Node;
+use crate::node::locate;
+use crate::node::registry::{LocalJob, Phase};
+use crate::obstacles::{self, NO_CONTAINERS, Participants, Reason};
 use crate::peer::Peers;
 use crate::peer::client::LAUNCH_TIMEOUT;
 use crate::peer::protocol::{
@@ -65,11 +66,11 @@ pub struct Checked {
 ///
 /// # Errors
 /// If there is no such node, or a problem on this node or in the tunnel prevents migrations.
-pub async fn find_target(node: &Arc<Node>, to: &str) -> Result<NodeAddress, ApiError> {
+pub async fn find_target(node: &Arc<MigrationContext>, to: &str) -> Result<NodeAddress, ApiError> {
     node.refuse_if_faulty(Prevented::Move)?;
     let target = node.members.find(to).await?;
-    if let Some(finding) = network::paths::prove(node, to).await {
-        return Err(crate::doctor::refusal(&finding));
+    if let Some(finding) = network::paths::prove(&node.network, to).await {
+        return Err(checks::refusal(&finding));
     }
     Ok(NodeAddress { name: target.name, peer: target.peer, hops: target.hops })
 }
@@ -79,7 +80,7 @@ pub async fn find_target(node: &Arc<Node>, to: &str) -> Result<NodeAddress, ApiE
 /// # Errors
 /// If a node or the store doesn't respond.
 pub async fn dry_run(
-    node: &Arc<Node>,
+    node: &Arc<MigrationContext>,
     job: &locate::Located,
     to: &str,
     options: &MigrationOptions,
@@ -114,7 +115,7 @@ pub async fn dry_run(
 /// # Errors
 /// If the target, the store or the shim doesn't respond.
 pub async fn check(
-    node: &Arc<Node>,
+    node: &Arc<MigrationContext>,
     job: &LocalJob,
     target: &NodeAddress,
     options: &MigrationOptions,
@@ -122,7 +123,7 @@ pub async fn check(
     let _for_files = node.peers.connect_ahead(target.peer);
     let participants =
         Participants { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
-    let (mut storage, invalid) = match attach::with_directories(node, job, &options.volumes).await {
+    let (mut storage, invalid) = match attach::with_directories(&node.storage, job, &options.volumes).await {
         Ok(storage) => (storage, None),
         Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
         Err(error) => (job.storage(), Some(Obstacle::new("invalid_volume", error.message).remedy(error.hint))),
@@ -152,7 +153,7 @@ pub async fn check(
         report.obstacles.push(participants.obstacle(Reason::Constraint(Violation::Pinned)));
     }
     if !survey.applies_limits {
-        report.obstacles.extend(limits::refuse_for_old_shim(&node.migrations.limits(options)));
+        report.obstacles.extend(limits::refuse_for_old_shim(&node.limits(options)));
     }
     let mut checked = Checked { report, record, storage, shim, departure: None };
     if constraints.pin || awaits_pages(&checked.report.obstacles) {
@@ -167,7 +168,7 @@ pub async fn check(
     };
     let revision = node.peers.revision(target.peer).await.map_err(unreachable)?;
     if revision < IMAGES && checked.storage.image.is_some() {
-        checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(crate::containers::NO_CONTAINERS)));
+        checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(NO_CONTAINERS)));
         return Ok(checked);
     }
     if revision < BALANCE && !constraints.is_empty() {
@@ -180,7 +181,8 @@ pub async fn check(
         let reason = Reason::OldTarget("can't keep the job's published ports, access rules or translated connections");
         checked.report.obstacles.push(participants.obstacle(reason));
     } else if survey.needs_gateway
-        && let Some(failure) = gateway::commands::sync_node(node, target).await?.and_then(|health| health.failure)
+        && let Some(failure) =
+            gateway::commands::sync_node(&node.network, target).await?.and_then(|health| health.failure)
     {
         let reason = Reason::Fault(gateway::failure_finding(&target.name, &failure));
         checked.report.obstacles.push(participants.obstacle(reason));
@@ -226,7 +228,7 @@ pub async fn check(
             started: Time::from_unix_ms(job.file.spec.created_ms),
             participants: participants.clone(),
         };
-        let departure = Departure::connect(node, target, arriving, subject, checked.storage.clone()).await?;
+        let departure = Departure::connect(&node.storage, target, arriving, subject, checked.storage.clone()).await?;
         let files = survey.files;
         let planned = departure.with(|planner| {
             (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan().copied)

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind, NodeAddress, Reply, ShimRequest, SocketPlacement};
 use cluster_addr::JobRecord;
 
-use super::shim_link::{self, Link};
-use crate::jobs::locate;
-use crate::jobs::registry::Registry;
-use crate::node::Node;
+use crate::node::registry::Registry;
+use crate::node::shim_link::{self, Link};
+use crate::node::{Node, locate};
 use crate::peer::protocol::{self, PeerRequest};
 use crate::peer::{PeerStream, Peers};
 

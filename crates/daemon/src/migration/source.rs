@@ -19,20 +19,19 @@ use lifecycle::{Operation, Request};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::context::MigrationContext;
 use super::limits::{self, Allowance};
 use super::preflight::{self, Checked, Shim};
-use super::shim_link::{self, Link};
 use super::target::CLEANUP_TIMEOUT;
-use super::{checkpoint_link, forward, legacy_obstacles, relay};
-use crate::balancer::trail;
-use crate::containers::distribution;
-use crate::jobs::locate::{self, Located};
-use crate::jobs::registry::{LocalJob, Phase};
+use super::{checkpoint_link, forward, legacy_obstacles, relay, trail};
 use crate::monitor::recorder::Recording;
-use crate::node::Node;
+use crate::node::locate::{self, Located};
+use crate::node::registry::{LocalJob, Phase};
+use crate::node::shim_link::{self, Link};
 use crate::peer::Peers;
 use crate::peer::protocol::{MoveOffer, OfferResponse, PeerRequest};
 use crate::placement::returns;
+use crate::storage::containers::distribution;
 use crate::storage::leaving::Leaving;
 use crate::storage::plan::Planner;
 use crate::storage::send::Departure;
@@ -53,7 +52,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// If the migration can't begin. The job is then unaffected.
 pub async fn begin(
-    node: &Arc<Node>,
+    node: &Arc<MigrationContext>,
     job: &Located,
     to: &str,
     options: &MigrationOptions,
@@ -66,7 +65,9 @@ pub async fn begin(
     if let Err(error) = &target
         && let (Some(local), Some(_)) = (node.jobs.get(&job.id), node.members.get(to))
     {
-        Recording::start(node, &local, to, options).finish(node, &MigrationEvent::Failed(error.clone())).await;
+        Recording::start(&node.monitor, &local, to, options)
+            .finish(&node.monitor, &MigrationEvent::Failed(error.clone()))
+            .await;
     }
     let to = Destination::Node(target?, options.clone());
     depart(node, &locate::local(&node.jobs, &job.id)?, to).await
@@ -114,7 +115,7 @@ impl Destination {
 /// # Errors
 /// As [`begin`].
 pub async fn depart(
-    node: &Arc<Node>,
+    node: &Arc<MigrationContext>,
     local: &Arc<LocalJob>,
     to: Destination,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
@@ -149,7 +150,7 @@ pub async fn depart(
     let (node, local) = (Arc::clone(node), Arc::clone(local));
     task::spawn(async move {
         let limits = match &to {
-            Destination::Node(_, options) => node.migrations.limits(options),
+            Destination::Node(_, options) => node.limits(options),
             Destination::File { .. } => MigrationLimits::default(),
         };
         let migration = Migration {
@@ -163,9 +164,9 @@ pub async fn depart(
         let last_event = |outcome: Result<_, _>| outcome.map_or_else(MigrationEvent::Failed, MigrationEvent::Done);
         let end = match to {
             Destination::Node(target, options) => {
-                let recording = Recording::start(&node, &local, &target.name, &options);
+                let recording = Recording::start(&node.monitor, &local, &target.name, &options);
                 let end = last_event(migration.to_node(&options, recording.record()).await);
-                recording.finish(&node, &end).await;
+                recording.finish(&node.monitor, &end).await;
                 if matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))) {
                     returns::note_migration(&node.store, local.id(), &target.name, &options.initiator).await;
                 }
@@ -195,7 +196,7 @@ pub fn has_ended(job: &str) -> ApiError {
 
 /// A migration that has begun.
 struct Migration<'a> {
-    node: &'a Arc<Node>,
+    node: &'a Arc<MigrationContext>,
     job: &'a LocalJob,
     target: NodeAddress,
     epoch: u64,
@@ -218,7 +219,7 @@ impl Migration<'_> {
         if !report.obstacles.iter().all(preflight::is_momentary) || preflight::awaits_pages(&report.obstacles) {
             return Ok(MigrationOutcome::refused(report.obstacles));
         }
-        attach::record(self.node, self.job, &storage).await?;
+        attach::record(&self.node.storage, self.job, &storage).await?;
         if !report.notes.is_empty() {
             self.report(MigrationEvent::progress("check", None, 0, None).with_notes(report.notes));
         }
@@ -249,7 +250,7 @@ impl Migration<'_> {
             return Ok(self.refused_files(obstacles));
         }
         let is_outdated = begun_copying.elapsed() > LONG_COPY;
-        let leaving = Leaving::begin(self.node, &offer.storage).await;
+        let leaving = Leaving::begin(&self.node.storage, &offer.storage).await;
         let mut outcome = self.with_files(&departure, offer, options.sockets, shim, is_outdated).await;
         let is_committed = self.job.departure_state().borrow().is_committed;
         match &mut outcome {
@@ -278,7 +279,7 @@ impl Migration<'_> {
             }
             pacer(progress.sent_bytes.saturating_sub(std::mem::replace(&mut paced, progress.sent_bytes)))
         };
-        distribution::send(self.node, image, &self.target, progress).await
+        distribution::send(&self.node.storage, image, &self.target, progress).await
     }
 
     /// Copies a container's image and the files while the job runs.
@@ -369,7 +370,7 @@ impl Migration<'_> {
         let mut plan = preflight::covering(&storage);
         (plan.checker, plan.copied) = (Checker::Restore, plan.covered.clone());
         *self.job.snapshot() = None;
-        attach::blocking(self.node, move |node| snapshot::sync(&node.storage, &storage)).await?;
+        attach::blocking(&self.node.storage, move |node| snapshot::sync(&node.volumes, &storage)).await?;
         let status = self.job.request::<api::ShimStatus>(&ShimRequest::Status).await;
         let shim =
             if status.is_ok_and(|status| preflight::is_current(&status)) { Shim::Current } else { Shim::Earlier };

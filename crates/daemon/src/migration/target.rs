@@ -8,24 +8,24 @@ use balance::placement::Violation;
 use cluster_addr::JobRecord;
 use lifecycle::{Durability, Event, State, Transit};
 
-use super::obstacles::{Participants, Reason};
+use super::context::MigrationContext;
 use super::relay;
-use super::shim_link::{self, Link};
-use crate::ids;
-use crate::jobs::description::Description;
 use crate::jobs::driver::{Driver, shim};
-use crate::jobs::files::Saved;
-use crate::jobs::registry::{JobStatus, LocalJob, Phase};
 use crate::monitor::recorder;
 use crate::network::{gateway, paths};
 use crate::node::Node;
+use crate::node::description::Description;
+use crate::node::files::Saved;
+use crate::node::registry::{JobStatus, LocalJob, Phase};
+use crate::node::shim_link::{self, Link};
+use crate::obstacles::{Participants, Reason};
 use crate::peer::PeerStream;
+use crate::peer::protocol::placement::Applicant;
 use crate::peer::protocol::{self, Admission, MoveOffer, OfferResponse};
 use crate::placement::admission;
 use crate::placement::ledger::Claim;
-use crate::placement::protocol::Applicant;
 use crate::storage::attach;
-use crate::task;
+use crate::{ids, task};
 
 /// How long to wait for the cleanup of the job's previous migration.
 pub const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,12 +36,12 @@ const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 ///
 /// # Errors
 /// If `needs` can't be decoded.
-pub async fn admit(node: &Arc<Node>, offer: &MoveOffer, needs: Vec<u8>) -> Result<Admission, ApiError> {
+pub async fn admit(node: &Arc<MigrationContext>, offer: &MoveOffer, needs: Vec<u8>) -> Result<Admission, ApiError> {
     // A job that returns to its home node is accepted even if the node is drained: its sockets are already there.
     let is_home = offer.record.home.as_ref() == Some(&node.name);
     let refusal = if is_home { None } else { judge(node, offer).await.err() };
     let refusal = match refusal {
-        None if !is_home => admission::check(node, &applicant(offer)).await?.err().map(Reason::Constraint),
+        None if !is_home => admission::check(&node.placement, &applicant(offer)).await?.err().map(Reason::Constraint),
         refusal => refusal,
     };
     let avoided_by = match &refusal {
@@ -65,8 +65,8 @@ pub async fn admit(node: &Arc<Node>, offer: &MoveOffer, needs: Vec<u8>) -> Resul
 ///
 /// # Errors
 /// If the stream or the shim fails. The source then sees the connection close.
-pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) -> std::io::Result<()> {
-    let _arrival = node.migrations.begin_arrival();
+pub async fn take(node: &Arc<MigrationContext>, mut stream: PeerStream, offer: MoveOffer) -> std::io::Result<()> {
+    let _arrival = node.jobs.begin_arrival();
     let epoch = offer.record.owner.epoch;
     let line = relay::connect(node, offer.relay_to.as_ref(), &offer.spec.id, epoch).await;
     let prepared = match line {
@@ -88,10 +88,10 @@ pub async fn take(node: &Arc<Node>, mut stream: PeerStream, offer: MoveOffer) ->
         arriving.wait(Duration::MAX, |phase| !matches!(phase, Phase::Starting | Phase::Receiving)).await;
         drop(claim);
     });
-    crate::balancer::trail::write(&job, offer.trail.clone());
+    crate::migration::trail::write(&job, offer.trail.clone());
     tracing::info!(job = job.label(), source = offer.source.name, "receiving a job");
     if let Some(record) = offer.migration.filter(|record| record.source == offer.source.name) {
-        recorder::receive(node, &job, record);
+        recorder::receive(&node.monitor, &job, record);
     }
     protocol::write(&mut stream, &Reply::Ok(OfferResponse::Accepted)).await?;
     let links = std::iter::once(Link::of(&stream)?).chain(line).collect();
@@ -111,7 +111,7 @@ fn applicant(offer: &MoveOffer) -> Applicant {
 }
 
 /// Starts the shim that receives the job. A job that returns to its home node needs no claim, because it has never left.
-async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<(Arc<LocalJob>, Option<Claim>), Reason> {
+async fn prepare(node: &Arc<MigrationContext>, offer: &MoveOffer) -> Result<(Arc<LocalJob>, Option<Claim>), Reason> {
     if !ids::is_job(&offer.spec.id) || offer.record.id.as_str() != offer.spec.id {
         return Err(Reason::Failed(ApiError::new(
             ErrorKind::Invalid,
@@ -132,7 +132,7 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<(Arc<LocalJob>, 
         }
         match (former.as_ref().map_or(Leftover::Over, |it| leftover(&it.status(), &offer.record, &node.name)), former) {
             (Leftover::Home, Some(former)) => {
-                let mounts = shim::prepare_mounts(node, storage).await.map_err(Reason::Failed)?;
+                let mounts = shim::prepare_mounts(&node.lifecycle, storage).await.map_err(Reason::Failed)?;
                 handle.notify(Event::Returning(state));
                 catch_up(&former, offer.spec.clone(), definition, mounts.file.clone()).await.map_err(Reason::Failed)?;
                 shim::keep_attached(&former, mounts);
@@ -145,16 +145,18 @@ async fn prepare(node: &Arc<Node>, offer: &MoveOffer) -> Result<(Arc<LocalJob>, 
         }
     }
     judge(node, offer).await?;
-    let claim =
-        admission::claim(node, applicant(offer), false).await.map_err(Reason::Failed)?.map_err(Reason::Constraint)?;
-    gateway::ensure_synced(node).await.map_err(Reason::Failed)?;
+    let claim = admission::claim(&node.placement, applicant(offer), false)
+        .await
+        .map_err(Reason::Failed)?
+        .map_err(Reason::Constraint)?;
+    gateway::ensure_synced(&node.network).await.map_err(Reason::Failed)?;
     let started = async {
-        let mounts = shim::prepare_mounts(node, storage).await?;
-        let file = JobFile { receive: true, ..shim::job_file(node, offer.spec.clone(), &offer.record)? };
+        let mounts = shim::prepare_mounts(&node.lifecycle, storage).await?;
+        let file = JobFile { receive: true, ..shim::job_file(&node.lifecycle, offer.spec.clone(), &offer.record)? };
         let description = Description::of(file, definition, mounts.file.clone())?;
         // The job still runs on its source, so waiting for the disk adds nothing to the downtime.
-        let handle = Driver::receive(node, Saved { state, description }, |_| Ok(())).await?;
-        shim::start(node, &handle, mounts, None).await.inspect_err(|_| handle.notify(Event::Left))
+        let handle = Driver::receive(&node.lifecycle, Saved { state, description }, |_| Ok(())).await?;
+        shim::start(&node.lifecycle, &handle, mounts, None).await.inspect_err(|_| handle.notify(Event::Left))
     };
     Ok((started.await.map_err(Reason::Failed)?, Some(claim)))
 }
@@ -190,7 +192,7 @@ async fn catch_up(
 }
 
 /// Whether the node's state allows it to take a job.
-async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
+async fn judge(node: &Arc<MigrationContext>, offer: &MoveOffer) -> Result<(), Reason> {
     node.members
         .refuse_if_drained()
         .await
@@ -201,11 +203,11 @@ async fn judge(node: &Arc<Node>, offer: &MoveOffer) -> Result<(), Reason> {
     node.refuse_if_faulty(Prevented::Run).map_err(faulty)?;
     node.machine.refuse_limits(&offer.spec.isolation.limits).map_err(faulty)?;
     // The source has checked only the path from this node.
-    if let Some(finding) = paths::prove(node, &offer.source.name).await {
+    if let Some(finding) = paths::prove(&node.network, &offer.source.name).await {
         return Err(Reason::Fault(finding));
     }
     if let Some(exit) = &node.network.topology().exit
-        && let Some(finding) = paths::confirm_tunnel(node, &exit.name).await
+        && let Some(finding) = paths::confirm_tunnel(&node.network, &exit.name).await
     {
         return Err(Reason::Fault(finding));
     }

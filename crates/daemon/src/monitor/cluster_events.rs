@@ -12,11 +12,11 @@ use api::{ApiError, Connection, ErrorKind, EventBatch, EventQuery, Reply, Sender
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::events::{Page, Position, Reader};
 use super::peers::{self, CONCURRENCY};
-use super::protocol::MonitorRequest;
 use crate::node::Node;
+use crate::node::events::Reader;
 use crate::peer::client::REQUEST_TIMEOUT;
+use crate::peer::protocol::monitor::{MonitorRequest, Page, Position};
 
 /// Maximum number of clients that follow events, for root and for other users. Each has a connection to every node.
 const FOLLOWERS_MAX: usize = 32;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind, HistoryQuery, MigrationHistory, MigrationRecord, RecordedOutcome};
 use tokio::task::JoinSet;
 
+use super::context::MonitorContext;
 use super::history::certainty;
 use super::peers::{self, CONCURRENCY};
-use super::protocol::MonitorRequest;
-use crate::jobs::locate;
-use crate::node::Node;
+use crate::node::{Node, locate};
 use crate::peer::client::REQUEST_TIMEOUT;
+use crate::peer::protocol::monitor::MonitorRequest;
 
 /// Maximum number of records in a listing, which must fit into one frame.
 const LISTING_MAX: usize = 10_000;
@@ -20,7 +20,7 @@ const LISTING_MAX: usize = 10_000;
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`] if the query names a job that neither exists nor has a record.
-pub async fn list(node: &Arc<Node>, mut query: HistoryQuery) -> Result<MigrationHistory, ApiError> {
+pub async fn list(node: &Arc<MonitorContext>, mut query: HistoryQuery) -> Result<MigrationHistory, ApiError> {
     query.job = query.job.map(|selector| expand_prefix(node, selector));
     let mut merged = Merged::new(query.last.unwrap_or(usize::MAX).min(LISTING_MAX));
     merged.add(&node.name, node.history.select(&query));

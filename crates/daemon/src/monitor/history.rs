@@ -10,13 +10,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use api::{HistoryQuery, Initiator, MigrationRecord, RecordedOutcome};
 
 use super::journal::{self, Journal};
+use crate::node::truncate::shorten;
 
 /// The journal's name in the state directory.
 const FILE: &str = "migrations.jsonl";
 /// Maximum number of records.
 const RECORDS_MAX: usize = 2000;
-/// Maximum length of a text in a record or an event.
-const TEXT_BYTES: usize = 500;
 /// Shortest ID prefix that selects a job. A shorter one, such as `db`, is more likely a name.
 const PREFIX_MIN: usize = 8;
 
@@ -115,13 +114,6 @@ fn shorten_texts(record: &mut MigrationRecord) {
         Initiator::Balancer { policy, reason } => [policy, reason].into_iter().for_each(shorten),
         Initiator::Eviction { reason } => shorten(reason),
         _ => {}
-    }
-}
-
-/// Limits the length of a text that may come from a job or another node.
-pub fn shorten(text: &mut String) {
-    if text.len() > TEXT_BYTES {
-        *text = format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES - '…'.len_utf8())]);
     }
 }
 

@@ -11,22 +11,22 @@ use api::{HealthState, JobEntry, JobState, Pressure, StoreHealth};
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 use tokio::task::JoinSet;
 
-use crate::jobs::locate;
-use crate::jobs::registry::Phase;
-use crate::load::state::{JobSample, Sample};
+use super::context::MonitorContext;
+use crate::load::context::{JobSample, Sample};
 use crate::load::stats;
-use crate::node::Node;
+use crate::node::registry::Phase;
+use crate::node::{Node, locate};
 use crate::storage::health::{self, Disk};
 
 /// The metrics in Prometheus' text format.
 ///
 /// # Errors
 /// If a metric's definition is invalid.
-pub async fn render(node: &Arc<Node>) -> prometheus::Result<String> {
+pub async fn render(node: &Arc<MonitorContext>) -> prometheus::Result<String> {
     let mut jobs = locate::local_views(&node.jobs).await;
     // Only the jobs that have not exited have unique names.
     jobs.retain(|job| job.state != JobState::Exited);
-    let sample = node.load.latest();
+    let sample = node.load.sample();
     let mut metrics = Metrics::default();
     add_cluster(&mut metrics, node);
     if let Some(sample) = &sample {
@@ -46,7 +46,7 @@ pub async fn render(node: &Arc<Node>) -> prometheus::Result<String> {
     TextEncoder::new().encode_to_string(&registry.gather())
 }
 
-fn add_cluster(metrics: &mut Metrics, node: &Node) {
+fn add_cluster(metrics: &mut Metrics, node: &MonitorContext) {
     let version = [("version", env!("CARGO_PKG_VERSION"))];
     metrics.add("build_info", "The daemon's version.", &version, 1.0);
     let is_down = matches!(node.store.health(), StoreHealth::Unreachable { .. } | StoreHealth::EtcdUnreachable { .. });

@@ -5,21 +5,19 @@
 //! | [`history`], [`journal`] | this node's records of migrations, and their files |
 //! | [`recorder`] | records a migration on its source and on its target |
 //! | [`operator`] | names the user whose command starts a migration |
-//! | [`events`] | this node's latest events |
 //! | [`node_events`] | derives the events of nodes from heartbeats |
 //! | [`cluster_history`], [`cluster_events`] | `migd history` and `migd events`, which ask all nodes |
-//! | [`protocol`], [`peers`] | the requests between nodes, and their handler |
+//! | [`peers`] | the requests between nodes, and their handler |
 //! | [`metrics`], [`counters`] | the Prometheus metrics |
 
 pub mod cluster_events;
 pub mod cluster_history;
+pub mod context;
 pub mod counters;
-pub mod events;
 pub mod history;
 pub mod journal;
 pub mod metrics;
 pub mod node_events;
 pub mod operator;
 pub mod peers;
-pub mod protocol;
 pub mod recorder;

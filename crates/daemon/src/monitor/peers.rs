@@ -6,11 +6,12 @@ use std::time::Duration;
 use api::{ApiError, ErrorKind, Reply};
 use serde::de::DeserializeOwned;
 
-use super::events::Reader;
-use super::protocol::MonitorRequest;
-use crate::membership::view::Member;
+use super::context::MonitorContext;
 use crate::node::Node;
+use crate::node::events::Reader;
+use crate::node::members::Member;
 use crate::peer::PeerStream;
+use crate::peer::protocol::monitor::MonitorRequest;
 use crate::peer::protocol::{self, BALANCE, PeerRequest};
 
 /// Maximum number of nodes that a listing asks at once.
@@ -41,7 +42,7 @@ pub async fn ask<R: DeserializeOwned>(
 ///
 /// # Errors
 /// If the stream fails.
-pub async fn serve(node: &Node, stream: &mut PeerStream, request: MonitorRequest) -> io::Result<()> {
+pub async fn serve(node: &MonitorContext, stream: &mut PeerStream, request: MonitorRequest) -> io::Result<()> {
     match request {
         MonitorRequest::History(query) => protocol::write(stream, &Reply::Ok(node.history.select(&query))).await,
         MonitorRequest::Keep(record) if record.target == node.name => {

@@ -11,14 +11,13 @@ use api::{
     ApiError, Event, MigrationEvent, MigrationOptions, MigrationOutcome, MigrationRecord, RecordedOutcome, unix_ms,
 };
 
+use super::context::MonitorContext;
 use super::peers;
-use super::protocol::MonitorRequest;
-use crate::ids;
-use crate::jobs::locate;
-use crate::jobs::registry::{LocalJob, Phase};
-use crate::node::Node;
+use crate::node::registry::{LocalJob, Phase};
+use crate::node::{Node, locate};
 use crate::peer::client::REQUEST_TIMEOUT;
-use crate::task;
+use crate::peer::protocol::monitor::MonitorRequest;
+use crate::{ids, task};
 
 /// How long the result of a migration waits for its record to be saved.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +32,7 @@ pub struct Recording {
 
 impl Recording {
     /// Records the start of a job's migration to node `to`.
-    pub fn start(node: &Node, job: &LocalJob, to: &str, options: &MigrationOptions) -> Recording {
+    pub fn start(node: &MonitorContext, job: &LocalJob, to: &str, options: &MigrationOptions) -> Recording {
         let mut record = MigrationRecord::default();
         (record.id, record.started_ms) = (format!("{:016x}", ids::number()), unix_ms());
         (record.job, record.job_id, record.epoch) = (job.file.spec.name.clone(), job.id().into(), job.status().epoch);
@@ -53,7 +52,7 @@ impl Recording {
 
     /// Records the end. If the job has moved, also waits for the target to keep the record, because a drained node may
     /// be switched off next.
-    pub async fn finish(self, node: &Arc<Node>, end: &MigrationEvent) {
+    pub async fn finish(self, node: &Arc<MonitorContext>, end: &MigrationEvent) {
         let record = complete(self.record, self.begun.elapsed(), end);
         let has_moved = record.outcome == RecordedOutcome::Moved;
         let saved = conclude(node, &record);
@@ -69,7 +68,7 @@ impl Recording {
 }
 
 /// Follows a migration to this node, in case its source never reports the end.
-pub fn receive(node: &Arc<Node>, job: &Arc<LocalJob>, record: MigrationRecord) {
+pub fn receive(node: &Arc<MonitorContext>, job: &Arc<LocalJob>, record: MigrationRecord) {
     if record.target == node.name && record.job_id == job.id() && record.outcome == RecordedOutcome::InProgress {
         drop(node.history.keep(record.clone()));
         task::spawn(settle(Arc::clone(node), Some(Arc::clone(job)), record));
@@ -78,7 +77,7 @@ pub fn receive(node: &Arc<Node>, job: &Arc<LocalJob>, record: MigrationRecord) {
 
 /// Follows the migrations that were in progress when the last daemon stopped. Call this once the jobs are adopted, and
 /// before any request is served.
-pub fn resume(node: &Arc<Node>) {
+pub fn resume(node: &Arc<MonitorContext>) {
     for record in node.history.in_progress() {
         task::spawn(settle(Arc::clone(node), node.jobs.get(&record.job_id), record));
     }
@@ -112,7 +111,7 @@ fn complete(mut record: MigrationRecord, duration: Duration, end: &MigrationEven
 }
 
 /// Reports the end of a migration from this node. The future completes once the record is saved.
-fn conclude(node: &Node, record: &MigrationRecord) -> impl Future<Output = ()> + use<> {
+fn conclude(node: &MonitorContext, record: &MigrationRecord) -> impl Future<Output = ()> + use<> {
     let time = |us: u64| tracing::field::display(format!("{:.1}ms", us as f64 / 1e3));
     tracing::info!(
         job = record.job,
@@ -143,7 +142,7 @@ async fn send_to_target(node: Arc<Node>, record: MigrationRecord) {
 }
 
 /// Completes the record of a migration whose end this daemon may not be told.
-async fn settle(node: Arc<Node>, job: Option<Arc<LocalJob>>, mut record: MigrationRecord) {
+async fn settle(node: Arc<MonitorContext>, job: Option<Arc<LocalJob>>, mut record: MigrationRecord) {
     let is_source = record.source == node.name;
     record.outcome = loop {
         let is_undecided = |phase: &Phase| match phase {

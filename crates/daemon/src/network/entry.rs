@@ -12,14 +12,14 @@ use api::{ApiError, ErrorKind};
 use ipnet::IpNet;
 use tokio::time::sleep;
 
-use super::path_protocol::{PathRequest, ProbeKind};
-use super::topology::{EntryClaim, NodeLinks, Reach};
+use super::context::NetworkContext;
 use super::{entry_hook, paths, topology_watch};
-use crate::membership::heartbeat;
-use crate::membership::view::{HEARTBEAT_INTERVAL, Member};
-use crate::node::Node;
+use crate::node::members::{HEARTBEAT_INTERVAL, Member};
+use crate::node::ping;
 use crate::peer::PeerError;
-use crate::peer::protocol::PeerRequest;
+use crate::peer::protocol::paths::{PathRequest, ProbeKind};
+use crate::peer::protocol::{PeerRequest, Pong};
+use crate::topology::{EntryClaim, NodeLinks, Reach};
 
 const TICK: Duration = Duration::from_millis(500);
 /// The interval at which the entry node checks that the network still routes to it.
@@ -37,11 +37,11 @@ const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Finds out whether the network routes to this node, and takes the role over when the entry node fails. Never returns.
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch(node: Arc<NetworkContext>) {
     let (mut takeover, mut search) = (Takeover::default(), Search::default());
     loop {
-        if node.network.reach() != Reach::Routed {
-            let _role = node.network.paths().role.lock().await;
+        if node.reach() != Reach::Routed {
+            let _role = node.path_state().role.lock().await;
             takeover.step(&node).await;
             search.step(&node).await;
         }
@@ -50,13 +50,13 @@ pub async fn watch(node: Arc<Node>) {
 }
 
 /// The entry node, if a node of the cluster has claimed the role.
-pub fn holder(node: &Node) -> Option<Member> {
-    let name = node.network.paths().entry().node?;
+pub fn holder(node: &NetworkContext) -> Option<Member> {
+    let name = node.path_state().entry().node?;
     node.members.member(&name).map(|member| up_to_date(node, member))
 }
 
 /// Updates the state of the member if it is this node.
-fn up_to_date(node: &Node, mut member: Member) -> Member {
+fn up_to_date(node: &NetworkContext, mut member: Member) -> Member {
     if member.record.name == node.name {
         (member.links, member.last_seen) = (Some(topology_watch::own_links(node)), Some(Instant::now()));
     }
@@ -68,7 +68,7 @@ fn reports(member: &Member, holds: impl Fn(&NodeLinks) -> bool) -> bool {
 }
 
 /// The live nodes other than `holder` that have an entry hook, the most suitable first.
-pub fn successors(node: &Node, holder: Option<&str>) -> Vec<Member> {
+pub fn successors(node: &NetworkContext, holder: Option<&str>) -> Vec<Member> {
     let mut able: Vec<_> = node.members.all().into_iter().map(|member| up_to_date(node, member)).collect();
     able.retain(|member| Some(&*member.record.name) != holder && member.is_alive());
     able.retain(|member| reports(member, |links| links.has_hook && !links.is_joining));
@@ -85,8 +85,8 @@ struct Takeover {
 }
 
 impl Takeover {
-    async fn step(&mut self, node: &Arc<Node>) {
-        if node.network.options().entry_hook.is_none() || !is_due(node) {
+    async fn step(&mut self, node: &Arc<NetworkContext>) {
+        if node.options().entry_hook.is_none() || !is_due(node) {
             self.unserved = None;
             return;
         }
@@ -94,12 +94,11 @@ impl Takeover {
             return;
         }
         // This node may be the one that is cut off, or may have missed a later claim.
-        let responses = heartbeat::ping_all(node).await;
-        topology_watch::update(node).await;
+        let responses = ping_and_update(node).await;
         if responses.iter().filter(|(_, response)| response.is_ok()).count() * 2 < responses.len() || !is_due(node) {
             return;
         }
-        let holder = node.network.paths().entry().node.filter(|name| *name != node.name);
+        let holder = node.path_state().entry().node.filter(|name| *name != node.name);
         let response = responses.iter().find(|(member, _)| Some(&member.record.name) == holder.as_ref());
         if matches!(response, Some((_, Ok(_) | Err(PeerError::NotListening { .. }))))
             && self.unserved.get_or_insert_with(Instant::now).elapsed() < DAEMON_GRACE
@@ -111,8 +110,8 @@ impl Takeover {
 }
 
 /// Whether this node should run its hook, as far as it knows.
-fn is_due(node: &Node) -> bool {
-    let paths = node.network.paths();
+fn is_due(node: &NetworkContext) -> bool {
+    let paths = node.path_state();
     let has_failed = paths.hook_failure().is_some();
     let claim = paths.entry();
     if claim.node.as_ref() == Some(&node.name) {
@@ -135,8 +134,8 @@ struct Search {
 }
 
 impl Search {
-    async fn step(&mut self, node: &Arc<Node>) {
-        let is_holder = node.network.paths().entry().node.as_ref() == Some(&node.name);
+    async fn step(&mut self, node: &Arc<NetworkContext>) {
+        let is_holder = node.path_state().entry().node.as_ref() == Some(&node.name);
         if !needs_entry_node(node) {
             if is_holder && !node.members.any(|member| member.links.is_none()) {
                 claim(node, EntryClaim::default()).await;
@@ -147,7 +146,7 @@ impl Search {
             |holder: Member| holder.is_alive() && !reports(&holder, |links| links.is_routed == Some(false));
         if !is_holder && holder(node).is_some_and(is_settled) {
             self.last = None;
-            return node.network.paths().set_routed(None);
+            return node.path_state().set_routed(None);
         }
         if self.last.is_some_and(|(at, interval)| at.elapsed() < interval) {
             return;
@@ -166,7 +165,7 @@ impl Search {
 }
 
 /// Whether the network may be one that accepts job addresses from one node only.
-fn needs_entry_node(node: &Node) -> bool {
+fn needs_entry_node(node: &NetworkContext) -> bool {
     // Some clouds give each machine a subnet of its own.
     let is_alone = |net: &IpNet| net.addr().is_ipv4() && net.prefix_len() == 32;
     let has_no_link = |links: &NodeLinks| {
@@ -174,13 +173,13 @@ fn needs_entry_node(node: &Node) -> bool {
         of_ipv4.peek().is_some() && of_ipv4.all(is_alone)
     };
     let shows_it = |links: &NodeLinks| links.has_hook || links.is_isolated || has_no_link(links);
-    node.network.options().entry_hook.is_some()
-        || node.network.topology().is_isolated
+    node.options().entry_hook.is_some()
+        || node.topology().is_isolated
         || node.members.any(|member| reports(member, shows_it))
 }
 
 /// Whether a packet from another node to a prefix arrives here. `None` if no node can send one.
-pub async fn probe_route(node: &Node, rounds: u32) -> Option<bool> {
+pub async fn probe_route(node: &NetworkContext, rounds: u32) -> Option<bool> {
     let mut is_routed = None;
     // The first node may be going down.
     for Member { record, .. } in paths::probing_members(node).into_iter().take(2) {
@@ -189,13 +188,13 @@ pub async fn probe_route(node: &Node, rounds: u32) -> Option<bool> {
             break;
         }
     }
-    node.network.paths().set_routed(is_routed);
+    node.path_state().set_routed(is_routed);
     is_routed
 }
 
-async fn claim(node: &Arc<Node>, claim: EntryClaim) {
+async fn claim(node: &Arc<NetworkContext>, claim: EntryClaim) {
     tracing::info!(is_entry = claim.node.is_some(), "this node's role as the entry node has changed");
-    node.network.paths().claim(claim);
+    node.path_state().claim(claim);
     topology_watch::update(node).await;
     paths::announce(node, paths::probing_members(node).into_iter().map(|member| member.record.peer).collect()).await;
 }
@@ -203,8 +202,8 @@ async fn claim(node: &Arc<Node>, claim: EntryClaim) {
 /// Runs the hook and claims the role. Packets must leave through the node that the network routes to, so the claim is made
 /// as soon as a probe arrives, which may be before or after the hook exits. Without `needs_proof`, the hook's success
 /// is enough.
-async fn run_hook(node: &Arc<Node>, needs_proof: bool) -> Result<(), String> {
-    let hook = node.network.options().entry_hook.as_deref().ok_or("the node has no entry-hook")?;
+async fn run_hook(node: &Arc<NetworkContext>, needs_proof: bool) -> Result<(), String> {
+    let hook = node.options().entry_hook.as_deref().ok_or("the node has no entry-hook")?;
     let prefixes = entry_hook::prefixes(node);
     let own = EntryClaim { node: Some(node.name.clone()), hooked: prefixes.clone(), ..EntryClaim::default() };
     tracing::info!("running the entry hook");
@@ -234,7 +233,7 @@ async fn run_hook(node: &Arc<Node>, needs_proof: bool) -> Result<(), String> {
     if let Err(failure) = &result {
         tracing::error!(failure, log = %entry_hook::log(node).display(), "the entry hook failed");
     }
-    node.network.paths().set_hook_failure(result.clone().err());
+    node.path_state().set_hook_failure(result.clone().err());
     result
 }
 
@@ -242,11 +241,10 @@ async fn run_hook(node: &Arc<Node>, needs_proof: bool) -> Result<(), String> {
 ///
 /// # Errors
 /// If its hook fails.
-pub async fn take(node: &Arc<Node>) -> Result<(), ApiError> {
-    let _role = node.network.paths().role.lock().await;
+pub async fn take(node: &Arc<NetworkContext>) -> Result<(), ApiError> {
+    let _role = node.path_state().role.lock().await;
     // The claim must supersede the latest one.
-    heartbeat::ping_all(node).await;
-    topology_watch::update(node).await;
+    ping_and_update(node).await;
     let holder = holder(node);
     if holder.as_ref().is_some_and(|holder| holder.record.name == node.name) {
         return Ok(());
@@ -260,7 +258,7 @@ pub async fn take(node: &Arc<Node>) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// The warning.
-pub fn plan_handover(node: &Node, name: &str) -> Result<Vec<Member>, String> {
+pub fn plan_handover(node: &NetworkContext, name: &str) -> Result<Vec<Member>, String> {
     if holder(node).is_none_or(|holder| holder.record.name != name) {
         return Ok(Vec::new());
     }
@@ -280,11 +278,10 @@ pub fn plan_handover(node: &Node, name: &str) -> Result<Vec<Member>, String> {
 ///
 /// # Errors
 /// If the hooks of all other nodes fail.
-pub async fn hand_over(node: Arc<Node>, name: String) -> Result<Option<String>, ApiError> {
+pub async fn hand_over(node: Arc<NetworkContext>, name: String) -> Result<Option<String>, ApiError> {
     if holder(&node).is_some_and(|holder| holder.record.name == name) {
         // The role may have just moved, and a node that has just started may not have reported its hook yet.
-        heartbeat::ping_all(&node).await;
-        topology_watch::update(&node).await;
+        ping_and_update(&node).await;
     }
     let able = match plan_handover(&node, &name) {
         Ok(able) if able.is_empty() => return Ok(None),
@@ -309,4 +306,11 @@ pub async fn hand_over(node: Arc<Node>, name: String) -> Result<Option<String>, 
     );
     let hint = format!("repair the hook, or migrate the jobs anyway: migd drain --keep-going {name}");
     Err(ApiError::new(ErrorKind::Unavailable, message).hint(hint))
+}
+
+/// Pings all nodes, and derives the topology from their responses.
+async fn ping_and_update(node: &Arc<NetworkContext>) -> Vec<(Member, Result<Pong, PeerError>)> {
+    let responses = ping::all(node, Some(topology_watch::own_links(node))).await;
+    topology_watch::update(node).await;
+    responses
 }

@@ -7,13 +7,13 @@ use cluster_addr::JobRecord;
 use ipnet::IpNet;
 
 use super::conflicts::{self, Conflict};
-use crate::node::Node;
+use super::context::NetworkContext;
 
 /// Refuses a new prefix in which a host on this node's networks has an address.
 ///
 /// # Errors
 /// The conflict.
-pub async fn check_new(node: &Node, net: IpNet) -> Result<(), ApiError> {
+pub async fn check_new(node: &NetworkContext, net: IpNet) -> Result<(), ApiError> {
     let record = node.store.cluster()?.snapshot().await.map_err(|error| node.store.report_error(error))?;
     let is_node =
         |other: &cluster_addr::NodeRecord| other.hops.iter().chain([&other.peer.ip()]).any(|it| net.contains(it));
@@ -22,7 +22,7 @@ pub async fn check_new(node: &Node, net: IpNet) -> Result<(), ApiError> {
         return Ok(());
     }
     let existing: Vec<_> = record.cluster.prefixes.iter().map(|prefix| prefix.net).collect();
-    let uplinks = node.network.uplinks().to_vec();
+    let uplinks = node.uplinks().to_vec();
     let checked = tokio::task::spawn_blocking(move || conflicts::check_addition(net, &existing, &uplinks));
     checked.await.map_err(ApiError::internal)?
 }
@@ -31,7 +31,7 @@ pub async fn check_new(node: &Node, net: IpNet) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// The conflict.
-pub async fn check_address(node: &Node, job: &JobRecord) -> Result<(), ApiError> {
+pub async fn check_address(node: &NetworkContext, job: &JobRecord) -> Result<(), ApiError> {
     let Some(Conflict { address, host }) = find_host(node, job).await else { return Ok(()) };
     tracing::warn!(%address, host, "another host has an address of the cluster's prefix");
     let message = format!("can't start job {} on node {}: {address} belongs to {host}", job.name, node.name);
@@ -39,13 +39,13 @@ pub async fn check_address(node: &Node, job: &JobRecord) -> Result<(), ApiError>
     Err(ApiError::new(ErrorKind::Conflict, message).hint(hint))
 }
 
-async fn find_host(node: &Node, record: &JobRecord) -> Option<Conflict> {
+async fn find_host(node: &NetworkContext, record: &JobRecord) -> Option<Conflict> {
     let address = record.address;
     // A node of the same subnet may be the job's carrier, and reply for it.
-    if node.network.topology().is_isolated {
+    if node.topology().is_isolated {
         return None;
     }
-    let link = conflicts::link_of(IpAddr::V4(address).into(), node.network.uplinks()).ok()??;
+    let link = conflicts::link_of(IpAddr::V4(address).into(), node.uplinks()).ok()??;
     let probed = tokio::task::spawn_blocking(move || conflicts::probe_address(&link, address)).await.ok()?;
     probed.inspect_err(|error| tracing::debug!(%address, %error, "can't probe the address")).ok()?
 }

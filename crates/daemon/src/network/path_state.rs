@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::topology::{EntryClaim, LinkProof, NodeLinks};
 use crate::state_dir::write_json;
+use crate::topology::{EntryClaim, LinkProof, NodeLinks};
 
 /// The file's name in the state directory.
 pub const FILE: &str = "paths.json";

@@ -17,15 +17,16 @@ use ipnet::IpNet;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::path_protocol::{Nonce, PathRequest, ProbeKind};
+use super::context::NetworkContext;
 use super::probe_packets::{self, Listener};
-use super::topology::{NodeLinks, Reach};
 use super::topology_watch;
-use super::tunnel_check::{self, TunnelState};
 use crate::ids;
-use crate::membership::view::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member, PINGS_MAX};
+use crate::machine::tunnel_check::{self, TunnelState};
 use crate::node::Node;
+use crate::node::members::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member, PINGS_MAX};
+use crate::peer::protocol::paths::{Nonce, PathRequest, ProbeKind};
 use crate::peer::protocol::{NETWORK, PeerRequest};
+use crate::topology::{NodeLinks, Reach};
 
 /// How often the daemon looks for links that are due for a probe.
 const TICK: Duration = Duration::from_millis(500);
@@ -49,7 +50,7 @@ const BLOCKED_TUNNEL_TIMEOUT: Duration = Duration::from_millis(1200);
 const TUNNEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Probes the link from each new node, and the others now and then. Never returns.
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch(node: Arc<NetworkContext>) {
     // When each link is probed next, and the delay before that.
     let mut schedule: HashMap<String, (Instant, Duration)> = HashMap::new();
     let mut tick = TICK;
@@ -65,7 +66,7 @@ pub async fn watch(node: Arc<Node>) {
         due.sort_by_key(|name| **name < node.name);
         // Every node receives the broadcast of every probe, so a large cluster whose links work probes one at a time.
         let is_large = node.members.is_large();
-        let is_paced = is_large && node.network.paths().count_if_all_pass().is_some_and(|count| count >= PINGS_MAX);
+        let is_paced = is_large && node.path_state().count_if_all_pass().is_some_and(|count| count >= PINGS_MAX);
         tick = if is_large && due.is_empty() { HEARTBEAT_INTERVAL } else { TICK };
         let stretch = u32::try_from(names.len().div_ceil(PINGS_MAX).max(1)).unwrap_or(u32::MAX);
         let longest = PROBE_INTERVAL * stretch;
@@ -99,10 +100,10 @@ fn sends_probes(node: &Node, member: &Member) -> bool {
 
 /// Makes sure that packets with job addresses pass from node `name` to this one, directly or through the tunnel.
 /// Returns the problem otherwise.
-pub async fn prove(node: &Arc<Node>, name: &str) -> Option<Finding> {
-    let is_proven = node.network.paths().probed(name).is_some_and(|age| age < PROOF_LIFETIME);
+pub async fn prove(node: &Arc<NetworkContext>, name: &str) -> Option<Finding> {
+    let is_proven = node.path_state().probed(name).is_some_and(|age| age < PROOF_LIFETIME);
     if !is_proven
-        && !node.network.topology().is_tunnelled(name)
+        && !node.topology().is_tunnelled(name)
         && let Some(record) = node.members.get(name).filter(|_| name != node.name)
     {
         probe_link(node, &record).await;
@@ -111,10 +112,10 @@ pub async fn prove(node: &Arc<Node>, name: &str) -> Option<Finding> {
 }
 
 /// Waits until the tunnel to node `name` is known to work or not to work, if there is one. Returns its problem.
-pub async fn confirm_tunnel(node: &Node, name: &str) -> Option<Finding> {
+pub async fn confirm_tunnel(node: &NetworkContext, name: &str) -> Option<Finding> {
     let began = Instant::now();
     loop {
-        let topology = node.network.topology();
+        let topology = node.topology();
         let there = topology.tunnelled.iter().find(|other| other.name == name)?;
         match node.machine.tunnel_state(there) {
             // The tunnel exists only while the cluster has jobs.
@@ -130,13 +131,13 @@ pub async fn confirm_tunnel(node: &Node, name: &str) -> Option<Finding> {
 }
 
 /// Probes the link from another node and applies the result. `None` if there is no such link, or no result.
-pub async fn probe_link(node: &Arc<Node>, other: &NodeRecord) -> Option<bool> {
-    let hop = other.hop_for([0; 4].into()).filter(|_| node.network.reach() != Reach::Tunnel)?;
+pub async fn probe_link(node: &Arc<NetworkContext>, other: &NodeRecord) -> Option<bool> {
+    let hop = other.hop_for([0; 4].into()).filter(|_| node.reach() != Reach::Tunnel)?;
     let link = probe_packets::link_to(hop).ok()??;
-    let paths = node.network.paths();
+    let paths = node.path_state();
     let rounds = if paths.link(&other.name).is_heard == Some(true) { ROUNDS_IF_HEARD } else { ROUNDS };
     // Addresses are announced only on uplinks.
-    let needs_broadcast = node.network.uplinks().contains(&link.name);
+    let needs_broadcast = node.uplinks().contains(&link.name);
     let is_heard = probe(node, other, ProbeKind::Link, needs_broadcast, rounds).await?;
     let has_changed = (paths.link(&other.name).is_heard != Some(false)) != is_heard;
     paths.set_heard(&other.name, is_heard);
@@ -205,7 +206,7 @@ pub async fn send_probe(node: &Node, to: &str, kind: ProbeKind, nonce: Nonce) ->
 }
 
 /// Tells these nodes of a change in this node's links at once. The others find it in the next heartbeat.
-pub async fn announce(node: &Arc<Node>, peers: Vec<SocketAddr>) {
+pub async fn announce(node: &Arc<NetworkContext>, peers: Vec<SocketAddr>) {
     let links = topology_watch::own_links(node);
     let mut told = JoinSet::new();
     for peer in peers {
@@ -220,7 +221,7 @@ pub async fn announce(node: &Arc<Node>, peers: Vec<SocketAddr>) {
 ///
 /// # Errors
 /// If there is no such node.
-pub async fn take_announcement(node: &Arc<Node>, from: &str, links: NodeLinks) -> Result<(), ApiError> {
+pub async fn take_announcement(node: &Arc<NetworkContext>, from: &str, links: NodeLinks) -> Result<(), ApiError> {
     node.members.find(from).await?;
     node.members.mark_seen(from);
     node.members.set_links(from, Some(links));

@@ -12,7 +12,7 @@ use sys::net::netlink::{Link, Netlink};
 use sys::net::packet::{FrameSocket, PacketSocket};
 
 use super::conflicts::arp_probe;
-use super::path_protocol::Nonce;
+use crate::peer::protocol::paths::Nonce;
 
 const ETH_P_ALL: u16 = 0x0003;
 /// Offset of the nonce in an ARP request, in the unused target hardware address.

@@ -5,19 +5,19 @@ use std::net::IpAddr;
 use api::ShimRequest;
 use node_net::tunnel::Tunnel;
 
+use super::context::NetworkContext;
 use super::gateway::needs;
-use super::kernel_setup::{Exit, Requirements};
-use crate::jobs::registry::{Phase, Registry};
-use crate::node::Node;
+use crate::machine::kernel_setup::{Exit, Requirements};
+use crate::node::registry::{Phase, Registry};
 use crate::store::handle::Store;
 use crate::task;
 
 /// Configures the kernel's network if the cluster has any jobs, which may migrate to this node or route through it, and
 /// undoes the configuration otherwise. Calling it again repairs changes by other programs.
-pub fn apply(node: &Node) {
+pub fn apply(node: &NetworkContext) {
     // A starting job is registered before it calls this, so it is either seen below or configures the network
     // afterwards.
-    let _one_at_a_time = node.network.lock_setup();
+    let _one_at_a_time = node.lock_setup();
     let is_over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::Failed(_) | Phase::MovedAway { .. });
     let own = node.jobs.all().into_iter().filter(|job| !is_over(&job.status().phase));
     let mut addresses: Vec<IpAddr> = own.flat_map(|job| job.file.addresses()).collect();
@@ -61,8 +61,8 @@ pub fn repair_jobs(jobs: &Registry, announce: bool) {
 }
 
 /// The tunnel and exit node that the topology requires.
-fn between_nodes(node: &Node) -> Requirements {
-    let topology = node.network.topology();
+fn between_nodes(node: &NetworkContext) -> Requirements {
+    let topology = node.topology();
     let is_needed = !topology.tunnelled.is_empty();
     let tunnel = || Tunnel { id: tunnel_id(&node.store), local: node.peer, nodes: topology.tunnelled.clone() };
     let exit = topology

@@ -12,11 +12,10 @@ use node_net::links::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METRIC}
 use sys::net::netlink::{Monitor, Notice};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::kernel_setup::EXIT_PRIORITY;
-use super::state::NetworkState;
+use super::context::NetworkContext;
 use super::{reconcile, routes, topology_watch};
 use crate::machine::Machine;
-use crate::node::Node;
+use crate::machine::kernel_setup::EXIT_PRIORITY;
 
 /// Interval of the periodic check.
 const PERIOD: Duration = Duration::from_secs(30);
@@ -35,10 +34,10 @@ struct Damage {
 }
 
 /// Repairs the network whenever necessary. Never returns.
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch(node: Arc<NetworkContext>) {
     let mut notices = notices(&*node.machine);
     loop {
-        let damage = match tokio::time::timeout(PERIOD, next(&node.network, &mut notices)).await {
+        let damage = match tokio::time::timeout(PERIOD, next(&node, &mut notices)).await {
             Ok(damage) => damage,
             Err(_) => Damage { to_node: true, to_jobs: true, to_neighbours: false },
         };
@@ -79,7 +78,7 @@ fn notices(machine: &dyn Machine) -> UnboundedReceiver<Notice> {
 }
 
 /// Waits for changes that may have done damage.
-async fn next(network: &NetworkState, notices: &mut UnboundedReceiver<Notice>) -> Damage {
+async fn next(network: &NetworkContext, notices: &mut UnboundedReceiver<Notice>) -> Damage {
     let mut damage = Damage::default();
     while !damage.to_node && !damage.to_jobs {
         let Some(notice) = notices.recv().await else { return std::future::pending().await };

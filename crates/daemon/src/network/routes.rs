@@ -12,11 +12,12 @@ use api::NodeAddress;
 use cluster_addr::store::{Change, StoreError};
 use cluster_addr::{Cluster, ClusterError, JobRecord};
 
+use super::context::NetworkContext;
 use super::names::Publisher;
 use super::reconcile;
 use crate::machine::Machine;
 use crate::node::Node;
-use crate::store::migrate;
+use crate::replication::migrate;
 use crate::task;
 
 /// Delay before a new watch after the last one ended.
@@ -25,7 +26,7 @@ const RETRY: Duration = Duration::from_millis(500);
 const ANNOUNCEMENTS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(30), Duration::from_millis(300)];
 
 /// Watches the job records and updates the routes. Never returns.
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch(node: Arc<NetworkContext>) {
     let names = Publisher::start(&node.paths);
     loop {
         if let Ok(cluster) = node.store.cluster()
@@ -41,7 +42,7 @@ pub async fn watch(node: Arc<Node>) {
 }
 
 /// Lists the jobs, then applies changes until the watch ends.
-async fn watch_once(node: &Arc<Node>, cluster: &Cluster, names: &Publisher) -> Result<(), ClusterError> {
+async fn watch_once(node: &Arc<NetworkContext>, cluster: &Cluster, names: &Publisher) -> Result<(), ClusterError> {
     let mut changes = node.store.location().changes();
     migrate::after_change(node).await;
     let (records, mut revision) = cluster.jobs().await?;
@@ -77,7 +78,7 @@ async fn watch_once(node: &Arc<Node>, cluster: &Cluster, names: &Publisher) -> R
     }
 }
 
-async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change, names: &Publisher) {
+async fn take(node: &Arc<NetworkContext>, cluster: &Cluster, change: Change, names: &Publisher) {
     let id = change.key.trim_start_matches(cluster_addr::records::JOBS).to_owned();
     let Some(value) = change.value else {
         names.update(&id, None);
@@ -111,7 +112,7 @@ async fn take(node: &Arc<Node>, cluster: &Cluster, change: Change, names: &Publi
     }
 }
 
-async fn apply(node: &Arc<Node>, record: &JobRecord) {
+async fn apply(node: &Arc<NetworkContext>, record: &JobRecord) {
     for problem in route(node, record).await {
         tracing::warn!(job = %record.id, problem, "can't route to the job");
     }
@@ -119,7 +120,7 @@ async fn apply(node: &Arc<Node>, record: &JobRecord) {
 
 /// Routes a job's addresses via the node that has its sockets, and returns the errors. If that node is on another link
 /// and this node is its own link's carrier, also announces the addresses.
-async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
+async fn route(node: &Arc<NetworkContext>, record: &JobRecord) -> Vec<String> {
     let at = record.address_node();
     if at == node.name {
         unroute(node, record);
@@ -136,7 +137,7 @@ async fn route(node: &Arc<Node>, record: &JobRecord) -> Vec<String> {
     // Skip addresses of an IP version for which that node has no next hop.
     let reachable: Vec<_> = record.addresses().filter(|address| owner.hop_for(*address).is_some()).collect();
     let owner = NodeAddress { name: owner.name, peer: owner.peer, hops: owner.hops };
-    let is_carried = node.network.topology().carried.contains(at);
+    let is_carried = node.topology().carried.contains(at);
     let (mut problems, mut new) = (Vec::new(), Vec::new());
     for address in reachable {
         match node.machine.route_via(address, &owner, is_carried) {
@@ -175,16 +176,16 @@ fn unroute_address(machine: &dyn Machine, address: IpAddr, is_here: bool) {
 }
 
 /// Recomputes the routes to all remote jobs, after the topology has changed.
-pub async fn refresh(node: &Arc<Node>) {
+pub async fn refresh(node: &Arc<NetworkContext>) {
     for record in node.job_cache.all() {
         apply(node, &record).await;
     }
 }
 
 /// Restores routes that another program has removed.
-pub async fn repair(node: &Arc<Node>) {
+pub async fn repair(node: &Arc<NetworkContext>) {
     let there: BTreeSet<IpAddr> = node.machine.routed_addresses().into_iter().collect();
-    let topology = node.network.topology();
+    let topology = node.topology();
     let damaged = node.job_cache.filter_map(|record| {
         let is_here = record.address_node() == node.name;
         // An uplink that was down has lost its proxy entries, so always restore those.

@@ -1,4 +1,4 @@
-//! Keeps the [topology](super::topology) up to date: which nodes share a link with this one, which nodes respond, and
+//! Keeps the [topology](crate::topology) up to date: which nodes share a link with this one, which nodes respond, and
 //! which link is the cluster's entry.
 
 use std::sync::Arc;
@@ -10,13 +10,12 @@ use cluster_addr::records::EntryRecord;
 use ipnet::IpNet;
 use tokio::task::JoinSet;
 
-use super::state::NetworkState;
-use super::topology::{NodeLinks, OtherNode, OwnNode, Reach, Topology};
+use super::context::NetworkContext;
 use super::{path_mtu, reconcile, routes};
 use crate::machine::Machine;
-use crate::membership::view::Member;
-use crate::node::Node;
+use crate::node::members::Member;
 use crate::store::handle::Store;
+use crate::topology::{NodeLinks, OtherNode, OwnNode, Reach, Topology};
 
 /// Interval between path MTU measurements.
 const MEASURE: Duration = Duration::from_secs(10);
@@ -28,15 +27,15 @@ const FIRST_MEASUREMENTS_MAX: usize = 128;
 const STANDBY_CARRIERS: usize = 2;
 
 /// The links that this node is attached to. In tunnel mode, each node counts as being alone on its link.
-pub fn own_links(node: &Node) -> NodeLinks {
-    let networks = match node.network.reach() {
+pub fn own_links(node: &NetworkContext) -> NodeLinks {
+    let networks = match node.reach() {
         Reach::Tunnel => vec![IpNet::from(node.peer.ip())],
         Reach::Auto | Reach::Routed => node.machine.uplink_networks(),
     };
-    let (paths, topology) = (node.network.paths(), node.network.topology());
+    let (paths, topology) = (node.path_state(), node.topology());
     NodeLinks {
         networks,
-        carries: node.network.reach() == Reach::Auto && !node.network.uplinks().is_empty(),
+        carries: node.reach() == Reach::Auto && !node.uplinks().is_empty(),
         probes: true,
         is_joining: node.store.cluster().is_err(),
         unheard: paths.unheard(),
@@ -44,15 +43,15 @@ pub fn own_links(node: &Node) -> NodeLinks {
         is_mute: topology.is_mute,
         entry: paths.entry(),
         is_routed: paths.is_routed(),
-        has_hook: node.network.options().entry_hook.is_some() && node.network.reach() != Reach::Routed,
+        has_hook: node.options().entry_hook.is_some() && node.reach() != Reach::Routed,
         hook_failure: paths.hook_failure(),
     }
 }
 
 /// Recomputes the topology. If it has changed, updates the kernel's network configuration and the routes to jobs.
-pub async fn update(node: &Arc<Node>) {
-    if node.network.update_topology(|| find(node)) {
-        tracing::info!(topology = %node.network.topology(), "the network topology has changed");
+pub async fn update(node: &Arc<NetworkContext>) {
+    if node.update_topology(|| find(node)) {
+        tracing::info!(topology = %node.topology(), "the network topology has changed");
         reconcile::apply(node);
         routes::refresh(node).await;
     }
@@ -68,10 +67,10 @@ pub struct Inputs {
 
 impl Inputs {
     /// As [`update`], but in a large cluster only if these facts have changed.
-    pub async fn update(&mut self, node: &Arc<Node>) {
+    pub async fn update(&mut self, node: &Arc<NetworkContext>) {
         let version = node.members.version();
         let silent = node.members.filter_map(|member| (!member.is_responsive()).then(|| member.record.name.clone()));
-        let former = std::mem::replace(self, Inputs { version, silent, entry: node.network.entry() });
+        let former = std::mem::replace(self, Inputs { version, silent, entry: node.entry() });
         if former != *self || !node.members.is_large() {
             update(node).await;
         }
@@ -80,8 +79,8 @@ impl Inputs {
 
 /// The nodes whose failure this node must notice at once: the entry node, its exit node, and the carriers that it would
 /// succeed.
-pub fn relied_on(node: &Node) -> Vec<String> {
-    let topology = node.network.topology();
+pub fn relied_on(node: &NetworkContext) -> Vec<String> {
+    let topology = node.topology();
     let own = node.members.member(&node.name).and_then(|own| own.links).unwrap_or_default();
     let has_other_links = !topology.tunnelled.is_empty()
         || node.members.any(|member| member.links.as_ref().is_some_and(|links| !links.shares_link(&own)));
@@ -94,28 +93,28 @@ pub fn relied_on(node: &Node) -> Vec<String> {
     if names.len() > STANDBY_CARRIERS {
         names.clear();
     }
-    names.extend(topology.exit.iter().map(|exit| exit.name.clone()).chain(node.network.paths().entry().node));
+    names.extend(topology.exit.iter().map(|exit| exit.name.clone()).chain(node.path_state().entry().node));
     names
 }
 
-fn find(node: &Node) -> Option<Topology> {
+fn find(node: &NetworkContext) -> Option<Topology> {
     let mut others = node.members.all();
     // Until the node list is read, the saved state is all there is.
     others.first()?;
     others.retain(|member| member.record.name != node.name);
     let reports: Vec<_> = others.iter().map(|member| (member.record.name.as_str(), member.links.as_ref())).collect();
-    node.network.paths().absorb(&node.name, &reports);
-    let others: Vec<_> = others.into_iter().map(|member| describe(&node.network, &*node.machine, member)).collect();
+    node.path_state().absorb(&node.name, &reports);
+    let others: Vec<_> = others.into_iter().map(|member| describe(&node, &*node.machine, member)).collect();
     let own = OwnNode { name: &node.name, address: node.peer.ip(), links: &own_links(node) };
-    Some(Topology::find(node.network.reach(), own, &others, &node.network.entry()))
+    Some(Topology::find(node.reach(), own, &others, &node.entry()))
 }
 
-fn describe(network: &NetworkState, machine: &dyn Machine, member: Member) -> OtherNode {
+fn describe(network: &NetworkContext, machine: &dyn Machine, member: Member) -> OtherNode {
     // One missed heartbeat counts as down. If the node is in fact up, the only effect is two carriers instead of one.
     let alive = member.is_responsive();
     let Member { record, links, path_mtu, .. } = member;
     // If there is no route, as while an uplink is down, keep the previous result.
-    let proof = network.paths().link(&record.name);
+    let proof = network.path_state().link(&record.name);
     let was_on_link = proof.is_filtered() || !network.topology().is_tunnelled(&record.name);
     let on_link = machine.is_on_link(record.peer.ip()).unwrap_or(was_on_link);
     let address = NodeAddress { name: record.name, peer: record.peer, hops: record.hops };
@@ -123,7 +122,7 @@ fn describe(network: &NetworkState, machine: &dyn Machine, member: Member) -> Ot
 }
 
 /// Measures the path MTU to each other node periodically; in a large cluster, to a few at a time. Never returns.
-pub async fn measure(node: Arc<Node>) {
+pub async fn measure(node: Arc<NetworkContext>) {
     let mut ticks = tokio::time::interval(MEASURE);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for round in 0.. {
@@ -142,11 +141,11 @@ pub async fn measure(node: Arc<Node>) {
     }
 }
 
-fn due_for_measurement(node: &Node, round: usize) -> Vec<NodeRecord> {
+fn due_for_measurement(node: &NetworkContext, round: usize) -> Vec<NodeRecord> {
     let live = node.members.filter_map(|member| {
         (member.record.name != node.name && member.is_alive()).then(|| (member.record.clone(), member.path_mtu))
     });
-    let (is_large, topology) = (node.members.is_large(), node.network.topology());
+    let (is_large, topology) = (node.members.is_large(), node.topology());
     let (mut new, mut tunnelled, mut direct) = (Vec::new(), Vec::new(), Vec::new());
     for (record, mtu) in live {
         match mtu {
@@ -167,7 +166,7 @@ fn due_for_measurement(node: &Node, round: usize) -> Vec<NodeRecord> {
 }
 
 /// Reads the cluster's entry subnets from the store.
-pub async fn read_entry(store: &Store, network: &NetworkState) {
+pub async fn read_entry(store: &Store, network: &NetworkContext) {
     let Ok(cluster) = store.cluster() else { return };
     match cluster.entry().await {
         Ok(entry) => network.set_entry(entry.map(|entry| entry.networks).unwrap_or_default()),
@@ -178,7 +177,7 @@ pub async fn read_entry(store: &Store, network: &NetworkState) {
 /// Records the cluster's entry subnets. A configured subnet always wins. Otherwise this node's subnets are recorded, if
 /// there is no record yet and the node created the cluster or was already a member (`is_first_or_old`): no node on
 /// another link can have joined before the record existed.
-pub async fn record_entry(node: &Arc<Node>, configured: Option<IpNet>, is_first_or_old: bool) {
+pub async fn record_entry(node: &Arc<NetworkContext>, configured: Option<IpNet>, is_first_or_old: bool) {
     let networks = match configured {
         Some(network) => vec![network.trunc()],
         None if is_first_or_old => own_links(node).networks,
@@ -190,5 +189,5 @@ pub async fn record_entry(node: &Arc<Node>, configured: Option<IpNet>, is_first_
     {
         drop(node.store.report_error(error));
     }
-    read_entry(&node.store, &node.network).await;
+    read_entry(&node.store, &node).await;
 }

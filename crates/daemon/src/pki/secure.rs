@@ -15,8 +15,8 @@ use api::{ApiError, ErrorKind, Secured};
 use cluster_addr::membership::{Membership, Security};
 use identity::ca::CertificateAuthority;
 
-use crate::membership::view::Member;
 use crate::node::Node;
+use crate::node::members::Member;
 use crate::peer::TlsMode;
 use crate::peer::protocol::MEMBERSHIP;
 use crate::store::client::Backend;

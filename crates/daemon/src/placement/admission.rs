@@ -6,12 +6,13 @@ use api::{ApiError, ErrorKind, JobDefinition};
 use balance::load::Cpus;
 use balance::placement::{Candidate, Constraints, Demand, Labels, Violation};
 
+use super::context::PlacementContext;
 use super::labels;
 use super::ledger::{Claim, Ledger, Stage};
-use super::protocol::{Applicant, PlacementQuery, Refusal, Response};
-use crate::jobs::registry::{LocalJob, Phase};
-use crate::migration::obstacles;
 use crate::node::Node;
+use crate::node::registry::{LocalJob, Phase};
+use crate::obstacles;
+use crate::peer::protocol::placement::{Applicant, PlacementQuery, Refusal, Response};
 
 /// A job that is about to start. It is assumed to use all of its CPU limit, or one CPU.
 pub fn applicant(definition: &JobDefinition) -> Applicant {
@@ -28,7 +29,7 @@ pub fn applicant(definition: &JobDefinition) -> Applicant {
 ///
 /// # Errors
 /// If a constraint forbids that, or the store is unreachable.
-pub async fn claim_new(node: &Node, definition: &JobDefinition) -> Result<Claim, ApiError> {
+pub async fn claim_new(node: &PlacementContext, definition: &JobDefinition) -> Result<Claim, ApiError> {
     claim(node, applicant(definition), true).await?.map_err(|violation| refusal(node, definition, &violation))
 }
 
@@ -36,7 +37,7 @@ pub async fn claim_new(node: &Node, definition: &JobDefinition) -> Result<Claim,
 ///
 /// # Errors
 /// As [`claim_new`].
-pub async fn check_new(node: &Node, definition: &JobDefinition) -> Result<(), ApiError> {
+pub async fn check_new(node: &PlacementContext, definition: &JobDefinition) -> Result<(), ApiError> {
     check(node, &applicant(definition)).await?.map_err(|violation| refusal(node, definition, &violation))
 }
 
@@ -52,30 +53,34 @@ fn refusal(node: &Node, definition: &JobDefinition, violation: &Violation) -> Ap
 ///
 /// # Errors
 /// If the store is unreachable.
-pub async fn claim(node: &Node, job: Applicant, is_new: bool) -> Result<Result<Claim, Violation>, ApiError> {
+pub async fn claim(
+    node: &PlacementContext,
+    job: Applicant,
+    is_new: bool,
+) -> Result<Result<Claim, Violation>, ApiError> {
     let labels = labels_for(node, &job).await?;
-    Ok(node.placement.ledger.claim(job, is_new, |ledger, job| judge(node, ledger, job, &labels, false)))
+    Ok(node.ledger.claim(job, is_new, |ledger, job| judge(node, ledger, job, &labels, false)))
 }
 
 /// As [`claim`], but changes nothing.
 ///
 /// # Errors
 /// If the store is unreachable.
-pub async fn check(node: &Node, job: &Applicant) -> Result<Result<(), Violation>, ApiError> {
+pub async fn check(node: &PlacementContext, job: &Applicant) -> Result<Result<(), Violation>, ApiError> {
     let labels = labels_for(node, job).await?;
-    Ok(judge(node, &node.placement.ledger.lock(), job, &labels, false))
+    Ok(judge(node, &node.ledger.lock(), job, &labels, false))
 }
 
 /// Responds to a node that is choosing a target. A release has no response.
 ///
 /// # Errors
 /// If the store is unreachable.
-pub async fn respond(node: &Node, query: PlacementQuery) -> Result<Option<Response>, ApiError> {
+pub async fn respond(node: &PlacementContext, query: PlacementQuery) -> Result<Option<Response>, ApiError> {
     let (job, seen) = match query {
         PlacementQuery::Query(job) => (job, None),
         PlacementQuery::Reserve(job, version) => (job, Some(version)),
         PlacementQuery::Release(token) => {
-            node.placement.ledger.lock().release(token);
+            node.ledger.lock().release(token);
             return Ok(None);
         }
     };
@@ -89,7 +94,7 @@ pub async fn respond(node: &Node, query: PlacementQuery) -> Result<Option<Respon
         return Ok(Some(Response::Refused(Refusal::Reclaimed)));
     }
     let labels = labels_for(node, &job).await?;
-    let mut ledger = node.placement.ledger.lock();
+    let mut ledger = node.ledger.lock();
     Ok(Some(match judge(node, &ledger, &job, &labels, true) {
         Err(violation) => Response::Refused(Refusal::Constraint(violation)),
         Ok(()) if seen == Some(ledger.version()) => Response::Reserved(ledger.reserve(job)),
@@ -97,8 +102,8 @@ pub async fn respond(node: &Node, query: PlacementQuery) -> Result<Option<Respon
     }))
 }
 
-fn is_reclaimed(node: &Node) -> bool {
-    node.gossip.is_reclaimed()
+fn is_reclaimed(node: &PlacementContext) -> bool {
+    node.load.gossip.is_reclaimed()
 }
 
 /// This node's labels, if they matter to the job.
@@ -135,8 +140,8 @@ fn residents(node: &Node) -> Vec<Arc<LocalJob>> {
 }
 
 /// This node's load, with the part of the demand of new and expected jobs that it doesn't show yet.
-fn candidate(node: &Node, ledger: &Ledger) -> Candidate {
-    let (sample, jobs) = (node.load.latest(), residents(node));
+fn candidate(node: &PlacementContext, ledger: &Ledger) -> Candidate {
+    let (sample, jobs) = (node.load.sample(), residents(node));
     let mut candidate = match &sample {
         Some(sample) => Candidate::with_load(&node.name, &sample.node),
         None => Candidate::new(&node.name, 0, Some(sys::proc::available_memory())),

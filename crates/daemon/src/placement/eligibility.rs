@@ -4,21 +4,21 @@ use std::collections::HashMap;
 
 use balance::placement::{Constraints, Violation};
 
-use super::protocol::Refusal;
-use crate::jobs::registry::LocalJob;
-use crate::membership::view::Member;
-use crate::node::Node;
+use super::context::PlacementContext;
+use crate::node::members::Member;
+use crate::node::registry::LocalJob;
+use crate::peer::protocol::placement::Refusal;
 
 /// A snapshot of the cluster's nodes and jobs, for many checks.
 pub struct Eligibility<'a> {
-    node: &'a Node,
+    node: &'a PlacementContext,
     members: HashMap<String, Member>,
     /// The nodes that have a job's processes or sockets, by the job's name.
     locations: HashMap<String, [Option<String>; 2]>,
 }
 
 impl<'a> Eligibility<'a> {
-    pub fn new(node: &'a Node) -> Self {
+    pub fn new(node: &'a PlacementContext) -> Self {
         let members = node.members.all().into_iter().map(|member| (member.record.name.clone(), member)).collect();
         let locations = node.job_cache.all().into_iter().map(|job| (job.name, [Some(job.owner.node), job.home]));
         Eligibility { node, members, locations: locations.collect() }
@@ -35,7 +35,7 @@ impl<'a> Eligibility<'a> {
         }
         let member = self.members.get(to).filter(|member| member.is_alive()).ok_or(Refusal::Down)?;
         self.may_run(name, &constraints, member)?;
-        match self.node.placement.avoided_by(name, to) {
+        match self.node.avoided_by(name, to) {
             Some(other) if self.is_at(&other, to) => Err(Refusal::Constraint(Violation::AvoidedBy(other))),
             _ => Ok(()),
         }
@@ -53,7 +53,7 @@ impl<'a> Eligibility<'a> {
         let node = &member.record.name;
         let avoided = constraints.anti_affinity.iter().filter(|other| self.is_at(other, node));
         let residents = avoided.map(|other| (other.as_str(), Constraints::NONE));
-        constraints.check(name, &self.node.placement.labels(node), residents).map_err(Refusal::Constraint)
+        constraints.check(name, &self.node.labels(node), residents).map_err(Refusal::Constraint)
     }
 
     fn is_at(&self, job: &str, node: &str) -> bool {

@@ -10,6 +10,7 @@ use cluster_addr::records::{decode, encode};
 use cluster_addr::store::{ClusterStore, Expect, Outcome, Revision, StoreError, Transaction};
 use serde::{Deserialize, Serialize};
 
+use super::context::PlacementContext;
 use crate::node::Node;
 
 /// Prefix of the keys. The node's name follows.
@@ -25,7 +26,7 @@ struct Record {
 }
 
 /// Keeps the cache current. Never returns.
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch(node: Arc<PlacementContext>) {
     loop {
         if let Err(error) = watch_once(&node).await {
             tracing::debug!(%error, "can't watch the labels of the nodes");
@@ -34,7 +35,7 @@ pub async fn watch(node: Arc<Node>) {
     }
 }
 
-async fn watch_once(node: &Node) -> Result<(), StoreError> {
+async fn watch_once(node: &PlacementContext) -> Result<(), StoreError> {
     let mut moves = node.store.location().changes();
     let revision = reload(node).await?;
     let store = node.store.client();
@@ -54,10 +55,10 @@ async fn watch_once(node: &Node) -> Result<(), StoreError> {
 ///
 /// # Errors
 /// If the store is unreachable.
-pub async fn reload(node: &Node) -> Result<Revision, StoreError> {
+pub async fn reload(node: &PlacementContext) -> Result<Revision, StoreError> {
     let listing = node.store.client().list(PREFIX).await?;
     let labels = listing.entries.iter().map(|it| (name_in(&it.key).to_owned(), parse(&it.key, &it.versioned.value)));
-    node.placement.cache().labels = labels.collect();
+    node.cache().labels = labels.collect();
     Ok(listing.revision)
 }
 
@@ -75,7 +76,7 @@ pub async fn own(node: &Node) -> Result<Labels, ApiError> {
 ///
 /// # Errors
 /// If there is no such node, it would have too many labels, or the store is unreachable.
-pub async fn change(node: &Node, name: &str, add: &[Label], remove: &[Label]) -> Result<Labels, ApiError> {
+pub async fn change(node: &PlacementContext, name: &str, add: &[Label], remove: &[Label]) -> Result<Labels, ApiError> {
     node.store.cluster()?;
     node.members.find(name).await?;
     let (store, key) = (node.store.client(), format!("{PREFIX}{name}"));
@@ -108,8 +109,8 @@ pub async fn forget(node: &Node, name: &str) -> Result<(), StoreError> {
     node.store.client().transact(&Transaction::default().delete(format!("{PREFIX}{name}"))).await.map(drop)
 }
 
-fn remember(node: &Node, name: &str, labels: Labels) {
-    let mut cache = node.placement.cache();
+fn remember(node: &PlacementContext, name: &str, labels: Labels) {
+    let mut cache = node.cache();
     match labels.is_empty() {
         true => cache.labels.remove(name),
         false => cache.labels.insert(name.to_owned(), labels),

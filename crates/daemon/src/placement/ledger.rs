@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::protocol::Applicant;
+use crate::peer::protocol::placement::Applicant;
 
 /// How long a reservation lasts if the node that made it fails to release it.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,15 +13,12 @@ use api::{ApiError, BEST_NODE, ErrorKind, Obstacle};
 use balance::placement::{self, Candidate, Demand, Violation};
 use tokio::task::JoinSet;
 
+use super::context::{PlacementContext, Sent};
 use super::eligibility::Eligibility;
-use super::protocol::{Applicant, PlacementQuery, Refusal, Response};
-use super::state::Sent;
 use super::{admission, labels};
-use crate::membership::heartbeat;
-use crate::migration::obstacles;
-use crate::node::Node;
+use crate::peer::protocol::placement::{Applicant, PlacementQuery, Refusal, Response};
 use crate::peer::protocol::{BALANCE, PeerRequest, Pong};
-use crate::task;
+use crate::{obstacles, task};
 
 /// The number of nodes that are asked at a time.
 const SAMPLE_SIZE: usize = 6;
@@ -35,13 +32,13 @@ const RESERVATIONS_MAX: usize = 64;
 const REFUSALS_MAX: usize = 8;
 
 /// Whether `name` asks for the best node.
-pub fn means_best(node: &Node, name: &str) -> bool {
+pub fn means_best(node: &PlacementContext, name: &str) -> bool {
     name == BEST_NODE && node.members.get(name).is_none()
 }
 
 /// A search for a job's node. It yields each node at most once.
 pub struct Search {
-    node: Arc<Node>,
+    node: Arc<PlacementContext>,
     job: Applicant,
     /// Whether the job runs already, which decides the remedies.
     exists: bool,
@@ -61,7 +58,7 @@ pub struct Search {
 pub struct Choice {
     /// The node's name.
     pub name: String,
-    node: Arc<Node>,
+    node: Arc<PlacementContext>,
     hold: Option<Hold>,
 }
 
@@ -79,7 +76,7 @@ impl Drop for Choice {
                 task::spawn(async move { ask(&node, &name, PlacementQuery::Release(token)).await });
             }
             Some(Hold::Sent(sent)) => {
-                let mut cache = self.node.placement.cache();
+                let mut cache = self.node.cache();
                 if let Some(index) = cache.sent.iter().position(|other| *other == sent) {
                     cache.sent.swap_remove(index);
                 }
@@ -94,7 +91,12 @@ pub type Planned = Vec<(String, Applicant)>;
 
 impl Search {
     /// A search among the nodes for which `is_allowed` holds, for a job that `exists` or is about to start.
-    pub async fn new(node: &Arc<Node>, job: Applicant, exists: bool, is_allowed: impl Fn(&str) -> bool) -> Search {
+    pub async fn new(
+        node: &Arc<PlacementContext>,
+        job: Applicant,
+        exists: bool,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Search {
         let revision = if job.constraints.is_empty() { 0 } else { BALANCE };
         let (unasked, open, versions, refusals) = Default::default();
         let asked = Instant::now();
@@ -103,7 +105,7 @@ impl Search {
         search.nominate(&is_allowed);
         if search.unasked.is_empty() {
             // A node may just have been added, labelled or undrained. If the store is unreachable, the caches remain.
-            let _ = tokio::join!(heartbeat::refresh(&node.store, &node.members), labels::reload(node));
+            let _ = tokio::join!(node.members.refresh(), labels::reload(node));
             search.refusals.clear();
             search.nominate(&is_allowed);
         }
@@ -130,17 +132,17 @@ impl Search {
         let mut lost = 0;
         loop {
             self.fill(&Planned::new()).await?;
-            let _turn = node.placement.choosing.lock().await;
+            let _turn = node.choosing.lock().await;
             while let Some(candidate) = self.take_best(&Planned::new()) {
                 let name = candidate.name;
                 let choice = |hold| Some(Choice { name: name.clone(), node: Arc::clone(&node), hold });
                 let Some(version) = self.versions.remove(&name) else {
                     let sent = Sent { node: name.clone(), job: self.job.clone() };
-                    node.placement.cache().sent.push(sent.clone());
+                    node.cache().sent.push(sent.clone());
                     return choice(Some(Hold::Sent(sent)));
                 };
                 // An earlier search may have waited for this node in vain.
-                if node.placement.is_silent(&name, Some(self.asked)) {
+                if node.is_silent(&name, Some(self.asked)) {
                     continue;
                 }
                 match ask(&node, &name, PlacementQuery::Reserve(self.job.clone(), version)).await {
@@ -187,7 +189,7 @@ impl Search {
         let mut eligible = Vec::new();
         for member in members {
             let name = &member.record.name;
-            let is_silent = node.placement.is_silent(name, member.last_seen);
+            let is_silent = node.is_silent(name, member.last_seen);
             // A node that has just joined has not been seen yet.
             if !(member.is_alive() || *name == node.name || member.last_seen.is_none() && !is_silent) {
                 continue;
@@ -246,7 +248,7 @@ impl Search {
         let mut candidates = self.open.clone();
         let is_older = |candidate: &Candidate| !self.versions.contains_key(&candidate.name);
         let records = if candidates.iter().any(is_older) { self.node.job_cache.all() } else { Vec::new() };
-        let sent = self.node.placement.cache().sent.clone();
+        let sent = self.node.cache().sent.clone();
         for candidate in &mut candidates {
             let name = candidate.name.clone();
             let mut coming: Vec<Demand> =
@@ -277,7 +279,7 @@ impl Search {
             Ok(Some(Response::Refused(refusal))) => self.refuse(&name, refusal),
             response => {
                 tracing::debug!(node = name, ?response, "the node is no candidate");
-                self.node.placement.note_silent(&name);
+                self.node.note_silent(&name);
             }
         }
     }
@@ -300,8 +302,8 @@ impl Search {
 }
 
 /// The nodes whose load this node has heard of, by name.
-fn gossiped(node: &Node) -> HashMap<String, Candidate> {
-    let own = node.load.latest().map(|sample| (node.name.clone(), Candidate::with_load(&node.name, &sample.node)));
+fn gossiped(node: &PlacementContext) -> HashMap<String, Candidate> {
+    let own = node.load.sample().map(|sample| (node.name.clone(), Candidate::with_load(&node.name, &sample.node)));
     own.into_iter().collect()
 }
 
@@ -314,7 +316,7 @@ enum Reply {
     TooOld,
 }
 
-async fn query(node: Arc<Node>, name: String, job: Applicant, oldest: u32) -> (String, Reply) {
+async fn query(node: Arc<PlacementContext>, name: String, job: Applicant, oldest: u32) -> (String, Reply) {
     let reply = async {
         if name != node.name {
             let peer = node.members.find(&name).await?.peer;
@@ -339,7 +341,7 @@ async fn query(node: Arc<Node>, name: String, job: Applicant, oldest: u32) -> (S
     (name, reply.unwrap_or_else(|error: ApiError| Reply::Current(Err(error))))
 }
 
-async fn ask(node: &Node, name: &str, query: PlacementQuery) -> Result<Option<Response>, ApiError> {
+async fn ask(node: &PlacementContext, name: &str, query: PlacementQuery) -> Result<Option<Response>, ApiError> {
     if name == node.name {
         return admission::respond(node, query).await;
     }

@@ -19,22 +19,22 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::context::Daemon;
 use super::control_access::{self, Access};
 use crate::doctor::cluster;
 use crate::jobs::attach::{self, Attachment};
-use crate::jobs::locate::{self, Located};
-use crate::jobs::registry::Registry;
-use crate::jobs::{self, capture, launch, port_forward, query, signals};
-use crate::membership::{self, heartbeat};
-use crate::migration::shim_link::Link;
-use crate::migration::{cancel, channels, checkpoints, drain, ownership, resolve};
+use crate::jobs::{self, capture, launch, port_forward, query, resolve, signals};
+use crate::membership::{self, addresses, backup, heartbeat};
+use crate::migration::{self, cancel, channels, checkpoints, drain, ownership};
 use crate::monitor::{cluster_events, cluster_history, operator};
-use crate::network::{addresses, gateway};
+use crate::network::gateway;
 use crate::node::Node;
+use crate::node::locate::{self, Located};
+use crate::node::registry::Registry;
+use crate::node::shim_link::Link;
 use crate::peer::protocol::PeerRequest;
-use crate::placement;
+use crate::replication::migrate;
 use crate::storage::{commands, send};
-use crate::store::{backup, migrate};
 use crate::task;
 
 /// Delay after accept(2) fails, for example because no file descriptors are left.
@@ -57,7 +57,7 @@ const REQUEST_BYTES: usize = 16 << 20;
 const INPUT_BYTES: u64 = 16 << 20;
 
 /// Accepts and serves connections. Never returns.
-pub async fn serve(node: Arc<Node>, listener: UnixListener) {
+pub async fn serve(node: Arc<Daemon>, listener: UnixListener) {
     let (connections, arriving) = (Semaphore::new(CONNECTIONS_MAX), Semaphore::new(ARRIVING_MAX));
     let (connections, arriving) = (Arc::new(connections), Arc::new(arriving));
     let readers = Arc::new(Semaphore::new(READERS_MAX));
@@ -91,7 +91,7 @@ pub async fn serve(node: Arc<Node>, listener: UnixListener) {
 /// Handles one request. `slot` is `None` if the connection limit is reached. `arriving` is released once the request
 /// has been read; only root has one.
 async fn handle(
-    node: &Arc<Node>,
+    node: &Arc<Daemon>,
     stream: UnixStream,
     slot: Option<OwnedSemaphorePermit>,
     arriving: Option<OwnedSemaphorePermit>,
@@ -148,44 +148,53 @@ async fn handle(
         DaemonRequest::CancelMigration { job } => reply(&mut connection, cancel::cancel(node, &job).await).await,
         DaemonRequest::Status => reply(&mut connection, status(node)).await,
         DaemonRequest::Run(request) | DaemonRequest::RunRestricted(request) => {
-            reply(&mut connection, launch::run(node, JobDefinition::new(request)).await).await
+            reply(&mut connection, launch::run(&node.lifecycle, JobDefinition::new(request)).await).await
         }
         DaemonRequest::RunWithStorage(request, storage) => {
             reply(
                 &mut connection,
-                launch::run(node, JobDefinition::with(*request, storage, NetworkRules::default())).await,
+                launch::run(&node.lifecycle, JobDefinition::with(*request, storage, NetworkRules::default())).await,
             )
             .await
         }
         DaemonRequest::RunWithNetwork(request, storage, rules) => {
-            reply(&mut connection, launch::run(node, JobDefinition::with(*request, storage, rules)).await).await
+            reply(&mut connection, launch::run(&node.lifecycle, JobDefinition::with(*request, storage, rules)).await)
+                .await
         }
-        DaemonRequest::RunDefined(definition) => reply(&mut connection, launch::run(node, *definition).await).await,
+        DaemonRequest::RunDefined(definition) => {
+            reply(&mut connection, launch::run(&node.lifecycle, *definition).await).await
+        }
         DaemonRequest::Upgrade { job, options } => {
-            reply(&mut connection, crate::jobs::upgrade::begin(node, &job, *options).await).await
+            reply(&mut connection, crate::jobs::upgrade::begin(&node.lifecycle, &job, *options).await).await
         }
         DaemonRequest::Upgraded { job, change } => {
-            reply(&mut connection, crate::jobs::upgrade::record(node, &job, change).await).await
+            reply(&mut connection, crate::jobs::upgrade::record(&node.lifecycle, &job, change).await).await
         }
         DaemonRequest::Lifecycle { job, request } => {
-            reply(&mut connection, jobs::commands::handle(node, &job, request).await).await
+            reply(&mut connection, jobs::commands::handle(&node.lifecycle, &job, request).await).await
         }
         DaemonRequest::Gateways(request) => {
-            reply(&mut connection, gateway::commands::handle(node, request).await).await
+            reply(&mut connection, gateway::commands::handle(&node.network, request).await).await
         }
         DaemonRequest::Balance(request) => {
-            reply(&mut connection, crate::balancer::commands::handle(node, *request).await).await
+            reply(&mut connection, crate::balancer::commands::handle(&node.balancer, *request).await).await
         }
-        DaemonRequest::Volumes(request) => reply(&mut connection, commands::handle(node, request).await).await,
+        DaemonRequest::Volumes(request) => reply(&mut connection, commands::handle(&node.storage, request).await).await,
         DaemonRequest::Idle(request) => {
-            reply(&mut connection, Box::pin(crate::migration::idle::handle(node, request)).await).await
+            reply(&mut connection, Box::pin(crate::migration::idle::handle(&node.migrations, request)).await).await
         }
-        DaemonRequest::Images(request) => crate::containers::image_store::serve(node, connection, request).await,
+        DaemonRequest::Images(request) => {
+            crate::storage::containers::image_store::serve(&node.storage, connection, request).await
+        }
         DaemonRequest::Jobs { all } => reply(&mut connection, Ok(locate::list(node, all).await)).await,
-        DaemonRequest::Nodes => reply(&mut connection, Ok(heartbeat::list(node).await)).await,
-        DaemonRequest::Stats => reply(&mut connection, Ok(crate::load::stats::of_cluster(node).await)).await,
-        DaemonRequest::Inspect { job } => reply(&mut connection, query::inspect(node, &job).await).await,
-        DaemonRequest::History(query) => reply(&mut connection, cluster_history::list(node, query).await).await,
+        DaemonRequest::Nodes => reply(&mut connection, Ok(heartbeat::list(&node.membership).await)).await,
+        DaemonRequest::Stats => reply(&mut connection, Ok(crate::load::stats::of_cluster(&node.load).await)).await,
+        DaemonRequest::Inspect { job } => {
+            reply(&mut connection, migration::commands::inspect(&node.migrations, &job).await).await
+        }
+        DaemonRequest::History(query) => {
+            reply(&mut connection, cluster_history::list(&node.monitor, query).await).await
+        }
         DaemonRequest::Events(query) => cluster_events::serve(node, connection, query, access == Access::Full).await,
         DaemonRequest::Sockets { job } => reply(&mut connection, sockets(node, &job).await).await,
         DaemonRequest::Ask { job, question: query } => {
@@ -198,7 +207,9 @@ async fn handle(
             };
             stream_packets(node, connection, begin.await, number, snap_length).await
         }
-        DaemonRequest::Exec { job, request } => crate::jobs::exec::serve_client(node, connection, &job, request).await,
+        DaemonRequest::Exec { job, request } => {
+            crate::jobs::exec::serve_client(&node.lifecycle, connection, &job, request).await
+        }
         DaemonRequest::PortForward { job, port } => port_forward::serve_client(node, connection, &job, port).await,
         DaemonRequest::Kill { job, signal } => {
             let result = async { signals::kill(node, &locate::find(node, &job).await?.id, signal).await };
@@ -227,24 +238,27 @@ async fn handle(
         }
         DaemonRequest::Migrate { job, node: to, options } => move_job(node, &mut connection, &job, &to, &options).await,
         DaemonRequest::CheckMigration { job, node: to, options } => {
-            let checked =
-                async { placement::commands::dry_run(node, &locate::find(node, &job).await?, &to, &options).await };
+            let checked = async {
+                migration::commands::dry_run(&node.migrations, &locate::find(node, &job).await?, &to, &options).await
+            };
             reply(&mut connection, checked.await).await
         }
         DaemonRequest::OpenChannel { job, node: to, channel } => {
             channels::open(node, connection, &job, &to, channel).await
         }
-        DaemonRequest::MoreFiles { job } => reply(&mut connection, send::catch_up(&node.migrations, &job).await).await,
+        DaemonRequest::MoreFiles { job } => {
+            reply(&mut connection, send::catch_up(&node.storage.transfers, &job).await).await
+        }
         DaemonRequest::LastFiles { job } => {
             if let Some(job) = node.jobs.get(&job) {
                 job.departure_state().send_modify(|state| state.is_paused = true);
             }
-            reply(&mut connection, send::last_round(&node.migrations, &job).await).await
+            reply(&mut connection, send::last_round(&node.storage.transfers, &job).await).await
         }
         DaemonRequest::LateFiles { job, files } => {
             let obstacles = match node.jobs.get(&job).filter(|job| job.destination().as_deref() == Some(IN_FILE)) {
-                Some(job) => checkpoints::take_snapshot(node, &job, files).await.map(|()| Vec::new()),
-                None => send::finish(&node.migrations, &job, files).await,
+                Some(job) => checkpoints::take_snapshot(&node.migrations, &job, files).await.map(|()| Vec::new()),
+                None => send::finish(&node.storage.transfers, &job, files).await,
             };
             reply(&mut connection, obstacles).await
         }
@@ -253,10 +267,12 @@ async fn handle(
             reply(&mut connection, checkpoints::snapshot_of(node, &job).await).await
         }
         DaemonRequest::Restore(request) => {
-            send_restore(connection, checkpoints::restore(node, *request, Default::default(), None).await).await
+            send_restore(connection, checkpoints::restore(&node.migrations, *request, Default::default(), None).await)
+                .await
         }
         DaemonRequest::RestoreWithStorage { request, snapshot, allow_stale_ms } => {
-            send_restore(connection, checkpoints::restore(node, *request, snapshot, allow_stale_ms).await).await
+            send_restore(connection, checkpoints::restore(&node.migrations, *request, snapshot, allow_stale_ms).await)
+                .await
         }
         DaemonRequest::GiveUpRestore { job } => {
             reply(&mut connection, checkpoints::release(&node.store, &node.job_cache, &job).await).await
@@ -268,9 +284,11 @@ async fn handle(
         DaemonRequest::DrainWithOptions(request, options) => drain_node(node, connection, request, options).await,
         DaemonRequest::Undrain { node: name } => reply(&mut connection, drain::undo(node, name).await).await,
         DaemonRequest::Placement(request) => {
-            reply(&mut connection, placement::commands::handle(node, request).await).await
+            reply(&mut connection, migration::commands::handle(&node.migrations, request).await).await
         }
-        DaemonRequest::Doctor { node: name } => reply(&mut connection, cluster::report(node, name).await).await,
+        DaemonRequest::Doctor { node: name } => {
+            reply(&mut connection, cluster::report(&node.network, name).await).await
+        }
         DaemonRequest::Owner { job } => reply(&mut connection, ownership::owner(&node.store, &job).await).await,
         DaemonRequest::Transfer { job, from_epoch, from_node, to_node, home } => {
             let from = Owner { node: from_node, epoch: from_epoch };
@@ -279,7 +297,9 @@ async fn handle(
         DaemonRequest::Reclaim { job, from_epoch, home } => {
             reply(&mut connection, ownership::reclaim(node, &job, from_epoch, home.as_deref()).await).await
         }
-        DaemonRequest::Addresses(request) => reply(&mut connection, addresses::handle(node, request).await).await,
+        DaemonRequest::Addresses(request) => {
+            reply(&mut connection, addresses::handle(&node.membership, request).await).await
+        }
         DaemonRequest::Membership(request) => {
             reply(&mut connection, membership::commands::handle(node, request).await).await
         }
@@ -452,13 +472,13 @@ async fn stream_packets(
 /// Responds with the jobs to migrate, then streams their progress. When the client disconnects, no further migration
 /// begins.
 async fn drain_node(
-    node: &Arc<Node>,
+    node: &Arc<Daemon>,
     mut connection: Connection,
     request: DrainRequest,
     options: MigrationOptions,
 ) -> io::Result<()> {
     let options = operator::attribute(&connection, options).await;
-    let (report, events) = match drain::begin(node, request, options).await {
+    let (report, events) = match drain::begin(&node.migrations, request, options).await {
         Ok(begun) => begun,
         Err(error) => return reply::<DrainReport>(&mut connection, Err(error)).await,
     };
@@ -479,7 +499,7 @@ async fn drain_node(
 }
 
 async fn move_job(
-    node: &Arc<Node>,
+    node: &Arc<Daemon>,
     connection: &mut Connection,
     selector: &str,
     to: &str,
@@ -489,7 +509,7 @@ async fn move_job(
     let begin = async {
         let found = locate::find(node, selector).await?;
         let view = describe(node, &found).await?;
-        Ok((view, placement::commands::migrate(node, &found, to, options).await?))
+        Ok((view, migration::commands::migrate(&node.migrations, &found, to, options).await?))
     };
     stream_move(connection, begin.await).await
 }
@@ -520,12 +540,12 @@ async fn send_restore(mut connection: Connection, begun: Result<(RestoreBegun, L
     }
 }
 
-async fn checkpoint(node: &Arc<Node>, mut connection: Connection, selector: &str) -> io::Result<()> {
+async fn checkpoint(node: &Arc<Daemon>, mut connection: Connection, selector: &str) -> io::Result<()> {
     let begin = async {
         let found = locate::find(node, selector).await?;
         let view = describe(node, &found).await?;
         let cluster = node.store.cluster()?.record().id.clone();
-        Ok((view, cluster, checkpoints::begin(node, &found).await?))
+        Ok((view, cluster, checkpoints::begin(&node.migrations, &found).await?))
     };
     let (job, cluster, begun) = match begin.await {
         Ok(begun) => begun,

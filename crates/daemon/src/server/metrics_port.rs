@@ -20,8 +20,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::connection_limits::ConnectionLimits;
+use crate::monitor::context::MonitorContext;
 use crate::monitor::metrics;
-use crate::node::Node;
 use crate::task;
 
 /// How long a request may take to arrive.
@@ -37,13 +37,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 struct Exporter {
-    node: Arc<Node>,
+    node: Arc<MonitorContext>,
     /// The last collection, and when it ended.
     latest: Mutex<Option<(Instant, Bytes)>>,
 }
 
 /// Serves the metrics at `address`. Returns only if there is none.
-pub async fn serve(node: Arc<Node>, address: Option<SocketAddr>) {
+pub async fn serve(node: Arc<MonitorContext>, address: Option<SocketAddr>) {
     let Some(address) = address else { return };
     let listener = bind(address).await;
     tracing::info!(%address, "serving metrics");

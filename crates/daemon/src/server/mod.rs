@@ -11,6 +11,7 @@
 //! | [`metrics_port`] | the HTTP port for Prometheus |
 
 pub mod connection_limits;
+pub mod context;
 pub mod control;
 pub mod control_access;
 pub mod control_group;

@@ -16,36 +16,37 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::connection_limits::{ConnectionLimits, Ticket};
+use super::context::Daemon;
 use super::join_requests;
-use crate::containers::distribution;
 use crate::doctor::cluster;
-use crate::jobs::description::StartOptions;
-use crate::jobs::protocol::JobRequest;
-use crate::jobs::registry::Registry;
 use crate::jobs::{
-    self, attach, capture, launch, locate, port_forward, query, reassigned_addresses, relocate, signals, upgrade_shim,
+    self, attach, capture, launch, port_forward, query, reassigned_addresses, relocate, resolve, rollback, signals,
 };
 use crate::membership::{foreign_jobs, heartbeat, key_sync};
 use crate::migration::source::{self, Destination};
 use crate::migration::{
-    cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, resolve, rollback, target,
+    cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, target, upgrade_shim,
 };
-use crate::monitor::protocol::MonitorRequest;
-use crate::network::path_protocol::PathRequest;
 use crate::network::{entry, gateway, paths};
-use crate::node::Node;
+use crate::node::description::StartOptions;
+use crate::node::registry::Registry;
+use crate::node::{Node, locate};
 use crate::peer::client::{describe_error, other_cluster, set_options};
+use crate::peer::protocol::jobs::JobRequest;
+use crate::peer::protocol::monitor::MonitorRequest;
+use crate::peer::protocol::paths::PathRequest;
+use crate::peer::protocol::storage::CopyRequest;
 use crate::peer::protocol::{
     self, EtcdEndpoint, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest, REQUEST_MAX, REVISION, StoreRequest, Welcome,
 };
 use crate::peer::{PeerStream, TlsMode};
 use crate::pki::issue;
+use crate::replication::{founding, migrate, replicas};
 use crate::storage::attach::{fetch, for_restore};
-use crate::storage::protocol::CopyRequest;
+use crate::storage::containers::distribution;
 use crate::storage::{deletion, receive, survey};
 use crate::store::client::{self, Backend};
 use crate::store::handle::Store;
-use crate::store::{founding, migrate, replicas};
 use crate::task;
 
 /// How long a peer may take to identify itself.
@@ -83,7 +84,7 @@ enum Caller {
 }
 
 /// Accepts and serves connections. Never returns.
-pub async fn serve(node: Arc<Node>, listener: TcpListener) {
+pub async fn serve(node: Arc<Daemon>, listener: TcpListener) {
     let limits = Arc::new(ConnectionLimits::default());
     loop {
         match listener.accept().await {
@@ -109,7 +110,7 @@ pub async fn serve(node: Arc<Node>, listener: TcpListener) {
     }
 }
 
-async fn serve_connection(node: &Arc<Node>, socket: TcpStream, mut ticket: Ticket) -> Result<(), Ended> {
+async fn serve_connection(node: &Arc<Daemon>, socket: TcpStream, mut ticket: Ticket) -> Result<(), Ended> {
     set_options(&socket)?;
     let late = |_| Ended::Refused(format!("it did not identify itself within {} s", HELLO_TIMEOUT.as_secs()));
     let (stream, hello) = match timeout(HELLO_TIMEOUT, identify(node, socket)).await.map_err(late)?? {
@@ -137,7 +138,7 @@ async fn serve_connection(node: &Arc<Node>, socket: TcpStream, mut ticket: Ticke
 }
 
 /// Authenticates the peer and responds to its hello.
-async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> {
+async fn identify(node: &Arc<Daemon>, socket: TcpStream) -> Result<Caller, Ended> {
     let mut first = [0];
     if socket.peek(&mut first).await? == 0 {
         return Ok(Caller::Absent);
@@ -184,7 +185,7 @@ async fn identify(node: &Arc<Node>, socket: TcpStream) -> Result<Caller, Ended> 
     }
 }
 
-async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello) -> io::Result<()> {
+async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hello) -> io::Result<()> {
     let certified = stream.subject().map(|subject| subject.node);
     while let Some(request) = protocol::read_within::<PeerRequest>(&mut stream, REQUEST_MAX).await? {
         tracing::trace!(from = hello.node, ?request, "peer");
@@ -232,7 +233,7 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
                 return serve_capture(&node.jobs, stream, request).await;
             }
             PeerRequest::Exec { id, request } => {
-                return crate::jobs::exec::serve_peer(node, stream, &id, request).await;
+                return crate::jobs::exec::serve_peer(&node.lifecycle, stream, &id, request).await;
             }
             PeerRequest::PortForward { id, port } => return port_forward::serve_peer(node, stream, &id, port).await,
             PeerRequest::Move { id, node: to, sockets } => {
@@ -251,10 +252,10 @@ async fn serve_requests(node: &Arc<Node>, mut stream: PeerStream, hello: &Hello)
                 return serve_move(node, stream, &id, &to, &MigrationOptions::shipping(volumes)).await;
             }
             PeerRequest::Files => return receive::take_from_earlier_release(stream).await,
-            PeerRequest::Storage(arriving) => return receive::take(node, stream, arriving).await,
-            PeerRequest::Image => return distribution::take(node, stream).await,
+            PeerRequest::Storage(arriving) => return receive::take(&node.storage, stream, arriving).await,
+            PeerRequest::Image => return distribution::take(&node.storage, stream).await,
             PeerRequest::File { ticket } => return checkpoint_link::take(&node.migrations, stream, ticket).await,
-            PeerRequest::MoveOffer(offer) => return target::take(node, stream, *offer).await,
+            PeerRequest::MoveOffer(offer) => return target::take(&node.migrations, stream, *offer).await,
             PeerRequest::Channel { id, from, channel } => {
                 return channels::accept(&node.jobs, stream, &id, from, channel).await;
             }
@@ -339,11 +340,11 @@ async fn query_shim(jobs: &Registry, id: &str, query: &impl Serialize) -> Result
 }
 
 /// Handles a request that leaves the connection reusable.
-async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
+async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
     match request {
-        PeerRequest::Ping => reply(stream, Ok(heartbeat::pong(node))).await,
+        PeerRequest::Ping => reply(stream, Ok(heartbeat::pong(&node.membership))).await,
         PeerRequest::Gossip(request) => {
-            let response = node.gossip.table().handle_request(&request);
+            let response = node.load.gossip.table().handle_request(&request);
             reply(stream, Ok(response)).await
         }
         PeerRequest::Store(request) => handle_store_request(&node.store, &node.name, stream, false, request).await,
@@ -353,37 +354,45 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
         PeerRequest::Certify(request) => reply(stream, issue::handle(node, &request).await).await,
         PeerRequest::MigrateStore { to } => reply(stream, migrate::migrate_here(node, &to).await).await,
         PeerRequest::Run(request) => {
-            reply(stream, launch::run_here(node, JobDefinition::new(request), StartOptions::default()).await).await
+            reply(stream, launch::run_here(&node.lifecycle, JobDefinition::new(request), StartOptions::default()).await)
+                .await
         }
         PeerRequest::RunWithStorage(request, storage) => {
             let definition = JobDefinition::with(*request, storage, NetworkRules::default());
-            reply(stream, launch::run_here(node, definition, StartOptions::default()).await).await
+            reply(stream, launch::run_here(&node.lifecycle, definition, StartOptions::default()).await).await
         }
         PeerRequest::RunWithNetwork(request, storage, rules) => {
             reply(
                 stream,
-                launch::run_here(node, JobDefinition::with(*request, storage, rules), StartOptions::default()).await,
+                launch::run_here(
+                    &node.lifecycle,
+                    JobDefinition::with(*request, storage, rules),
+                    StartOptions::default(),
+                )
+                .await,
             )
             .await
         }
         PeerRequest::RunDefined(definition, former) => {
             let options = StartOptions { former: former.map(Box::new), ..StartOptions::default() };
-            reply(stream, launch::run_here(node, *definition, options).await).await
+            reply(stream, launch::run_here(&node.lifecycle, *definition, options).await).await
         }
         PeerRequest::Job(JobRequest::Replace(definition, recovery)) => {
             let options = StartOptions { recovery, ..StartOptions::default() };
-            reply(stream, launch::run_here(node, *definition, options).await).await
+            reply(stream, launch::run_here(&node.lifecycle, *definition, options).await).await
         }
         PeerRequest::Job(JobRequest::Relocate { id, to }) => {
             reply(stream, relocate::between(node, &id, &node.name, &to).await).await
         }
-        PeerRequest::Job(JobRequest::Receive(offer)) => reply(stream, relocate::receive(node, *offer).await).await,
+        PeerRequest::Job(JobRequest::Receive(offer)) => {
+            reply(stream, relocate::receive(&node.lifecycle, *offer).await).await
+        }
         PeerRequest::Job(JobRequest::Log(id)) => reply(stream, relocate::read_log(&node.jobs, &id).await).await,
         PeerRequest::Lifecycle { id, request } => {
-            reply(stream, jobs::commands::handle_here(node, &id, request).await).await
+            reply(stream, jobs::commands::handle_here(&node.lifecycle, &id, request).await).await
         }
         PeerRequest::Upgrade { id, options } => {
-            reply(stream, crate::jobs::upgrade::begin_here(node, &id, *options).await).await
+            reply(stream, crate::jobs::upgrade::begin_here(&node.lifecycle, &id, *options).await).await
         }
         PeerRequest::AwaitRelease { id } => {
             locate::await_release(&node.jobs, &id).await;
@@ -394,46 +403,57 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             reply(stream, has_seen.map_err(ApiError::internal)).await
         }
         PeerRequest::Balancer(request) => {
-            reply(stream, crate::balancer::commands::handle_peer(node, request).await).await
+            reply(stream, crate::balancer::commands::handle_peer(&node.balancer, request).await).await
         }
-        PeerRequest::SyncGateway => reply(stream, gateway::sync(node).await).await,
+        PeerRequest::SyncGateway => reply(stream, gateway::sync(&node.network).await).await,
         PeerRequest::CheckMigration { id, node: to, options } => {
             let checked = async {
-                preflight::dry_run(node, &locate::Located::of_local(&*locate::local(&node.jobs, &id)?), &to, &options)
-                    .await
+                preflight::dry_run(
+                    &node.migrations,
+                    &locate::Located::of_local(&*locate::local(&node.jobs, &id)?),
+                    &to,
+                    &options,
+                )
+                .await
             };
             reply(stream, checked.await).await
         }
         PeerRequest::PredictMigration { id, node: to, options } => {
-            reply(stream, prediction::dry_run_here(node, &id, &to, &options).await).await
+            reply(stream, prediction::dry_run_here(&node.migrations, &id, &to, &options).await).await
         }
         PeerRequest::CancelMigration { id } => reply(stream, cancel::cancel_here(node, &id).await).await,
-        PeerRequest::Admit(offer, needs) => reply(stream, target::admit(node, &offer, needs.into_vec()).await).await,
-        PeerRequest::Placement(query) => reply(stream, crate::placement::admission::respond(node, query).await).await,
-        PeerRequest::SendVolume { id, to } => reply(stream, fetch::send(node, &id, &to).await).await,
-        PeerRequest::SendImage { image, to } => {
-            reply(stream, distribution::send(node, &image, &to, |_| Ok(())).await).await
+        PeerRequest::Admit(offer, needs) => {
+            reply(stream, target::admit(&node.migrations, &offer, needs.into_vec()).await).await
         }
-        PeerRequest::Copies { volumes, deletion: None } => reply(stream, Ok(survey::here(node, volumes).await)).await,
+        PeerRequest::Placement(query) => {
+            reply(stream, crate::placement::admission::respond(&node.placement, query).await).await
+        }
+        PeerRequest::SendVolume { id, to } => reply(stream, fetch::send(&node.storage, &id, &to).await).await,
+        PeerRequest::SendImage { image, to } => {
+            reply(stream, distribution::send(&node.storage, &image, &to, |_| Ok(())).await).await
+        }
+        PeerRequest::Copies { volumes, deletion: None } => {
+            reply(stream, Ok(survey::here(&node.storage, volumes).await)).await
+        }
         PeerRequest::Copies { volumes, deletion: Some(which) } => {
-            reply(stream, deletion::for_earlier_release(node, volumes, which).await).await
+            reply(stream, deletion::for_earlier_release(&node.storage, volumes, which).await).await
         }
         PeerRequest::Copy(CopyRequest::Delete(volumes, which, options)) => {
-            reply(stream, deletion::here(node, volumes, which, options).await).await
+            reply(stream, deletion::here(&node.storage, volumes, which, options).await).await
         }
         PeerRequest::Copy(CopyRequest::IsUnused(layer)) => {
-            reply(stream, Ok(crate::containers::own_volumes::is_unused_here(node, &layer))).await
+            reply(stream, Ok(crate::storage::containers::own_volumes::is_unused_here(&node.storage, &layer))).await
         }
-        PeerRequest::Copy(CopyRequest::Fetch(id)) => reply(stream, fetch::take_over(node, &id).await).await,
+        PeerRequest::Copy(CopyRequest::Fetch(id)) => reply(stream, fetch::take_over(&node.storage, &id).await).await,
         PeerRequest::CheckpointStorage { id } => {
             reply(stream, checkpoints::snapshot_here(&node.jobs, &node.name, &id)).await
         }
         PeerRequest::PrepareRestore { id, snapshot, allow_stale_ms } => {
-            reply(stream, for_restore(node, &id, snapshot, allow_stale_ms).await).await
+            reply(stream, for_restore(&node.storage, &id, snapshot, allow_stale_ms).await).await
         }
         PeerRequest::LocalJobs => reply(stream, Ok(locate::local_views(&node.jobs).await)).await,
-        PeerRequest::LocalStats => reply(stream, Ok(crate::load::stats::of_node(node).await)).await,
-        PeerRequest::Inspect { id } => reply(stream, query::inspect_here(node, &id).await).await,
+        PeerRequest::LocalStats => reply(stream, Ok(crate::load::stats::of_node(&node.load).await)).await,
+        PeerRequest::Inspect { id } => reply(stream, query::inspect_here(&node.lifecycle, &id).await).await,
         PeerRequest::Sockets { id } => reply(stream, query_shim(&node.jobs, &id, &ShimRequest::Sockets).await).await,
         PeerRequest::Ask { id, question: query } => reply(stream, query_shim(&node.jobs, &id, &query).await).await,
         PeerRequest::Begun { id, epoch } => reply(stream, Ok(rollback::has_begun(&node.jobs, &id, epoch))).await,
@@ -462,12 +482,12 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             reply(stream, paths::send_probe(node, &from, kind, nonce).await).await
         }
         PeerRequest::Path(PathRequest::Announce { from, links }) => {
-            reply(stream, paths::take_announcement(node, &from, links).await).await
+            reply(stream, paths::take_announcement(&node.network, &from, links).await).await
         }
-        PeerRequest::Path(PathRequest::TakeEntry { .. }) => reply(stream, entry::take(node).await).await,
-        PeerRequest::Doctor => reply(stream, Ok(cluster::examine(node).await)).await,
+        PeerRequest::Path(PathRequest::TakeEntry { .. }) => reply(stream, entry::take(&node.network).await).await,
+        PeerRequest::Doctor => reply(stream, Ok(cluster::examine(&node.network).await)).await,
         PeerRequest::Compare { from, padding } => {
-            reply(stream, Ok(cluster::properties(node, from, padding).await)).await
+            reply(stream, Ok(cluster::properties(&node.network, from, padding).await)).await
         }
         PeerRequest::Kill { id, signal } => {
             let result = match locate::local(&node.jobs, &id) {
@@ -476,7 +496,7 @@ async fn handle(node: &Arc<Node>, stream: &mut PeerStream, request: PeerRequest)
             };
             reply(stream, result).await
         }
-        PeerRequest::Monitor(request) => crate::monitor::peers::serve(node, stream, request).await,
+        PeerRequest::Monitor(request) => crate::monitor::peers::serve(&node.monitor, stream, request).await,
         PeerRequest::Remove { id } => reply(stream, jobs::commands::remove_here(node, &id).await).await,
         PeerRequest::LogTimes { id, from } => {
             reply(stream, crate::jobs::log_times::local(&node.jobs, &id, from).await).await
@@ -578,7 +598,7 @@ async fn serve_capture(jobs: &Registry, mut stream: PeerStream, request: capture
 }
 
 async fn serve_move(
-    node: &Arc<Node>,
+    node: &Arc<Daemon>,
     stream: PeerStream,
     id: &str,
     to: &str,
@@ -587,20 +607,20 @@ async fn serve_move(
     let begin = async {
         let job = locate::local(&node.jobs, id)?;
         let found = locate::Located::of_local(&job);
-        upgrade_shim::begin(node, &found, to, options).await
+        upgrade_shim::begin(&node.migrations, &found, to, options).await
     };
     serve_progress(stream, begin.await).await
 }
 
 async fn serve_checkpoint(
-    node: &Arc<Node>,
+    node: &Arc<Daemon>,
     stream: PeerStream,
     id: &str,
     to: NodeAddress,
     ticket: u64,
 ) -> io::Result<()> {
     let begun = match locate::local(&node.jobs, id) {
-        Ok(job) => source::depart(node, &job, Destination::File { at: to, ticket }).await,
+        Ok(job) => source::depart(&node.migrations, &job, Destination::File { at: to, ticket }).await,
         Err(error) => Err(error),
     };
     serve_progress(stream, begun).await

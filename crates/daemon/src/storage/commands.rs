@@ -5,12 +5,13 @@ use std::sync::Arc;
 use api::{ApiError, CopyView, ErrorKind, VolumeList, VolumeRequest, VolumeView};
 use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
 
-use super::protocol::{Deletion, Options, Verdict};
+use super::containers::own_volumes;
+use super::context::StorageContext;
 use super::survey::{self, Found};
 use super::users::Users;
 use super::{attach, deletion, records, registration};
-use crate::containers::own_volumes;
 use crate::node::Node;
+use crate::peer::protocol::storage::{Deletion, Options, Verdict};
 use crate::store::handle::Store;
 
 /// Shortest prefix of an ID that selects a volume.
@@ -26,7 +27,7 @@ struct Flags {
 ///
 /// # Errors
 /// If the store doesn't respond, or as the request says.
-pub async fn handle(node: &Arc<Node>, mut request: VolumeRequest) -> Result<VolumeList, ApiError> {
+pub async fn handle(node: &Arc<StorageContext>, mut request: VolumeRequest) -> Result<VolumeList, ApiError> {
     let mut flags = Flags::default();
     let volumes = loop {
         match request {
@@ -53,7 +54,7 @@ pub async fn handle(node: &Arc<Node>, mut request: VolumeRequest) -> Result<Volu
 }
 
 async fn prune(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     selector: Option<&str>,
     deletion: Deletion,
     flags: Flags,
@@ -102,7 +103,7 @@ async fn prune(
     Ok(report.list)
 }
 
-async fn remove(node: &Arc<Node>, selector: &str, flags: Flags) -> Result<VolumeList, ApiError> {
+async fn remove(node: &Arc<StorageContext>, selector: &str, flags: Flags) -> Result<VolumeList, ApiError> {
     registration::require_complete(node).await?;
     let volumes = select(&node.store, Some(selector)).await?;
     let [volume] = volumes.as_slice() else {

@@ -8,7 +8,7 @@ use cluster_addr::{VolumeKind, VolumeRecord};
 use volumes::{Baseline, CopyState, ImageSpec, Location, Lock, Mark, Root, Selection, Storage, StorageError, Time};
 
 use super::inventory;
-use super::protocol::{Deletion, Options, Verdict};
+use crate::peer::protocol::storage::{Deletion, Options, Verdict};
 
 type Result<T> = std::result::Result<T, StorageError>;
 

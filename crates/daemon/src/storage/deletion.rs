@@ -6,10 +6,10 @@ use api::{ApiError, CopyView, ErrorKind, Reply};
 use cluster_addr::{NodeRecord, StoredVolume, VolumeRecord};
 use volumes::{Location, Selection};
 
-use super::protocol::{CopyRequest, Deletion, Options, Verdict};
+use super::context::StorageContext;
 use super::survey::{self, Found};
 use super::{blocking, copies, records};
-use crate::node::Node;
+use crate::peer::protocol::storage::{CopyRequest, Deletion, Options, Verdict};
 use crate::peer::protocol::{MANIFESTS, PeerRequest, STORAGE};
 use crate::store::census::Census;
 
@@ -18,7 +18,7 @@ use crate::store::census::Census;
 /// # Errors
 /// If its record has changed, or the store doesn't respond.
 pub async fn remove(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     volume: StoredVolume,
     is_named: bool,
     is_dry_run: bool,
@@ -34,7 +34,7 @@ pub async fn remove(
 /// # Errors
 /// If the store doesn't respond.
 pub async fn finish_removal(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     volume: VolumeRecord,
     is_named: bool,
     is_dry_run: bool,
@@ -50,7 +50,7 @@ pub async fn finish_removal(
 
 /// Deletes copies on all nodes. The caller has checked that they aren't the last.
 pub async fn everywhere(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     volumes: Vec<VolumeRecord>,
     deletion: Deletion,
     options: Options,
@@ -67,7 +67,7 @@ pub async fn everywhere(
 /// # Errors
 /// If the store doesn't respond.
 pub async fn here(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     volumes: Vec<VolumeRecord>,
     deletion: Deletion,
     options: Options,
@@ -87,7 +87,7 @@ pub async fn here(
 /// # Errors
 /// If the store doesn't respond, or is incomplete.
 pub async fn for_earlier_release(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     volumes: Vec<VolumeRecord>,
     deletion: Deletion,
 ) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
@@ -105,7 +105,7 @@ pub async fn for_earlier_release(
 }
 
 async fn on(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     member: &NodeRecord,
     volumes: Vec<VolumeRecord>,
     deletion: Deletion,
@@ -126,7 +126,7 @@ async fn on(
 
 /// Such a node knows no options, so it is asked only about the copies that it may delete.
 async fn on_earlier_release(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     member: &NodeRecord,
     volumes: Vec<VolumeRecord>,
     deletion: Deletion,
@@ -162,13 +162,13 @@ async fn on_earlier_release(
 }
 
 async fn delete(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     volume: VolumeRecord,
     deletion: Deletion,
     options: Options,
 ) -> Result<Verdict, ApiError> {
     let id = volume.id.clone();
-    let lock = blocking(node, move |node| node.storage.lock(&id)).await?;
+    let lock = blocking(node, move |node| node.volumes.lock(&id)).await?;
     // With the lock, no transfer to this node is under way, so a record that is read now says whether the copy is
     // current.
     let volume = match (records::find(&node.store, &volume.id).await?, deletion) {
@@ -176,18 +176,18 @@ async fn delete(
         (Some(now), Deletion::Stale | Deletion::Diverged) if now.record.node == volume.node => now.record,
         _ => return Ok(Verdict::Kept),
     };
-    blocking(node, move |node| copies::delete(&node.storage, &node.name, &volume, deletion, options, &lock)).await
+    blocking(node, move |node| copies::delete(&node.volumes, &node.name, &volume, deletion, options, &lock)).await
 }
 
 /// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's ID.
-async fn delete_orphaned_scratch(node: &Arc<Node>) -> Result<(), ApiError> {
-    let mut names = node.storage.scratch_names();
+async fn delete_orphaned_scratch(node: &Arc<StorageContext>) -> Result<(), ApiError> {
+    let mut names = node.volumes.scratch_names();
     let (jobs, _) = node.store.cluster()?.jobs().await.map_err(|error| node.store.report_error(error))?;
     names.retain(|name| !jobs.iter().any(|job| name.starts_with(job.id.as_str())));
     // A restored store may not know them yet.
     names.retain(|name| !name.split_once('-').is_some_and(|(job, _)| node.jobs.is_here(job)));
     blocking(node, |node| {
-        names.into_iter().try_for_each(|name| node.storage.delete(&Location::Scratch(name), &Selection::all()))
+        names.into_iter().try_for_each(|name| node.volumes.delete(&Location::Scratch(name), &Selection::all()))
     })
     .await
 }

@@ -11,9 +11,9 @@ use api::{ApiError, JobStorage, unix_ms};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use super::context::StorageContext;
 use super::inventory::{self, LEAVING};
 use super::{blocking, copies, records};
-use crate::node::Node;
 use crate::task;
 
 /// Interval between extensions of the deadline.
@@ -29,7 +29,7 @@ pub struct Leaving {
 
 impl Leaving {
     /// Sets the first deadline of a job's volumes, whose locks the caller holds.
-    pub async fn begin(node: &Arc<Node>, storage: &JobStorage) -> Leaving {
+    pub async fn begin(node: &Arc<StorageContext>, storage: &JobStorage) -> Leaving {
         let (node, ids) = (Arc::clone(node), Vec::from_iter(storage.volumes().map(|volume| volume.id.clone())));
         set(&node, &ids, Some(AHEAD_MS)).await;
         let (decided, mut outcome) = oneshot::channel();
@@ -52,38 +52,38 @@ impl Leaving {
 }
 
 /// Marks the copies whose interrupted transfers have committed. Call it before a copy's state matters.
-pub async fn settle(node: &Arc<Node>) {
-    for id in inventory::ids(&node.storage, LEAVING) {
+pub async fn settle(node: &Arc<StorageContext>) {
+    for id in inventory::ids(&node.volumes, LEAVING) {
         if let Err(error) = settle_one(node, id).await {
             tracing::warn!(%error, "can't conclude the interrupted transfer of a volume");
         }
     }
 }
 
-async fn settle_one(node: &Arc<Node>, id: String) -> Result<(), ApiError> {
+async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiError> {
     // A transfer in progress holds the lock.
-    let Some(lock) = node.storage.try_lock(&id) else { return Ok(()) };
+    let Some(lock) = node.volumes.try_lock(&id) else { return Ok(()) };
     let volume = records::find(&node.store, &id).await?.map(|stored| stored.record);
     // While the store names this node, the commit may yet arrive.
     let Some(volume) = volume.filter(|volume| volume.node != node.name) else { return Ok(()) };
     blocking(node, move |node| {
-        let (_lock, deadline_ms) = (lock, inventory::read::<u64>(&node.storage, &id, LEAVING));
-        if let (Some(deadline_ms), Some(root)) = (deadline_ms, node.storage.open(&copies::location(&volume))?)
+        let (_lock, deadline_ms) = (lock, inventory::read::<u64>(&node.volumes, &id, LEAVING));
+        if let (Some(deadline_ms), Some(root)) = (deadline_ms, node.volumes.open(&copies::location(&volume))?)
             && !volume.is_current_on(&node.name)
             && root.mark()?.is_some_and(|mark| copies::is_completed_by(&mark, &node.name, &volume))
         {
             root.mark_stale_since(&id, deadline_ms.min(unix_ms()))?;
         }
-        inventory::write(&node.storage, &id, LEAVING, None);
+        inventory::write(&node.volumes, &id, LEAVING, None);
         Ok(())
     })
     .await
 }
 
-async fn set(node: &Arc<Node>, ids: &[String], ahead_ms: Option<u64>) {
+async fn set(node: &Arc<StorageContext>, ids: &[String], ahead_ms: Option<u64>) {
     for id in ids.iter().map(String::to_owned) {
         let (storage, deadline) =
-            (Arc::clone(&node.storage), ahead_ms.map(|ms| (unix_ms() + ms).to_string().into_bytes()));
+            (Arc::clone(&node.volumes), ahead_ms.map(|ms| (unix_ms() + ms).to_string().into_bytes()));
         // A panic has already been logged.
         let _ = tokio::task::spawn_blocking(move || inventory::write(&storage, &id, LEAVING, deadline)).await;
     }

@@ -8,13 +8,14 @@
 //! | [`records`], [`users`] | the volumes in the store, and the jobs that have them |
 //! | [`inventory`], [`registration`] | this node's own list of its volumes, which corrects a restored store |
 //! | [`commands`] | `migd volume` |
-//! | [`survey`], [`deletion`], [`protocol`] | finds and deletes copies on all nodes |
+//! | [`survey`], [`deletion`] | finds and deletes copies on all nodes |
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
 //! | [`health`] | full disks, and full or failed volumes |
 //! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
 //! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
 //! | [`send`], [`receive`] | the two sides of a file transfer; [`transfers`] lists those in progress |
 //! | [`snapshot`] | the state of a job's files in a checkpoint |
+//! | [`containers`] | images and writable layers |
 //!
 //! # Invariants
 //!
@@ -26,6 +27,8 @@
 
 pub mod attach;
 pub mod commands;
+pub mod containers;
+pub mod context;
 pub mod copies;
 pub mod deletion;
 pub mod health;
@@ -34,7 +37,6 @@ pub mod leaving;
 pub mod mounts;
 pub mod paths;
 pub mod plan;
-pub mod protocol;
 pub mod receive;
 pub mod records;
 pub mod registration;
@@ -49,15 +51,15 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind};
 use volumes::StorageError;
 
-use crate::node::Node;
+use self::context::StorageContext;
 
 /// Runs file operations on a blocking thread.
 ///
 /// # Errors
 /// The error of `work`, prefixed with the node's name.
 pub async fn blocking<T: Send + 'static>(
-    node: &Arc<Node>,
-    work: impl FnOnce(&Node) -> Result<T, StorageError> + Send + 'static,
+    node: &Arc<StorageContext>,
+    work: impl FnOnce(&StorageContext) -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let owned = Arc::clone(node);
     let done = tokio::task::spawn_blocking(move || work(&owned)).await.map_err(ApiError::internal)?;

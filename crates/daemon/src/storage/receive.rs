@@ -10,9 +10,10 @@ use api::Reply;
 use identity::LinkEnd;
 use tokio::time::Instant;
 
-use crate::jobs::registry::Phase;
-use crate::migration::shim_link::Link;
+use super::context::StorageContext;
 use crate::node::Node;
+use crate::node::registry::Phase;
+use crate::node::shim_link::Link;
 use crate::peer::PeerStream;
 use crate::peer::protocol::{self, Arriving};
 
@@ -27,18 +28,18 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(600);
 ///
 /// # Errors
 /// If the stream fails before the transfer begins.
-pub async fn take(node: &Arc<Node>, stream: PeerStream, arriving: Arriving) -> io::Result<()> {
+pub async fn take(node: &Arc<StorageContext>, stream: PeerStream, arriving: Arriving) -> io::Result<()> {
     if let Some(job) = arriving.job.as_deref().filter(|_| arriving.needs_files_closed) {
         let deadline = Instant::now() + REMAINS_TIMEOUT;
         let is_leaving = || {
             node.jobs.get(job).is_some_and(|job| !matches!(job.status().phase, Phase::Home { .. } | Phase::Ended(_)))
         };
-        while (is_leaving() || node.migrations.transfers().is_busy_with(job)) && Instant::now() < deadline {
+        while (is_leaving() || node.transfers.is_busy_with(job)) && Instant::now() < deadline {
             tokio::time::sleep(REMAINS_STEP).await;
         }
     }
     super::leaving::settle(node).await;
-    let (link, storage) = (accept(stream).await?, Arc::clone(&node.storage));
+    let (link, storage) = (accept(stream).await?, Arc::clone(&node.volumes));
     let served = tokio::task::spawn_blocking(move || volumes::transfer::serve(link, &storage))
         .await
         .map_err(io::Error::other)?;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use api::{ApiError, CopyStatus, Reply};
 use cluster_addr::{StoredVolume, VolumeRecord};
 
+use super::context::StorageContext;
 use super::{blocking, copies, inventory, leaving, records, survey};
 use crate::node::Node;
 use crate::store::census::Census;
@@ -22,7 +23,7 @@ pub async fn require_complete(node: &Node) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// If the store doesn't respond, or a record changes meanwhile.
-pub async fn register(node: &Arc<Node>, census: &Census) -> Result<(), ApiError> {
+pub async fn register(node: &Arc<StorageContext>, census: &Census) -> Result<(), ApiError> {
     static REGISTERING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _alone = REGISTERING.lock().await;
     let all = records::list(&node.store).await?;
@@ -40,8 +41,8 @@ pub async fn register(node: &Arc<Node>, census: &Census) -> Result<(), ApiError>
 }
 
 /// The volumes in the inventory, after adding those of `own` that an earlier release has brought to the node.
-fn take_stock(node: &Node, own: Vec<VolumeRecord>) -> Vec<VolumeRecord> {
-    let storage = &node.storage;
+fn take_stock(node: &StorageContext, own: Vec<VolumeRecord>) -> Vec<VolumeRecord> {
+    let storage = &node.volumes;
     let entries = inventory::ids(storage, inventory::ENTRY).into_iter().filter_map(|id| inventory::entry(storage, &id));
     let mut known: BTreeMap<_, _> = entries.map(|entry| (entry.record.id.clone(), entry.record)).collect();
     for volume in own {
@@ -53,29 +54,29 @@ fn take_stock(node: &Node, own: Vec<VolumeRecord>) -> Vec<VolumeRecord> {
     known.into_values().collect()
 }
 
-fn has_copy(node: &Node, volume: &VolumeRecord) -> bool {
-    let Ok(path) = node.storage.path(&copies::location(volume)) else { return false };
+fn has_copy(node: &StorageContext, volume: &VolumeRecord) -> bool {
+    let Ok(path) = node.volumes.path(&copies::location(volume)) else { return false };
     match volume.directory() {
         None => path.exists(),
         // A file server that doesn't respond must not hang the registration.
         Some(_) if volumes::remote_mounts().is_ok_and(|all| all.iter().any(|mount| path.starts_with(mount))) => false,
-        Some(_) => node.storage.look_up(&path).is_ok_and(|it| it.mark.is_some_and(|(_, mark)| mark.owner == volume.id)),
+        Some(_) => node.volumes.look_up(&path).is_ok_and(|it| it.mark.is_some_and(|(_, mark)| mark.owner == volume.id)),
     }
 }
 
-async fn register_one(node: &Arc<Node>, census: &Census, volume: VolumeRecord) -> Result<(), ApiError> {
+async fn register_one(node: &Arc<StorageContext>, census: &Census, volume: VolumeRecord) -> Result<(), ApiError> {
     let (store, mut volume) = (&*node.store, volume.moved_to(&node.name));
     // A removal deletes the record, then the inventory's entry, and then the tombstone.
     let (all, removed) = (records::list(store).await?, records::tombstones(store).await?);
     let stored = all.iter().find(|stored| stored.record.id == volume.id);
     if stored.is_some_and(|it| it.record.is_current_on(&node.name))
         || removed.iter().any(|removed| removed.id == volume.id)
-        || inventory::entry(&node.storage, &volume.id).is_none() && !has_copy(node, &volume)
+        || inventory::entry(&node.volumes, &volume.id).is_none() && !has_copy(node, &volume)
     {
         return Ok(());
     }
     let own = volume.clone();
-    let copy = blocking(node, move |node| copies::describe(&node.storage, &node.name, &own)).await;
+    let copy = blocking(node, move |node| copies::describe(&node.volumes, &node.name, &own)).await;
     let transaction = match (stored, copy.map(|copy| copy.map(|copy| copy.state))) {
         (None, Ok(None | Some(CopyStatus::Partial))) => return Ok(()),
         // A stale copy is registered too, because it may be the last. Its mark keeps it from passing for current.
@@ -97,7 +98,7 @@ async fn register_one(node: &Arc<Node>, census: &Census, volume: VolumeRecord) -
 }
 
 /// Whether the node that the store names has the current copy. While it is silent, only its registration counts.
-async fn is_confirmed(node: &Arc<Node>, census: &Census, stored: &StoredVolume) -> bool {
+async fn is_confirmed(node: &Arc<StorageContext>, census: &Census, stored: &StoredVolume) -> bool {
     let Ok(holder) = node.members.find(&stored.record.node).await else { return false };
     match survey::on(node, &holder, vec![stored.record.clone()]).await.as_deref() {
         Ok([Reply::Ok(copy)]) => copy.as_ref().is_some_and(|copy| copy.state == CopyStatus::Current),

@@ -14,11 +14,10 @@ use identity::LinkEnd;
 use tokio::task::JoinHandle;
 use volumes::transfer::Transfer;
 
+use super::context::StorageContext;
 use super::plan::{Planner, Subject};
-use super::transfers::Shared;
-use crate::migration::shim_link::Link;
-use crate::migration::state::Migrations;
-use crate::node::Node;
+use super::transfers::{Shared, Transfers};
+use crate::node::shim_link::Link;
 use crate::peer::Peers;
 use crate::peer::client::wait_until_dead;
 use crate::peer::protocol::{Arriving, PeerRequest};
@@ -26,7 +25,7 @@ use crate::task;
 
 /// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
 pub struct Departure {
-    node: Arc<Node>,
+    node: Arc<StorageContext>,
     planner: Shared,
     /// The job's ID, once its shim may request rounds.
     registered: Option<String>,
@@ -41,7 +40,7 @@ impl Departure {
     /// # Errors
     /// If the target doesn't respond.
     pub async fn connect(
-        node: &Arc<Node>,
+        node: &Arc<StorageContext>,
         target: &NodeAddress,
         arriving: Arriving,
         job: Subject,
@@ -53,7 +52,7 @@ impl Departure {
             wait_until_dead(&watched).await;
             let _ = TcpStream::from(watched).shutdown(Shutdown::Both);
         });
-        let planner = Planner::new(Transfer::new(link, &node.storage), &node.storage, job, storage);
+        let planner = Planner::new(Transfer::new(link, &node.volumes), &node.volumes, job, storage);
         Ok(Departure {
             node: Arc::clone(node),
             planner: Arc::new(Mutex::new(Some(planner))),
@@ -76,7 +75,7 @@ impl Departure {
 
     /// Lets the shim of this job ask for rounds.
     pub fn register(&mut self, job: &str) {
-        self.node.migrations.transfers().planners().insert(job.to_owned(), Arc::clone(&self.planner));
+        self.node.transfers.planners().insert(job.to_owned(), Arc::clone(&self.planner));
         self.registered = Some(job.to_owned());
     }
 
@@ -105,7 +104,7 @@ impl Drop for Departure {
         // This also ends a step that is still running.
         let _ = self.socket.shutdown(Shutdown::Both);
         if let Some(job) = &self.registered {
-            self.node.migrations.transfers().planners().remove(job);
+            self.node.transfers.planners().remove(job);
         }
     }
 }
@@ -134,24 +133,24 @@ pub async fn open(
 ///
 /// # Errors
 /// If a round fails.
-pub async fn catch_up(migrations: &Migrations, job: &str) -> Result<(Duration, u64), ApiError> {
-    with(&planner_of(migrations, job)?, Planner::catch_up).await?.map_err(ApiError::internal)
+pub async fn catch_up(transfers: &Transfers, job: &str) -> Result<(Duration, u64), ApiError> {
+    with(&planner_of(transfers, job)?, Planner::catch_up).await?.map_err(ApiError::internal)
 }
 
 /// Brings the target up to date with a paused job, which holds the `late` files too.
 ///
 /// # Errors
 /// If the job has no transfer, as after a restart of the daemon.
-pub async fn finish(migrations: &Migrations, job: &str, late: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
-    with(&planner_of(migrations, job)?, |planner| planner.finish(late)).await
+pub async fn finish(transfers: &Transfers, job: &str, late: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
+    with(&planner_of(transfers, job)?, |planner| planner.finish(late)).await
 }
 
 /// As [`finish`], for the request at the start of a pause, which can't return obstacles.
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] for lasting obstacles.
-pub async fn last_round(migrations: &Migrations, job: &str) -> Result<(), ApiError> {
-    let obstacles = with(&planner_of(migrations, job)?, Planner::last_round).await?;
+pub async fn last_round(transfers: &Transfers, job: &str) -> Result<(), ApiError> {
+    let obstacles = with(&planner_of(transfers, job)?, Planner::last_round).await?;
     let kind = if api::are_transient(&obstacles) { ErrorKind::Unavailable } else { ErrorKind::Conflict };
     match obstacles.first() {
         Some(obstacle) => Err(ApiError::new(kind, &obstacle.message)),
@@ -159,8 +158,8 @@ pub async fn last_round(migrations: &Migrations, job: &str) -> Result<(), ApiErr
     }
 }
 
-fn planner_of(migrations: &Migrations, job: &str) -> Result<Shared, ApiError> {
-    migrations.transfers().planners().get(job).cloned().ok_or_else(ended)
+fn planner_of(transfers: &Transfers, job: &str) -> Result<Shared, ApiError> {
+    transfers.planners().get(job).cloned().ok_or_else(ended)
 }
 
 async fn with<T: Send + 'static>(

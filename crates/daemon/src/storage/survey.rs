@@ -6,9 +6,8 @@ use api::{ApiError, CopyStatus, CopyView, Reply};
 use cluster_addr::{NodeRecord, VolumeRecord};
 use tokio::task::JoinSet;
 
+use super::context::StorageContext;
 use super::{blocking, copies, leaving};
-use crate::membership::heartbeat;
-use crate::node::Node;
 use crate::peer::protocol::{PeerRequest, STORAGE};
 
 /// The nodes' responses about one volume.
@@ -37,11 +36,11 @@ impl Found {
 }
 
 /// The copies of these volumes, in the same order.
-pub async fn all(node: &Arc<Node>, volumes: Vec<VolumeRecord>) -> Vec<Found> {
+pub async fn all(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec<Found> {
     gather(node, volumes, |node, member, volumes| async move { on(&node, &member, volumes).await }).await
 }
 
-pub async fn one(node: &Arc<Node>, volume: &VolumeRecord) -> Found {
+pub async fn one(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Found {
     all(node, vec![volume.clone()]).await.pop().expect("each volume has a result")
 }
 
@@ -50,7 +49,7 @@ pub async fn one(node: &Arc<Node>, volume: &VolumeRecord) -> Found {
 /// # Errors
 /// If it doesn't respond.
 pub async fn on(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     member: &NodeRecord,
     volumes: Vec<VolumeRecord>,
 ) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
@@ -64,27 +63,27 @@ pub async fn on(
 }
 
 /// This node's copy of each volume.
-pub async fn here(node: &Arc<Node>, volumes: Vec<VolumeRecord>) -> Vec<Reply<Option<CopyView>>> {
+pub async fn here(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec<Reply<Option<CopyView>>> {
     leaving::settle(node).await;
     let mut copies = Vec::new();
     for volume in volumes {
-        copies.push(blocking(node, move |node| copies::describe(&node.storage, &node.name, &volume)).await.into());
+        copies.push(blocking(node, move |node| copies::describe(&node.volumes, &node.name, &volume)).await.into());
     }
     copies
 }
 
 /// Runs `ask` for all nodes at once, and groups the responses by volume.
 pub async fn gather<T, F>(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     volumes: Vec<VolumeRecord>,
-    ask: impl Fn(Arc<Node>, NodeRecord, Vec<VolumeRecord>) -> F,
+    ask: impl Fn(Arc<StorageContext>, NodeRecord, Vec<VolumeRecord>) -> F,
 ) -> Vec<Found<T>>
 where
     T: Send + 'static,
     F: Future<Output = Result<Vec<Reply<Option<T>>>, ApiError>> + Send + 'static,
 {
     // A node may just have joined, or been forgotten.
-    heartbeat::refresh(&node.store, &node.members).await;
+    node.members.refresh().await;
     let mut asked = JoinSet::new();
     for member in node.members.all() {
         let response = ask(Arc::clone(node), member.record.clone(), volumes.clone());

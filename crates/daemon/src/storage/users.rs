@@ -6,8 +6,8 @@ use api::{ApiError, JobState};
 use cluster_addr::VolumeRecord;
 use lifecycle::{Custody, Intent};
 
-use crate::jobs::locate::{self, Located};
 use crate::node::Node;
+use crate::node::locate::{self, Located};
 use crate::peer::protocol::MANIFESTS;
 use crate::store::census::Census;
 use crate::store::manifests::Records;

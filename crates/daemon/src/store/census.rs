@@ -11,9 +11,8 @@ use cluster_addr::store::{ClusterStore, Transaction};
 use super::handle::Store;
 use super::keys::RESTORED;
 use super::manifests::{Read, commit};
-use super::restore_record::RestoreRecord;
 use crate::peer::Peers;
-use crate::peer::protocol::MANIFESTS;
+use crate::peer::protocol::{MANIFESTS, RestoreRecord};
 
 /// The value under a node's name is the [`Census::restore`] after which it has registered.
 const REGISTERED: &str = "registered/";

@@ -1,7 +1,7 @@
 //! Clients of the cluster store. The store is served by this daemon, by another daemon over a peer connection, or by
-//! etcd. Its backend can change while the daemon runs ([`super::migrate`]), and [`StoreClient`] follows the change.
+//! etcd. Its backend can change while the daemon runs ([`crate::replication::migrate`]), and [`StoreClient`] follows the change.
 //!
-//! If the cluster's nodes run etcd themselves ([`super::replicas`]), only those nodes connect to it. Other nodes send
+//! If the cluster's nodes run etcd themselves ([`crate::replication::replicas`]), only those nodes connect to it. Other nodes send
 //! their requests to them, so that their writes are authorized ([`access`]).
 
 use std::net::SocketAddr;

@@ -1,13 +1,13 @@
 //! Keys of the records that describe the store itself. Only nodes with direct access to the store may write them
 //! ([`super::access`]).
 
-/// The nodes that hold a replica ([`super::replicas`]).
+/// The nodes that hold a replica ([`crate::replication::replicas`]).
 pub const REPLICAS: &str = "replicas";
 /// The join tokens, if the store is replicated ([`crate::pki::tokens`]).
 pub const TOKENS: &str = "tokens";
-/// Marks an etcd as the target of an unfinished store migration. The value is the cluster's ID ([`super::migrate`]).
+/// Marks an etcd as the target of an unfinished store migration. The value is the cluster's ID ([`crate::replication::migrate`]).
 pub const MIGRATING: &str = "migrating";
-/// Records that the store was restored from a backup ([`super::restore`]).
+/// Records that the store was restored from a backup ([`crate::replication::restore`]).
 pub const RESTORED: &str = "restored";
 
 /// All of these keys.

@@ -1,30 +1,17 @@
 //! The record of the store's latest restore from a backup.
 
-use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use api::{BackupRecord, unix_ms};
 use cluster_addr::records::{decode, encode};
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::keys::RESTORED;
+use crate::peer::protocol::RestoreRecord;
 
 /// How long nodes get to re-register their jobs after a restore. They learn of it within two heartbeats.
 pub const SETTLE_TIME: Duration = Duration::from_secs(8);
-
-/// Describes a restore of the store from a backup.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreRecord {
-    /// The time of the restore, in milliseconds since the Unix epoch. The latest restore wins.
-    pub at_ms: u64,
-    /// The daemon that serves the restored store; `None` until it has started.
-    pub directory: Option<SocketAddr>,
-    /// The CA's signature of [`RestoreRecord::message`]; empty in an unsecured cluster.
-    #[serde(with = "serde_bytes")]
-    pub signature: Vec<u8>,
-}
 
 impl RestoreRecord {
     /// The signed message. Its wording is part of the protocol.

@@ -27,16 +27,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 
+use crate::machine::firewall::Obstacle;
+use crate::machine::kernel_setup::Requirements;
+use crate::machine::tunnel_check::TunnelState;
 use crate::machine::{Machine, RunningShim, ShimExit};
 use crate::membership::join::JoinMode;
-use crate::network::firewall::Obstacle;
-use crate::network::kernel_setup::Requirements;
-use crate::network::topology::Reach;
-use crate::network::tunnel_check::TunnelState;
 use crate::peer::protocol::{PeerRequest, StoreReply, StoreRequest, StoreResponse};
 use crate::pki::enroll::{self, Enrollment};
 use crate::startup::{Settings, serve};
 use crate::state_dir::write_json;
+use crate::topology::Reach;
 use fake_machine::{FakeHost, FakeMachine, text};
 
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -12,10 +12,11 @@ use lifecycle::Version;
 
 use super::records::{Change, Writer};
 use super::{Failure, Step, shim};
-use crate::jobs::description::Description;
-use crate::jobs::{held_addresses, locate, truncate};
+use crate::jobs::context::JobContext;
+use crate::jobs::held_addresses;
 use crate::network::{gateway, lan_prefixes};
-use crate::node::Node;
+use crate::node::description::Description;
+use crate::node::{Node, locate, truncate};
 use crate::placement::admission;
 use crate::placement::ledger::Claim;
 use crate::storage::attach::{self, Resolved, Start};
@@ -35,7 +36,7 @@ pub struct Ready {
 
 /// See [`lifecycle::Effect::Claim`].
 pub async fn claim(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     writer: &mut Writer,
     step: &Step,
     version: Version,
@@ -45,7 +46,7 @@ pub async fn claim(
     let (id, user) = (&step.description.id, user_of(step));
     let admission = admit(node, writer, step, &definition).await.map_err(refused)?;
     let start = Start {
-        node,
+        node: &node.storage,
         id,
         name: &step.description.name,
         user: user.as_ref(),
@@ -56,8 +57,9 @@ pub async fn claim(
     let mut resolved = Resolved::default();
     let claimed = async {
         resolved.resolve(&start, &mut definition).await.map_err(refused)?;
-        let stale =
-            attach::directory::stale_copies(node, &definition.request, &resolved.storage).await.map_err(refused)?;
+        let stale = attach::directory::stale_copies(&node.storage, &definition.request, &resolved.storage)
+            .await
+            .map_err(refused)?;
         let description = Description { definition: Some(Arc::new(definition.clone())), ..step.description.clone() };
         let record = take_addresses(node, writer, step, &description, version, resolved.claim()).await?;
         let finished = async {
@@ -65,24 +67,24 @@ pub async fn claim(
                 // After the claim: a drain lists the claims after it marks the node, so it either finds this job or
                 // the job is refused here.
                 refuse_if_drained(node, step).await?;
-                gateway::commands::publish(node, &record, &definition.network).await?;
+                gateway::commands::publish(&node.network, &record, &definition.network).await?;
             }
-            gateway::ensure_synced(node).await?;
+            gateway::ensure_synced(&node.network).await?;
             held_addresses::release_used(&node.store, &record).await?;
-            resolved.confirm(node).await?;
+            resolved.confirm(&node.storage).await?;
             describe_run(node, step, definition, &record, resolved.storage.clone(), &stale).await
         };
         finished.await.map_err(refused)
     };
     let claimed = Box::pin(claimed).await;
     if let Err(failure) = &claimed {
-        resolved.abandon(node, matches!(failure, Failure::Store(_))).await;
+        resolved.abandon(&node.storage, matches!(failure, Failure::Store(_))).await;
     }
     claimed.map(|(description, mounts)| (description, Ready { mounts, admission }))
 }
 
 /// See [`lifecycle::Effect::Prepare`].
-pub async fn reuse(node: &Arc<Node>, writer: &Writer, step: &Step) -> Result<(Description, Ready), ApiError> {
+pub async fn reuse(node: &Arc<JobContext>, writer: &Writer, step: &Step) -> Result<(Description, Ready), ApiError> {
     let (description, last) = (&step.description, &step.description.storage);
     let definition = description.require_definition("restarted")?;
     let mut storage = last.storage.clone();
@@ -104,7 +106,7 @@ pub async fn reuse(node: &Arc<Node>, writer: &Writer, step: &Step) -> Result<(De
 
 /// Makes the checks that change nothing, before any volume is touched.
 async fn admit(
-    node: &Node,
+    node: &JobContext,
     writer: &Writer,
     step: &Step,
     definition: &JobDefinition,
@@ -136,7 +138,7 @@ async fn admit(
     if !step.is_new || node.members.is_cached_as_drained() {
         refuse_if_drained(node, step).await?;
     }
-    admission::claim_new(node, definition).await.map(Some)
+    admission::claim_new(&node.placement, definition).await.map(Some)
 }
 
 async fn refuse_if_drained(node: &Node, step: &Step) -> Result<(), ApiError> {
@@ -151,7 +153,7 @@ async fn refuse_if_drained(node: &Node, step: &Step) -> Result<(), ApiError> {
 
 /// Writes the job's claim and manifest, together with `volumes`.
 async fn take_addresses(
-    node: &Node,
+    node: &JobContext,
     writer: &mut Writer,
     step: &Step,
     description: &Description,
@@ -186,7 +188,8 @@ async fn take_addresses(
         let create = Change::Other(Box::new(JobChange::Create(job.clone(), restart.clone())));
         let record = writer.publish(node, description, None, version, create, &std::mem::take(&mut volumes)).await?;
         // Other nodes may still reply for the address that a job has had before.
-        let checked = if restart.of.is_none() { lan_prefixes::check_address(node, &record).await } else { Ok(()) };
+        let checked =
+            if restart.of.is_none() { lan_prefixes::check_address(&node.network, &record).await } else { Ok(()) };
         attempts += 1;
         if checked.is_ok() || job.wanted != AddressChoice::Any || attempts == ADDRESS_ATTEMPTS_MAX {
             return checked.map(|()| record).map_err(Failure::Other);
@@ -199,7 +202,7 @@ async fn take_addresses(
 
 /// Describes the job's next run. The `stale` copies of volumes are hidden from it.
 async fn describe_run(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     step: &Step,
     definition: JobDefinition,
     claim: &JobRecord,

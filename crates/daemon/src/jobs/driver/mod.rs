@@ -21,12 +21,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::description::{Description, StartOptions};
-use super::files::{self, Saved};
-use super::handle::{Input, JobHandle, Reply, Request, Reservation, Status};
+use super::context::JobContext;
 use super::reassigned_addresses;
-use crate::containers::own_volumes;
-use crate::node::Node;
+use crate::node::description::{Description, StartOptions};
+use crate::node::files::{self, Saved};
+use crate::node::handle::{Input, JobHandle, Reply, Request, Reservation, Status};
+use crate::storage::containers::own_volumes;
 
 type Outcome = lifecycle::Outcome<Description>;
 type Failure = lifecycle::Failure<ApiError>;
@@ -38,7 +38,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    pub fn new(node: &Arc<Node>, machine: Machine<Description>) -> Driver {
+    pub fn new(node: &Arc<JobContext>, machine: Machine<Description>) -> Driver {
         let (handle, inputs, status) = JobHandle::new(&node.name, Status::of(&machine));
         let id = &machine.definition().id;
         let effects = Effects {
@@ -71,7 +71,7 @@ impl Driver {
     /// # Errors
     /// Also if the directory can't be written. Nothing is left behind.
     pub async fn receive(
-        node: &Arc<Node>,
+        node: &Arc<JobContext>,
         Saved { state, description }: Saved,
         add_files: impl FnOnce(&JobPaths) -> std::io::Result<()> + Send + 'static,
     ) -> Result<JobHandle, ApiError> {
@@ -216,7 +216,7 @@ impl Step {
 
 /// The resources with which effects are carried out.
 struct Effects {
-    node: Arc<Node>,
+    node: Arc<JobContext>,
     handle: JobHandle,
     paths: JobPaths,
     /// The content of the job's directory, if this driver has written it.
@@ -257,7 +257,7 @@ impl Effects {
                 }
                 Ok(())
             }
-            Effect::DeleteVolumes => own_volumes::remove(&node, id, &self.records.own_volumes(step)).await,
+            Effect::DeleteVolumes => own_volumes::remove(&node.storage, id, &self.records.own_volumes(step)).await,
             Effect::DeleteDirectory => {
                 self.on_disk(step, files::delete_directory).await.map(|()| node.jobs.set_run(id.as_str(), None))
             }

@@ -10,17 +10,19 @@ use cluster_addr::{ClusterError, JobId, JobRecord, Owner};
 use lifecycle::{Intent, Stored, Version, Write};
 
 use super::{Failure, Step};
-use crate::jobs::description::Description;
+use crate::jobs::context::JobContext;
 use crate::jobs::stored_definition::StoredDefinition;
-use crate::jobs::{held_addresses, reassigned_addresses, restart_record};
+use crate::jobs::{held_addresses, reassigned_addresses};
 use crate::network::gateway;
 use crate::node::Node;
+use crate::node::description::Description;
+use crate::peer::protocol::RestoreRecord;
 use crate::storage::attach;
 use crate::store::census::Census;
 use crate::store::handle::Store;
 use crate::store::keys::RESTORED;
 use crate::store::manifests::{self, Manifest, Read, Records, Status, definition_key, manifest_key};
-use crate::store::restore_record::RestoreRecord;
+use crate::store::restart_record;
 
 /// A job's records as its driver last read or wrote them.
 pub struct Writer {
@@ -57,7 +59,7 @@ impl Writer {
         self.records.manifest().map_or_else(|| step.description.own_volumes(), |it| it.own_volumes.clone())
     }
 
-    pub async fn read(&mut self, node: &Node, step: &Step) -> Result<Stored, ApiError> {
+    pub async fn read(&mut self, node: &JobContext, step: &Step) -> Result<Stored, ApiError> {
         let store = &*node.store;
         let client = store.cluster().map(|_| store.client())?;
         let restore = Read::<RestoreRecord>::get(&*client, RESTORED).await;
@@ -72,7 +74,7 @@ impl Writer {
 
     pub async fn write(
         &mut self,
-        node: &Arc<Node>,
+        node: &Arc<JobContext>,
         step: &Step,
         write: Write,
         version: Version,
@@ -128,7 +130,7 @@ impl Writer {
     /// Writes the job's manifest and definition, changes its claim, and applies `also`, all in one transaction.
     pub async fn publish(
         &mut self,
-        node: &Node,
+        node: &JobContext,
         description: &Description,
         exit: Option<api::ExitFile>,
         version: Version,
@@ -182,7 +184,7 @@ impl Writer {
     /// Writes the claim of a job that runs or waits to be restarted, after the store has lost it.
     async fn reclaim(
         &mut self,
-        node: &Arc<Node>,
+        node: &Arc<JobContext>,
         step: &Step,
         mut job: JobRecord,
         version: Version,
@@ -211,7 +213,7 @@ impl Writer {
         tracing::warn!(name = job.name, "restored the job's record, which the store had lost");
         attach::restore_records(&node.store, &node.name, &description.storage.storage).await;
         if let Some(definition) = &description.definition
-            && let Err(error) = gateway::commands::publish(node, &job, &definition.network).await
+            && let Err(error) = gateway::commands::publish(&node.network, &job, &definition.network).await
         {
             tracing::warn!(%error, "can't publish the job's ports again");
         }

@@ -11,16 +11,16 @@ use cluster_addr::JobRecord;
 use host::paths::JobPaths;
 use lifecycle::{Cause, Signal};
 
-use crate::containers::distribution;
-use crate::jobs::files::{self, ignore_missing};
-use crate::jobs::handle::JobHandle;
-use crate::jobs::locate;
-use crate::jobs::registry::{LocalJob, Phase, Registry};
+use crate::jobs::context::JobContext;
 use crate::jobs::supervise::{self, Origin};
 use crate::network::reconcile;
-use crate::node::Node;
+use crate::node::files::{self, ignore_missing};
+use crate::node::handle::JobHandle;
+use crate::node::locate;
+use crate::node::registry::{LocalJob, Phase, Registry};
 use crate::state_dir::write_json;
 use crate::storage::attach;
+use crate::storage::containers::distribution;
 use crate::storage::mounts::{self, Prepared};
 use crate::task;
 
@@ -35,7 +35,7 @@ const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// If the node has not joined its cluster.
-pub fn job_file(node: &Node, spec: JobSpec, claim: &JobRecord) -> Result<JobFile, ApiError> {
+pub fn job_file(node: &JobContext, spec: JobSpec, claim: &JobRecord) -> Result<JobFile, ApiError> {
     let cluster = node.store.cluster()?;
     let prefix_length = |address: IpAddr| {
         cluster.prefix_of(address).map_or(if address.is_ipv4() { 32 } else { 128 }, |prefix| prefix.net.prefix_len())
@@ -58,12 +58,12 @@ pub fn job_file(node: &Node, spec: JobSpec, claim: &JobRecord) -> Result<JobFile
 ///
 /// # Errors
 /// If one is missing.
-pub async fn prepare_mounts(node: &Arc<Node>, storage: JobStorage) -> Result<Prepared, ApiError> {
+pub async fn prepare_mounts(node: &Arc<JobContext>, storage: JobStorage) -> Result<Prepared, ApiError> {
     let lease = match &storage.image {
-        Some(image) => Some(distribution::ensure(node, image).await?),
+        Some(image) => Some(distribution::ensure(&node.storage, image).await?),
         None => None,
     };
-    let mut prepared = attach::blocking(node, |node| Ok(mounts::prepare(&node.storage, storage))).await??;
+    let mut prepared = attach::blocking(&node.storage, |node| Ok(mounts::prepare(&node.volumes, storage))).await??;
     prepared.file.layers = lease.as_ref().map(images::Image::layers).unwrap_or_default();
     Ok(Prepared { lease, ..prepared })
 }
@@ -86,7 +86,7 @@ pub fn keep_attached(job: &Arc<LocalJob>, Prepared { images, lease: _lease, .. }
 /// # Errors
 /// If the shim can't be executed. The job's last run is then as it was.
 pub async fn start(
-    node: &Arc<Node>,
+    node: &Arc<JobContext>,
     handle: &JobHandle,
     mounts: Prepared,
     cause: Option<Cause>,
@@ -98,7 +98,7 @@ pub async fn start(
     let listener = tokio::task::spawn_blocking(move || prepare_directory(&starting, is_again)).await;
     let started = listener.map_err(ApiError::internal)?.and_then(|listener| {
         node.jobs.set_run(job.id(), Some(Arc::clone(&job)));
-        reconcile::apply(node);
+        reconcile::apply(&node.network);
         node.machine.start_shim(&job.paths, listener, EnvironmentFile::create(&job.file.spec.env)?)
     });
     match started {

@@ -11,13 +11,12 @@ use cluster_addr::JobRecord;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use super::{GatewayHealth, records};
-use crate::jobs::launch::too_old;
-use crate::jobs::locate;
-use crate::membership::heartbeat;
-use crate::membership::view::Member;
-use crate::node::Node;
-use crate::peer::protocol::{NETWORK, PeerRequest};
+use super::records;
+use crate::network::context::NetworkContext;
+use crate::node::members::Member;
+use crate::node::{Node, locate};
+use crate::obstacles::too_old;
+use crate::peer::protocol::{GatewayHealth, NETWORK, PeerRequest, PortRecord};
 
 /// How long another node may take to apply the settings, or to report a job's connections.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Why the request failed.
-pub async fn handle(node: &Arc<Node>, request: GatewayRequest) -> Result<Value, ApiError> {
+pub async fn handle(node: &Arc<NetworkContext>, request: GatewayRequest) -> Result<Value, ApiError> {
     match request {
         GatewayRequest::Nat(wanted) => {
             node.store.cluster()?;
@@ -102,11 +101,11 @@ fn named(node: &Node, job: &JobRecord, network: &JobNetwork) -> Vec<GatewayConne
 ///
 /// # Errors
 /// If another job or a program on a node has one of the ports. Releasing the job's record frees the rest.
-pub async fn publish(node: &Arc<Node>, job: &JobRecord, rules: &NetworkRules) -> Result<(), ApiError> {
+pub async fn publish(node: &Arc<NetworkContext>, job: &JobRecord, rules: &NetworkRules) -> Result<(), ApiError> {
     if rules.publish.is_empty() {
         return super::ensure_synced(node).await;
     }
-    let refusal = |record: &records::PortRecord, cause: String| {
+    let refusal = |record: &PortRecord, cause: String| {
         let (port, transport) = (record.port.node_port, record.port.transport);
         ApiError::new(
             ErrorKind::Conflict,
@@ -130,9 +129,9 @@ pub async fn publish(node: &Arc<Node>, job: &JobRecord, rules: &NetworkRules) ->
 }
 
 /// Makes all live nodes apply the settings. Returns the responses by node, with `None` for an earlier release.
-pub async fn sync_all(node: &Arc<Node>) -> Vec<(String, Option<GatewayHealth>)> {
+pub async fn sync_all(node: &Arc<NetworkContext>) -> Vec<(String, Option<GatewayHealth>)> {
     // A node may have joined since the last heartbeat.
-    heartbeat::refresh(&node.store, &node.members).await;
+    node.members.refresh().await;
     let mut asked = JoinSet::new();
     let is_up = |member: &Member| member.last_seen.is_none() || member.is_alive();
     for member in node.members.all().into_iter().filter(|member| member.record.name == node.name || is_up(member)) {
@@ -150,7 +149,7 @@ pub async fn sync_all(node: &Arc<Node>) -> Vec<(String, Option<GatewayHealth>)> 
 ///
 /// # Errors
 /// If the node or the store doesn't respond.
-pub async fn sync_node(node: &Arc<Node>, other: &NodeAddress) -> Result<Option<GatewayHealth>, ApiError> {
+pub async fn sync_node(node: &Arc<NetworkContext>, other: &NodeAddress) -> Result<Option<GatewayHealth>, ApiError> {
     if other.name == node.name {
         return super::sync(node).await.map(Some);
     }

@@ -12,7 +12,6 @@
 //! | [`commands`] | publishes a job's ports, changes the setting, and reports the connections through a node |
 
 pub mod commands;
-pub mod kernel;
 pub mod needs;
 mod proxy;
 pub mod records;
@@ -24,31 +23,23 @@ use std::time::{Duration, Instant};
 
 use api::{ApiError, Finding, JobNetwork, NetworkRules, ShimRequest};
 use cluster_addr::JobId;
-use serde::{Deserialize, Serialize};
 
-use self::records::{PortRecord, node_port};
+use self::records::node_port;
+use super::context::NetworkContext;
 use super::reconcile;
-use crate::jobs::registry::Phase;
-use crate::membership::view::HEARTBEAT_INTERVAL;
 use crate::node::Node;
+use crate::node::members::HEARTBEAT_INTERVAL;
+use crate::node::registry::Phase;
+use crate::peer::protocol::GatewayHealth;
 
 /// Interval between readings of the store.
 const READ_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Response to [`crate::peer::protocol::PeerRequest::SyncGateway`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GatewayHealth {
-    /// Why the node's gateway could not be configured.
-    pub failure: Option<String>,
-    /// The published ports that the node could not bind, with the errors.
-    pub unbound: Vec<(PortRecord, String)>,
-}
 
 /// Reads the settings from the store, and applies them.
 ///
 /// # Errors
 /// If the store is unreachable.
-pub async fn sync(node: &Arc<Node>) -> Result<GatewayHealth, ApiError> {
+pub async fn sync(node: &Arc<NetworkContext>) -> Result<GatewayHealth, ApiError> {
     node.store.cluster()?;
     let mut proxies = node.gateways.proxies.lock().await;
     let exists = |job: &JobId| node.job_cache.get(job.as_str()).is_some();
@@ -75,13 +66,13 @@ pub async fn sync(node: &Arc<Node>) -> Result<GatewayHealth, ApiError> {
 ///
 /// # Errors
 /// As [`sync`].
-pub async fn ensure_synced(node: &Arc<Node>) -> Result<(), ApiError> {
+pub async fn ensure_synced(node: &Arc<NetworkContext>) -> Result<(), ApiError> {
     let is_known = node.gateways.state().settings.is_some();
     if is_known { Ok(()) } else { sync(node).await.map(drop) }
 }
 
 /// The problems of this node's gateway.
-pub fn health(node: &Node) -> GatewayHealth {
+pub fn health(node: &NetworkContext) -> GatewayHealth {
     let failure = node.machine.gateway_status().and_then(|status| status.failure);
     let state = node.gateways.state();
     let record = |port| state.settings.as_ref()?.ports.get(port).cloned();
@@ -99,7 +90,7 @@ pub fn failure_finding(node: &str, failure: &str) -> Finding {
 }
 
 /// Configures the kernel if the settings or the nodes have changed.
-fn apply_changes(node: &Node) {
+fn apply_changes(node: &NetworkContext) {
     let wanted = (needs::peers(node), needs::of_gateway(node));
     let former = std::mem::replace(&mut node.gateways.state().applied, wanted.clone());
     if former != wanted {
@@ -108,7 +99,7 @@ fn apply_changes(node: &Node) {
 }
 
 /// Follows the settings and the nodes. Never returns.
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch(node: Arc<NetworkContext>) {
     let mut rules = HashMap::new();
     let mut next_read = Instant::now();
     loop {
@@ -144,7 +135,7 @@ async fn learn_rules(node: &Node, rules: &mut HashMap<String, NetworkRules>) -> 
 }
 
 /// Claims the ports of local jobs that the store lacks, as after a restore of the job or of the store.
-async fn reclaim(node: &Arc<Node>, rules: &HashMap<String, NetworkRules>) -> Result<(), ApiError> {
+async fn reclaim(node: &Arc<NetworkContext>, rules: &HashMap<String, NetworkRules>) -> Result<(), ApiError> {
     let published = rules.iter().filter(|(_, rules)| !rules.publish.is_empty());
     let jobs: Vec<_> = published.filter_map(|(id, rules)| Some((node.job_cache.get(id)?, rules))).collect();
     let mut conflicts = BTreeMap::new();

@@ -7,18 +7,18 @@ use api::{GatewayId, NodeAddress};
 use cluster_addr::NodeRecord;
 use node_net::gateway::PortForward;
 
-use super::kernel::GatewayNeeds;
-use super::records::PortRecord;
-use crate::membership::view::Member;
-use crate::node::Node;
+use crate::machine::gateway::GatewayNeeds;
+use crate::network::context::NetworkContext;
+use crate::node::members::Member;
+use crate::peer::protocol::PortRecord;
 
 /// UDP flows move to another gateway when theirs has not responded for this long. That changes their source address, so
 /// a restart of a daemon must not cause it.
 const DOWN_AFTER: Duration = Duration::from_secs(30);
 
 /// The other nodes, and whether each is reached through the tunnel.
-pub fn peers(node: &Node) -> Vec<(NodeAddress, bool)> {
-    let topology = node.network.topology();
+pub fn peers(node: &NetworkContext) -> Vec<(NodeAddress, bool)> {
+    let topology = node.topology();
     let others = node.members.filter_map(|member| (member.record.name != node.name).then(|| member.record.clone()));
     let describe = |NodeRecord { name, peer, hops }| {
         let is_tunnelled = topology.is_tunnelled(&name);
@@ -28,7 +28,7 @@ pub fn peers(node: &Node) -> Vec<(NodeAddress, bool)> {
 }
 
 /// The required state of the gateway; `None` until the store has been read.
-pub fn of_gateway(node: &Node) -> Option<GatewayNeeds> {
+pub fn of_gateway(node: &NetworkContext) -> Option<GatewayNeeds> {
     let forward = |record: &PortRecord, address| {
         let to = SocketAddr::new(address, record.port.job_port);
         let mut forward = PortForward::new(record.port.transport as u8, record.port.node_port, to);
@@ -47,7 +47,7 @@ pub fn of_gateway(node: &Node) -> Option<GatewayNeeds> {
         is_used: settings.nat.is_some() || !settings.ports.is_empty(),
         translates: settings.nat == Some(true),
         ports: bound.flat_map(|record| record.addresses.iter().map(|address| forward(record, *address))).collect(),
-        routed: node.network.entry(),
+        routed: node.entry(),
         down: down.into_iter().collect(),
     })
 }

@@ -18,7 +18,8 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::records::{NodePort, PortRecord};
+use super::records::NodePort;
+use crate::peer::protocol::PortRecord;
 use crate::task;
 
 /// The most clients that one port relays at once.

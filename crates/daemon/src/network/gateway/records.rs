@@ -4,13 +4,14 @@
 //! and any node removes the records that are left.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
-use api::{AllowRule, NetworkRules, PublishedPort, Transport};
+use api::{NetworkRules, PublishedPort, Transport};
 use cluster_addr::records::{decode, encode, job_key};
 use cluster_addr::store::{ClusterStore, Expect, Outcome, StoreError, Transaction};
 use cluster_addr::{JobId, JobRecord};
 use serde::{Deserialize, Serialize};
+
+use crate::peer::protocol::PortRecord;
 
 const PREFIX: &str = "gateway/";
 const NAT_KEY: &str = "gateway/nat";
@@ -30,19 +31,6 @@ pub struct Settings {
 #[derive(Debug, Serialize, Deserialize)]
 struct NatRecord {
     enabled: bool,
-}
-
-/// A published port.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PortRecord {
-    pub job: JobId,
-    /// The job's name.
-    pub name: String,
-    /// The job's addresses, IPv4 first.
-    pub addresses: Vec<IpAddr>,
-    pub port: PublishedPort,
-    /// The job's access rules.
-    pub allow: Vec<AllowRule>,
 }
 
 impl PortRecord {

@@ -7,9 +7,10 @@ use std::time::Instant;
 use api::NodeAddress;
 use tokio::sync::Notify;
 
-use super::kernel::GatewayNeeds;
 use super::proxy::Proxies;
-use super::records::{NodePort, PortRecord, Settings};
+use super::records::{NodePort, Settings};
+use crate::machine::gateway::GatewayNeeds;
+use crate::peer::protocol::PortRecord;
 
 /// The gateway state that a daemon's tasks share.
 #[derive(Debug)]

@@ -7,14 +7,14 @@ use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 
 use super::fetch::{self, Fetched};
 use super::{directory, fallback};
-use crate::node::Node;
+use crate::storage::context::StorageContext;
 use crate::storage::copies::Gap;
 use crate::storage::{records, registration, survey};
 use crate::store::census::Census;
 
 /// The job that is to start.
 pub struct Start<'a> {
-    pub node: &'a Arc<Node>,
+    pub node: &'a Arc<StorageContext>,
     pub id: &'a JobId,
     pub name: &'a str,
     pub user: Option<&'a User>,

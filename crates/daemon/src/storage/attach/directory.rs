@@ -14,8 +14,9 @@ use volumes::{CopyState, Mark};
 
 use super::fallback;
 use crate::ids;
-use crate::migration::obstacles::quoted;
 use crate::node::Node;
+use crate::obstacles::quoted;
+use crate::storage::context::StorageContext;
 use crate::storage::records::{list, refuse_if_used, user_of};
 use crate::storage::{blocking, copies};
 
@@ -57,7 +58,11 @@ pub fn overlap(one: &str, other: &str) -> bool {
 ///
 /// # Errors
 /// If the directory overlaps another volume, is a stale copy of an unknown volume, or matches several volumes.
-pub async fn find(node: &Arc<Node>, path: &str, allow_stale_ms: Option<u64>) -> Result<Option<StoredVolume>, ApiError> {
+pub async fn find(
+    node: &Arc<StorageContext>,
+    path: &str,
+    allow_stale_ms: Option<u64>,
+) -> Result<Option<StoredVolume>, ApiError> {
     let (mut same_path, mark) = look_up(node, path).await?;
     if let Some(stored) = take_own(node, &mut same_path, mark.as_ref()) {
         return Ok(Some(stored));
@@ -83,7 +88,11 @@ pub async fn find(node: &Arc<Node>, path: &str, allow_stale_ms: Option<u64>) -> 
 ///
 /// # Errors
 /// As mkdir(2).
-pub async fn create(node: &Arc<Node>, volume: &VolumeRecord, user: Option<&User>) -> Result<Vec<PathBuf>, ApiError> {
+pub async fn create(
+    node: &Arc<StorageContext>,
+    volume: &VolumeRecord,
+    user: Option<&User>,
+) -> Result<Vec<PathBuf>, ApiError> {
     let (path, volume) = (volume.name(), volume.clone());
     let missing = Vec::from_iter(Path::new(path).ancestors().take_while(|it| !it.exists()).map(Path::to_owned));
     let is_created = !missing.is_empty();
@@ -95,11 +104,11 @@ pub async fn create(node: &Arc<Node>, volume: &VolumeRecord, user: Option<&User>
         })?;
     }
     blocking(node, move |node| {
-        if let Some(root) = node.storage.open(&copies::location(&volume))?
+        if let Some(root) = node.volumes.open(&copies::location(&volume))?
             && root.mark()?.is_none()
         {
-            node.storage.set_created(&volume.id, is_created.then_some(&root));
-            copies::adopt(&node.storage, &volume, &root)?;
+            node.volumes.set_created(&volume.id, is_created.then_some(&root));
+            copies::adopt(&node.volumes, &volume, &root)?;
         }
         Ok(missing)
     })
@@ -110,7 +119,7 @@ pub async fn create(node: &Arc<Node>, volume: &VolumeRecord, user: Option<&User>
 ///
 /// # Errors
 /// If the directory is marked, or overlaps a volume.
-pub async fn require_unmarked(node: &Arc<Node>, path: &str) -> Result<(), ApiError> {
+pub async fn require_unmarked(node: &Arc<StorageContext>, path: &str) -> Result<(), ApiError> {
     if look_up(node, path).await?.1.is_none() {
         return Ok(());
     }
@@ -122,7 +131,7 @@ pub async fn require_unmarked(node: &Arc<Node>, path: &str) -> Result<(), ApiErr
 ///
 /// # Errors
 /// If the directory is missing, overlaps another volume, or is a stale copy.
-pub async fn of_running_job(node: &Arc<Node>, path: &str) -> Result<VolumeRecord, ApiError> {
+pub async fn of_running_job(node: &Arc<StorageContext>, path: &str) -> Result<VolumeRecord, ApiError> {
     if !Path::new(path).is_dir() {
         return Err(ApiError::new(ErrorKind::Conflict, format!("{path} is not a directory on node {}", node.name)));
     }
@@ -144,7 +153,7 @@ pub async fn of_running_job(node: &Arc<Node>, path: &str) -> Result<VolumeRecord
 /// # Errors
 /// If the job's working directory or one of its arguments lies in one, or in any directory that is marked as stale.
 pub async fn stale_copies(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     request: &RunRequest,
     storage: &api::JobStorage,
 ) -> Result<Vec<PathBuf>, ApiError> {
@@ -158,10 +167,10 @@ pub async fn stale_copies(
     let named: Vec<PathBuf> =
         words.filter(|word| word.starts_with('/')).take(256).chain([&*request.cwd]).map(Into::into).collect();
     let (stale, used) = blocking(node, move |node| {
-        let old = volumes.iter().filter(|stored| copies::has_old_directory(&node.storage, &node.name, &stored.record));
+        let old = volumes.iter().filter(|stored| copies::has_old_directory(&node.volumes, &node.name, &stored.record));
         let stale: Vec<PathBuf> = old.map(|stored| stored.record.name().into()).collect();
         let marked = |path: &Path| {
-            let (depth, mark) = node.storage.look_up(path).ok()?.mark?;
+            let (depth, mark) = node.volumes.look_up(path).ok()?.mark?;
             let root: PathBuf = path.components().take(depth + 1).collect();
             (root.is_dir() && (mark.state != CopyState::Complete || stale.contains(&root))).then_some(root)
         };
@@ -182,9 +191,9 @@ pub async fn stale_copies(
 }
 
 /// The volumes that have this path, and the directory's mark.
-async fn look_up(node: &Arc<Node>, path: &str) -> Result<(Vec<StoredVolume>, Option<Mark>), ApiError> {
+async fn look_up(node: &Arc<StorageContext>, path: &str) -> Result<(Vec<StoredVolume>, Option<Mark>), ApiError> {
     let (owned, depth) = (PathBuf::from(path), Path::new(path).components().count() - 1);
-    let mark = blocking(node, move |node| node.storage.look_up(&owned)).await?.mark;
+    let mark = blocking(node, move |node| node.volumes.look_up(&owned)).await?.mark;
     let (same_path, others): (Vec<_>, Vec<_>) =
         list(&node.store).await?.into_iter().partition(|stored| stored.record.directory() == Some(path));
     let overlaps = |StoredVolume { record, .. }: &&StoredVolume| {

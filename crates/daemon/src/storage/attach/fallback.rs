@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind, JobDefinition, Recovery, RequestedSource, unix_ms};
 use cluster_addr::VolumeRecord;
 
-use crate::node::Node;
+use crate::storage::context::StorageContext;
 use crate::storage::copies::Gap;
 use crate::storage::{records, survey};
 
@@ -33,7 +33,7 @@ impl Absence {
     }
 
     /// The refusal, with the remedies for the existing job of this name, or else for a new one.
-    pub async fn explain(self, node: &Arc<Node>, volume: &VolumeRecord, job: Option<&str>) -> ApiError {
+    pub async fn explain(self, node: &Arc<StorageContext>, volume: &VolumeRecord, job: Option<&str>) -> ApiError {
         let (mut message, mut remedies) = (self.situation, Vec::new());
         if let Some(Gap::Unmounted(_) | Gap::Unexplained) = self.gap {
             remedies.push(format!("mount its disk on node {}", node.name));
@@ -94,7 +94,7 @@ pub fn age(since_ms: u64) -> (String, String) {
 /// # Errors
 /// If the store doesn't respond.
 pub async fn best_nodes(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     definition: &JobDefinition,
     recovery: Recovery,
 ) -> Result<Vec<String>, ApiError> {

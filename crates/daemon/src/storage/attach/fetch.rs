@@ -11,9 +11,10 @@ use volumes::transfer::Conflict;
 
 use super::adopt;
 use super::fallback::Absence;
-use crate::migration::obstacles::{self, Participants, Reason};
 use crate::node::Node;
+use crate::obstacles::{self, Participants, Reason};
 use crate::peer::protocol::{Arriving, PeerRequest, STORAGE};
+use crate::storage::context::StorageContext;
 use crate::storage::leaving::{self, Leaving};
 use crate::storage::plan::{Planner, Subject};
 use crate::storage::records::{self, list, put, user_of};
@@ -32,7 +33,7 @@ pub struct Fetched {
 ///
 /// # Errors
 /// If it is available but can't be copied, or the store doesn't respond.
-pub async fn fetch(node: &Arc<Node>, stored: StoredVolume) -> Result<Fetched, ApiError> {
+pub async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume) -> Result<Fetched, ApiError> {
     let (name, holder) = (stored.record.name().to_owned(), stored.record.node.clone());
     leaving::settle(node).await;
     let (mut situation, mut is_lost) = (
@@ -56,7 +57,7 @@ pub async fn fetch(node: &Arc<Node>, stored: StoredVolume) -> Result<Fetched, Ap
             (Some(stored), _) if stored.record.node == node.name => {
                 let volume = stored.record.clone();
                 let noted = blocking(node, move |node| {
-                    inventory::note(&node.storage, &volume);
+                    inventory::note(&node.volumes, &volume);
                     Ok(volume)
                 });
                 return Ok(Fetched { stored, current: Ok(noted.await?) });
@@ -78,15 +79,15 @@ pub async fn fetch(node: &Arc<Node>, stored: StoredVolume) -> Result<Fetched, Ap
     let current = blocking(node, move |node| {
         let mut absence = Absence { situation, is_lost, since_ms: None, gap: None };
         if volume.is_current_on(&node.name)
-            && let Some(gap) = copies::gap(&node.storage, &volume)?
+            && let Some(gap) = copies::gap(&node.volumes, &volume)?
         {
             return Ok(Err(Absence { situation: gap.message(&node.name, &volume), gap: Some(gap), ..absence }));
         }
-        let root = node.storage.open(&copies::location(&volume))?;
+        let root = node.volumes.open(&copies::location(&volume))?;
         let is_marked = root
             .as_ref()
             .map_or(Ok(false), |root| Ok(root.mark()?.is_some() || !root.supports_marks()? && !root.is_empty()?))?;
-        match copies::describe(&node.storage, &node.name, &volume)? {
+        match copies::describe(&node.volumes, &node.name, &volume)? {
             // Shared storage that isn't mounted shows as an empty directory.
             Some(copy) if copy.state == CopyStatus::Current && (holder == node.name || is_marked) => {
                 return Ok(Ok(volume.moved_to(&node.name)));
@@ -102,7 +103,7 @@ pub async fn fetch(node: &Arc<Node>, stored: StoredVolume) -> Result<Fetched, Ap
 ///
 /// # Errors
 /// If this node is drained too, or the current copy can't be had.
-pub async fn take_over(node: &Arc<Node>, id: &str) -> Result<(), ApiError> {
+pub async fn take_over(node: &Arc<StorageContext>, id: &str) -> Result<(), ApiError> {
     node.members.refuse_if_drained().await?;
     let Some(stored) = records::find(&node.store, id).await? else { return Ok(()) };
     match fetch(node, stored).await?.current {
@@ -113,11 +114,11 @@ pub async fn take_over(node: &Arc<Node>, id: &str) -> Result<(), ApiError> {
 
 /// Records which other nodes see a directory volume on shared storage, so that its job can restart there after this
 /// node is lost.
-pub async fn find_sharing(node: &Arc<Node>, volume: &mut VolumeRecord) {
+pub async fn find_sharing(node: &Arc<StorageContext>, volume: &mut VolumeRecord) {
     let Some(path) = volume.directory().map(std::path::PathBuf::from) else { return };
     for member in node.members.all().into_iter().filter(|member| member.is_alive() && member.record.name != node.name) {
         let other = NodeAddress { name: member.record.name, peer: member.record.peer, hops: member.record.hops };
-        let (path, storage) = (path.clone(), Arc::clone(&node.storage));
+        let (path, storage) = (path.clone(), Arc::clone(&node.volumes));
         let proof = async {
             if node.peers.revision(other.peer).await? < STORAGE {
                 return Ok(false);
@@ -144,7 +145,7 @@ async fn request(node: &Node, holder: std::net::SocketAddr, volume: &VolumeRecor
 ///
 /// # Errors
 /// If this node doesn't have the current copy.
-pub async fn send(node: &Arc<Node>, id: &str, target: &NodeAddress) -> Result<Vec<Obstacle>, ApiError> {
+pub async fn send(node: &Arc<StorageContext>, id: &str, target: &NodeAddress) -> Result<Vec<Obstacle>, ApiError> {
     let missing = || ApiError::new(ErrorKind::NotFound, format!("node {} doesn't have it", node.name));
     let stored = list(&node.store)
         .await?
@@ -156,9 +157,9 @@ pub async fn send(node: &Arc<Node>, id: &str, target: &NodeAddress) -> Result<Ve
         return Ok(vec![Obstacle::new("volume_in_use", format!("job {} uses it", job.name))]);
     }
     let (copy, user) = blocking(node, move |node| {
-        let root = node.storage.open(&copies::location(&volume))?;
+        let root = node.volumes.open(&copies::location(&volume))?;
         let user = root.map_or(Ok(None), |root| root.find_user())?;
-        Ok((copies::describe(&node.storage, &node.name, &volume)?, user))
+        Ok((copies::describe(&node.volumes, &node.name, &volume)?, user))
     })
     .await?;
     copy.filter(|copy| copy.state == CopyStatus::Current).ok_or_else(missing)?;

@@ -10,11 +10,11 @@ use cluster_addr::{JobId, VolumeKind, VolumeRecord};
 use volumes::{Root, StorageError};
 
 use super::{adopt, invalid};
-use crate::containers::distribution;
-use crate::containers::image_files::ImageFiles;
 use crate::ids;
-use crate::jobs::registry::LocalJob;
-use crate::node::Node;
+use crate::node::registry::LocalJob;
+use crate::storage::containers::distribution;
+use crate::storage::containers::image_files::ImageFiles;
+use crate::storage::context::StorageContext;
 use crate::storage::records::{list, put};
 use crate::storage::{blocking, copies};
 
@@ -39,7 +39,7 @@ pub fn own_name(is_layer: bool) -> Result<String, ApiError> {
 /// # Errors
 /// If the name is invalid or taken, or the image can't be formatted.
 pub async fn create(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     name: &str,
     size_bytes: Option<u64>,
     job: Option<JobId>,
@@ -53,7 +53,7 @@ pub async fn create(
     volume.job = job;
     if let Err(error) = put(&node.store, None, &volume).await {
         if error.kind != ErrorKind::Unavailable {
-            blocking(node, move |node| copies::discard_new(&node.storage, &volume)).await?;
+            blocking(node, move |node| copies::discard_new(&node.volumes, &volume)).await?;
         }
         return Err(error);
     }
@@ -65,7 +65,7 @@ pub async fn create(
 ///
 /// # Errors
 /// As [`create`].
-pub async fn create_for(node: &Arc<Node>, name: &str, job: &LocalJob) -> Result<VolumeRecord, ApiError> {
+pub async fn create_for(node: &Arc<StorageContext>, name: &str, job: &LocalJob) -> Result<VolumeRecord, ApiError> {
     create(node, name, None, Some(job.id().parse().map_err(invalid)?)).await
 }
 
@@ -73,13 +73,13 @@ pub async fn create_for(node: &Arc<Node>, name: &str, job: &LocalJob) -> Result<
 ///
 /// # Errors
 /// As [`create`].
-pub async fn format(node: &Arc<Node>, name: &str, size_bytes: Option<u64>) -> Result<VolumeRecord, ApiError> {
+pub async fn format(node: &Arc<StorageContext>, name: &str, size_bytes: Option<u64>) -> Result<VolumeRecord, ApiError> {
     cluster_addr::cluster::check_name(name).map_err(|error| node.store.report_error(error))?;
     let others = list(&node.store).await?;
     let size_bytes = match size_bytes {
         Some(size) if SIZE_BYTES.contains(&size) => size,
         Some(_) => return Err(invalid("a volume's size must be between 16M and 8T")),
-        None => blocking(node, |node| node.storage.own_space())
+        None => blocking(node, |node| node.volumes.own_space())
             .await?
             .total_bytes
             .clamp(*SIZE_BYTES.start(), DEFAULT_SIZE_MAX),
@@ -94,7 +94,7 @@ pub async fn format(node: &Arc<Node>, name: &str, size_bytes: Option<u64>) -> Re
     let device = (first..DEVICES.end).chain(DEVICES).find(is_free).unwrap_or(first);
     let kind = VolumeKind::Managed { name: name.to_owned(), size_bytes, device };
     let volume = VolumeRecord::new(id, kind, node.name.clone(), unix_ms());
-    blocking(node, move |node| node.storage.open_or_create(&copies::location(&volume)).map(|_| volume)).await
+    blocking(node, move |node| node.volumes.open_or_create(&copies::location(&volume)).map(|_| volume)).await
 }
 
 /// Seeds an empty volume from the directory `target` of a container's image, or else of the node.
@@ -102,7 +102,7 @@ pub async fn format(node: &Arc<Node>, name: &str, size_bytes: Option<u64>) -> Re
 /// # Errors
 /// If the files can't be copied.
 pub async fn fill(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     volume: &VolumeRecord,
     target: &str,
     no_copy: bool,
@@ -122,7 +122,7 @@ pub async fn fill(
             Some(found) => found.as_ref().map(|(_, path)| path.as_path()),
             None => Some(covered.as_path()),
         };
-        node.storage.open(&location)?.map_or(Ok(()), |root| seed(&root, covered, no_copy, owner))
+        node.volumes.open(&location)?.map_or(Ok(()), |root| seed(&root, covered, no_copy, owner))
     })
     .await
 }

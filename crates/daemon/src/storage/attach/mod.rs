@@ -31,19 +31,23 @@ pub use self::managed::{create, create_for, own_name};
 use self::request::normalize;
 pub use self::resolved::Resolved;
 pub use super::blocking;
+use super::containers::distribution;
+use super::context::StorageContext;
 use super::records::{self, put, refuse_if_used};
 use super::{copies, inventory, snapshot};
-use crate::containers::distribution;
-use crate::jobs::registry::LocalJob;
-use crate::jobs::restart_record;
-use crate::node::Node;
+use crate::node::registry::LocalJob;
 use crate::store::handle::Store;
+use crate::store::restart_record;
 
 /// The storage of a running job with these directories as further volumes. Nothing is changed: see [`record`].
 ///
 /// # Errors
 /// As [`Resolved::resolve`]. A directory of which this node has only a stale copy is refused.
-pub async fn with_directories(node: &Arc<Node>, job: &LocalJob, paths: &[String]) -> Result<JobStorage, ApiError> {
+pub async fn with_directories(
+    node: &Arc<StorageContext>,
+    job: &LocalJob,
+    paths: &[String],
+) -> Result<JobStorage, ApiError> {
     let mut storage = job.storage();
     let wanted: Vec<_> = paths.iter().map(|path| Mount::new(RequestedSource::Directory(path.clone()), path)).collect();
     for Mount { target, .. } in normalize(&node.paths, &wanted, false)? {
@@ -61,7 +65,7 @@ pub async fn with_directories(node: &Arc<Node>, job: &LocalJob, paths: &[String]
 ///
 /// # Errors
 /// If another job has taken one of them, or the store doesn't respond.
-pub async fn record(node: &Arc<Node>, job: &LocalJob, storage: &JobStorage) -> Result<(), ApiError> {
+pub async fn record(node: &Arc<StorageContext>, job: &LocalJob, storage: &JobStorage) -> Result<(), ApiError> {
     let before = job.storage();
     if *storage == before {
         return Ok(());
@@ -87,7 +91,7 @@ pub async fn record(node: &Arc<Node>, job: &LocalJob, storage: &JobStorage) -> R
 /// # Errors
 /// As [`Resolved::resolve`]; when the job's files aren't as they were.
 pub async fn for_restore(
-    node: &Arc<Node>,
+    node: &Arc<StorageContext>,
     job: &JobId,
     snapshot: StorageSnapshot,
     allow_stale_ms: Option<u64>,
@@ -115,7 +119,7 @@ pub async fn for_restore(
         volume.job = Some(job.clone());
         before.push(stored);
     }
-    blocking(node, move |node| Ok(snapshot::check(&node.storage, &node.name, &snapshot))).await??;
+    blocking(node, move |node| Ok(snapshot::check(&node.volumes, &node.name, &snapshot))).await??;
     for (volume, stored) in storage.volumes().zip(&before) {
         put(&node.store, Some(stored), volume).await?;
         adopt(node, volume).await?;
@@ -145,12 +149,12 @@ pub fn volumes_mut(storage: &mut JobStorage) -> impl Iterator<Item = &mut Volume
 }
 
 /// Marks this node's copy as the current one.
-async fn adopt(node: &Arc<Node>, volume: &VolumeRecord) -> Result<(), ApiError> {
+async fn adopt(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Result<(), ApiError> {
     let volume = volume.clone();
     blocking(node, move |node| {
-        let root = node.storage.open(&copies::location(&volume))?;
-        root.map_or(Ok(()), |root| copies::adopt(&node.storage, &volume, &root))?;
-        inventory::note(&node.storage, &volume);
+        let root = node.volumes.open(&copies::location(&volume))?;
+        root.map_or(Ok(()), |root| copies::adopt(&node.volumes, &volume, &root))?;
+        inventory::note(&node.volumes, &volume);
         Ok(())
     })
     .await

@@ -14,7 +14,7 @@ use cluster_addr::{ClusterError, StoredVolume, VolumeRecord};
 use super::choice::{Blank, Choice, Start};
 use super::directory::{self, Reservation};
 use super::{adopt, fetch, invalid, managed, request};
-use crate::node::Node;
+use crate::storage::context::StorageContext;
 use crate::storage::{blocking, copies, records, registration, survey};
 use crate::store::census::Census;
 use crate::store::manifests;
@@ -79,7 +79,7 @@ impl Resolved {
     ///
     /// # Errors
     /// If a mark can't be written.
-    pub async fn confirm(&mut self, node: &Arc<Node>) -> Result<(), ApiError> {
+    pub async fn confirm(&mut self, node: &Arc<StorageContext>) -> Result<(), ApiError> {
         // A stale copy loses its age with its mark, so its record is no longer undone.
         self.writes
             .retain(|(before, now)| now.job.is_none() || before.as_ref().is_none_or(|it| it.record.id != now.id));
@@ -99,13 +99,13 @@ impl Resolved {
     }
 
     /// Undoes a start that has failed. If the claim `may_arrive` at the store later, the new copies stay.
-    pub async fn abandon(self, node: &Arc<Node>, may_arrive: bool) {
+    pub async fn abandon(self, node: &Arc<StorageContext>, may_arrive: bool) {
         if let Err(error) = self.undo(node, may_arrive).await {
             tracing::warn!(%error, "can't remove the new volumes of a job that did not start");
         }
     }
 
-    async fn undo(mut self, node: &Arc<Node>, may_arrive: bool) -> Result<(), ApiError> {
+    async fn undo(mut self, node: &Arc<StorageContext>, may_arrive: bool) -> Result<(), ApiError> {
         self.writes.retain(|(before, volume)| before.as_ref().is_none_or(|before| before.record != *volume));
         if self.is_claimed && !self.writes.is_empty() {
             let reverse = self.writes.iter().fold(Transaction::default(), |all, (before, volume)| {
@@ -129,7 +129,7 @@ impl Resolved {
         }
         let (created, directories) = (self.created, self.directories);
         blocking(node, move |node| {
-            created.iter().try_for_each(|volume| copies::discard_new(&node.storage, volume))?;
+            created.iter().try_for_each(|volume| copies::discard_new(&node.volumes, volume))?;
             // A directory stays if another program has written to it.
             directories.iter().rev().for_each(|path| drop(std::fs::remove_dir(path)));
             Ok(())

@@ -11,7 +11,7 @@ use volumes::{FileKind, Item, Location, Selection, Status};
 
 use super::files::Entry;
 use super::{Planner, Result, Stage};
-use crate::migration::obstacles::{Reason, quoted};
+use crate::obstacles::{Reason, quoted};
 use crate::storage::paths;
 
 /// How many of a directory's closed files are looked up at the target.

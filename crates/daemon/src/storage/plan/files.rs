@@ -9,7 +9,7 @@ use volumes::transfer::Conflict;
 use volumes::{CopyState, FileKind, Location, Lookup, Mark, Status, Time};
 
 use super::{Planner, Result, Stage};
-use crate::migration::obstacles::Reason;
+use crate::obstacles::Reason;
 use crate::storage::paths;
 
 /// A path that the job uses and that isn't on shared storage, with its status on both nodes.

@@ -24,7 +24,7 @@ use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 
 use super::copies;
 use crate::ids;
-use crate::migration::obstacles::{Participants, Reason};
+use crate::obstacles::{Participants, Reason};
 
 /// Maximum number of rounds while the job runs.
 const ROUNDS_MAX: u32 = 16;

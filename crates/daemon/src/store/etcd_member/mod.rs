@@ -1,11 +1,10 @@
-//! This node's etcd member, for a store that is replicated on the cluster's nodes ([`super::replicas`]).
+//! This node's etcd member, for a store that is replicated on the cluster's nodes ([`crate::replication::replicas`]).
 //!
 //! The member is a child process that stops and starts with the daemon. Its directory holds its data, its log, its
 //! listening sockets, and the [`proxies`] to the other members.
 
 pub mod program;
 pub mod proxies;
-pub mod report;
 pub mod salvage;
 
 use std::collections::BTreeMap;
@@ -27,9 +26,9 @@ use cluster_addr::store::etcd::{Replica, peer_url};
 use crate::machine;
 use crate::peer::Peers;
 use crate::peer::protocol::EtcdEndpoint;
+use crate::peer::protocol::etcd::{EtcdReport, Version};
 use program::DATA;
 use proxies::{PeerProxies, socket};
-use report::{EtcdReport, Version};
 
 /// The member's log, and the size above which it is deleted at the next start.
 const LOG: &str = "etcd.log";

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use super::report::Version;
 use crate::machine;
+use crate::peer::protocol::etcd::Version;
 
 /// The etcd server, from the Debian package `etcd-server`.
 pub const NAME: &str = "etcd";

@@ -1,0 +1,129 @@
+//! Backs up the cluster store and restores it.
+//!
+//! A restored store is an embedded store on the node where `migd cluster restore` ran. The other nodes discover it
+//! there and reconcile it with their running jobs ([`crate::replication::restore`]).
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, bail};
+use api::{ApiError, BACKUP_FORMAT, Backup, BackupRecord, ErrorKind, unix_ms};
+use cluster_addr::records::{CLUSTER_KEY, decode};
+use cluster_addr::store::ClusterStore;
+use cluster_addr::{ClusterRecord, Embedded};
+use host::paths::StatePaths;
+use identity::ca::{self, CertificateAuthority};
+use identity::credentials::write_private;
+use identity::issued_tokens::{self, IssuedTokens};
+
+use crate::node::cluster_file::{self, ClusterFile};
+use crate::peer::Peers;
+use crate::peer::trust::IDENTITY_DIR;
+use crate::replication::{migrate, restore};
+use crate::store::etcd_member::{program, salvage};
+use crate::store::handle::Store;
+use crate::store::{keys, restore_record};
+use crate::{configuration, state_dir};
+
+/// Makes a backup of the store.
+///
+/// # Errors
+/// If the store is unreachable and this node has no replica.
+pub async fn create(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
+    let (listing, is_outdated) = match store.client().list("").await {
+        Ok(listing) => (listing, false),
+        // The quorum is lost, perhaps permanently: read the local replica.
+        Err(error) if store.etcd_member().has_data() => match salvage::list(store.etcd_member()).await {
+            Ok(listing) if listing.entries.iter().all(|entry| entry.key != keys::MIGRATING) => (listing, true),
+            // The store was never migrated to this member.
+            Ok(_) => return Err(store.report_error(error.into())),
+            Err(cause) => {
+                let message = format!("{error}; the local replica can't be read either: {cause:#}");
+                return Err(ApiError::new(ErrorKind::Unavailable, message)
+                    .hint("run the command on another node that `migd nodes` lists with the role `directory`"));
+            }
+        },
+        Err(error) => return Err(store.report_error(error.into())),
+    };
+    let records =
+        listing.entries.into_iter().map(|entry| BackupRecord { key: entry.key, value: entry.versioned.value });
+    let records: Vec<_> = records.collect();
+    let Some(cluster) = records.iter().find(|record| record.key == CLUSTER_KEY) else {
+        return Err(ApiError::internal("the store has no cluster record"));
+    };
+    let cluster: ClusterRecord =
+        decode(CLUSTER_KEY, &cluster.value).map_err(|error| store.report_error(error.into()))?;
+    Ok(Backup {
+        format: BACKUP_FORMAT,
+        release: env!("CARGO_PKG_VERSION").into(),
+        cluster: cluster.id,
+        made_ms: unix_ms(),
+        is_outdated,
+        authority: fs::read_to_string(peers.trust.dir().join(ca::FILE)).ok(),
+        records,
+    })
+}
+
+/// Restores a backup into the state directory of a node whose daemon is stopped. The daemon serves the store once it is
+/// started with `--create` or as a service.
+///
+/// # Errors
+/// If the daemon is running, the node belongs to another cluster, or a file can't be written. The previous store is
+/// then left in place.
+pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
+    if backup.format > BACKUP_FORMAT {
+        bail!("this backup was made by migd {}, and this release can't read it: upgrade migd", backup.release);
+    }
+    let paths = StatePaths::new(state);
+    state_dir::create(paths.root())?;
+    let _lock =
+        state_dir::lock(&paths).context("stop the daemon first (systemctl stop migd); its jobs keep running")?;
+    if let Some(there) = ClusterFile::read(state)?.filter(|there| there.cluster != backup.cluster) {
+        bail!("this node belongs to cluster {}, but the backup is of cluster {}", there.cluster, backup.cluster);
+    }
+    let new = state.join("directory.new");
+    let _ = fs::remove_file(&new);
+    let directory = Embedded::open(&new)?;
+    // Continue at a revision far above that of any earlier store, whose revisions only count changes.
+    directory.continue_at(unix_ms() << 8)?;
+    let mark = restore_record::mark(&backup.records);
+    let kept = backup.records.iter().filter(|record| !keys::ALL.contains(&&*record.key));
+    let mut records: Vec<(&str, &[u8])> = kept.map(|record| (&*record.key, &*record.value)).collect();
+    records.push((keys::RESTORED, &mark));
+    migrate::write_all(&directory, &records).await?;
+    drop(directory);
+
+    let dir = state.join(IDENTITY_DIR);
+    if let Some(text) = &backup.authority
+        && CertificateAuthority::load(&dir)?.is_none()
+    {
+        write_private(&dir, ca::FILE, text.as_bytes())?;
+    }
+    let tokens = backup.records.iter().find(|record| record.key == keys::TOKENS);
+    if let Some(tokens) = tokens.and_then(|record| IssuedTokens::from_text(&record.value).ok()) {
+        write_private(&dir, issued_tokens::FILE, &tokens.to_text())?;
+    }
+    let mut choice = vec!["create = true".to_owned()];
+    if CertificateAuthority::load(&dir)?.is_some() {
+        choice.push("secured = true".into());
+    }
+    configuration::write_bootstrap_file(state, &choice)?;
+    if paths.store_file().exists() {
+        let former = restore::former(&paths);
+        let _ = fs::remove_file(&former);
+        fs::hard_link(paths.store_file(), former)?;
+    }
+    fs::rename(&new, paths.store_file())?;
+    host::durable::sync_entry(&paths.store_file())?;
+    program::kill_leftover(&paths.replica());
+    for left in [state.join(cluster_file::FILE), paths.replica()] {
+        let removed = if left.is_dir() { fs::remove_dir_all(&left) } else { fs::remove_file(&left) };
+        match removed {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(error).with_context(|| format!("can't remove {}", left.display()));
+            }
+            _ => {}
+        }
+    }
+    Ok(host::durable::sync_entry(&paths.replica())?)
+}

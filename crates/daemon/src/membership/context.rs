@@ -1,0 +1,17 @@
+//! The node with the subsystems that follow the nodes of its cluster.
+
+use std::sync::Arc;
+
+use crate::jobs::context::JobContext;
+use crate::load::context::LoadContext;
+use crate::network::context::NetworkContext;
+use crate::node::{Node, extends_node};
+
+pub struct MembershipContext {
+    pub node: Arc<Node>,
+    pub network: Arc<NetworkContext>,
+    pub load: Arc<LoadContext>,
+    pub lifecycle: Arc<JobContext>,
+}
+
+extends_node!(MembershipContext);

@@ -1,0 +1,19 @@
+//! The node with its history and metrics.
+
+use std::sync::Arc;
+
+use super::counters::Counters;
+use super::history::History;
+use crate::load::context::LoadContext;
+use crate::node::{Node, extends_node};
+
+pub struct MonitorContext {
+    pub node: Arc<Node>,
+    pub load: Arc<LoadContext>,
+    /// The records of migrations from and to this node.
+    pub history: History,
+    /// The metrics of migrations from this node.
+    pub counters: Counters,
+}
+
+extends_node!(MonitorContext);

@@ -1,0 +1,130 @@
+//! Discovers a store that was restored from a backup.
+//!
+//! The restored store may be on a different node, so nodes report the latest restore in their heartbeat responses. A
+//! report is trusted if the cluster's CA has signed it. A node that serves the previous store then retires it.
+//!
+//! The backup is out of date, so each node then [sweeps](crate::jobs::sweep). No job starts until the nodes have had
+//! time for that, because its address might be in use.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use cluster_addr::records::{decode, encode};
+use cluster_addr::store::{ClusterStore, Transaction};
+use host::paths::StatePaths;
+use identity::ca::{self, CertificateAuthority};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::node::Node;
+use crate::node::cluster_file::{ClusterFile, save_cluster_file};
+use crate::node::members::Member;
+use crate::peer::protocol::{PeerRequest, Pong, RestoreRecord};
+use crate::peer::{PeerError, Peers};
+use crate::store::client::Backend;
+use crate::store::handle::Store;
+use crate::store::keys::RESTORED;
+
+/// How long to wait for other nodes' reports of a restore before serving the store.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The path to which a superseded store file is moved.
+pub fn former(paths: &StatePaths) -> PathBuf {
+    paths.store_file().with_extension("former")
+}
+
+/// Reads the store's restore record, and signs it if it is new. Returns whether the store was restored on this node
+/// just before this daemon started.
+///
+/// # Errors
+/// If the store is unreachable, or the CA key is missing.
+pub async fn read_record(node: &Arc<Node>) -> anyhow::Result<bool> {
+    let directory = node.store.client();
+    let Some(found) = directory.get(RESTORED).await? else { return Ok(false) };
+    let mut restore: RestoreRecord = decode(RESTORED, &found.value)?;
+    let is_new = restore.directory.is_none();
+    if is_new {
+        restore.directory = Some(node.peer);
+        if let Some(credentials) = node.peers.trust.credentials() {
+            let ca = CertificateAuthority::load(node.peers.trust.dir())?.with_context(|| {
+                format!(
+                    "the backup doesn't contain the CA key: copy identity/{} from another node's state directory \
+                 to this one",
+                    ca::FILE
+                )
+            })?;
+            restore.signature = ca.sign(&restore.message(credentials.cluster()))?;
+        }
+        directory.transact(&Transaction::default().put(RESTORED, encode(&restore))).await?;
+    }
+    let heard = (is_new || restore.at_ms > node.store.last_restore().at_ms()).then(Instant::now);
+    node.store.last_restore().set(Some(restore), heard);
+    Ok(is_new)
+}
+
+/// Whether the cluster's CA has signed the restore. An unsecured cluster trusts its nodes.
+fn is_genuine(peers: &Peers, restore: &RestoreRecord) -> bool {
+    peers.trust.credentials().is_none_or(|credentials| {
+        let message = restore.message(credentials.cluster());
+        ca::verify_signature(credentials.ca_certificate(), &message, &restore.signature)
+    })
+}
+
+/// The store's new location, if one of these responses reports a newer restore on another node.
+fn elsewhere<'a>(node: &Node, responses: impl Iterator<Item = &'a Pong>) -> Option<(SocketAddr, RestoreRecord)> {
+    let newer = responses
+        .filter_map(|pong| pong.restored.clone())
+        .filter(|other| other.at_ms > node.store.last_restore().at_ms());
+    let newest = newer.filter(|other| is_genuine(&node.peers, other)).max_by_key(|other| other.at_ms)?;
+    Some((newest.directory.filter(|directory| *directory != node.peer)?, newest))
+}
+
+/// Retires this node's embedded store or etcd member, if it has one.
+fn retire_local_store(store: &Store, paths: &StatePaths, at: SocketAddr) -> anyhow::Result<()> {
+    tracing::warn!(%at, "the cluster store was restored from a backup on another node");
+    store.etcd_member().delete()?;
+    match std::fs::rename(paths.store_file(), former(paths)) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Before this node serves its store, asks the previously known nodes whether the store was restored elsewhere. Returns
+/// the new location if so.
+///
+/// # Errors
+/// If the previous store can't be moved aside.
+pub async fn find_restored_store(node: &Arc<Node>, saved: &ClusterFile) -> anyhow::Result<Option<SocketAddr>> {
+    let mut asked = JoinSet::new();
+    for peer in saved.nodes.iter().copied().filter(|peer| *peer != node.peer) {
+        let node = Arc::clone(node);
+        asked.spawn(async move {
+            tokio::time::timeout(QUERY_TIMEOUT, node.peers.request::<Pong>(peer, &PeerRequest::Ping)).await
+        });
+    }
+    let responses: Vec<Pong> = asked.join_all().await.into_iter().flatten().flatten().collect();
+    let Some((at, _)) = elsewhere(node, responses.iter()) else { return Ok(None) };
+    retire_local_store(&node.store, &node.paths, at)?;
+    Ok(Some(at))
+}
+
+/// Switches to a store that was restored elsewhere, if one of these heartbeat responses reports one.
+pub async fn follow(node: &Arc<Node>, responses: &[(Member, Result<Pong, PeerError>)]) {
+    let Some((at, restore)) = elsewhere(node, responses.iter().filter_map(|(_, response)| response.as_ref().ok()))
+    else {
+        return;
+    };
+    if let Err(error) = retire_local_store(&node.store, &node.paths, at) {
+        tracing::error!(error = format!("{error:#}"), "can't retire the previous store");
+        return;
+    }
+    node.store.last_restore().set(Some(restore), Some(Instant::now()));
+    node.store.location().change(Backend::Remote(at));
+    if let Ok(cluster) = node.store.cluster() {
+        drop(save_cluster_file(node, &cluster.record()));
+        node.jobs.request_sweep();
+    }
+}

@@ -1,0 +1,73 @@
+//! The node with all of its subsystems.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use api::RequestedLimits;
+
+use crate::balancer::context::BalancerContext;
+use crate::balancer::state::BalancerState;
+use crate::jobs::context::JobContext;
+use crate::load::context::LoadContext;
+use crate::membership::context::MembershipContext;
+use crate::migration::context::MigrationContext;
+use crate::monitor::context::MonitorContext;
+use crate::monitor::history::History;
+use crate::network::context::NetworkContext;
+use crate::node::{Node, extends_node};
+use crate::placement::context::PlacementContext;
+use crate::storage::context::StorageContext;
+
+pub struct Daemon {
+    pub node: Arc<Node>,
+    pub network: Arc<NetworkContext>,
+    pub load: Arc<LoadContext>,
+    pub placement: Arc<PlacementContext>,
+    pub storage: Arc<StorageContext>,
+    pub monitor: Arc<MonitorContext>,
+    pub lifecycle: Arc<JobContext>,
+    pub migrations: Arc<MigrationContext>,
+    pub balancer: Arc<BalancerContext>,
+    pub membership: Arc<MembershipContext>,
+}
+
+extends_node!(Daemon);
+
+impl Daemon {
+    /// Builds the subsystems above `network`. `limits` are the defaults of migrations from this node.
+    pub fn new(network: NetworkContext, limits: RequestedLimits) -> Daemon {
+        let (node, network) = (network.node.clone(), Arc::new(network));
+        let load = Arc::new(LoadContext::new(node.clone(), network.uplinks().to_vec()));
+        let placement = Arc::new(PlacementContext::new(load.clone()));
+        let storage = Arc::new(StorageContext {
+            node: node.clone(),
+            volumes: volumes::Storage::new(&node.name, Path::new("/"), &node.paths.volumes()),
+            images: Default::default(),
+            transfers: Default::default(),
+        });
+        let (history, counters) = (History::open(node.paths.root()), Default::default());
+        let monitor = Arc::new(MonitorContext { node: node.clone(), load: load.clone(), history, counters });
+        let lifecycle = Arc::new(JobContext {
+            node: node.clone(),
+            network: network.clone(),
+            load: load.clone(),
+            placement: placement.clone(),
+            storage: storage.clone(),
+        });
+        let migrations = Arc::new(MigrationContext::new(lifecycle.clone(), monitor.clone(), limits));
+        let balancer = Arc::new(BalancerContext {
+            node: node.clone(),
+            load: load.clone(),
+            placement: placement.clone(),
+            migrations: migrations.clone(),
+            balancer: BalancerState::new(&node.name),
+        });
+        let membership = Arc::new(MembershipContext {
+            node: node.clone(),
+            network: network.clone(),
+            load: load.clone(),
+            lifecycle: lifecycle.clone(),
+        });
+        Daemon { node, network, load, placement, storage, monitor, lifecycle, migrations, balancer, membership }
+    }
+}

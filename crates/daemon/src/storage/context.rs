@@ -1,0 +1,18 @@
+//! The node with its volumes and images.
+
+use std::sync::Arc;
+
+use super::transfers::Transfers;
+use crate::node::{Node, extends_node};
+
+pub struct StorageContext {
+    pub node: Arc<Node>,
+    /// The node's file systems and its copies of volumes.
+    pub volumes: Arc<volumes::Storage>,
+    /// The node's container images, opened on first use.
+    pub images: tokio::sync::OnceCell<Arc<images::Store>>,
+    /// The outgoing file transfers.
+    pub transfers: Transfers,
+}
+
+extends_node!(StorageContext);
