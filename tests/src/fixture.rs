@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use api::{DaemonRequest, DaemonStatus, Exit, JobView, NodeList, SocketPlacement};
-use lab::{Disks, Lab, Moved, Network, Resources, Spec, Storage, remove_abandoned, send_request, unique_name};
+use api::{Exit, JobView, SocketPlacement, request};
+use lab::{Disks, Lab, Moved, Network, Resources, Spec, Storage, call, remove_abandoned, unique_name};
 use sys::namespaces::netns::NetNamespace;
 
 use crate::processes;
@@ -166,11 +166,11 @@ impl Fixture {
         self.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
         let members = &self.lab.layout().nodes;
         let sees_all = |name: &str| {
-            send_request::<NodeList>(&self.lab.control(name), &DaemonRequest::Nodes)
+            call(&self.lab.control(name), &request::Nodes::new())
                 .is_ok_and(|list| list.nodes.iter().filter(|seen| seen.alive).count() == members.len())
         };
         eventually(|| {
-            let status = send_request::<DaemonStatus>(&self.lab.control(node), &DaemonRequest::Status);
+            let status = call(&self.lab.control(node), &request::Status::new());
             let has_joined = status.is_ok_and(|status| status.cluster.is_some());
             if has_joined && members.iter().all(|member| sees_all(&member.name)) {
                 return Ok(());

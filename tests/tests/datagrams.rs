@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use api::{Client, DaemonRequest, JobView, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle};
+use api::{Client, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, request};
 use tests::programs::{go_udp, python_udp};
 use tests::repetitions;
 use tests::signals::uninterrupted;
@@ -64,9 +64,9 @@ fn a_static_echo_server_in_go() {
 fn move_within(fixture: &Fixture, job: &str, limit: Duration) -> anyhow::Result<MigrationOutcome> {
     let mut options = MigrationOptions::default();
     options.limits.max_downtime = Some(limit);
-    let request = DaemonRequest::Migrate { job: job.to_owned(), node: "B".to_owned(), options };
+    let request = request::Migrate::new(job.to_owned(), "B".to_owned(), options);
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let (_, mut events) = Client::new(fixture.lab.control("A")).open::<JobView>(&request).await?;
+        let (_, mut events) = Client::new(fixture.lab.control("A")).stream(&request).await?;
         loop {
             match events.receive::<MigrationEvent>().await? {
                 Some(MigrationEvent::Done(outcome)) => return Ok(outcome),

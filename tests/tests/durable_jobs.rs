@@ -87,7 +87,7 @@ fn a_version_that_has_got_clients_survives_a_power_cut() {
         fixture.migd("B", &words("upgrade web --min-uptime 0 --grace 1h -e VERSION=2")).spawn().expect("migd starts");
     let saved = fixture.file_on("B", fixture.lab.names().state("B").join("jobs").join(&job.id).join("upgrade.json"));
     wait_until("the switch", || {
-        saved.exists() && Python::connect(&fixture, "A", "web").run("os.environ['VERSION']") == "'2'"
+        saved.exists() && Python::connect(&fixture, "A", "web").run("os.environ['VERSION']") == "2"
     });
     fixture.reboot("B");
     upgrade.kill().and_then(|()| upgrade.wait()).expect("it is a child");
@@ -150,6 +150,10 @@ fn only_the_new_version_can_report_that_it_is_ready() {
     expect(&fixture, "A", &[&words("run -d --name web --notify -- /usr/bin/python3 -c")[..], &[chatty]].concat(), 0);
     assert_says(&migd(&fixture, "A", "upgrade web --timeout 4s -- sleep 1000", 4), &["has not sent READY=1"]);
     migd(&fixture, "A", "upgrade web -e VERSION=2", 0);
+    migd(&fixture, "A", "stop web", 0);
+    migd(&fixture, "A", "start --wait web", 0);
+    let silent = migd(&fixture, "A", "run --wait --wait-timeout 4s --notify sleep 1000", 124);
+    assert_says(&silent, &["has not sent READY=1"]);
 }
 
 #[test]

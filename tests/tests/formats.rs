@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use api::{DaemonRequest, Exit, JobList, JobView};
+use api::{Exit, JobListing, JobView, request};
 use checkpoint::descriptors::image::{Kind, OpenFile};
 use checkpoint::image::ProcessState;
 use checkpoint::{ExternalKey, Layout, Preview, TreeImage};
@@ -114,9 +114,9 @@ impl Daemon {
     }
 
     fn jobs(&self) -> Option<BTreeMap<String, JobView>> {
-        let request = DaemonRequest::Jobs { all: true };
-        let list: JobList = lab::send_request(&self.state.path().join("control.sock"), &request).ok()?;
-        Some(list.jobs.into_iter().map(|job| (job.name.clone(), job)).collect())
+        let request = request::Jobs::new(true);
+        let list: JobListing = lab::call(&self.state.path().join("control.sock"), &request).ok()?;
+        Some(list.jobs.into_iter().map(|job| (job.name.clone(), job.base)).collect())
     }
 
     fn migd(&self, arguments: &[&str]) -> (String, String) {

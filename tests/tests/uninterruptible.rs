@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use api::{DaemonRequest, DaemonStatus, Exit, MoveOutcome};
+use api::{Exit, MoveOutcome, request};
 use sys::libc;
 use sys::proc::{Proc, Task};
 use tests::Fixture;
@@ -146,7 +146,7 @@ fn a_job_that_is_paused_for_a_migration_can_be_killed() {
     let job = fixture.run("A", "frozen", &["python3", "-S", "-c", script]);
     fixture.wait_for_log("A", "frozen", "ready");
     let pid = job.pid.expect("it runs").try_into().expect("pids are positive");
-    let status = lab::send_request::<DaemonStatus>(&fixture.lab.control("B"), &DaemonRequest::Status);
+    let status = lab::call(&fixture.lab.control("B"), &request::Status::new());
     let daemon = status.expect("the daemon responds").pid;
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| fixture.lab.try_move("frozen", "A", "B"));

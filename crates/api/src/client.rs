@@ -8,9 +8,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::connection::Connection;
-use crate::daemon::DaemonRequest;
 use crate::frame;
 use crate::reply::{ApiError, Reply};
+use crate::request::Request;
 
 /// The reason why a request to a daemon or shim failed.
 #[derive(Debug, thiserror::Error)]
@@ -53,23 +53,23 @@ impl Client {
         &self.path
     }
 
-    /// Sends a request and returns its single response. The request's documentation names the type `R`.
+    /// Sends a request and returns its single response.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn request<R: DeserializeOwned>(&self, request: &DaemonRequest) -> Result<R, ClientError> {
-        Ok(self.open(request).await?.0)
+    pub async fn call<Q: Request>(&self, request: &Q) -> Result<Q::Response, ClientError> {
+        Ok(self.stream(request).await?.0)
     }
 
     /// Sends a request that starts a stream. Returns the first response, and the connection on which the events follow.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn open<R: DeserializeOwned>(&self, request: &DaemonRequest) -> Result<(R, Connection), ClientError> {
-        self.decode_reply(self.exchange(request.encode()).await?)
+    pub async fn stream<Q: Request>(&self, request: &Q) -> Result<(Q::Response, Connection), ClientError> {
+        self.decode_reply(self.exchange(request.message().encode()).await?)
     }
 
-    /// Like [`Client::open`], for any request type.
+    /// Like [`Client::stream`], for any request type.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -7,8 +7,8 @@ use crate::definition::JobDefinition;
 use crate::job::{Exit, SocketPlacement};
 use crate::run_request::RunRequest;
 
-/// A request to a daemon: the first frame on each connection to `control.sock`. Each variant names the type in its
-/// [`Reply`](crate::Reply).
+/// The wire format of a [`Request`](crate::Request): the first frame on each connection to `control.sock`. It includes
+/// the forms of earlier releases. New operations extend the nested enums that are non-exhaustive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DaemonRequest {
@@ -19,7 +19,7 @@ pub enum DaemonRequest {
     /// [`DaemonRequest::Run`] for a [restricted](RunRequest::is_restricted) job. It is a separate variant, so that an
     /// older daemon rejects it instead of ignoring the restrictions.
     RunRestricted(RunRequest),
-    /// Lists the cluster's jobs. Reply: `JobListing`, which also decodes as a `JobList`.
+    /// Lists the cluster's jobs. Reply: `JobListing`.
     Jobs {
         /// Whether to include jobs that have exited.
         all: bool,
@@ -246,8 +246,8 @@ pub enum DaemonRequest {
     },
     /// [`DaemonRequest::Drain`] with options for each migration.
     DrainWithOptions(super::DrainRequest, super::MigrationOptions),
-    /// Sent by a shim after a long pre-copy of memory, to copy another round of the job's files. Reply: `()`, once the
-    /// round is complete.
+    /// Sent by a shim after a long pre-copy of memory, to copy another round of the job's files. Reply: the
+    /// round's duration and bytes.
     MoreFiles {
         /// The job's full ID.
         job: String,
@@ -276,8 +276,6 @@ pub enum DaemonRequest {
     },
     /// A request about volumes.
     Volumes(super::VolumeRequest),
-    /// A request about the stopped jobs and unused volumes of a node.
-    Idle(super::IdleRequest),
     /// A request about the node's images.
     Images(super::ImageRequest),
     /// Sent by a shim to open an additional connection to the other shim of its migration. Reply: `(Option<LinkKey>,
@@ -329,27 +327,6 @@ pub enum DaemonRequest {
     /// Sent by a shim that is receiving a job, so that its [`DaemonRequest::Transfer`] needs no new connection during
     /// the pause. No reply; the actual request follows on the connection at any time.
     Hold,
-}
-
-impl DaemonRequest {
-    /// The oldest request that starts a job with all of this definition, so that older daemons run what they can.
-    pub fn run(definition: JobDefinition) -> DaemonRequest {
-        if !definition.constraints.is_empty() {
-            return DaemonRequest::Placement(super::PlacementRequest::Run(Box::new(definition)));
-        }
-        if definition.service_option().is_some() {
-            return DaemonRequest::RunDefined(Box::new(definition));
-        }
-        let JobDefinition { request, storage, network, .. } = definition;
-        match request.is_restricted() {
-            _ if !network.is_empty() => DaemonRequest::RunWithNetwork(Box::new(request), storage, network),
-            _ if storage != super::StorageRequest::default() => {
-                DaemonRequest::RunWithStorage(Box::new(request), storage)
-            }
-            true => DaemonRequest::RunRestricted(request),
-            false => DaemonRequest::Run(request),
-        }
-    }
 }
 
 /// Response to [`DaemonRequest::MigrateDirectory`].

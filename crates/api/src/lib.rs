@@ -2,7 +2,7 @@
 //!
 //! There are two kinds of Unix socket:
 //!
-//! * the daemon serves `STATE/control.sock` to the command line and the shims ([`DaemonRequest`]);
+//! * the daemon serves `STATE/control.sock` to the command line and the shims ([`request`]);
 //! * each shim serves `STATE/jobs/ID/shim.sock` to the daemon ([`ShimRequest`]).
 //!
 //! Both use the same framing ([`frame`]: a 32-bit big-endian length, then JSON). Daemons exchange MessagePack over TCP;
@@ -14,10 +14,10 @@
 //! | modules | contents |
 //! | --- | --- |
 //! | [`frame`], `encoding`, `connection`, `client` | framing, file descriptor passing, [`Client`] |
-//! | `daemon`, `shim`, `reply` | requests and the reply |
+//! | [`request`], `daemon`, `shim`, `reply` | requests, their wire format, and the reply |
 //! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads` | the description of a job |
 //! | `container` | the image of a job, and requests about images |
-//! | `definition`, `lifecycle`, `signal`, `health` | how a job is started, stopped, restarted and checked |
+//! | `definition`, `lifecycle`, `signal`, `health`, [`readiness`] | how a job is started, stopped, restarted and checked |
 //! | `status`, [`stats`], [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
@@ -62,7 +62,9 @@ mod net_threads;
 mod network;
 mod placement;
 pub mod port_forward;
+pub mod readiness;
 mod reply;
+pub mod request;
 mod run_request;
 mod shim;
 mod signal;
@@ -125,12 +127,13 @@ pub use network::{
 };
 pub use placement::{BEST_NODE, DisplacedJob, PlacementRequest};
 pub use reply::{ApiError, ErrorKind, Reply};
+pub use request::Request;
 pub use run_request::RunRequest;
 pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener};
 pub use signal::parse_signal;
 pub use status::{
-    DaemonStatus, JobEntry, JobInspection, JobList, JobListing, JobState, JobView, LifecycleReport, NodeList,
-    NodeRoute, NodeView, ServiceStatus, SocketListing, StorageHealth, StoreHealth,
+    DaemonStatus, JobEntry, JobInspection, JobListing, JobState, JobView, LifecycleReport, NodeList, NodeRoute,
+    NodeView, ServiceStatus, SocketListing, StorageHealth, StoreHealth,
 };
 pub use storage::{
     CopyStatus, CopyView, JobStorage, Mount, NodeSource, RequestedSource, Source, StorageFile, StorageRequest,

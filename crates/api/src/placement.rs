@@ -16,6 +16,8 @@ pub enum PlacementRequest {
     /// [`DaemonRequest::Run`](crate::DaemonRequest::Run) for a job with constraints, which an older daemon would
     /// ignore.
     Run(Box<JobDefinition>),
+    /// A request about the stopped jobs and unused volumes of a node.
+    Idle(crate::IdleRequest),
     /// Lists the labels of all nodes that have any. Reply: `BTreeMap<String, Labels>`.
     Labels,
     /// Changes a node's labels, as [`Labels::change`](crate::Labels::change) does. Reply: its `Labels`.

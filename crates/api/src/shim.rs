@@ -187,12 +187,15 @@ pub struct ShimReport {
     /// The job's health, if it has a check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthReport>,
+    /// Whether the job has sent `READY=1`, if this shim has started it with `--notify`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_notified: Option<bool>,
 }
 
 impl ShimReport {
     /// A report with these fields.
     pub fn new(status: ShimStatus, pages_at: Option<String>) -> Self {
-        Self { status, pages_at, health: None }
+        Self { status, pages_at, health: None, has_notified: None }
     }
 }
 

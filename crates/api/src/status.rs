@@ -211,13 +211,13 @@ impl<T> std::ops::Deref for JobEntry<T> {
     }
 }
 
-/// Response to [`crate::DaemonRequest::Jobs`]. It and a [`JobList`] decode as each other.
+/// Response to [`crate::DaemonRequest::Jobs`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JobListing {
     /// The jobs of the cluster.
     pub jobs: Vec<JobEntry>,
-    /// See [`JobList::warnings`].
+    /// The reasons why the list may be incomplete (an unreachable node or store), one sentence each.
     pub warnings: Vec<String>,
     /// The names of the lost jobs that no later job has replaced, even if `jobs` omits exited ones.
     #[serde(default)]
@@ -247,15 +247,6 @@ impl LifecycleReport {
     pub fn new(job: JobEntry) -> LifecycleReport {
         LifecycleReport { job, warnings: Vec::new(), definition: None, own_volumes: Vec::new() }
     }
-}
-
-/// The fields of a [`JobListing`] that every release reports.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobList {
-    /// The jobs of the cluster.
-    pub jobs: Vec<JobView>,
-    /// The reasons why the list may be incomplete (an unreachable node or store), one sentence each.
-    pub warnings: Vec<String>,
 }
 
 /// A node in listings.

@@ -12,8 +12,8 @@ use serde::Serialize;
 use super::disks::{Disks, Storage, namespace};
 use super::layout::{Kind, Member};
 use super::shaping::{self, Shaping};
-use super::{Lab, Network, Resources, Spec, cloud, down, send_request, syslog};
-use api::{DaemonRequest, DaemonStatus};
+use super::{Lab, Network, Resources, Spec, call, cloud, down, syslog};
+use api::{DaemonStatus, request};
 use host::lab_paths::LabNames;
 
 /// Arguments of `migd lab`.
@@ -306,7 +306,7 @@ fn describe(lab: &Lab) -> Status {
     let (layout, names) = (lab.layout(), lab.names());
     let node = |member: &Member| {
         let state = names.state(&member.name);
-        let daemon = send_request(&state.join("control.sock"), &DaemonRequest::Status).ok();
+        let daemon = call(&state.join("control.sock"), &request::Status::new()).ok();
         NodeStatus { member: member.clone(), state, daemon }
     };
     Status {

@@ -1,6 +1,6 @@
 //! Names of earlier releases.
 
-#![allow(missing_docs)]
+#![allow(missing_docs, deprecated)]
 
 use std::path::Path;
 
@@ -16,9 +16,9 @@ pub type BadLink = EmulatedLink;
 #[deprecated(note = "renamed to `DuplexFaults`")]
 pub type BothWays = DuplexFaults;
 
-#[deprecated(note = "renamed to `send_request`")]
+#[deprecated(note = "use `call`")]
 pub fn ask<R: serde::de::DeserializeOwned>(control: &Path, request: &DaemonRequest) -> anyhow::Result<R> {
-    crate::send_request(control, request)
+    send_request(control, request)
 }
 
 #[deprecated(note = "renamed to `unique_name`")]
@@ -43,4 +43,10 @@ impl Layout {
     pub fn directory(&self) -> Option<String> {
         self.store_url()
     }
+}
+
+#[deprecated(note = "use `call`")]
+pub fn send_request<R: serde::de::DeserializeOwned>(control: &Path, request: &DaemonRequest) -> anyhow::Result<R> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    Ok(runtime.block_on(api::Client::new(control).request(request))?)
 }

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use anyhow::{Context, bail};
 
-use super::{Lab, send_request};
+use super::{Lab, call};
 use api::{
-    Client, DaemonRequest, Isolation, JobDefinition, JobList, JobView, MoveEvent, MoveOutcome, MoveSummary, NetThreads,
-    RunRequest, SocketPlacement,
+    Client, Isolation, JobDefinition, JobView, MoveEvent, MoveOutcome, MoveSummary, NetThreads, RunRequest,
+    SocketPlacement, request,
 };
 
 /// A completed migration.
@@ -66,7 +66,7 @@ impl Lab {
         };
         let mut definition = JobDefinition::new(request);
         definition.net_threads = net_threads;
-        send_request(&self.control(node), &DaemonRequest::run(definition))
+        call(&self.control(node), &request::Run::new(definition))
             .with_context(|| format!("can't run {} on node {node}", argv.first().unwrap_or(&"nothing")))
     }
 
@@ -93,8 +93,9 @@ impl Lab {
         let client = Client::new(self.control(from));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
-            let request = DaemonRequest::Move { job: job.to_owned(), node: to.to_owned(), sockets };
-            let (_, mut events) = client.open::<JobView>(&request).await?;
+            let request =
+                request::Migrate::new(job.to_owned(), to.to_owned(), api::MigrationOptions::with_sockets(sockets));
+            let (_, mut events) = client.stream(&request).await?;
             loop {
                 match events.receive::<MoveEvent>().await? {
                     Some(MoveEvent::Done(outcome)) => return Ok(outcome),
@@ -138,8 +139,8 @@ impl Lab {
     /// # Errors
     /// The daemon's error.
     pub fn kill(&self, node: &str, job: &str) -> anyhow::Result<()> {
-        let request = DaemonRequest::Kill { job: job.to_owned(), signal: nix::sys::signal::Signal::SIGKILL as i32 };
-        send_request(&self.control(node), &request).with_context(|| format!("can't kill {job}"))
+        let request = request::Kill::new(job.to_owned(), nix::sys::signal::Signal::SIGKILL as i32);
+        call(&self.control(node), &request).with_context(|| format!("can't kill {job}"))
     }
 
     /// The jobs that a node's daemon lists.
@@ -147,6 +148,6 @@ impl Lab {
     /// # Errors
     /// The daemon's error.
     pub fn jobs(&self, node: &str) -> anyhow::Result<Vec<JobView>> {
-        Ok(send_request::<JobList>(&self.control(node), &DaemonRequest::Jobs { all: true })?.jobs)
+        Ok(call(&self.control(node), &request::Jobs::new(true))?.jobs.into_iter().map(|job| job.base).collect())
     }
 }

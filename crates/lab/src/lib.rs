@@ -39,7 +39,7 @@ use std::process::Child;
 use std::sync::Mutex;
 
 use anyhow::{Context, bail};
-use api::{Client, DaemonRequest};
+use api::{Client, Request};
 use identity::ca::CertificateAuthority;
 use nix::fcntl::{Flock, FlockArg};
 
@@ -445,9 +445,9 @@ impl Drop for Lab {
 ///
 /// # Errors
 /// As [`Client::request`].
-pub fn send_request<R: serde::de::DeserializeOwned>(control: &Path, request: &DaemonRequest) -> anyhow::Result<R> {
+pub fn call<Q: Request>(control: &Path, request: &Q) -> anyhow::Result<Q::Response> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    Ok(runtime.block_on(Client::new(control).request(request))?)
+    Ok(runtime.block_on(Client::new(control).call(request))?)
 }
 
 /// Kills a process (SIGKILL) and reaps it.

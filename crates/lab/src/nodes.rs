@@ -14,8 +14,8 @@ use sys::namespaces::netns::NetNamespace;
 use super::boot::Booted;
 use super::layout::{Layout, Member};
 use super::resources::Allotment;
-use super::{Lab, cgroups, network, processes, send_request};
-use api::{DaemonRequest, DaemonStatus, NodeList};
+use super::{Lab, call, cgroups, network, processes};
+use api::{NodeList, request};
 use host::lab_paths::LabNames;
 
 /// Startup timeout of a daemon. It normally needs tens of milliseconds.
@@ -134,7 +134,7 @@ pub(super) fn wait_until_ready(daemon: &mut Daemon, names: &LabNames) -> anyhow:
     let control = names.state(&daemon.node).join("control.sock");
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
-        if let Ok(status) = send_request::<DaemonStatus>(&control, &DaemonRequest::Status)
+        if let Ok(status) = call(&control, &request::Status::new())
             && status.pid == daemon.pid()
         {
             return Ok(());
@@ -160,8 +160,7 @@ pub(super) fn wait_until_all_known(lab: &Lab) -> anyhow::Result<()> {
 pub(super) fn wait_until_known(lab: &Lab, node: &str) -> anyhow::Result<()> {
     let mut others = lab.layout.nodes.iter().filter(|other| other.name != node);
     let is_up = |other: &Member| {
-        network::is_connected(other)
-            && send_request::<DaemonStatus>(&lab.control(&other.name), &DaemonRequest::Status).is_ok()
+        network::is_connected(other) && call(&lab.control(&other.name), &request::Status::new()).is_ok()
     };
     if others.all(is_up) { wait_until_all_known(lab) } else { Ok(()) }
 }
@@ -169,7 +168,7 @@ pub(super) fn wait_until_known(lab: &Lab, node: &str) -> anyhow::Result<()> {
 fn wait_until_it_sees(lab: &Lab, node: &str, others: &[&str]) -> anyhow::Result<()> {
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
-        let list = send_request::<NodeList>(&lab.control(node), &DaemonRequest::Nodes);
+        let list = call(&lab.control(node), &request::Nodes::new());
         let known = |list: &NodeList| {
             others.iter().all(|other| list.nodes.iter().any(|seen| seen.name == *other && seen.alive))
         };

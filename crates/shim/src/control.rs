@@ -497,6 +497,7 @@ impl Server {
 
     fn report(&self) -> api::ShimReport {
         let mut report = api::ShimReport::new(self.status(), self.shared.pages_at());
+        report.has_notified = *self.shared.upgrades.has_notified.borrow();
         report.health = self.shared.health.report();
         report
     }

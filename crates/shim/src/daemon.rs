@@ -15,7 +15,7 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use serde::de::DeserializeOwned;
 
 use crate::Shared;
-use api::{Channel, DaemonRequest, DaemonStatus, JobOwner, Reply, StoreHealth, TransferReply, frame};
+use api::{Channel, DaemonRequest, DaemonStatus, JobOwner, Reply, Request, StoreHealth, TransferReply, frame, request};
 
 /// How long the daemon may take to respond. It may have to wait for a cluster store that is restarting.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,7 +29,7 @@ static PREPARED: Mutex<Option<(PathBuf, UnixStream)>> = Mutex::new(None);
 ///
 /// # Errors
 /// The daemon doesn't respond in time, or returns an error.
-pub fn request<R: DeserializeOwned>(control: &Path, request: &DaemonRequest) -> io::Result<R> {
+pub fn request<Q: Request>(control: &Path, request: &Q) -> io::Result<Q::Response> {
     request_with_timeout(control, request, RESPONSE_TIMEOUT)
 }
 
@@ -37,16 +37,9 @@ pub fn request<R: DeserializeOwned>(control: &Path, request: &DaemonRequest) -> 
 ///
 /// # Errors
 /// As [`request`].
-pub fn request_with_timeout<R: DeserializeOwned>(
-    control: &Path,
-    request: &DaemonRequest,
-    limit: Duration,
-) -> io::Result<R> {
-    exchange(UnixStream::connect(control)?, request, limit)
-}
-
-fn exchange<R: DeserializeOwned>(stream: UnixStream, request: &DaemonRequest, limit: Duration) -> io::Result<R> {
-    send(&stream, request, limit)?;
+pub fn request_with_timeout<Q: Request>(control: &Path, request: &Q, limit: Duration) -> io::Result<Q::Response> {
+    let stream = UnixStream::connect(control)?;
+    send(&stream, request.message(), limit)?;
     receive(&stream)
 }
 
@@ -81,10 +74,10 @@ fn read_reply<R: DeserializeOwned>(stream: &UnixStream, header: [u8; 4]) -> io::
 /// job, `Conflict` if that shim doesn't expect this node, and `Invalid` if that node runs an older release. A retry may
 /// succeed after any other error.
 pub fn connect(shared: &Shared, node: &str, channel: Channel) -> io::Result<LinkEnd> {
-    let request = DaemonRequest::OpenChannel { job: shared.file.spec.id.clone(), node: node.to_owned(), channel };
+    let request = request::OpenChannel::new(shared.file.spec.id.clone(), node.to_owned(), channel);
     let mut stream = UnixStream::connect(&shared.file.control)?;
     stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-    stream.write_all(&request.encode()?)?;
+    stream.write_all(&request.message().encode()?)?;
     let (header, socket) = read_header_and_descriptor(&stream)?;
     let (key, peer): (Option<LinkKey>, Option<Fingerprint>) = read_reply(&stream, header)?;
     let socket = socket.ok_or_else(|| io::Error::other("the daemon passed no connection"))?;
@@ -144,23 +137,27 @@ pub fn transfer_while(
     home: Option<&str>,
     meanwhile: impl FnOnce(),
 ) -> Ownership {
-    let request = DaemonRequest::Transfer {
-        job: claim.job.clone(),
-        from_epoch: claim.epoch,
-        from_node: claim.source.clone(),
-        to_node: to.to_owned(),
-        home: home.map(str::to_owned),
-    };
+    let request = request::Transfer::new(
+        claim.job.clone(),
+        claim.epoch,
+        claim.source.clone(),
+        to.to_owned(),
+        home.map(str::to_owned),
+    );
     request_ownership(control, &request, meanwhile)
 }
 
 /// Returns the job in `claim` to its source in the cluster store, after the target has promised never to run it.
 pub fn reclaim(control: &Path, claim: &Claim, home: Option<&str>) -> Ownership {
     let home = home.map(str::to_owned);
-    request_ownership(control, &DaemonRequest::Reclaim { job: claim.job.clone(), from_epoch: claim.epoch, home }, || {})
+    request_ownership(control, &request::Reclaim::new(claim.job.clone(), claim.epoch, home), || {})
 }
 
-fn request_ownership(control: &Path, request: &DaemonRequest, meanwhile: impl FnOnce()) -> Ownership {
+fn request_ownership(
+    control: &Path,
+    request: &impl Request<Response = TransferReply>,
+    meanwhile: impl FnOnce(),
+) -> Ownership {
     let stream = match take_prepared(control).map_or_else(|| UnixStream::connect(control), Ok) {
         Ok(stream) => stream,
         Err(error) => {
@@ -168,7 +165,7 @@ fn request_ownership(control: &Path, request: &DaemonRequest, meanwhile: impl Fn
             return Ownership::Unasked;
         }
     };
-    match send(&stream, request, RESPONSE_TIMEOUT).map(|()| meanwhile()).and_then(|()| receive(&stream)) {
+    match send(&stream, request.message(), RESPONSE_TIMEOUT).map(|()| meanwhile()).and_then(|()| receive(&stream)) {
         Ok(TransferReply::Won { epoch }) => Ownership::Won { epoch },
         Ok(TransferReply::Lost { owner, epoch }) => {
             Ownership::Lost { owner: owner.unwrap_or_else(|| "no node".to_owned()), epoch }
@@ -193,7 +190,7 @@ fn request_ownership(control: &Path, request: &DaemonRequest, meanwhile: impl Fn
 /// # Errors
 /// The daemon or the store doesn't respond.
 pub fn owner(control: &Path, job: &str) -> io::Result<Option<JobOwner>> {
-    request(control, &DaemonRequest::Owner { job: job.to_owned() })
+    request(control, &request::Owner::new(job.to_owned()))
 }
 
 /// Checks that the daemon and the cluster store respond. Call this before the pause: without them the migration can't
@@ -202,7 +199,7 @@ pub fn owner(control: &Path, job: &str) -> io::Result<Option<JobOwner>> {
 /// # Errors
 /// A message that says which of the two is unreachable, and why.
 pub fn check(control: &Path) -> Result<(), String> {
-    match request::<DaemonStatus>(control, &DaemonRequest::Status) {
+    match request(control, &request::Status::new()) {
         Err(error) => Err(format!("the source node's daemon does not respond: {error}")),
         Ok(DaemonStatus { directory: StoreHealth::Unreachable { peer, reason }, .. }) => {
             Err(format!("the cluster store at {peer} does not respond: {reason}"))

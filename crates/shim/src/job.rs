@@ -15,7 +15,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::stdio::{ProgramEnds, Stdio};
 use super::upgrade::notify::Notifications;
 use super::{Shared, container, daemon};
-use api::{DaemonRequest, EnvironmentFile, Exit, ExitFile, JobSpec, NetworkRules, NodeSource, ShimEvent, StorageFile};
+use api::{EnvironmentFile, Exit, ExitFile, JobSpec, NetworkRules, NodeSource, ShimEvent, StorageFile, request};
 use host::cgroups::JobCgroup;
 use identity::LinkEnd;
 use netplane::{CaptureSite, NetConfig, NetPlane, PeerNode, ThreadSetting, configure_namespace};
@@ -228,6 +228,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     links.add_routes()?;
     links.announce();
     let notifications = Notifications::open(shared, sandbox.net_namespace());
+    shared.upgrades.has_notified.send_replace(notifications.as_ref().map(|_| false));
     let spawn = if window.is_some() { Sandbox::spawn_on_terminal } else { Sandbox::spawn_as };
     let root = match spawn(&mut sandbox, launch, identity(&shared.file.spec)) {
         Ok(root) => root,
@@ -329,8 +330,8 @@ impl Job {
         if self.home.is_none() {
             self.links.remove_routes();
         }
-        let request = DaemonRequest::JobExited { job: self.shared.file.spec.id.clone(), exit };
-        if let Err(error) = daemon::request::<()>(&self.shared.file.control, &request) {
+        let request = request::JobExited::new(self.shared.file.spec.id.clone(), exit);
+        if let Err(error) = daemon::request(&self.shared.file.control, &request) {
             // A restarted daemon reads the exit status from the file.
             tracing::info!(%error, "can't notify the daemon of the job's exit");
         }

@@ -7,8 +7,8 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use api::{DaemonRequest, JobState, JobView, MigrationEvent, MigrationOptions, MigrationOutcome, ResolvedMove};
-use lab::{Spec, send_request, unique_name};
+use api::{JobState, MigrationEvent, MigrationOptions, MigrationOutcome, ResolvedMove, request};
+use lab::{Spec, call, unique_name};
 use tests::Fixture;
 use tests::nodes::{nft, on_node};
 use tests::processes::{go_on, kill, stop};
@@ -102,11 +102,11 @@ impl Scenario {
         let mut options = MigrationOptions::default();
         options.limits.bandwidth = matches!(moment, Moment::Throttled | Moment::PostCopy).then_some(SLOW_BANDWIDTH);
         options.limits.post_copy = Some(moment == Moment::PostCopy);
-        let request = DaemonRequest::Migrate { job: NAME.to_owned(), node: self.at[1].to_owned(), options };
+        let request = request::Migrate::new(NAME.to_owned(), self.at[1].to_owned(), options);
         let daemon = api::Client::new(self.fixture.lab.control(self.at[0]));
         let (sender, receiver) = mpsc::channel();
         let relay = async move {
-            let (_, mut events) = daemon.open::<JobView>(&request).await?;
+            let (_, mut events) = daemon.stream(&request).await?;
             while let Some(event) = events.receive().await? {
                 sender.send(event)?;
             }
@@ -177,8 +177,7 @@ impl Scenario {
 
     /// Returns the response if the fault is a request to cancel.
     fn inject(&mut self, fault: Fault, lasting: Duration) -> Result<Option<Result<ResolvedMove>>> {
-        let cancel =
-            |control: PathBuf| send_request(&control, &DaemonRequest::CancelMigration { job: NAME.to_owned() });
+        let cancel = |control: PathBuf| call(&control, &request::CancelMigration::new(NAME.to_owned()));
         match fault {
             Fault::Kill(Victim::Daemon(node)) => {
                 let name = self.name(node);

@@ -1,8 +1,10 @@
 //! Serves `migd balance` and `migd node lend`, and the requests of other nodes' balancers.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::request::respond;
 use api::{
     ApiError, BalanceDecision, BalanceMode, BalanceReport, BalanceRequest, BalanceSetting, Cpus, DecisionState,
     ErrorKind, Event, NodeBalance, RequestedLimits, StayingJob,
@@ -12,7 +14,6 @@ use balance::balancer::{Loan, Plan};
 use balance::load::PERIOD;
 use cluster_addr::NodeRecord;
 use cluster_addr::store::StoreError;
-use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -21,8 +22,8 @@ use super::context::BalancerContext;
 use super::state::{BalancerState, Pass};
 use super::{driver, records, transfer};
 use crate::node::Node;
-use crate::peer::protocol::balancer::BalancerRequest;
-use crate::peer::protocol::{BALANCE, PeerRequest};
+use crate::peer::request::{self, BalancerRequest};
+use crate::peer::{Feature, PeerStream};
 
 /// A pass ends on a node that has had nothing to do for this long. The load of new jobs is known by then.
 const QUIET: Duration = Duration::from_secs(5);
@@ -41,20 +42,21 @@ pub async fn handle(node: &Arc<BalancerContext>, request: BalanceRequest) -> Res
     let failed = |error: StoreError| node.store.report_error(error.into());
     match request {
         BalanceRequest::Set(setting) => {
-            records::set_setting(&*store, &setting).await.map(|()| Value::Null).map_err(failed)
+            records::set_setting(&*store, &setting).await.map_err(failed)?;
+            respond::<api::request::SetBalance>(())
         }
         BalanceRequest::Status => {
             let stored = records::setting(&*store).await;
             let setting = stored.as_ref().copied().unwrap_or_else(|_| node.balancer.lock().setting);
             let mut report = ask_all(node, setting, None).await;
             report.warnings.extend(stored.err().map(|error| format!("the setting may be outdated: {error}")));
-            encode(report)
+            respond::<api::request::BalanceStatus>(report)
         }
         BalanceRequest::Once { policy, limits, dry_run } => {
             let mut setting = records::setting(&*store).await.map_err(failed)?;
             setting.mode = if dry_run { BalanceMode::DryRun } else { BalanceMode::On };
             (setting.policy, setting.limits) = (policy.unwrap_or(setting.policy), overlay(limits, &setting.limits));
-            encode(ask_all(node, setting, Some(setting)).await)
+            respond::<api::request::BalanceOnce>(ask_all(node, setting, Some(setting)).await)
         }
         BalanceRequest::Lend { node: name, loan } => {
             check_loan(node, &node.members.find(&name).await?, loan).await?;
@@ -63,33 +65,34 @@ pub async fn handle(node: &Arc<BalancerContext>, request: BalanceRequest) -> Res
             if was_lent != loan.is_some() {
                 node.events.emit(Event::of_node(if was_lent { "unlend" } else { "lend" }, &name));
             }
-            encode(was_lent)
+            respond::<api::request::Lend>(was_lent)
         }
         _ => Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't support the request")),
     }
 }
 
-/// Serves a request of another node.
+/// Responds to another node's request.
 ///
 /// # Errors
-/// If a pass is in progress already.
-pub async fn handle_peer(node: &Arc<BalancerContext>, request: BalancerRequest) -> Result<Value, ApiError> {
+/// If the stream fails.
+pub async fn serve_peer(
+    node: &Arc<BalancerContext>,
+    stream: &mut PeerStream,
+    request: BalancerRequest,
+) -> io::Result<()> {
     let now = node.balancer.now();
     match request {
-        BalancerRequest::Claim(claim) => {
-            encode(node.balancer.lock().balancer.admit(now, &claim).err().map(|rejection| rejection.to_string()))
+        BalancerRequest::ClaimRoom(claim) => {
+            let rejection = node.balancer.lock().balancer.admit(now, &claim).err().map(|it| it.to_string());
+            stream.reply::<request::ClaimRoom>(Ok(rejection)).await
         }
-        BalancerRequest::Release { id, has_arrived } => {
+        BalancerRequest::ReleaseRoom { id, has_arrived } => {
             node.balancer.lock().balancer.release(now, &id, has_arrived);
-            Ok(Value::Null)
+            stream.reply::<request::ReleaseRoom>(Ok(())).await
         }
-        BalancerRequest::Status => encode(status(node)),
-        BalancerRequest::Once(setting) => encode(once(node, *setting).await?),
+        BalancerRequest::BalancerStatus => stream.reply::<request::BalancerStatus>(Ok(status(node))).await,
+        BalancerRequest::BalanceOnce(setting) => stream.reply::<request::BalanceOnce>(once(node, *setting).await).await,
     }
-}
-
-fn encode(value: impl Serialize) -> Result<Value, ApiError> {
-    host::json::to_value(value).map_err(ApiError::internal)
 }
 
 /// Takes the limits that `limits` doesn't set from `base`.
@@ -110,7 +113,9 @@ async fn check_loan(node: &Node, lent: &NodeRecord, loan: Option<Loan>) -> Resul
         return Err(ApiError::new(ErrorKind::Invalid, format!("node {} would never take a guest", lent.name))
             .hint(format!("to keep all jobs off it: migd drain {}", lent.name)));
     }
-    if lent.name != node.name && node.peers.revision(lent.peer).await.is_ok_and(|revision| revision < BALANCE) {
+    if lent.name != node.name
+        && node.peers.features(lent.peer).await.is_ok_and(|features| !features.has(Feature::Balance))
+    {
         let message = format!("node {} runs an older release of migd, which can't evict guests", lent.name);
         return Err(ApiError::new(ErrorKind::Conflict, message).hint(format!("update migd on node {}", lent.name)));
     }
@@ -152,17 +157,17 @@ async fn ask(
     other: &NodeRecord,
     pass: Option<BalanceSetting>,
 ) -> Result<NodeBalance, ApiError> {
-    if other.name != node.name && node.peers.revision(other.peer).await? < BALANCE {
+    if other.name != node.name && !node.peers.supports(other.peer, Feature::Balance).await? {
         let message = "it runs an older release of migd, and takes no part in balancing";
         return Err(ApiError::new(ErrorKind::Conflict, message));
     }
     match (other.name == node.name, pass) {
         (true, None) => Ok(status(node)),
         (true, Some(setting)) => once(node, setting).await,
-        (false, None) => Ok(node.peers.request(other.peer, &PeerRequest::Balancer(BalancerRequest::Status)).await?),
+        (false, None) => Ok(node.peers.request(other.peer, request::BalancerStatus).await?),
         (false, Some(setting)) => {
-            let request = PeerRequest::Balancer(BalancerRequest::Once(Box::new(setting)));
-            Ok(node.peers.request_without_timeout(other.peer, &request).await?)
+            let request = request::BalanceOnce(Box::new(setting));
+            Ok(node.peers.request_without_timeout(other.peer, request).await?)
         }
     }
 }

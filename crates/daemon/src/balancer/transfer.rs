@@ -15,8 +15,7 @@ use super::context::BalancerContext;
 use crate::migration::preflight::{self, Checked};
 use crate::migration::source::{self, Destination};
 use crate::node::{Node, locate};
-use crate::peer::protocol::PeerRequest;
-use crate::peer::protocol::balancer::BalancerRequest;
+use crate::peer::request::{self};
 
 /// How long a target may take to respond to a claim.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,8 +106,8 @@ async fn claim_and_migrate(
     let Some(target) = node.members.get(to) else {
         return Outcome::Rejected(format!("node {to} has left the cluster"));
     };
-    let claim = PeerRequest::Balancer(BalancerRequest::Claim(Box::new(planned.claim.clone())));
-    match node.peers.request_within::<Option<String>>(target.peer, &claim, CLAIM_TIMEOUT).await {
+    let claim = request::ClaimRoom(Box::new(planned.claim.clone()));
+    match node.peers.request_within(target.peer, claim, CLAIM_TIMEOUT).await {
         Ok(None) => {}
         Ok(Some(rejection)) => return Outcome::Rejected(format!("node {to} {rejection}")),
         Err(error) => return Outcome::Rejected(format!("node {to} does not respond: {error}")),
@@ -118,9 +117,9 @@ async fn claim_and_migrate(
     moving.state = DecisionState::Moving;
     node.balancer.lock().record(moving);
     let outcome = migrate(node, planned, options).await.unwrap_or_else(|error| failure_of(&error));
-    let release = BalancerRequest::Release { id: planned.claim.job.clone(), has_arrived: outcome == Outcome::Moved };
+    let release = request::ReleaseRoom { id: planned.claim.job.clone(), has_arrived: outcome == Outcome::Moved };
     // If this fails, the reservation expires.
-    let _ = node.peers.request_within::<()>(target.peer, &PeerRequest::Balancer(release), CLAIM_TIMEOUT).await;
+    let _ = node.peers.request_within(target.peer, release, CLAIM_TIMEOUT).await;
     outcome
 }
 

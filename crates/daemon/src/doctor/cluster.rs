@@ -16,8 +16,9 @@ use crate::machine::checks;
 use crate::network::context::NetworkContext;
 use crate::node::Node;
 use crate::node::members::Member;
-use crate::peer::PeerError;
-use crate::peer::protocol::{DOCTOR, NodeProperties, PeerRequest, Pong};
+use crate::peer::protocol::NodeProperties;
+use crate::peer::request::{self};
+use crate::peer::{Feature, PeerError};
 use crate::store::handle::Store;
 
 /// How long another node may take to respond.
@@ -39,8 +40,10 @@ pub async fn report(node: &Arc<NetworkContext>, name: Option<String>) -> Result<
         return Ok(DoctorReport { node: Some(name), findings: examine(node).await });
     }
     let member = node.members.find(&name).await?;
-    let findings = match node.peers.revision(member.peer).await {
-        Ok(DOCTOR..) => node.peers.request_within(member.peer, &PeerRequest::Doctor, DOCTOR_TIMEOUT).await?,
+    let findings = match node.peers.features(member.peer).await {
+        Ok(features) if features.has(Feature::Doctor) => {
+            node.peers.request_within(member.peer, request::Doctor, DOCTOR_TIMEOUT).await?
+        }
         Ok(_) => {
             let message = format!("node {name} runs an older release of migd, which can't examine itself");
             return Err(ApiError::new(api::ErrorKind::Unavailable, message).hint("update migd on that node"));
@@ -150,28 +153,24 @@ async fn others(node: &Arc<NetworkContext>) -> Vec<Finding> {
         let (node, own) = (Arc::clone(node), Arc::clone(&own));
         asked.spawn(async move {
             let peer = record.peer;
-            if let Err(error) = node.peers.request_within::<Pong>(peer, &PeerRequest::Ping, RESPONSE_TIMEOUT).await {
+            if let Err(error) = node.peers.request_within(peer, request::Ping, RESPONSE_TIMEOUT).await {
                 return vec![unresponsive(&record.name, &peer.to_string(), &error)];
             }
             let mut findings = Vec::from_iter(super::paths::between(&node, &record).await);
-            if !matches!(node.peers.revision(peer).await, Ok(DOCTOR..)) {
+            if !node.peers.supports(peer, Feature::Doctor).await.unwrap_or(false) {
                 return findings;
             }
-            let compare = |padding| PeerRequest::Compare { from: node.address(), padding };
+            let compare = |padding| request::Compare { from: node.address(), padding };
             let began_ms = unix_ms();
-            let Ok(theirs) =
-                node.peers.request_within::<NodeProperties>(peer, &compare(String::new()), RESPONSE_TIMEOUT * 2).await
-            else {
+            let Ok(theirs) = node.peers.request_within(peer, compare(String::new()), RESPONSE_TIMEOUT * 2).await else {
                 return findings;
             };
             findings.extend(differences(&record.name, &own, &theirs, (began_ms, unix_ms())));
             if let Some(reason) = theirs.unreachable {
                 findings.push(unreachable_from(&record.name, &node, &reason));
             }
-            let long = node
-                .peers
-                .request_within::<NodeProperties>(peer, &compare("x".repeat(LARGE_REQUEST_BYTES)), RESPONSE_TIMEOUT * 2)
-                .await;
+            let long =
+                node.peers.request_within(peer, compare("x".repeat(LARGE_REQUEST_BYTES)), RESPONSE_TIMEOUT * 2).await;
             if let Err(PeerError::NoAnswer { .. }) = long {
                 findings.push(mtu_black_hole(&record.name, &peer.ip().to_string()));
             }
@@ -267,7 +266,7 @@ fn differences(
     findings
 }
 
-/// The properties of this node that must be compatible with other nodes; the response to [`PeerRequest::Compare`].
+/// The properties of this node that must be compatible with other nodes; the response to [`request::Compare`].
 pub async fn properties(node: &NetworkContext, from: NodeAddress, padding: String) -> NodeProperties {
     let unreachable = match from.name == node.name {
         true => None,

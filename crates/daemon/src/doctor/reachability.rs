@@ -21,7 +21,8 @@ use crate::network::context::NetworkContext;
 use crate::network::gateway;
 use crate::node::Node;
 use crate::node::registry::{LocalJob, Phase};
-use crate::peer::protocol::{EchoProbe, PeerRequest};
+use crate::peer::protocol::EchoProbe;
+use crate::peer::request::{self};
 
 /// The most hosts that are pinged.
 const HOSTS_MAX: usize = 4;
@@ -105,8 +106,8 @@ async fn route_finding(node: &Arc<NetworkContext>) -> Option<Finding> {
 async fn others_see(node: &Arc<Node>, probe: EchoProbe) -> bool {
     let mut asked = JoinSet::new();
     for member in node.members.all().into_iter().filter(|member| member.record.name != node.name) {
-        let (node, request) = (Arc::clone(node), PeerRequest::WatchEcho(probe));
-        asked.spawn(async move { node.peers.request_within(member.record.peer, &request, WATCH_TIMEOUT).await });
+        let (node, request) = (Arc::clone(node), request::WatchEcho(probe));
+        asked.spawn(async move { node.peers.request_within(member.record.peer, request, WATCH_TIMEOUT).await });
     }
     asked.join_all().await.into_iter().any(|has_seen| has_seen.unwrap_or(true))
 }

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use super::signals;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
-use crate::peer::PeerStream;
-use crate::peer::protocol::{self, PeerRequest};
+use crate::peer::request::{self};
+use crate::peer::{PeerStream, protocol};
 use crate::task;
 
 /// Capacity of the event channel. It is small, so that a slow reader applies backpressure.
@@ -226,11 +226,11 @@ async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<Attac
     let target = node.members.find(node_name).await?;
     let mut connection = node.peers.connect(target.peer).await?;
     let Request { id, from_offset, follow, tail, input } = request;
-    let ask = PeerRequest::Attach { id, from_offset, follow, tail, input };
+    let ask = request::Attach { id, from_offset, follow, tail, input };
     let broken = |error: std::io::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {node_name} broke: {error}"))
     };
-    Result::from(connection.exchange::<Reply<()>>(&ask).await.map_err(broken)?)?;
+    Result::from(connection.request(ask).await.map_err(broken)?)?;
     let (attachment, mut pump) = Attachment::new();
     let (mut read_half, mut write_half) = tokio::io::split(connection.stream);
     let events = pump.events.clone();

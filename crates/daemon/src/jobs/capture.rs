@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
-use crate::peer::protocol::{self, PeerRequest};
+use crate::peer::protocol;
+use crate::peer::request::{self};
 use crate::task;
 
 /// Capacity of the event channel. It is small, so that backpressure reaches the shim, which counts the packets it
@@ -103,8 +104,8 @@ async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<mpsc:
     let broken = |error: std::io::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {node_name} broke: {error}"))
     };
-    let ask = PeerRequest::Capture { id, number, snap_length };
-    Result::from(connection.exchange::<Reply<()>>(&ask).await.map_err(broken)?)?;
+    let ask = request::Capture { id, number, snap_length };
+    Result::from(connection.request(ask).await.map_err(broken)?)?;
     let (sender, receiver) = mpsc::channel(QUEUE);
     let mut stream = connection.stream;
     task::spawn(async move {

@@ -21,7 +21,8 @@ use crate::node::description::StartOptions;
 use crate::node::locate::{self, Located};
 use crate::node::registry::{LocalJob, Phase};
 use crate::obstacles::{self, too_old};
-use crate::peer::protocol::{BALANCE, MANIFESTS, PeerRequest, SERVICES};
+use crate::peer::request::{self};
+use crate::peer::{Feature, Features};
 use crate::placement::{admission, search};
 use crate::storage::containers::own_volumes;
 use crate::store::handle::Store;
@@ -101,7 +102,7 @@ pub async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
         return remove_here(node, &found.id).await;
     }
     let (peer, _) = connect(node, &found).await?;
-    Ok(node.peers.request_without_timeout(peer, &PeerRequest::Remove { id: found.id }).await?)
+    Ok(node.peers.request_without_timeout(peer, request::Remove { id: found.id }).await?)
 }
 
 /// Removes a job that has exited on this node, with its log, its reservation and its own volumes.
@@ -127,11 +128,11 @@ fn absent(node: &Node, id: &str) -> ApiError {
         .hint("repeat the command; `migd ps -a` shows where the job is")
 }
 
-/// The address and revision of a job's node.
-async fn connect(node: &Node, job: &Located) -> Result<(std::net::SocketAddr, u32), ApiError> {
+/// The address and features of a job's node.
+async fn connect(node: &Node, job: &Located) -> Result<(std::net::SocketAddr, Features), ApiError> {
     let connected = async {
         let peer = node.members.find(&job.node).await?.peer;
-        Ok((peer, node.peers.revision(peer).await?))
+        Ok((peer, node.peers.features(peer).await?))
     };
     connected.await.map_err(|error: ApiError| {
         let message = format!("job {} is on node {}: {}", job.label(), job.node, error.message);
@@ -140,17 +141,18 @@ async fn connect(node: &Node, job: &Located) -> Result<(std::net::SocketAddr, u3
 }
 
 async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest) -> Result<LifecycleReport, ApiError> {
-    let (peer, revision) = connect(node, &job).await?;
-    let lack = match (revision, request) {
-        (..BALANCE, LifecycleRequest::UpdateWithConstraints(..)) => obstacles::NO_CONSTRAINTS,
-        (..MANIFESTS, LifecycleRequest::Recover { .. } | LifecycleRequest::Describe) => "doesn't support this option",
-        (..SERVICES, LifecycleRequest::Stop(options)) => return stop_on_older_node(node, &job, options).await,
-        (..SERVICES, _) => "can't start or update jobs",
-        (_, request) => {
-            return Ok(node
-                .peers
-                .request_without_timeout(peer, &PeerRequest::Lifecycle { id: job.id, request })
-                .await?);
+    let (peer, features) = connect(node, &job).await?;
+    let lack = match request {
+        LifecycleRequest::UpdateWithConstraints(..) if !features.has(Feature::Balance) => obstacles::NO_CONSTRAINTS,
+        LifecycleRequest::Recover { .. } | LifecycleRequest::Describe if !features.has(Feature::Manifests) => {
+            "doesn't support this option"
+        }
+        LifecycleRequest::Stop(options) if !features.has(Feature::Services) => {
+            return stop_on_older_node(node, &job, options).await;
+        }
+        _ if !features.has(Feature::Services) => "can't start or update jobs",
+        request => {
+            return Ok(node.peers.request_without_timeout(peer, request::Lifecycle { id: job.id, request }).await?);
         }
     };
     Err(too_old(&job.node, lack))
@@ -289,7 +291,9 @@ async fn start(
         }
         let definition = job.handle.description().require_definition("started")?;
         let choice = match search::means_best(&node.placement, &target) {
-            true => Some(launch::search(node, &definition, |_| true).await.since(MANIFESTS).reserve_best().await?),
+            true => Some(
+                launch::search(node, &definition, |_| true).await.needing(Feature::Manifests).reserve_best().await?,
+            ),
             false => None,
         };
         let target = choice.as_ref().map_or(&target, |choice| &choice.name);
@@ -391,7 +395,7 @@ async fn set_limits(job: &LocalJob, limits: Limits) -> Result<(), ApiError> {
     if job.ended().is_some() {
         return Ok(());
     }
-    job.request_if_supported::<()>(&ShimRequest::SetLimits(limits)).await?.ok_or_else(|| {
+    job.request_if_supported::<()>(Feature::Services, &ShimRequest::SetLimits(limits)).await?.ok_or_else(|| {
         ApiError::new(ErrorKind::Conflict, "its shim is of an older release, which can't change limits")
             .hint(format!("a migration starts a new shim: migd move {} NODE", job.file.spec.name))
     })

@@ -21,8 +21,8 @@ use super::context::JobContext;
 use super::users;
 use crate::node::locate::{self, Located};
 use crate::node::registry::Phase;
-use crate::peer::PeerStream;
-use crate::peer::protocol::{self, PeerRequest, SERVICES};
+use crate::peer::request::{self};
+use crate::peer::{Feature, PeerStream, protocol};
 use crate::storage::containers::distribution;
 use crate::task;
 
@@ -58,7 +58,7 @@ pub async fn serve_client(
     }
 }
 
-/// Handles [`PeerRequest::Exec`].
+/// Handles [`request::Exec`].
 pub async fn serve_peer(
     node: &Arc<JobContext>,
     mut stream: PeerStream,
@@ -116,13 +116,13 @@ async fn open(node: &Arc<JobContext>, job: &Located, request: &ExecRequest) -> R
         return open_here(node, &job.id, request, false).await;
     }
     let mut peer = node.peers.connect(node.members.find(&job.node).await?.peer).await?;
-    if peer.welcome.revision < SERVICES {
+    if !peer.welcome.features.has(Feature::Services) {
         let message = format!("job {} is on node {}, whose release of migd has no exec or attach", job.name, job.node);
         let hint = format!("update migd on node {}, or move the job: migd move {} {}", job.node, job.name, node.name);
         return Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
     }
-    let ask = PeerRequest::Exec { id: job.id.clone(), request: request.clone() };
-    let reply = peer.exchange_without_timeout::<Reply<ExecReply>>(&ask).await.map_err(|error| {
+    let ask = request::Exec { id: job.id.clone(), request: request.clone() };
+    let reply = peer.request_without_timeout(ask).await.map_err(|error| {
         unanswered(request, format!("the connection to node {}, which has job {}, broke: {error}", job.node, job.name))
     });
     let reply = Result::from(reply?)?;

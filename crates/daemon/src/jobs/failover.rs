@@ -18,8 +18,8 @@ use super::stored_definition::StoredDefinition;
 use super::{held_addresses, launch};
 use crate::node::Node;
 use crate::node::description::StartOptions;
-use crate::peer::protocol::jobs::JobRequest;
-use crate::peer::protocol::{MANIFESTS, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 use crate::placement::search;
 use crate::store::census::{self, Census};
 use crate::store::handle::Store;
@@ -190,7 +190,7 @@ async fn replace(
     for is_best in [true, false].into_iter().skip(best.is_empty().into()) {
         let is_allowed =
             |name: &str| only.is_none_or(|only| name == only) && best.iter().any(|it| it == name) == is_best;
-        let mut search = launch::search(node, &definition, is_allowed).await.since(MANIFESTS);
+        let mut search = launch::search(node, &definition, is_allowed).await.needing(Feature::Manifests);
         while let Some(choice) = search.reserve_next().await {
             let (target, definition) = (&choice.name, definition.clone());
             let started = async {
@@ -198,8 +198,8 @@ async fn replace(
                     return launch::run_here(node, definition, StartOptions { recovery, ..StartOptions::default() })
                         .await;
                 }
-                let request = PeerRequest::Job(JobRequest::Replace(Box::new(definition), recovery));
-                Ok(node.peers.request_without_timeout(node.members.find(target).await?.peer, &request).await?)
+                let request = request::Replace(Box::new(definition), recovery);
+                Ok(node.peers.request_without_timeout(node.members.find(target).await?.peer, request).await?)
             };
             match Box::pin(started).await {
                 Ok(new) => {

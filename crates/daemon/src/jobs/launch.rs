@@ -16,8 +16,8 @@ use crate::node::description::{Description, StartOptions};
 use crate::node::registry::{Phase, Registry};
 use crate::node::{Node, locate};
 use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, too_old};
-use crate::peer::client::LAUNCH_TIMEOUT;
-use crate::peer::protocol::{BALANCE, IMAGES, ISOLATION, NETWORK, PeerRequest, RESTART, SERVICES, STORAGE};
+use crate::peer::request::{self};
+use crate::peer::{Feature, Features};
 use crate::placement::admission;
 use crate::placement::search::{self, Search};
 use crate::store::handle::Store;
@@ -45,8 +45,8 @@ pub async fn run(node: &Arc<JobContext>, mut definition: JobDefinition) -> Resul
 
 /// A search for the nodes that may start a job, among those for which `is_allowed` holds.
 pub async fn search(node: &Arc<JobContext>, definition: &JobDefinition, is_allowed: impl Fn(&str) -> bool) -> Search {
-    let revision = needs(definition).into_iter().map(|(since, _)| since).max().unwrap_or(0);
-    Search::new(&node.placement, admission::applicant(definition), false, is_allowed).await.since(revision)
+    let search = Search::new(&node.placement, admission::applicant(definition), false, is_allowed).await;
+    needs(definition).into_iter().fold(search, |search, (feature, _)| search.needing(feature))
 }
 
 async fn run_on_best(node: &Arc<JobContext>, definition: JobDefinition) -> Result<JobView, ApiError> {
@@ -64,30 +64,34 @@ async fn run_on_best(node: &Arc<JobContext>, definition: JobDefinition) -> Resul
     Err(first_error.unwrap_or_else(|| search.into_error()))
 }
 
-/// The revisions that a job's options need, each with what an earlier release lacks.
-fn needs(definition: &JobDefinition) -> Vec<(u32, String)> {
+/// The features that a job's options need, each with what an earlier release lacks.
+fn needs(definition: &JobDefinition) -> Vec<(Feature, String)> {
     let (request, option) = (&definition.request, definition.service_option());
     let service_option = format!("doesn't support {}", option.unwrap_or_default());
     let all = [
-        (definition.storage.image.is_some(), IMAGES, NO_CONTAINERS),
-        (request.is_restricted(), ISOLATION, "can't restrict jobs"),
-        (request.restart, RESTART, "doesn't support --restart"),
-        (!definition.network.is_empty(), NETWORK, "doesn't support --publish or --allow"),
-        (definition.storage != StorageRequest::default(), STORAGE, "doesn't support volumes or private directories"),
-        (!definition.constraints.is_empty(), BALANCE, NO_CONSTRAINTS),
-        (option.is_some(), SERVICES, &service_option),
+        (definition.storage.image.is_some(), Feature::Images, NO_CONTAINERS),
+        (request.is_restricted(), Feature::Isolation, "can't restrict jobs"),
+        (request.restart, Feature::Restart, "doesn't support --restart"),
+        (!definition.network.is_empty(), Feature::Network, "doesn't support --publish or --allow"),
+        (
+            definition.storage != StorageRequest::default(),
+            Feature::Storage,
+            "doesn't support volumes or private directories",
+        ),
+        (!definition.constraints.is_empty(), Feature::Balance, NO_CONSTRAINTS),
+        (option.is_some(), Feature::Services, &service_option),
     ];
-    all.into_iter().filter(|(is_needed, ..)| *is_needed).map(|(_, since, lack)| (since, lack.to_owned())).collect()
+    all.into_iter().filter(|(is_needed, ..)| *is_needed).map(|(_, feature, lack)| (feature, lack.to_owned())).collect()
 }
 
 /// Refuses to send a job to node `name` if its release would ignore some of the definition.
 ///
 /// # Errors
 /// What that release lacks.
-pub fn refuse_if_older(name: &str, revision: u32, definition: &JobDefinition) -> Result<(), ApiError> {
+pub fn refuse_if_older(name: &str, features: Features, definition: &JobDefinition) -> Result<(), ApiError> {
     needs(definition)
         .into_iter()
-        .find(|(since, _)| revision < *since)
+        .find(|(feature, _)| !features.has(*feature))
         .map_or(Ok(()), |(_, lack)| Err(too_old(name, &lack)))
 }
 
@@ -100,21 +104,8 @@ pub async fn run_on(node: &Arc<JobContext>, name: &str, definition: JobDefinitio
         return run_here(node, definition, StartOptions::default()).await;
     }
     let peer = node.members.find(name).await?.peer;
-    refuse_if_older(name, node.peers.revision(peer).await?, &definition)?;
-    let has_storage = definition.storage != StorageRequest::default();
-    let request = match definition {
-        definition if definition.service_option().is_some() => PeerRequest::RunDefined(Box::new(definition), None),
-        JobDefinition { request, storage, network, .. } if !network.is_empty() => {
-            PeerRequest::RunWithNetwork(Box::new(request), storage, network)
-        }
-        JobDefinition { request, storage, .. } if has_storage => {
-            PeerRequest::RunWithStorage(Box::new(request), storage)
-        }
-        JobDefinition { request, .. } => {
-            return Ok(node.peers.request_within(peer, &PeerRequest::Run(request), LAUNCH_TIMEOUT).await?);
-        }
-    };
-    Ok(node.peers.request_without_timeout(peer, &request).await?)
+    refuse_if_older(name, node.peers.features(peer).await?, &definition)?;
+    Ok(node.peers.request_without_timeout(peer, request::Run(Box::new(definition), None)).await?)
 }
 
 /// Starts a job on this node, whichever its definition names.

@@ -8,7 +8,8 @@ use host::job_log::{Cursor, Snapshot, Times};
 
 use crate::node::registry::Registry;
 use crate::node::{Node, locate};
-use crate::peer::protocol::{PeerRequest, SERVICES};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 
 /// The times of the output from `from` on, for a job on any node.
 ///
@@ -20,12 +21,12 @@ pub async fn find(node: &Arc<Node>, selector: &str, from: Cursor) -> Result<Time
         return local(&node.jobs, &found.id, from).await;
     }
     let owner = node.members.find(&found.node).await?;
-    if node.peers.revision(owner.peer).await? < SERVICES {
+    if !node.peers.supports(owner.peer, Feature::Services).await? {
         let (job, name) = (found.label(), found.node);
         let message = format!("node {name} runs an older release, which can't report the times of job {job}'s output");
         return Err(ApiError::new(ErrorKind::Invalid, message).hint(format!("update migd on node {name}")));
     }
-    Ok(node.peers.request(owner.peer, &PeerRequest::LogTimes { id: found.id, from }).await?)
+    Ok(node.peers.request(owner.peer, request::LogTimes { id: found.id, from }).await?)
 }
 
 /// As [`find`], for a job of this node.

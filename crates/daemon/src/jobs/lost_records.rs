@@ -1,7 +1,7 @@
 //! Running jobs whose claims are missing, because the store was restored from an older backup or an operator has
 //! declared this node lost.
 
-use api::{ErrorKind, JobInspection, ShimRequest, ShimStatus};
+use api::{ErrorKind, ShimRequest, ShimStatus};
 use cluster_addr::cluster::RestoreOutcome;
 use cluster_addr::{JobRecord, Owner};
 use lifecycle::Event;
@@ -9,7 +9,7 @@ use lifecycle::Event;
 use crate::node::Node;
 use crate::node::members::Members;
 use crate::node::registry::{LocalJob, Phase, Registry};
-use crate::peer::protocol::PeerRequest;
+use crate::peer::request::{self};
 use crate::peer::{PeerError, Peers};
 use crate::store::job_cache::JobCache;
 
@@ -73,14 +73,17 @@ pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, Stri
 async fn owner_according_to(members: &Members, peers: &Peers, name: &str, id: &str) -> Result<Option<Owner>, String> {
     let peer = members.find(name).await.map_err(|error| error.to_string())?.peer;
     let owner = |epoch| Some(Owner { node: name.to_owned(), epoch });
-    let inspect = PeerRequest::Inspect { id: id.to_owned() };
-    match peers.request::<JobInspection>(peer, &inspect).await {
+    let inspect = request::Inspect { id: id.to_owned() };
+    match peers.request(peer, inspect).await {
         Ok(found) => return Ok(owner(found.job.epoch)),
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {}
         Err(error) => return Err(error.to_string()),
     }
     // A job that is being received can't be inspected yet, but has a shim. Every release supports this request.
-    match peers.request::<serde_json::Value>(peer, &PeerRequest::Sockets { id: id.to_owned() }).await {
+    match peers
+        .request(peer, request::Ask { id: id.to_owned(), question: serde_json::json!(api::ShimRequest::Sockets) })
+        .await
+    {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => Ok(None),
         Err(error @ (PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::NoAnswer { .. })) => {
             Err(error.to_string())

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::node::Node;
 use crate::node::locate::{self, Located};
 use crate::node::registry::Phase;
-use crate::peer::PeerStream;
-use crate::peer::protocol::{self, NETWORK, PeerRequest};
+use crate::peer::request::{self};
+use crate::peer::{Feature, PeerStream, protocol};
 use crate::task;
 
 /// How long a connection waits for a job that is paused, or whose node doesn't respond.
@@ -45,7 +45,7 @@ pub async fn serve_client(
     }
 }
 
-/// Handles [`PeerRequest::PortForward`].
+/// Handles [`request::PortForward`].
 pub async fn serve_peer(node: &Node, mut stream: PeerStream, id: &str, port: Option<u16>) -> io::Result<()> {
     match connect_here(node, id, port).await {
         Ok(socket) => {
@@ -93,11 +93,11 @@ async fn connect(node: &Node, job: &Located, port: Option<u16>) -> Result<Option
         return connect_here(node, &job.id, port).await;
     }
     let mut peer = node.peers.connect(node.members.find(&job.node).await?.peer).await?;
-    if peer.welcome.revision < NETWORK {
+    if !peer.welcome.features.has(Feature::Network) {
         let message = format!("job {} is on node {}, whose release of migd can't forward ports", job.name, job.node);
         return Err(ApiError::new(ErrorKind::Conflict, message).hint(format!("update migd on node {}", job.node)));
     }
-    let reply = peer.exchange::<Reply<()>>(&PeerRequest::PortForward { id: job.id.clone(), port }).await;
+    let reply = peer.request(request::PortForward { id: job.id.clone(), port }).await;
     let broken = |error| format!("the connection to node {}, which has job {}, broke: {error}", job.node, job.name);
     Result::from(reply.map_err(|error| ApiError::new(ErrorKind::Unavailable, broken(error)))?)?;
     if port.is_none() {

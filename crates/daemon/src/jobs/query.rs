@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, JobEntry, JobInspection, JobResponse, JobStorage, Prevented, ShimRequest};
+use api::{ApiError, JobEntry, JobInspection, JobResponse, JobStorage, Prevented, ShimRequest};
 use serde_json::Value;
 
 use super::context::JobContext;
@@ -12,7 +12,8 @@ use crate::node::Node;
 use crate::node::locate::{self, Located, local};
 use crate::node::registry::Phase;
 use crate::obstacles;
-use crate::peer::protocol::{ASK, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 
 /// Forwards a query to the job that `selector` names.
 ///
@@ -24,17 +25,10 @@ pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<J
         local(&node.jobs, &found.id)?.request(&query).await?
     } else {
         let owner = node.members.find(&found.node).await?;
-        let request = match node.peers.revision(owner.peer).await? {
-            ASK.. => PeerRequest::Ask { id: found.id.clone(), question: query },
-            // Release 0.1.0 has a separate request for each query.
-            _ if query == serde_json::json!(ShimRequest::Sockets) => PeerRequest::Sockets { id: found.id.clone() },
-            _ => {
-                let message =
-                    format!("node {} runs an older release of migd, which doesn't support this request", owner.name);
-                return Err(ApiError::new(ErrorKind::Unavailable, message).hint("update migd on that node"));
-            }
-        };
-        node.peers.request(owner.peer, &request).await?
+        if query != serde_json::json!(ShimRequest::Sockets) && !node.peers.supports(owner.peer, Feature::Ask).await? {
+            return Err(obstacles::too_old(&owner.name, "doesn't support this request"));
+        }
+        node.peers.request(owner.peer, request::Ask { id: found.id.clone(), question: query }).await?
     };
     Ok(JobResponse { job: found.label(), node: found.node, answer: response })
 }
@@ -61,13 +55,13 @@ pub async fn entry_of(node: &Arc<JobContext>, job: &Located) -> Result<JobEntry<
         return inspect_here(node, &job.id).await;
     }
     let owner = node.members.find(&job.node).await?;
-    Ok(node.peers.request(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?)
+    Ok(node.peers.request(owner.peer, request::Inspect { id: job.id.clone() }).await?)
 }
 
 /// [`entry_of`] for a job of this node.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`].
+/// [`api::ErrorKind::NotFound`].
 pub async fn inspect_here(node: &Arc<JobContext>, id: &str) -> Result<JobEntry<JobInspection>, ApiError> {
     let job = local(&node.jobs, id)?;
     let JobEntry { base: view, service, .. } = job.entry().await.ok_or_else(|| locate::not_found(id))?;

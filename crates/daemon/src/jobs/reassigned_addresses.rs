@@ -9,7 +9,7 @@ use api::{ApiError, ErrorKind, ShimRequest};
 
 use crate::node::Node;
 use crate::node::registry::{LocalJob, Phase};
-use crate::peer::protocol::PeerRequest;
+use crate::peer::request::{self};
 use crate::pki::enroll;
 use crate::store::handle::Store;
 
@@ -40,7 +40,7 @@ pub async fn query_peers(node: &Node, peers: Vec<SocketAddr>) {
         return;
     }
     let jobs = running.iter().map(|job| job.id().to_owned()).collect();
-    let request = PeerRequest::Released { key: credentials.key().to_string(), jobs };
+    let request = request::Released { key: credentials.key().to_string(), jobs };
     for peer in peers {
         let released: Result<Vec<String>, _> =
             enroll::request_anonymously(peer, credentials.ca_fingerprint(), &node.name, &request).await;

@@ -19,8 +19,9 @@ use crate::node::files::{self, Saved};
 use crate::node::registry::{LocalJob, Registry};
 use crate::node::{Node, locate};
 use crate::obstacles::too_old;
-use crate::peer::protocol::jobs::{JobRequest, Offer};
-use crate::peer::protocol::{MANIFESTS, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::protocol::jobs::Offer;
+use crate::peer::request::{self};
 use crate::placement::admission;
 use crate::storage::containers::distribution;
 
@@ -33,7 +34,7 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the job runs, `to` refuses it, or a node or the store doesn't respond. One of the two holds the job then.
 pub async fn between(node: &Node, id: &str, from: &str, to: &str) -> Result<(), ApiError> {
     if from != node.name {
-        return ask(node, from, JobRequest::Relocate { id: id.to_owned(), to: to.to_owned() }).await;
+        return ask(node, from, request::Relocate { id: id.to_owned(), to: to.to_owned() }).await;
     }
     let handle = locate::local(&node.jobs, id)?.handle.clone();
     let reservation = handle.request(Request::Begin(Operation::Relocation), "moved").await?;
@@ -47,7 +48,7 @@ pub async fn between(node: &Node, id: &str, from: &str, to: &str) -> Result<(), 
         exit: job.ended().ok_or_else(|| locate::not_found(id))?,
         last_exit: description.last_exit,
     };
-    let received = ask(node, to, JobRequest::Receive(Box::new(offer))).await;
+    let received = ask(node, to, request::Receive(Box::new(offer))).await;
     drop(reservation);
     handle.wait(DECISION_TIMEOUT, |status| status.state.transit.is_none()).await;
     received
@@ -67,7 +68,7 @@ pub async fn receive(node: &Arc<JobContext>, offer: Offer) -> Result<(), ApiErro
         Some(image) => Some(distribution::ensure(&node.storage, image).await?),
         None => None,
     };
-    let log: Vec<ByteBuf> = ask(node, &job.owner.node, JobRequest::Log(spec.id.clone())).await?;
+    let log: Vec<ByteBuf> = ask(node, &job.owner.node, request::ReadLog(spec.id.clone())).await?;
     if let Some(leftover) = node.jobs.handle(&spec.id) {
         leftover.notify(Event::StoreChanged);
         // After a timeout the job is refused below.
@@ -106,10 +107,10 @@ pub async fn read_log(jobs: &Registry, id: &str) -> Result<Vec<ByteBuf>, ApiErro
     tokio::task::spawn_blocking(move || paths.into_iter().map(read).collect()).await.map_err(ApiError::internal)?
 }
 
-async fn ask<R: serde::de::DeserializeOwned>(node: &Node, name: &str, request: JobRequest) -> Result<R, ApiError> {
+async fn ask<Q: crate::peer::Request>(node: &Node, name: &str, request: Q) -> Result<Q::Response, ApiError> {
     let peer = node.members.find(name).await?.peer;
-    if node.peers.revision(peer).await? < MANIFESTS {
+    if !node.peers.supports(peer, Feature::Manifests).await? {
         return Err(too_old(name, "can't move jobs that don't run"));
     }
-    Ok(node.peers.request_without_timeout(peer, &PeerRequest::Job(request)).await?)
+    Ok(node.peers.request_without_timeout(peer, request).await?)
 }

@@ -13,7 +13,9 @@ use super::rollback;
 use crate::node::Node;
 use crate::node::locate::{self, Located};
 use crate::node::registry::{JobStatus, LocalJob, Phase};
-use crate::peer::protocol::{BEGUN, Begun, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::protocol::Begun;
+use crate::peer::request::{self};
 use crate::store::handle::Store;
 
 /// How long the store may take to respond before it counts as unreachable.
@@ -32,9 +34,9 @@ pub async fn resolve(node: &Arc<Node>, job: &Located, gone: Option<String>) -> R
         return resolve_here(node, &local, gone.as_deref()).await;
     }
     let owner = node.members.find(&job.node).await?;
-    let request = PeerRequest::ResolveMove { id: job.id.clone(), gone };
-    match node.peers.revision(owner.peer).await? {
-        BEGUN.. => Ok(node.peers.request(owner.peer, &request).await?),
+    let request = request::ResolveMove { id: job.id.clone(), gone };
+    match node.peers.features(owner.peer).await? {
+        features if features.has(Feature::Rollback) => Ok(node.peers.request(owner.peer, request).await?),
         _ => Err(ApiError::new(
             ErrorKind::Invalid,
             format!("node {} runs a release that can't resolve migrations", job.node),

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 use crate::node::members::Members;
 use crate::node::registry::{LocalJob, Phase, Registry};
 use crate::node::{Node, locate};
-use crate::peer::Peers;
-use crate::peer::protocol::{BEGUN, Begun, PeerRequest};
+use crate::peer::protocol::Begun;
+use crate::peer::request::{self};
+use crate::peer::{Feature, Peers};
 
 /// How long the source has to take the job back. It does so within seconds, unless its machine is down.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,11 +65,11 @@ pub fn withdraw(jobs: &Registry, id: &str, epoch: u64) -> io::Result<Begun> {
 /// If the node doesn't respond.
 pub async fn withdraw_at(members: &Members, peers: &Peers, at: &str, id: &str, epoch: u64) -> Result<Begun, ApiError> {
     let peer = members.find(at).await?.peer;
-    if peers.revision(peer).await? < BEGUN {
+    if !peers.supports(peer, Feature::Rollback).await? {
         let message = format!("node {at} runs a release that can't roll back a migration");
         return Err(ApiError::new(ErrorKind::Invalid, message).hint("upgrade it; its jobs keep running meanwhile"));
     }
-    Ok(peers.request(peer, &PeerRequest::Withdraw { id: id.to_owned(), epoch }).await?)
+    Ok(peers.request(peer, request::Withdraw { id: id.to_owned(), epoch }).await?)
 }
 
 /// Whether a job whose shim has exited was migrating to this node and never ran.
@@ -105,10 +106,12 @@ pub async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
 
 /// Asks a job's new owner whether it has run there.
 pub async fn query_target(members: &Members, peers: &Peers, id: &str, owner: &Owner) -> Begun {
-    let request = PeerRequest::Begun { id: id.to_owned(), epoch: owner.epoch };
+    let request = request::HasBegun { id: id.to_owned(), epoch: owner.epoch };
     let Ok(found) = members.find(&owner.node).await else { return Begun::Unknown };
-    match peers.revision(found.peer).await {
-        Ok(BEGUN..) => peers.request(found.peer, &request).await.unwrap_or(Begun::Unknown),
+    match peers.features(found.peer).await {
+        Ok(features) if features.has(Feature::Rollback) => {
+            peers.request(found.peer, request).await.unwrap_or(Begun::Unknown)
+        }
         _ => Begun::Unknown,
     }
 }

@@ -10,7 +10,7 @@ use super::resolve;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
 use crate::peer::PeerError;
-use crate::peer::protocol::PeerRequest;
+use crate::peer::request::{self};
 
 /// How long to retry a signal while the job is migrating.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -50,7 +50,7 @@ async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErr
         return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is moving", place.label())));
     }
     let owner = node.members.find(&place.node).await?;
-    match node.peers.request(owner.peer, &PeerRequest::Kill { id: id.to_owned(), signal }).await {
+    match node.peers.request(owner.peer, request::Kill { id: id.to_owned(), signal }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {
             Err(ApiError::new(ErrorKind::Conflict, error.message))
         }

@@ -11,7 +11,8 @@ use super::containers;
 use super::context::JobContext;
 use crate::node::locate;
 use crate::obstacles::{NO_CONTAINERS, too_old};
-use crate::peer::protocol::{IMAGES, PeerRequest, SERVICES};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 use crate::task;
 
 /// Begins the upgrade of a job on any node.
@@ -24,15 +25,15 @@ pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptio
         begin_here(node, &found.id, options).await?
     } else {
         let peer = node.members.find(&found.node).await?.peer;
-        let revision = node.peers.revision(peer).await?;
-        if revision < IMAGES && options.image.is_some() {
+        let features = node.peers.features(peer).await?;
+        if !features.has(Feature::Images) && options.image.is_some() {
             return Err(too_old(&found.node, NO_CONTAINERS));
         }
-        if revision < SERVICES {
+        if !features.has(Feature::Services) {
             return Err(too_old(&found.node, "can't upgrade or restart jobs"));
         }
-        let request = PeerRequest::Upgrade { id: found.id.clone(), options: Box::new(options) };
-        node.peers.request_without_timeout(peer, &request).await?
+        let request = request::Upgrade { id: found.id.clone(), options: Box::new(options) };
+        node.peers.request_without_timeout(peer, request).await?
     };
     Ok(UpgradeBegun::new(found.name, found.id, found.node, status))
 }
@@ -66,7 +67,9 @@ pub async fn begin_here(
         return impossible(&reason, format!("return it there first: migd move {name} {}", home.node));
     }
     let root = Box::pin(containers::upgrade::prepare(owner, &job, definition, &mut options)).await?;
-    let begun = job.request_if_supported::<UpgradeStatus>(&UpgradeRequest::BeginUpgrade(Box::new(options))).await;
+    let begun = job
+        .request_if_supported::<UpgradeStatus>(Feature::Services, &UpgradeRequest::BeginUpgrade(Box::new(options)))
+        .await;
     // Without a response, the shim may have begun all the same.
     if let Some(root) = root.filter(|_| !begun.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable)) {
         let status = begun.clone().ok().flatten();

@@ -9,7 +9,8 @@ use tokio::time::timeout;
 
 use super::context::LoadContext;
 use crate::node::members::HEARTBEAT_TIMEOUT;
-use crate::peer::protocol::{BALANCE, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 use crate::task;
 
 /// How long a period lasts if no measurement ends it. Other nodes take gossip as a sign of life, so it must go on.
@@ -69,9 +70,9 @@ pub async fn run(node: Arc<LoadContext>) {
 async fn exchange(node: &LoadContext, partner: &str) -> Option<()> {
     let peer = node.members.get(partner)?.peer;
     // This also connects, so that the ages in the request are current when it is sent.
-    node.peers.revision(peer).await.ok().filter(|revision| *revision >= BALANCE)?;
-    let (request, sent) = (PeerRequest::Gossip(node.gossip.table().request()), Instant::now());
-    let response: WireMessage = node.peers.request_within(peer, &request, HEARTBEAT_TIMEOUT).await.ok()?;
+    node.peers.features(peer).await.ok().filter(|features| features.has(Feature::Balance))?;
+    let (request, sent) = (request::Gossip(node.gossip.table().request()), Instant::now());
+    let response: WireMessage = node.peers.request_within(peer, request, HEARTBEAT_TIMEOUT).await.ok()?;
     node.gossip.table().handle_response(&response, sent.elapsed());
     Some(())
 }

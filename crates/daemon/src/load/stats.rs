@@ -14,7 +14,8 @@ use tokio::time::timeout;
 use super::context::LoadContext;
 use crate::node::members::Member;
 use crate::node::registry::{LocalJob, Phase};
-use crate::peer::protocol::{BALANCE, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 
 /// How long a shim may take to count its connections.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -60,10 +61,10 @@ async fn of_member(node: &LoadContext, member: &Member) -> Result<ClusterStats, 
     }
     let request = async {
         let failed = |error| format!("does not respond: {error}");
-        if node.peers.revision(member.record.peer).await.map_err(failed)? < BALANCE {
+        if !node.peers.supports(member.record.peer, Feature::Balance).await.map_err(failed)? {
             return Err("runs an older release of migd, which doesn't report load".to_owned());
         }
-        node.peers.request(member.record.peer, &PeerRequest::LocalStats).await.map_err(failed)
+        node.peers.request(member.record.peer, request::LocalStats).await.map_err(failed)
     };
     timeout(NODE_TIMEOUT, request).await.unwrap_or_else(|_| Err("does not respond in time".to_owned()))
 }
@@ -96,7 +97,7 @@ pub async fn of_node(node: &LoadContext) -> ClusterStats {
 /// The number of a job's TCP connections. `None` while it migrates, if its sockets are on another node, or if its shim
 /// is of an older release.
 pub async fn connections(job: &LocalJob) -> Option<u64> {
-    timeout(COUNT_TIMEOUT, job.request_if_supported(&ShimRequest::Connections)).await.ok()?.ok()??
+    timeout(COUNT_TIMEOUT, job.request_if_supported(Feature::Balance, &ShimRequest::Connections)).await.ok()?.ok()??
 }
 
 fn truncated(argv: &[String]) -> Vec<String> {

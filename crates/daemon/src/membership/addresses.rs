@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::request::{self, respond};
 use api::{
     AddressList, AddressRequest, ApiError, BlockList, BlockView, CheckFinding, CheckReport, ErrorKind, ForgottenNode,
     PrefixView, ReservationView, unix_ms,
@@ -12,7 +13,6 @@ use cluster_addr::cluster::Snapshot;
 use cluster_addr::records::{AddressRecord, ReservationRecord};
 use cluster_addr::{ClusterError, ClusterRecord};
 use ipnet::IpNet;
-use serde::Serialize;
 
 use super::context::MembershipContext;
 use crate::jobs::failover;
@@ -24,28 +24,28 @@ use crate::store::handle::Store;
 /// A node that responded within this time counts as alive.
 const ALIVE_WITHIN: Duration = Duration::from_secs(6);
 
-/// Handles a request. The response has the type that the request's documentation names.
+/// Handles a request.
 ///
 /// # Errors
 /// Why the request failed.
 pub async fn handle(node: &Arc<MembershipContext>, request: AddressRequest) -> Result<serde_json::Value, ApiError> {
     let cluster = node.store.cluster()?;
     match request {
-        AddressRequest::List => json(list(&snapshot(&node.store).await?)),
-        AddressRequest::Blocks => json(blocks(node, &snapshot(&node.store).await?)),
+        AddressRequest::List => respond::<request::Addresses>(list(&snapshot(&node.store).await?)),
+        AddressRequest::Blocks => respond::<request::Blocks>(blocks(node, &snapshot(&node.store).await?)),
         AddressRequest::Reserve { name, addresses } => {
             let reserved = cluster.reserve(&name, &addresses).await.map_err(|error| node.store.report_error(error))?;
-            json(reservation(&reserved, None))
+            respond::<request::Reserve>(reservation(&reserved, None))
         }
         AddressRequest::ReleaseReservation { name } => {
             let released = cluster.release_reservation(&name).await.map_err(|error| node.store.report_error(error))?;
-            json(reservation(&released, None))
+            respond::<request::ReleaseReservation>(reservation(&released, None))
         }
         AddressRequest::ReleaseBlock { block } => {
             let snapshot = snapshot(&node.store).await?;
             cluster.release_block(block).await.map_err(|error| node.store.report_error(error))?;
             let before = blocks(node, &snapshot).blocks.into_iter().find(|view| view.net == block);
-            json(
+            respond::<request::ReleaseBlock>(
                 before.ok_or_else(|| {
                     ApiError::internal("the block was released; it had been leased only a moment before")
                 })?,
@@ -74,12 +74,12 @@ pub async fn handle(node: &Arc<MembershipContext>, request: AddressRequest) -> R
                 tracing::warn!(node = name, %error, "can't delete the removed node's mark as lent");
             }
             let (restarted, waiting) = failover::after_forget(&node.lifecycle, &name).await?;
-            json(ForgottenNode { forgotten, restarted, waiting })
+            respond::<request::ForgetNode>(ForgottenNode { forgotten, restarted, waiting })
         }
         AddressRequest::AddPrefix { net } => {
             lan_prefixes::check_new(&node.network, net).await?;
             cluster.add_prefix(net).await.map_err(|error| node.store.report_error(error))?;
-            json(prefixes(&snapshot(&node.store).await?))
+            respond::<request::AddPrefix>(prefixes(&snapshot(&node.store).await?))
         }
         AddressRequest::RemovePrefix { net } => {
             cluster.remove_prefix(net).await.map_err(|error| match error {
@@ -88,14 +88,10 @@ pub async fn handle(node: &Arc<MembershipContext>, request: AddressRequest) -> R
                 }
                 error => node.store.report_error(error),
             })?;
-            json(prefixes(&snapshot(&node.store).await?))
+            respond::<request::RemovePrefix>(prefixes(&snapshot(&node.store).await?))
         }
-        AddressRequest::Check { repair } => json(check(&node.store, repair).await?),
+        AddressRequest::Check { repair } => respond::<request::CheckStore>(check(&node.store, repair).await?),
     }
-}
-
-fn json(value: impl Serialize) -> Result<serde_json::Value, ApiError> {
-    host::json::to_value(value).map_err(ApiError::internal)
 }
 
 async fn snapshot(store: &Store) -> Result<Snapshot, ApiError> {

@@ -22,7 +22,8 @@ use crate::network::gateway;
 use crate::node::Node;
 use crate::node::cluster_file::{BOOTSTRAP_FILE, ClusterFile, FILE, save_cluster_file};
 use crate::peer::PeerError;
-use crate::peer::protocol::{PeerRequest, Pong, Welcome};
+use crate::peer::protocol::Welcome;
+use crate::peer::request::{self};
 use crate::pki::renew;
 use crate::replication::migrate::{finish, refuse_unfinished};
 use crate::replication::{replicas, restore};
@@ -420,7 +421,7 @@ async fn refuse_duplicate_name(node: &Arc<Node>, directory: &dyn ClusterStore) -
     if record.peer == node.peer {
         return Ok(());
     }
-    match node.peers.request::<Pong>(record.peer, &PeerRequest::Ping).await {
+    match node.peers.request(record.peer, request::Ping).await {
         Ok(pong) if pong.node == node.name => Err(Failure::Final(anyhow::anyhow!(
             "the cluster already has a running node {} at {}; choose another --name",
             node.name,

@@ -14,7 +14,8 @@ use super::source::has_ended;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
 use crate::obstacles::too_old;
-use crate::peer::protocol::{LIMITS, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 
 /// How long a migration may take to abort.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,11 +35,11 @@ pub async fn cancel(node: &Arc<Node>, selector: &str) -> Result<ResolvedMove, Ap
         cancel_here(node, &job.id).await?;
     } else {
         let owner = node.members.find(&job.node).await?;
-        if node.peers.revision(owner.peer).await? < LIMITS {
+        if !node.peers.supports(owner.peer, Feature::Limits).await? {
             return Err(too_old(&job.node, "can't cancel migrations"));
         }
-        let request = PeerRequest::CancelMigration { id: job.id.clone() };
-        node.peers.request_without_timeout::<()>(owner.peer, &request).await?;
+        let request = request::CancelMigration { id: job.id.clone() };
+        node.peers.request_without_timeout(owner.peer, request).await?;
     }
     Ok(ResolvedMove { id: job.id, name: job.name, node: job.node })
 }
@@ -64,7 +65,9 @@ pub async fn cancel_here(node: &Node, id: &str) -> Result<(), ApiError> {
             _ if Instant::now() > deadline => return Err(is_stuck(&job)),
             Phase::Moving { .. } => {
                 // Any other failure means that the shim is exiting, which the phase will show.
-                let is_supported = job.request_if_supported::<()>(&DepartureRequest::CancelDeparture).await != Ok(None);
+                let is_supported =
+                    job.request_if_supported::<()>(Feature::Limits, &DepartureRequest::CancelDeparture).await
+                        != Ok(None);
                 if !is_supported && job.responds().await {
                     let message = format!("the shim of job {} is of an older release, which can't cancel", job.label());
                     return Err(ApiError::new(ErrorKind::Conflict, message).hint("the migration continues"));

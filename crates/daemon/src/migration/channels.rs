@@ -11,8 +11,8 @@ use api::{ApiError, Channel, Connection, DepartureRequest, ErrorKind, Reply};
 use crate::node::registry::Registry;
 use crate::node::shim_link::{self, Link};
 use crate::node::{Node, locate};
-use crate::peer::PeerStream;
-use crate::peer::protocol::{self, LIMITS, PeerRequest};
+use crate::peer::request::{self};
+use crate::peer::{Feature, PeerStream, protocol};
 
 /// Connects a local shim, which waits on `shim`, to the shim of the same job on node `to`.
 ///
@@ -34,13 +34,13 @@ async fn connect(node: &Node, id: &str, to: &str, channel: Channel) -> Result<Li
         // Only the other shim's absence or refusal is final.
         ApiError { kind: ErrorKind::Unavailable, ..error.into() }
     })?;
-    if connection.welcome.revision < LIMITS {
+    if !connection.welcome.features.has(Feature::Limits) {
         let message = format!("node {to} runs an older release of migd, which accepts no additional connections");
         return Err(ApiError::new(ErrorKind::Invalid, message));
     }
     let broken = |error| ApiError::new(ErrorKind::Unavailable, format!("the connection to node {to} broke: {error}"));
-    let request = PeerRequest::Channel { id: id.to_owned(), from: node.name.clone(), channel };
-    Result::from(connection.exchange_without_timeout::<Reply<()>>(&request).await.map_err(broken)?)?;
+    let request = request::Channel { id: id.to_owned(), from: node.name.clone(), channel };
+    Result::from(connection.request_without_timeout(request).await.map_err(broken)?)?;
     Link::of(&connection.stream).map_err(broken)
 }
 

@@ -8,8 +8,8 @@ use cluster_addr::JobRecord;
 use super::context::MigrationContext;
 use crate::node::registry::LocalJob;
 use crate::node::shim_link::Link;
-use crate::peer::protocol::{self, PeerRequest};
-use crate::peer::{PeerStream, Peers};
+use crate::peer::request::{self};
+use crate::peer::{PeerStream, Peers, protocol};
 
 /// The obstacle to checkpointing a job whose sockets are on its home node.
 pub fn obstacle(job: &LocalJob, record: &JobRecord) -> Option<Obstacle> {
@@ -28,7 +28,7 @@ pub async fn connect(peers: &Peers, at: &NodeAddress, ticket: u64) -> Result<Lin
     let broken = |error: io::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", at.name))
     };
-    Result::from(connection.exchange::<Reply<()>>(&PeerRequest::File { ticket }).await.map_err(broken)?)?;
+    Result::from(connection.request(request::File { ticket }).await.map_err(broken)?)?;
     Link::of(&connection.stream).map_err(ApiError::internal)
 }
 

@@ -27,9 +27,10 @@ use crate::node::locate::{self, Located};
 use crate::node::registry::{LocalJob, Registry};
 use crate::node::shim_link::Link;
 use crate::obstacles::{self, NO_CONTAINERS, too_old};
-use crate::peer::Peers;
+use crate::peer::protocol::MoveOffer;
 use crate::peer::protocol::placement::Applicant;
-use crate::peer::protocol::{CHECKPOINT, IMAGES, MoveOffer, PeerRequest, STORAGE};
+use crate::peer::request::{self};
+use crate::peer::{Feature, Peers};
 use crate::placement::search::{self, Choice, Search};
 use crate::storage::{attach, snapshot};
 use crate::store::handle::Store;
@@ -57,7 +58,7 @@ pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun,
         return Err(source::has_ended(&job.label()));
     }
     let owner = node.members.find(&job.node).await?;
-    if node.peers.revision(owner.peer).await? < CHECKPOINT {
+    if !node.peers.supports(owner.peer, Feature::Checkpoints).await? {
         return Err(too_old(&job.node, "can't checkpoint jobs"));
     }
     refuse_old_store_server(node).await?;
@@ -69,8 +70,8 @@ pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun,
         let to = Destination::File { at: node.address(), ticket };
         source::depart(node, &locate::local(&node.jobs, &job.id)?, to).await?
     } else {
-        let request = PeerRequest::Checkpoint { id: job.id.clone(), to: node.address(), ticket };
-        super::forward::request(&node.members, &node.peers, job, &request).await?
+        let request = request::Checkpoint { id: job.id.clone(), to: node.address(), ticket };
+        super::forward::request(&node.members, &node.peers, job, request).await?
     };
     let (sender, receiver) = mpsc::unbounded_channel();
     let link = tokio::select! {
@@ -93,7 +94,7 @@ pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun,
 /// Refuses if the store's node runs an earlier release, which rejects a file as a job's owner.
 async fn refuse_old_store_server(node: &Node) -> Result<(), ApiError> {
     match node.store.server_address().filter(|server| *server != node.peer) {
-        Some(server) if node.peers.revision(server).await? < CHECKPOINT => {
+        Some(server) if !node.peers.supports(server, Feature::Checkpoints).await? => {
             Err(too_old(&format!("at {server}, which serves the cluster store,"), "doesn't support checkpoints"))
         }
         _ => Ok(()),
@@ -133,7 +134,7 @@ pub async fn restore(
     };
     let target = choice.as_ref().map(|choice| choice.name.clone()).or(target);
     let target = node.members.find(target.as_ref().unwrap_or(&node.name)).await?;
-    if node.peers.revision(target.peer).await? < CHECKPOINT {
+    if !node.peers.supports(target.peer, Feature::Checkpoints).await? {
         return Err(too_old(&target.name, "can't restore checkpoints"));
     }
     refuse_old_store_server(node).await?;
@@ -142,7 +143,7 @@ pub async fn restore(
     let offered = async {
         let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
         if let Some(definition) = definition.as_ref().filter(|definition| definition.essential_option().is_some()) {
-            launch::refuse_if_older(&target.name, node.peers.revision(target.peer).await?, definition)?;
+            launch::refuse_if_older(&target.name, node.peers.features(target.peer).await?, definition)?;
         }
         let (record, source) = (record.clone(), node.address());
         let offer = MoveOffer {
@@ -192,7 +193,7 @@ async fn choose_target(
             Search::new(&node.placement, applicant, false, |_| true).await
         }
     };
-    search.since(CHECKPOINT).reserve_best().await
+    search.needing(Feature::Checkpoints).reserve_best().await
 }
 
 /// Tells the target to fetch the job's volumes and to verify that its files are unchanged.
@@ -206,17 +207,17 @@ async fn prepare_files(
     if snapshot == StorageSnapshot::default() {
         return Ok(JobStorage::default());
     }
-    let revision = peers.revision(target.peer).await?;
-    if revision < IMAGES && snapshot.storage.image.is_some() {
+    let features = peers.features(target.peer).await?;
+    if !features.has(Feature::Images) && snapshot.storage.image.is_some() {
         return Err(too_old(&target.name, NO_CONTAINERS));
     }
-    if revision < STORAGE {
+    if !features.has(Feature::Storage) {
         return Err(too_old(&target.name, "can't check the job's files"));
     }
     Ok(peers
         .request_without_timeout(
             target.peer,
-            &PeerRequest::PrepareRestore { id: record.id.clone(), snapshot, allow_stale_ms },
+            request::PrepareRestore { id: record.id.clone(), snapshot, allow_stale_ms },
         )
         .await?)
 }
@@ -243,10 +244,10 @@ pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSna
         return snapshot_here(&node.jobs, &node.name, id);
     }
     let owner = node.members.find(&found.node).await?;
-    if node.peers.revision(owner.peer).await? < STORAGE {
+    if !node.peers.supports(owner.peer, Feature::Storage).await? {
         return Ok(None);
     }
-    Ok(node.peers.request(owner.peer, &PeerRequest::CheckpointStorage { id: found.id }).await?)
+    Ok(node.peers.request(owner.peer, request::CheckpointStorage { id: found.id }).await?)
 }
 
 /// [`snapshot_of`] a job of this node.

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use api::{
-    ApiError, ErrorKind, JobEntry, JobInspection, MigrationCheck, MigrationEvent, MigrationOptions, MigrationOutcome,
-    Obstacle, PlacementRequest,
+    ApiError, JobEntry, JobInspection, MigrationCheck, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle,
 };
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -12,33 +11,11 @@ use tokio::sync::mpsc;
 use super::context::MigrationContext;
 use super::targets::{self, Targets};
 use super::{prediction, source, upgrade_shim};
-use crate::jobs::{launch, query};
+use crate::jobs::query;
 use crate::network::gateway;
 use crate::node::locate::{self, Located};
 use crate::placement::search::means_best;
-use crate::placement::{labels, returns};
 use crate::{obstacles, task};
-
-/// Carries out a request.
-///
-/// # Errors
-/// If it is invalid, or the store is unreachable.
-pub async fn handle(node: &Arc<MigrationContext>, request: PlacementRequest) -> Result<Value, ApiError> {
-    let response = match request {
-        PlacementRequest::Run(definition) => {
-            host::json::to_value(Box::pin(launch::run(&node.lifecycle, *definition)).await?)
-        }
-        PlacementRequest::Labels => host::json::to_value(node.placement.all_labels()),
-        PlacementRequest::Label { node: name, add, remove } => {
-            host::json::to_value(labels::change(&node.placement, &name, &add, &remove).await?)
-        }
-        PlacementRequest::Displaced { node: name } => {
-            host::json::to_value(returns::displaced(&node.store, &name).await?)
-        }
-        _ => return Err(ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")),
-    };
-    response.map_err(ApiError::internal)
-}
 
 /// As [`upgrade_shim::begin`], but `to` may ask for the best other node.
 ///

@@ -2,16 +2,16 @@
 
 use std::net::SocketAddr;
 
-use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, MigrationOutcome, Reply, RequestedLimits};
+use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, MigrationOutcome, RequestedLimits};
 use tokio::sync::mpsc;
 
 use super::limits;
 use crate::node::locate::Located;
 use crate::node::members::Members;
 use crate::obstacles::too_old;
-use crate::peer::Peers;
 use crate::peer::client::PeerConnection;
-use crate::peer::protocol::{self, BALANCE, LIMITS, PeerRequest, STORAGE};
+use crate::peer::request::{self};
+use crate::peer::{Feature, Peers, Request, protocol};
 use crate::task;
 
 /// Connects to a node that takes part in the migration.
@@ -39,7 +39,7 @@ pub async fn migration(
     let (id, to) = (job.id.clone(), to.to_owned());
     let mut options = options.clone();
     if options.limits != RequestedLimits::default()
-        && peers.revision(members.find(&job.node).await?.peer).await? < LIMITS
+        && !peers.supports(members.find(&job.node).await?.peer, Feature::Limits).await?
     {
         let requested = std::mem::take(&mut options.limits).resolve(&RequestedLimits::default());
         if let Some(obstacle) = limits::refuse_for_old_node(&job.node, &requested) {
@@ -49,19 +49,11 @@ pub async fn migration(
             return Ok(receiver);
         }
     }
-    // The oldest request has no room for the initiator. If the node doesn't respond, `request` reports that.
-    let owner = members.find(&job.node).await?.peer;
-    if options.are_basic() && !peers.revision(owner).await.is_ok_and(|revision| revision >= BALANCE) {
-        return request(members, peers, job, &PeerRequest::Move { id, node: to, sockets: options.sockets }).await;
+    let needed = if options.close_sockets.is_empty() { Feature::Checkpoints } else { Feature::Storage };
+    if !options.are_basic() && !peers.supports(members.find(&job.node).await?.peer, needed).await? {
+        return Err(too_old(&job.node, "doesn't support these options"));
     }
-    let message = match peers.revision(owner).await? {
-        STORAGE.. => PeerRequest::Migrate { id, node: to, options },
-        protocol::CHECKPOINT.. if options.close_sockets.is_empty() => {
-            PeerRequest::MoveWithFiles { id, node: to, volumes: options.volumes }
-        }
-        _ => return Err(too_old(&job.node, "doesn't support these options")),
-    };
-    request(members, peers, job, &message).await
+    request(members, peers, job, request::Migrate { id, node: to, options }).await
 }
 
 /// Sends `request` to the node that runs the job, and returns the progress events that it streams back.
@@ -72,14 +64,14 @@ pub async fn request(
     members: &Members,
     peers: &Peers,
     job: &Located,
-    request: &PeerRequest,
+    request: impl Request<Response = ()>,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     let owner = members.find(&job.node).await?;
     let mut connection = connect(peers, &job.label(), &owner.name, owner.peer).await?;
     let broken = |error: std::io::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", owner.name))
     };
-    Result::from(connection.exchange::<Reply<()>>(request).await.map_err(broken)?)?;
+    Result::from(connection.request(request).await.map_err(broken)?)?;
     let (events, receiver) = mpsc::unbounded_channel();
     let name = owner.name.clone();
     task::spawn(async move {

@@ -14,9 +14,9 @@ use crate::jobs::{query, relocate};
 use crate::node::Node;
 use crate::node::locate::Located;
 use crate::obstacles::too_old;
+use crate::peer::Feature;
 use crate::peer::protocol::placement::Applicant;
-use crate::peer::protocol::storage::CopyRequest;
-use crate::peer::protocol::{MANIFESTS, PeerRequest};
+use crate::peer::request::{self};
 use crate::placement::search::{Planned, Search};
 use crate::storage::attach::fetch;
 use crate::storage::records;
@@ -95,7 +95,8 @@ async fn place(node: &Arc<MigrationContext>, item: &Item, from: &str, moves: boo
     let mut failures = Vec::new();
     for is_preferred in [true, false].into_iter().skip(item.preferred.iter().all(|name| name == from).into()) {
         let is_allowed = |name: &str| name != from && item.preferred.iter().any(|it| it == name) == is_preferred;
-        let mut search = Search::new(&node.placement, applicant.clone(), true, is_allowed).await.since(MANIFESTS);
+        let mut search =
+            Search::new(&node.placement, applicant.clone(), true, is_allowed).await.needing(Feature::Manifests);
         while let Some(target) = search.plan_next(&Planned::new()).await {
             match if moves { transfer(node, item, &target).await } else { Ok(()) } {
                 Ok(()) => return Ok(target),
@@ -110,7 +111,9 @@ async fn place(node: &Arc<MigrationContext>, item: &Item, from: &str, moves: boo
 }
 
 async fn applicant(node: &Arc<MigrationContext>, job: &Located) -> Result<Applicant, ApiError> {
-    if job.node != node.name && node.peers.revision(node.members.find(&job.node).await?.peer).await? < MANIFESTS {
+    if job.node != node.name
+        && !node.peers.supports(node.members.find(&job.node).await?.peer, Feature::Manifests).await?
+    {
         return Err(too_old(&job.node, "can't move jobs that don't run"));
     }
     let applicant = targets::applicant(&query::entry_of(&node.lifecycle, job).await?);
@@ -127,8 +130,8 @@ async fn transfer(node: &Arc<MigrationContext>, item: &Item, target: &str) -> Re
         if target == node.name {
             fetch::take_over(&node.storage, &volume.id).await?;
         } else {
-            let request = PeerRequest::Copy(CopyRequest::Fetch(volume.id.clone()));
-            node.peers.request_without_timeout::<()>(node.members.find(target).await?.peer, &request).await?;
+            let request = request::FetchVolume(volume.id.clone());
+            node.peers.request_without_timeout(node.members.find(target).await?.peer, request).await?;
         }
     }
     match &item.job {

@@ -12,8 +12,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::peer::protocol::{self, PeerRequest};
-use crate::peer::{PeerStream, Peers};
+use crate::peer::request::{self};
+use crate::peer::{PeerStream, Peers, protocol};
 
 /// The number of echoes, of which the fastest counts.
 const ECHOES: usize = 3;
@@ -43,7 +43,7 @@ impl LinkProbes {
         }
         let mut connection = peers.connect(target.peer).await?;
         let probed = timeout(PROBE_TIMEOUT, async {
-            Result::from(connection.exchange::<Reply<()>>(&PeerRequest::Probe).await?).map_err(io::Error::other)?;
+            Result::from(connection.request(request::Probe).await?).map_err(io::Error::other)?;
             probe(connection.stream).await
         });
         let quality = probed.await.unwrap_or_else(|late| Err(late.into())).map_err(|error| {

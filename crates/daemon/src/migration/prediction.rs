@@ -11,7 +11,8 @@ use super::limits::transfer_time;
 use super::preflight::{self, Checked};
 use crate::node::locate::{self, Located};
 use crate::node::registry::LocalJob;
-use crate::peer::protocol::{LIMITS, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 
 /// The time that the target takes to sync the last round of files, during the pause.
 const FILE_SYNC_TIME: Duration = Duration::from_millis(15);
@@ -30,11 +31,11 @@ pub async fn dry_run(
         return dry_run_here(node, &job.id, to, options).await;
     }
     let owner = node.members.find(&job.node).await?;
-    if node.peers.revision(owner.peer).await? < LIMITS {
+    if !node.peers.supports(owner.peer, Feature::Limits).await? {
         return preflight::dry_run(node, job, to, options).await;
     }
-    let request = PeerRequest::PredictMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
-    Ok(node.peers.request_without_timeout(owner.peer, &request).await?)
+    let request = request::PredictMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
+    Ok(node.peers.request_without_timeout(owner.peer, request).await?)
 }
 
 /// As [`dry_run`], for a job of this node.
@@ -80,11 +81,13 @@ async fn predict_processes(
     limits: MigrationLimits,
 ) -> Result<Prediction, ApiError> {
     let old = |what: &str| ApiError::new(ErrorKind::Invalid, format!("{what} is of an older release"));
-    if node.peers.revision(target.peer).await? < LIMITS {
+    if !node.peers.supports(target.peer, Feature::Limits).await? {
         return Err(old(&format!("the daemon of node {}", target.name)));
     }
     let link = node.link_probes().measure(&node.peers, target).await?;
-    job.request_if_supported(&DepartureRequest::Predict { link, limits }).await?.ok_or_else(|| old("its shim"))
+    job.request_if_supported(Feature::Limits, &DepartureRequest::Predict { link, limits })
+        .await?
+        .ok_or_else(|| old("its shim"))
 }
 
 fn add_files(prediction: &mut Prediction, bytes: u64) {

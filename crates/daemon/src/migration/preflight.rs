@@ -24,12 +24,10 @@ use crate::network::{self, gateway};
 use crate::node::locate;
 use crate::node::registry::{LocalJob, Phase};
 use crate::obstacles::{self, NO_CONTAINERS, Participants, Reason};
-use crate::peer::Peers;
 use crate::peer::client::LAUNCH_TIMEOUT;
-use crate::peer::protocol::{
-    Admission, Arriving, BALANCE, CHECKPOINT, IMAGES, ISOLATION, LIMITS, MoveOffer, NETWORK, PeerRequest, SERVICES,
-    STORAGE,
-};
+use crate::peer::protocol::{Admission, Arriving, MoveOffer};
+use crate::peer::request::{self};
+use crate::peer::{Feature, Features, Peers};
 use crate::storage::plan::Subject;
 use crate::storage::send::{self, Departure};
 use crate::storage::{attach, paths};
@@ -91,23 +89,25 @@ pub async fn dry_run(
         return Ok(check(node, &job, &target, options).await?.report);
     }
     let owner = node.members.find(&job.node).await?;
-    let revision = node.peers.revision(owner.peer).await?;
+    let features = node.peers.features(owner.peer).await?;
     let requested = options.limits.resolve(&api::RequestedLimits::default());
-    if let Some(obstacle) = limits::refuse_for_old_node(&job.node, &requested).filter(|_| revision < LIMITS) {
+    if let Some(obstacle) =
+        limits::refuse_for_old_node(&job.node, &requested).filter(|_| !features.has(Feature::Limits))
+    {
         let mut report = report(&job.name, &job.node, to, &Survey::default());
         report.obstacles.push(obstacle);
         return Ok(report);
     }
-    if revision < STORAGE {
+    if !features.has(Feature::Storage) {
         let inspection: JobInspection =
-            node.peers.request(owner.peer, &PeerRequest::Inspect { id: job.id.clone() }).await?;
+            node.peers.request(owner.peer, request::Inspect { id: job.id.clone() }).await?.base;
         let mut report =
             report(&job.name, &job.node, to, &survey_of_inspection(&inspection.detail.unwrap_or_default(), to));
         report.notes.push(format!("node {} runs an older release of migd, which can't check the target", job.node));
         return Ok(report);
     }
-    let request = PeerRequest::CheckMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
-    Ok(node.peers.request_without_timeout(owner.peer, &request).await?)
+    let request = request::CheckMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
+    Ok(node.peers.request_without_timeout(owner.peer, request).await?)
 }
 
 /// Checks the migration of a job of this node.
@@ -166,18 +166,19 @@ pub async fn check(
             ..error
         }
     };
-    let revision = node.peers.revision(target.peer).await.map_err(unreachable)?;
-    if revision < IMAGES && checked.storage.image.is_some() {
+    let features = node.peers.features(target.peer).await.map_err(unreachable)?;
+    if !features.has(Feature::Images) && checked.storage.image.is_some() {
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(NO_CONTAINERS)));
         return Ok(checked);
     }
-    if revision < BALANCE && !constraints.is_empty() {
+    if !features.has(Feature::Balance) && !constraints.is_empty() {
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_CONSTRAINTS)));
-    } else if revision < SERVICES && job.definition().is_some_and(|definition| definition.essential_option().is_some())
+    } else if !features.has(Feature::Services)
+        && job.definition().is_some_and(|definition| definition.essential_option().is_some())
     {
         let reason = Reason::OldTarget("can't keep the job's restart policy, stop options, health check or terminal");
         checked.report.obstacles.push(participants.obstacle(reason));
-    } else if survey.has_network_rules && revision < NETWORK {
+    } else if survey.has_network_rules && !features.has(Feature::Network) {
         let reason = Reason::OldTarget("can't keep the job's published ports, access rules or translated connections");
         checked.report.obstacles.push(participants.obstacle(reason));
     } else if survey.needs_gateway
@@ -187,13 +188,13 @@ pub async fn check(
         let reason = Reason::Fault(gateway::failure_finding(&target.name, &failure));
         checked.report.obstacles.push(participants.obstacle(reason));
     }
-    if survey.has_exec && revision < SERVICES {
+    if survey.has_exec && !features.has(Feature::Services) {
         let reason = Reason::OldTarget("can't keep the running commands of migd exec");
         let remedy = format!("wait until they have exited, or update migd on node {}", target.name);
         checked.report.obstacles.push(participants.obstacle(reason).remedy(remedy));
     }
-    if revision < STORAGE {
-        let reason = check_legacy_target(&node.peers, job, target, revision, &checked.storage, &survey).await?;
+    if !features.has(Feature::Storage) {
+        let reason = check_legacy_target(&node.peers, job, target, features, &checked.storage, &survey).await?;
         checked.report.obstacles.extend(reason.map(|reason| participants.obstacle(reason)));
         return Ok(checked);
     }
@@ -210,9 +211,9 @@ pub async fn check(
         state: None,
         trail: Default::default(),
     };
-    let request = PeerRequest::Admit(Box::new(offer), survey.offer.into());
+    let request = request::Admit(Box::new(offer), survey.offer.into());
     let admission =
-        async { node.peers.request_within(target.peer, &request, LAUNCH_TIMEOUT).await.map_err(unreachable) };
+        async { node.peers.request_within(target.peer, request, LAUNCH_TIMEOUT).await.map_err(unreachable) };
     let plan = async {
         if checked.storage.mounts.is_empty() && survey.files.is_empty() && shim != Shim::Current {
             return Ok(None);
@@ -300,7 +301,7 @@ pub fn is_momentary(obstacle: &Obstacle) -> bool {
 /// # Errors
 /// If the shim doesn't respond.
 pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Result<(Survey, Shim), ApiError> {
-    let survey = job.request_if_supported(&DepartureRequest::Survey(covering(storage))).await;
+    let survey = job.request_if_supported(Feature::Storage, &DepartureRequest::Survey(covering(storage))).await;
     if !matches!(survey, Ok(Some(_))) && job.status().phase != Phase::Running {
         return Err(ApiError::new(
             ErrorKind::Conflict,
@@ -311,22 +312,16 @@ pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Resul
         return Ok((survey, Shim::Current));
     }
     let status = job.request::<ShimStatus>(&ShimRequest::Status).await;
-    if status.as_ref().is_ok_and(is_current) {
-        return Err(ApiError::internal(format!("the shim of job {} closed the connection", job.label())));
-    }
     let mut survey = survey_of_inspection(&job.request(&ShimRequest::Inspect).await.unwrap_or_default(), target);
     // A shim of release 0.1.0 lists no files, and can't wait for their last round.
-    if let Some(listed) = job.request_if_supported::<Vec<OpenFile>>(&ShimRequest::OpenFiles).await? {
+    if let Some(listed) =
+        job.request_if_supported::<Vec<OpenFile>>(Feature::Checkpoints, &ShimRequest::OpenFiles).await?
+    {
         let shim = status?.shim_pid;
         let held = tokio::task::spawn_blocking(move || legacy_files::held(shim, listed)).await;
         survey.files = held.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
     }
     Ok((survey, Shim::Earlier))
-}
-
-/// Whether a shim accepts a plan for its job's files. Shims of release 0.1.0 report no release.
-pub fn is_current(status: &ShimStatus) -> bool {
-    status.release.as_ref().is_some_and(|release| !release.starts_with("0.2."))
 }
 
 /// A plan that covers only the job's mounts.
@@ -360,11 +355,11 @@ async fn check_legacy_target(
     peers: &Peers,
     job: &LocalJob,
     target: &NodeAddress,
-    revision: u32,
+    features: Features,
     storage: &JobStorage,
     survey: &Survey,
 ) -> Result<Option<Reason>, ApiError> {
-    if job.spec().isolation.limits != api::Limits::default() && revision < ISOLATION {
+    if job.spec().isolation.limits != api::Limits::default() && !features.has(Feature::Isolation) {
         return Ok(Some(Reason::OldTarget("can't limit jobs")));
     }
     if !storage.mounts.is_empty() {
@@ -374,10 +369,10 @@ async fn check_legacy_target(
     let directories =
         tokio::task::spawn_blocking(move || data_directories(&files)).await.map_err(ApiError::internal)?;
     // Release 0.1.0 doesn't support the proof.
-    if directories.is_empty() || revision < CHECKPOINT {
+    if directories.is_empty() || !features.has(Feature::Checkpoints) {
         return Ok(None);
     }
-    let (mut link, _) = send::open(peers, target, &PeerRequest::Files).await?;
+    let (mut link, _) = send::open(peers, target, request::Files).await?;
     let proof = tokio::task::spawn_blocking(move || {
         directories.iter().all(|directory| volumes::is_shared(&mut link, directory))
     });

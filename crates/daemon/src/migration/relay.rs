@@ -10,8 +10,8 @@ use cluster_addr::JobRecord;
 use crate::node::registry::Registry;
 use crate::node::shim_link::{self, Link};
 use crate::node::{Node, locate};
-use crate::peer::protocol::{self, PeerRequest};
-use crate::peer::{PeerStream, Peers};
+use crate::peer::request::{self};
+use crate::peer::{PeerStream, Peers, protocol};
 
 /// The node to which the target of a migration needs a relay connection; `None` if the sockets migrate with the
 /// processes.
@@ -49,8 +49,8 @@ pub async fn connect(
         ApiError::new(ErrorKind::Unavailable, message)
     };
     let mut connection = node.peers.connect(home.peer).await?;
-    let request = PeerRequest::Relay { id: id.to_owned(), from: node.address(), epoch };
-    Result::from(connection.exchange::<Reply<()>>(&request).await.map_err(failed)?)?;
+    let request = request::Relay { id: id.to_owned(), from: node.address(), epoch };
+    Result::from(connection.request(request).await.map_err(failed)?)?;
     Link::of(&connection.stream).map(Some).map_err(failed)
 }
 

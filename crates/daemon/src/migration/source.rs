@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use api::{
     ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, ImageRef, MigrationEvent, MigrationLimits,
-    MigrationOptions, MigrationOutcome, MigrationRecord, MovePhase, MoveSummary, NodeAddress, Obstacle, Rates, Reply,
+    MigrationOptions, MigrationOutcome, MigrationRecord, MovePhase, MoveSummary, NodeAddress, Obstacle, Rates,
     ShimRequest, SocketPlacement, Usage,
 };
 use cluster_addr::JobId;
@@ -28,8 +28,9 @@ use crate::monitor::recorder::Recording;
 use crate::node::locate::{self, Located};
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::shim_link::{self, Link};
-use crate::peer::Peers;
-use crate::peer::protocol::{MoveOffer, OfferResponse, PeerRequest};
+use crate::peer::protocol::{MoveOffer, OfferResponse};
+use crate::peer::request::{self};
+use crate::peer::{Feature, Features, Peers};
 use crate::placement::returns;
 use crate::storage::containers::distribution;
 use crate::storage::leaving::Leaving;
@@ -372,8 +373,11 @@ impl Migration<'_> {
         *self.job.snapshot() = None;
         attach::blocking(&self.node.storage, move |node| snapshot::sync(&node.volumes, &storage)).await?;
         let status = self.job.request::<api::ShimStatus>(&ShimRequest::Status).await;
-        let shim =
-            if status.is_ok_and(|status| preflight::is_current(&status)) { Shim::Current } else { Shim::Earlier };
+        let shim = if status.is_ok_and(|status| Features::of_shim(&status).has(Feature::Storage)) {
+            Shim::Current
+        } else {
+            Shim::Earlier
+        };
         let plan = if shim == Shim::Current { plan } else { FilePlan::default() };
         self.run_shim(checkpoint_link::connect(&self.node.peers, at, ticket).await?, SocketPlacement::Along, shim, plan)
             .await
@@ -515,8 +519,8 @@ pub async fn offer(
 ) -> Result<Result<Link, Vec<Obstacle>>, ApiError> {
     let label = format!("{} ({})", offer.record.name, offer.record.id.short());
     let mut connection = forward::connect(peers, &label, &target.name, target.peer).await?;
-    let offer = PeerRequest::MoveOffer(Box::new(offer));
-    let response = connection.exchange_without_timeout::<Reply<OfferResponse>>(&offer);
+    let offer = request::Offer(Box::new(offer));
+    let response = connection.request_without_timeout(offer);
     let silent = |reason: String| {
         ApiError::new(ErrorKind::Unavailable, format!("node {} did not accept job {label}: {reason}", target.name))
     };

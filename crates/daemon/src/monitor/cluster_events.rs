@@ -16,7 +16,8 @@ use super::peers::{self, CONCURRENCY};
 use crate::node::Node;
 use crate::node::events::Reader;
 use crate::peer::client::REQUEST_TIMEOUT;
-use crate::peer::protocol::monitor::{MonitorRequest, Page, Position};
+use crate::peer::protocol::monitor::{Page, Position};
+use crate::peer::request::{self};
 
 /// Maximum number of clients that follow events, for root and for other users. Each has a connection to every node.
 const FOLLOWERS_MAX: usize = 32;
@@ -144,7 +145,7 @@ async fn read(node: &Node, name: &str, from: Position, wait: bool) -> Result<Pag
     let member = member.ok_or_else(|| format!("node {name} has left the cluster"))?;
     // TCP keepalive ends the wait for a machine that has lost power.
     let limit = if wait { Duration::MAX } else { REQUEST_TIMEOUT };
-    peers::ask(node, &member, MonitorRequest::Events { from, wait }, limit).await
+    peers::ask(node, &member, request::Events { from, wait }, limit).await
 }
 
 fn add(batch: &mut EventBatch, name: &str, page: Page) {

@@ -11,7 +11,7 @@ use super::history::certainty;
 use super::peers::{self, CONCURRENCY};
 use crate::node::{Node, locate};
 use crate::peer::client::REQUEST_TIMEOUT;
-use crate::peer::protocol::monitor::MonitorRequest;
+use crate::peer::request::{self};
 
 /// Maximum number of records in a listing, which must fit into one frame.
 const LISTING_MAX: usize = 10_000;
@@ -28,9 +28,9 @@ pub async fn list(node: &Arc<MonitorContext>, mut query: HistoryQuery) -> Result
     let (mut asked, mut history) = (JoinSet::new(), MigrationHistory::default());
     loop {
         for member in others.by_ref().take(CONCURRENCY - asked.len()) {
-            let (node, request) = (Arc::clone(node), MonitorRequest::History(query.clone()));
+            let (node, request) = (Arc::clone(node), request::History(query.clone()));
             asked.spawn(async move {
-                let records = peers::ask::<Vec<MigrationRecord>>(&node, &member, request, REQUEST_TIMEOUT).await?;
+                let records = peers::ask(&node, &member, request, REQUEST_TIMEOUT).await?;
                 Ok::<_, String>((member.record.name, records))
             });
         }

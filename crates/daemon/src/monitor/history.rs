@@ -120,6 +120,7 @@ fn shorten_texts(record: &mut MigrationRecord) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::truncate::TEXT_BYTES;
 
     fn record(number: u64, outcome: RecordedOutcome) -> MigrationRecord {
         let mut record = MigrationRecord::default();

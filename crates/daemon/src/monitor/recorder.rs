@@ -16,7 +16,7 @@ use super::peers;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
 use crate::peer::client::REQUEST_TIMEOUT;
-use crate::peer::protocol::monitor::MonitorRequest;
+use crate::peer::request::{self};
 use crate::{ids, task};
 
 /// How long the result of a migration waits for its record to be saved.
@@ -135,8 +135,7 @@ async fn send_to_target(node: Arc<Node>, record: MigrationRecord) {
     let Some(target) = node.members.all().into_iter().find(|member| member.record.name == record.target) else {
         return;
     };
-    if let Err(error) = peers::ask::<()>(&node, &target, MonitorRequest::Keep(Box::new(record)), REQUEST_TIMEOUT).await
-    {
+    if let Err(error) = peers::ask(&node, &target, request::KeepRecord(Box::new(record)), REQUEST_TIMEOUT).await {
         tracing::debug!(error, "the target has no record of a migration");
     }
 }

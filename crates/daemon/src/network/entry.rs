@@ -17,8 +17,9 @@ use super::{entry_hook, paths, topology_watch};
 use crate::node::members::{HEARTBEAT_INTERVAL, Member};
 use crate::node::ping;
 use crate::peer::PeerError;
-use crate::peer::protocol::paths::{PathRequest, ProbeKind};
-use crate::peer::protocol::{PeerRequest, Pong};
+use crate::peer::protocol::Pong;
+use crate::peer::protocol::paths::ProbeKind;
+use crate::peer::request::{self};
 use crate::topology::{EntryClaim, NodeLinks, Reach};
 
 const TICK: Duration = Duration::from_millis(500);
@@ -290,10 +291,10 @@ pub async fn hand_over(node: Arc<NetworkContext>, name: String) -> Result<Option
     };
     let mut failures = Vec::new();
     for Member { record, .. } in able {
-        let request = PeerRequest::Path(PathRequest::TakeEntry { from: node.name.clone() });
+        let request = request::TakeEntry { from: node.name.clone() };
         let taken = match record.name == node.name {
             true => take(&node).await,
-            false => node.peers.request_without_timeout(record.peer, &request).await.map_err(ApiError::from),
+            false => node.peers.request_without_timeout(record.peer, request).await.map_err(ApiError::from),
         };
         match taken {
             Ok(()) => return Ok(Some(format!("node {} is now the entry node instead of node {name}", record.name))),

@@ -24,8 +24,9 @@ use crate::ids;
 use crate::machine::tunnel_check::{self, TunnelState};
 use crate::node::Node;
 use crate::node::members::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member, PINGS_MAX};
-use crate::peer::protocol::paths::{Nonce, PathRequest, ProbeKind};
-use crate::peer::protocol::{NETWORK, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::protocol::paths::{Nonce, ProbeKind};
+use crate::peer::request::{self};
 use crate::topology::{NodeLinks, Reach};
 
 /// How often the daemon looks for links that are due for a probe.
@@ -158,17 +159,17 @@ pub async fn probe(
     needs_broadcast: bool,
     rounds: u32,
 ) -> Option<bool> {
-    if timeout(HEARTBEAT_TIMEOUT, node.peers.revision(other.peer)).await.ok()?.ok()? < NETWORK {
+    if !timeout(HEARTBEAT_TIMEOUT, node.peers.features(other.peer)).await.ok()?.ok()?.has(Feature::Network) {
         return None;
     }
     let mut bytes = [0; 4];
     ids::random(&mut bytes).ok()?;
     let nonce = Nonce::from_ne_bytes(bytes);
-    let request = PeerRequest::Path(PathRequest::Probe { from: node.name.clone(), kind, nonce });
+    let request = request::ProbePath { from: node.name.clone(), kind, nonce };
     let mut listener = spawn_blocking(move || Listener::open(nonce, needs_broadcast)).await.ok()?.ok()?;
     let mut has_arrived = Some(false);
     for _ in 0..rounds {
-        if !matches!(node.peers.request_within(other.peer, &request, HEARTBEAT_TIMEOUT).await, Ok(true)) {
+        if !matches!(node.peers.request_within(other.peer, request.clone(), HEARTBEAT_TIMEOUT).await, Ok(true)) {
             has_arrived = None;
             break;
         }
@@ -210,9 +211,9 @@ pub async fn announce(node: &Arc<NetworkContext>, peers: Vec<SocketAddr>) {
     let links = topology_watch::own_links(node);
     let mut told = JoinSet::new();
     for peer in peers {
-        let request = PeerRequest::Path(PathRequest::Announce { from: node.name.clone(), links: links.clone() });
+        let request = request::Announce { from: node.name.clone(), links: links.clone() };
         let node = Arc::clone(node);
-        told.spawn(async move { drop(timeout(HEARTBEAT_TIMEOUT, node.peers.request::<()>(peer, &request)).await) });
+        told.spawn(async move { drop(timeout(HEARTBEAT_TIMEOUT, node.peers.request(peer, request)).await) });
     }
     told.join_all().await;
 }

@@ -12,7 +12,8 @@ use tokio::task::JoinSet;
 
 use super::registry::{LocalJob, Phase, Registry};
 use super::{Node, truncate};
-use crate::peer::protocol::{PeerRequest, SERVICES};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 use crate::store::census::Census;
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
@@ -236,11 +237,10 @@ pub async fn await_name(node: &Node, name: &str, own: &JobId) {
     let owner =
         node.members.all().into_iter().find(|member| member.record.name == holder.owner.node && member.is_alive());
     if let Some(peer) = owner.map(|member| member.record.peer)
-        && node.peers.revision(peer).await.is_ok_and(|revision| revision >= SERVICES)
+        && node.peers.supports(peer, Feature::Services).await.unwrap_or(false)
     {
         // After an error the name may be taken, which the store then reports.
-        let _ =
-            node.peers.request_without_timeout::<()>(peer, &PeerRequest::AwaitRelease { id: holder.id.into() }).await;
+        let _ = node.peers.request_without_timeout(peer, request::AwaitRelease { id: holder.id.into() }).await;
     }
 }
 
@@ -284,8 +284,7 @@ pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobEntry>, Vec<SilentNode
         let (name, peer) = (name.clone(), *peer);
         let node = Arc::clone(node);
         asked.spawn(async move {
-            let response =
-                node.peers.request_within::<Vec<JobEntry>>(peer, &PeerRequest::LocalJobs, LIST_TIMEOUT).await;
+            let response = node.peers.request_within(peer, request::LocalJobs, LIST_TIMEOUT).await;
             (name, response)
         });
     }

@@ -17,6 +17,7 @@ use lifecycle::Operation;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
 use super::handle::{Event, JobHandle};
+use crate::peer::{Feature, Features};
 
 /// How many drivers may use the store at once for work that no client waits for, as after a restore.
 const BACKGROUND_TURNS: usize = 8;
@@ -312,21 +313,37 @@ impl LocalJob {
         frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
     }
 
-    /// As [`LocalJob::request`], with a timeout that suits large jobs. Returns `None` if the shim closes the
-    /// connection, which an older shim does for an unknown request.
+    /// The features of the job's shim; `None` if it doesn't respond.
+    async fn features(&self) -> Option<Features> {
+        let reported = self.report.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let report = match reported {
+            Some(report) => report,
+            None => self.request(&ShimRequest::Status).await.ok()?,
+        };
+        Some(Features::of_shim(&report.status))
+    }
+
+    /// As [`LocalJob::request`], with a timeout that suits large jobs. Returns `None` if the shim lacks the
+    /// feature.
     ///
     /// # Errors
     /// As [`LocalJob::request`].
     pub async fn request_if_supported<R: serde::de::DeserializeOwned>(
         &self,
+        feature: Feature,
         request: &impl serde::Serialize,
     ) -> Result<Option<R>, ApiError> {
+        let is_supported = self.features().await.map(|features| features.has(feature));
+        if is_supported == Some(false) {
+            return Ok(None);
+        }
         let exchange = async {
             let mut connection = api::Connection::connect(&self.paths.socket()).await?;
             connection.send(request).await?;
             connection.receive::<Reply<R>>().await
         };
         match tokio::time::timeout(SURVEY_TIMEOUT, exchange).await {
+            Ok(Ok(None)) if is_supported.is_some() => Err(self.unavailable("it closed the connection")),
             Ok(reply) => reply.map_err(|error| self.unavailable(&error.to_string()))?.map(Result::from).transpose(),
             Err(_) => Err(self.unavailable(&format!("no response within {} s", SURVEY_TIMEOUT.as_secs()))),
         }

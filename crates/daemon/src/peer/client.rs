@@ -17,7 +17,9 @@ use tokio::task::{self, JoinHandle};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::protocol::{self, ForeignJob, Hello, MAGIC, PROTOCOL, PeerRequest, Welcome};
+use super::features::{Feature, Features};
+use super::protocol::{self, ForeignJob, Hello, MAGIC, PROTOCOL, Welcome};
+use super::request::{PeerRequest, Request};
 use super::stream::PeerStream;
 use super::trust::{TlsMode, Trust};
 
@@ -242,29 +244,37 @@ impl Peers {
         Ok(connection)
     }
 
-    /// The revision of the protocol that a node supports.
+    /// A node's features.
     ///
     /// # Errors
     /// As [`Peers::connect`].
-    pub async fn revision(&self, peer: SocketAddr) -> Result<u32, PeerError> {
+    pub async fn features(&self, peer: SocketAddr) -> Result<Features, PeerError> {
         let connection = match self.take_idle(peer) {
             Some(connection) => connection,
             None => self.connect(peer).await?,
         };
-        let revision = connection.welcome.revision;
+        let features = connection.welcome.features;
         self.put_idle(connection);
-        Ok(revision)
+        Ok(features)
+    }
+
+    /// Whether a node has a feature.
+    ///
+    /// # Errors
+    /// As [`Peers::connect`].
+    pub async fn supports(&self, peer: SocketAddr, feature: Feature) -> Result<bool, PeerError> {
+        Ok(self.features(peer).await?.has(feature))
     }
 
     /// Sends a request and waits up to [`REQUEST_TIMEOUT`] for the response.
     ///
     /// # Errors
     /// See [`PeerError`].
-    pub fn request<R: DeserializeOwned>(
+    pub fn request<Q: Request>(
         &self,
         peer: SocketAddr,
-        request: &PeerRequest,
-    ) -> impl Future<Output = Result<R, PeerError>> {
+        request: Q,
+    ) -> impl Future<Output = Result<Q::Response, PeerError>> {
         self.request_within(peer, request, REQUEST_TIMEOUT)
     }
 
@@ -272,13 +282,13 @@ impl Peers {
     ///
     /// # Errors
     /// See [`PeerError`].
-    pub async fn request_within<R: DeserializeOwned>(
+    pub async fn request_within<Q: Request>(
         &self,
         peer: SocketAddr,
-        request: &PeerRequest,
+        request: Q,
         limit: Duration,
-    ) -> Result<R, PeerError> {
-        let reply: Reply<R> = self.exchange(peer, request, limit).await?;
+    ) -> Result<Q::Response, PeerError> {
+        let reply: Reply<Q::Response> = self.exchange(peer, &request.into(), limit).await?;
         Ok(Result::from(reply)?)
     }
 
@@ -286,12 +296,12 @@ impl Peers {
     ///
     /// # Errors
     /// See [`PeerError`].
-    pub async fn request_without_timeout<R: DeserializeOwned>(
+    pub async fn request_without_timeout<Q: Request>(
         &self,
         peer: SocketAddr,
-        request: &PeerRequest,
-    ) -> Result<R, PeerError> {
-        let reply = self.connect(peer).await?.exchange_without_timeout::<Reply<R>>(request).await;
+        request: Q,
+    ) -> Result<Q::Response, PeerError> {
+        let reply = self.connect(peer).await?.request_without_timeout(request).await;
         Ok(Result::from(reply.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?)?)
     }
 
@@ -371,7 +381,15 @@ impl Peers {
 }
 
 impl PeerConnection {
-    /// Sends a request and reads its response frame.
+    /// Sends a request and reads its response.
+    ///
+    /// # Errors
+    /// If the stream fails.
+    pub async fn request<Q: Request>(&mut self, request: Q) -> io::Result<Reply<Q::Response>> {
+        self.exchange(&request.into()).await
+    }
+
+    /// Sends a request to the store, whose response is no [`Reply`].
     ///
     /// # Errors
     /// If the stream fails.
@@ -380,22 +398,31 @@ impl PeerConnection {
     }
 
     async fn exchange_frames(&mut self, request: &PeerRequest) -> io::Result<Vec<u8>> {
-        protocol::write(&mut self.stream, request).await?;
+        self.send(request).await?;
         Ok(frame::read_body(&mut self.stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?)
     }
 
-    /// As [`PeerConnection::exchange`], for a slow request. Fails if the peer's machine goes silent.
+    /// As [`PeerConnection::request`], for a slow request. Fails if the peer's machine goes silent.
     ///
     /// # Errors
-    /// As [`PeerConnection::exchange`]; [`io::ErrorKind::TimedOut`].
-    pub async fn exchange_without_timeout<A: DeserializeOwned>(&mut self, request: &PeerRequest) -> io::Result<A> {
-        protocol::write(&mut self.stream, request).await?;
+    /// As [`PeerConnection::request`]; [`io::ErrorKind::TimedOut`].
+    pub async fn request_without_timeout<Q: Request>(&mut self, request: Q) -> io::Result<Reply<Q::Response>> {
+        protocol::decode(&self.exchange_while_alive(&request.into()).await?)
+    }
+
+    async fn exchange_while_alive(&mut self, request: &PeerRequest) -> io::Result<Vec<u8>> {
+        self.send(request).await?;
         let socket = self.stream.socket().as_fd().try_clone_to_owned()?;
         let body = tokio::select! {
             body = frame::read_body(&mut self.stream) => body?,
             () = wait_until_dead(&socket) => return Err(io::Error::new(io::ErrorKind::TimedOut, "its machine has stopped responding")),
         };
-        protocol::decode(&body.ok_or(io::ErrorKind::UnexpectedEof)?)
+        Ok(body.ok_or(io::ErrorKind::UnexpectedEof)?)
+    }
+
+    async fn send(&mut self, request: &PeerRequest) -> io::Result<()> {
+        let earlier = request.earlier_form(self.welcome.features);
+        protocol::write(&mut self.stream, earlier.as_ref().unwrap_or(request)).await
     }
 }
 

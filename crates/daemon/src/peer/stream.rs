@@ -4,10 +4,14 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use api::{ApiError, Reply};
 use identity::{LinkKey, Subject, credentials};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::{client, server};
+
+use super::protocol;
+use super::request::Request;
 
 /// A connection to or from another daemon.
 #[derive(Debug)]
@@ -96,5 +100,17 @@ impl AsyncWrite for PeerStream {
             Self::Client(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Server(stream) => Pin::new(stream).poll_shutdown(context),
         }
+    }
+}
+
+impl PeerStream {
+    /// Sends the response to a `Q`.
+    pub fn reply<Q: Request>(&mut self, result: Result<Q::Response, ApiError>) -> impl Future<Output = io::Result<()>> {
+        protocol::write(self, &Reply::from(result))
+    }
+
+    /// Responds to any request with an error.
+    pub async fn refuse(&mut self, error: ApiError) -> io::Result<()> {
+        protocol::write(self, &Reply::<()>::Error(error)).await
     }
 }

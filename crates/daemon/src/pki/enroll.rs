@@ -14,16 +14,16 @@ use identity::request::{Admission, CertificateRequest, Granted};
 use identity::token::Token;
 use identity::{Credentials, Fingerprint, joining};
 use rustls::pki_types::ServerName;
-use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::ids::random;
 use crate::peer::client::{describe_error, set_options};
-use crate::peer::protocol::{self, Hello, MAGIC, PROTOCOL, PeerRequest, Welcome};
+use crate::peer::protocol::{self, Hello, MAGIC, PROTOCOL, Welcome};
+use crate::peer::request::{self};
 use crate::peer::trust::IDENTITY_DIR;
-use crate::peer::{PeerError, Peers, Trust};
+use crate::peer::{PeerError, Peers, Request, Trust};
 
 /// Timeout of a whole exchange with one node, including the connection setup.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -120,14 +120,14 @@ pub async fn renew(through: SocketAddr, credentials: &Credentials) -> anyhow::Re
 
 /// Requests a certificate from the node at `through`, and follows its redirection to the holders of the CA key.
 async fn request(through: SocketAddr, ca: Fingerprint, asked: &CertificateRequest) -> anyhow::Result<Granted> {
-    let request = PeerRequest::Certify(asked.clone());
-    let others = match request_anonymously::<Admission>(through, ca, &asked.node, &request).await? {
+    let request = request::Certify(asked.clone());
+    let others = match request_anonymously(through, ca, &asked.node, &request).await? {
         Admission::Granted(granted) => return Ok(granted),
         Admission::Elsewhere(others) => others,
     };
     let mut failure = anyhow::anyhow!("the node at {through} knows no node that has the CA key");
     for other in others {
-        match request_anonymously::<Admission>(other, ca, &asked.node, &request).await {
+        match request_anonymously(other, ca, &asked.node, &request).await {
             Ok(Admission::Granted(granted)) => return Ok(granted),
             Ok(Admission::Elsewhere(_)) => {}
             Err(error) => failure = error,
@@ -141,12 +141,12 @@ async fn request(through: SocketAddr, ca: Fingerprint, asked: &CertificateReques
 ///
 /// # Errors
 /// If the peer doesn't respond, or refuses.
-pub async fn request_anonymously<T: DeserializeOwned>(
+pub async fn request_anonymously<Q: Request + Clone>(
     peer: SocketAddr,
     ca: Fingerprint,
     node: &str,
-    request: &PeerRequest,
-) -> anyhow::Result<T> {
+    request: &Q,
+) -> anyhow::Result<Q::Response> {
     let conversation = async {
         let socket = TcpStream::connect(peer).await?;
         set_options(&socket)?;
@@ -159,8 +159,8 @@ pub async fn request_anonymously<T: DeserializeOwned>(
         if let Reply::Error(error) = protocol::read::<Reply<Welcome>>(&mut stream).await?.ok_or_else(closed)? {
             return Ok(Reply::Error(error));
         }
-        protocol::write(&mut stream, request).await?;
-        protocol::read::<Reply<T>>(&mut stream).await?.ok_or_else(closed)
+        protocol::write(&mut stream, &request.clone().into()).await?;
+        protocol::read::<Reply<Q::Response>>(&mut stream).await?.ok_or_else(closed)
     };
     match timeout(TIMEOUT, conversation).await {
         Ok(Ok(reply)) => Ok(Result::from(reply)?),

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::{enroll, issue};
 use crate::node::Node;
-use crate::peer::protocol::PeerRequest;
+use crate::peer::request::{self};
 use crate::peer::{Peers, TlsMode};
 
 /// Interval between checks of the certificate, which a step of the clock can invalidate at any time.
@@ -141,7 +141,7 @@ pub async fn obtain_first(node: &Node, membership: &Membership) -> anyhow::Resul
 }
 
 async fn ask(peers: &Peers, peer: SocketAddr, request: &CertificateRequest) -> Result<Granted, ApiError> {
-    match peers.request::<Admission>(peer, &PeerRequest::Certify(request.clone())).await? {
+    match peers.request(peer, request::Certify(request.clone())).await? {
         Admission::Granted(granted) => Ok(granted),
         Admission::Elsewhere(_) => Err(ApiError::internal("that node no longer has the CA key")),
     }

@@ -17,8 +17,7 @@ use identity::ca::CertificateAuthority;
 
 use crate::node::Node;
 use crate::node::members::Member;
-use crate::peer::TlsMode;
-use crate::peer::protocol::MEMBERSHIP;
+use crate::peer::{Feature, TlsMode};
 use crate::store::client::Backend;
 
 /// How long the nodes may take to get their certificates.
@@ -68,8 +67,8 @@ async fn partition_by_reachability(
             present.push(member);
             continue;
         }
-        match node.peers.revision(member.record.peer).await {
-            Ok(revision) if revision < MEMBERSHIP => {
+        match node.peers.features(member.record.peer).await {
+            Ok(features) if !features.has(Feature::Membership) => {
                 let message = format!("node {name} runs a version of migd that has no certificates");
                 return Err(ApiError::new(ErrorKind::Conflict, message).hint("upgrade it, and try again"));
             }

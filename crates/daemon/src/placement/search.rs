@@ -16,8 +16,10 @@ use tokio::task::JoinSet;
 use super::context::{PlacementContext, Sent};
 use super::eligibility::Eligibility;
 use super::{admission, labels};
+use crate::peer::Feature;
+use crate::peer::protocol::Pong;
 use crate::peer::protocol::placement::{Applicant, PlacementQuery, Refusal, Response};
-use crate::peer::protocol::{BALANCE, PeerRequest, Pong};
+use crate::peer::request::{self};
 use crate::{obstacles, task};
 
 /// The number of nodes that are asked at a time.
@@ -42,8 +44,8 @@ pub struct Search {
     job: Applicant,
     /// Whether the job runs already, which decides the remedies.
     exists: bool,
-    /// The oldest revision that supports the job.
-    revision: u32,
+    /// The latest feature that the job needs.
+    needed: Option<Feature>,
     /// The nodes that remain to be asked, the next one last.
     unasked: Vec<String>,
     /// When the last of the others were asked.
@@ -97,11 +99,11 @@ impl Search {
         exists: bool,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Search {
-        let revision = if job.constraints.is_empty() { 0 } else { BALANCE };
+        let needed = (!job.constraints.is_empty()).then_some(Feature::Balance);
         let (unasked, open, versions, refusals) = Default::default();
         let asked = Instant::now();
         let mut search =
-            Search { node: Arc::clone(node), job, exists, revision, unasked, asked, open, versions, refusals };
+            Search { node: Arc::clone(node), job, exists, needed, unasked, asked, open, versions, refusals };
         search.nominate(&is_allowed);
         if search.unasked.is_empty() {
             // A node may just have been added, labelled or undrained. If the store is unreachable, the caches remain.
@@ -112,10 +114,10 @@ impl Search {
         search
     }
 
-    /// Leaves out the nodes before this revision.
+    /// Leaves out the nodes without this feature.
     #[must_use]
-    pub fn since(self, revision: u32) -> Search {
-        Search { revision: self.revision.max(revision), ..self }
+    pub fn needing(self, feature: Feature) -> Search {
+        Search { needed: self.needed.max(Some(feature)), ..self }
     }
 
     /// The best node for a job that is about to start, with a reservation.
@@ -222,7 +224,7 @@ impl Search {
             let mut asked = JoinSet::new();
             for name in self.unasked.split_off(self.unasked.len().saturating_sub(SAMPLE_SIZE)) {
                 match self.check_plan(&name, planned) {
-                    Ok(()) => drop(asked.spawn(query(Arc::clone(&self.node), name, self.job.clone(), self.revision))),
+                    Ok(()) => drop(asked.spawn(query(Arc::clone(&self.node), name, self.job.clone(), self.needed))),
                     Err(violation) => self.refuse(&name, Refusal::Constraint(violation)),
                 }
             }
@@ -316,16 +318,16 @@ enum Reply {
     TooOld,
 }
 
-async fn query(node: Arc<PlacementContext>, name: String, job: Applicant, oldest: u32) -> (String, Reply) {
+async fn query(node: Arc<PlacementContext>, name: String, job: Applicant, needed: Option<Feature>) -> (String, Reply) {
     let reply = async {
         if name != node.name {
             let peer = node.members.find(&name).await?.peer;
-            let revision = node.peers.revision(peer).await?;
-            if revision < oldest {
+            let features = node.peers.features(peer).await?;
+            if needed.is_some_and(|needed| !features.has(needed)) {
                 return Ok(Reply::TooOld);
             }
-            if revision < BALANCE {
-                let pong: Pong = node.peers.request(peer, &PeerRequest::Ping).await?;
+            if !features.has(Feature::Balance) {
+                let pong: Pong = node.peers.request(peer, request::Ping).await?;
                 let free_bytes = pong.load.map(|load| load.memory_free_bytes);
                 let is_that_node = pong.node == name;
                 return Ok(if is_that_node {
@@ -346,5 +348,5 @@ async fn ask(node: &PlacementContext, name: &str, query: PlacementQuery) -> Resu
         return admission::respond(node, query).await;
     }
     let peer = node.members.find(name).await?.peer;
-    Ok(node.peers.request_within(peer, &PeerRequest::Placement(query), QUERY_TIMEOUT).await?)
+    Ok(node.peers.request_within(peer, request::Placement(query), QUERY_TIMEOUT).await?)
 }

@@ -18,7 +18,8 @@ use super::migrate;
 use super::replica_plan::{self, Candidate};
 use crate::node::members::Member;
 use crate::node::{Node, ping};
-use crate::peer::protocol::{PeerRequest, Pong};
+use crate::peer::protocol::Pong;
+use crate::peer::request::{self};
 use crate::peer::{PeerError, TlsMode};
 use crate::pki::tokens;
 use crate::store::client::Backend;
@@ -82,7 +83,7 @@ pub async fn migrate_to_etcd(node: &Arc<Node>, wanted: usize) -> anyhow::Result<
         if founder.name == node.name {
             member.start(&Daemons::from([(node.name.clone(), node.peer)]), Start::Found)?;
         } else {
-            let started = node.peers.request::<()>(founder.daemon, &PeerRequest::FoundStore).await;
+            let started = node.peers.request(founder.daemon, request::FoundStore).await;
             started.with_context(|| format!("node {} can't start the first etcd member", founder.name))?;
         }
         let etcd = node.store.connect_etcd(place.clone()).await?;
@@ -125,7 +126,7 @@ async fn benchmark(etcd: Etcd) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Handles [`PeerRequest::FoundStore`]: starts an empty etcd to which the requester may connect.
+/// Handles [`request::FoundStore`]: starts an empty etcd to which the requester may connect.
 ///
 /// # Errors
 /// If the requester doesn't serve the embedded store, or the member can't be started.

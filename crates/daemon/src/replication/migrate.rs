@@ -21,7 +21,7 @@ use cluster_addr::{Embedded, Etcd};
 
 use crate::node::Node;
 use crate::node::cluster_file::save_cluster_file;
-use crate::peer::protocol::PeerRequest;
+use crate::peer::request::{self};
 use crate::store::client::Backend;
 use crate::store::keys::MIGRATING;
 
@@ -39,8 +39,8 @@ const TRIES: usize = 10;
 pub async fn migrate(node: &Arc<Node>, to: &str) -> Result<StoreMigrationReport, ApiError> {
     match node.store.backend() {
         Some(Backend::Remote(server)) => {
-            let request = PeerRequest::MigrateStore { to: to.to_owned() };
-            Ok(node.peers.request_within(server, &request, TIMEOUT).await?)
+            let request = request::MigrateStore { to: to.to_owned() };
+            Ok(node.peers.request_within(server, request, TIMEOUT).await?)
         }
         _ => migrate_here(node, to).await,
     }

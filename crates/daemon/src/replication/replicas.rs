@@ -27,7 +27,7 @@ use super::{founding, migrate};
 use crate::node::Node;
 use crate::node::cluster_file::save_cluster_file;
 use crate::peer::Peers;
-use crate::peer::protocol::PeerRequest;
+use crate::peer::request::{self};
 use crate::store::client::{Backend, Remote};
 use crate::store::etcd_member::{Daemons, Start};
 use crate::store::handle::Store;
@@ -219,7 +219,7 @@ async fn fetch_ca_key(node: &Node) -> anyhow::Result<()> {
     }
     for name in cluster.membership().await?.0.authorities {
         let Some(peer) = node.members.get(&name).map(|other| other.peer) else { continue };
-        if let Ok(text) = node.peers.request::<String>(peer, &PeerRequest::CaKey).await {
+        if let Ok(text) = node.peers.request(peer, request::CaKey).await {
             write_private(dir, ca::FILE, text.as_bytes())?;
             return Ok(cluster.set_has_ca_key(true).await?);
         }

@@ -22,7 +22,8 @@ use tokio::time::Instant;
 use crate::node::Node;
 use crate::node::cluster_file::{ClusterFile, save_cluster_file};
 use crate::node::members::Member;
-use crate::peer::protocol::{PeerRequest, Pong, RestoreRecord};
+use crate::peer::protocol::{Pong, RestoreRecord};
+use crate::peer::request::{self};
 use crate::peer::{PeerError, Peers};
 use crate::store::client::Backend;
 use crate::store::handle::Store;
@@ -101,9 +102,7 @@ pub async fn find_restored_store(node: &Arc<Node>, saved: &ClusterFile) -> anyho
     let mut asked = JoinSet::new();
     for peer in saved.nodes.iter().copied().filter(|peer| *peer != node.peer) {
         let node = Arc::clone(node);
-        asked.spawn(async move {
-            tokio::time::timeout(QUERY_TIMEOUT, node.peers.request::<Pong>(peer, &PeerRequest::Ping)).await
-        });
+        asked.spawn(async move { tokio::time::timeout(QUERY_TIMEOUT, node.peers.request(peer, request::Ping)).await });
     }
     let responses: Vec<Pong> = asked.join_all().await.into_iter().flatten().flatten().collect();
     let Some((at, _)) = elsewhere(node, responses.iter()) else { return Ok(None) };

@@ -8,13 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use api::{
-    ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DaemonRequest, DaemonStatus, DrainReport,
-    DrainRequest, ErrorKind, JobDefinition, JobInspection, JobResponse, JobView, MigrationEvent, MigrationOptions,
-    NetworkRules, Reply, RestoreBegun, ShimRequest, SocketListing,
+    ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DaemonRequest, DaemonStatus, DrainRequest,
+    ErrorKind, JobResponse, JobView, MigrationEvent, MigrationOptions, PlacementRequest, Reply, Request, RestoreBegun,
+    ShimRequest, SocketListing, request,
 };
 use cluster_addr::Owner;
 use cluster_addr::records::IN_FILE;
-use serde::Serialize;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -32,10 +31,10 @@ use crate::node::Node;
 use crate::node::locate::{self, Located};
 use crate::node::registry::Registry;
 use crate::node::shim_link::Link;
-use crate::peer::protocol::PeerRequest;
+use crate::placement::{labels, returns};
 use crate::replication::migrate;
 use crate::storage::{commands, send};
-use crate::task;
+use crate::{peer, task};
 
 /// Delay after accept(2) fails, for example because no file descriptors are left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -114,26 +113,26 @@ async fn handle(
         Ok(None) => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::TimedOut => {
             let message = format!("the request did not arrive within {} s", ARRIVAL_TIMEOUT.as_secs());
-            return connection.send(&Reply::<()>::Error(ApiError::new(ErrorKind::Unavailable, message))).await;
+            return refuse(&mut connection, ApiError::new(ErrorKind::Unavailable, message)).await;
         }
         Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
             let error = ApiError::new(ErrorKind::Invalid, format!("the request is too long: {error}"))
                 .hint("shorten the job's arguments and environment: the kernel allows at most 6 MB");
-            return connection.send(&Reply::<()>::Error(error)).await;
+            return refuse(&mut connection, error).await;
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             let message =
                 format!("the daemon (version {}) can't decode the request: {error}", env!("CARGO_PKG_VERSION"));
             let error = ApiError::new(ErrorKind::Invalid, message)
                 .hint("use the same version of migd for the command and the daemon");
-            return connection.send(&Reply::<()>::Error(error)).await;
+            return refuse(&mut connection, error).await;
         }
         Err(error) => return Err(error),
     };
     // Refuse only after reading the request: closing a socket with unread data would discard the response.
     let access = match access.and_then(|access| access.check(&request).map(|()| access)) {
         Ok(access) => access,
-        Err(error) => return reply::<()>(&mut connection, Err(error)).await,
+        Err(error) => return refuse(&mut connection, error).await,
     };
     let request = match request {
         DaemonRequest::Hold => match receive(&mut connection).await? {
@@ -143,62 +142,69 @@ async fn handle(
         request => request,
     };
     tracing::trace!(?request, "control");
-    match request {
+    match request.into_current() {
         DaemonRequest::Hold => Err(io::ErrorKind::InvalidData.into()),
-        DaemonRequest::CancelMigration { job } => reply(&mut connection, cancel::cancel(node, &job).await).await,
-        DaemonRequest::Status => reply(&mut connection, status(node)).await,
-        DaemonRequest::Run(request) | DaemonRequest::RunRestricted(request) => {
-            reply(&mut connection, launch::run(&node.lifecycle, JobDefinition::new(request)).await).await
+        DaemonRequest::CancelMigration { job } => {
+            reply::<request::CancelMigration>(&mut connection, cancel::cancel(node, &job).await).await
         }
-        DaemonRequest::RunWithStorage(request, storage) => {
-            reply(
+        DaemonRequest::Status => reply::<request::Status>(&mut connection, status(node)).await,
+        DaemonRequest::RunDefined(definition) => {
+            reply::<request::Run>(&mut connection, launch::run(&node.lifecycle, *definition).await).await
+        }
+        DaemonRequest::Upgrade { job, options } => {
+            reply::<request::Upgrade>(
                 &mut connection,
-                launch::run(&node.lifecycle, JobDefinition::with(*request, storage, NetworkRules::default())).await,
+                crate::jobs::upgrade::begin(&node.lifecycle, &job, *options).await,
             )
             .await
         }
-        DaemonRequest::RunWithNetwork(request, storage, rules) => {
-            reply(&mut connection, launch::run(&node.lifecycle, JobDefinition::with(*request, storage, rules)).await)
-                .await
-        }
-        DaemonRequest::RunDefined(definition) => {
-            reply(&mut connection, launch::run(&node.lifecycle, *definition).await).await
-        }
-        DaemonRequest::Upgrade { job, options } => {
-            reply(&mut connection, crate::jobs::upgrade::begin(&node.lifecycle, &job, *options).await).await
-        }
         DaemonRequest::Upgraded { job, change } => {
-            reply(&mut connection, crate::jobs::upgrade::record(&node.lifecycle, &job, change).await).await
+            reply::<request::Upgraded>(
+                &mut connection,
+                crate::jobs::upgrade::record(&node.lifecycle, &job, change).await,
+            )
+            .await
         }
         DaemonRequest::Lifecycle { job, request } => {
-            reply(&mut connection, jobs::commands::handle(&node.lifecycle, &job, request).await).await
+            reply::<request::Lifecycle>(&mut connection, jobs::commands::handle(&node.lifecycle, &job, request).await)
+                .await
         }
         DaemonRequest::Gateways(request) => {
-            reply(&mut connection, gateway::commands::handle(&node.network, request).await).await
+            connection.send(&Reply::from(gateway::commands::handle(&node.network, request).await)).await
         }
         DaemonRequest::Balance(request) => {
-            reply(&mut connection, crate::balancer::commands::handle(&node.balancer, *request).await).await
+            connection.send(&Reply::from(crate::balancer::commands::handle(&node.balancer, *request).await)).await
         }
-        DaemonRequest::Volumes(request) => reply(&mut connection, commands::handle(&node.storage, request).await).await,
-        DaemonRequest::Idle(request) => {
-            reply(&mut connection, Box::pin(crate::migration::idle::handle(&node.migrations, request)).await).await
+        DaemonRequest::Volumes(request) => {
+            reply::<request::Volumes>(&mut connection, commands::handle(&node.storage, request).await).await
+        }
+        DaemonRequest::Placement(PlacementRequest::Idle(request)) => {
+            reply::<request::Idle>(
+                &mut connection,
+                Box::pin(crate::migration::idle::handle(&node.migrations, request)).await,
+            )
+            .await
         }
         DaemonRequest::Images(request) => {
             crate::storage::containers::image_store::serve(&node.storage, connection, request).await
         }
-        DaemonRequest::Jobs { all } => reply(&mut connection, Ok(locate::list(node, all).await)).await,
-        DaemonRequest::Nodes => reply(&mut connection, Ok(heartbeat::list(&node.membership).await)).await,
-        DaemonRequest::Stats => reply(&mut connection, Ok(crate::load::stats::of_cluster(&node.load).await)).await,
+        DaemonRequest::Jobs { all } => reply::<request::Jobs>(&mut connection, Ok(locate::list(node, all).await)).await,
+        DaemonRequest::Nodes => {
+            reply::<request::Nodes>(&mut connection, Ok(heartbeat::list(&node.membership).await)).await
+        }
+        DaemonRequest::Stats => {
+            reply::<request::Stats>(&mut connection, Ok(crate::load::stats::of_cluster(&node.load).await)).await
+        }
         DaemonRequest::Inspect { job } => {
-            reply(&mut connection, migration::commands::inspect(&node.migrations, &job).await).await
+            reply::<request::Inspect>(&mut connection, migration::commands::inspect(&node.migrations, &job).await).await
         }
         DaemonRequest::History(query) => {
-            reply(&mut connection, cluster_history::list(&node.monitor, query).await).await
+            reply::<request::History>(&mut connection, cluster_history::list(&node.monitor, query).await).await
         }
         DaemonRequest::Events(query) => cluster_events::serve(node, connection, query, access == Access::Full).await,
-        DaemonRequest::Sockets { job } => reply(&mut connection, sockets(node, &job).await).await,
+        DaemonRequest::Sockets { job } => connection.send(&Reply::from(sockets(node, &job).await)).await,
         DaemonRequest::Ask { job, question: query } => {
-            reply(&mut connection, query::forward(node, &job, query).await).await
+            reply::<request::Ask>(&mut connection, query::forward(node, &job, query).await).await
         }
         DaemonRequest::Capture { job, number, snap_length } => {
             let begin = async {
@@ -213,9 +219,11 @@ async fn handle(
         DaemonRequest::PortForward { job, port } => port_forward::serve_client(node, connection, &job, port).await,
         DaemonRequest::Kill { job, signal } => {
             let result = async { signals::kill(node, &locate::find(node, &job).await?.id, signal).await };
-            reply(&mut connection, result.await).await
+            reply::<request::Kill>(&mut connection, result.await).await
         }
-        DaemonRequest::Remove { job } => reply(&mut connection, jobs::commands::remove(node, &job).await).await,
+        DaemonRequest::Remove { job } => {
+            reply::<request::Remove>(&mut connection, jobs::commands::remove(node, &job).await).await
+        }
         DaemonRequest::Attach { job, from_offset, input } => {
             let begin = async {
                 let found = locate::find(node, &job).await?;
@@ -225,89 +233,109 @@ async fn handle(
             stream_job(node, connection, access, begin.await).await
         }
         DaemonRequest::LogTimes { job, from } => {
-            reply(&mut connection, crate::jobs::log_times::find(node, &job, from).await).await
+            reply::<request::LogTimes>(&mut connection, crate::jobs::log_times::find(node, &job, from).await).await
         }
         DaemonRequest::Logs { job, follow, tail } => {
             stream_job(node, connection, access, logs(node, &job, follow, tail).await).await
-        }
-        DaemonRequest::Move { job, node: to, sockets } => {
-            move_job(node, &mut connection, &job, &to, &MigrationOptions::with_sockets(sockets)).await
-        }
-        DaemonRequest::MoveWithFiles { job, node: to, volumes } => {
-            move_job(node, &mut connection, &job, &to, &MigrationOptions::shipping(volumes)).await
         }
         DaemonRequest::Migrate { job, node: to, options } => move_job(node, &mut connection, &job, &to, &options).await,
         DaemonRequest::CheckMigration { job, node: to, options } => {
             let checked = async {
                 migration::commands::dry_run(&node.migrations, &locate::find(node, &job).await?, &to, &options).await
             };
-            reply(&mut connection, checked.await).await
+            reply::<request::CheckMigration>(&mut connection, checked.await).await
         }
         DaemonRequest::OpenChannel { job, node: to, channel } => {
             channels::open(node, connection, &job, &to, channel).await
         }
         DaemonRequest::MoreFiles { job } => {
-            reply(&mut connection, send::catch_up(&node.storage.transfers, &job).await).await
+            reply::<request::MoreFiles>(&mut connection, send::catch_up(&node.storage.transfers, &job).await.map(Some))
+                .await
         }
         DaemonRequest::LastFiles { job } => {
             if let Some(job) = node.jobs.get(&job) {
                 job.departure_state().send_modify(|state| state.is_paused = true);
             }
-            reply(&mut connection, send::last_round(&node.storage.transfers, &job).await).await
+            reply::<request::LastFiles>(&mut connection, send::last_round(&node.storage.transfers, &job).await).await
         }
         DaemonRequest::LateFiles { job, files } => {
             let obstacles = match node.jobs.get(&job).filter(|job| job.destination().as_deref() == Some(IN_FILE)) {
                 Some(job) => checkpoints::take_snapshot(&node.migrations, &job, files).await.map(|()| Vec::new()),
                 None => send::finish(&node.storage.transfers, &job, files).await,
             };
-            reply(&mut connection, obstacles).await
+            reply::<request::LateFiles>(&mut connection, obstacles).await
         }
         DaemonRequest::Checkpoint { job } => checkpoint(node, connection, &job).await,
         DaemonRequest::CheckpointStorage { job } => {
-            reply(&mut connection, checkpoints::snapshot_of(node, &job).await).await
-        }
-        DaemonRequest::Restore(request) => {
-            send_restore(connection, checkpoints::restore(&node.migrations, *request, Default::default(), None).await)
-                .await
+            reply::<request::CheckpointStorage>(&mut connection, checkpoints::snapshot_of(node, &job).await).await
         }
         DaemonRequest::RestoreWithStorage { request, snapshot, allow_stale_ms } => {
             send_restore(connection, checkpoints::restore(&node.migrations, *request, snapshot, allow_stale_ms).await)
                 .await
         }
         DaemonRequest::GiveUpRestore { job } => {
-            reply(&mut connection, checkpoints::release(&node.store, &node.job_cache, &job).await).await
+            reply::<request::ReleaseCheckpoint>(
+                &mut connection,
+                checkpoints::release(&node.store, &node.job_cache, &job).await,
+            )
+            .await
         }
         DaemonRequest::ResolveMove { job, gone } => {
-            reply(&mut connection, resolve::find_and_resolve(node, &job, gone).await).await
+            reply::<request::ResolveMove>(&mut connection, resolve::find_and_resolve(node, &job, gone).await).await
         }
-        DaemonRequest::Drain(request) => drain_node(node, connection, request, MigrationOptions::default()).await,
         DaemonRequest::DrainWithOptions(request, options) => drain_node(node, connection, request, options).await,
-        DaemonRequest::Undrain { node: name } => reply(&mut connection, drain::undo(node, name).await).await,
-        DaemonRequest::Placement(request) => {
-            reply(&mut connection, migration::commands::handle(&node.migrations, request).await).await
+        DaemonRequest::Undrain { node: name } => {
+            reply::<request::Undrain>(&mut connection, drain::undo(node, name).await).await
+        }
+        DaemonRequest::Placement(PlacementRequest::Labels) => {
+            reply::<request::ListLabels>(&mut connection, Ok(node.placement.all_labels())).await
+        }
+        DaemonRequest::Placement(PlacementRequest::Label { node: name, add, remove }) => {
+            reply::<request::ChangeLabels>(&mut connection, labels::change(&node.placement, &name, &add, &remove).await)
+                .await
+        }
+        DaemonRequest::Placement(PlacementRequest::Displaced { node: name }) => {
+            reply::<request::Displaced>(&mut connection, returns::displaced(&node.store, &name).await).await
         }
         DaemonRequest::Doctor { node: name } => {
-            reply(&mut connection, cluster::report(&node.network, name).await).await
+            reply::<request::Doctor>(&mut connection, cluster::report(&node.network, name).await).await
         }
-        DaemonRequest::Owner { job } => reply(&mut connection, ownership::owner(&node.store, &job).await).await,
+        DaemonRequest::Owner { job } => {
+            reply::<request::Owner>(&mut connection, ownership::owner(&node.store, &job).await).await
+        }
         DaemonRequest::Transfer { job, from_epoch, from_node, to_node, home } => {
             let from = Owner { node: from_node, epoch: from_epoch };
-            reply(&mut connection, ownership::transfer(node, &job, from, &to_node, home.as_deref()).await).await
+            reply::<request::Transfer>(
+                &mut connection,
+                ownership::transfer(node, &job, from, &to_node, home.as_deref()).await,
+            )
+            .await
         }
         DaemonRequest::Reclaim { job, from_epoch, home } => {
-            reply(&mut connection, ownership::reclaim(node, &job, from_epoch, home.as_deref()).await).await
+            reply::<request::Reclaim>(
+                &mut connection,
+                ownership::reclaim(node, &job, from_epoch, home.as_deref()).await,
+            )
+            .await
         }
         DaemonRequest::Addresses(request) => {
-            reply(&mut connection, addresses::handle(&node.membership, request).await).await
+            connection.send(&Reply::from(addresses::handle(&node.membership, request).await)).await
         }
         DaemonRequest::Membership(request) => {
-            reply(&mut connection, membership::commands::handle(node, request).await).await
+            connection.send(&Reply::from(membership::commands::handle(node, request).await)).await
         }
-        DaemonRequest::MigrateDirectory { to } => reply(&mut connection, migrate::migrate(node, &to).await).await,
-        DaemonRequest::Backup => reply(&mut connection, backup::create(&node.store, &node.peers).await).await,
+        DaemonRequest::MigrateDirectory { to } => {
+            reply::<request::MigrateStore>(&mut connection, migrate::migrate(node, &to).await).await
+        }
+        DaemonRequest::Backup => {
+            reply::<request::BackUp>(&mut connection, backup::create(&node.store, &node.peers).await).await
+        }
         DaemonRequest::JobExited { job, exit } => {
             tracing::debug!(job, %exit, "a shim reports that its job exited");
-            reply(&mut connection, Ok(())).await
+            reply::<request::JobExited>(&mut connection, Ok(())).await
+        }
+        _ => {
+            refuse(&mut connection, ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")).await
         }
     }
 }
@@ -316,11 +344,15 @@ async fn receive(connection: &mut Connection) -> io::Result<Option<DaemonRequest
     connection.receive_body().await?.map(|body| DaemonRequest::decode(&body)).transpose()
 }
 
-fn reply<T: Serialize>(
+fn reply<Q: Request>(
     connection: &mut Connection,
-    result: Result<T, ApiError>,
+    result: Result<Q::Response, ApiError>,
 ) -> impl Future<Output = io::Result<()>> {
     connection.send(&Reply::from(result))
+}
+
+async fn refuse(connection: &mut Connection, error: ApiError) -> io::Result<()> {
+    connection.send(&Reply::<()>::Error(error)).await
 }
 
 fn status(node: &Node) -> Result<DaemonStatus, ApiError> {
@@ -355,7 +387,7 @@ async fn logs(
         Some(lines) if found.node == node.name => attach::tail_offset(&*locate::local(&node.jobs, &found.id)?, lines)?,
         Some(lines) => {
             let owner = node.members.find(&found.node).await?;
-            node.peers.request(owner.peer, &PeerRequest::TailOffset { id: found.id.clone(), lines }).await?
+            node.peers.request(owner.peer, peer::request::TailOffset { id: found.id.clone(), lines }).await?
         }
     };
     let id = found.id.clone();
@@ -369,9 +401,8 @@ async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError
         inspect_view(&node.jobs, &found.id).await
     } else {
         let owner = node.members.find(&found.node).await?;
-        let asked =
-            node.peers.request::<JobInspection>(owner.peer, &PeerRequest::Inspect { id: found.id.clone() }).await;
-        asked.map(|inspection| inspection.job).map_err(ApiError::from)
+        let asked = node.peers.request(owner.peer, peer::request::Inspect { id: found.id.clone() }).await;
+        asked.map(|inspection| inspection.base.job).map_err(ApiError::from)
     };
     match (view, known) {
         (Ok(view), _) => Ok(view),
@@ -398,9 +429,9 @@ async fn stream_job(
     };
     let (found, request, view) = match begin {
         Ok(begin) => begin,
-        Err(error) => return reply::<JobView>(&mut connection, Err(error)).await,
+        Err(error) => return refuse(&mut connection, error).await,
     };
-    reply(&mut connection, Ok(view)).await?;
+    reply::<request::Attach>(&mut connection, Ok(view)).await?;
     let Attachment { mut events, input } = attach::following(Arc::clone(node), found.node, request);
     let (mut receiver, mut sender) = connection.split();
     let accepted = AtomicU64::new(0);
@@ -450,9 +481,9 @@ async fn stream_packets(
 ) -> io::Result<()> {
     let (view, found) = match begin {
         Ok(begin) => begin,
-        Err(error) => return reply::<JobView>(&mut connection, Err(error)).await,
+        Err(error) => return refuse(&mut connection, error).await,
     };
-    reply(&mut connection, Ok(view)).await?;
+    reply::<request::Capture>(&mut connection, Ok(view)).await?;
     let request = capture::Request { id: found.id, number, snap_length };
     let mut events = capture::following(Arc::clone(node), found.node, request);
     let (mut receiver, mut sender) = connection.split();
@@ -480,9 +511,9 @@ async fn drain_node(
     let options = operator::attribute(&connection, options).await;
     let (report, events) = match drain::begin(&node.migrations, request, options).await {
         Ok(begun) => begun,
-        Err(error) => return reply::<DrainReport>(&mut connection, Err(error)).await,
+        Err(error) => return refuse(&mut connection, error).await,
     };
-    reply(&mut connection, Ok(report)).await?;
+    reply::<request::Drain>(&mut connection, Ok(report)).await?;
     let Some(mut events) = events else { return Ok(()) };
     let (mut receiver, mut sender) = connection.split();
     let output = async {
@@ -521,9 +552,9 @@ async fn stream_move(
 ) -> io::Result<()> {
     let (view, mut events) = match begun {
         Ok(begun) => begun,
-        Err(error) => return reply::<JobView>(connection, Err(error)).await,
+        Err(error) => return refuse(connection, error).await,
     };
-    reply(connection, Ok(view)).await?;
+    reply::<request::Migrate>(connection, Ok(view)).await?;
     while let Some(event) = events.recv().await {
         connection.send(&event).await?;
     }
@@ -536,7 +567,7 @@ async fn send_restore(mut connection: Connection, begun: Result<(RestoreBegun, L
             let (socket, key) = link.into_parts();
             connection.send_with(&Reply::Ok(RestoreBegun { key, ..begun }), &[socket.as_fd()]).await
         }
-        Err(error) => reply::<RestoreBegun>(&mut connection, Err(error)).await,
+        Err(error) => refuse(&mut connection, error).await,
     }
 }
 
@@ -549,7 +580,7 @@ async fn checkpoint(node: &Arc<Daemon>, mut connection: Connection, selector: &s
     };
     let (job, cluster, begun) = match begin.await {
         Ok(begun) => begun,
-        Err(error) => return reply::<CheckpointBegun>(&mut connection, Err(error)).await,
+        Err(error) => return refuse(&mut connection, error).await,
     };
     let checkpoints::Begun { record, link, mut events } = begun;
     let (socket, key) = link.unzip();

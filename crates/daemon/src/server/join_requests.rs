@@ -8,8 +8,9 @@ use api::{ApiError, ErrorKind, Reply};
 
 use crate::jobs::reassigned_addresses;
 use crate::node::Node;
-use crate::peer::PeerStream;
-use crate::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest, REVISION, Welcome};
+use crate::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, Welcome};
+use crate::peer::request::PeerRequest;
+use crate::peer::{Features, PeerStream};
 use crate::pki::issue;
 use crate::store::handle::Store;
 
@@ -47,7 +48,7 @@ pub async fn serve(node: &Arc<Node>, mut stream: PeerStream) -> io::Result<Optio
 fn welcome(node: &Node) -> Welcome {
     Welcome {
         protocol: PROTOCOL,
-        revision: REVISION,
+        features: Features::OWN,
         version: env!("CARGO_PKG_VERSION").into(),
         cluster: node.store.cluster_id(),
         node: node.name.clone(),

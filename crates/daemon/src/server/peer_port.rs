@@ -5,9 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{
-    ApiError, ErrorKind, JobDefinition, MigrationEvent, MigrationOptions, NetworkRules, NodeAddress, Reply, ShimRequest,
-};
+use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, NodeAddress, Reply};
 use cluster_addr::store::StoreError;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
@@ -32,14 +30,11 @@ use crate::node::description::StartOptions;
 use crate::node::registry::Registry;
 use crate::node::{Node, locate};
 use crate::peer::client::{describe_error, other_cluster, set_options};
-use crate::peer::protocol::jobs::JobRequest;
-use crate::peer::protocol::monitor::MonitorRequest;
-use crate::peer::protocol::paths::PathRequest;
-use crate::peer::protocol::storage::CopyRequest;
 use crate::peer::protocol::{
-    self, EtcdEndpoint, HELLO_MAX, Hello, MAGIC, PROTOCOL, PeerRequest, REQUEST_MAX, REVISION, StoreRequest, Welcome,
+    self, EtcdEndpoint, HELLO_MAX, Hello, MAGIC, PROTOCOL, REQUEST_MAX, StoreRequest, Welcome,
 };
-use crate::peer::{PeerStream, TlsMode};
+use crate::peer::request::{self, CopyRequest, JobRequest, MonitorRequest, PathRequest, PeerRequest};
+use crate::peer::{Features, PeerStream, TlsMode};
 use crate::pki::issue;
 use crate::replication::{founding, migrate, replicas};
 use crate::storage::attach::{fetch, for_restore};
@@ -188,6 +183,7 @@ async fn identify(node: &Arc<Daemon>, socket: TcpStream) -> Result<Caller, Ended
 async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hello) -> io::Result<()> {
     let certified = stream.subject().map(|subject| subject.node);
     while let Some(request) = protocol::read_within::<PeerRequest>(&mut stream, REQUEST_MAX).await? {
+        let request = request.into_current();
         tracing::trace!(from = hello.node, ?request, "peer");
         if !stream.is_encrypted() && node.peers.trust.tls_mode() == TlsMode::Secured {
             // The cluster was secured since the hello.
@@ -209,7 +205,7 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
             && let Err(error) = refuse_impostor(certified, &request)
         {
             tracing::warn!(node = certified, %error, "refused a request");
-            reply::<()>(&mut stream, Err(error)).await?;
+            stream.refuse(error).await?;
             continue;
         }
         // The etcd members must reach each other before any node can join.
@@ -217,7 +213,7 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
         if certified.is_some() && node.store.cluster_id().is_none() && !is_early {
             // This node doesn't know yet which nodes were expelled while it was down.
             let message = format!("node {} has not joined its cluster yet", node.name);
-            reply::<()>(&mut stream, Err(ApiError::new(ErrorKind::Unavailable, message))).await?;
+            stream.refuse(ApiError::new(ErrorKind::Unavailable, message)).await?;
             continue;
         }
         match request {
@@ -236,9 +232,6 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
                 return crate::jobs::exec::serve_peer(&node.lifecycle, stream, &id, request).await;
             }
             PeerRequest::PortForward { id, port } => return port_forward::serve_peer(node, stream, &id, port).await,
-            PeerRequest::Move { id, node: to, sockets } => {
-                return serve_move(node, stream, &id, &to, &MigrationOptions::with_sockets(sockets)).await;
-            }
             PeerRequest::Migrate { id, node: to, options } => {
                 return serve_move(node, stream, &id, &to, &options).await;
             }
@@ -248,14 +241,11 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
             PeerRequest::Checkpoint { id, to, ticket } => {
                 return serve_checkpoint(node, stream, &id, to, ticket).await;
             }
-            PeerRequest::MoveWithFiles { id, node: to, volumes } => {
-                return serve_move(node, stream, &id, &to, &MigrationOptions::shipping(volumes)).await;
-            }
             PeerRequest::Files => return receive::take_from_earlier_release(stream).await,
             PeerRequest::Storage(arriving) => return receive::take(&node.storage, stream, arriving).await,
             PeerRequest::Image => return distribution::take(&node.storage, stream).await,
             PeerRequest::File { ticket } => return checkpoint_link::take(&node.migrations, stream, ticket).await,
-            PeerRequest::MoveOffer(offer) => return target::take(&node.migrations, stream, *offer).await,
+            PeerRequest::Offer(offer) => return target::take(&node.migrations, stream, *offer).await,
             PeerRequest::Channel { id, from, channel } => {
                 return channels::accept(&node.jobs, stream, &id, from, channel).await;
             }
@@ -270,9 +260,9 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
 fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiError> {
     let named = match request {
         // Any node may restore a checkpoint; the store's transfer decides which one wins.
-        PeerRequest::MoveOffer(offer) if offer.source.name == certified && offer.record.is_in_file() => return Ok(()),
-        PeerRequest::MoveOffer(offer) if offer.source.name == certified => &offer.record.owner.node,
-        PeerRequest::MoveOffer(offer) => &offer.source.name,
+        PeerRequest::Offer(offer) if offer.source.name == certified && offer.record.is_in_file() => return Ok(()),
+        PeerRequest::Offer(offer) if offer.source.name == certified => &offer.record.owner.node,
+        PeerRequest::Offer(offer) => &offer.source.name,
         PeerRequest::Relay { from, .. }
         | PeerRequest::SendVolume { to: from, .. }
         | PeerRequest::SendImage { to: from, .. }
@@ -280,7 +270,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
         PeerRequest::Channel { from, .. } => from,
         PeerRequest::Job(JobRequest::Receive(offer)) => &offer.job.owner.node,
-        PeerRequest::Monitor(MonitorRequest::Keep(record)) => &record.source,
+        PeerRequest::Monitor(MonitorRequest::KeepRecord(record)) => &record.source,
         PeerRequest::Path(request) => request.sender(),
         _ => return Ok(()),
     };
@@ -318,7 +308,7 @@ fn greet(node: &Node, hello: &Hello) -> Result<Welcome, ApiError> {
     }
     Ok(Welcome {
         protocol: PROTOCOL,
-        revision: REVISION,
+        features: Features::OWN,
         version: env!("CARGO_PKG_VERSION").into(),
         cluster: own,
         node: node.name.clone(),
@@ -330,10 +320,6 @@ fn greet(node: &Node, hello: &Hello) -> Result<Welcome, ApiError> {
     })
 }
 
-fn reply<T: Serialize>(stream: &mut PeerStream, result: Result<T, ApiError>) -> impl Future<Output = io::Result<()>> {
-    protocol::write(stream, &Reply::from(result))
-}
-
 /// Forwards a request to the shim of a local job.
 async fn query_shim(jobs: &Registry, id: &str, query: &impl Serialize) -> Result<serde_json::Value, ApiError> {
     locate::local(jobs, id)?.request(query).await
@@ -342,70 +328,54 @@ async fn query_shim(jobs: &Registry, id: &str, query: &impl Serialize) -> Result
 /// Handles a request that leaves the connection reusable.
 async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
     match request {
-        PeerRequest::Ping => reply(stream, Ok(heartbeat::pong(&node.membership))).await,
+        PeerRequest::Ping => stream.reply::<request::Ping>(Ok(heartbeat::pong(&node.membership))).await,
         PeerRequest::Gossip(request) => {
             let response = node.load.gossip.table().handle_request(&request);
-            reply(stream, Ok(response)).await
+            stream.reply::<request::Gossip>(Ok(response)).await
         }
         PeerRequest::Store(request) => handle_store_request(&node.store, &node.name, stream, false, request).await,
         PeerRequest::ReplicatedStore(request) => {
             handle_store_request(&node.store, &node.name, stream, true, request).await
         }
-        PeerRequest::Certify(request) => reply(stream, issue::handle(node, &request).await).await,
-        PeerRequest::MigrateStore { to } => reply(stream, migrate::migrate_here(node, &to).await).await,
-        PeerRequest::Run(request) => {
-            reply(stream, launch::run_here(&node.lifecycle, JobDefinition::new(request), StartOptions::default()).await)
-                .await
+        PeerRequest::Certify(request) => stream.reply::<request::Certify>(issue::handle(node, &request).await).await,
+        PeerRequest::MigrateStore { to } => {
+            stream.reply::<request::MigrateStore>(migrate::migrate_here(node, &to).await).await
         }
-        PeerRequest::RunWithStorage(request, storage) => {
-            let definition = JobDefinition::with(*request, storage, NetworkRules::default());
-            reply(stream, launch::run_here(&node.lifecycle, definition, StartOptions::default()).await).await
-        }
-        PeerRequest::RunWithNetwork(request, storage, rules) => {
-            reply(
-                stream,
-                launch::run_here(
-                    &node.lifecycle,
-                    JobDefinition::with(*request, storage, rules),
-                    StartOptions::default(),
-                )
-                .await,
-            )
-            .await
-        }
-        PeerRequest::RunDefined(definition, former) => {
+        PeerRequest::Run(definition, former) => {
             let options = StartOptions { former: former.map(Box::new), ..StartOptions::default() };
-            reply(stream, launch::run_here(&node.lifecycle, *definition, options).await).await
+            stream.reply::<request::Run>(launch::run_here(&node.lifecycle, *definition, options).await).await
         }
         PeerRequest::Job(JobRequest::Replace(definition, recovery)) => {
             let options = StartOptions { recovery, ..StartOptions::default() };
-            reply(stream, launch::run_here(&node.lifecycle, *definition, options).await).await
+            stream.reply::<request::Replace>(launch::run_here(&node.lifecycle, *definition, options).await).await
         }
         PeerRequest::Job(JobRequest::Relocate { id, to }) => {
-            reply(stream, relocate::between(node, &id, &node.name, &to).await).await
+            stream.reply::<request::Relocate>(relocate::between(node, &id, &node.name, &to).await).await
         }
         PeerRequest::Job(JobRequest::Receive(offer)) => {
-            reply(stream, relocate::receive(&node.lifecycle, *offer).await).await
+            stream.reply::<request::Receive>(relocate::receive(&node.lifecycle, *offer).await).await
         }
-        PeerRequest::Job(JobRequest::Log(id)) => reply(stream, relocate::read_log(&node.jobs, &id).await).await,
+        PeerRequest::Job(JobRequest::ReadLog(id)) => {
+            stream.reply::<request::ReadLog>(relocate::read_log(&node.jobs, &id).await).await
+        }
         PeerRequest::Lifecycle { id, request } => {
-            reply(stream, jobs::commands::handle_here(&node.lifecycle, &id, request).await).await
+            stream.reply::<request::Lifecycle>(jobs::commands::handle_here(&node.lifecycle, &id, request).await).await
         }
         PeerRequest::Upgrade { id, options } => {
-            reply(stream, crate::jobs::upgrade::begin_here(&node.lifecycle, &id, *options).await).await
+            stream
+                .reply::<request::Upgrade>(crate::jobs::upgrade::begin_here(&node.lifecycle, &id, *options).await)
+                .await
         }
         PeerRequest::AwaitRelease { id } => {
             locate::await_release(&node.jobs, &id).await;
-            reply(stream, Ok(())).await
+            stream.reply::<request::AwaitRelease>(Ok(())).await
         }
         PeerRequest::WatchEcho(probe) => {
             let has_seen = tokio::task::spawn_blocking(move || probe.watch()).await?;
-            reply(stream, has_seen.map_err(ApiError::internal)).await
+            stream.reply::<request::WatchEcho>(has_seen.map_err(ApiError::internal)).await
         }
-        PeerRequest::Balancer(request) => {
-            reply(stream, crate::balancer::commands::handle_peer(&node.balancer, request).await).await
-        }
-        PeerRequest::SyncGateway => reply(stream, gateway::sync(&node.network).await).await,
+        PeerRequest::Balancer(request) => crate::balancer::commands::serve_peer(&node.balancer, stream, request).await,
+        PeerRequest::SyncGateway => stream.reply::<request::SyncGateway>(gateway::sync(&node.network).await).await,
         PeerRequest::CheckMigration { id, node: to, options } => {
             let checked = async {
                 preflight::dry_run(
@@ -416,114 +386,126 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
                 )
                 .await
             };
-            reply(stream, checked.await).await
+            stream.reply::<request::CheckMigration>(checked.await).await
         }
         PeerRequest::PredictMigration { id, node: to, options } => {
-            reply(stream, prediction::dry_run_here(&node.migrations, &id, &to, &options).await).await
+            stream
+                .reply::<request::PredictMigration>(
+                    prediction::dry_run_here(&node.migrations, &id, &to, &options).await,
+                )
+                .await
         }
-        PeerRequest::CancelMigration { id } => reply(stream, cancel::cancel_here(node, &id).await).await,
+        PeerRequest::CancelMigration { id } => {
+            stream.reply::<request::CancelMigration>(cancel::cancel_here(node, &id).await).await
+        }
         PeerRequest::Admit(offer, needs) => {
-            reply(stream, target::admit(&node.migrations, &offer, needs.into_vec()).await).await
+            stream.reply::<request::Admit>(target::admit(&node.migrations, &offer, needs.into_vec()).await).await
         }
         PeerRequest::Placement(query) => {
-            reply(stream, crate::placement::admission::respond(&node.placement, query).await).await
+            stream.reply::<request::Placement>(crate::placement::admission::respond(&node.placement, query).await).await
         }
-        PeerRequest::SendVolume { id, to } => reply(stream, fetch::send(&node.storage, &id, &to).await).await,
+        PeerRequest::SendVolume { id, to } => {
+            stream.reply::<request::SendVolume>(fetch::send(&node.storage, &id, &to).await).await
+        }
         PeerRequest::SendImage { image, to } => {
-            reply(stream, distribution::send(&node.storage, &image, &to, |_| Ok(())).await).await
+            stream.reply::<request::SendImage>(distribution::send(&node.storage, &image, &to, |_| Ok(())).await).await
         }
         PeerRequest::Copies { volumes, deletion: None } => {
-            reply(stream, Ok(survey::here(&node.storage, volumes).await)).await
+            stream.reply::<request::Copies>(Ok(survey::here(&node.storage, volumes).await)).await
         }
         PeerRequest::Copies { volumes, deletion: Some(which) } => {
-            reply(stream, deletion::for_earlier_release(&node.storage, volumes, which).await).await
+            stream.reply::<request::Copies>(deletion::for_earlier_release(&node.storage, volumes, which).await).await
         }
-        PeerRequest::Copy(CopyRequest::Delete(volumes, which, options)) => {
-            reply(stream, deletion::here(&node.storage, volumes, which, options).await).await
+        PeerRequest::Copy(CopyRequest::DeleteCopies(volumes, which, options)) => {
+            stream.reply::<request::DeleteCopies>(deletion::here(&node.storage, volumes, which, options).await).await
         }
         PeerRequest::Copy(CopyRequest::IsUnused(layer)) => {
-            reply(stream, Ok(crate::storage::containers::own_volumes::is_unused_here(&node.storage, &layer))).await
+            stream
+                .reply::<request::IsUnused>(Ok(crate::storage::containers::own_volumes::is_unused_here(
+                    &node.storage,
+                    &layer,
+                )))
+                .await
         }
-        PeerRequest::Copy(CopyRequest::Fetch(id)) => reply(stream, fetch::take_over(&node.storage, &id).await).await,
+        PeerRequest::Copy(CopyRequest::FetchVolume(id)) => {
+            stream.reply::<request::FetchVolume>(fetch::take_over(&node.storage, &id).await).await
+        }
         PeerRequest::CheckpointStorage { id } => {
-            reply(stream, checkpoints::snapshot_here(&node.jobs, &node.name, &id)).await
+            stream.reply::<request::CheckpointStorage>(checkpoints::snapshot_here(&node.jobs, &node.name, &id)).await
         }
         PeerRequest::PrepareRestore { id, snapshot, allow_stale_ms } => {
-            reply(stream, for_restore(&node.storage, &id, snapshot, allow_stale_ms).await).await
+            stream
+                .reply::<request::PrepareRestore>(for_restore(&node.storage, &id, snapshot, allow_stale_ms).await)
+                .await
         }
-        PeerRequest::LocalJobs => reply(stream, Ok(locate::local_views(&node.jobs).await)).await,
-        PeerRequest::LocalStats => reply(stream, Ok(crate::load::stats::of_node(&node.load).await)).await,
-        PeerRequest::Inspect { id } => reply(stream, query::inspect_here(&node.lifecycle, &id).await).await,
-        PeerRequest::Sockets { id } => reply(stream, query_shim(&node.jobs, &id, &ShimRequest::Sockets).await).await,
-        PeerRequest::Ask { id, question: query } => reply(stream, query_shim(&node.jobs, &id, &query).await).await,
-        PeerRequest::Begun { id, epoch } => reply(stream, Ok(rollback::has_begun(&node.jobs, &id, epoch))).await,
+        PeerRequest::LocalJobs => stream.reply::<request::LocalJobs>(Ok(locate::local_views(&node.jobs).await)).await,
+        PeerRequest::LocalStats => {
+            stream.reply::<request::LocalStats>(Ok(crate::load::stats::of_node(&node.load).await)).await
+        }
+        PeerRequest::Inspect { id } => {
+            stream.reply::<request::Inspect>(query::inspect_here(&node.lifecycle, &id).await).await
+        }
+        PeerRequest::Ask { id, question: query } => {
+            stream.reply::<request::Ask>(query_shim(&node.jobs, &id, &query).await).await
+        }
+        PeerRequest::HasBegun { id, epoch } => {
+            stream.reply::<request::HasBegun>(Ok(rollback::has_begun(&node.jobs, &id, epoch))).await
+        }
         PeerRequest::Withdraw { id, epoch } => {
-            reply(stream, rollback::withdraw(&node.jobs, &id, epoch).map_err(ApiError::internal)).await
+            stream
+                .reply::<request::Withdraw>(rollback::withdraw(&node.jobs, &id, epoch).map_err(ApiError::internal))
+                .await
         }
         PeerRequest::ResolveMove { id, gone } => {
             let result = match locate::local(&node.jobs, &id) {
                 Ok(job) => resolve::resolve_here(node, &job, gone.as_deref()).await,
                 Err(error) => Err(error),
             };
-            reply(stream, result).await
+            stream.reply::<request::ResolveMove>(result).await
         }
         PeerRequest::FoundStore => {
             let requester = stream.subject();
-            reply(stream, founding::found(node, requester).await).await
+            stream.reply::<request::FoundStore>(founding::found(node, requester).await).await
         }
         PeerRequest::CaKey => {
             let requester = stream.subject();
-            reply(stream, replicas::ca_key_file(&node.store, &node.peers, requester).await).await
+            stream.reply::<request::CaKey>(replicas::ca_key_file(&node.store, &node.peers, requester).await).await
         }
         PeerRequest::Released { key, jobs } => {
-            reply(stream, reassigned_addresses::released_jobs(&node.store, &key, jobs).await).await
+            stream.reply::<request::Released>(reassigned_addresses::released_jobs(&node.store, &key, jobs).await).await
         }
-        PeerRequest::Path(PathRequest::Probe { from, kind, nonce }) => {
-            reply(stream, paths::send_probe(node, &from, kind, nonce).await).await
+        PeerRequest::Path(PathRequest::ProbePath { from, kind, nonce }) => {
+            stream.reply::<request::ProbePath>(paths::send_probe(node, &from, kind, nonce).await).await
         }
         PeerRequest::Path(PathRequest::Announce { from, links }) => {
-            reply(stream, paths::take_announcement(&node.network, &from, links).await).await
+            stream.reply::<request::Announce>(paths::take_announcement(&node.network, &from, links).await).await
         }
-        PeerRequest::Path(PathRequest::TakeEntry { .. }) => reply(stream, entry::take(&node.network).await).await,
-        PeerRequest::Doctor => reply(stream, Ok(cluster::examine(&node.network).await)).await,
+        PeerRequest::Path(PathRequest::TakeEntry { .. }) => {
+            stream.reply::<request::TakeEntry>(entry::take(&node.network).await).await
+        }
+        PeerRequest::Doctor => stream.reply::<request::Doctor>(Ok(cluster::examine(&node.network).await)).await,
         PeerRequest::Compare { from, padding } => {
-            reply(stream, Ok(cluster::properties(&node.network, from, padding).await)).await
+            stream.reply::<request::Compare>(Ok(cluster::properties(&node.network, from, padding).await)).await
         }
         PeerRequest::Kill { id, signal } => {
             let result = match locate::local(&node.jobs, &id) {
                 Ok(job) => signals::kill_local(node, &job, signal).await,
                 Err(error) => Err(error),
             };
-            reply(stream, result).await
+            stream.reply::<request::Kill>(result).await
         }
         PeerRequest::Monitor(request) => crate::monitor::peers::serve(&node.monitor, stream, request).await,
-        PeerRequest::Remove { id } => reply(stream, jobs::commands::remove_here(node, &id).await).await,
+        PeerRequest::Remove { id } => {
+            stream.reply::<request::Remove>(jobs::commands::remove_here(node, &id).await).await
+        }
         PeerRequest::LogTimes { id, from } => {
-            reply(stream, crate::jobs::log_times::local(&node.jobs, &id, from).await).await
+            stream.reply::<request::LogTimes>(crate::jobs::log_times::local(&node.jobs, &id, from).await).await
         }
         PeerRequest::TailOffset { id, lines } => {
             let result = locate::local(&node.jobs, &id).and_then(|job| attach::tail_offset(&job, lines));
-            reply(stream, result).await
+            stream.reply::<request::TailOffset>(result).await
         }
-        PeerRequest::Watch { .. }
-        | PeerRequest::ReplicatedWatch { .. }
-        | PeerRequest::Attach { .. }
-        | PeerRequest::Capture { .. }
-        | PeerRequest::PortForward { .. }
-        | PeerRequest::Exec { .. }
-        | PeerRequest::Move { .. }
-        | PeerRequest::Relay { .. }
-        | PeerRequest::Replica { .. }
-        | PeerRequest::Checkpoint { .. }
-        | PeerRequest::MoveWithFiles { .. }
-        | PeerRequest::Files
-        | PeerRequest::Migrate { .. }
-        | PeerRequest::Storage(_)
-        | PeerRequest::Image
-        | PeerRequest::File { .. }
-        | PeerRequest::Channel { .. }
-        | PeerRequest::Probe
-        | PeerRequest::MoveOffer(_) => unreachable!("these end the connection and are dispatched before"),
+        _ => stream.refuse(ApiError::internal(format!("node {} has no handler for the request", node.name))).await,
     }
 }
 
@@ -577,19 +559,19 @@ async fn watch(node: &Node, mut stream: PeerStream, is_replicated: bool, prefix:
 async fn serve_attach(jobs: &Registry, mut stream: PeerStream, request: attach::Request) -> io::Result<()> {
     match locate::local(jobs, &request.id) {
         Ok(job) => {
-            reply(&mut stream, Ok(())).await?;
+            stream.reply::<request::Attach>(Ok(())).await?;
             attach::serve_peer(stream, attach::local(job, request)).await
         }
-        Err(error) => reply::<()>(&mut stream, Err(error)).await,
+        Err(error) => stream.refuse(error).await,
     }
 }
 
 async fn serve_capture(jobs: &Registry, mut stream: PeerStream, request: capture::Request) -> io::Result<()> {
     let job = match locate::local(jobs, &request.id) {
         Ok(job) => job,
-        Err(error) => return reply::<()>(&mut stream, Err(error)).await,
+        Err(error) => return stream.refuse(error).await,
     };
-    reply(&mut stream, Ok(())).await?;
+    stream.reply::<request::Capture>(Ok(())).await?;
     let mut events = capture::local(job, request);
     while let Some(event) = events.recv().await {
         protocol::write(&mut stream, &event).await?;
@@ -633,12 +615,12 @@ async fn serve_progress(
 ) -> io::Result<()> {
     match begun {
         Ok(mut events) => {
-            reply(&mut stream, Ok(())).await?;
+            stream.reply::<request::Migrate>(Ok(())).await?;
             while let Some(event) = events.recv().await {
                 protocol::write(&mut stream, &event).await?;
             }
             Ok(())
         }
-        Err(error) => reply::<()>(&mut stream, Err(error)).await,
+        Err(error) => stream.refuse(error).await,
     }
 }

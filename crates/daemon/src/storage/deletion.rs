@@ -9,8 +9,9 @@ use volumes::{Location, Selection};
 use super::context::StorageContext;
 use super::survey::{self, Found};
 use super::{blocking, copies, records};
-use crate::peer::protocol::storage::{CopyRequest, Deletion, Options, Verdict};
-use crate::peer::protocol::{MANIFESTS, PeerRequest, STORAGE};
+use crate::peer::Feature;
+use crate::peer::protocol::storage::{Deletion, Options, Verdict};
+use crate::peer::request::{self};
 use crate::store::census::Census;
 
 /// Removes a volume with its copies. If it `is_named` by a job, its tombstone stays.
@@ -114,12 +115,14 @@ async fn on(
     if member.name == node.name {
         return here(node, volumes, deletion, options).await;
     }
-    match node.peers.revision(member.peer).await? {
-        ..STORAGE => Ok(Vec::new()),
-        STORAGE..MANIFESTS => on_earlier_release(node, member, volumes, deletion, options).await,
+    match node.peers.features(member.peer).await? {
+        features if !features.has(Feature::Storage) => Ok(Vec::new()),
+        features if !features.has(Feature::Manifests) => {
+            on_earlier_release(node, member, volumes, deletion, options).await
+        }
         _ => {
-            let request = PeerRequest::Copy(CopyRequest::Delete(volumes, deletion, options));
-            Ok(node.peers.request_without_timeout(member.peer, &request).await?)
+            let request = request::DeleteCopies(volumes, deletion, options);
+            Ok(node.peers.request_without_timeout(member.peer, request).await?)
         }
     }
 }
@@ -152,8 +155,8 @@ async fn on_earlier_release(
     }
     if !options.is_dry_run {
         let volumes = allowed.iter().map(|index| volumes[*index].clone()).collect();
-        let request = PeerRequest::Copies { volumes, deletion: Some(deletion) };
-        let deleted: Vec<Reply<Option<CopyView>>> = node.peers.request_without_timeout(member.peer, &request).await?;
+        let request = request::Copies { volumes, deletion: Some(deletion) };
+        let deleted: Vec<Reply<Option<CopyView>>> = node.peers.request_without_timeout(member.peer, request).await?;
         for (index, copy) in allowed.into_iter().zip(deleted) {
             verdicts[index] = Result::from(copy).map(|copy| copy.map_or(Verdict::Kept, Verdict::Deleted)).into();
         }

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle, Reply};
+use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle};
 use identity::LinkEnd;
 use tokio::task::JoinHandle;
 use volumes::transfer::Transfer;
@@ -18,9 +18,10 @@ use super::context::StorageContext;
 use super::plan::{Planner, Subject};
 use super::transfers::{Shared, Transfers};
 use crate::node::shim_link::Link;
-use crate::peer::Peers;
 use crate::peer::client::wait_until_dead;
-use crate::peer::protocol::{Arriving, PeerRequest};
+use crate::peer::protocol::Arriving;
+use crate::peer::request::{self};
+use crate::peer::{Peers, Request};
 use crate::task;
 
 /// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
@@ -46,7 +47,7 @@ impl Departure {
         job: Subject,
         storage: JobStorage,
     ) -> Result<Departure, ApiError> {
-        let (link, socket) = open(&node.peers, target, &PeerRequest::Storage(arriving)).await?;
+        let (link, socket) = open(&node.peers, target, request::Storage(arriving)).await?;
         let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
         let watchdog = task::spawn(async move {
             wait_until_dead(&watched).await;
@@ -116,13 +117,13 @@ impl Drop for Departure {
 pub async fn open(
     peers: &Peers,
     target: &NodeAddress,
-    request: &PeerRequest,
+    request: impl Request<Response = ()>,
 ) -> Result<(identity::Link<TcpStream>, TcpStream), ApiError> {
     let broken = |error: io::Error| {
         ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", target.name))
     };
     let mut connection = peers.connect(target.peer).await?;
-    Result::from(connection.exchange_without_timeout::<Reply<()>>(request).await.map_err(broken)?)?;
+    Result::from(connection.request_without_timeout(request).await.map_err(broken)?)?;
     let (socket, key) = Link::of(&connection.stream).map_err(broken)?.into_parts();
     drop(connection);
     socket.set_nonblocking(false).map_err(broken)?;

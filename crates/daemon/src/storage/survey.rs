@@ -8,7 +8,8 @@ use tokio::task::JoinSet;
 
 use super::context::StorageContext;
 use super::{blocking, copies, leaving};
-use crate::peer::protocol::{PeerRequest, STORAGE};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 
 /// The nodes' responses about one volume.
 #[derive(Debug, Clone)]
@@ -56,10 +57,10 @@ pub async fn on(
     if member.name == node.name {
         return Ok(here(node, volumes).await);
     }
-    if node.peers.revision(member.peer).await? < STORAGE {
+    if !node.peers.supports(member.peer, Feature::Storage).await? {
         return Ok(Vec::new());
     }
-    Ok(node.peers.request_without_timeout(member.peer, &PeerRequest::Copies { volumes, deletion: None }).await?)
+    Ok(node.peers.request_without_timeout(member.peer, request::Copies { volumes, deletion: None }).await?)
 }
 
 /// This node's copy of each volume.

@@ -8,7 +8,7 @@ use lifecycle::{Custody, Intent};
 
 use crate::node::Node;
 use crate::node::locate::{self, Located};
-use crate::peer::protocol::MANIFESTS;
+use crate::peer::Feature;
 use crate::store::census::Census;
 use crate::store::manifests::Records;
 
@@ -52,7 +52,7 @@ impl Users {
         let mut absent = Vec::from_iter(census.absent.into_iter().map(|absent| absent.name));
         // A node may have returned to an earlier release since its registration.
         for member in node.members.all().into_iter().filter(|it| it.is_alive() && it.record.name != node.name) {
-            if node.peers.revision(member.record.peer).await.is_ok_and(|revision| revision < MANIFESTS) {
+            if node.peers.features(member.record.peer).await.is_ok_and(|features| !features.has(Feature::Manifests)) {
                 absent.push(member.record.name);
             }
         }

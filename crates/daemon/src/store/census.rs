@@ -11,8 +11,8 @@ use cluster_addr::store::{ClusterStore, Transaction};
 use super::handle::Store;
 use super::keys::RESTORED;
 use super::manifests::{Read, commit};
-use crate::peer::Peers;
-use crate::peer::protocol::{MANIFESTS, RestoreRecord};
+use crate::peer::protocol::RestoreRecord;
+use crate::peer::{Feature, Peers};
 
 /// The value under a node's name is the [`Census::restore`] after which it has registered.
 const REGISTERED: &str = "registered/";
@@ -55,7 +55,7 @@ impl Census {
     /// [`ErrorKind::Unavailable`], with that node's name.
     pub async fn require_complete(&self, peers: &Peers) -> Result<(), ApiError> {
         for node in self.absent.iter().filter(|_| self.restore > 0) {
-            if !peers.revision(node.peer).await.is_ok_and(|revision| revision < MANIFESTS) {
+            if !peers.features(node.peer).await.is_ok_and(|features| !features.has(Feature::Manifests)) {
                 let name = &node.name;
                 let message = format!("node {name} has not registered its jobs since the cluster store was restored");
                 return Err(ApiError::new(ErrorKind::Unavailable, message)

@@ -19,7 +19,8 @@ use tokio::sync::{mpsc, watch};
 
 use super::etcd_member::EtcdMember;
 use super::{access, membership_access};
-use crate::peer::protocol::{self, PeerRequest, StoreReply, StoreRequest, StoreResponse};
+use crate::peer::protocol::{self, StoreReply, StoreRequest, StoreResponse};
+use crate::peer::request::PeerRequest;
 use crate::peer::{PeerError, Peers};
 use crate::task;
 

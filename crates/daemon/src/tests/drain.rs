@@ -4,7 +4,8 @@ use super::*;
 
 impl Daemon {
     async fn drain(&self, request: DrainRequest) -> Result<DrainReport, ClientError> {
-        let (mut report, mut connection) = self.client.open::<DrainReport>(&DaemonRequest::Drain(request)).await?;
+        let (mut report, mut connection) =
+            self.client.stream(&request::Drain::new(request, Default::default())).await?;
         while report.outcome.is_none() {
             let event = tokio::time::timeout(TIMEOUT, connection.receive::<DrainEvent>()).await.expect("in time");
             match event.unwrap().expect("an end") {
@@ -19,7 +20,7 @@ impl Daemon {
     }
 
     async fn drained(&self) -> Vec<bool> {
-        let nodes: NodeList = self.client.request(&DaemonRequest::Nodes).await.unwrap();
+        let nodes = self.client.call(&request::Nodes::new()).await.unwrap();
         nodes.nodes.iter().map(|node| node.drained).collect()
     }
 }
@@ -40,7 +41,7 @@ async fn a_drained_node_stays_empty_until_it_is_undrained() {
     let report = c.drain(DrainRequest { parallel: 2, ..drain_request("B") }).await.unwrap();
     assert_eq!(report.outcome, Some(DrainOutcome::Empty), "{report:?}");
     assert!(report.jobs.iter().all(|job| job.state == DrainState::Moved && job.downtime_us == Some(1)), "{report:?}");
-    let mut at: Vec<_> = a.jobs().await.jobs.into_iter().map(|job| job.node).collect();
+    let mut at: Vec<_> = a.jobs().await.jobs.into_iter().map(|job| job.base.node).collect();
     at.sort();
     assert_eq!(at, ["A", "A", "C", "C"]);
     assert_eq!(std::fs::read_dir(b.paths.jobs()).unwrap().count(), 0);
@@ -55,8 +56,8 @@ async fn a_drained_node_stays_empty_until_it_is_undrained() {
     assert!(reasons[0].contains("migd undrain B"), "{reasons:?}");
     assert_eq!(c.drain(drain_request("B")).await.unwrap().outcome, Some(DrainOutcome::Empty), "it may be asked again");
 
-    assert!(a.client.request::<bool>(&DaemonRequest::Undrain { node: Some("B".into()) }).await.unwrap());
-    assert!(!b.client.request::<bool>(&DaemonRequest::Undrain { node: None }).await.unwrap());
+    assert!(a.client.call(&request::Undrain::new(Some("B".into()))).await.unwrap());
+    assert!(!b.client.call(&request::Undrain::new(None)).await.unwrap());
     b.run("five", "prog", "B").await.unwrap();
     assert_eq!(kind(a.drain(drain_request("D")).await.unwrap_err()), ErrorKind::NotFound);
 }
@@ -75,7 +76,7 @@ async fn blocked_jobs_are_reported_before_any_job_migrates() {
     assert!(report.jobs[0].obstacles[0].remedy.contains("migd undrain"), "{report:?}");
     assert_eq!(a.drained().await, [false, true], "the node is as it was");
 
-    a.client.request::<bool>(&DaemonRequest::Undrain { node: Some("B".into()) }).await.unwrap();
+    a.client.call(&request::Undrain::new(Some("B".into()))).await.unwrap();
     let report = a.drain(DrainRequest { keep_going: true, ..drain_request("A") }).await.unwrap();
     assert_eq!(report.outcome, Some(DrainOutcome::Remaining), "{report:?}");
     let state = |name: &str| report.jobs.iter().find(|job| job.name == name).map(|job| job.state);
@@ -146,8 +147,8 @@ async fn no_job_slips_onto_a_node_while_it_is_drained() {
         assert!(started + sent > 0 && left.is_empty(), "{left:?}");
         for job in a.jobs().await.jobs {
             a.kill_job(&job.id, 15).await.unwrap();
-            until(async || a.client.request::<()>(&DaemonRequest::Remove { job: job.id.clone() }).await.ok()).await;
+            until(async || a.client.call(&request::Remove::new(job.id.clone())).await.ok()).await;
         }
-        a.client.request::<bool>(&DaemonRequest::Undrain { node: Some("B".into()) }).await.unwrap();
+        a.client.call(&request::Undrain::new(Some("B".into()))).await.unwrap();
     }
 }

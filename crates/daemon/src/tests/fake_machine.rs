@@ -3,6 +3,8 @@
 //! A fake shim writes one byte of output every few milliseconds, exits on SIGTERM, dies on SIGKILL without a final
 //! event, and migrates by sending its output offset to the target. The job's `argv[0]` selects an injected fault.
 
+use api::request;
+
 use super::*;
 
 /// One machine for all daemons of a test. Shims run on its runtime, so that they survive daemons.
@@ -194,7 +196,7 @@ impl Shim {
                     pid: Some(2),
                     output_bytes: 0,
                     home: None,
-                    release: Some("0.2.0".into()),
+                    release: None,
                 };
                 let _ = connection.send(&Reply::Ok(status)).await;
             }
@@ -302,17 +304,11 @@ impl Shim {
     /// Repeats a fence until it wins, as a real shim does when its target is silent.
     async fn fence(&self, epoch: u64) -> u64 {
         let node = &self.file.node.name;
-        let fence = DaemonRequest::Transfer {
-            job: self.file.spec.id.clone(),
-            from_epoch: epoch,
-            from_node: node.clone(),
-            to_node: node.clone(),
-            home: None,
-        };
+        let fence = request::Transfer::new(self.file.spec.id.clone(), epoch, node.clone(), node.clone(), None);
         loop {
             // The test kills the store's node meanwhile.
             tokio::time::sleep(STEP * 40).await;
-            if let Ok(TransferReply::Won { epoch }) = Client::new(self.file.control.clone()).request(&fence).await {
+            if let Ok(TransferReply::Won { epoch }) = Client::new(self.file.control.clone()).call(&fence).await {
                 return epoch;
             }
         }
@@ -331,16 +327,10 @@ impl Shim {
             self.event.send_replace(ShimEvent::Failed(error));
             return;
         }
-        let transfer = DaemonRequest::Transfer {
-            job: spec.id.clone(),
-            from_epoch: *epoch,
-            from_node: source,
-            to_node: node.name.clone(),
-            home: None,
-        };
+        let transfer = request::Transfer::new(spec.id.clone(), *epoch, source, node.name.clone(), None);
         let client = Client::new(control.clone());
         let won = loop {
-            match client.request::<TransferReply>(&transfer).await {
+            match client.call(&transfer).await {
                 Ok(TransferReply::Won { epoch }) => break epoch,
                 Ok(TransferReply::Lost { .. }) => panic!("no other node competes for the job"),
                 Ok(TransferReply::Unknown { .. } | TransferReply::NotMade { .. }) | Err(_) => {

@@ -47,13 +47,10 @@ async fn a_job_can_be_listed_and_killed_from_any_node() {
     until(async || cluster.route("B", job.address6.unwrap()).is_none().then_some(())).await;
     let again = until(async || b.run("web", "prog", "B").await.ok()).await;
     assert_ne!(again.address, job.address, "the address is quarantined");
-    assert_eq!(
-        kind(a.client.request::<()>(&DaemonRequest::Remove { job: "web".into() }).await.unwrap_err()),
-        ErrorKind::Conflict
-    );
+    assert_eq!(kind(a.client.call(&request::Remove::new("web".into())).await.unwrap_err()), ErrorKind::Conflict);
     a.kill_job("web", 15).await.unwrap();
-    until(async || a.client.request::<()>(&DaemonRequest::Remove { job: again.id.clone() }).await.ok()).await;
-    b.client.request::<()>(&DaemonRequest::Remove { job: job.id.clone() }).await.unwrap();
+    until(async || a.client.call(&request::Remove::new(again.id.clone())).await.ok()).await;
+    b.client.call(&request::Remove::new(job.id.clone())).await.unwrap();
     assert_eq!(a.jobs().await.jobs, []);
     assert_eq!(kind(a.kill_job("web", 15).await.unwrap_err()), ErrorKind::NotFound);
 }
@@ -63,7 +60,7 @@ async fn a_program_that_can_not_be_started_leaves_nothing() {
     let cluster = TestCluster::new();
     let (a, _b) = cluster.pair().await;
     assert_eq!(kind(a.run("web", "missing", "A").await.unwrap_err()), ErrorKind::NoSuchProgram);
-    assert_eq!(a.jobs().await, JobList::default());
+    assert_eq!(a.jobs().await, JobListing::default());
     assert_eq!(std::fs::read_dir(a.paths.jobs()).unwrap().count(), 0);
     a.run("web", "prog", "A").await.expect("the name is free");
     assert_eq!(kind(a.run("no name!", "prog", "A").await.unwrap_err()), ErrorKind::Invalid);
@@ -168,8 +165,8 @@ async fn a_refusal_quotes_the_doctor_finding() {
         cluster.host.faults.lock().unwrap().insert(node.into(), fault.clone().preventing(prevented));
     };
     plant("A", Prevented::Move);
-    let request = DaemonRequest::Move { job: "web".into(), node: "B".into(), sockets: SocketPlacement::Along };
-    let Err(ClientError::Api(error)) = a.client.open::<JobView>(&request).await else { panic!("it can't move") };
+    let request = request::Migrate::new("web".into(), "B".into(), Default::default());
+    let Err(ClientError::Api(error)) = a.client.stream(&request).await else { panic!("it can't move") };
     assert_eq!(
         (error.message.as_str(), error.hint.as_deref()),
         ("there are no wheels: nothing rolls", Some("remedy: buy wheels"))

@@ -4,8 +4,8 @@ use super::*;
 
 impl Daemon {
     pub(super) async fn forget(&self, node: &str) -> ForgottenNode {
-        let gone = AddressRequest::ForgetNode { node: node.into(), gone: true };
-        self.client.request(&DaemonRequest::Addresses(gone)).await.unwrap()
+        let gone = request::ForgetNode::new(node.into(), true);
+        self.client.call(&gone).await.unwrap()
     }
 }
 
@@ -32,13 +32,13 @@ async fn a_job_is_restarted_when_its_node_is_lost() {
     assert_ne!(now.id, web.id);
     let lost = c.job("batch").await.unwrap();
     assert_eq!((lost.id, lost.exit, lost.node.as_str()), (batch.id.clone(), Some(Exit::Lost), "B"));
-    a.client.request::<()>(&DaemonRequest::Remove { job: "batch".into() }).await.unwrap();
+    a.client.call(&request::Remove::new("batch".into())).await.unwrap();
     assert!(c.job("batch").await.is_none());
 
     // The machine was not down after all: its jobs must stop using their addresses.
     let (b, _served) = cluster.start("B", Some(address), JoinMode::Join(a.peer));
     until(async || {
-        let jobs = b.client.request::<JobList>(&DaemonRequest::Jobs { all: true }).await.ok()?.jobs;
+        let jobs = b.client.call(&request::Jobs::new(true)).await.ok()?.jobs;
         (jobs.len() == 2 && jobs.iter().all(|job| job.cut_off)).then_some(())
     })
     .await;
@@ -51,13 +51,13 @@ async fn a_lost_job_waits_until_a_node_takes_it() {
     let a = cluster.secured().await;
     let b = cluster.join("B", &a, a.token(None).await).await;
     b.run_for("web", "prog", "B", true).await.unwrap();
-    let drain = DaemonRequest::Drain(drain_request("A"));
-    let _ = a.client.open::<DrainReport>(&drain).await.unwrap();
+    let drain = request::Drain::new(drain_request("A"), Default::default());
+    let _ = a.client.stream(&drain).await.unwrap();
     let _ = b.kill();
     let forgotten = a.forget("B").await;
     let [waiting] = &forgotten.waiting[..] else { panic!("{forgotten:?}") };
     assert_eq!((waiting.name.as_str(), waiting.reason.as_str()), ("web", "no node takes jobs"));
-    a.client.request::<bool>(&DaemonRequest::Undrain { node: None }).await.unwrap();
+    a.client.call(&request::Undrain::new(None)).await.unwrap();
     until(async || a.job("web").await.filter(|job| job.state == JobState::Running)).await;
     assert_eq!(a.jobs().await.jobs.len(), 1, "it isn't lost any more");
 }

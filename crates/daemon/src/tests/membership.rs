@@ -30,17 +30,13 @@ impl TestCluster {
 }
 
 impl Daemon {
-    async fn membership<T: serde::de::DeserializeOwned>(&self, request: MembershipRequest) -> Result<T, ClientError> {
-        self.client.request(&DaemonRequest::Membership(request)).await
-    }
-
     pub(super) async fn token(&self, replaces: Option<&str>) -> Token {
-        let request = MembershipRequest::MakeToken { valid_s: 600, replaces: replaces.map(Into::into) };
-        self.membership::<NewToken>(request).await.unwrap().token.parse().unwrap()
+        let request = request::CreateToken::new(600, replaces.map(Into::into));
+        self.client.call(&request).await.unwrap().token.parse().unwrap()
     }
 
     async fn nodes_up(&self) -> Vec<String> {
-        let list: NodeList = self.client.request(&DaemonRequest::Nodes).await.unwrap();
+        let list = self.client.call(&request::Nodes::new()).await.unwrap();
         list.nodes.into_iter().filter(|node| node.alive).map(|node| node.name).collect()
     }
 
@@ -59,15 +55,15 @@ async fn a_machine_joins_with_a_token_and_returns_without() {
     assert_eq!(b.credentials().cluster(), a.credentials().cluster());
     // Any node redirects to the holder of the CA key.
     let c = cluster.join("C", &b, token.clone()).await;
-    let tokens: Vec<TokenView> = a.membership(MembershipRequest::Tokens).await.unwrap();
+    let tokens = a.client.call(&request::Tokens::new()).await.unwrap();
     assert_eq!(tokens.iter().map(|token| token.joined.join(" ")).collect::<Vec<_>>(), ["B C"]);
 
-    a.membership::<()>(MembershipRequest::WithdrawToken { id: token.id() }).await.unwrap();
+    a.client.call(&request::RevokeToken::new(token.id())).await.unwrap();
     let revoked = cluster.refusal("D", "D", &a, Enrollment::Token(token)).await;
     assert!(revoked.contains("revoked") && revoked.contains("migd cluster token"), "{revoked}");
     let without = cluster.refusal("D", "D", &a, Enrollment::Open).await;
     assert!(without.contains("run `migd cluster token` on node A"), "{without}");
-    let elsewhere = c.membership::<Vec<TokenView>>(MembershipRequest::Tokens).await.unwrap_err().to_string();
+    let elsewhere = c.client.call(&request::Tokens::new()).await.unwrap_err().to_string();
     assert!(elsewhere.contains("doesn't have the CA key"), "{elsewhere}");
 
     let address = b.kill();
@@ -96,7 +92,7 @@ async fn a_second_machine_gets_no_name_that_is_taken() {
     assert!(wrong.contains("replaces node B"), "{wrong}");
     let mode = JoinMode::Join(a.peer);
     let (second, _served) = cluster.start_as("B4", "B", None, mode.clone(), Enrollment::Token(replacing));
-    until(async || second.client.request::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
+    until(async || second.client.call(&request::Status::new()).await.ok()?.cluster).await;
     // The first machine has been replaced.
     let (_first, served) = cluster.start("B", None, mode);
     until(async || (a.nodes_up().await == ["A", "B"]).then_some(())).await;
@@ -113,7 +109,7 @@ async fn an_expelled_node_is_disconnected_at_once() {
     until(async || (b.nodes_up().await == ["A", "B", "C"]).then_some(())).await;
     // One node is down meanwhile.
     let address = b.kill();
-    let expelled: Expelled = a.membership(MembershipRequest::Expel { node: "C".into() }).await.unwrap();
+    let expelled = a.client.call(&request::Expel::new("C".into())).await.unwrap();
     assert_eq!(expelled, Expelled { node: "C".into(), jobs: vec!["web".into()] });
     until(async || (a.nodes_up().await == ["A"]).then_some(())).await;
     let b = cluster.daemon("B", Some(address), JoinMode::Join(a.peer)).await;
@@ -124,10 +120,10 @@ async fn an_expelled_node_is_disconnected_at_once() {
     let again = cluster.refusal("C2", "C", &a, Enrollment::Token(token)).await;
     assert!(again.contains("already has a node C"), "{again}");
     for (node, words) in [("A", "can't expel itself"), ("Z", "no node Z")] {
-        let error = a.membership::<Expelled>(MembershipRequest::Expel { node: node.into() }).await.unwrap_err();
+        let error = a.client.call(&request::Expel::new(node.into())).await.unwrap_err();
         assert!(error.to_string().contains(words), "{error}");
     }
-    let error = b.membership::<Expelled>(MembershipRequest::Expel { node: "A".into() }).await.unwrap_err();
+    let error = b.client.call(&request::Expel::new("A".into())).await.unwrap_err();
     assert!(error.to_string().contains("serves the cluster store"), "{error}");
 }
 
@@ -139,11 +135,11 @@ async fn a_cluster_is_secured_while_its_jobs_run() {
     let mut output = b.attach("web").await;
     let mut next = 0;
     read_output(&mut output, &mut next, 3).await;
-    let warnings = async || a.client.request::<NodeList>(&DaemonRequest::Nodes).await.unwrap().warnings.join(" ");
+    let warnings = async || a.client.call(&request::Nodes::new()).await.unwrap().warnings.join(" ");
     assert!(warnings().await.contains("migd cluster secure"));
 
-    let request = || MembershipRequest::Secure { without_absent: false };
-    let secured: Secured = a.membership(request()).await.unwrap();
+    let request = || request::Secure::new(false);
+    let secured = a.client.call(&request()).await.unwrap();
     assert_eq!((secured.nodes.join(" "), secured.absent.len()), ("A B".into(), 0));
     assert_eq!(warnings().await, "");
     until(async || (!b.paths.root().join("identity/accepts-clear").exists()).then_some(())).await;
@@ -154,7 +150,7 @@ async fn a_cluster_is_secured_while_its_jobs_run() {
     let refused = cluster.refusal("C", "C", &a, Enrollment::Open).await;
     assert!(refused.contains("migd cluster token"), "{refused}");
     let _c = cluster.join("C", &a, a.token(None).await).await;
-    assert_eq!(a.membership::<Secured>(request()).await.unwrap().nodes.len(), 3, "the command is idempotent");
+    assert_eq!(a.client.call(&request()).await.unwrap().nodes.len(), 3, "the command is idempotent");
 }
 
 #[tokio::test]
@@ -162,7 +158,7 @@ async fn securing_skips_an_unreachable_node_only_on_request() {
     let cluster = TestCluster::new();
     let (a, b) = cluster.pair().await;
     let address = b.kill();
-    let secure = |without_absent| a.membership::<Secured>(MembershipRequest::Secure { without_absent });
+    let secure = async |without_absent| a.client.call(&request::Secure::new(without_absent)).await;
     let error = secure(false).await.unwrap_err().to_string();
     assert!(error.contains("don't respond") && error.contains('B'), "{error}");
     let secured = secure(true).await.unwrap();

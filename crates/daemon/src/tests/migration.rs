@@ -83,8 +83,8 @@ async fn a_move_that_fails_leaves_the_job_where_it_was() {
     let seen = until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
     assert_eq!((seen.node.as_str(), seen.epoch), ("A", 1));
     until(async || (!b.paths.job(&job.id).root().exists()).then_some(())).await;
-    let to_itself = DaemonRequest::Move { job: "web".into(), node: "A".into(), sockets: SocketPlacement::Along };
-    assert_eq!(kind(a.client.open::<JobView>(&to_itself).await.unwrap_err()), ErrorKind::Invalid);
+    let to_itself = request::Migrate::new("web".into(), "A".into(), Default::default());
+    assert_eq!(kind(a.client.stream(&to_itself).await.unwrap_err()), ErrorKind::Invalid);
 }
 
 #[tokio::test]

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::request;
 use api::*;
 use cluster_addr::store::{Outcome, Transaction};
 use host::paths::{JobPaths, StatePaths};
@@ -32,7 +33,8 @@ use crate::machine::kernel_setup::Requirements;
 use crate::machine::tunnel_check::TunnelState;
 use crate::machine::{Machine, RunningShim, ShimExit};
 use crate::membership::join::JoinMode;
-use crate::peer::protocol::{PeerRequest, StoreReply, StoreRequest, StoreResponse};
+use crate::peer::protocol::{StoreReply, StoreRequest, StoreResponse};
+use crate::peer::request::PeerRequest;
 use crate::pki::enroll::{self, Enrollment};
 use crate::startup::{Settings, serve};
 use crate::state_dir::write_json;
@@ -86,7 +88,7 @@ impl TestCluster {
             if served.is_finished() {
                 panic!("the daemon of {name} ended: {:#}", (&mut served).await.unwrap().unwrap_err());
             }
-            let status = daemon.client.request::<DaemonStatus>(&DaemonRequest::Status).await;
+            let status = daemon.client.call(&request::Status::new()).await;
             status.ok().filter(|status| status.cluster.is_some())
         })
         .await;
@@ -185,28 +187,28 @@ impl Daemon {
             restart,
             in_place_of: None,
         };
-        self.client.request(&DaemonRequest::Run(request)).await
+        self.client.call(&request::Run::new(api::JobDefinition::new(request))).await
     }
 
-    async fn jobs(&self) -> JobList {
-        self.client.request(&DaemonRequest::Jobs { all: true }).await.unwrap()
+    async fn jobs(&self) -> JobListing {
+        self.client.call(&request::Jobs::new(true)).await.unwrap()
     }
 
     async fn job(&self, name: &str) -> Option<JobView> {
-        self.jobs().await.jobs.into_iter().find(|job| job.name == name)
+        self.jobs().await.jobs.into_iter().map(|job| job.base).find(|job| job.name == name)
     }
 
     async fn kill_job(&self, job: &str, signal: i32) -> Result<(), ClientError> {
-        self.client.request(&DaemonRequest::Kill { job: job.into(), signal }).await
+        self.client.call(&request::Kill::new(job.into(), signal)).await
     }
 
     async fn lifecycle(&self, job: &str, request: LifecycleRequest) -> Result<LifecycleReport, ClientError> {
-        self.client.request(&DaemonRequest::Lifecycle { job: job.into(), request }).await
+        self.client.call(&request::Lifecycle::new(job.into(), request)).await
     }
 
     async fn move_job(&self, job: &str, node: &str) -> MoveEvent {
-        let request = DaemonRequest::Move { job: job.into(), node: node.into(), sockets: SocketPlacement::Along };
-        let (_, mut connection) = self.client.open::<JobView>(&request).await.unwrap();
+        let request = request::Migrate::new(job.into(), node.into(), Default::default());
+        let (_, mut connection) = self.client.stream(&request).await.unwrap();
         loop {
             match connection.receive::<MoveEvent>().await.unwrap().expect("an end") {
                 MoveEvent::Progress { .. } => {}
@@ -216,13 +218,13 @@ impl Daemon {
     }
 
     async fn attach(&self, job: &str) -> Connection {
-        let request = DaemonRequest::Attach { job: job.into(), from_offset: 0, input: false };
-        self.client.open::<JobView>(&request).await.unwrap().1
+        let request = request::Attach::new(job.into(), 0, false);
+        self.client.stream(&request).await.unwrap().1
     }
 
     async fn transfer(&self, job: &JobView, from_epoch: u64, from: &str, to: &str) -> TransferReply {
         let (job, from_node, to_node) = (job.id.clone(), from.to_owned(), to.to_owned());
-        self.client.request(&DaemonRequest::Transfer { job, from_epoch, from_node, to_node, home: None }).await.unwrap()
+        self.client.call(&request::Transfer::new(job, from_epoch, from_node, to_node, None)).await.unwrap()
     }
 }
 

@@ -32,7 +32,7 @@ async fn a_node_keeps_its_jobs_when_a_new_cluster_replaces_its_own() {
     assert_eq!(a.jobs().await.jobs, []);
     // The new cluster learns which of its addresses are in use.
     until(async || {
-        let list: AddressList = a.client.request(&DaemonRequest::Addresses(AddressRequest::List)).await.ok()?;
+        let list = a.client.call(&request::Addresses::new()).await.ok()?;
         list.reservations.iter().any(|reserved| reserved.addresses.contains(&job.address.into())).then_some(())
     })
     .await;
@@ -41,7 +41,7 @@ async fn a_node_keeps_its_jobs_when_a_new_cluster_replaces_its_own() {
     let (b, served) = cluster.start("B", Some(second), JoinMode::Join(first));
     let runs = |job: &JobView| job.state == JobState::Running;
     until(async || {
-        let list = b.client.request::<JobList>(&DaemonRequest::Jobs { all: true }).await.ok()?;
+        let list = b.client.call(&request::Jobs::new(true)).await.ok()?;
         list.jobs.into_iter().find(|found| found.id == job.id && runs(found))
     })
     .await;

@@ -7,7 +7,7 @@ use crate::peer::{Peers, Trust};
 impl Daemon {
     /// The nodes that hold a replica, as `migd nodes` shows them.
     async fn replica_nodes(&self) -> Vec<String> {
-        let list: NodeList = self.client.request(&DaemonRequest::Nodes).await.unwrap();
+        let list = self.client.call(&request::Nodes::new()).await.unwrap();
         list.nodes.into_iter().filter(|node| node.directory).map(|node| node.name).collect()
     }
 
@@ -48,7 +48,7 @@ async fn a_replicated_store_survives_the_loss_of_any_node() {
         cluster.start(["A", "B", "C"][n], Some(addresses[n]), topology[n].clone()).0
     });
     for daemon in &started {
-        until(async || daemon.client.request::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
+        until(async || daemon.client.call(&request::Status::new()).await.ok()?.cluster).await;
     }
     let [a, b, c] = started;
     assert_eq!(a.jobs().await.jobs.len(), 2);
@@ -59,15 +59,15 @@ async fn a_replicated_store_survives_the_loss_of_any_node() {
     // D has no replica, so it can't connect to etcd, and its writes are authorized.
     let peers = || Peers::new("D", Trust::load(d.paths.root()).unwrap());
     let refused =
-        peers().request::<()>(a.peer, &PeerRequest::Replica { endpoint: EtcdEndpoint::Clients }).await.unwrap_err();
+        peers().request(a.peer, crate::peer::request::Replica { endpoint: EtcdEndpoint::Clients }).await.unwrap_err();
     assert!(refused.to_string().contains("only nodes with a store replica"), "{refused}");
     let write = Transaction::default().put("replicas", Vec::new());
     let write = PeerRequest::ReplicatedStore(StoreRequest::Transact(write));
     let refused = peers().exchange::<StoreReply>(a.peer, &write, TIMEOUT).await.unwrap().unwrap_err();
     assert!(refused.to_string().contains("node D can't write replicas"), "{refused}");
     let _ = b.kill();
-    let gone = DaemonRequest::Addresses(AddressRequest::ForgetNode { node: "B".into(), gone: true });
-    until(async || c.client.request::<serde_json::Value>(&gone).await.ok()).await;
+    let gone = request::ForgetNode::new("B".into(), true);
+    until(async || c.client.call(&gone).await.ok()).await;
     a.wait_for_replicas(&["A", "C", "D"]).await;
     let _ = a.kill();
     // The others elect a leader. A round of that takes 2 to 4 s and may end in a tie; a request waits for 4 s.
@@ -77,12 +77,12 @@ async fn a_replicated_store_survives_the_loss_of_any_node() {
     e.wait_for_replicas(&["A", "C", "D"]).await;
 
     // A node with a replica can be expelled, although it has the CA key.
-    let request = DaemonRequest::Membership(MembershipRequest::Expel { node: "C".into() });
-    let refused = e.client.request::<Expelled>(&request).await.unwrap_err().to_string();
+    let request = request::Expel::new("C".into());
+    let refused = e.client.call(&request).await.unwrap_err().to_string();
     assert!(refused.contains("has the CA key"), "{refused}");
     let forged = identity::ca::CertificateAuthority::load(&c.paths.root().join("identity")).unwrap().unwrap();
     let a = cluster.daemon("A", Some(first), JoinMode::Create { prefixes: Vec::new() }).await;
-    until(async || d.client.request::<Expelled>(&request).await.ok()).await;
+    until(async || d.client.call(&request).await.ok()).await;
     e.wait_for_replicas(&["A", "D", "E"]).await;
     forged.issue("Z").unwrap().save(&cluster.dir.path().join("Z/identity")).unwrap();
     let (_z, served) = cluster.start("Z", None, JoinMode::Join(a.peer));

@@ -5,13 +5,13 @@ use crate::restore;
 
 impl Daemon {
     async fn backup(&self) -> Backup {
-        self.client.request(&DaemonRequest::Backup).await.unwrap()
+        self.client.call(&request::BackUp::new()).await.unwrap()
     }
 
     /// Waits until this node uses the store at `place`. Listings don't show that, because they work without the store.
     async fn wait_for_store_at(&self, place: SocketAddr) {
         until(async || {
-            let status: DaemonStatus = self.client.request(&DaemonRequest::Status).await.ok()?;
+            let status = self.client.call(&request::Status::new()).await.ok()?;
             matches!(status.directory, StoreHealth::Remote { peer } if peer == place).then_some(())
         })
         .await;
@@ -19,7 +19,7 @@ impl Daemon {
 
     async fn running(&self) -> Vec<(String, String)> {
         let jobs = self.jobs().await.jobs.into_iter().filter(|job| job.state == JobState::Running);
-        jobs.map(|job| (job.name, job.node)).collect()
+        jobs.map(|job| (job.base.name, job.base.node)).collect()
     }
 }
 
@@ -90,7 +90,7 @@ async fn a_backup_revives_no_job_that_has_moved_or_was_removed() {
     let copy = a.backup().await;
     assert!(matches!(a.move_job("moved", "C").await, MoveEvent::Done(_)));
     b.lifecycle("removed", LifecycleRequest::Stop(StopOptions::default())).await.unwrap();
-    b.client.request::<()>(&DaemonRequest::Remove { job: "removed".into() }).await.unwrap();
+    b.client.call(&request::Remove::new("removed".into())).await.unwrap();
 
     let [_, place, silent] = [a, b, c].map(Daemon::kill);
     restore(&cluster.dir.path().join("B"), &copy).await.unwrap();

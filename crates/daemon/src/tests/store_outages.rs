@@ -25,7 +25,7 @@ async fn jobs_survive_a_rollback_of_the_store() {
     let next = a.run("next", "prog", "B").await.unwrap();
     assert!(next.address != started.address && next.address != old.address);
     // Until its record is restored, only its own node knows the job.
-    until(async || a.client.request::<JobInspection>(&DaemonRequest::Inspect { job: "new".into() }).await.ok()).await;
+    until(async || a.client.call(&request::Inspect::new("new".into())).await.ok()).await;
     let MoveEvent::Done(MoveOutcome::Moved(_)) = a.move_job("new", "A").await else { panic!("moved") };
 }
 
@@ -70,8 +70,8 @@ async fn a_stuck_migration_is_resolved_once_the_target_withdraws() {
     }
     let (at, peer) = (c.kill(), a.kill());
     let resolve = async |job: &str, gone: Option<&str>| {
-        let request = DaemonRequest::ResolveMove { job: job.into(), gone: gone.map(Into::into) };
-        b.client.request::<ResolvedMove>(&request).await.map(|resolved| resolved.node)
+        let request = request::ResolveMove::new(job.into(), gone.map(Into::into));
+        b.client.call(&request).await.map(|resolved| resolved.node)
     };
     assert_eq!(kind(resolve("old", Some("A")).await.unwrap_err()), ErrorKind::Conflict, "it doesn't move to A");
     assert_eq!(kind(resolve("old", None).await.unwrap_err()), ErrorKind::Unavailable, "C may run it");
@@ -88,7 +88,7 @@ async fn a_stuck_migration_is_resolved_once_the_target_withdraws() {
         assert_eq!((known.node.as_str(), known.state), ("B", JobState::Running));
     }
     let lost = TransferReply::Lost { owner: Some("B".into()), epoch: 1 };
-    until(async || c.client.request::<DaemonStatus>(&DaemonRequest::Status).await.ok()?.cluster).await;
+    until(async || c.client.call(&request::Status::new()).await.ok()?.cluster).await;
     assert_eq!(c.transfer(&jobs[0], 1, "B", "C").await, lost, "C never runs it");
 }
 
@@ -128,8 +128,8 @@ async fn resolving_does_not_resume_a_job_that_has_migrated_again() {
     let MoveEvent::Done(MoveOutcome::Moved(_)) = c.move_job("web", "A").await else { panic!("moved") };
     until(async || (!c.paths.job(&job.id).root().exists()).then_some(())).await;
     a.kill();
-    let request = DaemonRequest::ResolveMove { job: "web".into(), gone: None };
-    let refused = b.client.request::<ResolvedMove>(&request).await.unwrap_err();
+    let request = request::ResolveMove::new("web".into(), None);
+    let refused = b.client.call(&request).await.unwrap_err();
     assert_eq!(kind(refused), ErrorKind::Unavailable, "it runs on A");
     let response = b.transfer(&job, 1, "B", "B").await;
     assert!(!matches!(response, TransferReply::Won { .. }), "B would run it too: {response:?}");
@@ -146,7 +146,7 @@ async fn without_the_store_local_jobs_work_and_transfers_stay_undecided() {
     let list = b.jobs().await;
     assert_eq!(list.jobs.iter().map(|job| job.state).collect::<Vec<_>>(), [JobState::Running]);
     assert!(list.warnings.iter().any(|warning| warning.contains("may be outdated")), "{:?}", list.warnings);
-    let nodes: NodeList = b.client.request(&DaemonRequest::Nodes).await.unwrap();
+    let nodes = b.client.call(&request::Nodes::new()).await.unwrap();
     assert_eq!(nodes.nodes.iter().map(|node| node.alive).collect::<Vec<_>>(), [false, true]);
     let reply = b.transfer(&job, 1, "B", "A").await;
     assert!(matches!(reply, TransferReply::Unknown { .. } | TransferReply::NotMade { .. }), "{reply:?}");

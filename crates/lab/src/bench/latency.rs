@@ -56,7 +56,7 @@ impl Exchange {
         let stop = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            let (operations, result) = send_requests(|| self.once(), 0, &flag);
+            let (operations, result) = calls(|| self.once(), 0, &flag);
             result.map(|()| operations)
         });
         Sampler { stop, thread }
@@ -79,11 +79,7 @@ impl Exchange {
 pub(super) type Requests = (Vec<Operation>, std::io::Result<()>);
 
 /// Sends one request after another until `stop`, at most `rate` per second unless that is 0. Lost time is not made up.
-pub(super) fn send_requests(
-    mut request: impl FnMut() -> std::io::Result<()>,
-    rate: u32,
-    stop: &AtomicBool,
-) -> Requests {
+pub(super) fn calls(mut request: impl FnMut() -> std::io::Result<()>, rate: u32, stop: &AtomicBool) -> Requests {
     let interval = Duration::from_secs(1).checked_div(rate).unwrap_or_default();
     let mut operations = Vec::new();
     let mut due = Instant::now();

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use api::{ApiError, Checker, DaemonRequest, ErrorKind, FilePlan, HeldFile, JobFile, Obstacle, Survey, Usage};
+use api::{ApiError, Checker, ErrorKind, FilePlan, HeldFile, JobFile, Obstacle, Survey, Usage, request};
 use checkpoint::{Source, TreeImage};
 
 use super::{error_chain, pack};
@@ -87,7 +87,7 @@ impl Files {
     /// Makes the daemon copy the file changes made during memory pre-copy, so that less is left for the pause. The
     /// thread returns the duration of the daemon's latest round, which predicts the round in the pause.
     pub fn begin_catch_up(&self) -> std::thread::JoinHandle<Duration> {
-        let (control, request) = (self.control.clone(), DaemonRequest::MoreFiles { job: self.job.clone() });
+        let (control, request) = (self.control.clone(), request::MoreFiles::new(self.job.clone()));
         std::thread::spawn(move || {
             let begun = Instant::now();
             let round = daemon::request_with_timeout(&control, &request, RUNNING_TIMEOUT).unwrap_or_else(|error| {
@@ -114,7 +114,7 @@ impl Files {
     /// Begins the last round. The job is paused.
     pub fn begin_last_round(&mut self) {
         if self.plan.has_last_round {
-            let (control, request) = (self.control.clone(), DaemonRequest::LastFiles { job: self.job.clone() });
+            let (control, request) = (self.control.clone(), request::LastFiles::new(self.job.clone()));
             let timeout = self.paused_timeout();
             self.last_round =
                 Some(std::thread::spawn(move || daemon::request_with_timeout(&control, &request, timeout)));
@@ -146,7 +146,7 @@ impl Files {
             round.join().unwrap_or_else(|_| Err(io::Error::other("its thread panicked"))).map_err(unconfirmed)?;
         }
         let Some(files) = late else { return Ok(()) };
-        let request = DaemonRequest::LateFiles { job: self.job.clone(), files };
+        let request = request::LateFiles::new(self.job.clone(), files);
         let obstacles: Vec<Obstacle> =
             daemon::request_with_timeout(&self.control, &request, self.paused_timeout()).map_err(unconfirmed)?;
         if obstacles.is_empty() { Ok(()) } else { Err(obstacles) }

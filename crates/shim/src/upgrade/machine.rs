@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::exec::ExecCommand;
+use api::readiness::NotReady;
 use api::upgrade::{UpgradeOptions, UpgradeStage, UpgradeStatus, VersionChange};
-use api::{ApiError, DaemonRequest, ErrorKind, JobDefinition, unix_ms};
+use api::{ApiError, ErrorKind, JobDefinition, request, unix_ms};
 use checkpoint::{ContainerRoot, ExitStatus, Launch, NewVersion, Version, Versions};
 use netplane::TakeoverStep;
 use nix::libc;
 use tokio::runtime::Handle;
 
-use super::readiness::{Lack, Readiness};
+use super::readiness::Readiness;
 use crate::commands::{CommandSender, UpgradeStart};
 use crate::health::Suspension;
 use crate::job::{self, Job};
@@ -242,7 +243,7 @@ impl Upgrade {
         &mut self,
         job: &Job,
         new: NewVersion,
-        lack: Option<Lack>,
+        lack: Option<NotReady>,
         waited: Duration,
     ) -> checkpoint::Result<Option<Stage>> {
         let hold = self.options.hold;
@@ -277,7 +278,9 @@ impl Upgrade {
         }
         self.fail(&job.shared, format!("{subject} was not ready within {timeout:?}: {lack}"));
         self.advice = Some(match lack {
-            Lack::Listener(_) => "If the ports change, list the new ones with --ports; to wait longer, raise --timeout",
+            NotReady::Listener(_) => {
+                "If the ports change, list the new ones with --ports; to wait longer, raise --timeout"
+            }
             _ => "To wait longer, raise --timeout",
         });
         // A slow start is better than none.
@@ -477,9 +480,9 @@ fn failure(new: NewVersion) -> Option<String> {
 /// Has the daemon store the change and the time, so that they apply to listings and later starts. Waits for the daemon.
 async fn record(shared: &Shared, change: VersionChange) {
     let client = api::Client::new(shared.file.control.clone());
-    let request = DaemonRequest::Upgraded { job: shared.file.spec.id.clone(), change };
+    let request = request::Upgraded::new(shared.file.spec.id.clone(), change);
     let mut is_reported = false;
-    while let Err(error) = client.request::<()>(&request).await {
+    while let Err(error) = client.call(&request).await {
         if !std::mem::replace(&mut is_reported, true) {
             tracing::warn!(%error, "the daemon can't store the job's new command yet");
         }

@@ -131,6 +131,7 @@ impl Notifications {
         let has = |field| text.lines().any(|line| line == field);
         let name = text.lines().find_map(|line| line.strip_prefix("FDNAME=")).filter(|name| is_valid(name));
         if has("READY=1") {
+            self.shared.upgrades.has_notified.send_replace(Some(true));
             let is_new = self.new_version.map_or(Some(true), |ancestor| descends(sender?, ancestor));
             self.has_repeated |= self.is_ready || is_new == Some(false);
             // A sender that has exited already is taken for the new version, unless the old one is known to repeat itself.

@@ -1,4 +1,4 @@
-//! Decides whether a new version is ready for connections.
+//! Observes whether a new version is ready for connections.
 //!
 //! It must have run for the minimum time, accepted a connection on each required port, passed the job's health check
 //! if there is one, and sent `READY=1` if the job was run with `--notify`.
@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use api::HealthCheck;
 use api::exec::ExecCommand;
+use api::readiness::{NotReady, Signs};
 use netplane::{NEW_VERSION_VARIABLE, TakeoverStep};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -64,33 +65,14 @@ impl Readiness {
     }
 
     /// The first condition that the version doesn't meet, if there is one.
-    pub fn lack(&self, job: &Job) -> Option<Lack> {
+    pub fn lack(&self, job: &Job) -> Option<NotReady> {
         let status = job.plane.take_over(TakeoverStep::Probe);
-        if let Some(&port) = status.closed_ports.first() {
-            Some(Lack::Listener(port))
-        } else if let Some(&port) = status.silent_ports.first() {
-            Some(Lack::Accept(port))
-        } else if job.notifications.as_ref().is_some_and(|notifications| !notifications.is_ready) {
-            Some(Lack::Notification)
-        } else if let Some(Err(reason)) = self.health.as_ref().map(|health| health.borrow().clone()) {
-            Some(Lack::Health(reason))
-        } else {
-            (self.since.elapsed() < self.min_uptime).then_some(Lack::Uptime)
-        }
+        let mut signs = Signs::default();
+        signs.closed_port = status.closed_ports.first().copied();
+        signs.silent_port = status.silent_ports.first().copied();
+        signs.has_notified = job.notifications.as_ref().map(|notifications| notifications.is_ready);
+        signs.health = self.health.as_ref().map(|health| health.borrow().clone());
+        signs.is_settled = self.since.elapsed() >= self.min_uptime;
+        signs.check().err()
     }
-}
-
-/// The reason why a version isn't ready.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Lack {
-    #[error("it doesn't listen on port {0}")]
-    Listener(u16),
-    #[error("it accepts no connection on port {0}")]
-    Accept(u16),
-    #[error("it has not sent READY=1")]
-    Notification,
-    #[error("its health check fails: {0}")]
-    Health(String),
-    #[error("it has not run for --min-uptime")]
-    Uptime,
 }

@@ -13,6 +13,8 @@ pub struct Upgrades {
     pub(super) status: watch::Sender<Option<UpgradeStatus>>,
     /// The number of descriptors in the job's store.
     pub(super) stored: AtomicUsize,
+    /// See [`api::ShimReport::has_notified`].
+    pub has_notified: watch::Sender<Option<bool>>,
 }
 
 impl Upgrades {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use api::exec::{ExecReply, ExecRequest};
-use api::{Client, DaemonRequest, Exit};
+use api::{Client, Exit, request};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -35,7 +35,7 @@ pub struct AttachArgs {
 
 /// Describes a running job's standard streams.
 pub async fn describe(client: &Client, job: String) -> anyhow::Result<ExecReply> {
-    Ok(client.request(&DaemonRequest::Exec { job, request: ExecRequest::Console { window: None } }).await?)
+    Ok(client.call(&request::Exec::new(job, ExecRequest::Console { window: None })).await?)
 }
 
 /// Runs `stream` with the user's input until the job exits or the user detaches. End of file is not passed on, so that

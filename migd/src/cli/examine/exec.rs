@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use api::exec::{ExecCommand, ExecEvent, ExecInput, ExecReply, ExecRequest, WINDOW_BYTES};
-use api::{Client, ClientError, Connection, DaemonRequest, ErrorKind, Exit, Output, Stream};
+use api::{Client, ClientError, Connection, ErrorKind, Exit, Output, Stream, request};
 use nix::libc;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
@@ -103,7 +103,7 @@ pub async fn exec(target: &Target, args: ExecArgs) -> anyhow::Result<ExitCode> {
     let (has_input, has_terminal) = (command.input, command.terminal.is_some());
     let id = RandomState::new().hash_one(std::process::id());
     let request = ExecRequest::Start { id, command: Box::new(command) };
-    let (job, connection) = client.open::<ExecReply>(&DaemonRequest::Exec { job: args.job, request }).await?;
+    let (job, connection) = client.stream(&request::Exec::new(args.job, request)).await?;
     if args.detach {
         return Ok(ExitCode::SUCCESS);
     }
@@ -235,11 +235,11 @@ impl Streams {
 
     /// Connects to the command again. The inner error is a signal that has ended the wait.
     async fn resume(&mut self) -> anyhow::Result<Result<Connection, i32>> {
-        let request = DaemonRequest::Exec { job: self.job.id.clone(), request: ExecRequest::Resume { id: self.id } };
+        let request = request::Exec::new(self.job.id.clone(), ExecRequest::Resume { id: self.id });
         let began = Instant::now();
         let mut opening = std::pin::pin!(async {
             loop {
-                match self.client.open::<ExecReply>(&request).await {
+                match self.client.stream(&request).await {
                     Ok((_, connection)) => return Ok(connection),
                     // A daemon that has just started knows no job of another node until it reaches the cluster store.
                     Err(ClientError::Api(error))

@@ -12,8 +12,8 @@ use crate::cli::shared::duration::age;
 use crate::cli::shared::failure;
 use crate::cli::shared::output::{command_line, sanitize, size};
 use api::{
-    Capabilities, Client, DaemonRequest, GatewayConnections, JobEntry, JobInspection, JobState, JobStorage, Limits,
-    Mount, Source, unix_ms,
+    Capabilities, Client, GatewayConnections, JobEntry, JobInspection, JobState, JobStorage, Limits, Mount, Source,
+    request, unix_ms,
 };
 use host::stdout::{print, print_json};
 
@@ -63,7 +63,7 @@ async fn inspect_job(client: &Client, job: String, args: &InspectArgs) -> anyhow
         }
         return sockets::list(client, job, args.json).await;
     }
-    let inspection: JobEntry<JobInspection> = client.request(&DaemonRequest::Inspect { job }).await?;
+    let inspection = client.call(&request::Inspect::new(job)).await?;
     Ok(if args.json { print_json(&inspection) } else { print(&describe(&inspection)) }?)
 }
 

@@ -14,9 +14,8 @@ use crate::cli::shared::output::{command_line, warn};
 use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
 use api::{
-    ApiError, Client, DaemonRequest, ErrorKind, Exit, GatewayRequest, JobEntry, JobListing, JobResponse, JobState,
-    JobView, NodeList, NodeRoute, NodeView, PublishedPort, ServiceStatus, ShimReport, ShimRequest, StorageHealth,
-    unix_ms,
+    ApiError, Client, ErrorKind, Exit, JobEntry, JobState, JobView, NodeList, NodeRoute, NodeView, ServiceStatus,
+    ShimReport, ShimRequest, StorageHealth, request, unix_ms,
 };
 
 /// Maximum width of the COMMAND column, in characters.
@@ -61,7 +60,7 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
     filters.extend(node.map(Filter::Node));
     check_nodes(&client, &mut filters).await?;
     let all = args.all || !args.jobs.is_empty() || filters.iter().any(|filter| matches!(filter, Filter::State(_)));
-    let mut list: JobListing = client.request(&DaemonRequest::Jobs { all }).await?;
+    let mut list = client.call(&request::Jobs::new(all)).await?;
     warn(&list.warnings);
     if !all && !args.quiet && !args.json {
         warn(lost_warning(&list.lost).as_slice());
@@ -94,8 +93,7 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
             rows.push(row(job, pages_at(&client, job).await.as_deref(), now, args.no_trunc));
         }
         // A daemon of an earlier release has no published ports.
-        let ports: Vec<(String, PublishedPort)> =
-            client.request(&DaemonRequest::Gateways(GatewayRequest::Ports)).await.unwrap_or_default();
+        let ports = client.call(&request::Ports::new()).await.unwrap_or_default();
         if ports.is_empty() {
             print_table(header, rows.into_iter())?;
         } else {
@@ -132,7 +130,7 @@ async fn check_nodes(client: &Client, filters: &mut [Filter]) -> anyhow::Result<
     for filter in filters {
         let Filter::Node(name) = filter else { continue };
         *name = node_name(client, name.clone());
-        let NodeList { nodes, .. } = client.request(&DaemonRequest::Nodes).await?;
+        let NodeList { nodes, .. } = client.call(&request::Nodes::new()).await?;
         if !nodes.iter().any(|node| node.name == *name) {
             let error = ApiError::new(ErrorKind::NotFound, format!("there is no node {name}"));
             return Err(error.hint("`migd nodes` lists the nodes").into());
@@ -162,7 +160,7 @@ async fn pages_at(client: &Client, job: &JobView) -> Option<String> {
         return None;
     }
     let question = host::json::to_value(ShimRequest::Status).ok()?;
-    let response: JobResponse = client.request(&DaemonRequest::Ask { job: job.id.clone(), question }).await.ok()?;
+    let response = client.call(&request::Ask::new(job.id.clone(), question)).await.ok()?;
     serde_json::from_value::<ShimReport>(response.answer).ok()?.pages_at
 }
 
@@ -262,7 +260,7 @@ fn command(argv: &[String]) -> String {
 /// `migd nodes`.
 pub async fn nodes(target: &Target, args: NodesArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
-    let list: NodeList = client.request(&DaemonRequest::Nodes).await?;
+    let list = client.call(&request::Nodes::new()).await?;
     warn(&list.warnings);
     let nodes = placement::with_labels(&client, list.nodes).await;
     if args.json {

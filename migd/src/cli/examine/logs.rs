@@ -5,14 +5,14 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use host::job_log::{Cursor, MAX_PIECE, Times};
+use host::job_log::{Cursor, MAX_PIECE};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::cli::Target;
 use crate::cli::shared::streams::{Sink, open_with_retry};
 use crate::cli::shared::{duration, failure, output};
-use api::{AttachEvent, Client, ClientError, Connection, DaemonRequest, ErrorKind, JobView, Output, Stream, unix_ms};
+use api::{AttachEvent, Client, ClientError, Connection, ErrorKind, JobView, Output, Stream, request, unix_ms};
 
 /// Delay before the times are requested again. It also limits the rate of requests while a busy job is followed.
 const LOOKUP_DELAY: Duration = Duration::from_millis(50);
@@ -52,7 +52,7 @@ pub async fn logs(target: &Target, args: LogsArgs) -> anyhow::Result<ExitCode> {
     let (needs_times, is_merged) = (timestamps || since.is_some() || output::is_json(), !more.is_empty());
     let mut logs = Vec::new();
     for job in std::iter::once(job).chain(more) {
-        let (job, connection) = client.open(&DaemonRequest::Logs { job, follow, tail }).await?;
+        let (job, connection) = client.stream(&request::Logs::new(job, follow, tail)).await?;
         logs.push(Log { client: client.clone(), job, connection, follow, next: 0 });
     }
     if let ([log], false) = (&mut logs[..], needs_times) {
@@ -125,8 +125,7 @@ impl Log {
                 Ok(Some(AttachEvent::Failed(error))) => return Err(ClientError::from(error).into()),
                 Ok(None) if self.follow => {
                     output::inform("lost the connection to the daemon; reconnecting");
-                    let again =
-                        DaemonRequest::Attach { job: self.job.id.clone(), from_offset: self.next, input: false };
+                    let again = request::Attach::new(self.job.id.clone(), self.next, false);
                     self.connection = open_with_retry(&self.client, &again).await?;
                 }
                 Ok(None) => return Err(self.client.broken(io::ErrorKind::UnexpectedEof.into()).into()),
@@ -154,8 +153,8 @@ impl Clock {
 
     /// Requests the next times. Returns whether there are any.
     async fn look_up(&mut self) -> Result<bool, ClientError> {
-        let request = DaemonRequest::LogTimes { job: self.job.clone(), from: self.next };
-        let times: Times = self.client.request(&request).await?;
+        let request = request::LogTimes::new(self.job.clone(), self.next);
+        let times = self.client.call(&request).await?;
         (self.parts, self.next) = (times.parts.into(), times.next);
         Ok(!self.parts.is_empty())
     }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use crate::cli::Target;
 use crate::cli::shared::output::inform;
 use crate::cli::shared::streams::open_with_retry;
-use api::{CaptureEvent, ClientError, DaemonRequest, JobView};
+use api::{CaptureEvent, ClientError, request};
 use netplane::{ENHANCED_PACKET, packet_block_header};
 
 /// Arguments of `migd pcap`.
@@ -35,8 +35,8 @@ pub async fn capture(target: &Target, args: PcapArgs) -> anyhow::Result<ExitCode
     let client = target.client()?;
     let PcapArgs { write, snap_length, count, job } = args;
     let number = random_id()?;
-    let request = |job| DaemonRequest::Capture { job, number, snap_length };
-    let (job, mut connection) = client.open::<JobView>(&request(job)).await?;
+    let request = |job| request::Capture::new(job, number, snap_length);
+    let (job, mut connection) = client.stream(&request(job)).await?;
     let mut output = Output::create(&write, count)?;
     inform(&format!("capturing the packets of job {} on node {}; press Ctrl-C to stop", job.name, job.node));
     let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use api::port_forward::{CHUNK_MAX, HEADER_LEN, header, length};
-use api::{Client, DaemonRequest};
+use api::{Client, request};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -52,7 +52,7 @@ pub async fn forward(target: &Target, args: PortForwardArgs) -> anyhow::Result<E
     let client = target.client()?;
     let PortForwardArgs { address, job, ports } = args;
     // The name also finds the job after it was started again.
-    let name: String = client.request(&DaemonRequest::PortForward { job, port: None }).await?;
+    let name = client.call(&request::PortForward::new(job, None)).await?;
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let mut listing = String::new();
     for Ports { local, job: port } in ports {
@@ -75,7 +75,7 @@ async fn accept(listener: TcpListener, client: Client, name: String, port: u16) 
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let request = DaemonRequest::PortForward { job: name.clone(), port: Some(port) };
+                let request = request::PortForward::new(name.clone(), Some(port));
                 let client = client.clone();
                 tokio::spawn(async move { serve(stream, &client, &request).await.inspect_err(failure::show) });
             }
@@ -88,11 +88,11 @@ async fn accept(listener: TcpListener, client: Client, name: String, port: u16) 
 }
 
 /// Forwards one connection. Fails only if the job can't be reached; later failures show as a reset.
-async fn serve(mut local: TcpStream, client: &Client, request: &DaemonRequest) -> anyhow::Result<()> {
+async fn serve(mut local: TcpStream, client: &Client, request: &request::PortForward) -> anyhow::Result<()> {
     local.set_nodelay(true)?;
     // Closing resets the connection until the job's stream is complete, also if this process is killed.
     set_reset_on_close(&local, true)?;
-    let (_, mut connection) = client.open::<String>(request).await?;
+    let (_, mut connection) = client.stream(request).await?;
     let socket =
         std::os::unix::net::UnixStream::from(connection.take_descriptor().context("the daemon sent no socket")?);
     drop(connection);

@@ -1,16 +1,15 @@
 //! `migd inspect --run-command`: the command that creates a job with the same definition.
 
 use api::{
-    ApiError, Capabilities, Client, DaemonRequest, ErrorKind, HIDDEN_VALUE, HealthOptions, JobDefinition, Lifecycle,
-    LifecycleReport, LifecycleRequest, Probe, RequestedSource, RestartPolicy, VolumeList, VolumeRequest, VolumeView,
+    ApiError, Capabilities, Client, ErrorKind, HIDDEN_VALUE, HealthOptions, JobDefinition, Lifecycle, LifecycleRequest,
+    Probe, RequestedSource, RestartPolicy, VolumeList, VolumeRequest, VolumeView, request,
 };
 
 use crate::cli::shared::output::{self, command_line};
 
 /// Prints the command of one job.
 pub async fn print(client: &Client, job: String) -> anyhow::Result<()> {
-    let report: LifecycleReport =
-        client.request(&DaemonRequest::Lifecycle { job, request: LifecycleRequest::Describe }).await?;
+    let report = client.call(&request::Lifecycle::new(job, LifecycleRequest::Describe)).await?;
     let (name, node) = (&report.job.name, &report.job.node);
     let definition = report.definition.ok_or_else(|| {
         ApiError::new(ErrorKind::Conflict, format!("job {name} on node {node} has no definition"))
@@ -18,7 +17,7 @@ pub async fn print(client: &Client, job: String) -> anyhow::Result<()> {
     })?;
     let volumes = match definition.storage.mounts.is_empty() {
         true => VolumeList::default(),
-        false => client.request(&DaemonRequest::Volumes(VolumeRequest::List { volume: None })).await?,
+        false => client.call(&request::Volumes::new(VolumeRequest::List { volume: None })).await?,
     };
     let Line { words, warnings } = Line::of(&definition, &volumes.volumes);
     output::warn(&warnings);

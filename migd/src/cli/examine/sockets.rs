@@ -4,13 +4,13 @@ use std::fmt::Write;
 use std::net::SocketAddr;
 
 use api::sockets::{SocketDescription, TcpDetail};
-use api::{Client, DaemonRequest, JobResponse, ShimRequest, SocketListing};
+use api::{Client, JobResponse, ShimRequest, SocketListing, request};
 use host::stdout::{print, print_json};
 
 /// `migd inspect --sockets`.
 pub async fn list(client: &Client, job: String, json: bool) -> anyhow::Result<()> {
-    let request = DaemonRequest::Ask { job, question: host::json::to_value(ShimRequest::Sockets)? };
-    let JobResponse { job, node, answer } = client.request(&request).await?;
+    let request = request::Ask::new(job, host::json::to_value(ShimRequest::Sockets)?);
+    let JobResponse { job, node, answer } = client.call(&request).await?;
     let listing = SocketListing { job, node, sockets: serde_json::from_value(answer)? };
     if json {
         print_json(&listing)?;

@@ -12,10 +12,9 @@ use clap::{Arg, Command, ValueHint};
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 use nix::sys::signal::Signal;
-use serde::de::DeserializeOwned;
 
 use crate::cli::Target;
-use api::{DaemonRequest, JobList, NodeList, VolumeList, VolumeRequest};
+use api::{JobListing, NodeList, Request, VolumeList, VolumeRequest, request};
 
 /// The environment variable that names the shell during completion.
 const VARIABLE: &str = "MIGD_COMPLETE";
@@ -99,27 +98,27 @@ fn with_candidates(command: Command) -> Command {
 }
 
 fn jobs() -> Vec<String> {
-    let list: JobList = request(&DaemonRequest::Jobs { all: true }).unwrap_or_default();
-    let names: std::collections::BTreeSet<_> = list.jobs.into_iter().map(|job| job.name).collect();
+    let list: JobListing = request(&request::Jobs::new(true)).unwrap_or_default();
+    let names: std::collections::BTreeSet<_> = list.jobs.into_iter().map(|job| job.base.name).collect();
     names.into_iter().collect()
 }
 
 fn nodes() -> Vec<String> {
-    let list: NodeList = request(&DaemonRequest::Nodes).unwrap_or_default();
+    let list: NodeList = request(&request::Nodes::new()).unwrap_or_default();
     list.nodes.into_iter().map(|node| node.name).collect()
 }
 
 fn volumes() -> Vec<String> {
-    let list: VolumeList = request(&DaemonRequest::Volumes(VolumeRequest::List { volume: None })).unwrap_or_default();
+    let list: VolumeList = request(&request::Volumes::new(VolumeRequest::List { volume: None })).unwrap_or_default();
     list.volumes.into_iter().map(|volume| volume.name).collect()
 }
 
 /// Sends a request to the daemon that the words typed so far select. An error message would garble the prompt.
-fn request<R: DeserializeOwned>(request: &DaemonRequest) -> Option<R> {
+fn request<Q: Request>(request: &Q) -> Option<Q::Response> {
     let target = Target { socket: typed("--socket").map(PathBuf::from), node: typed("--node") };
     let (client, _) = target.client_for_run();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    runtime.block_on(async { tokio::time::timeout(TIMEOUT, client.request(request)).await.ok()?.ok() })
+    runtime.block_on(async { tokio::time::timeout(TIMEOUT, client.call(request)).await.ok()?.ok() })
 }
 
 /// The value of an option in the words typed so far. bash makes `=` a word of its own.

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::cli::Target;
 use crate::cli::shared::table::print_table;
-use api::{AddressList, AddressRequest, BlockList, BlockView, CheckReport, DaemonRequest, PrefixView, ReservationView};
+use api::{AddressList, BlockList, BlockView, CheckReport, PrefixView, request};
 use host::stdout::{print, print_json};
 
 /// Arguments of `migd addr`.
@@ -77,19 +77,18 @@ enum AddrCommand {
 /// `migd addr`.
 pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
-    let wrap = |request| DaemonRequest::Addresses(request);
     let json = args.json;
     match args.command {
         AddrCommand::Ls => {
-            let list: AddressList = client.request(&wrap(AddressRequest::List)).await?;
+            let list = client.call(&request::Addresses::new()).await?;
             if json { print_json(&list)? } else { print_list(&list)? }
         }
         AddrCommand::Blocks => {
-            let list: BlockList = client.request(&wrap(AddressRequest::Blocks)).await?;
+            let list = client.call(&request::Blocks::new()).await?;
             if json { print_json(&list)? } else { print_blocks(&list)? }
         }
         AddrCommand::Reserve { name, addresses } => {
-            let view: ReservationView = client.request(&wrap(AddressRequest::Reserve { name, addresses })).await?;
+            let view = client.call(&request::Reserve::new(name, addresses)).await?;
             if json {
                 print_json(&view)?
             } else {
@@ -97,8 +96,8 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
             }
         }
         AddrCommand::Release { what: _, holder: Some(node), gone } => {
-            let request = AddressRequest::ForgetNode { node: node.clone(), gone };
-            let forgotten: cluster_addr::cluster::NodeRemoval = client.request(&wrap(request)).await?;
+            let request = request::ForgetNode::new(node.clone(), gone);
+            let forgotten = client.call(&request).await?.forgotten;
             if json {
                 print_json(&forgotten)?;
             } else {
@@ -108,7 +107,7 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
         }
         AddrCommand::Release { what: Some(what), .. } => match what.parse::<IpNet>() {
             Ok(block) => {
-                let view: BlockView = client.request(&wrap(AddressRequest::ReleaseBlock { block })).await?;
+                let view = client.call(&request::ReleaseBlock::new(block)).await?;
                 if json {
                     print_json(&view)?
                 } else {
@@ -116,8 +115,7 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
                 }
             }
             Err(_) => {
-                let view: ReservationView =
-                    client.request(&wrap(AddressRequest::ReleaseReservation { name: what })).await?;
+                let view = client.call(&request::ReleaseReservation::new(what)).await?;
                 if json {
                     print_json(&view)?
                 } else {
@@ -127,15 +125,15 @@ pub async fn addr(target: &Target, args: AddrArgs) -> anyhow::Result<ExitCode> {
         },
         AddrCommand::Release { .. } => bail!("specify a reservation, a block or --holder NODE to release"),
         AddrCommand::Add { prefix } => {
-            let prefixes: Vec<PrefixView> = client.request(&wrap(AddressRequest::AddPrefix { net: prefix })).await?;
+            let prefixes = client.call(&request::AddPrefix::new(prefix)).await?;
             if json { print_json(&prefixes)? } else { print_prefixes(&prefixes)? }
         }
         AddrCommand::Rm { prefix } => {
-            let prefixes: Vec<PrefixView> = client.request(&wrap(AddressRequest::RemovePrefix { net: prefix })).await?;
+            let prefixes = client.call(&request::RemovePrefix::new(prefix)).await?;
             if json { print_json(&prefixes)? } else { print_prefixes(&prefixes)? }
         }
         AddrCommand::Check { repair } => {
-            let report: CheckReport = client.request(&wrap(AddressRequest::Check { repair })).await?;
+            let report = client.call(&request::CheckStore::new(repair)).await?;
             let has_problems = report.findings.iter().any(|finding| !finding.repaired);
             if json {
                 print_json(&report)?

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use crate::cli::Target;
 use crate::cli::shared::failure;
-use api::{ClientError, DaemonRequest, DoctorReport, Finding, Prevented};
+use api::{ClientError, DoctorReport, Finding, Prevented, request};
 use daemon::doctor::{self, Machine};
 use host::stdout::{print, print_json};
 
@@ -22,9 +22,8 @@ pub struct DoctorArgs {
 /// `migd doctor`.
 pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
-    let request =
-        DaemonRequest::Doctor { node: args.patient.map(|name| crate::cli::shared::target::node_name(&client, name)) };
-    let report = match client.request::<DoctorReport>(&request).await {
+    let request = request::Doctor::new(args.patient.map(|name| crate::cli::shared::target::node_name(&client, name)));
+    let report = match client.call(&request).await {
         Ok(report) => report,
         Err(error @ ClientError::NotRunning { .. }) => {
             DoctorReport { node: None, findings: check_without_daemon(error) }

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use api::{Client, DaemonRequest, ImageRequest, Reply, unix_ms};
+use api::{Client, ImageRequest, Reply, request, unix_ms};
 use daemon::image_error;
 use host::stdout::print;
 use images::{ImageInfo, Origin, Removed, Source, SourceOptions};
@@ -116,7 +116,7 @@ pub async fn image(target: &Target, args: ImageArgs) -> anyhow::Result<ExitCode>
 /// If the image can't be read, is invalid, or can't be stored.
 pub async fn store(client: &Client, origin: Origin, options: SourceOptions) -> anyhow::Result<ImageInfo> {
     let (ours, theirs) = UnixStream::pair()?;
-    let ((), mut connection) = client.open(&DaemonRequest::Images(ImageRequest::Receive)).await?;
+    let ((), mut connection) = client.stream(&request::ReceiveImage::new()).await?;
     connection.send_with(&(), &[theirs.as_fd()]).await.map_err(|error| client.broken(error))?;
     drop(theirs);
     let sending = tokio::task::spawn_blocking(move || {
@@ -153,7 +153,7 @@ fn bar(progress: &images::Progress) -> String {
 }
 
 async fn list(client: &Client, quiet: bool) -> anyhow::Result<ExitCode> {
-    let images: Vec<ImageInfo> = client.request(&DaemonRequest::Images(ImageRequest::List)).await?;
+    let images = client.call(&request::ListImages::new()).await?;
     if quiet || output::is_json() {
         output::result(&images, &images.iter().map(|image| format!("{}\n", image.id.short())).collect::<String>())?;
         return Ok(ExitCode::SUCCESS);
@@ -180,7 +180,7 @@ async fn remove(
         if dry_run { ["would untag", "would delete", "would free"] } else { ["untagged", "deleted", "freed"] };
     for request in requests {
         let request = if dry_run { ImageRequest::DryRun(Box::new(request)) } else { request };
-        match client.request::<Removed>(&DaemonRequest::Images(request)).await {
+        match client.call(&request::RemoveImages::new(request)).await {
             Ok(removed) if output::is_json() => output::result(&removed, "")?,
             Ok(Removed { untagged, images, freed_bytes, .. }) => {
                 let names = untagged.iter().map(|name| format!("{untag} {}\n", sanitize(name)));

@@ -15,8 +15,7 @@ use crate::cli::shared::output::{self, command_line, sanitize};
 use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
 use api::{
-    AddressRequest, ApiError, DaemonRequest, ErrorKind, ForgottenNode, JobListing, JobState, JobView, NodeList,
-    VolumeList, VolumeRequest, VolumeView, unix_ms,
+    ApiError, ErrorKind, ForgottenNode, JobState, JobView, NodeList, VolumeRequest, VolumeView, request, unix_ms,
 };
 use host::stdout::{print, print_json};
 
@@ -76,7 +75,7 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
     };
     let client = target.client()?;
     let name = node_name(&client, name);
-    let NodeList { nodes, .. } = client.request(&DaemonRequest::Nodes).await?;
+    let NodeList { nodes, .. } = client.call(&request::Nodes::new()).await?;
     if nodes.iter().any(|node| node.name == name && node.alive) {
         let remedy = format!("to migrate its jobs: migd drain {name}; to disconnect it: migd cluster expel {name}");
         return Err(ApiError::new(
@@ -98,8 +97,8 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
         output::result(&serde_json::json!({ "node": name, "lost": jobs, "stopped": idle, "volumes": volumes }), &text)?;
         return Ok(ExitCode::SUCCESS);
     }
-    let request = AddressRequest::ForgetNode { node: name.clone(), gone: true };
-    let ForgottenNode { forgotten, restarted, waiting } = client.request(&DaemonRequest::Addresses(request)).await?;
+    let request = request::ForgetNode::new(name.clone(), true);
+    let ForgottenNode { forgotten, restarted, waiting } = client.call(&request).await?;
     jobs.retain(|job| forgotten.jobs.contains(&job.name));
     if json {
         let blocks = forgotten.blocks;
@@ -144,11 +143,9 @@ struct Losses {
 
 impl Losses {
     async fn of(client: &api::Client, node: &str) -> anyhow::Result<Losses> {
-        let volumes = DaemonRequest::Volumes(VolumeRequest::List { volume: None });
-        let (listing, volumes) = tokio::join!(
-            client.request::<JobListing>(&DaemonRequest::Jobs { all: true }),
-            client.request::<VolumeList>(&volumes)
-        );
+        let jobs = request::Jobs::new(true);
+        let volumes = request::Volumes::new(VolumeRequest::List { volume: None });
+        let (listing, volumes) = tokio::join!(client.call(&jobs), client.call(&volumes));
         // A daemon of an early release has no volumes.
         let mut volumes = volumes.map(|list| list.volumes).unwrap_or_else(|error| {
             output::note(&format!("can't list the volumes of node {node}: {error}"));

@@ -11,7 +11,7 @@ use crate::cli::Target;
 use crate::cli::examine::inspect::{self, InspectArgs};
 use crate::cli::examine::listing::{print_nodes, state_name};
 use crate::cli::shared::output::{self, warn};
-use api::{DaemonRequest, DaemonStatus, HealthState, JobEntry, JobListing, NodeList, StoreHealth};
+use api::{DaemonStatus, HealthState, JobEntry, JobListing, NodeList, StoreHealth, request};
 use host::stdout::{print, print_json};
 
 /// How long `migd version` waits for the daemon.
@@ -38,11 +38,9 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
         return inspect::inspect(target, args).await;
     }
     let client = target.client()?;
-    let (daemon, NodeList { nodes, mut warnings }, jobs): (DaemonStatus, _, JobListing) = tokio::try_join!(
-        client.request(&DaemonRequest::Status),
-        client.request(&DaemonRequest::Nodes),
-        client.request(&DaemonRequest::Jobs { all: true }),
-    )?;
+    let requests = (request::Status::new(), request::Nodes::new(), request::Jobs::new(true));
+    let (daemon, NodeList { nodes, mut warnings }, jobs): (DaemonStatus, _, JobListing) =
+        tokio::try_join!(client.call(&requests.0), client.call(&requests.1), client.call(&requests.2))?;
     let nodes = crate::cli::run::placement::with_labels(&client, nodes).await;
     warnings.extend(jobs.warnings);
     warnings.dedup();
@@ -108,7 +106,7 @@ fn store(daemon: &DaemonStatus) -> String {
 /// `migd version`. It succeeds without a daemon.
 pub async fn version(target: &Target) -> anyhow::Result<ExitCode> {
     let (own, client) = (env!("CARGO_PKG_VERSION"), target.client()?);
-    let daemon = tokio::time::timeout(VERSION_TIMEOUT, client.request::<DaemonStatus>(&DaemonRequest::Status)).await;
+    let daemon = tokio::time::timeout(VERSION_TIMEOUT, client.call(&request::Status::new())).await;
     let daemon = daemon.map_err(|_| anyhow::anyhow!("no response")).and_then(|status| Ok(status?));
     let text = match &daemon {
         Ok(daemon) => format!("migd {own}\ndaemon {} on node {}\n", daemon.version, daemon.node),

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::process::ExitCode;
 
-use api::{Client, CopyStatus, CopyView, DaemonRequest, VolumeList, VolumeRequest, VolumeView, unix_ms};
+use api::{Client, CopyStatus, CopyView, VolumeRequest, VolumeView, request, unix_ms};
 use host::stdout::{print, print_json};
 
 use crate::cli::Target;
@@ -164,7 +164,7 @@ fn deleted(volume: &VolumeView, dry_run: bool) -> String {
 }
 
 async fn send(client: &Client, request: VolumeRequest) -> anyhow::Result<Vec<VolumeView>> {
-    let list: VolumeList = client.request(&DaemonRequest::Volumes(request)).await?;
+    let list = client.call(&request::Volumes::new(request)).await?;
     warn(&list.warnings);
     Ok(list.volumes)
 }

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use api::{
-    BalanceDecision, BalanceMode, BalanceReport, BalanceRequest, BalanceSetting, Cpus, DaemonRequest, DecisionState,
-    Loan, NodeBalance, PolicyName, unix_ms,
+    BalanceDecision, BalanceMode, BalanceReport, BalanceSetting, Cpus, DecisionState, Loan, NodeBalance, PolicyName,
+    request, unix_ms,
 };
 use clap::Subcommand;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -125,14 +125,14 @@ pub async fn balance(target: &Target, args: BalanceArgs) -> anyhow::Result<ExitC
         BalanceCommand::Off => {}
         BalanceCommand::Once(args) => {
             let PolicyArgs { policy, dry_run, limits } = *args;
-            let request = BalanceRequest::Once { policy, limits: limits.overrides.to_limits(), dry_run };
-            return print_pass(&client.request(&DaemonRequest::Balance(Box::new(request))).await?, dry_run);
+            let request = request::BalanceOnce::new(policy, limits.overrides.to_limits(), dry_run);
+            return print_pass(&client.call(&request).await?, dry_run);
         }
         BalanceCommand::Status => {
-            return print_status(&client.request(&DaemonRequest::Balance(Box::new(BalanceRequest::Status))).await?);
+            return print_status(&client.call(&request::BalanceStatus::new()).await?);
         }
     }
-    client.request::<()>(&DaemonRequest::Balance(Box::new(BalanceRequest::Set(setting)))).await?;
+    client.call(&request::SetBalance::new(setting)).await?;
     output::result(&setting, &format!("{}\n", describe_setting(&setting)))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -153,8 +153,8 @@ pub async fn unlend(target: &Target, args: UnlendArgs) -> anyhow::Result<ExitCod
 async fn set_loan(target: &Target, name: String, loan: Option<Loan>) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
     let node = node_name(&client, name);
-    let request = BalanceRequest::Lend { node: node.clone(), loan };
-    let was_lent: bool = client.request(&DaemonRequest::Balance(Box::new(request))).await?;
+    let request = request::Lend::new(node.clone(), loan);
+    let was_lent = client.call(&request).await?;
     let text = match (&loan, was_lent) {
         (Some(loan), _) => format!("node {node} is lent: {}\n", describe_loan(loan)),
         (None, true) => format!("node {node} is no longer lent, and keeps its guests\n"),

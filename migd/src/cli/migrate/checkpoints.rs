@@ -19,8 +19,8 @@ use crate::cli::shared::failure;
 use crate::cli::shared::output::{self, size};
 use crate::cli::shared::storage::StaleArgs;
 use api::{
-    ApiError, CheckpointBegun, CheckpointSummary, Client, ClientError, Connection, DaemonRequest, ErrorKind, JobSpec,
-    MigrationEvent, MigrationOutcome, RestoreBegun, RestoreRequest, RestoreSummary, StorageSnapshot,
+    ApiError, CheckpointBegun, CheckpointSummary, Client, ClientError, Connection, ErrorKind, JobSpec, MigrationEvent,
+    MigrationOutcome, RestoreBegun, RestoreRequest, RestoreSummary, StorageSnapshot, request,
 };
 use host::stdout::{print, print_json};
 
@@ -73,7 +73,7 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
     let file = Writer::create(&args.output).with_context(in_file)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let (begun, mut connection) = client.open::<CheckpointBegun>(&DaemonRequest::Checkpoint { job: args.job }).await?;
+    let (begun, mut connection) = client.stream(&request::Checkpoint::new(args.job)).await?;
     let CheckpointBegun { job, record, cluster, key } = begun;
     let saved = match connection.take_descriptor() {
         // The checkpoint failed before it started; the events give the reason.
@@ -131,8 +131,8 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
 
 /// Adds the state of the job's files, which its daemon recorded during the pause. Must run on a thread that may block.
 fn add_storage(control: &Path, job: &str, about: &[u8]) -> std::io::Result<Vec<u8>> {
-    let (client, request) = (Client::new(control), DaemonRequest::CheckpointStorage { job: job.to_owned() });
-    let storage = match tokio::runtime::Handle::current().block_on(client.request(&request)) {
+    let (client, request) = (Client::new(control), request::CheckpointStorage::new(job.to_owned()));
+    let storage = match tokio::runtime::Handle::current().block_on(client.call(&request)) {
         // A daemon of an earlier release doesn't know the request.
         Err(ClientError::Api(error)) if error.kind == ErrorKind::Invalid => None,
         storage => storage.map_err(std::io::Error::other)?,
@@ -198,13 +198,8 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
         }
     };
     let request = Box::new(RestoreRequest { record, cluster, spec, node });
-    let request = match storage.filter(|snapshot| *snapshot != StorageSnapshot::default()) {
-        Some(snapshot) => {
-            DaemonRequest::RestoreWithStorage { request, snapshot, allow_stale_ms: args.stale.allowed_ms() }
-        }
-        None => DaemonRequest::Restore(request),
-    };
-    let (begun, mut connection) = match client.open::<RestoreBegun>(&request).await {
+    let request = request::Restore::new(request, storage.unwrap_or_default(), args.stale.allowed_ms());
+    let (begun, mut connection) = match client.stream(&request).await {
         Err(ClientError::Api(error)) if error.kind == ErrorKind::Conflict => {
             failure::show(&error.into());
             return Ok(ExitCode::from(failure::REFUSED));
@@ -259,8 +254,8 @@ fn read(path: &Path) -> Result<(Reader, Metadata, JobSpec), FileError> {
 
 /// Releases the name and addresses that a failed restore has claimed.
 async fn release_claim(client: &Client, record: &JobRecord) {
-    let request = DaemonRequest::GiveUpRestore { job: record.id.to_string() };
-    if let Err(error) = client.request::<()>(&request).await {
+    let request = request::ReleaseCheckpoint::new(record.id.to_string());
+    if let Err(error) = client.call(&request).await {
         output::warning(&format!(
             "the job's name and address remain reserved ({error}); to release them: migd rm {}",
             record.name

@@ -15,8 +15,8 @@ use crate::cli::shared::storage::MigrationArgs;
 use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
 use api::{
-    ApiError, Client, DaemonRequest, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState,
-    ErrorKind, MigrationCheck, MigrationOptions, Prediction,
+    ApiError, Client, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
+    MigrationOptions, Prediction, request,
 };
 use host::stdout::{print, print_json};
 use tokio::task::JoinSet;
@@ -85,13 +85,9 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
     tokio::pin!(deadline);
     let mut options = args.files.to_options(&[])?;
     options.limits = args.limits.to_limits();
-    let request = if options.are_basic() {
-        DaemonRequest::Drain(request)
-    } else {
-        DaemonRequest::DrainWithOptions(request, options.clone())
-    };
+    let request = request::Drain::new(request, options.clone());
     let (mut report, mut connection) = tokio::select! {
-        opened = client.open::<DrainReport>(&request) => opened?,
+        opened = client.stream(&request) => opened?,
         () = &mut deadline => {
             let message = "the daemon did not respond before the timeout; `migd nodes` shows whether the node is drained";
             return Ok(failure::report(failure::TIMED_OUT, message, None));
@@ -181,9 +177,9 @@ async fn sleep_until(deadline: Option<Instant>) {
 
 /// Names the connections that a reboot of the node would cut, because they still pass through its gateway.
 async fn note_connections(client: &Client, report: &mut DrainReport) {
-    let request = DaemonRequest::Gateways(api::GatewayRequest::Connections { node: report.node.clone() });
+    let request = request::Connections::new(report.node.clone());
     // A daemon of an earlier release has no gateway.
-    for through in client.request::<Vec<api::GatewayConnections>>(&request).await.unwrap_or_default() {
+    for through in client.call(&request).await.unwrap_or_default() {
         let (job, node, counts) = (sanitize(&through.job), &report.node, through.counts);
         let note = format!("job {job} has {counts} through node {node}, which a reboot of that node would cut");
         output::note(&note);
@@ -198,9 +194,9 @@ async fn predict(client: &Client, report: &DrainReport, options: &MigrationOptio
         let mut checks = JoinSet::new();
         for job in jobs.iter().filter(|job| job.state == DrainState::Waiting) {
             let Some(node) = job.to.clone() else { continue };
-            let request = DaemonRequest::CheckMigration { job: job.id.clone(), node, options: options.clone() };
+            let request = request::CheckMigration::new(job.id.clone(), node, options.clone());
             let (client, id) = (client.clone(), job.id.clone());
-            checks.spawn(async move { (id, client.request::<MigrationCheck>(&request).await) });
+            checks.spawn(async move { (id, client.call(&request).await) });
         }
         // The plan is useful without predictions, for example from a daemon of an earlier release.
         for (id, check) in checks.join_all().await.into_iter().filter_map(|(id, check)| Some((id, check.ok()?))) {

@@ -1,6 +1,6 @@
 //! The second part of `migd drain`: the node's stopped jobs and unused volumes.
 
-use api::{Client, ClientError, DaemonRequest, ErrorKind, IdleItem, IdleRequest};
+use api::{Client, ClientError, ErrorKind, IdleItem, IdleRequest, request};
 use host::stdout::print;
 
 use crate::cli::shared::output::{self, sanitize};
@@ -19,7 +19,7 @@ pub enum Mode {
 /// # Errors
 /// If the daemon or the store doesn't respond.
 pub async fn drain(client: &Client, node: &str, mode: Mode, items: &mut Vec<IdleItem>) -> anyhow::Result<()> {
-    *items = match client.request(&DaemonRequest::Idle(IdleRequest::Plan(node.to_owned()))).await {
+    *items = match client.call(&request::Idle::new(IdleRequest::Plan(node.to_owned()))).await {
         Err(ClientError::Api(error)) if error.kind == ErrorKind::Unavailable && mode != Mode::Leave => {
             return Err(error.into());
         }
@@ -38,8 +38,8 @@ pub async fn drain(client: &Client, node: &str, mode: Mode, items: &mut Vec<Idle
     let mut index = 0;
     while let Some(item) = items.get_mut(index) {
         if mode == Mode::Move {
-            let request = DaemonRequest::Idle(IdleRequest::Move { node: node.to_owned(), id: item.id.clone() });
-            let Some(outcome) = client.request::<Vec<IdleItem>>(&request).await?.pop() else {
+            let request = request::Idle::new(IdleRequest::Move { node: node.to_owned(), id: item.id.clone() });
+            let Some(outcome) = client.call(&request).await?.pop() else {
                 items.remove(index);
                 continue;
             };

@@ -13,8 +13,8 @@ use crate::cli::shared::progress::Progress;
 use crate::cli::shared::storage::MigrationArgs;
 use crate::cli::shared::target::node_name;
 use api::{
-    ApiError, Client, DaemonRequest, ErrorKind, JobView, MigrationCheck, MigrationEvent, MigrationOptions,
-    MigrationOutcome, MigrationSummary, MoveSummary, Obstacle, Prediction, Rates, ResolvedMove, SocketPlacement,
+    ApiError, Client, ErrorKind, MigrationCheck, MigrationEvent, MigrationOptions, MigrationOutcome, MigrationSummary,
+    MoveSummary, Obstacle, Prediction, Rates, SocketPlacement, request,
 };
 use host::stdout::{print, print_json};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -125,22 +125,15 @@ async fn move_one(
 ) -> anyhow::Result<ExitCode> {
     let hint = format!("the migration may have begun; to abort it: migd move --cancel {job}");
     if args.dry_run {
-        let request = DaemonRequest::CheckMigration { job, node, options };
+        let request = request::CheckMigration::new(job, node, options);
         return tokio::select! {
             checked = dry_run(client, &request, args.json) => checked,
             _ = interrupt.recv() => Ok(ExitCode::from(failure::INTERRUPTED)),
         };
     }
-    // Use the oldest request that can express the options: daemons of earlier releases know only the first two.
-    let request = if options.are_basic() {
-        DaemonRequest::Move { job, node, sockets: args.sockets }
-    } else if options == MigrationOptions::shipping(options.volumes.clone()) {
-        DaemonRequest::MoveWithFiles { job, node, volumes: options.volumes }
-    } else {
-        DaemonRequest::Migrate { job, node, options }
-    };
+    let request = request::Migrate::new(job, node, options);
     let (job, mut connection) = tokio::select! {
-        opened = client.open::<JobView>(&request) => opened?,
+        opened = client.stream(&request) => opened?,
         _ = interrupt.recv() => return Ok(failure::report(failure::INTERRUPTED, "interrupted", Some(&hint))),
     };
     let mut progress = Progress::new();
@@ -206,8 +199,8 @@ async fn move_one(
 }
 
 /// `migd move --dry-run`.
-async fn dry_run(client: &Client, request: &DaemonRequest, json: bool) -> anyhow::Result<ExitCode> {
-    let check: MigrationCheck = client.request(request).await?;
+async fn dry_run(client: &Client, request: &request::CheckMigration, json: bool) -> anyhow::Result<ExitCode> {
+    let check = client.call(request).await?;
     let MigrationCheck { job, from, to, obstacles, memory_bytes, disk_bytes, notes, prediction, .. } = &check;
     show_notes(notes);
     if json {
@@ -269,7 +262,7 @@ fn show_notes(notes: &[String]) {
 
 /// `migd move --cancel`.
 async fn cancel(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
-    let stayed: ResolvedMove = client.request(&DaemonRequest::CancelMigration { job: args.job }).await?;
+    let stayed = client.call(&request::CancelMigration::new(args.job)).await?;
     if args.json {
         print_json(&stayed)?;
     } else {
@@ -280,8 +273,8 @@ async fn cancel(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
 
 /// `migd move --resolve`.
 async fn resolve(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
-    let request = DaemonRequest::ResolveMove { job: args.job, gone: args.gone };
-    let resolved: ResolvedMove = client.request(&request).await?;
+    let request = request::ResolveMove::new(args.job, args.gone);
+    let resolved = client.call(&request).await?;
     if args.json {
         print_json(&resolved)?;
     } else {

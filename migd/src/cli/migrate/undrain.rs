@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use api::{
-    ApiError, Client, DaemonRequest, DisplacedJob, ErrorKind, Initiator, JobView, MigrationEvent, MigrationOptions,
-    MigrationOutcome, Obstacle, PlacementRequest,
+    ApiError, Client, DisplacedJob, ErrorKind, Initiator, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle,
+    request,
 };
 use host::stdout::{print, print_json};
 use serde_json::json;
@@ -35,10 +35,10 @@ pub async fn undrain(target: &Target, args: UndrainArgs) -> anyhow::Result<ExitC
     let node = node_name(&client, args.to_use);
     // First, so that a daemon that doesn't support this changes nothing.
     let jobs: Vec<DisplacedJob> = match args.bring_back {
-        true => client.request(&DaemonRequest::Placement(PlacementRequest::Displaced { node: node.clone() })).await?,
+        true => client.call(&request::Displaced::new(node.clone())).await?,
         false => Vec::new(),
     };
-    let was_drained: bool = client.request(&DaemonRequest::Undrain { node: Some(node.clone()) }).await?;
+    let was_drained = client.call(&request::Undrain::new(Some(node.clone()))).await?;
     let text = format!("node {node} {}\n", if was_drained { "accepts jobs again" } else { "was not drained" });
     let mut result = json!({ "node": node, "was_drained": was_drained });
     if !args.bring_back {
@@ -92,8 +92,8 @@ async fn migrate(
     node: &str,
     options: &MigrationOptions,
 ) -> anyhow::Result<MigrationOutcome> {
-    let request = DaemonRequest::Migrate { job: job.id.clone(), node: node.to_owned(), options: options.clone() };
-    let (_, mut connection) = client.open::<JobView>(&request).await?;
+    let request = request::Migrate::new(job.id.clone(), node.to_owned(), options.clone());
+    let (_, mut connection) = client.stream(&request).await?;
     loop {
         match connection.receive::<MigrationEvent>().await {
             Ok(Some(MigrationEvent::Progress { .. })) => {}
@@ -109,6 +109,6 @@ async fn migrate(
 
 /// Whether a job still has to return. It may have exited or moved meanwhile.
 async fn is_displaced(client: &Client, job: &DisplacedJob, node: &str) -> bool {
-    let request = DaemonRequest::Placement(PlacementRequest::Displaced { node: node.to_owned() });
-    !client.request::<Vec<DisplacedJob>>(&request).await.is_ok_and(|jobs| !jobs.contains(job))
+    let request = request::Displaced::new(node.to_owned());
+    !client.call(&request).await.is_ok_and(|jobs| !jobs.contains(job))
 }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use api::{Client, ClientError, Connection, DaemonRequest, Event, EventBatch, EventQuery, Output, Stream, unix_ms};
+use api::{Client, ClientError, Connection, Event, EventBatch, EventQuery, Output, Stream, request, unix_ms};
 
 use crate::cli::Target;
 use crate::cli::shared::streams::Sink;
@@ -36,7 +36,7 @@ pub async fn events(target: &Target, args: EventsArgs) -> anyhow::Result<ExitCod
     let (client, begun_ms) = (target.client()?, unix_ms());
     let mut query = EventQuery::default();
     (query.follow, query.since_ms) = (args.follow, args.since.or((!args.follow).then_some(0)));
-    let ((), mut connection) = client.open(&DaemonRequest::Events(query.clone())).await?;
+    let ((), mut connection) = client.stream(&request::Events::new(query.clone())).await?;
     query.since_ms.get_or_insert(begun_ms);
     let mut sink = Sink::default();
     loop {
@@ -66,7 +66,7 @@ async fn reconnect(client: &Client, query: &EventQuery) -> Result<Connection, Cl
     let began = Instant::now();
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
-        match client.open(&DaemonRequest::Events(query.clone())).await {
+        match client.stream(&request::Events::new(query.clone())).await {
             Ok(((), connection)) => return Ok(connection),
             Err(error) if matches!(error, ClientError::Api(_)) || began.elapsed() > RECONNECT_TIMEOUT => {
                 return Err(error);

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use api::{DaemonRequest, HistoryQuery, Initiator, MigrationHistory, MigrationRecord};
+use api::{HistoryQuery, Initiator, MigrationRecord, request};
 
 use crate::cli::Target;
 use crate::cli::migrate::move_job::time;
@@ -28,7 +28,7 @@ pub struct HistoryArgs {
 pub async fn history(target: &Target, args: HistoryArgs) -> anyhow::Result<ExitCode> {
     let mut query = HistoryQuery::default();
     (query.job, query.since_ms, query.last) = (args.job, args.since, args.last);
-    let history: MigrationHistory = target.client()?.request(&DaemonRequest::History(query)).await?;
+    let history = target.client()?.call(&request::History::new(query)).await?;
     output::warn(&history.warnings);
     if output::is_json() {
         host::stdout::print_json(&history.migrations)?;

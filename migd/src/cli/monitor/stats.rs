@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use api::stats::{ClusterStats, JobStats, NodeStats};
-use api::{ApiError, Cpus, DaemonRequest, ErrorKind, NodeLoad};
+use api::stats::{JobStats, NodeStats};
+use api::{ApiError, Cpus, ErrorKind, NodeLoad, request};
 use host::stdout::print_json;
 
 use crate::cli::Target;
@@ -31,7 +31,7 @@ pub struct StatsArgs {
 
 /// `migd stats`.
 pub async fn stats(target: &Target, args: StatsArgs) -> anyhow::Result<ExitCode> {
-    let mut stats: ClusterStats = target.client()?.request(&DaemonRequest::Stats).await?;
+    let mut stats = target.client()?.call(&request::Stats::new()).await?;
     warn(&stats.warnings);
     if !args.jobs.is_empty() {
         let found = args.jobs.iter().map(|selector| select(&stats.jobs, selector).cloned());

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use api::{
-    ApiError, Client, ContainerFile, ContainerOptions, DaemonRequest, ErrorKind, ImageRef, ImageRequest, JobDefinition,
-    Mount, RequestedSource,
+    ApiError, Client, ContainerFile, ContainerOptions, ErrorKind, ImageRef, JobDefinition, Mount, RequestedSource,
+    request,
 };
 use clap::ArgGroup;
 use daemon::image_error;
-use images::{ImageInfo, Origin, SourceOptions};
+use images::{Origin, SourceOptions};
 
 use crate::cli::shared::output;
 
@@ -65,8 +65,7 @@ impl ImageChoice {
         if let Some(text) = self.image.as_ref().filter(|_| name.is_some() || origin.is_err())
             && self.pull != Some(Pull::Always)
         {
-            let found: Option<ImageInfo> =
-                client.request(&DaemonRequest::Images(ImageRequest::Find(text.clone()))).await?;
+            let found = client.call(&request::FindImage::new(text.clone())).await?;
             if let Some(found) = found {
                 let name = name.filter(|name| name.contains('@') || found.names.contains(name));
                 return Ok(Some(ImageRef::new(found.id.to_string(), name)));

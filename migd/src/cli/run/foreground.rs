@@ -17,8 +17,8 @@ use crate::cli::shared::output::inform;
 use crate::cli::shared::streams::{Sink, forwarded_signals, open_with_retry, read_stdin};
 use api::exec::ExecReply;
 use api::{
-    ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, ContainerOptions, DaemonRequest, ErrorKind,
-    Exit, Isolation, JobView, Limits, Receiver, RunRequest, Sender,
+    ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, ContainerOptions, ErrorKind, Exit, Isolation,
+    Limits, Receiver, RunRequest, Sender, request,
 };
 
 /// Bytes of standard input that may be sent before the job's shim has accepted them.
@@ -69,7 +69,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     // This depends on the restart policy.
     args.health.apply(&mut definition)?;
     args.container.apply(&client, &mut definition, overrides).await?;
-    let job: JobView = client.request(&DaemonRequest::run(definition)).await?;
+    let job = client.call(&request::Run::new(definition)).await?;
     if args.detach || args.ready.wait {
         let print_failed =
             || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);
@@ -200,9 +200,9 @@ impl Session {
 
     /// Attaches at the offset reached; waits for a daemon that is restarting.
     async fn connect(&mut self, signals: &mut mpsc::Receiver<i32>) -> anyhow::Result<Connection> {
-        let request = DaemonRequest::Attach { job: self.job.id.clone(), from_offset: self.next, input: true };
+        let request = request::Attach::new(self.job.id.clone(), self.next, true);
         // Signals end this wait only while the daemon is down; otherwise the daemon forwards them to the job.
-        match self.client.open::<JobView>(&request).await {
+        match self.client.stream(&request).await {
             Ok((_, connection)) => return Ok(connection),
             Err(error @ ClientError::Api(_)) => return Err(error.into()),
             Err(_) => {}

@@ -6,7 +6,7 @@ use super::wait;
 use crate::cli::Target;
 use crate::cli::shared::{failure, output};
 use api::{
-    ApiError, Client, ClientError, DaemonRequest, ErrorKind, JobState, LifecycleReport, LifecycleRequest, parse_signal,
+    ApiError, Client, ClientError, ErrorKind, JobState, LifecycleReport, LifecycleRequest, parse_signal, request,
 };
 
 /// How often `migd rm -f` kills a job, which its policy may have restarted in between.
@@ -40,8 +40,7 @@ pub struct RmArgs {
 /// `migd kill`.
 pub async fn kill(target: &Target, args: KillArgs) -> anyhow::Result<ExitCode> {
     let (client, signal) = (target.client()?, args.signal);
-    each(args.jobs, async |job| client.request(&DaemonRequest::Kill { job, signal }).await, ("signal", signal.into()))
-        .await
+    each(args.jobs, async |job| client.call(&request::Kill::new(job, signal)).await, ("signal", signal.into())).await
 }
 
 /// `migd rm`.
@@ -59,14 +58,14 @@ pub async fn rm(target: &Target, args: RmArgs) -> anyhow::Result<ExitCode> {
     }
     let remove = async |job| match args.force {
         true => kill_and_remove(&client, job).await.or_else(|error| ignore(ErrorKind::NotFound, error)),
-        false => client.request(&DaemonRequest::Remove { job }).await,
+        false => client.call(&request::Remove::new(job)).await,
     };
     each(args.jobs, remove, ("removed", true.into())).await
 }
 
 async fn show_removal(client: &Client, job: String, force: bool) -> anyhow::Result<()> {
-    let request = DaemonRequest::Lifecycle { job: job.clone(), request: LifecycleRequest::Describe };
-    let LifecycleReport { job: found, own_volumes, .. } = match client.request(&request).await {
+    let request = request::Lifecycle::new(job.clone(), LifecycleRequest::Describe);
+    let LifecycleReport { job: found, own_volumes, .. } = match client.call(&request).await {
         Err(error) if force => return Ok(ignore(ErrorKind::NotFound, error)?),
         report => report?,
     };
@@ -82,18 +81,18 @@ async fn show_removal(client: &Client, job: String, force: bool) -> anyhow::Resu
 
 async fn kill_and_remove(client: &Client, mut job: String) -> Result<(), ClientError> {
     for _ in 0..KILL_ATTEMPTS {
-        match client.request(&DaemonRequest::Remove { job: job.clone() }).await {
+        match client.call(&request::Remove::new(job.clone())).await {
             Err(ClientError::Api(error)) if error.kind == ErrorKind::Conflict => {}
             removed => return removed,
         }
         let (view, events) = wait::subscribe(client, &job).await?;
         job.clone_from(&view.id);
-        let killed = client.request(&DaemonRequest::Kill { job: job.clone(), signal: nix::libc::SIGKILL }).await;
+        let killed = client.call(&request::Kill::new(job.clone(), nix::libc::SIGKILL)).await;
         // The job may have just exited.
         killed.or_else(|error| ignore(ErrorKind::Invalid, error))?;
         wait::await_exit(client, &view, events).await?;
     }
-    client.request(&DaemonRequest::Remove { job }).await
+    client.call(&request::Remove::new(job)).await
 }
 
 fn ignore(kind: ErrorKind, error: ClientError) -> Result<(), ClientError> {

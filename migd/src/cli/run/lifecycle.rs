@@ -12,8 +12,8 @@ use crate::cli::shared::storage::{self, StaleArgs};
 use crate::cli::shared::target::node_name;
 use crate::cli::shared::{duration, failure, output};
 use api::{
-    Client, ClientError, DaemonRequest, JobDefinition, JobUpdate, LifecycleReport, LifecycleRequest, Recovery,
-    RestartPolicy, StopOptions, parse_signal,
+    Client, ClientError, JobDefinition, JobUpdate, LifecycleReport, LifecycleRequest, Recovery, RestartPolicy,
+    StopOptions, parse_signal, request,
 };
 
 /// The heading of these options in the help of `migd run`.
@@ -57,7 +57,7 @@ impl LifecycleArgs {
     pub async fn clean_up(&self, client: &Client, id: &str) {
         if self.rm {
             // Otherwise the job's node removes it later.
-            let _ = client.request::<()>(&DaemonRequest::Remove { job: id.to_owned() }).await;
+            let _ = client.call(&request::Remove::new(id.to_owned())).await;
         }
     }
 }
@@ -247,9 +247,8 @@ fn send(
     job: &str,
     request: &LifecycleRequest,
 ) -> impl Future<Output = Result<LifecycleReport, ClientError>> + use<> {
-    let (client, request) =
-        (client.clone(), DaemonRequest::Lifecycle { job: job.to_owned(), request: request.clone() });
-    async move { client.request(&request).await }
+    let (client, request) = (client.clone(), request::Lifecycle::new(job.to_owned(), request.clone()));
+    async move { client.call(&request).await }
 }
 
 /// Prints the job as it was named, as Docker does, or the error, which sets `code`.

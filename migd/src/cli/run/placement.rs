@@ -1,9 +1,8 @@
 //! `migd node label`, and the options of `migd run` and `migd update` that constrain where a job runs.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use api::{Client, ConstraintUpdate, DaemonRequest, Label, Labels, NodeView, PlacementRequest};
+use api::{Client, ConstraintUpdate, Label, Labels, NodeView, request};
 
 use crate::cli::Target;
 use crate::cli::shared::output;
@@ -91,8 +90,8 @@ pub struct LabelArgs {
 pub async fn label(target: &Target, args: LabelArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
     let node = node_name(&client, args.to_label);
-    let request = PlacementRequest::Label { node: node.clone(), add: args.labels, remove: args.rm };
-    let labels: Labels = client.request(&DaemonRequest::Placement(request)).await?;
+    let request = request::ChangeLabels::new(node.clone(), args.labels, args.rm);
+    let labels = client.call(&request).await?;
     let text: String = labels.iter().map(|label| format!("{label}\n")).collect();
     output::result(&serde_json::json!({ "node": node, "labels": labels }), &text)?;
     Ok(ExitCode::SUCCESS)
@@ -109,7 +108,6 @@ pub struct LabelledNode {
 /// Adds the labels to a list of nodes.
 pub async fn with_labels(client: &Client, nodes: Vec<NodeView>) -> Vec<LabelledNode> {
     // A daemon of an earlier release has no labels.
-    let mut all: BTreeMap<String, Labels> =
-        client.request(&DaemonRequest::Placement(PlacementRequest::Labels)).await.unwrap_or_default();
+    let mut all = client.call(&request::ListLabels::new()).await.unwrap_or_default();
     nodes.into_iter().map(|view| LabelledNode { labels: all.remove(&view.name).unwrap_or_default(), view }).collect()
 }

@@ -9,10 +9,11 @@ use serde_json::json;
 
 use crate::cli::shared::duration::parse_ms;
 use crate::cli::shared::{failure, output};
+use api::readiness::Signs;
 use api::sockets::SocketDescription;
 use api::{
-    AttachEvent, Client, ClientError, DaemonRequest, Exit, HealthReport, HealthRequest, HealthState, JobEntry,
-    JobListing, JobResponse, JobState, JobView, ShimReport, ShimRequest,
+    AttachEvent, Client, ClientError, Exit, HealthReport, HealthRequest, HealthState, JobEntry, JobState, JobView,
+    ShimReport, ShimRequest, request,
 };
 
 /// The bounds of the interval between polls. Within them it is the time waited so far, divided by [`POLL_DIVISOR`].
@@ -32,8 +33,9 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The options that wait for a job to be ready.
 #[derive(Debug, clap::Args)]
 pub struct ReadyArgs {
-    /// Leave the job in the background, and return when it is ready: healthy or, without a health check, listening on a
-    /// port or running for a few seconds. If it exits first, print its last output and fail with its status
+    /// Leave the job in the background, and return when it is ready: healthy and, with --notify, after READY=1; with
+    /// neither, listening on a port or running for a few seconds. If it exits first, print its last output and fail
+    /// with its status
     #[arg(long)]
     pub wait: bool,
     /// Fail with status 124 if the job isn't ready after this time; it keeps running [default: no limit]
@@ -42,7 +44,7 @@ pub struct ReadyArgs {
 }
 
 /// Why a job isn't ready.
-struct NotReady {
+struct Failure {
     status: u8,
     /// A sentence's predicate, whose subject is the job.
     reason: String,
@@ -54,10 +56,10 @@ pub async fn wait(client: &Client, job: &JobEntry, args: &ReadyArgs) -> ExitCode
     if !args.wait {
         return ExitCode::SUCCESS;
     }
-    let mut watch = Watch { client, job, health: None };
+    let mut watch = Watch { client, job, health: None, awaits_notification: false };
     // As in timeout(1), 0 means no limit.
     let timeout = args.wait_timeout.filter(|ms| *ms > 0).map_or(Duration::MAX, Duration::from_millis);
-    let NotReady { status, reason, hint } = match tokio::time::timeout(timeout, watch.until_ready()).await {
+    let Failure { status, reason, hint } = match tokio::time::timeout(timeout, watch.until_ready()).await {
         Ok(Ok(())) => return ExitCode::SUCCESS,
         Ok(Err(not_ready)) => not_ready,
         Err(_) => watch.still_runs(failure::TIMED_OUT, format!("is not ready after {timeout:?}")),
@@ -77,10 +79,11 @@ struct Watch<'a> {
     job: &'a JobEntry,
     /// The job's latest health.
     health: Option<HealthReport>,
+    awaits_notification: bool,
 }
 
 impl Watch<'_> {
-    async fn until_ready(&mut self) -> Result<(), NotReady> {
+    async fn until_ready(&mut self) -> Result<(), Failure> {
         let began = Instant::now();
         let (mut seen, mut was_settled) = (began, false);
         loop {
@@ -94,37 +97,46 @@ impl Watch<'_> {
                 _ => {
                     let reason = format!("on node {} has been unreachable for {UNREACHABLE_TIMEOUT:?}", self.job.node);
                     let hint = Some("`migd doctor` checks the cluster".into());
-                    return Err(NotReady { status: failure::GENERAL, reason, hint });
+                    return Err(Failure { status: failure::GENERAL, reason, hint });
                 }
             }
-            match self.health.as_ref().map(|health| health.state) {
-                Some(HealthState::Healthy) => return Ok(()),
-                Some(HealthState::Unhealthy) => return Err(self.still_runs(failure::GENERAL, "is unhealthy".into())),
-                Some(_) => {}
-                // A starting program is also idle for a moment, for example during a DNS query.
-                None if was_settled && self.is_settled(began.elapsed()).await => return Ok(()),
-                None => was_settled = !was_settled && self.is_settled(began.elapsed()).await,
+            if self.health.as_ref().is_some_and(|health| health.state == HealthState::Unhealthy) {
+                return Err(self.still_runs(failure::GENERAL, "is unhealthy".into()));
+            }
+            if let Some(ShimReport { health, has_notified, .. }) = self.ask(ShimRequest::Status).await {
+                self.awaits_notification = has_notified == Some(false);
+                let mut signs = Signs::default();
+                signs.is_settled = health.is_some() || has_notified.is_some() || {
+                    // A starting program is also idle for a moment, for example during a DNS query.
+                    let is_settled = self.is_settled(began.elapsed()).await;
+                    std::mem::replace(&mut was_settled, is_settled) && is_settled
+                };
+                signs.has_notified = has_notified;
+                signs.health = health.map(|it| if it.state == HealthState::Healthy { Ok(()) } else { Err(it.output) });
+                if signs.check().is_ok() {
+                    return Ok(());
+                }
             }
             tokio::time::sleep((began.elapsed() / POLL_DIVISOR).clamp(POLL_MIN, POLL_MAX)).await;
         }
     }
 
     /// The job's current entry; `None` if the daemon or the job's node doesn't respond.
-    async fn find(&self) -> Result<Option<JobEntry>, NotReady> {
-        let Ok(listing) = self.client.request::<JobListing>(&DaemonRequest::Jobs { all: true }).await else {
+    async fn find(&self) -> Result<Option<JobEntry>, Failure> {
+        let Ok(listing) = self.client.call(&request::Jobs::new(true)).await else {
             return Ok(None);
         };
         match listing.jobs.into_iter().find(|job| job.id == self.job.id) {
             None if listing.warnings.is_empty() => {
                 let reason = "exited and was removed before it was ready".into();
-                Err(NotReady { status: failure::GENERAL, reason, hint: None })
+                Err(Failure { status: failure::GENERAL, reason, hint: None })
             }
             found => Ok(found),
         }
     }
 
     /// Fails if the job has exited, even if its policy has restarted it since.
-    fn check_alive(&self, now: &JobEntry) -> Result<(), NotReady> {
+    fn check_alive(&self, now: &JobEntry) -> Result<(), Failure> {
         let service = &now.service;
         let restarts = service.restart_at_ms.is_some() || service.restarts > self.job.service.restarts;
         let Some(exit) = now.exit.or(service.last_exit.filter(|_| restarts)) else { return Ok(()) };
@@ -134,7 +146,7 @@ impl Watch<'_> {
         };
         let cause = if now.out_of_memory { ", because it ran out of memory" } else { "" };
         let hint = format!("its restart policy restarts it; to stop that: migd stop {}", now.name);
-        Err(NotReady {
+        Err(Failure {
             status: exit.shell_status().max(failure::GENERAL),
             reason: format!("{how} on node {} before it was ready{cause}", now.node),
             hint: now.exit.is_none().then_some(hint),
@@ -143,10 +155,6 @@ impl Watch<'_> {
 
     /// Whether a job without a health check seems to have finished starting. `age` is the time since its start.
     async fn is_settled(&self, age: Duration) -> bool {
-        // The listing also lacks the health of a job whose shim didn't respond.
-        if self.ask::<ShimReport>(ShimRequest::Status).await.is_none_or(|report| report.health.is_some()) {
-            return false;
-        }
         let Some(sockets) = self.ask::<Vec<SocketDescription>>(ShimRequest::Sockets).await else { return false };
         let listens = sockets.iter().any(|socket| socket.state == "LISTEN");
         // An older shim doesn't know the request.
@@ -159,25 +167,28 @@ impl Watch<'_> {
     }
 
     async fn ask<R: DeserializeOwned>(&self, request: impl Serialize) -> Option<R> {
-        let request = DaemonRequest::Ask { job: self.job.id.clone(), question: host::json::to_value(request).ok()? };
-        serde_json::from_value(self.client.request::<JobResponse>(&request).await.ok()?.answer).ok()
+        let request = request::Ask::new(self.job.id.clone(), host::json::to_value(request).ok()?);
+        serde_json::from_value(self.client.call(&request).await.ok()?.answer).ok()
     }
 
-    fn still_runs(&self, status: u8, mut reason: String) -> NotReady {
+    fn still_runs(&self, status: u8, mut reason: String) -> Failure {
         if let Some(health) = self.health.as_ref().filter(|health| !health.output.is_empty()) {
             reason += &format!("; its last health check: {}", output::sanitize(&health.output.replace('\n', " ")));
         }
+        if self.awaits_notification {
+            reason += "; it has not sent READY=1";
+        }
         let JobView { name, node, .. } = &self.job.base;
         let hint = Some(format!("the job was not stopped; to stop it: migd stop {name}"));
-        NotReady { status, reason: format!("on node {node} {reason}"), hint }
+        Failure { status, reason: format!("on node {node} {reason}"), hint }
     }
 }
 
 /// Reads the last lines of a job's output. Retries, because the job may be between two runs.
 async fn read_last_output(client: &Client, id: &str, bytes: &mut Vec<u8>) {
-    let request = DaemonRequest::Logs { job: id.to_owned(), follow: false, tail: Some(LAST_LINES) };
+    let request = request::Logs::new(id.to_owned(), false, Some(LAST_LINES));
     loop {
-        match client.open::<JobView>(&request).await {
+        match client.stream(&request).await {
             Ok((_, mut connection)) => loop {
                 match connection.receive().await {
                     Ok(Some(AttachEvent::Output(output))) => bytes.extend(output.bytes),

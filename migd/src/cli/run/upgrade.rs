@@ -5,10 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeRequest, UpgradeStage, UpgradeStatus};
-use api::{
-    ApiError, AttachEvent, Client, ClientError, DaemonRequest, ErrorKind, JobResponse, LifecycleReport,
-    LifecycleRequest, StopOptions,
-};
+use api::{ApiError, AttachEvent, Client, ClientError, ErrorKind, LifecycleRequest, StopOptions, request};
 use serde::Serialize;
 
 use crate::cli::Target;
@@ -140,8 +137,8 @@ pub async fn upgrade(target: &Target, args: UpgradeArgs) -> anyhow::Result<ExitC
 
     let client = target.client()?;
     options.image = image.resolve(&client).await?;
-    let request = DaemonRequest::Upgrade { job, options: Box::new(options) };
-    let UpgradeBegun { job, id, node, status, .. } = client.request(&request).await?;
+    let request = request::Upgrade::new(job, Box::new(options));
+    let UpgradeBegun { job, id, node, status, .. } = client.call(&request).await?;
     let begun = Report { job: job.clone(), id, node, status: status? };
     let mut report = tokio::select! {
         report = follow(&client, begun, true) => report?,
@@ -181,15 +178,15 @@ pub async fn restart(target: &Target, args: RestartArgs) -> anyhow::Result<ExitC
 }
 
 async fn restart_one(client: &Client, job: &str, timing: &Timing) -> anyhow::Result<Report> {
-    let request = DaemonRequest::Upgrade { job: job.to_owned(), options: Box::new(timing.to_options(true)) };
-    let UpgradeBegun { job, id, node, status, .. } = client.request(&request).await?;
+    let request = request::Upgrade::new(job.to_owned(), Box::new(timing.to_options(true)));
+    let UpgradeBegun { job, id, node, status, .. } = client.call(&request).await?;
     if let Ok(status) = status {
         return follow(client, Report { job, id, node, status }, false).await;
     }
     let mut options = StopOptions::default();
     options.timeout_ms = timing.time;
-    let request = DaemonRequest::Lifecycle { job: id.clone(), request: LifecycleRequest::Restart(options) };
-    let restarted: LifecycleReport = client.request(&request).await?;
+    let request = request::Lifecycle::new(id.clone(), LifecycleRequest::Restart(options));
+    let restarted = client.call(&request).await?;
     output::warn(&restarted.warnings);
     let mut status = UpgradeStatus::default();
     status.stage = UpgradeStage::Finished;
@@ -198,7 +195,7 @@ async fn restart_one(client: &Client, job: &str, timing: &Timing) -> anyhow::Res
 
 async fn next_status(client: &Client, report: &Report) -> anyhow::Result<UpgradeStatus> {
     let question = host::json::to_value(UpgradeRequest::FollowUpgrade(Box::new(report.status.clone())))?;
-    let response: JobResponse = client.request(&DaemonRequest::Ask { job: report.id.clone(), question }).await?;
+    let response = client.call(&request::Ask::new(report.id.clone(), question)).await?;
     Ok(serde_json::from_value(response.answer)?)
 }
 
@@ -259,8 +256,8 @@ async fn report_failure(client: &Client, report: &Report, error: &ApiError) -> E
 async fn last_output(client: &Client, report: &Report) -> Option<String> {
     let (from, until) = (report.status.output_from?, report.status.output_until?);
     let from_offset = from.max(until.saturating_sub(OUTPUT_BYTES));
-    let request = DaemonRequest::Attach { job: report.id.clone(), from_offset, input: false };
-    let (_, mut connection): (api::JobView, _) = client.open(&request).await.ok()?;
+    let request = request::Attach::new(report.id.clone(), from_offset, false);
+    let (_, mut connection): (api::JobView, _) = client.stream(&request).await.ok()?;
     let (mut bytes, mut next) = (Vec::new(), from_offset);
     while next < until
         && let Ok(Some(AttachEvent::Output(output))) = connection.receive().await

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use crate::cli::Target;
 use crate::cli::shared::streams::open_with_retry;
 use crate::cli::shared::{failure, output};
-use api::{AttachEvent, Client, ClientError, Connection, DaemonRequest, ErrorKind, Exit, JobList, JobView};
+use api::{AttachEvent, Client, ClientError, Connection, ErrorKind, Exit, JobListing, JobView, request};
 
 /// Arguments of `migd wait`.
 #[derive(Debug, clap::Args)]
@@ -53,10 +53,10 @@ async fn exit_of(client: &Client, selector: &str) -> Result<(JobView, Exit), Cli
         Ok((job, events)) => Ok((job.clone(), await_exit(client, &job, events).await?)),
         // A job that was lost with its node is only listed.
         Err(ClientError::Api(error)) if error.kind == ErrorKind::NotFound => {
-            let JobList { jobs, .. } = client.request(&DaemonRequest::Jobs { all: true }).await?;
+            let JobListing { jobs, .. } = client.call(&request::Jobs::new(true)).await?;
             let is_named = |job: &JobView| job.name == selector || (selector.len() > 1 && job.id.starts_with(selector));
             let lost = jobs.into_iter().rfind(|job| job.exit == Some(Exit::Lost) && is_named(job));
-            Ok((lost.ok_or(error)?, Exit::Lost))
+            Ok((lost.ok_or(error)?.base, Exit::Lost))
         }
         Err(error) => Err(error),
     }
@@ -64,7 +64,7 @@ async fn exit_of(client: &Client, selector: &str) -> Result<(JobView, Exit), Cli
 
 /// Opens the stream of a job's events, without its output.
 pub async fn subscribe(client: &Client, selector: &str) -> Result<(JobView, Connection), ClientError> {
-    client.open(&request(selector)).await
+    client.stream(&request(selector)).await
 }
 
 /// Reads that stream until the job has exited, across migrations and restarts of the daemon.
@@ -79,6 +79,6 @@ pub async fn await_exit(client: &Client, job: &JobView, mut events: Connection) 
     }
 }
 
-fn request(selector: &str) -> DaemonRequest {
-    DaemonRequest::Attach { job: selector.to_owned(), from_offset: u64::MAX, input: false }
+fn request(selector: &str) -> request::Attach {
+    request::Attach::new(selector.to_owned(), u64::MAX, false)
 }

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
-use api::{Client, ClientError, Connection, DaemonRequest, JobView, Output, Stream};
+use api::{Client, ClientError, Connection, Output, Request, Stream};
 use host::stdout::write_error;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -16,10 +16,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// Opens a stream, retrying while the daemon restarts.
-pub async fn open_with_retry(client: &Client, request: &DaemonRequest) -> Result<Connection, ClientError> {
+pub async fn open_with_retry(client: &Client, request: &impl Request) -> Result<Connection, ClientError> {
     let began = Instant::now();
     loop {
-        match client.open::<JobView>(request).await {
+        match client.stream(request).await {
             Ok((_, connection)) => return Ok(connection),
             Err(error @ ClientError::Api(_)) => return Err(error),
             Err(error) if began.elapsed() > RECONNECT_TIMEOUT => return Err(error),

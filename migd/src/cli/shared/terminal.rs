@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::io::{self, IsTerminal};
 
-use api::exec::{ExecReply, ExecRequest, WindowSize};
-use api::{ApiError, Client, DaemonRequest, ErrorKind, JobDefinition};
+use api::exec::{ExecRequest, WindowSize};
+use api::{ApiError, Client, ErrorKind, JobDefinition, request};
 use rustix::termios::{self, OptionalActions, Termios};
 use tokio::signal::unix::Signal;
 
@@ -76,9 +76,9 @@ impl Drop for RawMode {
 pub async fn follow_window(client: &Client, job: &str, mut resized: Signal) -> Infallible {
     loop {
         if let window @ Some(_) = window() {
-            let request = DaemonRequest::Exec { job: job.to_owned(), request: ExecRequest::Console { window } };
+            let request = request::Exec::new(job.to_owned(), ExecRequest::Console { window });
             // The stream of the job's output reports why the job can't be reached.
-            let _ = client.request::<ExecReply>(&request).await;
+            let _ = client.call(&request).await;
         }
         if resized.recv().await.is_none() {
             return std::future::pending().await;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::request::respond;
 use api::{
     ApiError, ErrorKind, GatewayConnections, GatewayId, GatewayRequest, JobNetwork, NetworkRules, NodeAddress,
     ShimRequest,
@@ -16,12 +17,14 @@ use crate::network::context::NetworkContext;
 use crate::node::members::Member;
 use crate::node::{Node, locate};
 use crate::obstacles::too_old;
-use crate::peer::protocol::{GatewayHealth, NETWORK, PeerRequest, PortRecord};
+use crate::peer::Feature;
+use crate::peer::protocol::{GatewayHealth, PortRecord};
+use crate::peer::request::{self};
 
 /// How long another node may take to apply the settings, or to report a job's connections.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Handles a request. The response has the type that the request's documentation names.
+/// Handles a request.
 ///
 /// # Errors
 /// Why the request failed.
@@ -35,12 +38,11 @@ pub async fn handle(node: &Arc<NetworkContext>, request: GatewayRequest) -> Resu
                 sync_all(node).await;
             }
             super::sync(node).await?;
-            Ok(node.gateways.settings().is_some_and(|settings| settings.nat == Some(true)).into())
+            respond::<api::request::Nat>(node.gateways.settings().is_some_and(|settings| settings.nat == Some(true)))
         }
         GatewayRequest::Ports => {
             let ports = node.gateways.settings().unwrap_or_default().ports.into_values();
-            host::json::to_value(Vec::from_iter(ports.map(|record| (record.job, record.port))))
-                .map_err(ApiError::internal)
+            respond::<api::request::Ports>(Vec::from_iter(ports.map(|record| (record.job.into(), record.port))))
         }
         GatewayRequest::Connections { node: name } => {
             let mut asked = JoinSet::new();
@@ -56,7 +58,7 @@ pub async fn handle(node: &Arc<NetworkContext>, request: GatewayRequest) -> Resu
             let all = asked.join_all().await.into_iter().flatten().flatten();
             let mut through_node: Vec<_> = all.filter(|connections| connections.node == name).collect();
             through_node.sort_by(|a, b| a.job.cmp(&b.job));
-            host::json::to_value(through_node).map_err(ApiError::internal)
+            respond::<api::request::Connections>(through_node)
         }
         _ => Err(ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")),
     }
@@ -81,8 +83,8 @@ async fn network_of(node: &Node, job: &JobRecord) -> Option<JobNetwork> {
         return locate::local(&node.jobs, job.id.as_str()).ok()?.request(&ShimRequest::Network).await.ok();
     }
     let peer = node.members.get(job.address_node())?.peer;
-    let request = PeerRequest::Ask { id: job.id.to_string(), question: serde_json::json!(ShimRequest::Network) };
-    serde_json::from_value(node.peers.request_within(peer, &request, RESPONSE_TIMEOUT).await.ok()?).ok()
+    let request = request::Ask { id: job.id.to_string(), question: serde_json::json!(ShimRequest::Network) };
+    serde_json::from_value(node.peers.request_within(peer, request, RESPONSE_TIMEOUT).await.ok()?).ok()
 }
 
 /// A job's connections by the name of their gateway's node.
@@ -153,8 +155,8 @@ pub async fn sync_node(node: &Arc<NetworkContext>, other: &NodeAddress) -> Resul
     if other.name == node.name {
         return super::sync(node).await.map(Some);
     }
-    if node.peers.revision(other.peer).await? < NETWORK {
+    if !node.peers.supports(other.peer, Feature::Network).await? {
         return Ok(None);
     }
-    Ok(Some(node.peers.request_within(other.peer, &PeerRequest::SyncGateway, RESPONSE_TIMEOUT).await?))
+    Ok(Some(node.peers.request_within(other.peer, request::SyncGateway, RESPONSE_TIMEOUT).await?))
 }

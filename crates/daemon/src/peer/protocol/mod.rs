@@ -1,6 +1,5 @@
 //! Messages between daemons: a 32-bit big-endian length, then MessagePack with field names.
 
-pub mod balancer;
 pub mod etcd;
 pub mod jobs;
 pub mod monitor;
@@ -12,55 +11,20 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use api::{AllowRule, PublishedPort};
-use api::{
-    JobSpec, JobStorage, MigrationOptions, NodeAddress, Obstacle, RunRequest, SocketPlacement, StorageRequest,
-    StorageSnapshot, frame,
-};
+use api::{JobSpec, JobStorage, NodeAddress, Obstacle, frame};
 use cluster_addr::store::etcd::EtcdLocation;
-use cluster_addr::store::{Listing, Outcome, Revision, StoreError, Transaction, Versioned};
-use cluster_addr::{JobId, JobRecord, VolumeRecord};
-use identity::request::CertificateRequest;
+use cluster_addr::store::{Listing, Outcome, StoreError, Transaction, Versioned};
+use cluster_addr::{JobId, JobRecord};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use self::etcd::EtcdReport;
-use self::monitor::MonitorRequest;
-use self::paths::PathRequest;
-use self::storage::{CopyRequest, Deletion};
+use super::features::Features;
 use crate::topology::NodeLinks;
 
 /// Version of this protocol. Daemons of different versions refuse each other.
 pub const PROTOCOL: u32 = 1;
-/// Incremented when requests are added. A node sends another only requests that the other's revision has; release 0.1.0
-/// has revision 0.
-pub const REVISION: u32 = MANIFESTS;
-/// The revision with [`PeerRequest::Ask`].
-pub const ASK: u32 = 1;
-/// The revision with [`PeerRequest::Doctor`] and [`PeerRequest::Compare`].
-pub const DOCTOR: u32 = 2;
-/// The revision with [`PeerRequest::Certify`] and node certificates.
-pub const MEMBERSHIP: u32 = 4;
-/// The revision with [`PeerRequest::Begun`], [`PeerRequest::Withdraw`] and [`PeerRequest::ResolveMove`].
-pub const BEGUN: u32 = 5;
-/// The revision with [`api::RunRequest::restart`].
-pub const RESTART: u32 = 6;
-/// The revision with [`PeerRequest::Checkpoint`], [`PeerRequest::File`] and checkpointed jobs.
-pub const CHECKPOINT: u32 = 7;
-/// The revision with volumes, typed obstacles and dry runs: [`PeerRequest::Migrate`] and the requests after it.
-pub const STORAGE: u32 = 8;
-/// The revision with [`MigrationOptions::limits`], and with [`PeerRequest::Channel`] and the requests after it.
-pub const LIMITS: u32 = 9;
-/// The revision with gateways, published ports, path probes and the jobs' resolver.
-pub const NETWORK: u32 = 10;
-/// The revision with [`api::JobDefinition`]: restart policies, health checks, terminals and upgrades.
-pub const SERVICES: u32 = 11;
-/// The revision with gossip, placement constraints, statistics and the history of migrations.
-pub const BALANCE: u32 = 12;
-/// The revision with containers.
-pub const IMAGES: u32 = 13;
-/// The revision with manifests and [`PeerRequest::Job`].
-pub const MANIFESTS: u32 = 14;
 /// Maximum size of a hello, in bytes. It is small, because the sender may be unauthenticated.
 pub const HELLO_MAX: usize = 256 << 10;
 /// Maximum size of a request, in bytes. The largest ones carry a job's arguments and environment, which the kernel
@@ -68,8 +32,6 @@ pub const HELLO_MAX: usize = 256 << 10;
 pub const REQUEST_MAX: usize = 16 << 20;
 /// Maximum nesting depth of a message. It bounds the stack that the decoder uses.
 const DEPTH_MAX: usize = 96;
-/// The revision with [`api::Isolation`] in the specification of a job and in a request to start one.
-pub const ISOLATION: u32 = 3;
 /// The first field of a hello. It distinguishes daemons from other clients.
 pub const MAGIC: &str = "migd-peer";
 
@@ -103,9 +65,8 @@ pub struct ForeignJob {
 pub struct Welcome {
     /// [`PROTOCOL`].
     pub protocol: u32,
-    /// [`REVISION`].
-    #[serde(default)]
-    pub revision: u32,
+    #[serde(default, rename = "revision")]
+    pub features: Features,
     /// The migd version.
     pub version: String,
     /// The cluster; `None` while that node itself is still joining.
@@ -118,359 +79,6 @@ pub struct Welcome {
     pub etcd: Option<EtcdLocation>,
 }
 
-/// Requests between daemons. Each variant's documentation begins with its response type, which is wrapped in a `Reply`
-/// unless stated otherwise. The serialized names are part of the wire format.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum PeerRequest {
-    /// `Pong`.
-    Ping,
-    /// `WireMessage`: an exchange of load information.
-    Gossip(balance::gossip::wire::WireMessage),
-    /// `Result<DirectoryAnswer, DirectoryError>`, without `Reply`.
-    #[serde(rename = "directory")]
-    Store(StoreRequest),
-    /// `Result<(), DirectoryError>`, without `Reply`; then a stream of `cluster_addr::store::Change`. Ends the
-    /// connection.
-    Watch {
-        /// Prefix of the keys.
-        prefix: String,
-        /// Only changes after this revision are sent.
-        after: Revision,
-    },
-    /// As [`PeerRequest::Store`], for a replicated store, whose revisions are unrelated to those of the embedded
-    /// store.
-    #[serde(rename = "shared_directory")]
-    ReplicatedStore(StoreRequest),
-    /// As [`PeerRequest::Watch`], for a replicated store.
-    #[serde(rename = "shared_watch")]
-    ReplicatedWatch {
-        /// Prefix of the keys.
-        prefix: String,
-        /// Only changes after this revision are sent.
-        after: Revision,
-    },
-    /// `StoreMigrationReport`. Sent to the node that serves the embedded store.
-    #[serde(rename = "migrate_directory")]
-    MigrateStore {
-        /// The etcd URL, as for `--store`.
-        to: String,
-    },
-    /// `JobView`.
-    Run(RunRequest),
-    /// `Vec<JobEntry>`: the running and exited jobs on that node.
-    LocalJobs,
-    /// [`api::stats::ClusterStats`] of that node alone.
-    LocalStats,
-    /// `JobEntry<JobInspection>`.
-    Inspect {
-        /// Full job ID.
-        id: String,
-    },
-    /// The response of the job's shim to this [`api::ShimRequest`].
-    Ask {
-        /// Full job ID.
-        id: String,
-        /// The request, which is forwarded without being parsed.
-        question: serde_json::Value,
-    },
-    /// `Vec<SocketDescription>`. For compatibility with release 0.1.0.
-    Sockets {
-        /// Full job ID.
-        id: String,
-    },
-    /// A stream of `CaptureEvent`. Ends the connection.
-    Capture {
-        /// Full job ID.
-        id: String,
-        /// Identifies the capture.
-        number: u64,
-        /// Maximum number of bytes captured from each packet.
-        snap_length: u32,
-    },
-    /// `()`. After that the connection carries the chunks of [`api::port_forward`].
-    PortForward {
-        /// Full job ID.
-        id: String,
-        /// The port on the job's loopback. Without one, the node only checks that it can forward the job's ports.
-        port: Option<u16>,
-    },
-    /// `ExecReply`. After that the connection carries the frames of [`api::exec`].
-    Exec {
-        /// Full job ID.
-        id: String,
-        /// The client's request.
-        request: api::exec::ExecRequest,
-    },
-    /// `Vec<Finding>`: the results of `migd doctor` on that node.
-    Doctor,
-    /// `NodeProperties`.
-    Compare {
-        /// The requesting node. The receiver connects back to it, to test reachability.
-        from: NodeAddress,
-        /// Enlarges the request to test the path MTU; the response echoes it.
-        padding: String,
-    },
-    /// `()`.
-    Kill {
-        /// Full job ID.
-        id: String,
-        /// Signal number.
-        signal: i32,
-    },
-    /// `()`.
-    Remove {
-        /// Full job ID.
-        id: String,
-    },
-    /// `u64`: the offset in the job's output where its last `lines` lines begin.
-    TailOffset {
-        /// Full job ID.
-        id: String,
-        /// The number of lines.
-        lines: u64,
-    },
-    /// [`host::job_log::Times`] of the job's output.
-    LogTimes {
-        /// Full job ID.
-        id: String,
-        /// Where in the output to begin.
-        from: host::job_log::Cursor,
-    },
-    /// A request about the history or events, which names its reply.
-    Monitor(MonitorRequest),
-    /// A stream of `AttachEvent`, and of `AttachInput` in the other direction. Ends the connection.
-    Attach {
-        /// Full job ID.
-        id: String,
-        /// Where in the output to begin.
-        from_offset: u64,
-        /// Whether to continue with new output after the existing output.
-        follow: bool,
-        /// Without `follow`: how many of the last lines to send. For nodes that don't know this field, `from_offset` is
-        /// where these lines begin, as far as the requesting node knows.
-        #[serde(default)]
-        tail: Option<u64>,
-        /// Whether the client will send input.
-        input: bool,
-    },
-    /// A stream of `MoveEvent`. Ends the connection.
-    Move {
-        /// Full job ID.
-        id: String,
-        /// Target node.
-        node: String,
-        /// Whether the job's sockets migrate or stay on their home node.
-        sockets: SocketPlacement,
-    },
-    /// `identity::request::Admission`: a certificate, or the nodes that can issue one. Allowed without a client
-    /// certificate.
-    Certify(CertificateRequest),
-    /// `Vec<String>`: the subset of `jobs` whose names and addresses were released. Sent by an expelled node, without a
-    /// client certificate.
-    Released {
-        /// The key of the node, as 64 hexadecimal digits.
-        key: String,
-        /// Full IDs.
-        jobs: Vec<String>,
-    },
-    /// `String`: the content of the CA key file. Only for nodes with a store replica.
-    #[serde(rename = "authority")]
-    CaKey,
-    /// `()`: starts the first etcd member of a replicated store. Only for the node that serves the embedded store.
-    FoundStore,
-    /// `Begun`: whether a job that migrated to that node has started running there.
-    Begun {
-        /// Full job ID.
-        id: String,
-        /// The epoch at which that node owns the job.
-        epoch: u64,
-    },
-    /// `Begun`. If the job has not started on that node yet, the node promises never to start it.
-    Withdraw {
-        /// Full job ID.
-        id: String,
-        /// The epoch at which that node would own the job.
-        epoch: u64,
-    },
-    /// `String`: resolves a stuck migration from that node, and names the node on which the job then runs.
-    ResolveMove {
-        /// Full job ID.
-        id: String,
-        /// The target's name, if the operator asserts that it is permanently down.
-        gone: Option<String>,
-    },
-    /// `()`. The connection is then forwarded to that node's etcd member.
-    Replica {
-        /// The member's socket to connect to.
-        #[serde(rename = "door")]
-        endpoint: EtcdEndpoint,
-    },
-    /// `()`. The shims then use the connection as the relay connection between the requesting node and the job's home
-    /// node.
-    #[serde(rename = "line")]
-    Relay {
-        /// Full job ID.
-        id: String,
-        /// The requesting node.
-        from: NodeAddress,
-        /// The job's epoch at the start of the migration.
-        epoch: u64,
-    },
-    /// A stream of `MoveEvent`: the job is checkpointed to a file. Ends the connection.
-    Checkpoint {
-        /// Full job ID.
-        id: String,
-        /// The requesting node, where a client waits for the job.
-        to: NodeAddress,
-        /// Identifies the client.
-        ticket: u64,
-    },
-    /// As [`PeerRequest::Move`], and copies the job's open files.
-    MoveWithFiles {
-        /// Full job ID.
-        id: String,
-        /// Target node.
-        node: String,
-        /// Directories to copy as well.
-        volumes: Vec<String>,
-    },
-    /// `()`. After that the connection carries the files of a job that is about to move to that node, in the protocol
-    /// of release 0.2.
-    Files,
-    /// `()`. After that the job's shim and the client that waits for the job use the connection.
-    File {
-        /// Identifies the client.
-        ticket: u64,
-    },
-    /// `OfferResponse`. After `Accepted` the shims use the connection.
-    MoveOffer(Box<MoveOffer>),
-    /// As [`PeerRequest::Move`] with any options.
-    Migrate {
-        /// Full job ID.
-        id: String,
-        /// Target node.
-        node: String,
-        /// The options.
-        options: MigrationOptions,
-    },
-    /// `MigrationCheck`: what [`PeerRequest::Migrate`] would do.
-    CheckMigration {
-        /// Full job ID.
-        id: String,
-        /// Target node.
-        node: String,
-        /// The options.
-        options: MigrationOptions,
-    },
-    /// `Admission`: whether that node would accept the job. The second field is its encoded `checkpoint::Offer`.
-    /// Changes nothing.
-    Admit(Box<MoveOffer>, serde_bytes::ByteBuf),
-    /// `()`. After that the connection carries a `volumes::transfer`.
-    Storage(Arriving),
-    /// `()`. After that the connection carries an `images::send`.
-    Image,
-    /// `u64`: sends an image of that node to the requesting node, and returns the bytes sent.
-    SendImage {
-        /// The image.
-        image: api::ImageRef,
-        /// The requesting node.
-        to: NodeAddress,
-    },
-    /// [`PeerRequest::Run`] for a job with volumes or private directories.
-    RunWithStorage(Box<RunRequest>, StorageRequest),
-    /// `Vec<Obstacle>`: sends that node's current copy of a volume to the requesting node. Empty on success.
-    SendVolume {
-        /// The volume's ID.
-        id: String,
-        /// The requesting node.
-        to: NodeAddress,
-    },
-    /// `Vec<Reply<Option<CopyView>>>`: that node's copy of each volume, or the one that it has deleted.
-    Copies {
-        /// The volumes.
-        volumes: Vec<VolumeRecord>,
-        /// Which copies to delete.
-        deletion: Option<Deletion>,
-    },
-    /// A request about copies of volumes, which names its reply. Since [`MANIFESTS`].
-    Copy(CopyRequest),
-    /// `Option<StorageSnapshot>`: the state of a job's files when it was last paused for a checkpoint.
-    CheckpointStorage {
-        /// Full job ID.
-        id: String,
-    },
-    /// `JobStorage`: that node fetches the volumes of a checkpointed job, and verifies that its files are unchanged.
-    PrepareRestore {
-        /// The job's run request.
-        id: JobId,
-        /// The state of its files.
-        snapshot: StorageSnapshot,
-        /// See `StorageRequest::allow_stale_ms`.
-        allow_stale_ms: Option<u64>,
-    },
-    /// `()`. After that the job's shims on both nodes use the connection.
-    Channel {
-        /// Full job ID.
-        id: String,
-        /// The requesting node.
-        from: String,
-        /// The connection's purpose.
-        channel: api::Channel,
-    },
-    /// `()`, once the job's migration from that node has been aborted.
-    CancelMigration {
-        /// Full job ID.
-        id: String,
-    },
-    /// As [`PeerRequest::CheckMigration`], with a prediction.
-    PredictMigration {
-        /// Full job ID.
-        id: String,
-        /// Target node.
-        node: String,
-        /// The options.
-        options: MigrationOptions,
-    },
-    /// `Option<placement::protocol::Response>`: whether that node would take a job, and its load.
-    Placement(crate::peer::protocol::placement::PlacementQuery),
-    /// A request about paths or the entry node, which names its reply.
-    Path(PathRequest),
-    /// [`PeerRequest::RunWithStorage`] for a job with published ports or access rules.
-    RunWithNetwork(Box<RunRequest>, StorageRequest, api::NetworkRules),
-    /// [`PeerRequest::Run`] for any job. It gets the addresses in the record, which is that of a job that has exited.
-    RunDefined(Box<api::JobDefinition>, Option<JobRecord>),
-    /// `LifecycleReport`.
-    Lifecycle {
-        /// Full job ID.
-        id: String,
-        /// The operation.
-        request: api::LifecycleRequest,
-    },
-    /// [`api::upgrade::UpgradeBegun::status`].
-    Upgrade {
-        /// Full job ID.
-        id: String,
-        /// The new version, and how to switch to it.
-        options: Box<api::upgrade::UpgradeOptions>,
-    },
-    /// `()`, once the job's name is free, if the job is about to exit; otherwise at once.
-    AwaitRelease {
-        /// Full job ID.
-        id: String,
-    },
-    /// A request to that node's balancer, which names its reply.
-    Balancer(crate::peer::protocol::balancer::BalancerRequest),
-    /// `GatewayHealth`, once that node has applied the store's NAT setting and published ports.
-    SyncGateway,
-    /// `bool`: whether a reply to this probe of `migd doctor` arrives at that node within a second.
-    WatchEcho(EchoProbe),
-    /// `()`. After that the connection carries a measurement of the link.
-    Probe,
-    /// A request about a job that doesn't run, which names its reply.
-    Job(crate::peer::protocol::jobs::JobRequest),
-}
-
 /// Describes an incoming file transfer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arriving {
@@ -481,7 +89,7 @@ pub struct Arriving {
     pub needs_files_closed: bool,
 }
 
-/// Response to [`PeerRequest::Admit`].
+/// Response to [`Admit`](super::request::Admit).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
     /// Why the node refuses the job.
@@ -494,7 +102,7 @@ pub struct Admission {
     pub avoided_by: Option<String>,
 }
 
-/// Response to [`PeerRequest::Ping`].
+/// Response to [`Ping`](super::request::Ping).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pong {
     /// The node's name.
@@ -733,7 +341,7 @@ pub struct RestoreRecord {
     pub signature: Vec<u8>,
 }
 
-/// Response to [`crate::peer::protocol::PeerRequest::SyncGateway`].
+/// Response to [`SyncGateway`](super::request::SyncGateway).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayHealth {
     /// Why the node's gateway could not be configured.
@@ -758,9 +366,10 @@ pub struct PortRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peer::request::PeerRequest;
     use api::{
         AttachEvent, AttachInput, CaptureEvent, Exit, JobInspection, JobState, JobView, MoveEvent, MoveOutcome, Output,
-        Reply, Stream,
+        Reply, SocketPlacement, Stream,
     };
     use proptest::prelude::*;
 
@@ -847,7 +456,7 @@ mod tests {
                 match request {
                     PeerRequest::Ping => assert_eq!(response::<Pong>(&mut responded).await.node, welcome.node),
                     PeerRequest::Store(_) => drop(next::<StoreReply>(&mut responded).await.unwrap()),
-                    PeerRequest::Run(request) => {
+                    PeerRequest::RunPlain(request) => {
                         assert_eq!(
                             (request.name.as_deref(), &request.argv[..]),
                             (Some("remote"), &["cat".to_owned()][..])
@@ -863,48 +472,6 @@ mod tests {
                         let sockets: Vec<api::sockets::SocketDescription> = response(&mut responded).await;
                         let states: Vec<_> = sockets.iter().map(|socket| socket.state.as_str()).collect();
                         assert_eq!(states, ["LISTEN", "ESTAB", "ESTAB", "UNCONN"]);
-                    }
-                    PeerRequest::Ask { .. }
-                    | PeerRequest::ReplicatedStore(_)
-                    | PeerRequest::ReplicatedWatch { .. }
-                    | PeerRequest::PortForward { .. }
-                    | PeerRequest::Exec { .. }
-                    | PeerRequest::LocalStats
-                    | PeerRequest::Doctor
-                    | PeerRequest::Compare { .. }
-                    | PeerRequest::Begun { .. }
-                    | PeerRequest::Withdraw { .. }
-                    | PeerRequest::ResolveMove { .. }
-                    | PeerRequest::Released { .. }
-                    | PeerRequest::Migrate { .. }
-                    | PeerRequest::CheckMigration { .. }
-                    | PeerRequest::Admit(..)
-                    | PeerRequest::Placement(_)
-                    | PeerRequest::Storage(_)
-                    | PeerRequest::Image
-                    | PeerRequest::SendImage { .. }
-                    | PeerRequest::RunWithStorage(..)
-                    | PeerRequest::SendVolume { .. }
-                    | PeerRequest::Copies { .. }
-                    | PeerRequest::CheckpointStorage { .. }
-                    | PeerRequest::PrepareRestore { .. }
-                    | PeerRequest::Channel { .. }
-                    | PeerRequest::CancelMigration { .. }
-                    | PeerRequest::PredictMigration { .. }
-                    | PeerRequest::Probe
-                    | PeerRequest::RunWithNetwork(..)
-                    | PeerRequest::RunDefined(..)
-                    | PeerRequest::Lifecycle { .. }
-                    | PeerRequest::Upgrade { .. }
-                    | PeerRequest::AwaitRelease { .. }
-                    | PeerRequest::Balancer(_)
-                    | PeerRequest::SyncGateway
-                    | PeerRequest::Copy(_)
-                    | PeerRequest::Job(_)
-                    | PeerRequest::Gossip(_)
-                    | PeerRequest::WatchEcho(_)
-                    | PeerRequest::Certify(_) => {
-                        panic!("release 0.1.0 doesn't send this request")
                     }
                     PeerRequest::Kill { signal, .. } => assert_eq!((signal, response(&mut responded).await), (15, ())),
                     PeerRequest::Remove { .. } => response(&mut responded).await,
@@ -947,7 +514,7 @@ mod tests {
                         assert_eq!((from.name, from.hops.len(), response(&mut responded).await), (hello.node, 1, ()));
                         break;
                     }
-                    PeerRequest::MoveOffer(offer) => {
+                    PeerRequest::Offer(offer) => {
                         assert_eq!(
                             (&offer.source.name, offer.record.id.as_str()),
                             (&hello.node, offer.spec.id.as_str())
@@ -955,19 +522,7 @@ mod tests {
                         assert_eq!(response::<OfferResponse>(&mut responded).await, OfferResponse::Accepted);
                         break;
                     }
-                    PeerRequest::MigrateStore { .. }
-                    | PeerRequest::Replica { .. }
-                    | PeerRequest::CaKey
-                    | PeerRequest::LogTimes { .. }
-                    | PeerRequest::Monitor(_)
-                    | PeerRequest::FoundStore
-                    | PeerRequest::Path(_)
-                    | PeerRequest::Checkpoint { .. }
-                    | PeerRequest::MoveWithFiles { .. }
-                    | PeerRequest::Files
-                    | PeerRequest::File { .. } => {
-                        panic!("the fixtures have no store migration and no checkpoint")
-                    }
+                    other => panic!("the fixtures have no {other:?}"),
                 }
             }
         }

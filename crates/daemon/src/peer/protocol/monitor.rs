@@ -1,24 +1,7 @@
-//! The requests between nodes for the history and for events.
+//! Pages of a node's events.
 
-use api::{Event, EventCursor, HistoryQuery, MigrationRecord};
+use api::{Event, EventCursor};
 use serde::{Deserialize, Serialize};
-
-/// Each variant's documentation begins with its response type.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum MonitorRequest {
-    /// `Vec<MigrationRecord>`: that node's records.
-    History(HistoryQuery),
-    /// `()`, once that node, the migration's target, has kept the record.
-    Keep(Box<MigrationRecord>),
-    /// `Page`: that node's events.
-    Events {
-        /// Where to begin.
-        from: Position,
-        /// Whether to respond only once there is an event.
-        wait: bool,
-    },
-}
 
 /// Where a reader begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,20 +1,8 @@
-//! Requests between daemons about volumes.
+//! Deletions of copies of volumes.
 
 use api::{CopyStatus, CopyView};
 use cluster_addr::VolumeRecord;
 use serde::{Deserialize, Serialize};
-
-/// Each variant's documentation begins with its response type.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CopyRequest {
-    /// `Vec<Reply<Verdict>>`, in the order of the volumes.
-    Delete(Vec<VolumeRecord>, Deletion, Options),
-    /// `bool`: whether this writable layer is left over from an upgrade of its job, which is on that node.
-    IsUnused(VolumeRecord),
-    /// `()`: that node fetches the current copy of the volume with this ID.
-    Fetch(String),
-}
 
 /// Which copies to delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,7 +13,9 @@ use super::adopt;
 use super::fallback::Absence;
 use crate::node::Node;
 use crate::obstacles::{self, Participants, Reason};
-use crate::peer::protocol::{Arriving, PeerRequest, STORAGE};
+use crate::peer::Feature;
+use crate::peer::protocol::Arriving;
+use crate::peer::request::{self};
 use crate::storage::context::StorageContext;
 use crate::storage::leaving::{self, Leaving};
 use crate::storage::plan::{Planner, Subject};
@@ -120,10 +122,10 @@ pub async fn find_sharing(node: &Arc<StorageContext>, volume: &mut VolumeRecord)
         let other = NodeAddress { name: member.record.name, peer: member.record.peer, hops: member.record.hops };
         let (path, storage) = (path.clone(), Arc::clone(&node.volumes));
         let proof = async {
-            if node.peers.revision(other.peer).await? < STORAGE {
+            if !node.peers.supports(other.peer, Feature::Storage).await? {
                 return Ok(false);
             }
-            let (link, _) = send::open(&node.peers, &other, &PeerRequest::Storage(Arriving::default())).await?;
+            let (link, _) = send::open(&node.peers, &other, request::Storage(Arriving::default())).await?;
             blocking(node, move |_| {
                 let mut transfer = volumes::transfer::Transfer::new(link, &storage);
                 let (ours, theirs) = (storage.look_up(&path)?, transfer.look_up_one(&path)?);
@@ -136,8 +138,8 @@ pub async fn find_sharing(node: &Arc<StorageContext>, volume: &mut VolumeRecord)
 }
 
 async fn request(node: &Node, holder: std::net::SocketAddr, volume: &VolumeRecord) -> Result<Vec<Obstacle>, ApiError> {
-    let request = PeerRequest::SendVolume { id: volume.id.clone(), to: node.address() };
-    Ok(node.peers.request_without_timeout(holder, &request).await?)
+    let request = request::SendVolume { id: volume.id.clone(), to: node.address() };
+    Ok(node.peers.request_without_timeout(holder, request).await?)
 }
 
 /// Sends this node's current copy of a volume to another node, whose copy then becomes the current one. Returns the

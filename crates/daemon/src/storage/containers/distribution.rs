@@ -11,9 +11,9 @@ use images::{Image, Origin, Progress, Source, SourceOptions};
 
 use super::image_store;
 use crate::node::Node;
-use crate::peer::PeerStream;
 use crate::peer::client::wait_until_dead;
-use crate::peer::protocol::{IMAGES, PeerRequest};
+use crate::peer::request::{self};
+use crate::peer::{Feature, PeerStream};
 use crate::storage::context::StorageContext;
 use crate::storage::{receive, send};
 
@@ -29,7 +29,7 @@ pub async fn send(
     mut progress: impl FnMut(&Progress) -> io::Result<()> + Send + 'static,
 ) -> Result<u64, ApiError> {
     let stored = image_store::get(node, image).await?.ok_or_else(|| missing(node, image))?;
-    let (link, socket) = send::open(&node.peers, target, &PeerRequest::Image).await?;
+    let (link, socket) = send::open(&node.peers, target, request::Image).await?;
     let watched = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
     let _closer = Closer(socket);
     let sending = tokio::task::spawn_blocking(move || images::send(Source::stored(&stored), link, &mut progress));
@@ -76,11 +76,11 @@ pub async fn ensure(node: &Arc<StorageContext>, image: &ImageRef) -> Result<Imag
     let mut failure = None;
     for member in node.members.all().into_iter().filter(|member| member.is_alive() && member.record.name != node.name) {
         let peer = member.record.peer;
-        if !node.peers.revision(peer).await.is_ok_and(|revision| revision >= IMAGES) {
+        if !node.peers.supports(peer, Feature::Images).await.unwrap_or(false) {
             continue;
         }
-        let request = PeerRequest::SendImage { image: image.clone(), to: node.address() };
-        match node.peers.request_without_timeout::<u64>(peer, &request).await.map_err(ApiError::from) {
+        let request = request::SendImage { image: image.clone(), to: node.address() };
+        match node.peers.request_without_timeout(peer, request).await.map_err(ApiError::from) {
             Ok(_) => return image_store::get(node, image).await?.ok_or_else(|| missing(node, image)),
             Err(error) if error.kind == ErrorKind::NotFound => {}
             Err(error) => failure = Some(error),

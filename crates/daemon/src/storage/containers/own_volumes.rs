@@ -7,8 +7,8 @@ use api::ApiError;
 use cluster_addr::{JobId, StoredVolume, VolumeRecord};
 use sys::fs::loop_device::LoopDevice;
 
-use crate::peer::protocol::storage::CopyRequest;
-use crate::peer::protocol::{MANIFESTS, PeerRequest};
+use crate::peer::Feature;
+use crate::peer::request::{self};
 use crate::storage::context::StorageContext;
 use crate::storage::users::Users;
 use crate::storage::{copies, deletion, records};
@@ -59,12 +59,8 @@ pub async fn is_unused_layer(node: &StorageContext, users: &Users, volume: &Volu
         return is_unused_here(node, volume);
     }
     let Some(member) = node.members.get(&user.job.node) else { return false };
-    node.peers.revision(member.peer).await.is_ok_and(|revision| revision >= MANIFESTS)
-        && node
-            .peers
-            .request(member.peer, &PeerRequest::Copy(CopyRequest::IsUnused(volume.clone())))
-            .await
-            .unwrap_or(false)
+    node.peers.supports(member.peer, Feature::Manifests).await.unwrap_or(false)
+        && node.peers.request(member.peer, request::IsUnused(volume.clone())).await.unwrap_or(false)
 }
 
 /// The part of [`is_unused_layer`] that only the job's node knows. An upgrade reserves the job, then keeps the new

@@ -17,7 +17,8 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinHandle;
 
 use super::{Daemons, EtcdMember};
-use crate::peer::protocol::{self, EtcdEndpoint, PeerRequest};
+use crate::peer::protocol::{self, EtcdEndpoint};
+use crate::peer::request::{self};
 use crate::peer::{PeerStream, Peers};
 use crate::task;
 
@@ -100,7 +101,7 @@ async fn carry(listener: UnixListener, peers: Arc<Peers>, daemon: SocketAddr) {
 /// Connects to the member of another node.
 async fn connect(peers: &Peers, daemon: SocketAddr, endpoint: EtcdEndpoint) -> io::Result<PeerStream> {
     let mut connection = peers.connect(daemon).await.map_err(io::Error::other)?;
-    let reply: Reply<()> = connection.exchange(&PeerRequest::Replica { endpoint }).await?;
+    let reply: Reply<()> = connection.request(request::Replica { endpoint }).await?;
     Result::from(reply).map_err(io::Error::other)?;
     Ok(connection.stream)
 }

@@ -9,7 +9,7 @@ use anyhow::Context;
 use super::figures::Sample;
 use super::services::{self, Service};
 use super::workload::{Application, Workload};
-use crate::bench::latency::send_requests;
+use crate::bench::latency::calls;
 use crate::bench::pauses::{Watch, within};
 use crate::bench::procfs;
 use crate::bench::stack::Stack;
@@ -67,7 +67,7 @@ impl<'testbed> Session<'testbed> {
         let stop = AtomicBool::new(false);
         let watch = Watch::start();
         let (predicted_ms, observed, operations, shim_bytes) = std::thread::scope(|scope| {
-            let client = scope.spawn(|| send_requests(request, rate, &stop));
+            let client = scope.spawn(|| calls(request, rate, &stop));
             let shims = scope.spawn(|| shim_memory(&daemons, &stop));
             let predicted_ms = if predict { self.server.predict_downtime_ms(options) } else { None };
             let observed = self.observe(options);

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 
-use crate::bench::latency::{Requests, send_requests};
+use crate::bench::latency::{Requests, calls};
 use crate::demo::redis::{Connection, Reply};
 
 /// The rate of each client that keeps its connection.
@@ -36,7 +36,7 @@ fn swap(server: SocketAddr, stop: &AtomicBool) -> Requests {
 fn connect(server: SocketAddr, stop: &AtomicBool) -> Requests {
     let mut expected = 1..;
     let request = || check(Some(Connection::open(server)?.increment("connections")?) == expected.next());
-    send_requests(request, CONNECTIONS_PER_S, stop)
+    calls(request, CONNECTIONS_PER_S, stop)
 }
 
 fn on_one_connection(
@@ -45,7 +45,7 @@ fn on_one_connection(
     mut request: impl FnMut(&mut Connection) -> io::Result<()>,
 ) -> Requests {
     match Connection::open(server) {
-        Ok(mut connection) => send_requests(|| request(&mut connection), REQUESTS_PER_S, stop),
+        Ok(mut connection) => calls(|| request(&mut connection), REQUESTS_PER_S, stop),
         Err(error) => (Vec::new(), Err(error)),
     }
 }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use super::service;
 use crate::cli::Target;
 use crate::cli::shared::output;
-use api::{Backup, DaemonRequest};
+use api::{Backup, request};
 use daemon::configuration::{self, Configuration};
 
 /// Arguments of `migd cluster backup`.
@@ -38,7 +38,7 @@ pub struct RestoreArgs {
 
 /// `migd cluster backup`.
 pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCode> {
-    let backup: Backup = target.client()?.request(&DaemonRequest::Backup).await?;
+    let backup = target.client()?.call(&request::BackUp::new()).await?;
     let text = host::json::to_vec(&backup)?;
     if args.file == Path::new("-") {
         io::stdout().write_all(&text)?;

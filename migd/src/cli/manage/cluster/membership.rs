@@ -10,7 +10,7 @@ use crate::cli::shared::duration::{self, age};
 use crate::cli::shared::output;
 use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
-use api::{DaemonRequest, Expelled, MembershipRequest, NewToken, Secured, TokenView, unix_ms};
+use api::{Expelled, NewToken, Secured, TokenView, request, unix_ms};
 use daemon::PEER_PORT;
 use host::stdout::{print, print_json};
 
@@ -74,18 +74,16 @@ pub async fn token(target: &Target, args: TokenArgs) -> anyhow::Result<ExitCode>
     let client = target.client()?;
     match args.command {
         None => {
-            let request = MembershipRequest::MakeToken { valid_s: args.ttl.as_secs(), replaces: args.replace };
-            let token: NewToken = client.request(&DaemonRequest::Membership(request)).await?;
+            let request = request::CreateToken::new(args.ttl.as_secs(), args.replace);
+            let token = client.call(&request).await?;
             if args.json { print_json(&token)? } else { print(&format!("{}\n", command(&token)))? }
         }
         Some(TokenCommand::Ls { json }) => {
-            let tokens: Vec<TokenView> = client.request(&DaemonRequest::Membership(MembershipRequest::Tokens)).await?;
+            let tokens = client.call(&request::Tokens::new()).await?;
             if json { print_json(&tokens)? } else { list(&tokens)? }
         }
         Some(TokenCommand::Rm { id }) => {
-            client
-                .request::<()>(&DaemonRequest::Membership(MembershipRequest::WithdrawToken { id: id.clone() }))
-                .await?;
+            client.call(&request::RevokeToken::new(id.clone())).await?;
             output::result(&serde_json::json!({ "id": id, "revoked": true }), "")?;
         }
     }
@@ -119,8 +117,8 @@ fn list(tokens: &[TokenView]) -> std::io::Result<()> {
 /// `migd cluster expel`.
 pub async fn expel(target: &Target, args: ExpelArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
-    let request = MembershipRequest::Expel { node: node_name(&client, args.to_expel) };
-    let expelled: Expelled = client.request(&DaemonRequest::Membership(request)).await?;
+    let request = request::Expel::new(node_name(&client, args.to_expel));
+    let expelled = client.call(&request).await?;
     if args.json {
         print_json(&expelled)?;
         return Ok(ExitCode::SUCCESS);
@@ -140,8 +138,8 @@ pub async fn expel(target: &Target, args: ExpelArgs) -> anyhow::Result<ExitCode>
 
 /// `migd cluster secure`.
 pub async fn secure(target: &Target, args: SecureArgs) -> anyhow::Result<ExitCode> {
-    let request = MembershipRequest::Secure { without_absent: args.skip_unreachable };
-    let secured: Secured = target.client()?.request(&DaemonRequest::Membership(request)).await?;
+    let request = request::Secure::new(args.skip_unreachable);
+    let secured = target.client()?.call(&request).await?;
     if args.json {
         print_json(&secured)?;
         return Ok(ExitCode::SUCCESS);

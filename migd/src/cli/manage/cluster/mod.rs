@@ -16,7 +16,7 @@ use self::setup::{InitArgs, JoinArgs, RetireArgs};
 use super::status;
 use crate::cli::Target;
 use crate::cli::shared::output;
-use api::{DaemonRequest, GatewayRequest, StoreMigrationReport};
+use api::{StoreMigrationReport, request};
 use host::stdout::{print, print_json};
 
 /// Arguments of `migd cluster`.
@@ -117,14 +117,14 @@ pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitC
 }
 
 async fn nat(target: &Target, enabled: Option<bool>) -> anyhow::Result<ExitCode> {
-    let enabled: bool = target.client()?.request(&DaemonRequest::Gateways(GatewayRequest::Nat(enabled))).await?;
+    let enabled = target.client()?.call(&request::Nat::new(enabled)).await?;
     output::result(&serde_json::json!({ "nat": enabled }), if enabled { "on\n" } else { "off\n" })?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn migrate_store(target: &Target, to: &EtcdLocation, json: bool) -> anyhow::Result<ExitCode> {
-    let request = DaemonRequest::MigrateDirectory { to: to.to_string() };
-    let migrated: StoreMigrationReport = target.client()?.request(&request).await?;
+    let request = request::MigrateStore::new(to.to_string());
+    let migrated = target.client()?.call(&request).await?;
     if json {
         print_json(&migrated)?;
     } else {

@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use super::membership;
 use super::service::{UNIT, is_systemd_managed, systemctl};
 use crate::cli::shared::output;
-use api::{Client, DaemonRequest, DaemonStatus, MembershipRequest, NewToken};
+use api::{Client, DaemonStatus, request};
 use daemon::configuration::{self, Configuration};
 use daemon::{self, BOOTSTRAP_FILE, PEER_PORT};
 use host::paths::StatePaths;
@@ -81,8 +81,8 @@ pub async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     // The key's old name, which daemons of earlier releases also read.
     lines.extend(args.store.map(|url| format!("directory = \"{url}\"")));
     let Some(status) = service.start(&lines).await? else { return Ok(ExitCode::SUCCESS) };
-    let request = MembershipRequest::MakeToken { valid_s: TOKEN_TTL.as_secs(), replaces: None };
-    let token: NewToken = service.client().request(&DaemonRequest::Membership(request)).await?;
+    let request = request::CreateToken::new(TOKEN_TTL.as_secs(), None);
+    let token = service.client().call(&request).await?;
     let join = membership::command(&token);
     let text = format!("{}\nto add another machine within the next hour, run there: {join}\n", describe(&status));
     output::result(&json!({ "daemon": status, "token": token, "join_command": join }), &text)?;
@@ -216,7 +216,7 @@ impl Service {
             let _ = std::fs::remove_file(state.join(BOOTSTRAP_FILE));
             return Err(error.context("the daemon did not start, and nothing was changed"));
         }
-        Ok(Some(self.client().request(&DaemonRequest::Status).await?))
+        Ok(Some(self.client().call(&request::Status::new()).await?))
     }
 
     fn client(&self) -> Client {

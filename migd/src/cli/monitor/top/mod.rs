@@ -9,7 +9,7 @@ use std::io::IsTerminal;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
-use api::{ApiError, Client, DaemonRequest, ErrorKind, HistoryQuery, MigrationHistory};
+use api::{ApiError, Client, ErrorKind, HistoryQuery, MigrationHistory, request};
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event};
 use tokio::signal::unix::{SignalKind, signal};
@@ -108,8 +108,8 @@ async fn fetch(client: &Client) -> anyhow::Result<Figures> {
     let mut recent = HistoryQuery::default();
     recent.since_ms = Some(api::unix_ms().saturating_sub(RECENT_MS));
     recent.last = Some(screen::MIGRATIONS_MAX);
-    let recent = DaemonRequest::History(recent);
-    let both = async { tokio::try_join!(client.request(&DaemonRequest::Stats), client.request(&recent)) };
+    let (stats, recent) = (request::Stats::new(), request::History::new(recent));
+    let both = async { tokio::try_join!(client.call(&stats), client.call(&recent)) };
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, both).await;
     let (stats, history): (_, MigrationHistory) =
         response.map_err(|_| anyhow::anyhow!("the daemon doesn't respond"))??;

@@ -2,8 +2,10 @@
 
 #![allow(missing_docs, deprecated)]
 
-use serde::Serialize;
+mod requests;
+
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 #[deprecated(note = "renamed to `SocketPlacement`")]
 pub use crate::job::SocketPlacement as SocketPlace;
@@ -11,7 +13,7 @@ pub use crate::job::SocketPlacement as SocketPlace;
 pub use crate::status::NodeRoute as NodeWay;
 #[deprecated(note = "renamed to `StoreHealth`")]
 pub use crate::status::StoreHealth as DirectoryHealth;
-use crate::{ApiError, Client, ClientError, DaemonRequest};
+use crate::{ApiError, Client, ClientError, Connection, DaemonRequest, JobView};
 
 #[deprecated(note = "renamed to `StoreMigrationReport`")]
 pub type Migrated = crate::StoreMigrationReport;
@@ -84,7 +86,17 @@ impl ApiError {
 
 #[doc(hidden)]
 impl Client {
-    #[deprecated(note = "renamed to `request`")]
+    #[deprecated(note = "use `call`")]
+    pub async fn request<R: DeserializeOwned>(&self, request: &DaemonRequest) -> Result<R, ClientError> {
+        Ok(self.open(request).await?.0)
+    }
+
+    #[deprecated(note = "use `stream`")]
+    pub async fn open<R: DeserializeOwned>(&self, request: &DaemonRequest) -> Result<(R, Connection), ClientError> {
+        self.request_with(request).await
+    }
+
+    #[deprecated(note = "use `call`")]
     pub async fn ask<R: DeserializeOwned>(&self, request: &DaemonRequest) -> Result<R, ClientError> {
         self.request(request).await
     }
@@ -96,6 +108,13 @@ impl Client {
     ) -> Result<(R, crate::Connection), ClientError> {
         self.request_with(request).await
     }
+}
+
+#[deprecated(note = "use `JobListing`")]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobList {
+    pub jobs: Vec<JobView>,
+    pub warnings: Vec<String>,
 }
 
 #[cfg(test)]
