@@ -80,11 +80,12 @@ fn without_the_store_a_job_restarts_and_commands_fail() {
 #[test]
 fn a_version_that_has_got_clients_survives_a_power_cut() {
     let mut fixture = Fixture::new();
-    let mut python = Python::start(&fixture, "B", "web", &words("--restart=always -e VERSION=1"));
-    python.run("'a client that keeps the old version draining'");
+    // The old version ignores its stop signal, so the upgrade doesn't end.
+    let options = words("--restart=always --stop-signal WINCH --stop-timeout 1h -e VERSION=1");
+    drop(Python::start(&fixture, "B", "web", &options));
     let job = next_run(&fixture, "B", None);
     let mut upgrade =
-        fixture.migd("B", &words("upgrade web --min-uptime 0 --grace 1h -e VERSION=2")).spawn().expect("migd starts");
+        fixture.migd("B", &words("upgrade web --min-uptime 0 -e VERSION=2")).spawn().expect("migd starts");
     let saved = fixture.file_on("B", fixture.lab.names().state("B").join("jobs").join(&job.id).join("upgrade.json"));
     wait_until("the switch", || {
         saved.exists() && Python::connect(&fixture, "A", "web").run("os.environ['VERSION']") == "2"

@@ -86,7 +86,10 @@ fn a_stopped_job_starts_with_all_that_it_had() {
     assert_says(&fixture.logs("A", "db"), &["first run"]);
 
     migd(&fixture, "stop db", &[], 0);
-    migd(&fixture, "drain B", &[], 0);
+    // The stopped job stays, because no node takes it.
+    for line in ["drain A", "drain B", "undrain A"] {
+        migd(&fixture, line, &[], 0);
+    }
     assert_says(&migd(&fixture, "start db", &[], 1), &["node B is drained", "migd start db --on"]);
     migd(&fixture, "start db --on A", &[], 0);
     check("A");

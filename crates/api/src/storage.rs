@@ -245,7 +245,7 @@ pub struct VolumeView {
     pub node: String,
     /// Other nodes that see that copy through shared storage.
     pub shared_with: Vec<String>,
-    /// The name of the job that uses it, or else the first of `jobs`.
+    /// The name of the job that uses it.
     pub job: Option<String>,
     /// The names of the jobs that have it, in any state.
     #[serde(default)]

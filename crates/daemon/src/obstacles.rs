@@ -231,8 +231,11 @@ impl Participants {
                 on_target("copy_changed", &path, what, discard(&path))
             }
             Conflict::OtherVolume(path) => {
-                let remedy = "use another node; if migd volume ls shows it as stale, run migd volume prune";
-                on_target("other_volume", &path, "is a copy of another volume", remedy.to_owned())
+                let remedy = format!(
+                    "use another node; or, if `migd volume ls` shows it as stale: migd volume prune --force {}",
+                    path.display()
+                );
+                on_target("other_volume", &path, "is a copy of another volume", remedy)
             }
             Conflict::InUse(path, user) => {
                 let user = user

@@ -392,10 +392,7 @@ pub(super) fn linger(plane: &NetPlane, limit: Duration) {
 }
 
 fn write_exit(shared: &Shared, ended: &ExitFile) -> io::Result<()> {
-    let path = shared.paths.exit();
-    let temporary = path.with_extension("tmp");
-    std::fs::write(&temporary, host::json::to_vec(ended)?)?;
-    std::fs::rename(temporary, path)
+    host::durable::replace_unsynced(&shared.paths.exit(), &host::json::to_vec(ended)?)
 }
 
 /// Waits until one of the descriptors is readable, or until the time `until`.

@@ -8,7 +8,7 @@ use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
 use super::containers::own_volumes;
 use super::context::StorageContext;
 use super::survey::{self, Found};
-use super::users::Users;
+use super::users::{User, Users};
 use super::{attach, deletion, records, registration};
 use crate::node::Node;
 use crate::peer::protocol::storage::{Deletion, Options, Verdict};
@@ -179,8 +179,7 @@ impl Report {
     }
 
     fn add(&mut self, found: Found) {
-        let jobs = self.users.of(&found.record).iter().map(|user| user.job.name.clone()).collect();
-        self.list.volumes.push(view(&found.record, jobs, found.copies));
+        self.list.volumes.push(view(&found.record, &self.users.of(&found.record), found.copies));
         found.unknown.into_iter().for_each(|(_, warning)| self.warn(warning));
     }
 
@@ -210,12 +209,12 @@ impl Report {
     }
 }
 
-fn view(record: &VolumeRecord, jobs: Vec<String>, copies: Vec<CopyView>) -> VolumeView {
+fn view(record: &VolumeRecord, users: &[&User], copies: Vec<CopyView>) -> VolumeView {
     let mut view = VolumeView::default();
     (view.name, view.id, view.node) = (record.name().to_owned(), record.id.clone(), record.node.clone());
-    (view.shared_with, view.job, view.created_ms) =
-        (record.shared_with.clone(), jobs.first().cloned(), record.created_ms);
-    (view.jobs, view.copies) = (jobs, copies);
+    (view.shared_with, view.created_ms, view.copies) = (record.shared_with.clone(), record.created_ms, copies);
+    view.job = users.iter().find(|user| !user.job.ended).map(|user| user.job.name.clone());
+    view.jobs = users.iter().map(|user| user.job.name.clone()).collect();
     if let VolumeKind::Managed { size_bytes, .. } = record.kind {
         (view.managed, view.size_bytes) = (true, Some(size_bytes));
     }

@@ -54,8 +54,10 @@ pub fn start(node: &Arc<Node>) {
         _ => {}
     };
     node.tasks.spawn("volume space", repeat(SpaceGuard::PERIOD, Box::new(adapt)));
-    let owner = Arc::clone(node);
+    let owner = Arc::downgrade(node);
     let examine = move || {
+        // The thread outlasts the daemon's tasks, and must not keep the store open.
+        let Some(owner) = owner.upgrade() else { return };
         state_dir::reserve_space(&owner.paths);
         let states = states.lock().unwrap_or_else(PoisonError::into_inner).clone();
         examine_jobs(&owner, &states);

@@ -165,7 +165,7 @@ impl Losses {
 }
 
 fn describe_loss(volume: &VolumeView, verb: &str) -> String {
-    let job = volume.job.as_ref().map(|job| format!(" of job {job}")).unwrap_or_default();
+    let job = volume.job.as_ref().or(volume.jobs.first()).map(|job| format!(" of job {job}")).unwrap_or_default();
     let rest = match volume.copies.iter().filter_map(|copy| Some((copy.since_ms?, &copy.node))).max() {
         Some((since_ms, node)) => {
             format!("node {node} has one that is {} old", age(unix_ms().saturating_sub(since_ms)))

@@ -177,9 +177,14 @@ fn row(volume: &VolumeView) -> [String; 6] {
         volume.id.chars().take(12).collect(),
         kind(volume).to_owned(),
         volume.node.clone(),
-        volume.job.clone().unwrap_or_else(|| "-".into()),
+        job(volume).to_owned(),
         if others.is_empty() { "-".into() } else { others.join(", ") },
     ]
+}
+
+/// The job that uses the volume, or else the latest that has it.
+fn job(volume: &VolumeView) -> &str {
+    volume.job.as_ref().or(volume.jobs.first()).map_or("-", String::as_str)
 }
 
 fn describe(volume: &VolumeView) -> String {
@@ -197,7 +202,7 @@ fn describe(volume: &VolumeView) -> String {
     if !volume.shared_with.is_empty() {
         line("shared", &format!("with {}", volume.shared_with.join(", ")));
     }
-    line("job", volume.job.as_deref().unwrap_or("-"));
+    line("job", job(volume));
     if let [_, others @ ..] = &volume.jobs[..]
         && !others.is_empty()
     {
