@@ -14,7 +14,7 @@ use crate::pattern::Pattern;
 use crate::signals::uninterrupted;
 
 /// How long a worker may go without progress. Far longer than any migration.
-const PROGRESS_TIMEOUT: Duration = crate::wait::TIMEOUT;
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The stop flag and the progress counter of one worker.
 #[derive(Debug, Default)]
@@ -116,7 +116,7 @@ impl Load {
 /// # Errors
 /// As connect(2).
 pub fn connect(server: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&server, PROGRESS_TIMEOUT)?;
+    let stream = TcpStream::connect_timeout(&server, Duration::from_secs(10))?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(PROGRESS_TIMEOUT))?;
     stream.set_write_timeout(Some(PROGRESS_TIMEOUT))?;

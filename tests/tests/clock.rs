@@ -42,6 +42,6 @@ fn a_clock_jump_disturbs_no_job_and_no_migration() {
         let jobs = fixture.lab.jobs(node).expect("the daemon responds");
         let there = jobs.into_iter().find(|job| job.name == name).expect("it has just ended").created_ms;
         let ahead = (i128::from(there) - i128::from(unix_ms())) / 1000;
-        assert!((ahead - time.parse::<i128>().expect("a number")).abs() < 60, "the clock of {node} is {ahead} s ahead");
+        assert!((ahead - time.parse::<i128>().expect("a number")).abs() < 10, "the clock of {node} is {ahead} s ahead");
     }
 }
