@@ -8,7 +8,7 @@ use crate::stored::{Claim, Custody, Entry, Stored};
 pub(crate) enum Standing {
     /// The node holds the job. With a transit mark it must still win a fence.
     Holder,
-    /// The job was in transit when the store was lost, and no node has registered a later version so far.
+    /// The job may have been in transit when the store was lost, and no node has registered a later version so far.
     Candidate,
     /// Another node has to act first.
     Undecided,
@@ -32,11 +32,15 @@ impl Standing {
     }
 
     /// For a job that has no processes on this node.
-    pub(crate) fn of_idle(state: &State, stored: &Stored) -> Standing {
+    pub(crate) fn of_idle(state: &State, stored: &Stored, may_lack_mark: bool) -> Standing {
+        let awaits_census = may_lack_mark && stored.restore != state.restore && !stored.is_complete;
         match (state.transit, tombstone(state, stored)) {
             (None, Some(entry)) if entry.is_own => Standing::Retired,
             (_, Some(_)) => Standing::Superseded,
-            (None, None) => at_rest(state, stored),
+            (None, None) => match at_rest(state, stored) {
+                Standing::Holder if awaits_census => Standing::Candidate,
+                standing => standing,
+            },
             (Some(_), None) if stored.restore != state.restore => after_restore(state, stored),
             (Some(transit), None) if has_stayed(transit, state, stored) => Standing::Holder,
             (Some(_), None) => Standing::Superseded,

@@ -49,6 +49,8 @@ pub struct Machine<D: Definition> {
     /// Whether the last run ended unobserved. It may have been migrating with a mark that couldn't be saved, so the next
     /// run needs a new epoch, which keeps that target from taking the claim.
     needs_fence: bool,
+    /// Whether that run may have migrated, without a transit mark. A stopped job can't have.
+    may_lack_mark: bool,
     /// The effect in progress, with the state at its beginning.
     in_flight: Option<(Effect, State)>,
     save_retry: Retry,
@@ -166,6 +168,7 @@ impl<D: Definition> Machine<D> {
             signalled: None,
             is_disowned: false,
             needs_fence: false,
+            may_lack_mark: false,
             in_flight: None,
             save_retry: Retry::default(),
             signal_retry: Retry::default(),
@@ -238,6 +241,11 @@ impl<D: Definition> Machine<D> {
         self.stored.filter(has_told).map_or(self.state.restore, |stored| stored.restore)
     }
 
+    /// Whether the job may have left this node. Only then does [`Stored::is_complete`] matter.
+    pub fn may_have_left(&self) -> bool {
+        self.state.transit.is_some() || self.may_lack_mark
+    }
+
     /// Whether a client or a restart waits for the next effect.
     pub fn is_awaited(&self) -> bool {
         !self.queue.is_empty() || !self.admitted.is_empty() || self.stored.is_some() && self.launch_at_ms().is_some()
@@ -303,7 +311,7 @@ impl<D: Definition> Machine<D> {
         match self.run {
             _ if self.operation == Some(Operation::Relocation) => None,
             Run::Running => Some(Standing::of_running(&self.state, stored)),
-            Run::Never | Run::Ended { .. } => Some(Standing::of_idle(&self.state, stored)),
+            Run::Never | Run::Ended { .. } => Some(Standing::of_idle(&self.state, stored, self.may_lack_mark)),
             _ => None,
         }
     }

@@ -86,14 +86,19 @@ impl<D: Definition> Machine<D> {
                 self.state.is_retired = true;
                 self.hold_down(Intent::Exit);
             }
-            Some(Standing::Candidate | Standing::Undecided) => self.reply_if(|machine, admitted| {
-                let waits = matches!(admitted.goal, Goal::Recorded | Goal::Removed | Goal::RolledBack(_));
-                (waits || matches!(admitted.goal, Goal::Stopped) && machine.is_idle())
-                    .then_some(Err(Refusal::Undecided))
-            }),
+            Some(standing @ (Standing::Candidate | Standing::Undecided)) => {
+                if standing == Standing::Candidate && self.state.transit.is_none() {
+                    self.learn(&stored);
+                }
+                self.reply_if(|machine, admitted| {
+                    let waits = matches!(admitted.goal, Goal::Recorded | Goal::Removed | Goal::RolledBack(_));
+                    (waits || matches!(admitted.goal, Goal::Stopped) && machine.is_idle())
+                        .then_some(Err(Refusal::Undecided))
+                });
+            }
             None => {}
         }
-        if self.is_recorded() {
+        if self.is_recorded() && self.standing(&stored) != Some(Standing::Candidate) {
             self.state.restore = stored.restore;
         }
     }
@@ -200,6 +205,9 @@ impl<D: Definition> Machine<D> {
         }
         match self.standing(&stored)? {
             Standing::Holder => self.next_as_holder(&stored),
+            Standing::Candidate if stored.claim.is_some() && self.state.transit.is_none() && !self.needs_claim() => {
+                Some(Effect::Write(Write::Release, version))
+            }
             Standing::Candidate if !self.is_published(&stored) => Some(Effect::Write(Write::Publish, version)),
             _ => {
                 self.link.is_outdated = true;

@@ -99,7 +99,8 @@ impl World {
     fn read(&mut self, place: Place, Snapshot { state, .. }: Snapshot) -> Result<Stored> {
         self.reach_store(place.1)?;
         let (records, restore) = (self.store.jobs[place.0], self.store.restore);
-        let is_complete = state.transit.is_some() && restore != state.restore && self.store.is_complete();
+        let is_complete =
+            self.driver(place).machine.may_have_left() && restore != state.restore && self.store.is_complete();
         let driver = self.driver(place);
         (driver.records, driver.stored) = (records, Stored { restore, is_complete, ..records.seen_from(place.1) });
         Ok(driver.stored)

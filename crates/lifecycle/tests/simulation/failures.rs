@@ -1,7 +1,5 @@
 //! Failures of jobs, nodes and the store, and their repair. Those of single effects are in `effects`.
 
-use lifecycle::Claim;
-
 use crate::job::{Exit, NodeId, Shim};
 use crate::store::{NODES, Store};
 use crate::world::{Node, World};
@@ -53,7 +51,6 @@ impl World {
                 }
             }
             Mishap::StoreLoss if self.chance(50) => self.backup = self.store.clone(),
-            Mishap::StoreLoss if self.has_unmarked_source() => {}
             Mishap::StoreLoss => self.restore(),
         }
         if self.nodes[node].is_daemon_down && self.chance(40) {
@@ -118,19 +115,6 @@ impl World {
             trace!(self, "node {node} reconnects");
             self.request_sweep(node);
         }
-    }
-
-    /// A job may leave a node whose disk can't take the transit mark. Until its directory there is deleted, only the store
-    /// tells that node that the job has left. If the store is lost too, the job can run twice.
-    fn has_unmarked_source(&self) -> bool {
-        self.jobs().flat_map(|job| (0..NODES).map(move |node| (job, node))).any(|place| {
-            let seen = self.store.jobs[place.0].seen_from(place.1);
-            let left_at = match seen.claim {
-                Some(Claim::Foreign(epoch)) => Some(epoch),
-                _ => seen.entry.filter(|entry| !entry.is_own).map(|entry| entry.version.epoch),
-            };
-            self[place].synced.is_some_and(|it| it.state.transit.is_none() && Some(it.state.version.epoch) < left_at)
-        })
     }
 
     fn restore(&mut self) {

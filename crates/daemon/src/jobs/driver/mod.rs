@@ -200,6 +200,7 @@ struct Step {
     options: StartOptions,
     exit: Option<ExitFile>,
     is_new: bool,
+    may_have_left: bool,
 }
 
 impl Step {
@@ -210,6 +211,7 @@ impl Step {
             options: machine.start_options().clone(),
             exit: machine.exit().cloned(),
             is_new: machine.is_new(),
+            may_have_left: machine.may_have_left(),
         }
     }
 }

@@ -64,8 +64,8 @@ impl Writer {
         let client = store.cluster().map(|_| store.client())?;
         let restore = Read::<RestoreRecord>::get(&*client, RESTORED).await;
         let restore = restore.map_err(|error| store.report_error(error.into()))?;
-        // Only a job in transit depends on the census, which must be older than the records.
-        let is_complete = step.state.transit.is_some()
+        // The census must be older than the records.
+        let is_complete = step.may_have_left
             && restore.as_ref().map_or(0, |restore| restore.value.at_ms) != step.state.restore
             && Census::read(store).await?.require_complete(&node.peers).await.is_ok();
         *self = Writer { records: Records::read(store, &self.records.id).await?, restore, is_complete };
