@@ -16,6 +16,7 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
     for node in NODES {
         assert!(!cluster.daemon_log(node).contains("panicked"), "the daemon of node {node} has panicked");
         eventually(|| cluster.query(node, &format!("undrain {node}")));
+        eventually(|| cluster.query(node, &format!("node unlend {node}")));
     }
     for job in jobs {
         if job.known().is_lost {
