@@ -542,7 +542,8 @@ impl Bridge {
 /// Whether a socket of the stack has unsent or unacknowledged bytes, or a FIN that is awaited.
 pub(super) fn is_busy(status: &netstack::Status, awaits_fin: bool) -> bool {
     let closing = matches!(status.state, State::FinWait1 | State::Closing | State::LastAck);
-    status.unsent > 0 || status.unacked > 0 || closing && awaits_fin
+    // `unacked` counts the FIN.
+    status.unsent > 0 || status.unacked > usize::from(closing) || closing && awaits_fin
 }
 
 /// Names of states as ss(8) prints them.
