@@ -89,7 +89,9 @@ fn volumes_and_files_are_mounted_as_in_docker() {
 
     let id = json(&fixture, "B", "image ls")[0]["id"].as_str().unwrap().to_owned();
     assert_says(&tests::python::expect(&fixture, "B", &["image", "rm", &id], 1), &["box"]);
-    assert_eq!(json(&fixture, "B", "image prune --all")["images"], json!([]));
+    for node in ["A", "B"] {
+        assert_eq!(json(&fixture, node, "image prune --all")["images"], json!([]));
+    }
     assert_eq!(volumes(&fixture), ["/srv/node", "anonymous", "anonymous", "layer"]);
     migd(&fixture, "rm -f box", &[]);
     assert_eq!(volumes(&fixture), ["/srv/node", "anonymous", "anonymous"]);

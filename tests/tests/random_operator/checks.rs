@@ -66,6 +66,8 @@ fn bring_up(cluster: &Cluster, job: &Job) -> Result<(), String> {
 /// Starts a job whose data was lost with a node. Its latest changes may have been only there too.
 fn recover(cluster: &Cluster, job: &Job) {
     let turn = Turn::new(cluster, "A", job);
+    // The node may also have had the only copy of the image, which this stores again.
+    let _ = turn.migd("run --rm IMAGE -- /nonexistent", &[]);
     eventually(|| match state_of(cluster, job) {
         Ok(State::InFile | State::Removed) => {
             turn.migd("rm -f JOB", &[])?;

@@ -116,5 +116,5 @@ async fn pull(node: &Arc<StorageContext>, image: &ImageRef) -> Result<Image, Api
 
 fn missing(node: &Node, image: &ImageRef) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("node {} lacks the image {image}", node.name))
-        .hint("store it on any node, with `migd image pull` or `migd image import`")
+        .hint("store it on any node, with `migd image pull`, `migd image import` or `migd run --rootfs`")
 }

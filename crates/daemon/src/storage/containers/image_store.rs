@@ -9,7 +9,7 @@ use api::{ApiError, Connection, ErrorKind, ImageRef, ImageRequest, Reply};
 use images::{Digest, Image, ImageInfo, Removed, Store};
 use lifecycle::Custody;
 
-use crate::node::Node;
+use crate::node::{Node, ping};
 use crate::storage::context::StorageContext;
 use crate::storage::{records, registration};
 use crate::store::manifests::Records;
@@ -38,7 +38,8 @@ pub async fn serve(node: &Arc<StorageContext>, mut connection: Connection, reque
 async fn list(node: &Arc<StorageContext>) -> Result<Vec<ImageInfo>, ApiError> {
     let mut images = with(node, |_, store| store.list()).await?;
     // The listing works without the cluster store.
-    let others = if node.store.is_unreachable() { Vec::new() } else { dependents(node).await.unwrap_or_default() };
+    let others =
+        if node.store.is_unreachable() { Vec::new() } else { dependents(node, true).await.unwrap_or_default() };
     images.iter_mut().for_each(|image| image.jobs = users_of(node, &others, &image.id));
     Ok(images)
 }
@@ -62,7 +63,7 @@ async fn remove(node: &Arc<StorageContext>, mut request: ImageRequest) -> Result
     let mut others = Vec::new();
     if !is_forced {
         registration::require_complete(node).await.map_err(unknown)?;
-        others = dependents(node).await.map_err(unknown)?;
+        others = dependents(node, name.is_none()).await.map_err(unknown)?;
     }
     with(node, move |node, store| {
         let store = if is_dry_run { store.dry_run() } else { Arc::clone(store) };
@@ -151,23 +152,26 @@ pub fn to_api_error(error: images::Error) -> ApiError {
     ApiError { hint, ..ApiError::new(kind, format!("{:#}", anyhow::Error::new(error))) }
 }
 
-/// A container that may depend on this node's copy of its image, because no other live node has it.
+/// A container that may depend on this node's copy of its image.
 struct Dependent {
     name: String,
     /// The image's ID. Earlier releases didn't record it, so it may be any.
     image: Option<String>,
 }
 
-async fn dependents(node: &Node) -> Result<Vec<Dependent>, ApiError> {
+/// A prune keeps the images of all jobs, because a job needs another copy once its node is lost.
+async fn dependents(node: &Arc<Node>, is_prune: bool) -> Result<Vec<Dependent>, ApiError> {
+    let nodes = if is_prune { Vec::new() } else { ping::all(node, None).await };
     let (volumes, all) = (records::list(&node.store).await?, Records::list(&node.store).await?);
     let dependent = |records: &Records| {
         let job = records.job()?;
-        let is_up =
-            job.owner.node != node.name && node.members.any(|it| it.record.name == job.owner.node && it.is_alive());
+        let is_up = job.owner.node != node.name
+            && node.members.any(|it| it.record.name == job.owner.node && it.is_alive())
+            && !nodes.iter().any(|(it, pong)| it.record.name == job.owner.node && pong.is_err());
         let image = records.manifest().and_then(|manifest| Some(manifest.image.as_ref()?.id.clone()));
         let has_layer =
             || volumes.iter().any(|it| records::is_layer(&it.record) && it.record.job.as_ref() == Some(&job.id));
-        let is_served = is_up && records.custody() == Some(Custody::Held);
+        let is_served = is_up && records.custody() == Some(Custody::Held) && !(is_prune && image.is_some());
         (!is_served && (image.is_some() || has_layer())).then(|| Dependent { name: job.name.clone(), image })
     };
     Ok(all.iter().filter_map(dependent).collect())
