@@ -152,8 +152,9 @@ fn only_the_new_version_can_report_that_it_is_ready() {
     assert_says(&migd(&fixture, "A", "upgrade web --timeout 4s -- sleep 1000", 4), &["has not sent READY=1"]);
     migd(&fixture, "A", "upgrade web -e VERSION=2", 0);
     migd(&fixture, "A", "stop web", 0);
-    migd(&fixture, "A", "start --wait web", 0);
-    let silent = migd(&fixture, "A", "run --wait --wait-timeout 4s --notify sleep 1000", 124);
+    migd(&fixture, "A", "start --wait --wait-notify web", 0);
+    migd(&fixture, "A", "run --wait --notify sleep 1000", 0);
+    let silent = migd(&fixture, "A", "run --wait --wait-notify --wait-timeout 4s --notify sleep 1000", 124);
     assert_says(&silent, &["has not sent READY=1"]);
 }
 

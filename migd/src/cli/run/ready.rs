@@ -33,11 +33,13 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The options that wait for a job to be ready.
 #[derive(Debug, clap::Args)]
 pub struct ReadyArgs {
-    /// Leave the job in the background, and return when it is ready: healthy and, with --notify, after READY=1; with
-    /// neither, listening on a port or running for a few seconds. If it exits first, print its last output and fail
-    /// with its status
+    /// Leave the job in the background, and return when it is ready: healthy or, without a health check, listening on a
+    /// port or running for a few seconds. If it exits first, print its last output and fail with its status
     #[arg(long)]
     pub wait: bool,
+    /// For a job with --notify, wait for READY=1 instead of a port or a few seconds
+    #[arg(long, requires = "wait")]
+    wait_notify: bool,
     /// Fail with status 124 if the job isn't ready after this time; it keeps running [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = parse_ms, requires = "wait")]
     wait_timeout: Option<u64>,
@@ -59,11 +61,12 @@ pub async fn wait(client: &Client, job: &JobEntry, args: &ReadyArgs) -> ExitCode
     let mut watch = Watch { client, job, health: None, awaits_notification: false };
     // As in timeout(1), 0 means no limit.
     let timeout = args.wait_timeout.filter(|ms| *ms > 0).map_or(Duration::MAX, Duration::from_millis);
-    let Failure { status, reason, hint } = match tokio::time::timeout(timeout, watch.until_ready()).await {
-        Ok(Ok(())) => return ExitCode::SUCCESS,
-        Ok(Err(not_ready)) => not_ready,
-        Err(_) => watch.still_runs(failure::TIMED_OUT, format!("is not ready after {timeout:?}")),
-    };
+    let Failure { status, reason, hint } =
+        match tokio::time::timeout(timeout, watch.until_ready(args.wait_notify)).await {
+            Ok(Ok(())) => return ExitCode::SUCCESS,
+            Ok(Err(not_ready)) => not_ready,
+            Err(_) => watch.still_runs(failure::TIMED_OUT, format!("is not ready after {timeout:?}")),
+        };
     let mut bytes = Vec::new();
     // The failure is reported even if the output is unavailable.
     let _ = tokio::time::timeout(OUTPUT_TIMEOUT, read_last_output(client, &job.id, &mut bytes)).await;
@@ -83,7 +86,7 @@ struct Watch<'a> {
 }
 
 impl Watch<'_> {
-    async fn until_ready(&mut self) -> Result<(), Failure> {
+    async fn until_ready(&mut self, needs_notification: bool) -> Result<(), Failure> {
         let began = Instant::now();
         let (mut seen, mut was_settled) = (began, false);
         loop {
@@ -104,6 +107,7 @@ impl Watch<'_> {
                 return Err(self.still_runs(failure::GENERAL, "is unhealthy".into()));
             }
             if let Some(ShimReport { health, has_notified, .. }) = self.ask(ShimRequest::Status).await {
+                let has_notified = has_notified.filter(|_| needs_notification);
                 self.awaits_notification = has_notified == Some(false);
                 let mut signs = Signs::default();
                 signs.is_settled = health.is_some() || has_notified.is_some() || {
