@@ -104,7 +104,7 @@ fn find(node: &NetworkContext) -> Option<Topology> {
     others.retain(|member| member.record.name != node.name);
     let reports: Vec<_> = others.iter().map(|member| (member.record.name.as_str(), member.links.as_ref())).collect();
     node.path_state().absorb(&node.name, &reports);
-    let others: Vec<_> = others.into_iter().map(|member| describe(&node, &*node.machine, member)).collect();
+    let others: Vec<_> = others.into_iter().map(|member| describe(node, &*node.machine, member)).collect();
     let own = OwnNode { name: &node.name, address: node.peer.ip(), links: &own_links(node) };
     Some(Topology::find(node.reach(), own, &others, &node.entry()))
 }
@@ -189,5 +189,5 @@ pub async fn record_entry(node: &Arc<NetworkContext>, configured: Option<IpNet>,
     {
         drop(node.store.report_error(error));
     }
-    read_entry(&node.store, &node).await;
+    read_entry(&node.store, node).await;
 }
