@@ -15,7 +15,7 @@ use super::context::BalancerContext;
 use crate::migration::preflight::{self, Checked};
 use crate::migration::source::{self, Destination};
 use crate::node::{Node, locate};
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// How long a target may take to respond to a claim.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! The checks of `migd doctor` that need a running daemon: uplinks, firewall, cluster store, and compatibility with
 //! other nodes.
 //!
-//! To add a check of this node, write a function that returns findings and list it in [`CHECKS`]. Checks that need no
+//! To add a check of this node, write a function that returns findings and list it in [`local`]. Checks that need no
 //! daemon are in [`crate::doctor`].
 
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use crate::network::context::NetworkContext;
 use crate::node::Node;
 use crate::node::members::Member;
 use crate::peer::protocol::NodeProperties;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, PeerError};
 use crate::store::handle::Store;
 

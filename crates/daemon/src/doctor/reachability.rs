@@ -22,7 +22,7 @@ use crate::network::gateway;
 use crate::node::Node;
 use crate::node::registry::{LocalJob, Phase};
 use crate::peer::protocol::EchoProbe;
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// The most hosts that are pinged.
 const HOSTS_MAX: usize = 4;

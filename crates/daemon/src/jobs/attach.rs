@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::signals;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{PeerStream, protocol};
 use crate::task;
 

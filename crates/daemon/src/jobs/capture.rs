@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
 use crate::peer::protocol;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::task;
 
 /// Capacity of the event channel. It is small, so that backpressure reaches the shim, which counts the packets it

@@ -21,7 +21,7 @@ use crate::node::description::StartOptions;
 use crate::node::locate::{self, Located};
 use crate::node::registry::{LocalJob, Phase};
 use crate::obstacles::{self, too_old};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, Features};
 use crate::placement::{admission, search};
 use crate::storage::containers::own_volumes;

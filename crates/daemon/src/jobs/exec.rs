@@ -21,7 +21,7 @@ use super::context::JobContext;
 use super::users;
 use crate::node::locate::{self, Located};
 use crate::node::registry::Phase;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, PeerStream, protocol};
 use crate::storage::containers::distribution;
 use crate::task;

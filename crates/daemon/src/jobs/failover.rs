@@ -19,7 +19,7 @@ use super::{held_addresses, launch};
 use crate::node::Node;
 use crate::node::description::StartOptions;
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::placement::search;
 use crate::store::census::{self, Census};
 use crate::store::handle::Store;

@@ -16,7 +16,7 @@ use crate::node::description::{Description, StartOptions};
 use crate::node::registry::{Phase, Registry};
 use crate::node::{Node, locate};
 use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, too_old};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, Features};
 use crate::placement::admission;
 use crate::placement::search::{self, Search};

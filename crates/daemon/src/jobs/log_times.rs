@@ -9,7 +9,7 @@ use host::job_log::{Cursor, Snapshot, Times};
 use crate::node::registry::Registry;
 use crate::node::{Node, locate};
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// The times of the output from `from` on, for a job on any node.
 ///

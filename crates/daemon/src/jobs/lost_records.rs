@@ -9,7 +9,7 @@ use lifecycle::Event;
 use crate::node::Node;
 use crate::node::members::Members;
 use crate::node::registry::{LocalJob, Phase, Registry};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{PeerError, Peers};
 use crate::store::job_cache::JobCache;
 

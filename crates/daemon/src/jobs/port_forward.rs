@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::node::Node;
 use crate::node::locate::{self, Located};
 use crate::node::registry::Phase;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, PeerStream, protocol};
 use crate::task;
 

@@ -13,7 +13,7 @@ use crate::node::locate::{self, Located, local};
 use crate::node::registry::Phase;
 use crate::obstacles;
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// Forwards a query to the job that `selector` names.
 ///

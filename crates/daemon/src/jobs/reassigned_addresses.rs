@@ -9,7 +9,7 @@ use api::{ApiError, ErrorKind, ShimRequest};
 
 use crate::node::Node;
 use crate::node::registry::{LocalJob, Phase};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::pki::enroll;
 use crate::store::handle::Store;
 

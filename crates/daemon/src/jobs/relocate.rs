@@ -21,7 +21,7 @@ use crate::node::{Node, locate};
 use crate::obstacles::too_old;
 use crate::peer::Feature;
 use crate::peer::protocol::jobs::Offer;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::placement::admission;
 use crate::storage::containers::distribution;
 

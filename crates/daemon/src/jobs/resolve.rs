@@ -15,7 +15,7 @@ use crate::node::locate::{self, Located};
 use crate::node::registry::{JobStatus, LocalJob, Phase};
 use crate::peer::Feature;
 use crate::peer::protocol::Begun;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::store::handle::Store;
 
 /// How long the store may take to respond before it counts as unreachable.

@@ -13,7 +13,7 @@ use crate::node::members::Members;
 use crate::node::registry::{LocalJob, Phase, Registry};
 use crate::node::{Node, locate};
 use crate::peer::protocol::Begun;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, Peers};
 
 /// How long the source has to take the job back. It does so within seconds, unless its machine is down.

@@ -10,7 +10,7 @@ use super::resolve;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
 use crate::peer::PeerError;
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// How long to retry a signal while the job is migrating.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);

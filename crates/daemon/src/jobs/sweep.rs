@@ -1,7 +1,7 @@
 //! Compares this node's jobs with the store, whenever the node has reconnected to it.
 //!
 //! The drivers correct the records of the jobs that the node has. The sweep corrects those of the jobs that it lacks,
-//! and then enters the node in the [census](crate::store::census).
+//! and then enters the node in the [census].
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -12,7 +12,7 @@ use super::context::JobContext;
 use crate::node::locate;
 use crate::obstacles::{NO_CONTAINERS, too_old};
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::task;
 
 /// Begins the upgrade of a job on any node.

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::context::LoadContext;
 use crate::node::members::HEARTBEAT_TIMEOUT;
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::task;
 
 /// How long a period lasts if no measurement ends it. Other nodes take gossip as a sign of life, so it must go on.

@@ -15,7 +15,7 @@ use super::context::LoadContext;
 use crate::node::members::Member;
 use crate::node::registry::{LocalJob, Phase};
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// How long a shim may take to count its connections.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -23,7 +23,7 @@ use crate::node::Node;
 use crate::node::cluster_file::{BOOTSTRAP_FILE, ClusterFile, FILE, save_cluster_file};
 use crate::peer::PeerError;
 use crate::peer::protocol::Welcome;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::pki::renew;
 use crate::replication::migrate::{finish, refuse_unfinished};
 use crate::replication::{replicas, restore};

@@ -15,7 +15,7 @@ use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
 use crate::obstacles::too_old;
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// How long a migration may take to abort.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);

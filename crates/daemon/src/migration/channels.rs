@@ -11,7 +11,7 @@ use api::{ApiError, Channel, Connection, DepartureRequest, ErrorKind, Reply};
 use crate::node::registry::Registry;
 use crate::node::shim_link::{self, Link};
 use crate::node::{Node, locate};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, PeerStream, protocol};
 
 /// Connects a local shim, which waits on `shim`, to the shim of the same job on node `to`.

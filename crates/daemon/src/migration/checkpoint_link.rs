@@ -8,7 +8,7 @@ use cluster_addr::JobRecord;
 use super::context::MigrationContext;
 use crate::node::registry::LocalJob;
 use crate::node::shim_link::Link;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{PeerStream, Peers, protocol};
 
 /// The obstacle to checkpointing a job whose sockets are on its home node.

@@ -29,7 +29,7 @@ use crate::node::shim_link::Link;
 use crate::obstacles::{self, NO_CONTAINERS, too_old};
 use crate::peer::protocol::MoveOffer;
 use crate::peer::protocol::placement::Applicant;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, Peers};
 use crate::placement::search::{self, Choice, Search};
 use crate::storage::{attach, snapshot};

@@ -10,7 +10,7 @@ use crate::node::locate::Located;
 use crate::node::members::Members;
 use crate::obstacles::too_old;
 use crate::peer::client::PeerConnection;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, Peers, Request, protocol};
 use crate::task;
 

@@ -16,7 +16,7 @@ use crate::node::locate::Located;
 use crate::obstacles::too_old;
 use crate::peer::Feature;
 use crate::peer::protocol::placement::Applicant;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::placement::search::{Planned, Search};
 use crate::storage::attach::fetch;
 use crate::storage::records;

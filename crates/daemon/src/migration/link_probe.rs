@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{PeerStream, Peers, protocol};
 
 /// The number of echoes, of which the fastest counts.

@@ -12,7 +12,7 @@ use super::preflight::{self, Checked};
 use crate::node::locate::{self, Located};
 use crate::node::registry::LocalJob;
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// The time that the target takes to sync the last round of files, during the pause.
 const FILE_SYNC_TIME: Duration = Duration::from_millis(15);

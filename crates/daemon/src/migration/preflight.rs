@@ -26,7 +26,7 @@ use crate::node::registry::{LocalJob, Phase};
 use crate::obstacles::{self, NO_CONTAINERS, Participants, Reason};
 use crate::peer::client::LAUNCH_TIMEOUT;
 use crate::peer::protocol::{Admission, Arriving, MoveOffer};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, Features, Peers};
 use crate::storage::plan::Subject;
 use crate::storage::send::{self, Departure};

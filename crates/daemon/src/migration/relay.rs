@@ -10,7 +10,7 @@ use cluster_addr::JobRecord;
 use crate::node::registry::Registry;
 use crate::node::shim_link::{self, Link};
 use crate::node::{Node, locate};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{PeerStream, Peers, protocol};
 
 /// The node to which the target of a migration needs a relay connection; `None` if the sockets migrate with the

@@ -29,7 +29,7 @@ use crate::node::locate::{self, Located};
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::shim_link::{self, Link};
 use crate::peer::protocol::{MoveOffer, OfferResponse};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, Features, Peers};
 use crate::placement::returns;
 use crate::storage::containers::distribution;

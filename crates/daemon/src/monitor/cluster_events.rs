@@ -17,7 +17,7 @@ use crate::node::Node;
 use crate::node::events::Reader;
 use crate::peer::client::REQUEST_TIMEOUT;
 use crate::peer::protocol::monitor::{Page, Position};
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// Maximum number of clients that follow events, for root and for other users. Each has a connection to every node.
 const FOLLOWERS_MAX: usize = 32;

@@ -11,7 +11,7 @@ use super::history::certainty;
 use super::peers::{self, CONCURRENCY};
 use crate::node::{Node, locate};
 use crate::peer::client::REQUEST_TIMEOUT;
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// Maximum number of records in a listing, which must fit into one frame.
 const LISTING_MAX: usize = 10_000;

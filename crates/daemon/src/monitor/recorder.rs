@@ -16,7 +16,7 @@ use super::peers;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
 use crate::peer::client::REQUEST_TIMEOUT;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::{ids, task};
 
 /// How long the result of a migration waits for its record to be saved.

@@ -19,7 +19,7 @@ use crate::node::ping;
 use crate::peer::PeerError;
 use crate::peer::protocol::Pong;
 use crate::peer::protocol::paths::ProbeKind;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::topology::{EntryClaim, NodeLinks, Reach};
 
 const TICK: Duration = Duration::from_millis(500);

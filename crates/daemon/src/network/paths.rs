@@ -26,7 +26,7 @@ use crate::node::Node;
 use crate::node::members::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member, PINGS_MAX};
 use crate::peer::Feature;
 use crate::peer::protocol::paths::{Nonce, ProbeKind};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::topology::{NodeLinks, Reach};
 
 /// How often the daemon looks for links that are due for a probe.

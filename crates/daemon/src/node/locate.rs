@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use super::registry::{LocalJob, Phase, Registry};
 use super::{Node, truncate};
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::store::census::Census;
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;

@@ -13,7 +13,7 @@ use super::members::{HEARTBEAT_TIMEOUT, Member};
 use super::registry::Phase;
 use crate::peer::PeerError;
 use crate::peer::protocol::{Load, Pong};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::topology::NodeLinks;
 
 /// The most pings that one caller has in flight. Each may need a handshake, which must not time out behind the others.

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use crate::ids::random;
 use crate::peer::client::{describe_error, set_options};
 use crate::peer::protocol::{self, Hello, MAGIC, PROTOCOL, Welcome};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::trust::IDENTITY_DIR;
 use crate::peer::{PeerError, Peers, Request, Trust};
 

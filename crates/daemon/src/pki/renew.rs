@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::{enroll, issue};
 use crate::node::Node;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Peers, TlsMode};
 
 /// Interval between checks of the certificate, which a step of the clock can invalidate at any time.

@@ -19,7 +19,7 @@ use super::{admission, labels};
 use crate::peer::Feature;
 use crate::peer::protocol::Pong;
 use crate::peer::protocol::placement::{Applicant, PlacementQuery, Refusal, Response};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::{obstacles, task};
 
 /// The number of nodes that are asked at a time.

@@ -19,7 +19,7 @@ use super::replica_plan::{self, Candidate};
 use crate::node::members::Member;
 use crate::node::{Node, ping};
 use crate::peer::protocol::Pong;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{PeerError, TlsMode};
 use crate::pki::tokens;
 use crate::store::client::Backend;

@@ -21,7 +21,7 @@ use cluster_addr::{Embedded, Etcd};
 
 use crate::node::Node;
 use crate::node::cluster_file::save_cluster_file;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::store::client::Backend;
 use crate::store::keys::MIGRATING;
 

@@ -27,7 +27,7 @@ use super::{founding, migrate};
 use crate::node::Node;
 use crate::node::cluster_file::save_cluster_file;
 use crate::peer::Peers;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::store::client::{Backend, Remote};
 use crate::store::etcd_member::{Daemons, Start};
 use crate::store::handle::Store;

@@ -23,7 +23,7 @@ use crate::node::Node;
 use crate::node::cluster_file::{ClusterFile, save_cluster_file};
 use crate::node::members::Member;
 use crate::peer::protocol::{Pong, RestoreRecord};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{PeerError, Peers};
 use crate::store::client::Backend;
 use crate::store::handle::Store;

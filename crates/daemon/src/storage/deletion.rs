@@ -11,7 +11,7 @@ use super::survey::{self, Found};
 use super::{blocking, copies, records};
 use crate::peer::Feature;
 use crate::peer::protocol::storage::{Deletion, Options, Verdict};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::store::census::Census;
 
 /// Removes a volume with its copies. If it `is_named` by a job, its tombstone stays.

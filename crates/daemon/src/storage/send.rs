@@ -20,7 +20,7 @@ use super::transfers::{Shared, Transfers};
 use crate::node::shim_link::Link;
 use crate::peer::client::wait_until_dead;
 use crate::peer::protocol::Arriving;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Peers, Request};
 use crate::task;
 

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use super::context::StorageContext;
 use super::{blocking, copies, leaving};
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// The nodes' responses about one volume.
 #[derive(Debug, Clone)]

@@ -19,7 +19,7 @@ use crate::node::{Node, locate};
 use crate::obstacles::too_old;
 use crate::peer::Feature;
 use crate::peer::protocol::{GatewayHealth, PortRecord};
-use crate::peer::request::{self};
+use crate::peer::request;
 
 /// How long another node may take to apply the settings, or to report a job's connections.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | [`records`] | the records in the store |
 //! | [`state`] | their cache |
-//! | [`needs`], [`kernel`] | derives the gateway's configuration, applies it, and describes it to the shims |
+//! | [`needs`], [`crate::machine::gateway`] | derives the gateway's configuration, applies it, and describes it to the shims |
 //! | [`proxy`] | binds the published ports |
 //! | [`commands`] | publishes a job's ports, changes the setting, and reports the connections through a node |
 

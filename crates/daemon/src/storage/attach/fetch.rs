@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::obstacles::{self, Participants, Reason};
 use crate::peer::Feature;
 use crate::peer::protocol::Arriving;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::storage::context::StorageContext;
 use crate::storage::leaving::{self, Leaving};
 use crate::storage::plan::{Planner, Subject};

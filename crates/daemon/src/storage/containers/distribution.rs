@@ -12,7 +12,7 @@ use images::{Image, Origin, Progress, Source, SourceOptions};
 use super::image_store;
 use crate::node::Node;
 use crate::peer::client::wait_until_dead;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{Feature, PeerStream};
 use crate::storage::context::StorageContext;
 use crate::storage::{receive, send};

@@ -8,7 +8,7 @@ use cluster_addr::{JobId, StoredVolume, VolumeRecord};
 use sys::fs::loop_device::LoopDevice;
 
 use crate::peer::Feature;
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::storage::context::StorageContext;
 use crate::storage::users::Users;
 use crate::storage::{copies, deletion, records};

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 
 use super::{Daemons, EtcdMember};
 use crate::peer::protocol::{self, EtcdEndpoint};
-use crate::peer::request::{self};
+use crate::peer::request;
 use crate::peer::{PeerStream, Peers};
 use crate::task;
 
