@@ -108,11 +108,13 @@ async fn a_job_rolls_back_if_the_target_can_not_start_it() {
 async fn an_owner_changes_once_per_epoch() {
     let cluster = TestCluster::new();
     let (a, b) = cluster.pair().await;
+    // The target never gets the job, so its daemon would release the claim.
+    let _ = cluster.daemon("C", None, JoinMode::Join(a.peer)).await.kill();
     let job = a.run("web", "prog", "A").await.unwrap();
-    assert_eq!(b.transfer(&job, 1, "A", "B").await, TransferReply::Won { epoch: 2 });
-    assert_eq!(b.transfer(&job, 1, "A", "B").await, TransferReply::Won { epoch: 2 }, "asked again");
-    let lost = TransferReply::Lost { owner: Some("B".into()), epoch: 2 };
+    assert_eq!(b.transfer(&job, 1, "A", "C").await, TransferReply::Won { epoch: 2 });
+    assert_eq!(b.transfer(&job, 1, "A", "C").await, TransferReply::Won { epoch: 2 }, "asked again");
+    let lost = TransferReply::Lost { owner: Some("C".into()), epoch: 2 };
     assert_eq!(a.transfer(&job, 1, "A", "A").await, lost, "the fence comes too late");
-    assert_eq!(a.transfer(&job, 2, "B", "B").await, TransferReply::Won { epoch: 3 }, "a fence");
-    assert_eq!(a.transfer(&job, 2, "B", "A").await, TransferReply::Lost { owner: Some("B".into()), epoch: 3 });
+    assert_eq!(a.transfer(&job, 2, "C", "C").await, TransferReply::Won { epoch: 3 }, "a fence");
+    assert_eq!(a.transfer(&job, 2, "C", "A").await, TransferReply::Lost { owner: Some("C".into()), epoch: 3 });
 }
