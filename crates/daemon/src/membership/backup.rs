@@ -8,21 +8,23 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use api::{ApiError, BACKUP_FORMAT, Backup, BackupRecord, ErrorKind, unix_ms};
-use cluster_addr::records::{CLUSTER_KEY, decode};
-use cluster_addr::store::ClusterStore;
+use cluster_addr::records::{CLUSTER_KEY, LOST, LostJob, decode, job_key, restart_key};
+use cluster_addr::store::{ClusterStore, Transaction};
 use cluster_addr::{ClusterRecord, Embedded};
 use host::paths::StatePaths;
 use identity::ca::{self, CertificateAuthority};
 use identity::credentials::write_private;
 use identity::issued_tokens::{self, IssuedTokens};
 
+use crate::jobs::stored_definition::StoredDefinition;
 use crate::node::cluster_file::{self, ClusterFile};
 use crate::peer::Peers;
 use crate::peer::trust::IDENTITY_DIR;
 use crate::replication::{migrate, restore};
 use crate::store::etcd_member::{program, salvage};
 use crate::store::handle::Store;
-use crate::store::{keys, restore_record};
+use crate::store::manifests::definition_key;
+use crate::store::{keys, restart_record, restore_record};
 use crate::{configuration, state_dir};
 
 /// Makes a backup of the store.
@@ -91,6 +93,7 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
     let mut records: Vec<(&str, &[u8])> = kept.map(|record| (&*record.key, &*record.value)).collect();
     records.push((keys::RESTORED, &mark));
     migrate::write_all(&directory, &records).await?;
+    cancel_failovers(&directory).await?;
     drop(directory);
 
     let dir = state.join(IDENTITY_DIR);
@@ -126,4 +129,23 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
         }
     }
     Ok(host::durable::sync_entry(&paths.replica())?)
+}
+
+/// Leaves the jobs that a backup lists as lost to `migd start`. They may have been replaced or removed since, which no
+/// node's disk would show.
+async fn cancel_failovers(store: &Embedded) -> anyhow::Result<()> {
+    for entry in store.list(LOST).await?.entries {
+        let id = decode::<LostJob>(&entry.key, &entry.versioned.value)?.job.id;
+        let (Some(restart), None) = (store.get(&restart_key(&id)).await?, store.get(&job_key(&id)).await?) else {
+            continue;
+        };
+        // Earlier releases have the definition only in the restart record.
+        let definition = restart_record::decode(&restart.value).ok().and_then(|it| StoredDefinition::encode(&it));
+        if let Some(definition) = definition {
+            store
+                .transact(&Transaction::default().put(definition_key(&id), definition).delete(restart_key(&id)))
+                .await?;
+        }
+    }
+    Ok(())
 }

@@ -104,3 +104,28 @@ async fn a_backup_revives_no_job_that_has_moved_or_was_removed() {
     assert_eq!(c.lifecycle("moved", LifecycleRequest::Stop(StopOptions::default())).await.unwrap().job.id, moved.id);
     assert_eq!(b.job("moved").await.unwrap().exit, Some(Exit::Signal(15)));
 }
+
+#[tokio::test]
+async fn a_job_that_a_backup_lists_as_lost_starts_only_on_request() {
+    let cluster = TestCluster::new();
+    let a = cluster.secured().await;
+    let token = a.token(None).await;
+    let b = cluster.join("B", &a, token.clone()).await;
+    let web = b.run_for("web", "prog", "B", true).await.unwrap();
+    let _ = a.client.stream(&request::Drain::new(drain_request("A"), Default::default())).await.unwrap();
+    let _ = cluster.join("C", &a, token).await.kill();
+    let _ = b.kill();
+    assert_eq!(a.forget("B").await.waiting.len(), 1);
+    let copy = a.backup().await;
+
+    let place = a.kill();
+    restore(&cluster.dir.path().join("A"), &copy).await.unwrap();
+    let a = cluster.daemon_with("A", Some(place), JoinMode::Create { prefixes: Vec::new() }, Enrollment::NewCa).await;
+    a.client.call(&request::Undrain::new(None)).await.unwrap();
+    a.run("other", "prog", "A").await.unwrap();
+    // This completes the census, and restarts all lost jobs that are due.
+    assert_eq!(a.forget("C").await.restarted.len(), 0);
+    assert_eq!(a.job("web").await.unwrap().exit, Some(Exit::Lost));
+    let again = a.lifecycle("web", LifecycleRequest::Start { node: None }).await.unwrap().job;
+    assert_eq!((again.state, again.address), (JobState::Running, web.address));
+}

@@ -123,6 +123,7 @@ impl World {
         self.excuse_for_restore();
         let former = self.store.members;
         self.store = Store { restore: self.now_ms, ..self.backup.clone() };
+        self.store.jobs.iter_mut().for_each(|records| records.restarts &= !records.is_lost());
         for node in (0..NODES).filter(|node| former[*node].is_some()) {
             self.store.members[node].get_or_insert(0);
             self.request_sweep(node);
