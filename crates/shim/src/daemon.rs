@@ -33,10 +33,10 @@ pub fn request<Q: Request>(control: &Path, request: &Q) -> io::Result<Q::Respons
     request_with_timeout(control, request, RESPONSE_TIMEOUT)
 }
 
-/// Like [`request`], with the timeout `limit`.
+/// Like [`request()`], with the timeout `limit`.
 ///
 /// # Errors
-/// As [`request`].
+/// As [`request()`].
 pub fn request_with_timeout<Q: Request>(control: &Path, request: &Q, limit: Duration) -> io::Result<Q::Response> {
     let stream = UnixStream::connect(control)?;
     send(&stream, request.message(), limit)?;

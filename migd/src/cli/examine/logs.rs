@@ -139,7 +139,7 @@ impl Log {
 struct Clock {
     client: Client,
     job: String,
-    /// The [`Times::parts`] that were not passed yet.
+    /// The [`host::job_log::Times::parts`] that were not passed yet.
     parts: VecDeque<(u64, u64)>,
     next: Cursor,
     is_available: bool,
