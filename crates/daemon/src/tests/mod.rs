@@ -240,8 +240,10 @@ impl Drop for Running {
 }
 
 /// Polls until `ask` returns a value.
-async fn until<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let wait = async {
+#[track_caller]
+fn until<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
+    let caller = std::panic::Location::caller();
+    let wait = async move {
         loop {
             if let Some(response) = ask().await {
                 return response;
@@ -249,7 +251,7 @@ async fn until<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
             tokio::time::sleep(STEP).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, wait).await.expect("in time")
+    async move { tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("timed out at {caller}")) }
 }
 
 /// Reads a stream until at least `bytes` of output came, or to its end; checks that nothing is lost or doubled.
