@@ -175,3 +175,48 @@ fn a_source_that_dies_after_the_commit_has_a_stale_copy() {
     assert_says(&migd(&fixture, "volume inspect /srv/db", 0), &["B:/srv/db (stale"]);
     retry(&fixture, "move db B");
 }
+
+#[test]
+fn a_stale_copy_in_the_way_of_another_volume_can_be_pruned() {
+    let fixture = Fixture::new();
+    fixture.sh("B", "mkdir /srv/old");
+    start(&fixture, "old", "--node B -v /srv/old:/srv/mnt");
+    migd(&fixture, "move old A", 0);
+    fixture.sh("B", "ln -s old /srv/new");
+    start(&fixture, "new", "-v /srv/new:/srv/mnt");
+    follow(&fixture, &migd(&fixture, "move new B", 1), "as stale");
+    migd(&fixture, "move new B", 0);
+    assert_eq!(["old", "new"].map(|job| files(&fixture, job)), ["file\n", "file\n"]);
+}
+
+#[test]
+#[ignore = "slow: restores the store"]
+fn checkpoints_that_a_backup_lacks_are_restored_with_their_data() {
+    let mut fixture = Fixture::new();
+    let (backup, root) = (fixture.path("backup"), fixture.path("root"));
+    fixture.sh("A", &format!("mkdir -p {root}/bin; cd {root}/bin; cp /bin/busybox .; ln -s busybox ls"));
+    let run = |name: &str| {
+        fixture.sh("A", &format!("touch {root}/{name}"));
+        migd(&fixture, &format!("run -d --name {name} --rootfs {root} -v {name}:/srv/mnt -- busybox sleep 9999"), 0);
+        migd(&fixture, &format!("exec {name} busybox touch /layer /srv/mnt/file"), 0);
+    };
+    run("older");
+    migd(&fixture, &format!("cluster backup {backup}"), 0);
+    run("younger");
+    run("unwanted");
+    for name in ["older", "younger", "unwanted"] {
+        migd(&fixture, &format!("checkpoint {name} -o {}", fixture.path(name)), 0);
+    }
+    fixture.lab.kill_daemon("A").unwrap();
+    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
+    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
+    fixture.rejoin("A");
+    retry(&fixture, "volume prune");
+    assert_says(&migd(&fixture, "image prune --all", 1), &["migd restore FILE"]);
+    for name in ["older", "younger"] {
+        retry(&fixture, &format!("restore {} --node B", fixture.path(name)));
+        migd(&fixture, &format!("exec {name} ls /{name} /layer /srv/mnt/file"), 0);
+    }
+    follow(&fixture, &migd(&fixture, "image prune --all", 1), "its files");
+    migd(&fixture, "image prune --all", 0);
+}

@@ -12,6 +12,7 @@ use lifecycle::Custody;
 use crate::node::{Node, ping};
 use crate::storage::context::StorageContext;
 use crate::storage::{records, registration};
+use crate::store::census::Census;
 use crate::store::manifests::Records;
 
 /// Responds to a request.
@@ -63,6 +64,9 @@ async fn remove(node: &Arc<StorageContext>, mut request: ImageRequest) -> Result
     let mut others = Vec::new();
     if !is_forced {
         registration::require_complete(node).await.map_err(unknown)?;
+        if name.is_none() {
+            require_known_layers(node).await?;
+        }
         others = dependents(node, name.is_none()).await.map_err(unknown)?;
     }
     with(node, move |node, store| {
@@ -175,6 +179,25 @@ async fn dependents(node: &Arc<Node>, is_prune: bool) -> Result<Vec<Dependent>, 
         (!is_served && (image.is_some() || has_layer())).then(|| Dependent { name: job.name.clone(), image })
     };
     Ok(all.iter().filter_map(dependent).collect())
+}
+
+/// Of a container that was created and checkpointed after a backup, the restored store knows only the writable layer.
+async fn require_known_layers(node: &Node) -> Result<(), ApiError> {
+    let restored_ms = Census::read(&node.store).await?.restore;
+    let (jobs, volumes) = (Records::list(&node.store).await?, records::list(&node.store).await?);
+    let mut layers =
+        volumes.iter().map(|it| &it.record).filter(|it| records::is_layer(it) && it.created_ms < restored_ms);
+    let Some(layer) = layers.find(|layer| jobs.iter().all(|job| layer.job.as_ref() != Some(&job.id))) else {
+        return Ok(());
+    };
+    let message = format!(
+        "node {} can't tell which images are unused: volume {} belongs to a container that the restored cluster store lacks",
+        node.name,
+        layer.name()
+    );
+    let hint =
+        format!("if it was checkpointed: migd restore FILE; to delete its files: migd volume rm {}", layer.name());
+    Err(ApiError::new(ErrorKind::Conflict, message).hint(hint))
 }
 
 /// The names of the jobs of this node, in any state, and of the `others` that have the image.
