@@ -26,6 +26,7 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
             eventually(|| bring_up(cluster, job));
         }
         eventually(|| check_service(cluster, job));
+        job.known().is_store_restored = false;
         // No leftover keeps the job from a node.
         let node = NODES[rng.usize(..NODES.len())];
         eventually(|| match job.find(cluster, node)? {
@@ -51,7 +52,17 @@ fn state_of(cluster: &Cluster, job: &Job) -> Result<State, String> {
 }
 
 fn check_intent(cluster: &Cluster, job: &Job) -> Result<(), String> {
+    if state_of(cluster, job)? == State::Removed && may_be_only_in_file(job) {
+        Turn::new(cluster, "A", job).migd("restore FILE", &[RUNNING])?;
+    }
     conclude(job, &[Fact::State(state_of(cluster, job)?)])
+}
+
+/// No node holds a checkpointed job, so none can register it in a restored store.
+fn may_be_only_in_file(job: &Job) -> bool {
+    let known = job.known();
+    let allows = |state| known.history.allows(Fact::State(state));
+    known.is_store_restored && allows(State::InFile) && !allows(State::Removed)
 }
 
 fn bring_up(cluster: &Cluster, job: &Job) -> Result<(), String> {

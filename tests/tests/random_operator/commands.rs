@@ -33,6 +33,7 @@ const COMMANDS: &[(usize, Command)] = &[
     (2, Concurrent(|it| it.migd("upgrade --hold JOB IMAGE -- PROGRAM", &[Fact::Version(it.number)]))),
     (4, Concurrent(|it| it.migd("move JOB NODE", &[]))),
     (1, Concurrent(|it| it.migd("move JOB NODE --post-copy", &[]))),
+    (1, Concurrent(|it| it.migd("move JOB NODE --sockets home", &[]))),
     (1, Concurrent(|it| it.migd("drain NODE --keep-going --timeout 20s", &[]).and(it.migd("undrain NODE", &[])))),
     (1, Concurrent(|it| it.migd("node label NODE turn=NUMBER", &[]))),
     (1, Concurrent(|it| it.migd("node lend NODE", &[]).and(it.migd("node unlend NODE", &[])))),

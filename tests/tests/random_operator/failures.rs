@@ -35,6 +35,7 @@ pub const FAILURES: &[Failure] = &[
     Failure { name: "partition", nodes: &NODES, begin: disconnect, longest_ms: 12_000, end: |it| set_link(it, "up") },
     Failure { name: "full disk", nodes: &NODES, begin: fill_disk, longest_ms: 8000, end: free_disk },
     Failure { name: "node forget", nodes: &["B", "C"], begin: disconnect, longest_ms: 0, end: replace_node },
+    Failure { name: "cluster expel", nodes: &["B", "C"], begin: expel, longest_ms: 2000, end: replace_expelled },
     Failure { name: "cluster restore", nodes: &["A"], begin: stop_store, longest_ms: 1000, end: restore_store },
 ];
 
@@ -85,6 +86,16 @@ fn free_disk(scene: &mut Scene) {
     syncfs(File::open(disk(scene)).expect("the disk is mounted")).expect("the disk works");
 }
 
+fn expel(scene: &mut Scene) {
+    eventually(|| scene.cluster.migd("A", &format!("cluster expel {}", scene.node)));
+}
+
+/// An expelled node keeps running its jobs, so it is taken off the network before it is forgotten.
+fn replace_expelled(scene: &mut Scene) {
+    disconnect(scene);
+    replace_node(scene);
+}
+
 /// Forgets the node, and lets an empty one join under its name.
 fn replace_node(scene: &mut Scene) {
     let Scene { cluster, jobs, node, .. } = *scene;
@@ -119,7 +130,8 @@ fn stop_store(scene: &mut Scene) {
 }
 
 fn restore_store(scene: &mut Scene) {
-    let Scene { cluster, node, .. } = *scene;
+    let Scene { cluster, jobs, node, .. } = *scene;
+    jobs.iter().for_each(|job| job.known().is_store_restored = true);
     let (migd, state) = (tests::fixture::binary(), cluster.names.state(node));
     scene
         .fixture

@@ -38,6 +38,10 @@ impl History {
         self.0.push((fact, None));
     }
 
+    pub fn allows(&self, fact: Fact) -> bool {
+        self.0.iter().any(|(other, _)| *other == fact)
+    }
+
     /// Checks the facts at the end of a round, and begins the next with them.
     pub fn conclude(&mut self, facts: &[Fact]) -> Result<(), String> {
         let possible = Vec::from_iter(self.0.iter().map(|(fact, _)| *fact));

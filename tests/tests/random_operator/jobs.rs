@@ -44,6 +44,8 @@ pub struct Known {
     pub address: Option<Ipv4Addr>,
     /// Whether the job or its volume was on a node that was forgotten in this round.
     pub is_lost: bool,
+    /// Whether the store was restored from a backup in this round.
+    pub is_store_restored: bool,
 }
 
 /// A number that no other write, version or limit has.
