@@ -44,6 +44,7 @@ results: build bench-packages ## Measure migrations against CRIU, and update the
 	[ ! -x $(CRIU) ] || export MIGD_CRIU=$${MIGD_CRIU:-$(CRIU)}; $(RECORD) $(MIGD) bench results --minutes $(MINUTES)
 
 scenarios: build test-packages
+	@.ci/packages mariadb-server sysbench
 	$(RECORD) $(MIGD) bench downtime --scenario $(SCENARIOS) $(WITH_BASELINE) $(SCENARIO_OPTIONS)
 
 soak-migrations: build demo-packages

@@ -97,6 +97,7 @@ pub(super) enum Application {
     Synthetic(Point),
     Redis { data_mb: u32 },
     Jvm { heap_mb: u32 },
+    Mariadb { pool_mb: u32 },
     Postgresql { buffers_mb: u32, volume_mb: u32 },
 }
 
@@ -124,6 +125,7 @@ impl Workload {
             Application::Synthetic(point) => &mut point.size.resident_mb,
             Application::Redis { data_mb } => data_mb,
             Application::Jvm { heap_mb } => heap_mb,
+            Application::Mariadb { pool_mb } => pool_mb,
             Application::Postgresql { buffers_mb, volume_mb } => {
                 *volume_mb = new_volume_mb.unwrap_or(*volume_mb);
                 buffers_mb
@@ -139,6 +141,9 @@ impl fmt::Display for Workload {
             Application::Synthetic(point) => write!(f, "{point}"),
             Application::Redis { data_mb } => write!(f, "redis with {data_mb} MB under redis-benchmark"),
             Application::Jvm { heap_mb } => write!(f, "JVM with a {heap_mb} MB heap, allocating 200 MB/s"),
+            Application::Mariadb { pool_mb } => {
+                write!(f, "MariaDB with O_DIRECT under sysbench, {pool_mb} MB of buffers")
+            }
             Application::Postgresql { buffers_mb, volume_mb } => {
                 write!(f, "PostgreSQL under pgbench, {buffers_mb} MB of buffers, {volume_mb} MB of files")
             }
@@ -182,6 +187,7 @@ pub(super) fn scenarios() -> Vec<(&'static str, Workload)> {
         ("redis", paced(Application::Redis { data_mb: 1024 })),
         ("jvm-1g", gigabit(paced(Application::Jvm { heap_mb: 1024 }))),
         ("postgresql", paced(Application::Postgresql { buffers_mb: 1024, volume_mb: 5120 })),
+        ("mariadb", paced(Application::Mariadb { pool_mb: 1024 })),
     ]
 }
 

@@ -118,12 +118,17 @@ fn applies(engine: Engine, workload: Workload) -> bool {
 fn testbed(args: &Args, engine: Engine, workload: Workload) -> anyhow::Result<(Testbed, Vec<String>)> {
     let mut setup = Setup { separate_store: true, ..args.setup(engine, workload.link) };
     let mut conditions = Vec::new();
-    if matches!(workload.application, Application::Postgresql { .. }) {
+    let database_load = match workload.application {
+        Application::Postgresql { .. } => {
+            Some("pgbench runs 300 transactions/s; files that PostgreSQL never opens fill the rest of the volume")
+        }
+        Application::Mariadb { .. } => Some("sysbench runs 300 write transactions/s on a volume"),
+        _ => None,
+    };
+    if let Some(load) = database_load {
         if setup.binary.as_deref().is_none_or(has_volumes) {
             setup.disks = Disks::Separate;
-            let filler =
-                "pgbench runs 300 transactions/s; files that PostgreSQL never opens fill the rest of the volume";
-            conditions.push(format!("{filler}; only the first migration finds no earlier copy of it on the target"));
+            conditions.push(format!("{load}; only the first migration finds no earlier copy of it on the target"));
         } else {
             conditions.push("this release has no volumes, so it runs on shared disks and copies no files".to_owned());
         }

@@ -1,6 +1,7 @@
 //! Starts each kind of server with its load, and speaks its protocol.
 
 mod echo;
+mod mariadb;
 mod postgresql;
 mod redis;
 
@@ -41,6 +42,7 @@ pub(super) fn start<'testbed>(
         Application::Synthetic(point) => echo::synthetic(testbed, stack, name, point),
         Application::Jvm { heap_mb } => echo::jvm(testbed, name, heap_mb),
         Application::Redis { data_mb } => redis::start(testbed, name, data_mb),
+        Application::Mariadb { pool_mb } => mariadb::start(testbed, name, pool_mb),
         Application::Postgresql { buffers_mb, volume_mb } => postgresql::start(testbed, name, buffers_mb, volume_mb),
     }
 }
