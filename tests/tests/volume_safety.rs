@@ -178,13 +178,12 @@ fn a_source_that_dies_after_the_commit_has_a_stale_copy() {
 
 #[test]
 fn a_stale_copy_in_the_way_of_another_volume_can_be_pruned() {
-    let fixture = Fixture::new();
-    fixture.sh("B", "mkdir /srv/old");
-    start(&fixture, "old", "--node B -v /srv/old:/srv/mnt");
-    migd(&fixture, "move old A", 0);
-    fixture.sh("B", "ln -s old /srv/new");
-    start(&fixture, "new", "-v /srv/new:/srv/mnt");
-    follow(&fixture, &migd(&fixture, "move new B", 1), "as stale");
+    let fixture = Fixture::with_nodes(3);
+    start(&fixture, "old", "--node B -v /srv/db:/srv/mnt");
+    migd(&fixture, "move old C", 0);
+    fixture.sh("A", "mkdir /srv/db; touch /srv/db/file");
+    start(&fixture, "new", "-v /srv/db:/srv/mnt");
+    follow(&fixture, &migd(&fixture, "move new B", 3), "as stale");
     migd(&fixture, "move new B", 0);
     assert_eq!(["old", "new"].map(|job| files(&fixture, job)), ["file\n", "file\n"]);
 }
