@@ -190,7 +190,7 @@ fn a_stale_copy_in_the_way_of_another_volume_can_be_pruned() {
 
 #[test]
 #[ignore = "slow: restores the store"]
-fn checkpoints_that_a_backup_lacks_are_restored_with_their_data() {
+fn checkpoints_and_their_successors_outlast_an_older_backup() {
     let mut fixture = Fixture::new();
     let (backup, root) = (fixture.path("backup"), fixture.path("root"));
     fixture.sh("A", &format!("mkdir -p {root}/bin; cd {root}/bin; cp /bin/busybox .; ln -s busybox ls"));
@@ -200,7 +200,12 @@ fn checkpoints_that_a_backup_lacks_are_restored_with_their_data() {
         migd(&fixture, &format!("exec {name} busybox touch /layer /srv/mnt/file"), 0);
     };
     run("older");
+    start(&fixture, "replaced", "-v replaced:/srv/mnt");
+    migd(&fixture, &format!("checkpoint replaced -o {}", fixture.path("replaced")), 0);
     migd(&fixture, &format!("cluster backup {backup}"), 0);
+    for line in ["rm -f replaced", "run -d --name replaced -v replaced:/srv/mnt sleep infinity", "stop replaced"] {
+        migd(&fixture, line, 0);
+    }
     run("younger");
     run("unwanted");
     for name in ["older", "younger", "unwanted"] {
@@ -211,6 +216,8 @@ fn checkpoints_that_a_backup_lacks_are_restored_with_their_data() {
     fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
     fixture.rejoin("A");
     retry(&fixture, "volume prune");
+    migd(&fixture, "start replaced", 0);
+    assert_eq!(files(&fixture, "replaced"), "file\n");
     assert_says(&migd(&fixture, "image prune --all", 1), &["migd restore FILE"]);
     for name in ["older", "younger"] {
         retry(&fixture, &format!("restore {} --node B", fixture.path(name)));

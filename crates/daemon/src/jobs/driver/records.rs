@@ -98,6 +98,10 @@ impl Writer {
         if !keeps_addresses && version.intent != Intent::Run && (is_reserved || former != Some(Intent::Run)) {
             held_addresses::release(store, &job.id).await.map_err(Failure::Store)?;
         }
+        // No node sweeps a checkpointed job. A job that doesn't run would find its name taken at its next start.
+        if self.restore() != step.state.restore && self.records.claim.is_none() && write == Write::Publish {
+            evict_outdated_rivals(node, &job, JobRecord::is_in_file).await.map_err(Failure::Store)?;
+        }
         let change = match (write, self.own_claim(&node.name).cloned()) {
             (Write::Erase | Write::Bury, _) => {
                 let erase = if write == Write::Bury { self.records.bury() } else { self.records.erase() };
@@ -191,7 +195,7 @@ impl Writer {
     ) -> Result<Stored, Failure> {
         let description = &step.description;
         let running = node.jobs.get(job.id.as_str()).filter(|_| step.exit.is_none());
-        let rival = evict_outdated_rivals(node, &job).await.map_err(Failure::Store)?;
+        let rival = evict_outdated_rivals(node, &job, |_| true).await.map_err(Failure::Store)?;
         match (&running, rival) {
             (Some(run), _) => {
                 let status = run.request::<ShimStatus>(&ShimRequest::Status).await.ok();
@@ -243,11 +247,15 @@ fn definition_writes(description: &Description, restarts: bool) -> Transaction {
 
 /// Releases the claims from a backup that have the name or an address of `job`, which got them later. Returns a job
 /// whose claim to them is current.
-async fn evict_outdated_rivals(node: &Node, job: &JobRecord) -> Result<Option<JobId>, ApiError> {
+async fn evict_outdated_rivals(
+    node: &Node,
+    job: &JobRecord,
+    among: fn(&JobRecord) -> bool,
+) -> Result<Option<JobId>, ApiError> {
     let store = &*node.store;
     let (mut rivals, _) = store.cluster()?.jobs().await.map_err(|error| store.report_error(error))?;
     let shares = |other: &JobRecord| other.addresses().any(|address| job.addresses().any(|own| own == address));
-    rivals.retain(|other| other.id != job.id && (other.name == job.name || shares(other)));
+    rivals.retain(|other| among(other) && other.id != job.id && (other.name == job.name || shares(other)));
     for rival in rivals {
         let (census, records) = (Census::read(store).await?, Records::read(store, &rival.id).await?);
         let is_from_backup = records.manifest().map_or(rival.started_ms, |it| it.updated_ms) < census.restore;
