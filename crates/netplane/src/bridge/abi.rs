@@ -113,6 +113,17 @@ pub(crate) const SO_PEERPIDFD: i32 = 77;
 pub(crate) const SO_RCVPRIORITY: i32 = 82;
 pub(crate) const SO_PASSRIGHTS: i32 = 83;
 
+// linux/in.h, linux/in6.h and linux/tcp.h
+pub(crate) const IP_RECVERR_RFC4884: i32 = 26;
+pub(crate) const IP_LOCAL_PORT_RANGE: i32 = 51;
+pub(crate) const IP_PROTOCOL: i32 = 52;
+pub(crate) const IPV6_RECVERR_RFC4884: i32 = 31;
+pub(crate) const TCP_TX_DELAY: i32 = 37;
+pub(crate) const TCP_IS_MPTCP: i32 = 43;
+pub(crate) const TCP_RTO_MAX_MS: i32 = 44;
+pub(crate) const TCP_RTO_MIN_US: i32 = 45;
+pub(crate) const TCP_DELACK_MAX_US: i32 = 46;
+
 /// `ioctl` requests that are intercepted because a Unix socket would return a different value than TCP. The kernel
 /// handles interface ioctls itself, since the socket was created in the job's network namespace.
 pub(crate) const IOCTL_NOTIFIED: [i32; 2] = [SIOCOUTQNSD, SIOCOUTQ];

@@ -75,6 +75,9 @@ pub(crate) struct SocketImage {
     /// [`Socket::former_port`]
     #[serde(default)]
     former_port: u16,
+    /// [`Socket::former_peer`]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    former_peer: Option<SocketAddr>,
     /// [`Socket::path_mtu`]
     #[serde(default)]
     path_mtu: Option<u32>,
@@ -334,6 +337,7 @@ impl Bridge {
             shut_write,
             shut_read,
             former_port,
+            former_peer,
             path_mtu,
             unread,
             written,
@@ -410,6 +414,7 @@ impl Bridge {
         socket.shut_write = shut_write;
         socket.shut_read = shut_read;
         socket.former_port = former_port;
+        socket.former_peer = former_peer;
         socket.path_mtu = path_mtu;
         if shut_read && shut_write {
             self.watch_for_close(key, theirs.as_fd());
@@ -507,6 +512,7 @@ fn socket_image(
         shut_write: socket.shut_write,
         shut_read: socket.shut_read,
         former_port: socket.former_port,
+        former_peer: socket.former_peer,
         path_mtu: socket.path_mtu,
         unread: unread.bytes,
         written: written.bytes,

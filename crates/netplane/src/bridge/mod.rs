@@ -6,7 +6,8 @@
 //! program holds a kernel TCP socket (a *native socket*) instead of the pair's end.
 //!
 //! * `notify` receives and dispatches syscalls; `listen`, `connect`, `peek` and `options` emulate them.
-//! * `socket_level` handles `SOL_SOCKET` options, and `recorded` those among them that have no effect.
+//! * `socket_level` handles `SOL_SOCKET` options, and `recorded` those among them that have no effect; `inert`
+//!   handles such options of the other levels.
 //! * `abi`, `sockaddr` and `info` define the constants and structures of the socket API.
 //! * `native`, `pending_error` and `close_detection` manage native sockets.
 //! * `stream` copies data, EOF and resets between pair and stack; `zero_copy` avoids one copy for bulk data.
@@ -21,6 +22,7 @@ mod close_detection;
 mod connect;
 pub(crate) mod delegation;
 mod image;
+mod inert;
 mod info;
 mod keys;
 mod listen;
@@ -409,7 +411,8 @@ impl Bridge {
             return;
         };
         if let Some(id) = socket.id() {
-            let local = self.stack.tcp_endpoints(id).0;
+            let (local, peer) = self.stack.tcp_endpoints(id);
+            socket.former_peer = peer;
             let pmtu = self.stack.tcp_info(self.now, id).pmtu;
             socket.path_mtu = (pmtu > 0).then_some(pmtu);
             socket.kept = Some(Box::new(self.stack.tcp_options(id).clone()));

@@ -389,6 +389,10 @@ impl Bridge {
             bound = self.stack.tcp_bind(id, address, reuse);
         }
         bound.map_err(errno)?;
+        if address.is_ipv6() && !address.ip().is_unspecified() {
+            // Linux sets this option, because the socket can no longer use IPv4.
+            self.set_stack_option(key, TcpOption::V6Only(true))?;
+        }
         if let Some(socket) = self.sockets.get_mut(&key) {
             socket.bound = true;
         }

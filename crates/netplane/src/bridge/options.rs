@@ -1,21 +1,21 @@
 //! Emulation of getsockopt(2) and setsockopt(2) for TCP sockets.
 //!
-//! TCP and IP options are stored in the stack; for `SOL_SOCKET` see [`super::socket_level`]. Options that Linux accepts
-//! but that have no effect here (*inert* options) are recorded, so that they can be read back. All others fail with
-//! ENOPROTOOPT, as on a kernel built without them.
+//! TCP and IP options are stored in the stack; for `SOL_SOCKET` see [`super::socket_level`]. [`super::inert`] handles
+//! those that the stack lacks. Unknown options fail with ENOPROTOOPT, as on a kernel built without them.
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use netstack::{Congestion, TcpOption, TcpOptions};
+use netstack::{Congestion, TcpInfo, TcpOption, TcpOptions};
 
 use sys::process::seccomp::Notification;
 
+use super::inert::{self, Treatment};
 use super::notify::{Reply, int};
 use super::sockaddr::Family;
-use super::socket::{Phase, Socket};
+use super::socket::{Ended, Phase, Socket};
 use super::socket_level::{Value, text};
-use super::{Bridge, info};
+use super::{Bridge, abi, info};
 use api::sockets::SocketKey;
 
 /// `TCP_CA_NAME_MAX`
@@ -23,67 +23,27 @@ const CONGESTION_NAME_MAX: usize = 16;
 /// `MAX_TCP_KEEPIDLE` and `MAX_TCP_KEEPINTVL` in seconds, `MAX_TCP_KEEPCNT`, `MAX_TCP_SYNCNT`.
 const KEEP_SECONDS_MAX: i32 = 32_767;
 const KEEP_COUNT_MAX: i32 = 127;
+/// `MAX_TCP_WINDOW`, the largest TCP_MAXSEG that can be set, and `TCP_MSS_DEFAULT`.
+const SEGMENT_MAX: i32 = 32_767;
+const SEGMENT_DEFAULT: i32 = 536;
+/// Half of `SOCK_MIN_RCVBUF`.
+const WINDOW_CLAMP_MIN: i32 = 1152;
+/// `TCP_FIN_TIMEOUT_MAX` and `TCP_RTO_MAX`.
+const FIN_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+const RTO_MAX: Duration = Duration::from_secs(120);
+/// The bits of a traffic class that TCP manages itself.
+const ECN_MASK: u8 = 3;
+/// No default of an inert option is longer.
+const DEFAULT_BYTES_MAX: usize = 64;
 
-const IPV6_AUTOFLOWLABEL: i32 = 70;
-const IPV6_MIN_MTU: i32 = 1280;
-
-/// Options that are accepted and recorded but have no effect, by level and name. All are ints.
-const INERT: [(i32, i32); 28] = [
-    (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
-    (libc::IPPROTO_IP, libc::IP_RECVERR),
-    (libc::IPPROTO_IP, libc::IP_PKTINFO),
-    (libc::IPPROTO_IP, libc::IP_RECVTOS),
-    (libc::IPPROTO_IP, libc::IP_RECVTTL),
-    (libc::IPPROTO_IP, libc::IP_BIND_ADDRESS_NO_PORT),
-    (libc::IPPROTO_IP, libc::IP_MINTTL),
-    (libc::IPPROTO_IP, libc::IP_RECVORIGDSTADDR),
-    (libc::IPPROTO_IP, 51), // IP_LOCAL_PORT_RANGE
-    (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER),
-    // Reading it gives the path's MTU.
-    (libc::IPPROTO_IPV6, libc::IPV6_MTU),
-    (libc::IPPROTO_IPV6, libc::IPV6_RECVERR),
-    (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO),
-    (libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS),
-    (libc::IPPROTO_IPV6, libc::IPV6_RECVHOPLIMIT),
-    (libc::IPPROTO_IPV6, libc::IPV6_ADDR_PREFERENCES),
-    (libc::IPPROTO_IPV6, IPV6_AUTOFLOWLABEL),
-    (libc::IPPROTO_IPV6, libc::IPV6_MULTICAST_HOPS),
-    (libc::IPPROTO_IPV6, libc::IPV6_MULTICAST_LOOP),
-    (libc::IPPROTO_TCP, libc::TCP_THIN_LINEAR_TIMEOUTS),
-    (libc::IPPROTO_TCP, libc::TCP_THIN_DUPACK),
-    (libc::IPPROTO_TCP, libc::TCP_FASTOPEN),
-    (libc::IPPROTO_TCP, libc::TCP_FASTOPEN_CONNECT),
-    (libc::IPPROTO_TCP, 34), // TCP_FASTOPEN_NO_COOKIE
-    (libc::IPPROTO_TCP, 27), // TCP_SAVE_SYN
-    (libc::IPPROTO_TCP, 37), // TCP_TX_DELAY
-    (libc::IPPROTO_IP, libc::IP_MULTICAST_TTL),
-    (libc::IPPROTO_IP, libc::IP_MULTICAST_LOOP),
+/// Two options that Linux keeps apart and the stack doesn't, with their default. The values that a program has set are
+/// recorded among the inert options.
+type Aliases = ([(i32, i32); 2], i32);
+const ALIASES: [Aliases; 3] = [
+    ([(libc::IPPROTO_IP, libc::IP_TOS), (libc::IPPROTO_IPV6, libc::IPV6_TCLASS)], 0),
+    ([(libc::IPPROTO_IP, libc::IP_TTL), (libc::IPPROTO_IPV6, libc::IPV6_UNICAST_HOPS)], 64),
+    ([(libc::IPPROTO_IP, libc::IP_FREEBIND), (libc::IPPROTO_IP, libc::IP_TRANSPARENT)], 0),
 ];
-
-/// Linux's default value of an inert option.
-fn fresh(level: i32, name: i32) -> i32 {
-    match (level, name) {
-        (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER) => libc::IP_PMTUDISC_WANT,
-        (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER) => libc::IPV6_PMTUDISC_WANT,
-        (libc::IPPROTO_IP, libc::IP_MULTICAST_TTL | libc::IP_MULTICAST_LOOP)
-        | (libc::IPPROTO_IPV6, libc::IPV6_MULTICAST_HOPS | libc::IPV6_MULTICAST_LOOP | IPV6_AUTOFLOWLABEL) => 1,
-        // IPV6_PREFER_SRC_PUBTMP_DEFAULT, IPV6_PREFER_SRC_HOME
-        (libc::IPPROTO_IPV6, libc::IPV6_ADDR_PREFERENCES) => 0x500,
-        _ => 0,
-    }
-}
-
-/// Whether Linux accepts this value for an inert option on a TCP socket.
-fn accepts(level: i32, name: i32, value: i32) -> bool {
-    match (level, name) {
-        (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER) | (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER) => {
-            (libc::IP_PMTUDISC_DONT..=libc::IP_PMTUDISC_OMIT).contains(&value)
-        }
-        (libc::IPPROTO_IPV6, libc::IPV6_MTU) => value == 0 || value >= IPV6_MIN_MTU,
-        (libc::IPPROTO_IP, libc::IP_MULTICAST_TTL) => false,
-        _ => true,
-    }
-}
 
 impl Bridge {
     pub(super) fn call_setsockopt(&mut self, call: &Notification, key: SocketKey, end: &OwnedFd) -> Reply {
@@ -100,6 +60,8 @@ impl Bridge {
         if level == libc::IPPROTO_IPV6 && family == Family::V4 {
             return Err(libc::ENOPROTOOPT);
         }
+        let (level, name) = canonical(level, name);
+        let treatment = inert::treatment(level, name);
         match (level, name) {
             (libc::SOL_SOCKET, _) => return self.set_socket_level(call, key, end, name, length),
             (libc::IPPROTO_TCP, libc::TCP_CONGESTION) => {
@@ -113,28 +75,53 @@ impl Bridge {
             }
             // Kernel TLS is unsupported. Programs that try it fall back to TLS in user space.
             (libc::IPPROTO_TCP, libc::TCP_ULP) => return Err(libc::ENOENT),
+            _ if treatment == Some(Treatment::DefaultOnly) => {
+                let value = self.read_bytes(call, call.args[3], length.min(DEFAULT_BYTES_MAX))?;
+                return Ok(inert::set_default(family, level, name, &value).into());
+            }
             _ => {}
         }
         let value = self.read_option_int(call, level, length)?;
         match stack_option(level, name, value)? {
             Some(TcpOption::V6Only(_)) if self.is_bound(key) => return Err(libc::EINVAL),
             Some(TcpOption::WindowClamp(0)) if self.is_in_use(key) => return Err(libc::EINVAL),
+            // Setting the current window again must not stop its autotuning.
+            Some(TcpOption::WindowClamp(_)) if self.protocol_value(key, level, name) == Ok(Value::Int(value)) => {}
+            Some(TcpOption::Tos(value)) => self.set_alias(key, (level, name), value, TcpOption::Tos)?,
+            Some(TcpOption::Ttl(value)) => self.set_alias(key, (level, name), value, TcpOption::Ttl)?,
+            Some(TcpOption::FreeBind(on)) => {
+                self.set_alias(key, (level, name), on.into(), |on| TcpOption::FreeBind(on != 0))?;
+            }
             Some(option) => self.set_stack_option(key, option)?,
-            None if INERT.contains(&(level, name)) => {
-                if !accepts(level, name, value) {
-                    return Err(libc::EINVAL);
-                }
-                let socket = self.sockets.get_mut(&key).ok_or(libc::EBADF)?;
-                socket.options.inert.insert((level, name), value);
+            None if treatment.is_some() => {
+                inert::record(self.sockets.get_mut(&key).ok_or(libc::EBADF)?, level, name, value)?;
             }
             None => return Err(libc::ENOPROTOOPT),
         }
         Ok(Reply::Done(Ok(0)))
     }
 
+    /// Sets one of [`ALIASES`]. Setting it to the default leaves the other one in effect.
+    fn set_alias(
+        &mut self,
+        key: SocketKey,
+        option: (i32, i32),
+        value: u8,
+        wrap: fn(u8) -> TcpOption,
+    ) -> Result<(), i32> {
+        let (both, default) = aliases(option).ok_or(libc::ENOPROTOOPT)?;
+        let recorded = &mut self.sockets.get_mut(&key).ok_or(libc::EBADF)?.options.inert;
+        recorded.insert(option, value.into());
+        let mut values = [&option].into_iter().chain(&both).filter_map(|option| recorded.get(option));
+        let effective = values.find(|value| **value != default).and_then(|value| u8::try_from(*value).ok());
+        self.set_stack_option(key, wrap(effective.unwrap_or(value)))
+    }
+
     fn is_bound(&self, key: SocketKey) -> bool {
         // An ephemeral port is released when its connection terminates.
-        let is_free = |socket: &Socket| matches!(socket.phase, Phase::Gone { .. }) && !socket.bound;
+        let is_free = |socket: &Socket| {
+            matches!(socket.phase, Phase::Gone { ended, .. } if ended != Ended::Shut) && !socket.bound
+        };
         self.sockets.get(&key).is_some_and(|socket| !is_free(socket) && self.endpoints(socket).0.is_some())
     }
 
@@ -161,7 +148,10 @@ impl Bridge {
                 Value::Bytes(bytes) => bytes,
             };
             let room = usize::try_from(self.read_int(call, call.args[4])?).map_err(|_| libc::EINVAL)?;
-            self.write_sized(call, call.args[3], call.args[4], &bytes, room.min(bytes.len()))
+            // At level `IPPROTO_IP`, Linux returns a small int as one byte if the buffer is short.
+            let is_byte = int(call.args[1]) == libc::IPPROTO_IP && room < 4 && matches!(bytes[..], [_, 0, 0, 0]);
+            let length = room.min(if is_byte { 1 } else { bytes.len() });
+            self.write_sized(call, call.args[3], call.args[4], &bytes[..length], length)
         });
         result.into()
     }
@@ -175,7 +165,22 @@ impl Bridge {
         if level == libc::SOL_SOCKET {
             return self.get_socket_level(call, key, end, name);
         }
+        let (level, name) = canonical(level, name);
+        self.protocol_value(key, level, name)
+    }
+
+    /// The value of an IP, IPv6 or TCP option.
+    fn protocol_value(&mut self, key: SocketKey, level: i32, name: i32) -> Result<Value, i32> {
+        let socket = self.sockets.get(&key).ok_or(libc::EBADF)?;
+        let recorded = &socket.options.inert;
+        if let Some((both, default)) = aliases((level, name))
+            && both.iter().any(|option| recorded.contains_key(option))
+        {
+            return Ok(Value::Int(recorded.get(&(level, name)).copied().unwrap_or(default)));
+        }
         let needs_info = [
+            (libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP),
+            (libc::IPPROTO_IPV6, libc::IPV6_PATHMTU),
             (libc::IPPROTO_TCP, libc::TCP_INFO),
             (libc::IPPROTO_TCP, libc::TCP_MAXSEG),
             (libc::IPPROTO_IP, libc::IP_MTU),
@@ -184,10 +189,6 @@ impl Bridge {
         if let Some(id) = socket.id().filter(|_| needs_info.contains(&(level, name))) {
             self.stack.refresh(id);
         }
-        if (level, name) == (libc::IPPROTO_TCP, libc::TCP_INFO) {
-            let info = socket.id().map(|id| self.stack.tcp_info(self.now, id)).unwrap_or_default();
-            return Ok(Value::Bytes(info::encode(&info)));
-        }
         let defaults = TcpOptions::default();
         let options = match socket.id() {
             Some(id) => self.stack.tcp_options(id),
@@ -195,14 +196,18 @@ impl Bridge {
         };
         let value = match level {
             libc::IPPROTO_TCP => {
-                let mss = socket.id().map_or(0, |id| self.stack.tcp_info(self.now, id).snd_mss);
-                tcp_value(options, name, mss)
+                let info = socket.id().map(|id| self.stack.tcp_info(self.now, id)).unwrap_or_default();
+                tcp_value(&socket.phase, options, &info, name)
             }
             libc::IPPROTO_IP => match name {
                 libc::IP_TOS => Some(Value::Int(i32::from(options.tos))),
                 libc::IP_TTL => Some(Value::Int(i32::from(options.ttl))),
                 libc::IP_FREEBIND | libc::IP_TRANSPARENT => Some(Value::Int(i32::from(options.free_bind))),
-                libc::IP_OPTIONS => Some(Value::Bytes(Vec::new())),
+                // Linux returns the field that holds a raw socket's protocol and a TCP socket's port.
+                abi::IP_PROTOCOL => {
+                    let local = self.endpoints(socket).0.filter(|_| self.is_bound(key));
+                    Some(Value::Int(local.map_or(0, |local| local.port().into())))
+                }
                 libc::IP_MTU => return self.path_mtu(key).map(Value::Int),
                 _ => None,
             },
@@ -210,18 +215,16 @@ impl Bridge {
                 libc::IPV6_V6ONLY => Some(Value::Int(i32::from(options.v6only))),
                 libc::IPV6_TCLASS => Some(Value::Int(i32::from(options.tos))),
                 libc::IPV6_UNICAST_HOPS => Some(Value::Int(i32::from(options.ttl))),
+                // `struct ip6_mtuinfo`, whose address Linux leaves empty.
+                libc::IPV6_PATHMTU => {
+                    let address = [0; size_of::<libc::sockaddr_in6>()];
+                    Some(Value::Bytes([&address[..], &self.path_mtu(key)?.to_ne_bytes()].concat()))
+                }
                 libc::IPV6_MTU => return self.path_mtu(key).map(Value::Int),
                 _ => None,
             },
         };
-        value
-            .or_else(|| {
-                let inert = INERT.contains(&(level, name));
-                inert.then(|| {
-                    Value::Int(socket.options.inert.get(&(level, name)).copied().unwrap_or(fresh(level, name)))
-                })
-            })
-            .ok_or(libc::ENOPROTOOPT)
+        value.map_or_else(|| inert::get(socket, level, name).map(Value::Bytes), Ok)
     }
 
     fn path_mtu(&self, key: SocketKey) -> Result<i32, i32> {
@@ -240,23 +243,52 @@ impl Bridge {
     }
 }
 
-fn tcp_value(options: &TcpOptions, name: i32, mss: u32) -> Option<Value> {
+/// Maps the IPv6 options that are only other names of IP options to those.
+fn canonical(level: i32, name: i32) -> (i32, i32) {
+    match (level, name) {
+        (libc::IPPROTO_IPV6, libc::IPV6_FREEBIND) => (libc::IPPROTO_IP, libc::IP_FREEBIND),
+        (libc::IPPROTO_IPV6, libc::IPV6_TRANSPARENT) => (libc::IPPROTO_IP, libc::IP_TRANSPARENT),
+        other => other,
+    }
+}
+
+fn aliases(option: (i32, i32)) -> Option<Aliases> {
+    ALIASES.into_iter().find(|(both, _)| both.contains(&option))
+}
+
+/// Rounds TCP_DEFER_ACCEPT up to a retransmission of the SYN-ACK, since Linux stores their number.
+fn round_to_retransmission(defer: Duration) -> Duration {
+    let timeouts = std::iter::successors(Some(Duration::from_secs(1)), |timeout| Some(RTO_MAX.min(*timeout * 2)));
+    timeouts.take(u8::MAX.into()).fold(Duration::ZERO, |sum, timeout| if sum < defer { sum + timeout } else { sum })
+}
+
+fn tcp_value(phase: &Phase, options: &TcpOptions, info: &TcpInfo, name: i32) -> Option<Value> {
     let seconds = |duration: Duration| i32::try_from(duration.as_secs()).unwrap_or(i32::MAX);
     let number = |value: u32| i32::try_from(value).unwrap_or(i32::MAX);
     Some(match name {
         libc::TCP_NODELAY => Value::Int(i32::from(options.nodelay)),
         libc::TCP_CORK => Value::Int(i32::from(options.cork)),
         libc::TCP_QUICKACK => Value::Int(i32::from(options.quickack)),
-        libc::TCP_MAXSEG if options.max_segment != 0 && mss == 0 => Value::Int(i32::from(options.max_segment)),
-        // Linux shows TCP_MSS_DEFAULT before there is a connection.
-        libc::TCP_MAXSEG => Value::Int(if mss == 0 { 536 } else { number(mss) }),
+        libc::TCP_INFO => Value::Bytes(info::encode(info)),
+        libc::TCP_MAXSEG => Value::Int(match number(info.snd_mss) {
+            0 if options.max_segment != 0 => options.max_segment.into(),
+            0 => SEGMENT_DEFAULT,
+            mss @ ..=SEGMENT_MAX => mss,
+            // Linux limits a segment to half of the peer's window, which on loopback begins as one segment.
+            mss => mss / 2,
+        }),
         libc::TCP_KEEPIDLE => Value::Int(seconds(options.keep_idle)),
         libc::TCP_KEEPINTVL => Value::Int(seconds(options.keep_interval)),
         libc::TCP_KEEPCNT => Value::Int(i32::from(options.keep_count)),
         libc::TCP_SYNCNT => Value::Int(i32::from(options.syn_count)),
         libc::TCP_LINGER2 => Value::Int(options.linger2.map_or(-1, seconds)),
-        libc::TCP_DEFER_ACCEPT => Value::Int(seconds(options.defer_accept)),
-        libc::TCP_WINDOW_CLAMP => Value::Int(number(options.window_clamp)),
+        libc::TCP_DEFER_ACCEPT => Value::Int(seconds(round_to_retransmission(options.defer_accept))),
+        libc::TCP_WINDOW_CLAMP => Value::Int(match (options.window_clamp, phase) {
+            // Linux keeps the window of a terminated connection. The stack doesn't, so this is the initial one.
+            (0, Phase::Gone { ended, .. }) if *ended != Ended::NotConnected => u16::MAX.into(),
+            (0, _) => number(info.rcv_ssthresh),
+            (clamp, _) => number(clamp),
+        }),
         libc::TCP_USER_TIMEOUT => Value::Int(i32::try_from(options.user_timeout.as_millis()).unwrap_or(i32::MAX)),
         libc::TCP_NOTSENT_LOWAT => Value::Int(options.notsent_lowat.cast_signed()),
         libc::TCP_CONGESTION => {
@@ -264,9 +296,8 @@ fn tcp_value(options: &TcpOptions, name: i32, mss: u32) -> Option<Value> {
             name.resize(CONGESTION_NAME_MAX, 0);
             Value::Bytes(name)
         }
-        // No upper layer protocol, no saved SYN.
-        libc::TCP_ULP | libc::TCP_SAVED_SYN => Value::Bytes(Vec::new()),
-        libc::TCP_TIMESTAMP => Value::Int(0),
+        // There is no upper layer protocol, and neither CUBIC nor Reno reports any state.
+        libc::TCP_ULP | libc::TCP_CC_INFO => Value::Bytes(Vec::new()),
         _ => return None,
     })
 }
@@ -288,30 +319,34 @@ fn stack_option(level: i32, name: i32, value: i32) -> Result<Option<TcpOption>, 
         (libc::IPPROTO_TCP, libc::TCP_CORK) => TcpOption::Cork(on),
         (libc::IPPROTO_TCP, libc::TCP_QUICKACK) => TcpOption::QuickAck(on),
         (libc::IPPROTO_TCP, libc::TCP_MAXSEG) => match value {
-            0 | 88..=32_767 => TcpOption::MaxSegment(u16::try_from(value).map_err(|_| libc::EINVAL)?),
+            0 | 88..=SEGMENT_MAX => TcpOption::MaxSegment(u16::try_from(value).map_err(|_| libc::EINVAL)?),
             _ => return Err(libc::EINVAL),
         },
         (libc::IPPROTO_TCP, libc::TCP_KEEPIDLE) => TcpOption::KeepIdle(seconds(1..=KEEP_SECONDS_MAX)?),
         (libc::IPPROTO_TCP, libc::TCP_KEEPINTVL) => TcpOption::KeepInterval(seconds(1..=KEEP_SECONDS_MAX)?),
         (libc::IPPROTO_TCP, libc::TCP_KEEPCNT) => TcpOption::KeepCount(byte(1..=KEEP_COUNT_MAX)?),
         (libc::IPPROTO_TCP, libc::TCP_SYNCNT) => TcpOption::SynCount(byte(1..=KEEP_COUNT_MAX)?),
-        (libc::IPPROTO_TCP, libc::TCP_LINGER2) => {
-            TcpOption::Linger2(u64::try_from(value).ok().map(Duration::from_secs))
-        }
+        (libc::IPPROTO_TCP, libc::TCP_LINGER2) if value == 0 => TcpOption::Linger2(TcpOptions::default().linger2),
+        (libc::IPPROTO_TCP, libc::TCP_LINGER2) => TcpOption::Linger2(
+            u64::try_from(value).ok().map(|seconds| FIN_TIMEOUT_MAX.min(Duration::from_secs(seconds))),
+        ),
         (libc::IPPROTO_TCP, libc::TCP_DEFER_ACCEPT) => {
             TcpOption::DeferAccept(Duration::from_secs(u64::try_from(value).unwrap_or(0)))
         }
-        (libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP) => TcpOption::WindowClamp(unsigned?),
+        (libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP) => {
+            TcpOption::WindowClamp(if on { value.max(WINDOW_CLAMP_MIN).cast_unsigned() } else { 0 })
+        }
         (libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT) => {
             TcpOption::UserTimeout(Duration::from_millis(u64::from(unsigned?)))
         }
         (libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT) => TcpOption::NotSentLowat(value.cast_unsigned()),
-        (libc::IPPROTO_IP, libc::IP_TOS) => TcpOption::Tos((value & 0xff) as u8),
-        (libc::IPPROTO_IPV6, libc::IPV6_TCLASS) => TcpOption::Tos(if value == -1 { 0 } else { byte(0..=255)? }),
+        (libc::IPPROTO_IP, libc::IP_TOS) => TcpOption::Tos((value & 0xff) as u8 & !ECN_MASK),
+        (libc::IPPROTO_IPV6, libc::IPV6_TCLASS) => {
+            TcpOption::Tos(if value == -1 { 0 } else { byte(0..=255)? & !ECN_MASK })
+        }
         (libc::IPPROTO_IP, libc::IP_TTL) => TcpOption::Ttl(if value == -1 { 64 } else { byte(1..=255)? }),
         (libc::IPPROTO_IPV6, libc::IPV6_UNICAST_HOPS) => TcpOption::Ttl(if value == -1 { 64 } else { byte(0..=255)? }),
-        (libc::IPPROTO_IP, libc::IP_FREEBIND | libc::IP_TRANSPARENT)
-        | (libc::IPPROTO_IPV6, libc::IPV6_FREEBIND | libc::IPV6_TRANSPARENT) => TcpOption::FreeBind(on),
+        (libc::IPPROTO_IP, libc::IP_FREEBIND | libc::IP_TRANSPARENT) => TcpOption::FreeBind(on),
         (libc::IPPROTO_IPV6, libc::IPV6_V6ONLY) => TcpOption::V6Only(on),
         _ => return Ok(None),
     }))

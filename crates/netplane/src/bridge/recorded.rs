@@ -79,7 +79,7 @@ fn first_int(value: &[u8]) -> i32 {
     value.first_chunk().map_or(0, |bytes| i32::from_ne_bytes(*bytes))
 }
 
-fn errno(error: io::Error) -> i32 {
+pub(super) fn errno(error: io::Error) -> i32 {
     error.raw_os_error().unwrap_or(libc::EIO)
 }
 

@@ -62,6 +62,8 @@ pub(super) struct Socket {
     pub(super) bound: bool,
     /// The local port of a failed connection attempt, which getsockname(2) still reports.
     pub(super) former_port: u16,
+    /// The peer of a terminated connection, which SO_PEERNAME still reports.
+    pub(super) former_peer: Option<SocketAddr>,
     /// The path MTU when the connection terminated, which Linux still reports.
     pub(super) path_mtu: Option<u32>,
     /// The program called shutdown(SHUT_WR).
@@ -397,6 +399,7 @@ impl Socket {
             kept: None,
             bound: false,
             former_port: 0,
+            former_peer: None,
             path_mtu: None,
             shut_write: false,
             shut_read: false,

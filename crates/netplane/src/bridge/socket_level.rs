@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use api::sockets::SocketKey;
-use netstack::{TcpOption, TcpOptions};
+use netstack::{TcpInfo, TcpOption, TcpOptions};
 use sys::process::seccomp::Notification;
 use sys::socket::unix::{self, Timeout};
 use sys::socket::{self, interfaces};
@@ -27,6 +27,8 @@ const RECEIVE_BUFFER_MIN: i32 = 1152;
 /// Defaults of `net.ipv4.tcp_wmem` and `tcp_rmem`, which a fresh socket shows.
 const SEND_BUFFER_DEFAULT: i32 = 16_384;
 const RECEIVE_BUFFER_DEFAULT: i32 = 131_072;
+/// The default maximum of `net.ipv4.tcp_wmem`.
+const SEND_BUFFER_TUNED_MAX: i32 = 4 << 20;
 /// The bits of SO_BUF_LOCK.
 const SEND_BUFFER_LOCK: i32 = 1;
 const RECEIVE_BUFFER_LOCK: i32 = 2;
@@ -34,6 +36,7 @@ const RECEIVE_BUFFER_LOCK: i32 = 2;
 const DEVICES: [&str; 2] = ["lo", "eth0"];
 
 /// The value that getsockopt(2) returns.
+#[derive(PartialEq, Eq)]
 pub(super) enum Value {
     Int(i32),
     Bytes(Vec<u8>),
@@ -119,6 +122,7 @@ impl Bridge {
                 device.clone_into(&mut socket.options.device);
                 return done;
             }
+            abi::SO_ZEROCOPY | abi::SO_RESERVE_MEM if !on => return done,
             // A native socket would accept them, and the pair's end that replaces it can't honor them.
             abi::SO_ZEROCOPY | abi::SO_RESERVE_MEM => return Err(libc::EOPNOTSUPP),
             libc::SO_PRIORITY => {
@@ -172,9 +176,12 @@ impl Bridge {
         let socket = self.sockets.get(&key).ok_or(libc::EBADF)?;
         match name {
             libc::SO_PEERNAME => {
-                let has_peer = matches!(socket.phase, Phase::Connecting { .. } | Phase::Connected { .. });
-                let peer = self.endpoints(socket).1.filter(|_| has_peer).ok_or(libc::ENOTCONN)?;
-                let bytes = socket.family.encode(peer);
+                let peer = match socket.phase {
+                    Phase::Connecting { .. } | Phase::Connected { .. } => self.endpoints(socket).1,
+                    Phase::Gone { ended, .. } if ended != Ended::NotConnected => socket.former_peer,
+                    _ => None,
+                };
+                let bytes = socket.family.encode(peer.ok_or(libc::ENOTCONN)?);
                 // Linux rejects a buffer that is longer than the address.
                 let fits = usize::try_from(self.read_int(call, call.args[4])?).is_ok_and(|room| room <= bytes.len());
                 if fits { Ok(Value::Bytes(bytes)) } else { Err(libc::EINVAL) }
@@ -189,6 +196,10 @@ impl Bridge {
                     Some(id) => self.stack.tcp_options(id),
                     None => socket.kept.as_deref().unwrap_or(&defaults),
                 };
+                if let (libc::SO_SNDBUF, None, Phase::Connected { id, .. }) = (name, options.send_buffer, &socket.phase)
+                {
+                    return Ok(Value::Int(tuned_send_buffer(&self.stack.tcp_info(self.now, *id))));
+                }
                 socket_level_value(socket, options, name).ok_or(libc::ENOPROTOOPT)
             }
         }
@@ -309,6 +320,16 @@ fn socket_level_value(socket: &Socket, options: &TcpOptions, name: i32) -> Optio
         libc::SO_PEERCRED => Value::Bytes([0i32.to_ne_bytes(), (-1i32).to_ne_bytes(), (-1i32).to_ne_bytes()].concat()),
         _ => return None,
     })
+}
+
+/// The send buffer to which Linux tunes a connection (`tcp_sndbuf_expand`): the memory of two congestion windows.
+fn tuned_send_buffer(info: &TcpInfo) -> i32 {
+    const HEADROOM_BYTES: u64 = 640;
+    const SK_BUFF_BYTES: u64 = 256;
+    const INITIAL_WINDOW: u32 = 10;
+    let segment = (u64::from(info.snd_mss) + HEADROOM_BYTES).next_power_of_two() + SK_BUFF_BYTES;
+    let bytes = (2 * segment).saturating_mul(info.snd_cwnd.max(INITIAL_WINDOW).into());
+    i32::try_from(bytes).unwrap_or(i32::MAX).min(SEND_BUFFER_TUNED_MAX)
 }
 
 /// The index of a network interface of the job; 0 for none.

@@ -1,6 +1,7 @@
 //! The net plane with real programs, without the rest of migd: `examples/netplane.rs` runs each program in a network namespace made
 //! for the test.
 
+mod options;
 mod state_table;
 
 use std::path::{Path, PathBuf};

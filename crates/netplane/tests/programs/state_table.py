@@ -602,4 +602,5 @@ def main(words):
         watcher.close()
 
 
-main(sys.argv[1:])
+if __name__ == "__main__":
+    main(sys.argv[1:])
