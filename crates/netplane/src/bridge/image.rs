@@ -373,6 +373,7 @@ impl Bridge {
             PhaseImage::Idle { id } => Phase::Idle { id, end: End::new(ours) },
             PhaseImage::Listening { id, returned } => {
                 fill_up(theirs.as_fd());
+                self.list_soon(key);
                 let listener = Listening { returned: returned.into(), ..Listening::default() };
                 Phase::Listening { id, end: End::new(ours), listener }
             }
@@ -547,7 +548,7 @@ fn phase_image(phase: &Phase, error_pending: bool) -> PhaseImage {
         Phase::Idle { id, end: _ } => PhaseImage::Idle { id: *id },
         Phase::Listening { id, end: _, listener } => {
             // `signalled` isn't saved: the thaw derives it from the length of the accept queue.
-            let Listening { signalled: _, waiters: _, returned } = listener;
+            let Listening { signalled: _, waiters: _, returned, stand_in: _ } = listener;
             PhaseImage::Listening { id: *id, returned: returned.iter().copied().collect() }
         }
         Phase::Connecting { id, end: _, connecting } => {

@@ -67,6 +67,9 @@ impl Bridge {
                 if self.is_native(key, program_end) {
                     self.listen_natively(key, program_end.as_fd());
                 }
+                if self.list(key) {
+                    self.list_soon(key);
+                }
                 Ok(())
             }
             Phase::Listening { id, .. } => self.stack.tcp_listen(self.now, *id, backlog).map_err(errno),

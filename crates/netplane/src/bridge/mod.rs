@@ -9,7 +9,7 @@
 //! * `socket_level` handles `SOL_SOCKET` options, and `recorded` those among them that have no effect; `inert`
 //!   handles such options of the other levels.
 //! * `abi`, `sockaddr` and `info` define the constants and structures of the socket API.
-//! * `native`, `pending_error` and `close_detection` manage native sockets.
+//! * `native`, `pending_error` and `close_detection` manage native sockets; `listing` shows listeners in ss(8).
 //! * `stream` copies data, EOF and resets between pair and stack; `zero_copy` avoids one copy for bulk data.
 //! * `socket` is the state of one socket; `processes` and `keys` locate sockets among the job's fds.
 //! * `packet_sockets` tracks whether the job has packet or raw sockets.
@@ -26,6 +26,7 @@ mod inert;
 mod info;
 mod keys;
 mod listen;
+mod listing;
 mod native;
 mod notify;
 mod options;
@@ -144,6 +145,8 @@ pub(super) struct Bridge {
     processes: Processes,
     /// `None` if closes can't be detected (no /proc). Programs then get the pair's end immediately.
     natives: Option<Natives>,
+    /// The listeners whose entry in the kernel's table can change without an event: see [`listing`].
+    unsettled_listeners: FxHashSet<SocketKey>,
     /// Tracks whether the stack's packets must be mirrored to the job's packet sockets.
     pub(super) packet_sockets: PacketSocketTracker,
     /// Images of the sockets that were sent to the target during pre-copy.
@@ -180,6 +183,7 @@ impl Bridge {
             pending_peeks: Vec::new(),
             processes: Processes::new(init_pid),
             natives: natives.ok(),
+            unsettled_listeners: FxHashSet::default(),
             packet_sockets: PacketSocketTracker::default(),
             precopied: FxHashMap::default(),
             refused_async_io: None,
@@ -399,6 +403,8 @@ impl Bridge {
             for &connection in &listener.returned {
                 self.stack.tcp_abort(self.now, connection);
             }
+            // Another listener may have the same address.
+            self.sweep_soon();
         }
         if let Some(id) = socket.id() {
             self.stack.tcp_close(self.now, id);

@@ -18,7 +18,6 @@
 //!   unconnected socket, it is probably testing for a connection, and gets a native socket.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
@@ -31,12 +30,13 @@ use sys::process::seccomp::Notification;
 use sys::socket::unix;
 use sys::{fd, socket};
 
-use super::Bridge;
 use super::close_detection::{CLOSE_TOKEN, CloseDetector, SWEEP_INTERVAL_MAX, SWEEP_INTERVAL_MIN};
+use super::connect::reachable;
 use super::notify::{int, resource_errno};
 use super::pending_error::inject_error;
-use super::sockaddr::Family;
+use super::sockaddr::{Family, Given, Purpose};
 use super::socket::{Ended, Native, Phase, Socket};
+use super::{Bridge, listing};
 
 /// Used in place of a notification ID in a deadline, to mean: wake the processes that hold the native listener.
 pub(super) const WAKE_NATIVE: u64 = 0;
@@ -142,7 +142,7 @@ impl Bridge {
             pair_end,
             replaced,
             seen_at: None,
-            port: 0,
+            address: family.wildcard(),
             wake_connection: None,
             due: None,
             wake_delay: WAKE_DELAY,
@@ -223,6 +223,9 @@ impl Bridge {
         } else {
             self.forget_native(key);
         }
+        if listens {
+            self.list_replaced(key);
+        }
         Ok(pair_end)
     }
 
@@ -286,16 +289,21 @@ impl Bridge {
 
     /// If the socket listens, makes its native socket `end` listen as well.
     pub(super) fn listen_natively(&mut self, key: SocketKey, end: BorrowedFd<'_>) {
-        let Some(Socket { phase: Phase::Listening { .. }, native: Some(native), .. }) = self.sockets.get_mut(&key)
+        let listing = self.listing(key);
+        let Some(Socket { phase: Phase::Listening { listener, .. }, native: Some(native), family, .. }) =
+            self.sockets.get_mut(&key)
         else {
             return;
         };
-        // The kernel chooses a port, which matters only within the namespace.
-        let port = socket::listen(end, BACKLOG).and_then(|()| socket::local_address(end));
-        match port.as_deref() {
-            Ok([_, _, high, low, ..]) => native.port = u16::from_be_bytes([*high, *low]),
+        listener.stand_in = None;
+        // If the address is taken, the kernel chooses a port.
+        drop(listing.map(|listing| listing.bind(end)));
+        let address = socket::listen(end, BACKLOG).and_then(|()| socket::local_address(end));
+        match address.map(|address| family.decode(&address, Purpose::Bind)) {
+            Ok(Ok(Given::Address(address))) => native.address = address,
             other => tracing::warn!(?other, %key, "can't listen on a native socket"),
         }
+        self.list_soon(key);
     }
 
     /// Makes a native socket stop listening, which wakes its pollers.
@@ -397,6 +405,7 @@ impl Bridge {
     pub(super) fn sweep_if_due(&mut self) {
         let Some(pause) = self.natives.as_mut().and_then(|natives| natives.closes.take_due(self.now)) else { return };
         self.sweep();
+        self.list_listeners();
         let Some(natives) = &mut self.natives else { return };
         // With a home-routed stack, SYNs arrive on the home node and can't trigger a sweep here.
         let sees_syns = self.stack.as_remote().is_none();
@@ -404,6 +413,9 @@ impl Bridge {
             |socket: &Socket| !sees_syns || matches!(socket.phase, Phase::Connecting { .. } | Phase::Connected { .. });
         if natives.by_key.values().filter_map(|key| self.sockets.get(key)).any(is_awaited) {
             natives.closes.sweep_within(self.now, (pause * 2).min(SWEEP_INTERVAL_MAX));
+        } else if !self.unsettled_listeners.is_empty() {
+            // The interval has no limit, so that an idle job stays idle.
+            natives.closes.sweep_within(self.now, pause * 2);
         }
     }
 
@@ -443,6 +455,9 @@ impl Bridge {
         if is_closed {
             return self.close(key);
         }
+        if self.unsettled_listeners.contains(&key) {
+            self.sweep_soon();
+        }
         // Check for a hang-up now: its epoll event would arrive too late for the call that triggered the sweep.
         let end = self.sockets.get(&key).and_then(Socket::end);
         if end.is_some_and(|end| fd::readiness(end.fd.as_fd(), 0).is_ok_and(|ready| ready & libc::POLLHUP != 0)) {
@@ -479,13 +494,10 @@ impl Native {
     /// Connects to the native listener to make it readable. Closing the listener resets this connection, which `epoll`
     /// reports.
     fn make_readable(&mut self, family: Family, epoll: &Epoll) {
-        let loopback = match family {
-            Family::V4 => IpAddr::V4(Ipv4Addr::LOCALHOST),
-            Family::V6 => IpAddr::V6(Ipv6Addr::LOCALHOST),
-        };
-        let address = family.encode(SocketAddr::new(loopback, self.port));
+        let address = family.encode(reachable(self.address));
         let call = || {
             let wake_connection = socket::socket(family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)?;
+            listing::admit(wake_connection.as_fd(), family)?;
             // l_onoff = 1, l_linger = 0: close sends a reset and leaves no TIME-WAIT.
             socket::set_option(wake_connection.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &[1, 0, 0, 0, 0, 0, 0, 0])?;
             match socket::connect(wake_connection.as_fd(), &address) {

@@ -30,8 +30,8 @@ pub(super) struct Native {
     pub(super) replaced: bool,
     /// The (PID, fd) at which the native socket was last seen. May be stale.
     pub(super) seen_at: Option<(i32, RawFd)>,
-    /// The loopback port on which the native socket listens.
-    pub(super) port: u16,
+    /// The address on which the native socket listens.
+    pub(super) address: SocketAddr,
     /// The loopback connection that makes the native listener readable.
     pub(super) wake_connection: Option<OwnedFd>,
     /// When the processes that hold the native listener are woken next.
@@ -314,6 +314,8 @@ pub(super) struct Listening {
     pub(super) waiters: VecDeque<Waiter>,
     /// Connections that were dequeued for an accept that then failed or was cancelled. The next accept gets them first.
     pub(super) returned: VecDeque<SocketId>,
+    /// See [`super::listing`].
+    pub(super) stand_in: Option<OwnedFd>,
 }
 
 #[derive(Default)]

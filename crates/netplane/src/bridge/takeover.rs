@@ -76,6 +76,8 @@ impl Bridge {
             TakeoverStep::End => {
                 self.close_probes();
                 self.takeover = None;
+                // The surviving version's listeners are listed once the other's are closed.
+                self.sweep_soon();
                 self.stack.as_here().into_iter().for_each(|stack| stack.end_takeover(self.now));
             }
         }

@@ -1,0 +1,38 @@
+//! A job observes the same surroundings as a plain process, also after a migration.
+
+use tests::Fixture;
+use tests::python::Python;
+use tests::wait::eventually;
+
+#[test]
+fn ss_shows_listeners_until_they_are_closed() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "server", &[]);
+    let expect_listed = |job: &mut Python, expected: &str| {
+        eventually(|| {
+            let found = job.run("' '.join(sorted(line.split()[3] for line in os.popen('ss -Hltn')))");
+            if found == expected { Ok(()) } else { Err(found) }
+        });
+    };
+    job.run(
+        "import select
+own = socket.gethostbyname(socket.gethostname())
+def serve(listener, host):
+    with socket.create_connection((host, listener.getsockname()[1])):
+        assert select.select([listener], [], [], 60)[0]
+        listener.accept()
+local, public = socket.create_server(('127.0.0.1', 81)), socket.create_server((own, 82))
+dual = socket.create_server(('::', 83), family=socket.AF_INET6, dualstack_ipv6=True)
+six = socket.create_server(('::', 84), family=socket.AF_INET6)",
+    );
+    let all = format!("*:83 0.0.0.0:7200 {}:82 127.0.0.1:81 [::]:84", job.run("own"));
+    expect_listed(&mut job, &all);
+    job.run("serve(local, '127.0.0.1')");
+    expect_listed(&mut job, &all);
+    fixture.move_job("server", "A", "B");
+    expect_listed(&mut job, &all);
+    job.run("serve(public, own); serve(dual, own)");
+    expect_listed(&mut job, &all);
+    job.run("for listener in local, public, dual, six: listener.close()");
+    expect_listed(&mut job, "0.0.0.0:7200");
+}
