@@ -3,7 +3,8 @@
 //! Replying to a SYN costs several times as much as reading it, even with stateless cookies. In a flood the replies
 //! would saturate the net thread, and packets of established connections would be lost in the device's full queue. So
 //! only a limited rate of SYNs reaches the stack. A real client retransmits a dropped SYN, and retransmitted SYNs have
-//! priority, because forged ones come only once.
+//! priority, because forged ones come only once. A SYN whose handshake completes was not forged, and is refunded, so real
+//! clients may connect at any rate.
 //!
 //! The first drop also signals the flood. [`super::flood`] then drops most of it in the kernel, and admits fewer SYNs
 //! than this limiter does.
@@ -14,12 +15,13 @@ use std::time::Duration;
 
 use netstack::Instant;
 
-/// SYNs admitted per second, more than a job can accept.
+/// SYNs admitted per second, in addition to the refunded ones.
 const RATE_PER_S: u64 = 20_000;
 /// SYNs admitted per second during a flood.
 const FLOOD_PER_S: u64 = 8_000;
-/// Capacity of the token bucket.
-const BURST: u64 = 2_000;
+/// Capacity of the token bucket. After a pause, the queues of the source's and the target's TUN device can each hold
+/// 5,000 SYNs, which are all read before the first of their handshakes completes.
+const BURST: u64 = 12_000;
 /// The part of [`BURST`] that is reserved for retransmitted SYNs.
 const RESERVED: u64 = 500;
 /// A dropped SYN is remembered for at least this long, and at most twice as long. A client sends its second SYN after a
@@ -64,6 +66,11 @@ impl SynLimiter {
             tracing::warn!(count = self.dropped, "dropping SYNs: their rate exceeds {RATE_PER_S} per second");
         }
         false
+    }
+
+    /// Returns the token of a SYN whose handshake has completed.
+    pub(crate) fn refund(&mut self) {
+        self.tokens = BURST.min(self.tokens + 1);
     }
 
     fn fill(&mut self, now: Instant) {
@@ -205,6 +212,19 @@ mod tests {
     }
 
     #[test]
+    fn clients_that_complete_their_handshakes_are_no_flood() {
+        const QUEUED: u32 = 10_000;
+        let now = Instant::from_millis(1000);
+        let mut syn_limiter = SynLimiter::new(now);
+        for client in 0..10 * QUEUED {
+            assert!(syn_limiter.admits(&segment(client, SYN), || now), "client {client}");
+            if client >= QUEUED {
+                syn_limiter.refund();
+            }
+        }
+    }
+
+    #[test]
     fn a_flood_is_limited_and_retransmitted_syns_pass() {
         let start = Instant::from_millis(1000);
         let mut syn_limiter = SynLimiter::new(start);
@@ -214,6 +234,11 @@ mod tests {
             let now = start + Duration::from_micros(5) * count;
             let forged = if count % 2 == 0 { segment(count, SYN) } else { segment6(u128::from(count) << 64, SYN) };
             admitted += u64::from(syn_limiter.admits(&forged, || now));
+            if syn_limiter.dropped == 0 {
+                // Until the flood is detected, the bucket refills at the normal rate, a tenth of the flood's.
+                assert!(u64::from(count) <= (BURST - RESERVED) * 10 / 9);
+                admitted = 0;
+            }
             if count == 300_000 {
                 assert!(!syn_limiter.admits(&segment(u32::MAX, SYN), || now), "a first SYN is dropped");
             }
@@ -221,7 +246,7 @@ mod tests {
                 assert!(syn_limiter.admits(&segment(u32::MAX, SYN), || now), "the same a second later");
             }
         }
-        assert!((3 * FLOOD_PER_S / 2..BURST + 3 * FLOOD_PER_S + 100).contains(&admitted), "{admitted}");
+        assert!((3 * FLOOD_PER_S / 2..3 * FLOOD_PER_S + 100).contains(&admitted), "{admitted}");
         // After a quiet period, a burst below the limit is admitted in full.
         let later = start + Duration::from_secs(60);
         assert!((0..1000).all(|count| syn_limiter.admits(&segment(count, SYN), || later)));

@@ -46,6 +46,7 @@ impl Pump {
             packet_steering,
             cpu_pinning,
             syn_limiter,
+            flood_filter,
             is_flooded,
             clock,
             ..
@@ -73,7 +74,13 @@ impl Pump {
         if is_syn(data) {
             bridge.sweep_for_syn();
         }
+        let connections = |bridge: &mut Bridge| bridge.stack.as_here().map(|stack| stack.connection_count());
+        let before = connections(bridge);
         let handled = bridge.handle_packet(packet, zero_copy);
+        if connections(bridge) > before {
+            syn_limiter.refund();
+            flood_filter.refund();
+        }
         if is_bulk && bridge.has_several_zero_copy_sockets() {
             packet_steering.note_bulk();
         }

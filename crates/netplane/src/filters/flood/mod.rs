@@ -10,7 +10,7 @@
 //! | not TCP, or a fragment | always |
 //! | known flow: it has a socket, or the stack recently sent it something other than a reset | always |
 //! | a retransmitted SYN | at [`Limits::again`] |
-//! | any other SYN | at [`Limits::new`] |
+//! | any other SYN | at [`Limits::new`], plus one for each completed handshake |
 //! | anything else (ACKs, data and resets of connections that never existed) | at [`Limits::stray`] |
 //!
 //! A real client thus connects with its second SYN, which forged SYNs lack, and the peer of a closed connection
@@ -29,7 +29,7 @@ use netstack::Instant;
 use sys::net::ebpf::{Arithmetic, Assembler, Condition, Jump, Register, SharedWords, Size};
 use sys::net::tun::Tun;
 
-use self::Arithmetic::{Add, And, Or, Set, ShiftLeft, ShiftRight, Subtract};
+use self::Arithmetic::{Add, And, Or, Set, ShiftLeft, ShiftRight, Subtract, Xor};
 use self::Condition::{AnyBit, AtLeast, Equal, Greater};
 use self::Register::{R0, R1, R2, R3, R7, R8, R9};
 use super::flow_hash::{flow_hash, hash_packet};
@@ -58,9 +58,12 @@ struct Limits {
 /// New and retransmitted SYNs together stay below what `SynLimiter` admits.
 const LIMITS: Limits = Limits { new: 1_000_000_000 / 3_500, again: 250_000, stray: 1_000_000, burst: 50_000_000 };
 
-/// Bits in a map of known flows, and in a map of SYNs. A million SYNs a second fill a quarter of their map.
+/// Bits in a map of known flows, and in a map of SYNs. A million SYNs a second fill a fifth of their map.
 const FLOW_BITS: usize = 1 << 22;
-const SYN_BITS: usize = 1 << 23;
+const SYN_BITS: usize = 1 << 25;
+/// A SYN sets three more bits of its word, which these parts of its hash select (a blocked Bloom filter). With one bit,
+/// forged SYNs that look retransmitted would exhaust [`Limits::again`].
+const SYN_BIT_SHIFTS: [i32; 3] = [25, 31, 37];
 
 // Word offsets in the memory shared with the program. The two bitmaps of a kind are interleaved word by word.
 const SYN_GENERATION: usize = 0;
@@ -162,6 +165,14 @@ impl FloodFilter {
         self.resets.1 > RESETS_MAX && self.attached.is_none() && !self.refused
     }
 
+    /// Admits one more SYN, because a handshake has completed. Otherwise real clients could keep the filter attached.
+    pub(crate) fn refund(&self) {
+        if let Some(attached) = &self.attached {
+            let due = &attached.shared.words()[LIMITERS + LIMITER_WORDS * NEW];
+            due.store(due.load(Ordering::Relaxed).saturating_sub(self.limits.new), Ordering::Relaxed);
+        }
+    }
+
     /// When [`FloodFilter::rotate`] is due.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.attached.as_ref().map(|attached| attached.rotate_at)
@@ -259,8 +270,8 @@ fn segment(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
 /// if ((tcp_flags & (SYN | RST | ACK)) != SYN)
 ///     return limit(STRAY);
 /// hash >>= 20;
-/// bool seen = test_bit(hash, syns[0]) || test_bit(hash, syns[1]);
-/// set_bit(hash, syns[generation]);
+/// bool seen = test_bits(hash, syns[0]) || test_bits(hash, syns[1]);
+/// set_bits(hash, syns[generation]);
 /// return limit(seen ? AGAIN : NEW);
 /// ```
 fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
@@ -282,20 +293,34 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     // Use different bits of the hash than the flow bitmaps do.
     code.apply(ShiftRight, R7, 20);
     locate_bit(&mut code, shared, SYNS, SYN_BITS);
-    code.load(R2, R1, 0);
-    code.load(R3, R1, 1);
-    code.apply(Or, R2, R3);
-    // Set the bit in the current map.
+    for shift in SYN_BIT_SHIFTS {
+        code.apply(Set, R2, R7);
+        code.apply(ShiftRight, R2, shift);
+        code.apply(And, R2, 63);
+        code.apply(Set, R3, 1);
+        code.apply(ShiftLeft, R3, R2);
+        code.apply(Or, R0, R3);
+    }
+    // R2 and R8 share a bit with R0 if their map lacks it.
+    for (register, map) in [(R2, 0), (R8, 1)] {
+        code.load(register, R1, map);
+        code.apply(Xor, register, R0);
+    }
+    // Set the bits in the current map.
     code.address(R3, shared, SYN_GENERATION);
     code.load(R3, R3, 0);
     code.apply(And, R3, 1);
     code.apply(ShiftLeft, R3, 3);
     code.apply(Add, R1, R3);
     code.or_to(R1, 0, R0);
-    let again = code.jump_if(AnyBit, R2, R0);
-    let new = limit(&mut code, shared, NEW, limits.new, limits.burst);
-    code.patch_jumps([again]);
+    let not_in_first = code.jump_if(AnyBit, R2, R0);
+    let in_first = code.jump();
+    code.patch_jumps([not_in_first]);
+    let in_neither = code.jump_if(AnyBit, R8, R0);
+    code.patch_jumps([in_first]);
     let again = limit(&mut code, shared, AGAIN, limits.again, limits.burst);
+    code.patch_jumps([in_neither]);
+    let new = limit(&mut code, shared, NEW, limits.new, limits.burst);
 
     code.patch_jumps(pass);
     code.patch_jumps([stray, new, again]);
@@ -306,7 +331,7 @@ fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
 /// Emits code that sets `R0` to the hash's bit mask, and `R1` to the address of its word in the first of the two
 /// bitmaps at `start`. Each bitmap has `bits` bits.
 fn locate_bit(code: &mut Assembler, shared: &SharedWords, start: usize, bits: usize) {
-    // At most 2^23.
+    // At most 2^25.
     let word_mask = (bits / 64 - 1) as i32;
     code.apply(Set, R2, R7);
     code.apply(ShiftRight, R2, 6);

@@ -249,3 +249,19 @@ fn many_resets_are_a_flood() {
         assert!(!flood_filter.note_sent(now + RESET_WINDOW + RESET_WINDOW, &packet(own(false), peer(1, false), ACK)));
     }
 }
+
+#[test]
+fn handshakes_are_refunded_and_first_syns_do_not_pass_for_retransmissions() {
+    let device = Device::new("refund");
+    let now = Instant::from_millis(1000);
+    let mut flood_filter = FloodFilter::new(19, now, &device.tun);
+    flood_filter.limits = Limits { again: 0, ..ONCE };
+    flood_filter.begin(now, &device.tun, no_flows());
+    let syn = |index| device.passes(&packet(peer(index, false), own(false), SYN_FLAG));
+    for index in 0..100 {
+        assert!(syn(index));
+        flood_filter.refund();
+    }
+    let passed = (100..60_000).filter(|&index| syn(index)).count();
+    assert!((1..10).contains(&passed), "{passed}");
+}
