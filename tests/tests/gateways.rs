@@ -191,6 +191,25 @@ fn outgoing_and_published_connections_survive_migrations() {
 }
 
 #[test]
+fn a_host_behind_a_node_is_both_a_client_and_a_translated_server() {
+    let fixture = lab(Network::Routed, 2, 1, 1);
+    let [host, router] = [[10, 244, 0, 2], [10, 244, 0, 1]].map(IpAddr::from);
+    let link =
+        format!("ip link del eth0 && ip link add eth0 up type veth peer name pod0 netns {}", fixture.daemon("A"));
+    fixture.sh("client1", &format!("{link} && ip addr add {host}/24 dev eth0 && ip route add default via {router}"));
+    fixture.sh("A", &format!("ip addr add {router}/24 dev pod0 && ip link set pod0 up"));
+    fixture.sh("B", &format!("ip route add {host} via {}", addresses(&fixture, "A")[0]));
+    let outside = Outside::listen(&fixture, "client1", host);
+    let server = run_server(&fixture, "web", &[], &[host]);
+    let (call, before) = (outside.accept(), connect(&fixture, "client1", server).unwrap());
+    assert_eq!(call.stream.peer_addr().unwrap().ip(), router);
+    fixture.move_job("web", "A", "B");
+    call.check(1);
+    exchange(&before, 2);
+    exchange(&connect(&fixture, "client1", server).unwrap(), 3);
+}
+
+#[test]
 fn gateways_are_reached_through_the_tunnel_which_admits_only_nodes() {
     // A and client1 are in one subnet, B and client2 in the other.
     let fixture = lab(Network::Lan, 2, 2, 2);

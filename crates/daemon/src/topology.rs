@@ -83,6 +83,8 @@ pub struct NodeLinks {
     pub has_hook: bool,
     /// Why the last run of that hook failed.
     pub hook_failure: Option<String>,
+    /// Whether the node's release marks the packets for other nodes' gateways.
+    pub marks_packets: bool,
 }
 
 /// A claim to the entry node's role. The greatest claim is valid.

@@ -273,6 +273,12 @@ fn decrement_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Head
     code.apply(Set, R4, R3);
     code.apply(Subtract, R4, 1);
     code.store_memory(width, R10, FRAME, R4);
+    store_hop_limit(code, header, start);
+}
+
+/// Emits code that stores the TTL or hop limit in `FRAME`. For IPv4, `R3` and `R4` hold its old and new 16-bit word.
+fn store_hop_limit(code: &mut Assembler, header: &Header, start: i32) {
+    let at = start + header.hop_limit;
     if header.family == libc::AF_INET {
         code.apply(Set, R1, R6);
         code.apply(Set, R2, start + 10);
@@ -281,6 +287,15 @@ fn decrement_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Head
     }
     // For IPv4, `skb->csum` needs no update: the change of the header checksum cancels that of the TTL.
     store(code, at, FRAME, 1, if header.family == libc::AF_INET { 0 } else { BPF_F_RECOMPUTE_CSUM });
+}
+
+/// Emits code that sets the TTL or hop limit. Jumps to `next` on failure.
+pub(crate) fn set_hop_limit(code: &mut Assembler, next: &mut Vec<Jump>, header: &Header, start: i32, value: i32) {
+    copy(code, next, start + header.hop_limit, FRAME, 2);
+    code.load_memory(Width::Half, R3, R10, FRAME);
+    code.store_memory(Width::Byte, R10, FRAME, value);
+    code.load_memory(Width::Half, R4, R10, FRAME);
+    store_hop_limit(code, header, start);
 }
 
 /// Emits `bpf_skb_store_bytes`, which copies bytes from the stack into the packet.

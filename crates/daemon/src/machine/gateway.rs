@@ -22,6 +22,8 @@ pub struct GatewayNeeds {
     pub routed: Vec<IpNet>,
     /// The gateways of nodes that have not responded for a while.
     pub down: Vec<GatewayId>,
+    /// See [`GatewaySpec::peers_mark`].
+    pub peers_mark: Option<bool>,
 }
 
 /// The state of this node's gateway.

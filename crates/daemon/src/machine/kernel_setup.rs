@@ -248,6 +248,7 @@ impl NodeNetwork {
         spec.cluster_links = ingress_links.iter().map(|link| link.index).collect();
         spec.captures = state.firewall == Firewall::Bypass;
         spec.translates = wanted.translates && spec.captures;
+        spec.peers_mark = wanted.peers_mark;
         (spec.peers, spec.ports) = (needs.peers.clone(), wanted.ports.clone());
         let paths = Paths::read(&mut netlink, &spec.jobs)?;
         if spec.captures && (wanted.is_used || state.before.gateway.is_some()) {

@@ -45,6 +45,7 @@ pub fn own_links(node: &NetworkContext) -> NodeLinks {
         is_routed: paths.is_routed(),
         has_hook: node.options().entry_hook.is_some() && node.reach() != Reach::Routed,
         hook_failure: paths.hook_failure(),
+        marks_packets: true,
     }
 }
 

@@ -62,6 +62,9 @@ pub struct GatewaySpec {
     /// Whether packets are redirected to the gateway ahead of the node's firewall. Otherwise the gateway is idle, and
     /// only lets the node's jobs reach those of other nodes.
     pub captures: bool,
+    /// Whether all other nodes mark their packets for this gateway; `None` if that is unknown. Otherwise the gateway
+    /// takes every packet that a job sends through this node, including replies to clients behind it.
+    pub peers_mark: Option<bool>,
 }
 
 /// The part of a gateway's state that a later daemon needs.
@@ -70,6 +73,9 @@ pub struct GatewayRecord {
     keeper: u32,
     /// Whether it has ever translated outgoing connections. They continue after translation is turned off.
     has_translated: bool,
+    /// The last known [`GatewaySpec::peers_mark`].
+    #[serde(default)]
+    peers_mark: bool,
 }
 
 /// Configures a node's gateway, and remembers the result so that an unchanged configuration costs little.
@@ -104,6 +110,7 @@ impl Gateway {
         let mut netlink = Netlink::open()?;
         let (device, record) = self.ensure_namespace(&mut netlink, record)?;
         record.has_translated |= spec.translates;
+        record.peers_mark = spec.peers_mark.unwrap_or(record.peers_mark);
         let networks = |prefixes: &[IpNet]| prefixes.iter().map(|net| (net.network(), net.prefix_len())).collect();
         let addresses = |(node, _): &(NodeAddress, bool)| [vec![node.peer.ip()], node.hops.clone()].concat();
         let egress = |(net, egress): &(IpNet, Option<_>)| Some(((net.network(), net.prefix_len()), (*egress)?));
@@ -127,6 +134,7 @@ impl Gateway {
             local,
             ports: spec.ports.iter().map(|port| (port.to.is_ipv4(), port.protocol, port.port)).collect(),
             translates: rules.translates,
+            requires_mark: record.peers_mark,
         };
         if self.rules.as_ref() != Some(&rules) {
             let namespace =
@@ -152,7 +160,7 @@ impl Gateway {
             (found, _) => {
                 found.map_or(Ok(()), |link| netlink.delete_link(link.index))?;
                 let keeper = namespace::create(netlink, self.id)?;
-                (netlink.link(DEVICE)?, GatewayRecord { keeper, has_translated: false })
+                (netlink.link(DEVICE)?, GatewayRecord { keeper, has_translated: false, peers_mark: true })
             }
         };
         let record = record.insert(current);

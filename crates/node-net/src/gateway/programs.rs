@@ -12,12 +12,17 @@ use sys::net::netlink::Network;
 
 use crate::emit::{
     ETH_HLEN, FRAME, Header, IPPROTO_ICMPV6, IPPROTO_TCP, NEIGH, PACKET_HOST, TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC,
-    V4, V6, add_ethernet_header, copy, forward, jump_if_in, put_bytes, redirect, redirect_to_neighbour, stack_address,
-    store,
+    V4, V6, add_ethernet_header, copy, forward, jump_if_in, put_bytes, redirect, redirect_to_neighbour, set_hop_limit,
+    stack_address, store,
 };
 
 /// The source ports of translated connections. They are above the kernel's default range of ephemeral ports.
 pub const TRANSLATED_PORTS: RangeInclusive<u16> = 61000..=65535;
+
+/// The hop limit that marks a packet on a link as meant for the receiver's gateway, unlike a reply to a client that the
+/// network routes through that node. Switches may filter MAC addresses and rewrite tags or the DSCP, but keep this field.
+/// No system has this default, and it is above the usual 64, so the packet still reaches its peer.
+const GATEWAY_HOP_LIMIT: i32 = 77;
 
 const IPPROTO_ICMP: i32 = 1;
 const IPPROTO_UDP: i32 = 17;
@@ -49,6 +54,8 @@ pub(super) struct Capture {
     pub(super) ports: Vec<(bool, u8, u16)>,
     /// Whether the gateway may have outgoing connections.
     pub(super) translates: bool,
+    /// Whether all other nodes mark their packets with [`GATEWAY_HOP_LIMIT`].
+    pub(super) requires_mark: bool,
 }
 
 /// The jumps to the three outcomes of [`Capture::program`].
@@ -69,7 +76,7 @@ impl Capture {
     ///     return bpf_redirect(device, 0);
     /// if (is_own(daddr))
     ///     return to_node(skb);
-    /// if (role == Cluster && is_job(saddr) && (daddr == id.address || (translates && is_outside(daddr))))
+    /// if (role == Cluster && is_job(saddr) && (daddr == id.address || (translates && is_outside(daddr) && is_marked(skb))))
     ///     return bpf_redirect(device, 0);
     /// return TC_ACT_UNSPEC;
     /// ```
@@ -133,6 +140,10 @@ impl Capture {
         to.take.extend(jump_if_in(code, &[host(self.id.address(v4))], v4, start + header.destination));
         if self.translates {
             to.next.extend(jump_if_in(code, &[&self.jobs[..], &self.local].concat(), v4, start + header.destination));
+            if self.requires_mark {
+                code.load_packet(Size::Byte, None, start + header.hop_limit);
+                to.next.push(code.jump_if(NotEqual, R0, GATEWAY_HOP_LIMIT));
+            }
             to.take.push(code.jump());
         } else {
             to.next.push(code.jump());
@@ -274,6 +285,7 @@ pub(super) enum Hop {
 /// ```c
 /// if (skb->ingress_ifindex || eth.dst == own.mac)
 ///     return TC_ACT_OK;
+/// ttl = GATEWAY_HOP_LIMIT;
 /// if (eth.dst == peer.mac && peer.is_tunnelled) {
 ///     eth.src = eth.dst;
 ///     eth.dst = peer.tunnel_mac;
@@ -296,6 +308,11 @@ pub(super) fn to_gateways(own: GatewayId, peers: &[(GatewayId, Hop)]) -> Assembl
     code.finish(TC_ACT_OK);
     code.patch_jumps([elsewhere]);
     code.load_field(R7, SkbField::Protocol);
+    for header in [&V4, &V6] {
+        let mut unmarked = vec![code.jump_if(NotEqual, R7, i32::from(header.ethertype.to_be()))];
+        set_hop_limit(&mut code, &mut unmarked, header, ETH_HLEN, GATEWAY_HOP_LIMIT);
+        code.patch_jumps(unmarked);
+    }
     for (id, hop) in peers {
         let other_peer = code.jump_if(NotEqual, R8, number(*id));
         match hop {
@@ -383,7 +400,17 @@ mod tests {
             from_gateway(jobs, own, &[2, 3]).load_classifier().unwrap();
             for (translates, ports) in [(true, vec![(true, 6, 80), (false, 17, 53)]), (false, Vec::new())] {
                 let (jobs, own, nodes) = (jobs.to_vec(), own.to_vec(), own.to_vec());
-                let capture = Capture { id, device: 9, jobs, own, nodes, local: Vec::new(), ports, translates };
+                let capture = Capture {
+                    id,
+                    device: 9,
+                    jobs,
+                    own,
+                    nodes,
+                    local: Vec::new(),
+                    ports,
+                    translates,
+                    requires_mark: true,
+                };
                 for role in [Role::Outside, Role::Cluster, Role::Tunnel] {
                     capture.program(role, true).load_classifier().unwrap();
                     capture.program(role, false).load_classifier().unwrap();
