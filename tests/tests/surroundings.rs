@@ -36,3 +36,24 @@ six = socket.create_server(('::', 84), family=socket.AF_INET6)",
     job.run("for listener in local, public, dual, six: listener.close()");
     expect_listed(&mut job, "0.0.0.0:7200");
 }
+
+#[test]
+fn standard_streams_keep_their_owner_mode_and_capacity() {
+    const ATTRIBUTES: &str = "[(s.st_uid, s.st_gid, s.st_mode, os.isatty(n) or fcntl.fcntl(n, fcntl.F_GETPIPE_SZ)) \
+                              for n in range(3) for s in [os.fstat(n)]]";
+    let fixture = Fixture::new();
+    for (name, options) in [("pipes", &[][..]), ("terminal", &["-t"])] {
+        let mut job = Python::start(&fixture, "A", name, options);
+        job.run(
+            "import stat
+for n in range(3):
+    assert os.isatty(n) or stat.S_ISFIFO(os.fstat(n).st_mode)
+    os.fchown(n, 1000 + n, 2000 + n)
+    os.fchmod(n, 0o660 + n)
+    os.isatty(n) or fcntl.fcntl(n, fcntl.F_SETPIPE_SZ, 8192 << n)",
+        );
+        let before = job.run(ATTRIBUTES);
+        fixture.move_job(name, "A", "B");
+        assert_eq!(job.run(ATTRIBUTES), before, "{name}");
+    }
+}

@@ -10,7 +10,8 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::libc;
 use nix::poll::PollFlags;
-use nix::sys::stat::fstat;
+use nix::sys::stat::{Mode, fchmod, fstat};
+use serde::{Deserialize, Serialize};
 
 use api::exec::WindowSize;
 use api::{Stream, User};
@@ -31,6 +32,18 @@ pub struct Ends {
     /// The inodes of the pipes.
     inodes: Option<[u64; 3]>,
     terminal: Option<Arc<ExternalTerminal>>,
+}
+
+/// The attributes that a program can change in each of its pipes. A terminal's migrate with the terminal.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PipesImage([Option<PipeImage>; 3]);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct PipeImage {
+    uid: u32,
+    gid: u32,
+    mode: u32,
+    capacity_bytes: usize,
 }
 
 impl Ends {
@@ -78,6 +91,37 @@ impl Ends {
             Some(number) => Ok((Ends::of_terminal(tree.external_terminal(number).map_err(io::Error::other)?)?, None)),
             None => Ends::pipes(user).map(|(ends, program)| (ends, Some(program))),
         }
+    }
+
+    /// Reads the attributes of the pipes.
+    pub fn save_pipes(&self) -> io::Result<PipesImage> {
+        let mut image = PipesImage::default();
+        for (number, pipe) in self.numbered_pipes() {
+            let (status, capacity_bytes) = (fstat(pipe)?, sys::fd::pipe_capacity(pipe.as_fd())?);
+            image.0[number] =
+                Some(PipeImage { uid: status.st_uid, gid: status.st_gid, mode: status.st_mode, capacity_bytes });
+        }
+        Ok(image)
+    }
+
+    /// Gives new pipes the attributes of the source's.
+    pub fn restore_pipes(&self, image: &PipesImage) -> io::Result<()> {
+        for (number, pipe) in self.numbered_pipes() {
+            let Some(PipeImage { uid, gid, mode, capacity_bytes }) = image.0[number] else { continue };
+            nix::unistd::fchown(pipe, Some(uid.into()), Some(gid.into()))?;
+            fchmod(pipe, Mode::from_bits_truncate(mode))?;
+            // The shim keeps the data flowing at any capacity.
+            if let Err(error) = sys::fd::set_pipe_capacity(pipe.as_fd(), capacity_bytes) {
+                tracing::warn!(%error, number, capacity_bytes, "can't restore the capacity of a standard stream");
+            }
+        }
+        Ok(())
+    }
+
+    /// The pipes that the shim holds, with the program's descriptor numbers.
+    fn numbered_pipes(&self) -> impl Iterator<Item = (usize, &Arc<OwnedFd>)> {
+        let input = self.input.iter().filter(|_| self.terminal.is_none());
+        (0..).zip(input).chain((1..).zip(self.pipes.iter().flatten()))
     }
 
     fn of_terminal(terminal: ExternalTerminal) -> io::Result<Ends> {

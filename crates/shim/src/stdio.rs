@@ -19,7 +19,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::ends::{Ends, OUTPUTS};
+use crate::ends::{Ends, OUTPUTS, PipesImage};
 use crate::exec::command::{ExecImage, Phase};
 use crate::exec::table::Execs;
 use api::exec::WindowSize;
@@ -47,6 +47,8 @@ pub struct StdioImage {
     input_ended: bool,
     /// Whether the job has closed its standard output and its standard error.
     closed: [bool; 2],
+    #[serde(default)]
+    pipes: PipesImage,
     /// The number of the job's terminal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     terminal: Option<u32>,
@@ -110,6 +112,7 @@ impl Stdio {
     ) -> io::Result<(Arc<Stdio>, BTreeMap<u8, OwnedFd>)> {
         log.skip_to(image.output_offset);
         let (mut ends, program) = Ends::restore(tree, user.map(|user| user.uid), image.terminal)?;
+        ends.restore_pipes(&image.pipes)?;
         ends.close_outputs(image.closed);
         let stdio = Stdio::with_log(log, path, ends, true)?;
         {
@@ -298,6 +301,7 @@ impl Stdio {
             input_pending,
             input_ended: state.input_ended,
             closed: state.ends.closed(),
+            pipes: state.ends.save_pipes()?,
             terminal: state.ends.terminal().map(|terminal| terminal.number()),
             execs,
         };

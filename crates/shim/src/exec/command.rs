@@ -18,7 +18,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::ends::{Ends, OUTPUTS, ProgramEnds};
+use crate::ends::{Ends, OUTPUTS, PipesImage, ProgramEnds};
 use api::exec::{ExecEvent, ExecInput, WINDOW_BYTES};
 use api::{Exit, Output};
 
@@ -72,6 +72,8 @@ pub struct ExecImage {
     terminal: Option<u32>,
     /// Whether standard output and standard error are closed.
     closed: [bool; 2],
+    #[serde(default)]
+    pipes: PipesImage,
     /// The input that it has not read.
     #[serde(with = "serde_bytes")]
     input_pending: Vec<u8>,
@@ -136,9 +138,10 @@ impl Exec {
 
     /// Recreates a command on the target, parked. Also returns the program's ends of its pipes.
     pub fn restore(image: &ExecImage, tree: &mut checkpoint::Target) -> io::Result<(Exec, Option<ProgramEnds>)> {
-        let ExecImage { label, pid, terminal, closed, ref input_pending, ref transfer } = *image;
+        let ExecImage { label, pid, terminal, closed, ref pipes, ref input_pending, ref transfer } = *image;
         let process = transfer.exit.is_none().then(|| tree.auxiliary(pid)).transpose().map_err(io::Error::other)?;
         let (mut ends, program) = Ends::restore(tree, label.uid, terminal)?;
+        ends.restore_pipes(pipes)?;
         ends.close_outputs(closed);
         let exec = Exec::with(label, pid, process, ends, transfer.clone(), Phase::Parked)?;
         exec.lock().input.extend(input_pending);
@@ -228,6 +231,7 @@ impl Exec {
             pid: state.pid,
             terminal: state.ends.terminal().map(|terminal| terminal.number()),
             closed: state.ends.closed(),
+            pipes: state.ends.save_pipes()?,
             input_pending,
             transfer: state.transfer.clone(),
         }))
