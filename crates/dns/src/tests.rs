@@ -52,10 +52,11 @@ fn jobs_and_the_network_get_the_zone_and_only_jobs_get_more() {
         ("example.com.migd.internal", A, "NoError 10.77.0.4", None),
         ("com.migd.internal", A, "NoError SOA", None),
         ("migd.internal", A, "NoError SOA", None),
+        ("migd.internal", NS, "NoError migd.internal.", None),
         ("migd.internal", AXFR, "Refused", None),
         ("2.0.77.10.in-addr.arpa", PTR, "NoError db.migd.internal.", None),
         ("db", A, "NoError 10.77.0.2", Some("Refused")),
-        ("my_app", AAAA, "NoError", Some("Refused")),
+        ("my_app", AAAA, "NoError SOA", Some("Refused")),
         ("db", NS, "Forward", Some("Refused")),
         ("com", A, "Forward", Some("Refused")),
         ("example.com", A, "Forward", Some("Refused")),
@@ -65,6 +66,17 @@ fn jobs_and_the_network_get_the_zone_and_only_jobs_get_more() {
         let query = query(name, kind).to_vec().unwrap();
         assert_eq!(outcome(&query, Audience::Job), for_jobs, "{name} {kind}");
         assert_eq!(outcome(&query, Audience::Network), for_network.unwrap_or(for_jobs), "{name} {kind}");
+    }
+}
+
+#[test]
+fn the_do_bit_is_copied() {
+    for dnssec_ok in [false, true] {
+        let mut query = query("db.migd.internal", RecordType::A);
+        query.edns.insert(Edns::new()).set_dnssec_ok(dnssec_ok);
+        let response = zone().respond(&query.to_vec().unwrap(), Transport::Udp, Audience::Network);
+        let Disposition::Respond(response) = response else { panic!("{response:?}") };
+        assert_eq!(Message::from_vec(&response).unwrap().edns.unwrap().flags().dnssec_ok, dnssec_ok);
     }
 }
 

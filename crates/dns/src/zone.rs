@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::{A, AAAA, PTR, SOA};
+use hickory_proto::rr::rdata::{A, AAAA, NS, PTR, SOA};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use serde::{Deserialize, Serialize};
 
@@ -114,7 +114,12 @@ impl Zone {
                 if edns.version() > 0 {
                     response = head.response(ResponseCode::BADVERS);
                 }
-                response.edns.insert(Edns::new()).set_max_payload(EDNS_PAYLOAD_BYTES);
+                // The DO bit is copied even though the zone is unsigned (RFC 3225, 3).
+                response
+                    .edns
+                    .insert(Edns::new())
+                    .set_max_payload(EDNS_PAYLOAD_BYTES)
+                    .set_dnssec_ok(edns.flags().dnssec_ok);
             }
             Err(_) => response = head.response(ResponseCode::FormErr),
         }
@@ -145,8 +150,10 @@ impl Zone {
         response.metadata.authoritative = true;
         let wanted = records.into_iter().flatten().filter(|data| kind == RecordType::ANY || data.record_type() == kind);
         response.answers.extend(wanted.map(|data| Record::from_rdata(name.clone(), TTL_SECONDS, data)));
-        if response.answers.is_empty() && is_inside {
-            response.authorities.push(Record::from_rdata(self.origin.clone(), NEGATIVE_TTL_SECONDS, self.soa()));
+        if response.answers.is_empty() {
+            // Clients cache an empty response only if it has the SOA of a zone that contains the name (RFC 2308, 5).
+            let apex = if is_inside { &self.origin } else { name };
+            response.authorities.push(Record::from_rdata(apex.clone(), NEGATIVE_TTL_SECONDS, self.soa()));
         }
         Some(response)
     }
@@ -157,7 +164,9 @@ impl Zone {
             IpAddr::V4(address) => RData::A(A(address)),
             IpAddr::V6(address) => RData::AAAA(AAAA(address)),
         });
-        Some(records.chain((*name == self.origin).then(|| self.soa())).collect())
+        // Like the locally served zones of RFC 6303, the zone names itself as its server.
+        let apex = (*name == self.origin).then(|| [self.soa(), RData::NS(NS(self.origin.clone()))]);
+        Some(records.chain(apex.into_iter().flatten()).collect())
     }
 
     /// The zone is never transferred, so only the negative TTL matters. The other values are those of RFC 6303.

@@ -17,12 +17,16 @@ pub(crate) const BYPASSES: [&str; 2] = ["/run/systemd/resolve", "/run/nscd"];
 pub struct NameServer {
     address: IpAddr,
     domain: String,
+    /// The node's host name. Init can't read it, because it has the job's.
+    #[serde(default)]
+    node_hostname: String,
 }
 
 impl NameServer {
     /// A name server at `address`. `domain` is searched before the node's domains.
     pub fn new(address: IpAddr, domain: impl Into<String>) -> NameServer {
-        NameServer { address, domain: domain.into() }
+        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        NameServer { address, domain: domain.into(), node_hostname: hostname.trim().to_owned() }
     }
 
     /// The job's resolv.conf(5), with the search list and the options of the node's.
@@ -37,7 +41,11 @@ impl NameServer {
                 _ => {}
             }
         }
-        let NameServer { address, domain } = self;
+        let NameServer { address, domain, node_hostname } = self;
+        if search.is_empty() {
+            // Without a list, the node searches the domain of its host name.
+            search.extend(node_hostname.split_once('.').map(|(_, domain)| domain));
+        }
         // systemd-resolved writes "." for an empty list.
         search.retain(|other| other != domain && *other != ".");
         search.insert(0, domain);
@@ -51,8 +59,10 @@ mod tests {
 
     #[test]
     fn the_nodes_search_list_and_options_are_kept() {
-        let server = NameServer::new([192, 0, 2, 53].into(), "jobs.test");
+        let mut server = NameServer::new([192, 0, 2, 53].into(), "jobs.test");
+        server.node_hostname = "a.site.test".into();
         let generated = |original| server.resolv_conf(original).split_once('\n').unwrap().1.to_owned();
+        assert_eq!(generated("nameserver ::1\n"), "nameserver 192.0.2.53\nsearch jobs.test site.test\n");
         assert_eq!(generated("nameserver 127.0.0.53\nsearch .\n"), "nameserver 192.0.2.53\nsearch jobs.test\n");
         assert_eq!(
             generated("domain a.test\noptions edns0  ndots:2\r\nsearch b.test jobs.test c.test # d.test\n; search e"),
