@@ -136,6 +136,30 @@ fn a_broken_version_costs_no_request() {
     load.stop().unwrap();
 }
 
+#[test]
+#[ignore = "slow: outlasts the timeouts of upgrades"]
+fn a_version_can_extend_only_its_own_timeouts() {
+    const SLOW: &str = "
+import signal, socket, time
+def notify(text): socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(text, b'\\0migd/notify')
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+notify(b'EXTEND_TIMEOUT_USEC=600000000')
+time.sleep(7)
+notify(b'READY=1')
+while not signal.sigtimedwait([signal.SIGTERM], 0.1): notify(b'EXTEND_TIMEOUT_USEC=600000000')
+notify(b'EXTEND_TIMEOUT_USEC=600000000')
+time.sleep(7)
+print('saved')";
+    let fixture = Fixture::with_nodes(1);
+    expect(&fixture, "A", &["run", "-d", "--name", "db", "--notify", "--stop-timeout", "5", "sleep", "1000"], 0);
+    let upgrade =
+        |rest: &[&str], status| expect(&fixture, "A", &[&["upgrade", "db", "--timeout", "5s"], rest].concat(), status);
+    upgrade(&["--", PYTHON, "-c", SLOW], 0);
+    assert_says(&upgrade(&["--", "sleep", "1000"], FAILED), &["has not sent READY=1"]);
+    upgrade(&["--hold", "-e", "VERSION=2"], 0);
+    fixture.wait_for_log("A", "db", "saved");
+}
+
 fn exchange(mut stream: &TcpStream, line: &str) -> io::Result<String> {
     stream.write_all(format!("{line}\r\n").as_bytes())?;
     let mut response = String::new();

@@ -229,7 +229,7 @@ impl Upgrade {
                     false => Stage::Ending(Version::Old),
                 })
             }
-            Stage::Stopping { version, kill_at } if kill_at <= now => {
+            Stage::Stopping { version, kill_at } if kill_at <= now && !extends_timeout(job, version) => {
                 self.status.killed |= version == Version::Old;
                 self.versions.signal(&job.sandbox, version, libc::SIGKILL)?;
                 None
@@ -273,7 +273,7 @@ impl Upgrade {
             let until = Instant::now() + duration(self.options.grace_ms);
             return Ok(Some(if hold { Stage::Ending(Version::New) } else { Stage::Draining { until } }));
         };
-        if waited < timeout {
+        if waited < timeout || extends_timeout(job, Version::New) {
             return Ok(None);
         }
         self.fail(&job.shared, format!("{subject} was not ready within {timeout:?}: {lack}"));
@@ -428,7 +428,7 @@ fn refuse_or_define(job: &mut Job, options: &UpgradeOptions) -> Result<JobDefini
             format!("return it there first: migd move {name} {home}"),
         );
     }
-    job.notifications.iter_mut().for_each(super::notify::Notifications::receive);
+    job.notifications.iter_mut().for_each(super::notify::Notifications::begin_upgrade);
     if !options.hold && job.notifications.as_ref().is_some_and(|store| !store.inodes().is_empty()) {
         return refuse("has stored descriptors, which only one version can use".into(), "add --hold".into());
     }
@@ -461,6 +461,10 @@ fn launch(
         cwd: cwd.into(),
         stdio: [input?, output?, error?],
     })
+}
+
+fn extends_timeout(job: &Job, version: Version) -> bool {
+    job.notifications.as_ref().is_some_and(|notifications| notifications.extends_timeout(version))
 }
 
 fn not_started(shared: &Shared, error: checkpoint::Error) -> ApiError {

@@ -1,6 +1,7 @@
 //! Receives the sd_notify(3) messages of a job that was run with `--notify`, and keeps its descriptor store.
 //!
-//! `READY=1`, `FDSTORE=1`, `FDSTOREREMOVE=1`, `FDNAME=` and `FDPOLL=0` have systemd's meaning. Other fields are ignored.
+//! `READY=1`, `EXTEND_TIMEOUT_USEC=`, `FDSTORE=1`, `FDSTOREREMOVE=1`, `FDNAME=` and `FDPOLL=0` have systemd's meaning.
+//! Other fields are ignored.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -9,9 +10,11 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use api::JobDefinition;
 use api::upgrade::NOTIFY_SOCKET;
+use checkpoint::Version;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use sys::Pid;
 use sys::fd::Compare;
@@ -45,6 +48,8 @@ pub struct Notifications {
     has_repeated: bool,
     /// The process from which that version descends, while an older one runs beside it.
     new_version: Option<Pid>,
+    /// Until when the old and the new version have asked to extend their timeouts.
+    extensions: [Option<Instant>; 2],
 }
 
 #[derive(Debug)]
@@ -76,6 +81,7 @@ impl Notifications {
             is_ready: false,
             has_repeated: false,
             new_version: None,
+            extensions: [None; 2],
         })
     }
 
@@ -94,6 +100,18 @@ impl Notifications {
     pub(super) fn expect_ready(&mut self, ancestor: Option<Pid>) {
         self.receive();
         (self.is_ready, self.new_version) = (false, ancestor);
+        self.extensions = [None; 2];
+    }
+
+    /// Forgets the versions of the previous upgrade.
+    pub(super) fn begin_upgrade(&mut self) {
+        self.receive();
+        (self.new_version, self.extensions) = (None, [None; 2]);
+    }
+
+    /// Whether a version has asked for more time to start or to stop, and that time hasn't passed.
+    pub(super) fn extends_timeout(&self, version: Version) -> bool {
+        self.extensions[usize::from(version == Version::New)].is_some_and(|until| Instant::now() < until)
     }
 
     /// The stored descriptors, in the order of their arrival.
@@ -136,6 +154,14 @@ impl Notifications {
             self.has_repeated |= self.is_ready || is_new == Some(false);
             // A sender that has exited already is taken for the new version, unless the old one is known to repeat itself.
             self.is_ready |= is_new.unwrap_or(!self.has_repeated);
+        }
+        if let Some(micros) = text.lines().find_map(|line| line.strip_prefix("EXTEND_TIMEOUT_USEC=")?.parse().ok()) {
+            let until = Instant::now().checked_add(Duration::from_micros(micros));
+            match self.new_version.and_then(|ancestor| descends(sender?, ancestor)) {
+                Some(is_new) => self.extensions[usize::from(is_new)] = until,
+                // Only one version runs, or the sender has exited already.
+                None => self.extensions = [until; 2],
+            }
         }
         if has("FDSTOREREMOVE=1") {
             self.remove(|stored| Some(stored.name.as_str()) == name);
