@@ -297,7 +297,8 @@ pub fn check_limits(limits: &Limits) -> Result<(), UnsupportedLimits> {
     if !service.in_subgroup {
         return refused(
             "limits for jobs need systemd 254 or later".to_owned(),
-            "Debian 12 has it in its backports: apt install -t bookworm-backports systemd && systemctl restart migd",
+            "run the job without limits, or upgrade systemd; on Debian 12, enable the backports and run: \
+             apt install -t bookworm-backports systemd && systemctl restart migd",
         );
     }
     let controllers = fs::read_to_string(service.group.join("cgroup.controllers")).unwrap_or_default();
