@@ -13,6 +13,7 @@ use crate::descriptors::TreeDescriptors;
 use crate::descriptors::image::{ContentImage, MessageQueue};
 use crate::error::{Error, Result};
 use crate::files::tmpfs;
+use crate::image_extension;
 use crate::init::protocol::Root;
 use crate::memory::Layout;
 use crate::preflight::offer::Clocks;
@@ -26,7 +27,9 @@ use crate::terminals::Controlling;
 pub use crate::compat::renamed::{ThreadPlaces, VERSION_FOURTH, VERSION_SECOND, VERSION_THIRD};
 
 /// The highest version of [`TreeImage`] that can be restored.
-pub const VERSION: u32 = 7;
+pub const VERSION: u32 = 8;
+/// The version of an offer with security labels, or an image with an [`image_extension`], which earlier releases drop.
+pub(crate) const VERSION_EXTENDED: u32 = 8;
 /// The version of an offer whose files keep being copied until the restore. Earlier releases would map them too soon.
 pub(crate) const VERSION_COPIED_FILES: u32 = 7;
 /// The version of an offer or image with a connection to a logger, or with a tmpfs. Earlier releases would drop them.
@@ -70,7 +73,8 @@ pub struct TreeImage {
     /// The job's host and domain names.
     #[serde(default)]
     pub host: Option<HostNames>,
-    /// Namespaced sysctls that differ from their defaults: path below `/proc/sys`, and value.
+    /// Namespaced sysctls that differ from their defaults: path below `/proc/sys`, and value. An entry whose name
+    /// begins with `@` holds other state, which only this crate interprets.
     #[serde(default)]
     pub settings: Vec<(String, ByteBuf)>,
     /// Addresses, routes and routing rules of the job's network namespace.
@@ -156,6 +160,9 @@ impl TreeImage {
 impl TreeImage {
     /// The lowest version that supports every feature used by this image.
     pub(crate) fn version_needed(&self) -> u32 {
+        if self.settings.iter().any(|(name, _)| name == image_extension::NAME) {
+            return VERSION_EXTENDED;
+        }
         if !self.descriptors.loggers.is_empty() || !self.tmpfs.is_empty() {
             return VERSION_SEVENTH;
         }

@@ -8,7 +8,7 @@
 //! | [`target`] | the target side: create stub processes, fill their memory, restore, run |
 //! | [`preflight`] | the source's [`Offer`] and the target's checks of it |
 //! | [`obstacles`] | reasons why a job can't migrate |
-//! | [`image`] | the serialized process tree; memory is described by [`Layout`] |
+//! | [`image`], `image_extension` | the serialized process tree; memory is described by [`Layout`] |
 //! | [`process`] | freeze, dump and restore of processes and threads |
 //! | [`memory`] | address spaces: dirty page tracking and filling |
 //! | [`throttle`] | slows down threads that dirty memory faster than it is copied |
@@ -33,6 +33,7 @@ pub mod error;
 pub mod external;
 pub mod files;
 pub mod image;
+mod image_extension;
 pub mod init;
 pub mod memory;
 pub mod namespaces;

@@ -14,6 +14,7 @@ use serde_bytes::ByteBuf;
 use sys::{fd, libc};
 
 use crate::memory::MappedFile;
+use crate::process::state::security_labels::RequiredLabels;
 
 /// Details of the job's files that only this crate interprets. Offers of older releases have the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +30,9 @@ pub struct FileDetails {
     pub(crate) stopped_ns: Option<i64>,
     /// Present if the target's files may change until the restore.
     pub(crate) settled: Option<Settled>,
+    /// The security labels that the job's programs have given to its threads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) labels: Option<RequiredLabels>,
 }
 
 /// The total size of files in read-only shared mappings that a checkpoint stores. This is meant for system caches, not

@@ -93,6 +93,16 @@ pub enum Mismatch {
         /// Its path.
         directory: String,
     },
+    /// An AppArmor profile of the job isn't loaded in the same mode.
+    ApparmorProfile {
+        /// Its name and mode.
+        label: String,
+    },
+    /// The job has inherited an SELinux context from migd that the target's migd doesn't have.
+    SelinuxContext {
+        /// The context.
+        context: String,
+    },
 }
 
 impl Mismatch {
@@ -113,6 +123,8 @@ impl Mismatch {
             Mismatch::OtherFile { .. } => "other_file",
             Mismatch::ModifiedSinceCheckpoint { .. } => "modified_since_checkpoint",
             Mismatch::HardLink { .. } => "hard_link",
+            Mismatch::ApparmorProfile { .. } => "apparmor_profile",
+            Mismatch::SelinuxContext { .. } => "selinux_context",
         }
     }
 
@@ -139,6 +151,10 @@ impl Mismatch {
             ),
             Mismatch::ModifiedSinceCheckpoint { .. } => "restore the file's contents and modification time from the time of the checkpoint".into(),
             Mismatch::HardLink { .. } => "have the program reopen the file by its current name, or restart it".into(),
+            Mismatch::ApparmorProfile { .. } => {
+                "copy the profile from /etc/apparmor.d to the target, and load it: apparmor_parser -r FILE".into()
+            }
+            Mismatch::SelinuxContext { .. } => "run migd in the same SELinux context on both nodes".into(),
         })
     }
 }
@@ -177,6 +193,8 @@ impl fmt::Display for Mismatch {
             Mismatch::FileContent { path } => write!(f, "{path} differs in content from the file that the job reads"),
             Mismatch::OtherFile { path } => write!(f, "{path} is not the same file as the one that the job writes to"),
             Mismatch::ModifiedSinceCheckpoint { path } => write!(f, "{path} was modified after the checkpoint"),
+            Mismatch::ApparmorProfile { label } => write!(f, "the job's AppArmor profile {label} isn't loaded"),
+            Mismatch::SelinuxContext { context } => write!(f, "migd doesn't have the job's SELinux context {context}"),
             Mismatch::HardLink { directory } => write!(
                 f,
                 "{directory} isn't on shared storage, and the job writes to a file that was unlinked from it and has \

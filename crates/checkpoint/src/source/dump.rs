@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::external::External;
 use crate::files::tmpfs;
 use crate::image::{ProcessImage, ProcessState, TreeImage, VERSION};
+use crate::image_extension::Extension;
 use crate::init::protocol::Root;
 use crate::memory::{Layout, MemorySink, REGION_AT, TrackedProcess};
 use crate::namespaces::nested::{self, Namespaces};
@@ -27,6 +28,7 @@ use crate::process::dump::{self, Reader};
 use crate::process::freeze::Frozen;
 use crate::process::state::posix_timers;
 use crate::process::state::seccomp::Filters;
+use crate::process::state::security_labels::Labels;
 use crate::process::vdso::VdsoRanges;
 use crate::sysv;
 
@@ -155,7 +157,7 @@ impl Source {
         descriptors::adjust_timer_clocks(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
         self.names = descriptors::names_for_the_move(&descriptors);
-        let (host, settings, network) = match settings.recv() {
+        let (host, mut settings, network) = match settings.recv() {
             Ok(settings) => settings?,
             Err(_) => return Err(Error::Image("the thread that reads namespace settings panicked".into())),
         };
@@ -221,6 +223,8 @@ impl Source {
         } = context;
         record_stop_notifications(&mut images, &layout.namespaces, &mut SourceInjector(&mut by_pid))?;
         check_terminals(&images, &descriptors)?;
+        let profiles = Labels::read(&self.inside.proc, by_pid.keys().copied())?.profiles;
+        Extension { profiles }.store(&mut settings)?;
         survey::sort_parents_first(&mut images, |image| (image.process, image.parent));
         // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
         let (root, root_exit) = match self.control.first()? {

@@ -28,7 +28,7 @@ use crate::error::{Error, Result};
 use crate::external::External;
 use crate::files::large::{self, LargeFile};
 use crate::files::tmpfs;
-use crate::image::{PosixTimer, VERSION_SEVENTH};
+use crate::image::{PosixTimer, VERSION_EXTENDED, VERSION_SEVENTH};
 use crate::memory::{
     Layout, MemoryChunk, MemorySink, RoundStats, SpanSet, StopProcess, TrackedProcess, Tracker, Zombie,
 };
@@ -46,6 +46,7 @@ use crate::process::dump::StatusFiles;
 use crate::process::early_threads;
 use crate::process::freeze;
 use crate::process::lineage::Lineage;
+use crate::process::state::security_labels::Labels;
 use crate::process::stubs::NAMESPACE_INIT;
 use crate::sandbox::{Control, Sandbox, SandboxView};
 use crate::throttle::{Throttle, ThrottleMeter};
@@ -262,6 +263,11 @@ impl Source {
         tmpfs::dump::offer(&self.tmpfs, &mut offer)?;
         if self.connections.has_logger() || !offer.tmpfs.is_empty() {
             offer.image_version = offer.image_version.max(VERSION_SEVENTH);
+        }
+        let labels = Labels::read(&self.inside.proc, processes.iter().map(|next| next.process))?;
+        offer.file_details.labels = labels.required();
+        if offer.file_details.labels.is_some() {
+            offer.image_version = offer.image_version.max(VERSION_EXTENDED);
         }
         // Read last: the target's clocks would otherwise lag by the time spent reading files.
         offer.clocks = self.inside.clocks();

@@ -29,6 +29,7 @@ use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 use crate::files::tmpfs;
 use crate::image::{TreeImage, VERSION, VERSION_FIRST};
+use crate::image_extension::Extension;
 use crate::init::protocol::Root;
 use crate::memory::{Filler, Layout, ProcessLayout};
 use crate::namespaces::nested::restore::CreatedNamespaces;
@@ -315,6 +316,7 @@ impl Target {
             )));
         }
         let first = image.first()?;
+        let extension = Extension::take(&mut image.settings)?;
         self.mount_container_root()?;
         early_threads::discard_mismatched(&mut self.stubs, &image)?;
         // The tmpfs files come first, because nested namespaces may bind-mount them.
@@ -387,6 +389,9 @@ impl Target {
         };
         restorer.open_threads(&mut self.stubs, number_for)?;
         self.exit_zombies_and_placeholders(&image)?;
+        for (process, labels) in &extension.profiles {
+            restore::confine(&mut self.stubs, *process, labels)?;
+        }
         self.set_nested_last_pids(&image);
         self.set_last_pid(image.last_pid)?;
         self.ready = Some(Ready { image, first, restorer, is_complete: false });

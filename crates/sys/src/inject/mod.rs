@@ -90,7 +90,8 @@ global_asm!(
     "4:",
     "add rbx, 72",
     "jmp 2b",
-    // tgkill(getpid(), gettid(), r15)
+    // rt_tgsigqueueinfo(getpid(), gettid(), r15, info). With SI_KERNEL, which a thread may use only for itself, the call
+    // needs no permission. An AppArmor profile can deny tgkill(2), and the run would then never end.
     "9:",
     "mov eax, 39",
     "syscall",
@@ -100,11 +101,16 @@ global_asm!(
     "mov rsi, rax",
     "mov rdi, r14",
     "mov rdx, r15",
-    "mov eax, 234",
+    "lea r10, [rip + 7f]",
+    "mov eax, 297",
     "syscall",
     "8:",
     "pause",
     "jmp 8b",
+    // siginfo_t: the signal, which the kernel fills in, si_errno and si_code.
+    "7:",
+    ".long 0, 0, 0x80",
+    ".zero 116",
     ".globl migd_inject_end",
     "migd_inject_end:",
     ".popsection",

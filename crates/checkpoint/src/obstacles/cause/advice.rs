@@ -62,6 +62,9 @@ impl Cause {
             Cause::Landlock => {
                 ("landlock", remedy("wait until the process exits, or restart it with Landlock disabled"))
             }
+            Cause::ApparmorHat { .. } => ("apparmor_hat", Restart),
+            Cause::ApparmorTransition { .. } => ("apparmor_transition", Retry),
+            Cause::SelinuxContext { .. } => ("selinux_context", Restart),
             Cause::ThreadDescriptorTable => ("thread_descriptor_table", Restart),
             Cause::SharedWithProcess { .. } => ("shared_with_process", Restart),
             Cause::WorkingDirectoryTooLong => {
@@ -198,6 +201,10 @@ impl Cause {
                 ),
             ),
             Cause::VdsoLayout => ("vdso_layout", remedy("choose a target with the same kernel as the job's node")),
+            Cause::ApparmorProfileMissing { .. } => (
+                "apparmor_profile",
+                remedy("copy the profile from /etc/apparmor.d to the target, and load it: apparmor_parser -r FILE"),
+            ),
             Cause::AddressSpaceFull => ("address_space_full", Restart),
             Cause::TimerId { .. } => ("timer_id", remedy("choose a target with Linux 6.15 or later")),
             Cause::TerminalNumberTaken { .. } => ("terminal_number_taken", Retry),

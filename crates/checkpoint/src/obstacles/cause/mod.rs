@@ -40,6 +40,12 @@ pub enum Cause {
     DeadlineScheduling,
     #[error("it is confined by Landlock, and the kernel doesn't expose the rules")]
     Landlock,
+    #[error("it is in the AppArmor hat {label}, and the kernel doesn't expose the token for leaving it")]
+    ApparmorHat { label: String },
+    #[error("it is about to execute a program under the AppArmor profile {label}")]
+    ApparmorTransition { label: String },
+    #[error("it has the SELinux context {context}, which a restored process can't enter")]
+    SelinuxContext { context: String },
     #[error("one of its threads has its own descriptor table (unshare with CLONE_FILES)")]
     ThreadDescriptorTable,
     #[error("it shares its {resource} with process {with}")]
@@ -200,6 +206,8 @@ pub enum Cause {
     RegistersMissing { component: u32 },
     #[error("the target's kernel lays out the vDSO differently")]
     VdsoLayout,
+    #[error("it can't enter its AppArmor profile {label} on the target")]
+    ApparmorProfileMissing { label: String },
     #[error("its address space has no free range for the temporary pages that the restore needs")]
     AddressSpaceFull,
     #[error("the target's kernel ({kernel}) can't recreate the job's POSIX timer with ID {id}")]

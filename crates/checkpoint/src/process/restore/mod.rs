@@ -4,6 +4,7 @@
 //! created while it may still choose their TIDs. Then each thread sets its credentials, which drops privileges. State
 //! that a credential change resets (dumpable, parent death signals) follows, and timers are started last.
 
+mod confinement;
 mod thread;
 
 use std::cell::OnceCell;
@@ -35,6 +36,7 @@ use crate::process::state::thread_settings;
 use crate::process::stubs::{Stub, Stubs};
 use crate::sandbox::{INIT, SandboxView};
 
+pub(crate) use confinement::confine;
 pub(crate) use thread::{set_identity, set_same_users};
 
 const PR_SET_MM_MAP: i32 = 14;

@@ -7,6 +7,7 @@
 //! | `posix_timers` | timers from timer_create(2) |
 //! | `robust_futexes` | robust futex lists |
 //! | [`seccomp`] | seccomp filters |
+//! | `security_labels` | AppArmor profiles and SELinux contexts |
 //! | [`thread_settings`] | settings from prctl(2) and personality(2) |
 //! | `timed_syscalls` | interrupted system calls with a timeout |
 //! | `xstate` | floating-point and vector registers |
@@ -16,6 +17,7 @@ pub(crate) mod partial_syscalls;
 pub(crate) mod posix_timers;
 pub(crate) mod robust_futexes;
 pub mod seccomp;
+pub(crate) mod security_labels;
 pub mod thread_settings;
 pub(crate) mod timed_syscalls;
 pub(crate) mod xstate;

@@ -1,0 +1,38 @@
+//! The state that image version 8 has added.
+//!
+//! Callers can construct a [`crate::TreeImage`] and its parts, so those can't get new fields. This state is stored as
+//! one entry of [`crate::TreeImage::settings`] instead, under a name that no sysctl has.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::error::{Error, Result};
+
+pub(crate) const NAME: &str = "@extension";
+
+/// See the module documentation.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Extension {
+    /// The AppArmor labels of the confined threads, by PID and TID.
+    pub profiles: BTreeMap<u32, BTreeMap<u32, String>>,
+}
+
+impl Extension {
+    /// Adds the entry to an image's settings, unless it would be empty.
+    pub fn store(&self, settings: &mut Vec<(String, ByteBuf)>) -> Result<()> {
+        if *self != Extension::default() {
+            let bytes = codec::to_vec(self).map_err(|error| Error::Image(error.to_string()))?;
+            settings.push((NAME.to_owned(), bytes.into()));
+        }
+        Ok(())
+    }
+
+    /// Removes the entry from an image's settings.
+    pub fn take(settings: &mut Vec<(String, ByteBuf)>) -> Result<Extension> {
+        let Some(index) = settings.iter().position(|(name, _)| name == NAME) else { return Ok(Extension::default()) };
+        codec::from_slice(&settings.remove(index).1).map_err(|error| Error::Image(error.to_string()))
+    }
+}
