@@ -13,13 +13,13 @@ fn migrate(fixture: &Fixture, to: &str, options: &[&str]) -> MigrationOutcome {
     let output =
         fixture.migd("A", &[&["move", "writer", to, "--json"], options].concat()).output().expect("migd starts");
     serde_json::from_slice(&output.stdout)
-        .unwrap_or_else(|_| panic!("{}{}", text(&output.stdout), text(&output.stderr)))
+        .unwrap_or_else(|_| panic!("{}{}{}", text(&output.stdout), text(&output.stderr), fixture.logs("A", "writer")))
 }
 
-fn moved(outcome: MigrationOutcome) -> Box<MigrationSummary> {
-    match outcome {
+fn moved(fixture: &Fixture, to: &str, options: &[&str]) -> Box<MigrationSummary> {
+    match migrate(fixture, to, options) {
         MigrationOutcome::Moved(summary) => summary,
-        other => panic!("{other:?}"),
+        other => panic!("{other:?}\n{}", fixture.logs("A", "writer")),
     }
 }
 
@@ -31,15 +31,16 @@ fn a_fast_writer_is_throttled_without_noticing() {
     let mut passes = 0;
     let mut check = || {
         passes += 1;
-        let _ = fixture.migd_output("A", &["kill", "-s", "USR1", "writer"]);
+        let killed = fixture.migd("A", &["kill", "-s", "USR1", "writer"]).output().expect("migd starts");
+        assert!(killed.status.success(), "{}{}", text(&killed.stderr), fixture.logs("A", "writer"));
         fixture.wait_for_log("A", "writer", &format!("pass {passes}"));
     };
 
-    let summary = moved(migrate(&fixture, "B", &["--bandwidth", "16MB"]));
+    let summary = moved(&fixture, "B", &["--bandwidth", "16MB"]);
     assert!(summary.throttled.is_some() && summary.freeze_bytes < MEMORY_BYTES / 2, "{summary:?}");
     check();
 
-    let summary = moved(migrate(&fixture, "A", &["--connections", "3", "--downtime-goal", "10s"]));
+    let summary = moved(&fixture, "A", &["--connections", "3", "--downtime-goal", "10s"]);
     assert!(summary.throttled.is_none() && summary.precopy_bytes > MEMORY_BYTES / 2, "{summary:?}");
     check();
 

@@ -10,6 +10,7 @@ use sys::libc;
 use sys::proc::{Proc, Task};
 use tests::Fixture;
 use tests::processes::{go_on, stop};
+use tests::python::Python;
 use tests::wait::TIMEOUT;
 
 /// Blocks in vfork until a file exists.
@@ -173,4 +174,33 @@ fn wait_until_paused(pid: u32) {
         looks = if stat.state == b't' { looks + 1 } else { 0 };
         std::thread::sleep(Duration::from_millis(2));
     }
+}
+
+/// One thread blocks in the middle of a write, and another in vfork until a FIFO is opened.
+const WRITE_AND_VFORK: &str = "
+import select, threading, time
+(reader, writer), written = os.pipe(), []
+def write():
+    written.append(os.write(writer, bytes(1 << 20)))
+    os.close(writer)
+threading.Thread(target=write).start()
+select.select([reader], [], [])
+os.mkfifo('/dev/shm/gate')
+libc, actions = ctypes.CDLL(None), ctypes.create_string_buffer(256)
+libc.posix_spawn_file_actions_addopen(actions, 0, b'/dev/shm/gate', os.O_RDONLY, 0)
+arguments = None, b'/bin/true', actions, None, (ctypes.c_char_p * 2)(b'true'), None
+parent = threading.Thread(target=libc.posix_spawn, args=arguments)
+parent.start()
+while not any(name.isdigit() and int(name) > parent.native_id for name in os.listdir('/proc')): time.sleep(0.01)";
+
+#[test]
+#[ignore = "slow: waits for the freeze to time out"]
+fn an_abandoned_stop_does_not_cut_a_write_short() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    job.run(WRITE_AND_VFORK);
+    let reason = attempt_migration(&fixture, "job");
+    assert!(reason.contains("vfork"), "{reason}");
+    job.run("open('/dev/shm/gate', 'w').close()");
+    assert_eq!(job.run("len(open(reader, 'rb').read()), written"), "(1048576, [1048576])");
 }

@@ -18,6 +18,7 @@ use sys::ptrace::{Progress, Seized, Stopped, back_off, detach_pending};
 use crate::error::{Error, Result};
 use crate::memory::TrackedProcess;
 use crate::process::deadline::Deadline;
+use crate::process::interruption;
 use crate::process::state::partial_syscalls;
 use crate::sandbox::SandboxView;
 
@@ -99,24 +100,40 @@ pub(crate) fn idle_threads(inside: &SandboxView, processes: &[TrackedProcess]) -
 }
 
 fn try_stop(inside: &SandboxView, only: Option<u32>, idle: &FxHashSet<u32>, deadline: Deadline) -> Result<Vec<Frozen>> {
-    // Declared in this order so that an early return resumes the stopped threads first: the others may be waiting for
-    // them.
-    let mut running: Vec<Seized> = Vec::new();
-    let mut stopped: Vec<Stopped> = Vec::new();
+    let (mut running, mut stopped) = (Vec::new(), Vec::new());
+    match stop_all(inside, only, idle, deadline, &mut running, &mut stopped) {
+        Ok(listed) => collect(inside, &listed, stopped),
+        Err(error) => {
+            // Resume the stopped threads first: the others may be waiting for them.
+            stopped.into_iter().for_each(|mut thread| interruption::hide(inside, &mut thread));
+            Err(error)
+        }
+    }
+}
+
+/// Stops threads until none is left running, and lists them.
+fn stop_all(
+    inside: &SandboxView,
+    only: Option<u32>,
+    idle: &FxHashSet<u32>,
+    deadline: Deadline,
+    running: &mut Vec<Seized>,
+    stopped: &mut Vec<Stopped>,
+) -> Result<Vec<Listed>> {
     let mut known: FxHashSet<Pid> = FxHashSet::default();
     let mut listed = list(inside, only)?;
     let only_idle = |(process, threads): &Listed| {
         (*process, threads.iter().copied().filter(|(thread, _)| idle.contains(thread)).collect())
     };
-    let mut is_unchecked = seize_new(inside, &Vec::from_iter(listed.iter().map(only_idle)), &mut known, &mut running)?;
-    wait_all(inside, &mut running, &mut stopped, &mut known, deadline)?;
-    for thread in &mut stopped {
+    let mut is_unchecked = seize_new(inside, &Vec::from_iter(listed.iter().map(only_idle)), &mut known, running)?;
+    wait_all(inside, running, stopped, &mut known, deadline)?;
+    for thread in stopped.iter_mut() {
         // This saves the thread's state. After a failure, `collect` tries again and reports the error.
         let _ = thread.registers();
     }
-    while seize_new(inside, &listed, &mut known, &mut running)? | std::mem::take(&mut is_unchecked) {
-        wait_all(inside, &mut running, &mut stopped, &mut known, deadline)?;
-        if !is_complete(inside, only, &listed, &stopped) {
+    while seize_new(inside, &listed, &mut known, running)? | std::mem::take(&mut is_unchecked) {
+        wait_all(inside, running, stopped, &mut known, deadline)?;
+        if !is_complete(inside, only, &listed, stopped) {
             listed = list(inside, only)?;
         }
     }
@@ -124,7 +141,7 @@ fn try_stop(inside: &SandboxView, only: Option<u32>, idle: &FxHashSet<u32>, dead
     if only.is_some() {
         listed = list(inside, None)?;
     }
-    collect(inside, &listed, stopped)
+    Ok(listed)
 }
 
 /// Whether all listed threads are stopped and no others exist. Counting thousands of threads is faster than listing
@@ -162,7 +179,7 @@ fn seize_new(
     known: &mut FxHashSet<Pid>,
     running: &mut Vec<Seized>,
 ) -> Result<bool> {
-    let before = running.len();
+    let (before, repair) = (running.len(), interruption::repair(inside));
     for &(process, ref threads) in listed {
         for &(thread, tid) in threads {
             if known.contains(&tid) {
@@ -171,7 +188,7 @@ fn seize_new(
             match Seized::new(tid) {
                 Ok(seized) => {
                     known.insert(tid);
-                    running.push(seized);
+                    running.push(seized.repair_on_drop(&repair));
                 }
                 Err(error) if has_exited(inside, process, thread, &error) => {}
                 Err(error) => return Err(Error::process(process, "tracing a thread", error)),
@@ -222,14 +239,9 @@ fn wait_all(
         if running.len() < before {
             progress = Instant::now();
         } else if progress.elapsed() > ATTEMPT_TIMEOUT {
-            let error = stuck(inside, &running[0]);
-            // Resume the stopped threads first: the others may be waiting for them.
-            stopped.clear();
-            return Err(error);
-        } else if let Err(error) = deadline.check() {
-            stopped.clear();
-            return Err(error);
+            return Err(stuck(inside, &running[0]));
         } else {
+            deadline.check()?;
             back_off(progress.elapsed());
         }
     }

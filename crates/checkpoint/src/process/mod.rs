@@ -3,6 +3,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `freeze` | stops all threads with ptrace |
+//! | `interruption` | hides a stop from the thread that it interrupts |
 //! | `dump` | saves a frozen process |
 //! | `lineage` | reads the parents and sessions of the job's processes |
 //! | `fork_order` | plans the forks that reproduce these parents and sessions |
@@ -20,6 +21,7 @@ pub(crate) mod early_threads;
 pub(crate) mod exited;
 pub(crate) mod fork_order;
 pub(crate) mod freeze;
+pub(crate) mod interruption;
 pub(crate) mod lineage;
 pub(crate) mod restore;
 pub mod state;

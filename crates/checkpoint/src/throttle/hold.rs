@@ -6,17 +6,14 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use sys::Pid;
-use sys::proc::Task;
 use sys::ptrace::{Progress, Seized, Stopped};
 
-use crate::process::state::partial_syscalls;
+use crate::process::interruption;
 use crate::sandbox::SandboxView;
 
 /// A pause of one thread. Dropping it resumes the thread.
 #[derive(Debug)]
 pub struct Hold {
-    /// The TID in the job.
-    thread: u32,
     /// The host PID of the thread's process.
     pid: Pid,
     until: Instant,
@@ -33,9 +30,9 @@ impl Hold {
     /// Interrupts a thread. It fails if the thread has exited or has another tracer.
     pub fn begin(inside: &SandboxView, process: u32, thread: u32, duration: Duration) -> io::Result<Hold> {
         let pid = inside.pids.outside(process)?;
-        let seized = Seized::new(inside.pids.outside(thread)?)?;
+        let seized = Seized::new(inside.pids.outside(thread)?)?.repair_on_drop(&interruption::repair(inside));
         seized.interrupt()?;
-        Ok(Hold { thread, pid, until: Instant::now() + duration, state: State::Stopping(seized) })
+        Ok(Hold { pid, until: Instant::now() + duration, state: State::Stopping(seized) })
     }
 
     /// When [`Hold::poll`] is next needed; `None` while the thread has yet to stop.
@@ -55,9 +52,7 @@ impl Hold {
             }
             Progress::Stopped(mut stopped) => {
                 release(stopped.take_children());
-                if let Err(error) = continue_call(inside, self.thread, self.pid, &mut stopped) {
-                    tracing::debug!(thread = self.thread, %error, "can't prepare a throttled thread's system call");
-                }
+                interruption::hide(inside, &mut stopped);
                 State::Stopped(Box::new(stopped))
             }
             Progress::Ended => {
@@ -73,11 +68,4 @@ impl Hold {
 /// Detaches threads that the kernel has attached to this tracer.
 fn release(threads: Vec<Pid>) {
     threads.into_iter().map(Seized::auto_attached).for_each(drop);
-}
-
-/// Arranges for an interrupted system call to keep its timeout, and to finish a partial transfer.
-fn continue_call(inside: &SandboxView, thread: u32, pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
-    let filters = || Ok(inside.proc.status(Task::Process(1))?.seccomp_filters as usize);
-    inside.calls.note(thread, stopped, inside.clocks().monotonic_ns, filters)?;
-    partial_syscalls::finish_later(pid, stopped)
 }

@@ -20,6 +20,7 @@ use rustc_hash::FxHashMap;
 use sys::process::SchedulingAttributes;
 use sys::{Pid, libc};
 
+use crate::process::interruption;
 use crate::sandbox::SandboxView;
 use budget::Budget;
 use hold::Hold;
@@ -173,8 +174,8 @@ fn run(inside: &SandboxView, signals: &Signals, work: Work) -> Work {
         thread::park_timeout(due.map_or(tick, |due| tick.min(due.saturating_duration_since(Instant::now()))));
         sys::ptrace::detach_pending();
     }
-    // The exit of this thread detaches any tracee that is still blocked in the kernel.
     writers.values_mut().for_each(|writer| writer.hold = None);
+    interruption::await_detached();
     Work { budget, writers, search }
 }
 

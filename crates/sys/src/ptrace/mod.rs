@@ -24,7 +24,7 @@ use crate::errno::check;
 
 pub use dispatch::Dispatch;
 pub use registers::{Register, Registers, restart};
-pub use seized::{Progress, Seized, back_off, detach_pending};
+pub use seized::{Progress, Repair, Seized, back_off, detach_pending};
 pub(crate) use stopped::Call;
 pub use stopped::{RseqConfiguration, Stopped};
 

@@ -1,7 +1,10 @@
 //! A traced thread that is running.
 
 use std::cell::RefCell;
+use std::fmt;
 use std::io;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{Cause, FOLLOW, PTRACE_EVENT_STOP, Report, Stopped, event_message, request, resume, wait};
@@ -24,16 +27,36 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(50);
 
 thread_local! {
     /// Tracees of this thread that were dropped and haven't stopped yet.
-    static PENDING_DETACH: RefCell<Vec<Pid>> = const { RefCell::new(Vec::new()) };
+    static PENDING_DETACH: RefCell<Vec<(Pid, Option<Repair>)>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Undoes the effects of a stop on a thread's system call: see [`Seized::repair_on_drop`].
+#[derive(Clone)]
+pub struct Repair(Arc<AssertUnwindSafe<Box<RepairFn>>>);
+
+type RepairFn = dyn Fn(&mut Stopped) + Send + Sync;
+
+impl Repair {
+    /// `repair` is called right before a thread is detached.
+    pub fn new(repair: impl Fn(&mut Stopped) + Send + Sync + 'static) -> Repair {
+        Repair(Arc::new(AssertUnwindSafe(Box::new(repair))))
+    }
+}
+
+impl fmt::Debug for Repair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Repair")
+    }
 }
 
 /// Detaches tracees that were dropped while running and have stopped since. Returns whether others remain, in which
 /// case it must be called again. Until then, such a tracee stays stopped once it leaves the kernel, and its exit is not
 /// reported to its parent.
 pub fn detach_pending() -> bool {
-    for thread in PENDING_DETACH.take() {
-        // Dropping the stopped thread detaches it.
-        if let Ok(Progress::Running(seized)) = Seized::auto_attached(thread).poll_stop() {
+    for (thread, repair) in PENDING_DETACH.take() {
+        let mut seized = Seized::auto_attached(thread);
+        seized.repair = repair;
+        if let Some(seized) = seized.detach_if_stopped() {
             seized.defer_detach();
         }
     }
@@ -47,13 +70,14 @@ pub struct Seized {
     children: Vec<Pid>,
     ended: bool,
     since: Instant,
+    repair: Option<Repair>,
 }
 
 impl Seized {
     /// Starts tracing a thread without stopping it. `ESRCH`: the thread has exited. `EPERM`: it is exiting or already
     /// traced.
     pub fn new(thread: Pid) -> io::Result<Seized> {
-        let late = PENDING_DETACH.with_borrow(|late| late.iter().position(|other| *other == thread));
+        let late = PENDING_DETACH.with_borrow(|late| late.iter().position(|(other, _)| *other == thread));
         match late {
             // The thread is still traced.
             Some(index) => drop(PENDING_DETACH.with_borrow_mut(|late| late.swap_remove(index))),
@@ -64,7 +88,15 @@ impl Seized {
 
     /// Wraps a thread or process that a tracee has created. The kernel attaches and stops it automatically.
     pub fn auto_attached(thread: Pid) -> Seized {
-        Seized { thread, children: Vec::new(), ended: false, since: Instant::now() }
+        Seized { thread, children: Vec::new(), ended: false, since: Instant::now(), repair: None }
+    }
+
+    /// Has `repair` applied if this value is dropped. A drop stops the thread too, possibly much later, and the caller
+    /// never sees that stop.
+    #[must_use]
+    pub fn repair_on_drop(mut self, repair: &Repair) -> Seized {
+        self.repair = Some(repair.clone());
+        self
     }
 
     /// The thread.
@@ -150,7 +182,22 @@ impl Seized {
     /// Queues the thread for [`detach_pending`].
     pub(super) fn defer_detach(mut self) {
         self.ended = true;
-        PENDING_DETACH.with_borrow_mut(|late| late.push(self.thread));
+        PENDING_DETACH.with_borrow_mut(|late| late.push((self.thread, self.repair.take())));
+    }
+
+    /// Returns the thread if it is still running.
+    fn detach_if_stopped(self) -> Option<Seized> {
+        let repair = self.repair.clone();
+        match (self.poll_stop().ok()?, repair) {
+            (Progress::Running(mut running), _) => {
+                // The thread may be waiting for its children (vfork(2)).
+                running.take_children().into_iter().map(Seized::auto_attached).for_each(drop);
+                return Some(running);
+            }
+            (Progress::Stopped(mut stopped), Some(Repair(repair))) => (repair.0)(&mut stopped),
+            _ => {}
+        }
+        None
     }
 }
 
@@ -164,17 +211,18 @@ impl Drop for Seized {
         if std::mem::replace(&mut self.ended, true) {
             return;
         }
-        let mut seized = Seized { thread: self.thread, children: Vec::new(), ended: false, since: self.since };
+        let mut seized = Seized {
+            thread: self.thread,
+            children: Vec::new(),
+            ended: false,
+            since: self.since,
+            repair: self.repair.take(),
+        };
         if seized.interrupt().is_err() {
             seized.ended = true;
             return;
         }
-        // Dropping the stopped thread detaches it.
-        while let Ok(Progress::Running(mut running)) = seized.poll_stop() {
-            // The thread may be waiting for its children (vfork(2)).
-            for child in running.take_children() {
-                drop(Seized::auto_attached(child));
-            }
+        while let Some(running) = seized.detach_if_stopped() {
             let waited = running.since.elapsed();
             if waited > STOP_TIMEOUT {
                 return running.defer_detach();
