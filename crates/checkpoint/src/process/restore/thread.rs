@@ -89,8 +89,11 @@ impl Loader<'_> {
                 continued.map_err(failed("restarting a system call"))?;
             }
             // The call's deadline wasn't recorded, so it fails with EINTR.
-            None if registers.result() == restart::BLOCK => {
+            None if registers.call().is_some() && registers.result() == restart::BLOCK => {
                 timed_syscalls::finish_with(&mut registers, -i64::from(libc::EINTR))
+            }
+            None if registers.result() == restart::NO_HANDLER => {
+                self.inside.calls.adopt(image.thread, stopped, &mut registers, self.inside.clocks().monotonic_ns);
             }
             None => {}
         }

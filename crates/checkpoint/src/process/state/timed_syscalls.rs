@@ -116,6 +116,17 @@ impl InterruptedCalls {
         Ok(())
     }
 
+    /// Records the deadline of a restored thread's [`repeated_timeout`] call, which the next migration would otherwise
+    /// start again.
+    pub fn adopt(&self, thread: u32, stopped: &Stopped, registers: &mut Registers, now_ns: i64) {
+        if let Some((index, is_pointer)) = registers.call().and_then(repeated_timeout)
+            && let Some((call, shortened)) = shorten(stopped, *registers, index, is_pointer, None, now_ns)
+        {
+            self.known().insert(thread, call);
+            *registers = shortened;
+        }
+    }
+
     /// The recorded call of a stopped thread, if the kernel would continue it with restart_syscall(2).
     pub fn interrupted(&self, thread: u32, registers: &Registers, now_ns: i64) -> Option<InterruptedCall> {
         if registers.result() != restart::BLOCK {
@@ -203,6 +214,8 @@ fn shorten(
     /// An offset below the stack's red zone, with space for a `struct timespec`.
     const BELOW_STACK: u64 = 128 + 64;
     const MILLISECOND_NS: u64 = 1_000_000;
+    /// Tells the restarted call from a new one with the same timeout. The kernel ignores the upper half of an int.
+    const SUBSTITUTED: u64 = 1 << 62;
     let (number, arguments, place) = (registers.call()?, registers.call_arguments(), place(&registers));
     let requested = arguments[index];
     let is_same =
@@ -226,9 +239,7 @@ fn shorten(
         vm::Memory::open(stopped.thread()).ok()?.write(address, &time).ok()?;
         address
     } else {
-        // The value must differ from the program's, so that the restarted call can be recognized.
-        let milliseconds = left.div_ceil(MILLISECOND_NS);
-        if milliseconds == requested { milliseconds + 1 } else { milliseconds }
+        left.div_ceil(MILLISECOND_NS) | SUBSTITUTED
     };
     let register = if index == 2 { Register::Rdx } else { Register::R10 };
     registers.set(register, substituted);

@@ -1,0 +1,24 @@
+//! State that a program can observe is kept by a migration, prevents it, or causes a warning.
+
+use tests::Fixture;
+use tests::python::Python;
+
+const LONG_WAIT: &str = "
+import select, threading, time
+waiter = threading.Thread(target=select.epoll().poll, args=[1000])
+waiter.start()
+def timeout_ms():
+    while (call := open(f'/proc/self/task/{waiter.native_id}/syscall').read().split())[0] != '232': time.sleep(0.01)
+    return int(call[4], 16) & 0xffffffff
+timeout_ms()";
+
+#[test]
+fn the_time_between_migrations_counts_for_a_timeout() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    job.run(LONG_WAIT);
+    fixture.move_job("job", "A", "B");
+    job.run("before = timeout_ms(); time.sleep(1)");
+    fixture.move_job("job", "B", "A");
+    assert_eq!(job.run("before - timeout_ms() >= 1000"), "True");
+}
