@@ -1,8 +1,9 @@
 //! Detects `O_DIRECT` I/O, which bypasses dirty page tracking.
 //!
 //! The kernel pins a read buffer before the device writes to it. If a pre-copy round write-protects and copies the page
-//! in between, the device's write causes no fault, and the target keeps stale data. The freeze is safe, because it
-//! waits for such reads. Pinned pages can't be detected, so a process with an `O_DIRECT` file isn't pre-copied.
+//! in between, the device's write causes no fault, and the target keeps stale data. A read that begins after the
+//! protection dirties its buffer as usual. So a round waits for the reads in progress before it copies the pages that it
+//! has protected. Any stop of the process, such as the freeze, waits for them too.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -25,6 +26,12 @@ pub(super) struct OpenFile {
 /// Whether the process has a file open with `O_DIRECT`; false if it has exited.
 pub(super) fn is_used_by(pid: Pid) -> bool {
     open_files(pid).iter().any(|file| file.flags & O_DIRECT != 0)
+}
+
+/// Whether the process may have begun a direct read. The file of such a read is either still open, or the read has been
+/// counted; hence the order of the checks.
+pub(super) fn may_have_read(pid: Pid) -> bool {
+    is_used_by(pid) || !fs::read_to_string(format!("/proc/{pid}/io")).is_ok_and(|io| io.contains("\nread_bytes: 0\n"))
 }
 
 /// The files that the process has open.

@@ -22,10 +22,9 @@
 //! Limits:
 //! - Shared mappings of named files aren't copied. The file must be on the target by the time of the restore.
 //! - NUMA policies aren't preserved, nor is overcommit accounting of mappings that are no longer writable.
-//! - Processes that use `O_DIRECT` are copied entirely during the pause, because DMA writes cause no page faults.
 //! - Shared memory that is small, uses huge pages or is mapped outside the job is read entirely during the pause. So is
 //!   shared memory whose tracking was interrupted after the last round began (`shared_objects::tracking`).
-//! - During tracking, the kernel doesn't merge adjacent mappings, so mremap(2) of a range that spans two of them fails.
+//! - During tracking, the kernel doesn't merge a new mapping with its neighbors, so mremap(2) of both at once fails.
 //! - Flags set by madvise(2), mlock(2) or mseal(2) during pre-copy can be lost; see `address_space::SMAPS_MAX_BYTES`.
 
 mod address_space;

@@ -20,6 +20,7 @@ use super::reader::Reader;
 use super::shared_objects::{Mapper, Objects};
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, RoundStats, Sample, Untracked};
+use crate::error::Error;
 use crate::files::hard_links::LinkFinder;
 use crate::files::tmpfs;
 use crate::namespaces::nested::Namespaces;
@@ -204,7 +205,7 @@ impl Tracker {
             };
             unless_exited(process, "create a userfaultfd in it", inject(process)).map(Option::flatten)
         };
-        self.objects.track(&mappers(&self.spaces), inject)
+        self.objects.track(&mappers(&self.spaces), &self.stop, inject)
     }
 
     /// Reads the mappings of all running processes.
@@ -317,7 +318,7 @@ impl Tracker {
         for ((number, space), listing) in self.spaces.iter_mut().zip(parallel::map(&pids, |pid| Listing::read(*pid))) {
             let process = space.process();
             let surveyed = listing.and_then(|listing| space.survey_frozen(listing, &mut self.objects));
-            match surveyed.map_err(|error| explain(process, "list its mappings", &error))? {
+            match surveyed.map_err(|error| explain(process, "list its mappings", error))? {
                 0 => required.push((*number, process.pid)),
                 1..=SMAPS_MAX_BYTES if required.is_empty() => required.push((*number, process.pid)),
                 1..=SMAPS_MAX_BYTES => optional.push((*number, process.pid)),
@@ -375,11 +376,12 @@ impl Tracker {
                 self.spaces.remove(&process.process);
                 continue;
             };
-            let (true, Some(inject)) = (needs_tracker, inject.as_mut()) else { continue };
-            let userfaultfd = unless_exited(*process, "create a userfaultfd in it", inject(*process))?;
-            if let (Some(Some(userfaultfd)), Some(space)) = (userfaultfd, self.spaces.get_mut(&process.process)) {
-                unless_exited(*process, "track its memory", space.track(userfaultfd))?;
-            }
+            let (Some(inject), Some(space)) = (inject.as_mut(), self.spaces.get_mut(&process.process)) else {
+                continue;
+            };
+            let tracked =
+                if needs_tracker { start_tracking(space, &self.stop, inject) } else { space.register_new(&self.stop) };
+            unless_exited(*process, "track its memory", tracked)?;
         }
         Ok(())
     }
@@ -431,7 +433,11 @@ impl Tracker {
                 false,
             )?;
             if now == 0 {
-                bytes += self.objects.round(sink, is_frozen)?;
+                let await_reads = |pid| {
+                    let process = processes.iter().find(|process| process.pid == pid && !is_frozen);
+                    process.map_or(Ok(()), |process| self.stop.await_reads(process.process))
+                };
+                bytes += self.objects.round(sink, is_frozen, &await_reads)?;
             }
             for (number, _) in due {
                 let Some(space) = self.spaces.get_mut(&number) else { continue };
@@ -518,6 +524,17 @@ impl Tracker {
     }
 }
 
+/// Creates a userfaultfd in a process and registers its mappings, in one stop.
+fn start_tracking(space: &mut AddressSpace, stop: &StopProcess, inject: Inject<'_>) -> io::Result<()> {
+    let stopped = stop.hold(space.process().process)?;
+    if let Some(userfaultfd) = inject(space.process())? {
+        space.track(userfaultfd)?;
+    }
+    drop(stopped);
+    space.note_direct_io(stop);
+    Ok(())
+}
+
 fn copy_rest(
     space: &mut AddressSpace,
     reader: &mut Reader,
@@ -526,7 +543,7 @@ fn copy_rest(
     sink: &mut dyn MemorySink,
 ) -> io::Result<u64> {
     let process = space.process();
-    space.copy_rest(reader, objects, parent, sink).map_err(|error| explain(process, "copy its memory", &error))
+    space.copy_rest(reader, objects, parent, sink).map_err(|error| explain(process, "copy its memory", error))
 }
 
 fn mappers(spaces: &BTreeMap<u32, AddressSpace>) -> Vec<Mapper<'_>> {
@@ -542,11 +559,15 @@ fn unless_exited<T>(process: TrackedProcess, what: &str, result: io::Result<T>) 
     match result {
         Ok(value) => Ok(Some(value)),
         Err(_) if has_exited(process.pid) => Ok(None),
-        Err(error) => Err(explain(process, what, &error)),
+        Err(error) => Err(explain(process, what, error)),
     }
 }
 
-fn explain(process: TrackedProcess, what: &str, error: &io::Error) -> io::Error {
+fn explain(process: TrackedProcess, what: &str, error: io::Error) -> io::Error {
+    // An obstacle names its process, and the caller needs its type.
+    if error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()).is_some_and(|own| !own.blockers().is_empty()) {
+        return error;
+    }
     io::Error::new(error.kind(), format!("process {}: {what}: {error}", process.process))
 }
 

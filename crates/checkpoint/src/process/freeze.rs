@@ -203,7 +203,8 @@ fn seize_new(
     Ok(running.len() > before)
 }
 
-fn has_exited(inside: &SandboxView, process: u32, thread: u32, error: &io::Error) -> bool {
+/// Whether tracing a thread has failed because it has exited.
+pub(crate) fn has_exited(inside: &SandboxView, process: u32, thread: u32, error: &io::Error) -> bool {
     error.raw_os_error() == Some(sys::libc::ESRCH)
         || inside.proc.stat(Task::Thread(process, thread)).map_or(true, |stat| stat.is_zombie())
 }
@@ -239,7 +240,7 @@ fn wait_all(
         if running.len() < before {
             progress = Instant::now();
         } else if progress.elapsed() > ATTEMPT_TIMEOUT {
-            return Err(stuck(inside, &running[0]));
+            return Err(stuck(inside, inside.pids.inside(running[0].thread()).unwrap_or_default()));
         } else {
             deadline.check()?;
             back_off(progress.elapsed());
@@ -248,8 +249,8 @@ fn wait_all(
     Ok(())
 }
 
-fn stuck(inside: &SandboxView, seized: &Seized) -> Error {
-    let thread = inside.pids.inside(seized.thread()).unwrap_or_default();
+/// The error for a thread that doesn't stop.
+pub(crate) fn stuck(inside: &SandboxView, thread: u32) -> Error {
     let process = inside.process_of(thread).unwrap_or(thread);
     let mut place = inside.proc.read_text(Task::Thread(process, thread), "wchan").unwrap_or_default();
     if place == "kernel_clone" {

@@ -1,8 +1,9 @@
 //! The source side of a migration: pre-copy, freeze, dump, then resume or discard.
 //!
 //! `dump` builds the image, `files` describes the job's files, `frozen` injects syscalls into the frozen processes, and
-//! `userfaultfd` sets up dirty page tracking. `postcopy` leaves pages behind.
+//! `userfaultfd` and `brief_stops` serve dirty page tracking. `postcopy` leaves pages behind.
 
+mod brief_stops;
 mod dump;
 mod files;
 mod frozen;
@@ -13,6 +14,7 @@ use std::collections::HashMap;
 use std::io;
 use std::marker::PhantomData;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,9 +31,7 @@ use crate::external::External;
 use crate::files::large::{self, LargeFile};
 use crate::files::tmpfs;
 use crate::image::{PosixTimer, VERSION_EXTENDED, VERSION_SEVENTH};
-use crate::memory::{
-    Layout, MemoryChunk, MemorySink, RoundStats, SpanSet, StopProcess, TrackedProcess, Tracker, Zombie,
-};
+use crate::memory::{Layout, MemoryChunk, MemorySink, RoundStats, SpanSet, TrackedProcess, Tracker, Zombie};
 use crate::namespaces::nested::scan::Scanner;
 use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::settings::Settings;
@@ -50,9 +50,9 @@ use crate::process::state::security_labels::Labels;
 use crate::process::stubs::NAMESPACE_INIT;
 use crate::sandbox::{Control, Sandbox, SandboxView};
 use crate::throttle::{Throttle, ThrottleMeter};
+use brief_stops::BriefStops;
 use files::Files;
 use frozen::FrozenWithRegion;
-use userfaultfd::inject;
 
 pub use dump::DumpedMemory;
 
@@ -85,6 +85,7 @@ pub struct Source {
     frozen: Vec<FrozenWithRegion>,
     tracker: Tracker,
     throttle: Throttle,
+    stops: Rc<BriefStops>,
     /// By PID, the pages that the target has freed for post-copy.
     given_up: HashMap<u32, SpanSet>,
     /// File locks that the frozen job has released for the target.
@@ -139,13 +140,10 @@ impl Source {
     pub fn attach(sandbox: &Sandbox) -> Result<Source> {
         let inside = sandbox.inside().clone();
         let throttle = Throttle::new(inside.clone());
-        let (stopped, throttled) = (inside.clone(), throttle.clone());
-        let stop = StopProcess::new(move |process| {
-            let stopped = throttled.suspended(|| freeze::stop(&stopped, Some(process))).map_err(io::Error::other)?;
-            Ok(Box::new(stopped))
-        });
+        let stops = BriefStops::new(inside.clone(), throttle.clone());
         let files = Files::of(inside.init);
-        let tracker = Tracker::in_namespace_of(inside.init).stopping_with(stop).with_names(files.names.clone());
+        let tracker =
+            Tracker::in_namespace_of(inside.init).stopping_with(stops.callbacks()).with_names(files.names.clone());
         let control = sandbox.control();
         Ok(Source {
             tmpfs: tmpfs::mounted::OwnTmpfs::all(inside.init)?,
@@ -154,6 +152,7 @@ impl Source {
             frozen: Vec::new(),
             tracker,
             throttle,
+            stops,
             given_up: HashMap::new(),
             locks: Vec::new(),
             unaccepted: Taken::default(),
@@ -281,7 +280,7 @@ impl Source {
     }
 
     /// Runs one pre-copy round: sends the pages dirtied since the last round, or all pages in the first. Each process
-    /// is briefly stopped in its first round to start dirty page tracking.
+    /// is briefly stopped in its first round to start dirty page tracking, and later to track large new mappings.
     pub fn copy_round(&mut self, sink: &mut dyn MemorySink) -> Result<RoundStats> {
         let processes = self.inside.living()?;
         if processes.is_empty() {
@@ -302,7 +301,7 @@ impl Source {
             exit_signals: FxHashMap::default(),
             scan: Box::new(|| scanner.scan(inside)),
         };
-        let mut inject = |process| self.throttle.suspended(|| inject(inside, process)).map_err(io::Error::other);
+        let mut inject = |process| self.stops.inject(process);
         self.tracker
             .round(&processes, &mut inject, sink)
             .map_err(|error| Error::system("copying memory while the job runs", error))
@@ -323,7 +322,7 @@ impl Source {
         let namespaces = self.scanner.scan(&self.inside);
         let namespaces = namespaces.map_err(|error| Error::system("inspecting nested namespaces", error))?;
         self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
-        let mut inject = |process: TrackedProcess| inject(&self.inside, process).map_err(io::Error::other);
+        let mut inject = |process| self.stops.inject(process);
         let sample = self.tracker.sample(&self.inside.living()?, &mut inject, interval);
         sample.map_err(|error| Error::system("measuring the dirty rate", error))
     }

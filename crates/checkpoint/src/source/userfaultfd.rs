@@ -9,16 +9,13 @@ use sys::ptrace::Stopped;
 
 use crate::error::{Error, Result};
 use crate::memory::{REGION_AT, TrackedProcess};
-use crate::process::freeze;
-use crate::sandbox::SandboxView;
+use crate::process::freeze::Frozen;
 
-/// Briefly stops a process, has it create a userfaultfd, and duplicates that. Returns `None` if the process's fd table
+/// Has one of the stopped processes create a userfaultfd, and duplicates that. Returns `None` if the process's fd table
 /// is full or the kernel lacks userfaultfd.
-pub(super) fn inject(inside: &SandboxView, process: TrackedProcess) -> Result<Option<OwnedFd>> {
+pub(super) fn inject(all: &mut [Frozen], process: TrackedProcess) -> Result<Option<OwnedFd>> {
     let number = process.process;
     let failed = |what: &'static str| move |error: io::Error| Error::process(number, what, error);
-    // Dropping `all` resumes every process that was stopped.
-    let mut all = freeze::stop(inside, Some(number))?;
     let frozen = all.iter_mut().find(|frozen| frozen.process == number).ok_or(Error::Gone)?;
     let leader = frozen.leader()?;
     let region = Region::install(leader, REGION_AT, true).map_err(failed("mapping pages for injected syscalls"))?;

@@ -5,7 +5,7 @@
 //! detaches its tracees.
 
 mod budget;
-mod hold;
+pub(crate) mod hold;
 mod writers;
 
 use std::cell::RefCell;

@@ -1,9 +1,11 @@
 //! Tracks one address space on the source: its mappings, the pages that the target has, and the pages dirtied since.
 //!
 //! `rounds` sends pages while the process runs, `final_pass` sends the rest, and `pages` has what both need.
+//! `registration` starts the tracking of mappings.
 
 mod final_pass;
 mod pages;
+mod registration;
 mod rounds;
 
 use std::collections::HashMap;
@@ -83,8 +85,12 @@ pub(super) struct AddressSpace {
     layout: ProcessLayout,
     /// The location of the process's vDSO code.
     code: VdsoRanges,
-    /// Whether the process uses `O_DIRECT`: see [`super::direct_io`].
+    /// Whether a round must wait for the process's reads: see [`super::direct_io`].
+    reads_directly: bool,
+    /// Whether the process uses `O_DIRECT`, and the tracker can't wait for its reads.
     bypasses_faults: bool,
+    /// The mappings that the kernel has refused to track.
+    unregistrable: Vec<Span>,
     /// Whether the job has other processes, with which it may share pages since a fork.
     pub may_share_pages: bool,
     /// Pages that have been sent to the target.
@@ -143,7 +149,9 @@ impl AddressSpace {
                 ..ProcessLayout::default()
             },
             code: VdsoRanges::default(),
+            reads_directly: false,
             bypasses_faults: false,
+            unregistrable: Vec::new(),
             may_share_pages: false,
             sent: SpanSet::new(),
             zeros: SpanSet::new(),
@@ -163,7 +171,12 @@ impl AddressSpace {
     }
 
     pub fn as_mapper(&self) -> Mapper<'_> {
-        Mapper { pid: self.process.pid, layout: &self.layout, bypasses_faults: self.bypasses_faults }
+        Mapper {
+            process: self.process.process,
+            pid: self.process.pid,
+            layout: &self.layout,
+            bypasses_faults: self.bypasses_faults,
+        }
     }
 
     pub fn code(&self) -> VdsoRanges {
@@ -204,7 +217,7 @@ impl AddressSpace {
         Ok(!same)
     }
 
-    /// Starts tracking with a userfaultfd that was created in the process.
+    /// Starts tracking with a userfaultfd that was created in the process, which should still be stopped.
     pub fn track(&mut self, userfaultfd: OwnedFd) -> io::Result<()> {
         // The process may have called execve(2) since `follow`. A later call invalidates the userfaultfd, which
         // `follow` detects, so files opened now never outlive their address space unnoticed.
@@ -212,7 +225,7 @@ impl AddressSpace {
         self.memory = Memory::open(self.process.pid)?;
         self.tracker = Some(WriteTracker::new(userfaultfd)?);
         self.has_copied = false;
-        Ok(())
+        self.register_all()
     }
 
     /// Reads the mappings while the process runs.

@@ -3,7 +3,6 @@
 use std::io;
 
 use sys::memory::pagemap::{Pagemap, Query};
-use sys::memory::uffd::WriteTracker;
 use sys::memory::vm;
 
 use super::pages::{content_query, extent, not_inherited, only_dirty, queue, span_of, stretches};
@@ -19,6 +18,8 @@ use crate::memory::{MemorySink, direct_io};
 /// The addresses that are write-protected at once, right before they are read. A page that is written between the two
 /// steps is sent twice.
 const WINDOW_BYTES: u64 = 4 * TABLE;
+/// The pages that are protected for each wait for a process's direct reads.
+const BATCH_BYTES: u64 = 64 << 20;
 
 impl AddressSpace {
     /// Sends the pages dirtied since the last pass, and returns their size in bytes. If writes can't be tracked,
@@ -36,33 +37,71 @@ impl AddressSpace {
         if !self.is_write_tracked() {
             return Ok(0);
         }
+        let (has_waited, mut sent) = (self.reads_directly, self.copy_dirty(reader, stop, parent, sink)?);
+        self.note_direct_io(stop);
+        if self.reads_directly && !has_waited {
+            // The process's first read may have been in progress in any of these pages.
+            self.unread = self.unread.union(&sent).union(&self.zeros);
+            sent = sent.union(&self.copy_dirty(reader, stop, None, sink)?);
+        }
+        Ok(sent.length())
+    }
+
+    /// Checks whether a device may write to the process's memory.
+    pub fn note_direct_io(&mut self, stop: &StopProcess) {
+        if !stop.is_complete() {
+            self.bypasses_faults |= direct_io::is_used_by(self.process.pid);
+        } else if !self.reads_directly && !self.uses_soft_dirty() {
+            self.reads_directly = direct_io::may_have_read(self.process.pid);
+        }
+    }
+
+    /// One pass of [`AddressSpace::copy`]. Returns the pages sent.
+    fn copy_dirty(
+        &mut self,
+        reader: &mut Reader,
+        stop: &StopProcess,
+        parent: Option<&Parent>,
+        sink: &mut dyn MemorySink,
+    ) -> io::Result<SpanSet> {
         let soft_dirty = if self.uses_soft_dirty() { Some(self.take_soft_dirty(stop)?) } else { None };
         let mut reading = reader.start(sink, self.process.process, self.process.pid, &self.memory, false);
-        let mut unread = SpanSet::new();
+        let mut read = |pagemap: &Pagemap, batch: Vec<(&Area, SpanSet)>| {
+            if self.reads_directly && !batch.is_empty() {
+                stop.await_reads(self.process.process)?;
+            }
+            batch.into_iter().try_for_each(|(area, pages)| {
+                queue(&mut reading, pagemap, self.may_share_pages, area, &not_inherited(pages, pagemap, parent)?)
+            })
+        };
+        let (mut unread, mut batch, mut batch_bytes) = (SpanSet::new(), Vec::new(), 0);
         for area in self.mappings.iter().filter(|area| area.has_own_pages()) {
             let end = self.beyond_end.within(area.span()).spans().first().map_or(area.end, |beyond| beyond.start);
             let mut send = |pagemap: &Pagemap, pages: SpanSet| {
-                queue(&mut reading, pagemap, self.may_share_pages, area, &not_inherited(pages, pagemap, parent)?)
-            };
-            let reached = match (&soft_dirty, &self.tracker) {
-                (Some(Some(dirty)), _) => {
-                    send(&self.pagemap, dirty.within(Span { end, ..area.span() })).map(|()| end)?
+                batch_bytes += pages.length();
+                batch.extend((!pages.is_empty()).then_some((area, pages)));
+                if self.reads_directly && batch_bytes < BATCH_BYTES {
+                    return Ok(());
                 }
-                (None, Some(tracker)) => {
-                    let walk = Walk { tracker, area, end, content: content_query(area, self.knows_guards) };
-                    walk.protect(&mut self.pagemap, self.unread.within(area.span()), &mut send)?
-                }
-                _ => area.start,
+                batch_bytes = 0;
+                read(pagemap, std::mem::take(&mut batch))
             };
-            unread.push(Span { start: reached, end: area.end });
+            match &soft_dirty {
+                Some(Some(dirty)) => send(&self.pagemap, dirty.within(Span { end, ..area.span() }))?,
+                Some(None) => unread.push(Span { end, ..area.span() }),
+                None => {
+                    let walk = Walk { area, end, content: content_query(area, self.knows_guards) };
+                    unread.append(&walk.protect(&mut self.pagemap, &self.unread.within(area.span()), &mut send)?);
+                }
+            }
+            unread.push(Span { start: end, end: area.end });
         }
+        read(&self.pagemap, batch)?;
         let Outcome { sent, zeros, unreadable } = reading.finish()?;
         self.unread = unread.union(&unreadable);
         self.zeros = self.zeros.union(&zeros).difference(&sent);
         self.sent = self.sent.union(&sent);
-        // Check after the scan: any read that was in flight during the scan had its fd open.
-        self.bypasses_faults = direct_io::is_used_by(self.process.pid);
-        Ok(sent.length())
+        Ok(sent)
     }
 
     /// Lists the pages to send and clears their soft-dirty bits. `None` means that the address space is gone.
@@ -93,15 +132,16 @@ impl AddressSpace {
 
     /// Marks every page as clean without sending it, so that [`AddressSpace::dirty`] counts from now.
     pub fn start_sample(&mut self) -> io::Result<()> {
-        self.bypasses_faults = direct_io::is_used_by(self.process.pid);
         self.unread = self.layout.areas.iter().map(Area::span).collect();
         if self.uses_soft_dirty() {
             return self.pagemap.clear_soft_dirty();
         }
-        let Some(tracker) = self.tracker.as_ref().filter(|_| self.is_write_tracked()) else { return Ok(()) };
+        if !self.is_write_tracked() {
+            return Ok(());
+        }
         for area in self.mappings.iter().filter(|area| area.has_own_pages()) {
-            let walk = Walk { tracker, area, end: area.end, content: content_query(area, self.knows_guards) };
-            walk.protect(&mut self.pagemap, SpanSet::new(), &mut |_, _| Ok(()))?;
+            let walk = Walk { area, end: area.end, content: content_query(area, self.knows_guards) };
+            walk.protect(&mut self.pagemap, &SpanSet::new(), &mut |_, _| Ok(()))?;
         }
         Ok(())
     }
@@ -159,7 +199,6 @@ impl AddressSpace {
 
 /// One pass over a mapping, up to `end`, that write-protects it window by window.
 struct Walk<'a> {
-    tracker: &'a WriteTracker,
     area: &'a Area,
     end: u64,
     /// The query for all its private pages.
@@ -167,52 +206,44 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Calls `send` with the dirty and the `unread` pages of each window. Returns the address reached. Beyond it, pages
-    /// may have been protected without being reported.
+    /// Calls `send` with the dirty and the `unread` pages of each window. Returns the addresses that it has skipped, where
+    /// pages may have been protected without being reported.
     fn protect(
         &self,
         pagemap: &mut Pagemap,
-        mut unread: SpanSet,
+        unread: &SpanSet,
         send: &mut dyn FnMut(&Pagemap, SpanSet) -> io::Result<()>,
-    ) -> io::Result<u64> {
-        let (mut at, mut registered_at) = (self.area.start, None);
+    ) -> io::Result<SpanSet> {
+        let (mut at, mut skipped) = (self.area.start, SpanSet::new());
         while at < self.end {
             let (is_unread, end) = unread.run_from(at);
             let query = if is_unread { self.content } else { only_dirty(self.content) };
-            match self.protect_window(pagemap, Span { start: at, end: end.min(self.end) }, query) {
-                Ok((pages, reached)) => {
-                    send(pagemap, pages)?;
-                    at = reached;
+            let mut window = Span { start: at, end: end.min(self.end) };
+            match self.protect_window(pagemap, &mut window, query) {
+                Ok(pages) => send(pagemap, pages)?,
+                // A mapping is new, or the process has just called execve(2). The next round or the pause handles that.
+                Err(error) if matches!(error.raw_os_error(), Some(NOT_TRACKED | NO_ADDRESS_SPACE)) => {
+                    skipped.push(window)
                 }
-                // The mapping is new or was recreated at the same address. Treat all its pages as dirty, because their
-                // protection bits are unreliable: on some kernels mremap(2) preserves the old ones.
-                Err(error) if error.raw_os_error() == Some(NOT_TRACKED) => {
-                    // A mapping that keeps changing waits for the next round or for the pause.
-                    if registered_at.replace(at) == Some(at) || self.tracker.register(at, self.area.end).is_err() {
-                        break;
-                    }
-                    unread = SpanSet::from_iter([self.area.span()]);
-                }
-                // The process has just called execve(2); the next round handles that.
-                Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => break,
                 Err(error) => return Err(error),
             }
+            at = window.end;
         }
-        Ok(at)
+        Ok(skipped)
     }
 
-    /// Protects the first window of `span` that has matching pages. Returns them, and the end of the window.
-    fn protect_window(&self, pagemap: &mut Pagemap, mut span: Span, query: Query) -> io::Result<(SpanSet, u64)> {
-        let query = Query { require_tracked: true, ..query };
+    /// Narrows `span` to its first window that has matching pages, and protects and returns them.
+    fn protect_window(&self, pagemap: &mut Pagemap, span: &mut Span, query: Query) -> io::Result<SpanSet> {
         let mut pages = SpanSet::new();
         // Only whole huge pages can be protected, and they may be larger than a window.
         if span.length() > WINDOW_BYTES && !matches!(self.area.backing, Backing::HugePages { .. }) {
-            let Some(first) = pagemap.find(span.start, span.end, &query)? else { return Ok((pages, span.end)) };
+            let Some(first) = pagemap.find(span.start, span.end, &query)? else { return Ok(pages) };
             // An unaligned boundary would split a transparent huge page.
             let start = first - first % TABLE;
-            span = Span { start: span.start.max(start), end: span.end.min(start + WINDOW_BYTES) };
+            *span = Span { start: span.start.max(start), end: span.end.min(start + WINDOW_BYTES) };
         }
-        pagemap.scan(span.start, span.end, &Query { protect: true, ..query }, |run| pages.push(span_of(run)))?;
-        Ok((pages, span.end))
+        let query = Query { protect: true, require_tracked: true, ..query };
+        pagemap.scan(span.start, span.end, &query, |run| pages.push(span_of(run)))?;
+        Ok(pages)
     }
 }

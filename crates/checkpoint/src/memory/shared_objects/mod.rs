@@ -24,6 +24,7 @@ use sys::{Pid, fd, libc};
 use super::areas::FoundObject;
 use super::layout::{AreaFlags, Backing, ObjectKind, ProcessLayout, SharedObject};
 use super::ranges::SpanSet;
+use super::stop::StopProcess;
 use super::{MemorySink, PAGE, Untracked};
 use crate::files::hard_links::LinkFinder;
 use content::{Content, Original};
@@ -39,6 +40,9 @@ const INTERRUPTIONS_MAX: u32 = 3;
 
 /// A file whose times are older than this has no write in progress.
 const SETTLED: Duration = Duration::from_secs(3);
+
+/// Waits for the reads that a process has begun: see [`super::direct_io`].
+type AwaitReads<'a> = &'a dyn Fn(Pid) -> io::Result<()>;
 
 /// Device and inode.
 type Identity = ((u32, u32), u64);
@@ -60,9 +64,11 @@ pub(super) struct Objects {
 /// A process of the job, with its mappings as they were last listed.
 #[derive(Clone, Copy)]
 pub(super) struct Mapper<'a> {
+    /// Its PID in the job.
+    pub process: u32,
     pub pid: Pid,
     pub layout: &'a ProcessLayout,
-    /// Whether it uses `O_DIRECT`: see [`super::direct_io`].
+    /// Whether it uses `O_DIRECT`, and the tracker can't wait for its reads: see [`super::direct_io`].
     pub bypasses_faults: bool,
 }
 
@@ -216,6 +222,7 @@ impl Objects {
     pub fn track(
         &mut self,
         job: &[Mapper<'_>],
+        stop: &StopProcess,
         inject: &mut dyn FnMut(Pid) -> io::Result<Option<OwnedFd>>,
     ) -> io::Result<()> {
         self.note_mapped(&job.iter().flat_map(|mapper| mapper.layout.objects()).collect());
@@ -235,8 +242,8 @@ impl Objects {
         }
         if !due.is_empty() {
             let files: Vec<&File> = due.iter().map(|object| &object.file).collect();
-            let pids: Vec<Pid> = job.iter().map(|mapper| mapper.pid).collect();
-            let started = tracking::start(&files, &pids, &mut self.watchers, inject)?;
+            let pids: Vec<(Pid, u32)> = job.iter().map(|mapper| (mapper.pid, mapper.process)).collect();
+            let started = tracking::start(&files, &pids, &mut self.watchers, stop, inject)?;
             for (object, tracking) in due.into_iter().zip(started) {
                 match tracking {
                     Some(_) => (object.tracking, object.is_compared) = (tracking, false),
@@ -307,9 +314,13 @@ impl Objects {
     }
 
     /// Sends the pages that have changed, and returns their size in bytes. `is_last` means that the job is frozen.
-    pub fn round(&mut self, sink: &mut dyn MemorySink, is_last: bool) -> io::Result<u64> {
+    pub fn round(&mut self, sink: &mut dyn MemorySink, is_last: bool, await_reads: AwaitReads<'_>) -> io::Result<u64> {
         let scan = if is_last { Scan::Last } else { Scan::Round };
-        self.objects.iter_mut().filter(|object| object.is_due()).map(|object| object.round(sink, scan)).sum()
+        self.objects
+            .iter_mut()
+            .filter(|object| object.is_due())
+            .map(|object| object.round(sink, scan, await_reads))
+            .sum()
     }
 
     /// Removes the tripwires, which a dump of the files would record. Write protection stays until the drop, because
@@ -390,7 +401,7 @@ impl Object {
     }
 
     /// Sends the changed pages, up to the size in the last layout. The file may have grown since.
-    fn round(&mut self, sink: &mut dyn MemorySink, scan: Scan) -> io::Result<u64> {
+    fn round(&mut self, sink: &mut dyn MemorySink, scan: Scan, await_reads: AwaitReads<'_>) -> io::Result<u64> {
         // Programs and libraries that were replaced are read once.
         if matches!(self.description.kind, ObjectKind::Deleted(_)) && !self.is_writable {
             let now = self.file.metadata()?;
@@ -404,6 +415,9 @@ impl Object {
             self.read = changed.elapsed().is_ok_and(|age| age > SETTLED).then_some(state);
         }
         let changed = self.scan(scan).filter(|_| self.is_compared);
+        if changed.as_ref().is_none_or(|pages| !pages.is_empty()) {
+            self.tracking.iter().flat_map(Tracking::writers).try_for_each(await_reads)?;
+        }
         self.is_compared = true;
         tracing::debug!(id = self.description.id, ?scan, changed = ?changed.as_ref().map(SpanSet::length), "shared memory");
         let original =
@@ -452,7 +466,7 @@ mod tests {
                     resize(announced);
                     copy.0.resize(objects.describe(false).unwrap()[0].size as usize, 0);
                     resize(read);
-                    objects.round(&mut copy, false).unwrap();
+                    objects.round(&mut copy, false, &|_| Ok(())).unwrap();
                 }
                 assert!(copy.0 == content, "{before} bytes, then {announced} and {read}");
             }

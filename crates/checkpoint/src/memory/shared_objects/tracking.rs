@@ -35,6 +35,7 @@ use super::watchers::{Watch, Watchers, lock};
 use crate::memory::clean_ranges::TABLE;
 use crate::memory::direct_io::OpenFile;
 use crate::memory::ranges::{Span, SpanSet};
+use crate::memory::stop::StopProcess;
 use crate::memory::{PAGE, direct_io};
 use crate::parallel;
 
@@ -86,18 +87,19 @@ pub(super) fn is_supported() -> bool {
 }
 
 /// Starts tracking these files in the `job`'s processes, where possible. `inject` is as [`crate::memory::Inject`]. The
-/// first scan reports all data.
+/// first scan reports all data. Each process is given by its host PID and its PID in the job.
 pub(super) fn start(
     files: &[&File],
-    job: &[Pid],
+    job: &[(Pid, u32)],
     watchers: &mut Watchers,
+    stop: &StopProcess,
     inject: &mut dyn FnMut(Pid) -> io::Result<Option<OwnedFd>>,
 ) -> io::Result<Vec<Option<Tracking>>> {
     let opens = watchers.opens();
     let tripwires: Vec<Option<Tripwire>> = files.iter().map(|file| Tripwire::set(file, opens?).ok()).collect();
     let (files, set): (Vec<&File>, Vec<&Tripwire>) =
         files.iter().zip(&tripwires).filter_map(|(file, tripwire)| Some((*file, tripwire.as_ref()?))).unzip();
-    let writers = if set.is_empty() { Vec::new() } else { find_writers(&files, &set, job, watchers, inject)? };
+    let writers = if set.is_empty() { Vec::new() } else { find_writers(&files, &set, job, watchers, stop, inject)? };
     let mut writers = writers.into_iter();
     let track = |tripwire: Option<Tripwire>| {
         Some(Tracking { tripwire: tripwire?, writers: writers.next()??, covered: SpanSet::new() })
@@ -109,30 +111,34 @@ pub(super) fn start(
 fn find_writers(
     files: &[&File],
     tripwires: &[&Tripwire],
-    job: &[Pid],
+    job: &[(Pid, u32)],
     watchers: &mut Watchers,
+    stop: &StopProcess,
     inject: &mut dyn FnMut(Pid) -> io::Result<Option<OwnedFd>>,
 ) -> io::Result<Vec<Option<BTreeMap<Pid, Writer>>>> {
-    let listed: Vec<(Pid, Vec<Vec<View>>)> = job.iter().map(|pid| (*pid, list_views(*pid, tripwires))).collect();
-    let open: Vec<Vec<OpenFile>> = job.iter().map(|pid| direct_io::open_files(*pid)).collect();
+    let listed: Vec<(Pid, Vec<Vec<View>>)> = job.iter().map(|(pid, _)| (*pid, list_views(*pid, tripwires))).collect();
+    let open: Vec<Vec<OpenFile>> = job.iter().map(|(pid, _)| direct_io::open_files(*pid)).collect();
     let mut all = Vec::new();
     for (index, file) in files.iter().enumerate() {
         let data = data_within(file, Span { start: 0, end: file.metadata()?.len() }, TABLE)?;
         let views = listed.iter().flat_map(|(_, views)| &views[index]);
-        let bypasses_faults = listed.iter().zip(&open).any(|((_, views), open)| {
-            !views[index].is_empty() && open.iter().any(|file| file.flags & direct_io::O_DIRECT != 0)
-        });
         let hides_mappings = open.iter().flatten().any(|open| hides_mappings(open, tripwires[index]));
-        all.push((!hides_mappings && !bypasses_faults && is_affordable(file, &data, views)?).then(BTreeMap::new));
+        all.push((!hides_mappings && is_affordable(file, &data, views)?).then(BTreeMap::new));
     }
-    for (pid, views) in &listed {
+    for ((pid, views), (_, process)) in listed.iter().zip(job) {
         let wanted = views.iter().zip(&all).filter(|(_, writers)| writers.is_some());
         let addresses: SpanSet = wanted.flat_map(|(views, _)| views).map(|view| view.addresses).collect();
         if addresses.is_empty() {
             continue;
         }
         let is_unchanged = || views::of_process(*pid, tripwires) == *views;
-        let watch = watchers.watch(*pid, &addresses, &mut || inject(*pid), &is_unchanged)?;
+        // Registering outdated addresses would split a mapping, which mremap(2) then refuses.
+        let watch = match stop.hold(*process) {
+            Ok(stopped) if is_unchanged() => {
+                watchers.watch(*pid, &addresses, stopped.is_some(), &mut || inject(*pid), &is_unchanged)?
+            }
+            _ => None,
+        };
         for (views, writers) in views.iter().zip(&mut all).filter(|(views, _)| !views.is_empty()) {
             *writers = writers.take().zip(watch.clone()).map(|(mut writers, watch)| {
                 writers.insert(*pid, Writer { watch, views: views.clone(), has_guards: AtomicBool::new(false) });
@@ -181,6 +187,11 @@ impl Tracking {
     /// Whether nothing has interrupted the tracking, as far as that shows without listing the job's mappings.
     pub fn is_intact(&self) -> bool {
         self.writers.values().all(|writer| writer.watch.is_quiet()) && self.tripwire.is_intact()
+    }
+
+    /// The processes that can write to the object.
+    pub fn writers(&self) -> impl Iterator<Item = Pid> {
+        self.writers.keys().copied()
     }
 
     /// Whether the tracked views are exactly these.

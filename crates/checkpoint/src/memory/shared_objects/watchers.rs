@@ -66,6 +66,7 @@ impl Watchers {
         &mut self,
         pid: Pid,
         addresses: &SpanSet,
+        is_stopped: bool,
         inject: &mut dyn FnMut() -> io::Result<Option<OwnedFd>>,
         is_unchanged: &dyn Fn() -> bool,
     ) -> io::Result<Option<Watch>> {
@@ -80,8 +81,8 @@ impl Watchers {
         let watch = Watch { events: watcher.events.load(Ordering::SeqCst), watcher };
         let register = |span: &Span| watch.watcher.with(|tracker| tracker.register(span.start, span.end)).is_ok();
         // Stopping the process completes the calls that began before the registration or before the last event.
-        let is_registered = addresses.spans().iter().all(register) && inject()?.is_some();
-        if is_registered && is_unchanged() && watch.is_quiet() {
+        let is_registered = addresses.spans().iter().all(register) && (is_stopped || inject()?.is_some());
+        if is_registered && (is_stopped || is_unchanged()) && watch.is_quiet() {
             return Ok(Some(watch));
         }
         // A private mapping may have been registered by mistake, and would pass for tracked.

@@ -1,0 +1,108 @@
+//! The stops that dirty page tracking needs during pre-copy.
+
+use std::cell::RefCell;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::rc::{Rc, Weak};
+use std::time::{Duration, Instant};
+
+use sys::libc;
+use sys::proc::Task;
+use sys::ptrace::back_off;
+
+use super::userfaultfd;
+use crate::error::{Error, Result};
+use crate::memory::{StopProcess, TrackedProcess};
+use crate::process::freeze::{self, Frozen};
+use crate::sandbox::SandboxView;
+use crate::throttle::Throttle;
+use crate::throttle::hold::Hold;
+
+/// The calls in which a device may write to a process's memory. Jobs have no asynchronous I/O.
+const READS: [i64; 5] = [libc::SYS_read, libc::SYS_pread64, libc::SYS_readv, libc::SYS_preadv, libc::SYS_preadv2];
+/// How long such a call may take.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A stopped process, and the children that it has forked meanwhile.
+type Stop = RefCell<Vec<Frozen>>;
+
+/// Stops the processes of a job, one at a time.
+#[derive(Debug)]
+pub(super) struct BriefStops {
+    inside: SandboxView,
+    throttle: Throttle,
+    /// The latest stop, and the PID of its process.
+    latest: RefCell<(Weak<Stop>, u32)>,
+}
+
+impl BriefStops {
+    pub fn new(inside: SandboxView, throttle: Throttle) -> Rc<BriefStops> {
+        Rc::new(BriefStops { inside, throttle, latest: RefCell::default() })
+    }
+
+    pub fn callbacks(self: &Rc<Self>) -> StopProcess {
+        let (stops, waits) = (Rc::clone(self), Rc::clone(self));
+        StopProcess::new(move |process| Ok(Box::new(stops.stop(process).map_err(io::Error::other)?)))
+            .awaiting_reads(move |process| waits.await_reads(process).map_err(io::Error::other))
+    }
+
+    /// See [`crate::memory::Inject`].
+    pub fn inject(&self, process: TrackedProcess) -> io::Result<Option<OwnedFd>> {
+        let stop = self.stop(process.process).map_err(io::Error::other)?;
+        userfaultfd::inject(&mut stop.borrow_mut(), process).map_err(io::Error::other)
+    }
+
+    /// Stops a process, or shares the stop that it is in.
+    fn stop(&self, process: u32) -> Result<Rc<Stop>> {
+        let mut latest = self.latest.borrow_mut();
+        if let Some(stop) = latest.0.upgrade().filter(|_| latest.1 == process) {
+            return Ok(stop);
+        }
+        let stop = Rc::new(RefCell::new(self.throttle.suspended(|| freeze::stop(&self.inside, Some(process)))?));
+        *latest = (Rc::downgrade(&stop), process);
+        Ok(stop)
+    }
+
+    /// Waits until each thread that may be reading a file has left the kernel. No thread waits for another.
+    fn await_reads(&self, process: u32) -> Result<()> {
+        let mut threads = self.inside.proc.threads(process).unwrap_or_default();
+        threads.retain(|thread| self.may_be_reading(Task::Thread(process, *thread)));
+        if threads.is_empty() { Ok(()) } else { self.throttle.suspended(|| self.interrupt(process, threads)) }
+    }
+
+    fn may_be_reading(&self, task: Task) -> bool {
+        let call = match self.inside.proc.read_text(task, "syscall") {
+            Ok(call) => call,
+            Err(error) => return error.kind() != io::ErrorKind::NotFound,
+        };
+        let mut words = call.split(' ');
+        // The kernel doesn't show the call of a running thread.
+        let Some(Ok(number)) = words.next().map(str::parse::<i64>) else { return true };
+        let descriptor = words.next().and_then(|word| u32::from_str_radix(word.strip_prefix("0x")?, 16).ok());
+        let link = |descriptor| self.inside.proc.link(task, &format!("fd/{descriptor}")).ok();
+        READS.contains(&number) && descriptor.and_then(link).is_none_or(|target| target.is_absolute())
+    }
+
+    /// Stops these threads, and resumes each as soon as it has stopped.
+    fn interrupt(&self, process: u32, threads: Vec<u32>) -> Result<()> {
+        let (inside, mut holds) = (&self.inside, Vec::new());
+        for thread in threads {
+            match Hold::begin(inside, process, thread, Duration::ZERO) {
+                Ok(hold) => holds.push((thread, hold)),
+                Err(error) if freeze::has_exited(inside, process, thread, &error) => {}
+                Err(error) => return Err(Error::process(process, "tracing a thread", error)),
+            }
+        }
+        let start = Instant::now();
+        loop {
+            let stopping =
+                |(thread, hold): (u32, Hold)| Some((thread, hold.poll(inside).filter(|hold| hold.due().is_none())?));
+            holds = holds.into_iter().filter_map(stopping).collect();
+            match holds.first() {
+                None => return Ok(()),
+                Some((thread, _)) if start.elapsed() > READ_TIMEOUT => return Err(freeze::stuck(inside, *thread)),
+                Some(_) => back_off(start.elapsed()),
+            }
+        }
+    }
+}
