@@ -101,13 +101,28 @@ pub(super) fn change(
     }
     for area in next.areas.iter().filter(|area| !area.is_kernel_provided()) {
         let whole = SpanSet::from_iter([area.span()]);
-        for new in whole.difference(&kept).spans() {
-            map(&area.part(*new), objects, script)?;
-        }
         for same in whole.intersection(&kept).spans() {
             adjust(before, *same, area, script)?;
         }
+        let can_grow = matches!(area.backing, Backing::Anonymous | Backing::File { .. });
+        for new in whole.difference(&kept).spans() {
+            if can_grow && new.start > area.start {
+                grow(area, *new, script)?;
+            } else {
+                map(&area.part(*new), objects, script)?;
+            }
+        }
     }
+    Ok(())
+}
+
+/// Extends the mapping that ends where `new` starts. The kernel doesn't merge a second mapping with it if the file was
+/// opened again or the memory was inherited, and the program's mremap(2) would fail across the two.
+fn grow(area: &Area, new: Span, script: &mut Script<'_>) -> io::Result<()> {
+    let last = new.start - super::PAGE;
+    script.begin(1, 0)?;
+    let arguments = [Value(last), Value(super::PAGE), Value(new.end - last), Value(0), Value(0), Value(0)];
+    script.call_expecting(number::MREMAP, arguments, last, format!("extend {area}"));
     Ok(())
 }
 

@@ -516,6 +516,16 @@ impl Tracker {
             zombies: Vec::new(),
         };
         self.spaces.values_mut().for_each(|space| space.note_sizes(&self.objects));
+        if self.spaces.values().any(AddressSpace::has_holes) {
+            let mut with_holes = layout.clone();
+            for process in &mut with_holes.processes {
+                if let Some(space) = self.spaces.get_mut(&process.process) {
+                    space.cut_holes(process);
+                }
+            }
+            sink.layout(with_holes)?;
+            self.last_layout = None;
+        }
         if self.last_layout.as_ref() != Some(&layout) {
             sink.layout(layout.clone())?;
             self.last_layout = Some(layout.clone());

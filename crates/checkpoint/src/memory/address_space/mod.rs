@@ -1,14 +1,15 @@
 //! Tracks one address space on the source: its mappings, the pages that the target has, and the pages dirtied since.
 //!
 //! `rounds` sends pages while the process runs, `final_pass` sends the rest, and `pages` has what both need.
-//! `registration` starts the tracking of mappings.
+//! `registration` starts the tracking of mappings, and `seams` keeps them in one piece on the target.
 
 mod final_pass;
 mod pages;
 mod registration;
 mod rounds;
+mod seams;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -102,6 +103,9 @@ pub(super) struct AddressSpace {
     /// Addresses at which a page may be clean although the target lacks its content. The next pass reads all their
     /// pages.
     unread: SpanSet,
+    /// See [`seams`].
+    seams: BTreeSet<u64>,
+    holes: SpanSet,
     /// Whether the final pass skips private anonymous pages, and lists them in `postponed`.
     pub postpones: bool,
     postponed: SpanSet,
@@ -157,6 +161,8 @@ impl AddressSpace {
             zeros: SpanSet::new(),
             beyond_end: SpanSet::new(),
             unread: SpanSet::new(),
+            seams: BTreeSet::new(),
+            holes: SpanSet::new(),
             postpones: false,
             postponed: SpanSet::new(),
         })
@@ -193,6 +199,9 @@ impl AddressSpace {
     pub fn begin_as(&mut self, parent: &AddressSpace, is_frozen: bool) -> io::Result<Parent> {
         self.layout.begins_as_parent = true;
         self.sent = cow::inherited(&parent.layout, &parent.sent, &self.layout);
+        self.seams.clone_from(&parent.seams);
+        let kept = self.avoid_seams(&parent.layout.forked().kept(&self.layout));
+        self.sent = self.sent.intersection(&kept);
         let sent = self.sent.difference(&parent.zeros.union(&parent.unread).union(&parent.postponed));
         Ok(Parent { pagemap: Pagemap::open(parent.process.pid)?, sent, is_frozen })
     }
@@ -358,13 +367,13 @@ impl AddressSpace {
         }
         let next = ProcessLayout { areas: merged, ..self.layout.clone() };
         let kept = self.layout.kept(&next);
+        (self.mappings, self.layout) = (areas, next);
+        let kept = self.avoid_seams(&kept);
         let (sent, zeros) = (self.sent.intersection(&kept), self.zeros.intersection(&kept));
         let loses = sent != self.sent;
         (self.sent, self.zeros) = (sent, zeros);
-        let mapped: SpanSet = next.areas.iter().map(Area::span).collect();
+        let mapped: SpanSet = self.layout.areas.iter().map(Area::span).collect();
         self.unread = self.unread.intersection(&kept).union(&mapped.difference(&kept));
-        self.mappings = areas;
-        self.layout = next;
         Ok(loses)
     }
 
