@@ -1,7 +1,8 @@
 //! State that a program can observe is kept by a migration, prevents it, or causes a warning.
 
 use tests::Fixture;
-use tests::python::Python;
+use tests::python::{Python, assert_says, expect};
+use tests::wait::wait_until;
 
 const LONG_WAIT: &str = "
 import select, threading, time
@@ -21,4 +22,18 @@ fn the_time_between_migrations_counts_for_a_timeout() {
     job.run("before = timeout_ms(); time.sleep(1)");
     fixture.move_job("job", "B", "A");
     assert_eq!(job.run("before - timeout_ms() >= 1000"), "True");
+}
+
+#[test]
+fn a_transient_obstacle_is_retried_until_it_is_gone() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    job.run("libc = ctypes.CDLL(None); events = libc.inotify_init(); libc.inotify_add_watch(events, b'/dev/shm', 256)");
+    job.run("open('/dev/shm/new', 'w').close()");
+    assert_says(&expect(&fixture, "A", &["move", "job", "B", "--dry-run"], 3), &["unread events"]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| expect(&fixture, "A", &["move", "job", "B", "--timeout", "2m"], 0));
+        wait_until("the first attempt has failed", || fixture.state_logs().contains("retrying the migration"));
+        job.run("os.read(events, 4096)");
+    });
 }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::context::MigrationContext;
 use super::targets::{self, Targets};
-use super::{legacy_obstacles, preflight, source};
+use super::{legacy_obstacles, preflight, retry, source};
 use crate::jobs::query;
 use crate::network::entry;
 use crate::node::locate::{self, Located};
@@ -41,6 +41,8 @@ const INSPECT_CONCURRENCY: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Maximum number of retries of a job after transient failures.
 const RETRIES_MAX: u32 = 20;
+/// A job with transient obstacles gets another turn if this much is left of the drain's timeout.
+const TURN_TIME: Duration = Duration::from_secs(20);
 /// How long to wait for the cleanup of the last migrations.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -60,6 +62,7 @@ struct Drain {
     /// The node that is drained.
     name: String,
     options: MigrationOptions,
+    deadline: Option<Instant>,
     events: mpsc::UnboundedSender<DrainEvent>,
 }
 
@@ -126,7 +129,7 @@ pub async fn begin(
     tracing::info!(node = name, jobs = listed.len(), "draining");
     node.events.emit(api::Event::of_node("drain", &name).with_some("user", options.user.as_ref()));
     let (events, receiver) = mpsc::unbounded_channel();
-    let drain = Arc::new(Drain { node: Arc::clone(node), name, options, events });
+    let drain = Arc::new(Drain { node: Arc::clone(node), name, options, deadline, events });
     task::spawn(async move {
         let conduct = async {
             let outcome = Arc::clone(&drain).conduct(listed, request.parallel.max(1)).await;
@@ -369,7 +372,11 @@ impl Drain {
                 }
             }
             if let Some(ended) = moving.join_next().await {
-                staying += usize::from(!matches!(ended, Ok(DrainState::Moved | DrainState::Ended)));
+                match ended {
+                    Ok(listed) if listed.job.state == DrainState::Waiting => waiting.push_back(listed),
+                    Ok(listed) => staying += usize::from(listed.job.state == DrainState::Stays),
+                    Err(_) => staying += 1,
+                }
                 continue;
             }
             // Jobs that were just starting or arriving when the node was marked.
@@ -446,12 +453,13 @@ impl Drain {
         }
     }
 
-    /// Migrates one job, trying the next best node whenever one refuses it. Returns the job's final state.
-    async fn move_away(self: Arc<Self>, Listed { mut job, applicant }: Listed) -> DrainState {
+    /// Migrates one job, trying the next best node whenever one refuses it. Returns it in its final state, or as
+    /// waiting if it should get another turn after the other jobs.
+    async fn move_away(self: Arc<Self>, Listed { mut job, applicant }: Listed) -> Listed {
         // A job that has only its sockets on the drained node doesn't return to it.
         let mut needs_record = job.from == self.name;
         let mut failed: Vec<(String, Vec<Obstacle>)> = Vec::new();
-        let mut again = 0;
+        let (mut again, mut since) = (0, Instant::now());
         loop {
             let record = match self.record(&job.id).await {
                 Ok(Some(record)) if is_at(&record, &self.name) => record,
@@ -482,6 +490,13 @@ impl Drain {
                 Err(_) if record.owner.node != self.name && failed.iter().all(|(node, _)| *node != self.name) => {
                     self.name.clone()
                 }
+                Err(_)
+                    if self.deadline.is_some_and(|deadline| Instant::now() + TURN_TIME < deadline)
+                        && failed.iter().any(|(_, obstacles)| retry::applies_to(obstacles)) =>
+                {
+                    job.state = DrainState::Waiting;
+                    break;
+                }
                 Err(others) => {
                     let tried = failed.into_iter().flat_map(|(_, obstacles)| obstacles);
                     block(&mut job, tried.chain(others.iter().cloned()).collect());
@@ -508,7 +523,12 @@ impl Drain {
                 Attempt::Failed(obstacles) if preflight::awaits_pages(&obstacles) => {
                     self.wait(&mut job, &obstacles[0].message).await;
                 }
-                Attempt::Failed(obstacles) if api::are_transient(&obstacles) && again < RETRIES_MAX => {
+                // A source of this release has spent the time for retries already.
+                Attempt::Failed(obstacles)
+                    if api::are_transient(&obstacles)
+                        && again < RETRIES_MAX
+                        && (!retry::applies_to(&obstacles) || since.elapsed() < retry::RETRY_TIME / 2) =>
+                {
                     again += 1;
                     self.wait(&mut job, &obstacles[0].message).await;
                 }
@@ -522,13 +542,13 @@ impl Drain {
                 Attempt::Failed(obstacles) => {
                     tracing::warn!(job = job.name, target, ?obstacles, "the job did not move; trying another node");
                     failed.push((target, obstacles));
-                    again = 0;
+                    (again, since) = (0, Instant::now());
                 }
             }
         }
         job.phase = None;
         self.report(&job);
-        job.state
+        Listed { job, applicant }
     }
 
     /// Reports why a job can't migrate at the moment, and sleeps before the next attempt.

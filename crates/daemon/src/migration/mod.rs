@@ -8,6 +8,7 @@
 //! | [`prediction`], [`link_probe`] | the figures of a dry run |
 //! | [`limits`], [`cancel`] | limits the file copy, and cancels a migration |
 //! | [`source`], [`target`] | the two daemons' sides of a migration |
+//! | `retry` | further attempts after a transient obstacle |
 //! | [`forward`] | passes a migration request to the node that runs the job |
 //! | [`channels`] | opens additional connections between the shims |
 //! | [`relay`] | connects a job to the sockets on its home node |
@@ -37,6 +38,7 @@ pub mod ownership;
 pub mod prediction;
 pub mod preflight;
 pub mod relay;
+mod retry;
 pub mod source;
 pub mod target;
 pub mod targets;

@@ -33,7 +33,7 @@ use crate::storage::send::{self, Departure};
 use crate::storage::{attach, paths};
 
 /// How long a migration waits for a job to finish reading a directory.
-pub const HALF_READ_TIMEOUT: Duration = Duration::from_secs(5);
+const HALF_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Polling interval of that wait.
 const HALF_READ_STEP: Duration = Duration::from_millis(50);
 
@@ -291,7 +291,7 @@ pub fn awaits_pages(obstacles: &[Obstacle]) -> bool {
     obstacles.iter().any(|obstacle| obstacle.code == Obstacle::POST_COPY_PENDING)
 }
 
-/// Whether an obstacle is a transient state of the job's processes, which the shim handles by retrying.
+/// Whether an obstacle is a transient state of the job's processes, which may be over by the pause.
 pub fn is_momentary(obstacle: &Obstacle) -> bool {
     obstacle.transient && obstacle.target.is_none()
 }

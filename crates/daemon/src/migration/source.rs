@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use super::context::MigrationContext;
 use super::limits::{self, Allowance};
 use super::preflight::{self, Checked, Shim};
+use super::retry::Retries;
 use super::target::CLEANUP_TIMEOUT;
 use super::{checkpoint_link, forward, legacy_obstacles, relay, trail};
 use crate::monitor::recorder::Recording;
@@ -158,7 +159,6 @@ pub async fn depart(
             node: &node,
             job: &local,
             target: to.address(),
-            epoch: status.epoch,
             allowance: Allowance::new(&local, limits),
             events: &events,
         };
@@ -200,7 +200,6 @@ struct Migration<'a> {
     node: &'a Arc<MigrationContext>,
     job: &'a LocalJob,
     target: NodeAddress,
-    epoch: u64,
     allowance: Allowance,
     events: &'a mpsc::UnboundedSender<MigrationEvent>,
 }
@@ -211,7 +210,44 @@ impl Migration<'_> {
         options: &MigrationOptions,
         started: &MigrationRecord,
     ) -> Result<MigrationOutcome, ApiError> {
-        let begun = Instant::now();
+        let (begun, mut retries) = (Instant::now(), Retries::default());
+        loop {
+            let outcome = self.attempt(options, started, begun, &mut retries).await?;
+            if self.prepare_retry(outcome.obstacles(), &mut retries).await {
+                continue;
+            }
+            return Ok(match outcome {
+                // Also name the obstacles on which the time was spent.
+                MigrationOutcome::Aborted { phase, obstacles, .. }
+                    if obstacles.iter().any(|obstacle| obstacle.code == Obstacle::TIME_LIMIT) =>
+                {
+                    MigrationOutcome::aborted(&phase, [obstacles, retries.obstacles].concat())
+                }
+                outcome => outcome,
+            });
+        }
+    }
+
+    /// Waits until the job is ready for another attempt. Returns false if these obstacles end the migration.
+    async fn prepare_retry(&self, obstacles: &[Obstacle], retries: &mut Retries) -> bool {
+        let is_committed = self.job.departure_state().borrow().is_committed;
+        if is_committed || !retries.wait(obstacles, &self.allowance).await {
+            return false;
+        }
+        tracing::info!(job = self.job.label(), ?obstacles, "retrying the migration");
+        self.report(MigrationEvent::progress("retry", None, 0, None));
+        self.job.departure_state().send_modify(|state| state.is_paused = false);
+        let status = self.job.wait(CLEANUP_TIMEOUT, |phase| !matches!(phase, Phase::Moving { .. })).await;
+        status.is_some_and(|status| status.phase == Phase::Running)
+    }
+
+    async fn attempt(
+        &self,
+        options: &MigrationOptions,
+        started: &MigrationRecord,
+        begun: Instant,
+        retries: &mut Retries,
+    ) -> Result<MigrationOutcome, ApiError> {
         let _for_shim = self.node.peers.connect_ahead(self.target.peer);
         let Checked { report, record, storage, shim, departure } = tokio::select! {
             checked = preflight::check(self.node, self.job, &self.target, options) => checked?,
@@ -252,7 +288,7 @@ impl Migration<'_> {
         }
         let is_outdated = begun_copying.elapsed() > LONG_COPY;
         let leaving = Leaving::begin(&self.node.storage, &offer.storage).await;
-        let mut outcome = self.with_files(&departure, offer, options.sockets, shim, is_outdated).await;
+        let mut outcome = self.with_files(&departure, offer, options.sockets, shim, is_outdated, retries).await;
         let is_committed = self.job.departure_state().borrow().is_committed;
         match &mut outcome {
             Ok(MigrationOutcome::Moved(summary)) => {
@@ -313,8 +349,8 @@ impl Migration<'_> {
         }
     }
 
-    /// Lets the shims migrate the job, after its files have been copied. If the pause catches the job in the middle of reading a
-    /// directory, the migration is aborted and retried.
+    /// Lets the shims migrate the job, after its files have been copied. If they find the job in a transient state,
+    /// they try again with the same copies.
     async fn with_files(
         &self,
         departure: &Departure,
@@ -322,8 +358,9 @@ impl Migration<'_> {
         sockets: SocketPlacement,
         shim: Shim,
         mut is_outdated: bool,
+        retries: &mut Retries,
     ) -> Result<MigrationOutcome, ApiError> {
-        let deadline = Instant::now() + preflight::HALF_READ_TIMEOUT;
+        let epoch = self.job.status().epoch;
         loop {
             let mut obstacles = match is_outdated {
                 true => preflight::resurvey(self.job, departure, &offer.storage, &self.target.name).await?,
@@ -337,11 +374,14 @@ impl Migration<'_> {
             }
             let (storage, plan) = departure.with(|planner| (planner.storage.clone(), planner.file_plan())).await?;
             let outcome = self.hand_over(MoveOffer { storage, ..offer.clone() }, sockets, shim, plan).await?;
-            if !preflight::is_half_read(outcome.obstacles()) || Instant::now() > deadline {
+            let found = outcome.obstacles();
+            let is_of_job =
+                |obstacle: &Obstacle| preflight::is_momentary(obstacle) && obstacle.code != "files_not_copied";
+            let keeps_copies = preflight::is_half_read(found) || found.iter().all(is_of_job);
+            // After a fence, the offer has an outdated record.
+            if !keeps_copies || !self.prepare_retry(found, retries).await || self.job.status().epoch != epoch {
                 return Ok(outcome);
             }
-            self.job.wait(CLEANUP_TIMEOUT, |phase| *phase == Phase::Running).await;
-            self.job.departure_state().send_modify(|state| state.is_paused = false);
             is_outdated = true;
         }
     }
@@ -398,7 +438,7 @@ impl Migration<'_> {
             )
             .hint("`migd ps` shows where the job runs")
         };
-        let (target, epoch, socket) = (self.target.clone(), self.epoch, self.job.paths.socket());
+        let (target, epoch, socket) = (self.target.clone(), self.job.status().epoch, self.job.paths.socket());
         let connection = match shim {
             Shim::Current => {
                 shim_link::depart(&socket, link, |link| DepartureRequest::Depart {

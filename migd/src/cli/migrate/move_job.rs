@@ -1,5 +1,6 @@
 //! `migd move`.
 
+use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -136,7 +137,7 @@ async fn move_one(
         opened = client.stream(&request) => opened?,
         _ = interrupt.recv() => return Ok(failure::report(failure::INTERRUPTED, "interrupted", Some(&hint))),
     };
-    let mut progress = Progress::new();
+    let (mut progress, mut shown) = (Progress::new(), HashSet::new());
     let outcome = loop {
         let event = tokio::select! {
             event = connection.receive::<MigrationEvent>() => event.unwrap_or(None),
@@ -147,7 +148,9 @@ async fn move_one(
             }
         };
         match event {
-            Some(MigrationEvent::Progress { phase, round, bytes, total_bytes, notes, rates }) => {
+            Some(MigrationEvent::Progress { phase, round, bytes, total_bytes, mut notes, rates }) => {
+                // Each attempt repeats its notes.
+                notes.retain(|note| shown.insert(note.clone()));
                 progress.clear();
                 show_notes(&notes);
                 progress.show(&describe_progress(&phase, round, bytes, total_bytes, &rates));
