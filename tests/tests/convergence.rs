@@ -4,7 +4,7 @@ use api::{MigrationOutcome, MigrationSummary, Obstacle};
 use tests::Fixture;
 use tests::fixture::text;
 use tests::programs::memory_writer;
-use tests::python::Python;
+use tests::python::{Python, assert_says, expect};
 
 /// The size of the writer's memory.
 const MEMORY_BYTES: u64 = 16 << 20;
@@ -50,6 +50,15 @@ fn a_fast_writer_is_throttled_without_noticing() {
         [Obstacle::DOWNTIME_LIMIT]
     );
     check();
+}
+
+#[test]
+fn a_missed_downtime_goal_is_explained() {
+    let fixture = Fixture::new();
+    let _job = Python::start(&fixture, "A", "job", &[]);
+    let command = ["move", "job", "B", "--downtime-goal", "1ms", "--dry-run"];
+    assert_says(&expect(&fixture, "A", &command, 0), &["exceeds the goal of 1ms; its largest part is"]);
+    assert_says(&expect(&fixture, "A", &command[..5], 0), &["exceeded the goal of 1ms", "the largest predicted part"]);
 }
 
 /// Keeps writing to a shared file through short-lived mappings that leave its access time unchanged.

@@ -42,6 +42,7 @@ mod container;
 mod daemon;
 mod definition;
 mod doctor;
+mod downtime_cause;
 mod drain;
 mod encoding;
 mod events;
@@ -102,6 +103,7 @@ pub use container::{ContainerFile, ContainerOptions, ImageRef, ImageRequest};
 pub use daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, StoreMigrationReport, TransferReply};
 pub use definition::JobDefinition;
 pub use doctor::{DoctorReport, Finding, Prevented};
+pub use downtime_cause::DowntimeCause;
 pub use drain::{
     DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState, IdleItem, IdleRequest,
 };

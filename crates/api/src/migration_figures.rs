@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::downtime_cause::DowntimeCause;
 use crate::micros;
 use crate::move_progress::MoveSummary;
 
@@ -39,6 +40,8 @@ pub struct Prediction {
     /// The downtime.
     #[serde(rename = "downtime_us", with = "micros")]
     pub downtime: Duration,
+    /// The largest part of the downtime. Earlier releases don't report it.
+    pub downtime_cause: Option<DowntimeCause>,
     /// Whether the job dirties memory too fast to reach the downtime goal without throttling.
     pub needs_throttling: bool,
     /// The rate at which the job dirties memory.

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, DepartureRequest, ErrorKind, MigrationCheck, MigrationLimits, MigrationOptions, Prediction};
+use api::{
+    ApiError, DepartureRequest, DowntimeCause, ErrorKind, MigrationCheck, MigrationLimits, MigrationOptions, Prediction,
+};
 
 use super::context::MigrationContext;
 use super::limits::transfer_time;
@@ -67,6 +69,7 @@ pub async fn dry_run_here(
                 add_files(&mut prediction, bytes);
             }
             report.notes.extend(warnings(&prediction, &limits));
+            report.notes.extend(missed_goal(&prediction, limits.downtime_goal));
             report.prediction = Some(prediction);
         }
         Err(error) => report.notes.push(format!("can't predict the migration of job {}: {error}", report.job)),
@@ -94,7 +97,16 @@ fn add_files(prediction: &mut Prediction, bytes: u64) {
     let last_round = FILE_SYNC_TIME + prediction.rtt;
     prediction.bytes = prediction.bytes.saturating_add(bytes);
     prediction.duration += transfer_time(bytes, prediction.link_bytes_per_second) + last_round;
+    if last_round > prediction.downtime {
+        prediction.downtime_cause = Some(DowntimeCause::Files);
+    }
     prediction.downtime += last_round;
+}
+
+/// Says why the downtime is expected to exceed its goal, which is never above its limit.
+fn missed_goal(prediction: &Prediction, goal: Duration) -> Option<String> {
+    let cause = prediction.downtime_cause.filter(|_| prediction.downtime > goal)?;
+    Some(format!("the predicted downtime exceeds the goal of {goal:?}; its largest part is {cause}"))
 }
 
 /// Notes about the limits that the migration is expected to exceed.

@@ -184,7 +184,8 @@ impl Convergence {
         bytes.max(MEASURABLE_BYTES as f64) / seconds.max(NEGLIGIBLE.as_secs_f64())
     }
 
-    fn transfer_time(&self) -> Duration {
+    /// The time that the dirty pages of the latest round take.
+    pub fn transfer_time(&self) -> Duration {
         Duration::from_secs_f64(self.latest.dirty as f64 / self.rate())
     }
 

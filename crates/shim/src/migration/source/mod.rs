@@ -5,6 +5,7 @@
 //! [`postcopy`] leaves some memory for after the commit.
 
 mod convergence;
+mod explanation;
 mod pause;
 mod postcopy;
 mod precopy;
@@ -540,6 +541,12 @@ impl Driver {
         let summary = self.stats.summary(&shared.file.node.name, &target.name, epoch, over, sent);
         let mut summary = api::MigrationSummary::from(summary);
         (summary.throttled, summary.predicted_downtime) = (self.precopy.throttled, self.precopy.predicted_downtime);
+        let missed = explanation::missed_goal(&summary, self.limits.downtime_goal, self.precopy.largest_part);
+        if let Some(note) = missed.filter(|_| target.name != IN_FILE) {
+            tracing::info!("{note}");
+            // The client may have disconnected.
+            let _ = self.progress.send(MigrationEvent::progress("commit", None, sent, None).with_notes(vec![note]));
+        }
         let last = postcopy::finish(self.page_server, &shared.file.spec.name, summary, &self.progress);
         // The client may have disconnected.
         let _ = self.progress.send(last);

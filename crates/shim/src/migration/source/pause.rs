@@ -7,7 +7,7 @@ use handoff::message::{Message, SectionKind};
 use handoff::source::{Event, Extension};
 
 use super::time_limit::{self, TimeLimit};
-use super::{Done, Driver, blocked, failed, gone};
+use super::{Done, Driver, blocked, explanation, failed, gone};
 use crate::daemon;
 use crate::job::Externals;
 use crate::migration::connection::{Arrival, Peer};
@@ -108,7 +108,9 @@ impl Driver {
         let limit = self.pause.max_downtime.unwrap_or_default();
         // The limit begins slightly before the freeze.
         let used = self.stats.downtime().max(if self.pause.is_overdue() { limit } else { Duration::ZERO });
-        vec![time_limit::exceeded(limit, used, self.stats.phase())]
+        let mut obstacle = time_limit::exceeded(limit, used, self.stats.phase());
+        obstacle.message += &explanation::predicted(self.precopy.largest_part);
+        vec![obstacle]
     }
 
     /// Replaces the result of a step if the limit has passed, which may be why the step failed. A permanent obstacle of

@@ -3,17 +3,17 @@
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use api::{Channel, MigrationEvent, MigrationLimits, Obstacle};
+use api::{Channel, DowntimeCause, MigrationEvent, MigrationLimits, Obstacle};
 use checkpoint::ExternalKey;
 use handoff::message::{Message, SectionKind};
 use handoff::source::Event;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::convergence::{Convergence, Round, Step};
-use super::prediction::{self, Shape};
+use super::prediction::{self, Part, Shape};
 use super::progress::{Outlook, Progress};
 use super::watchdog::Watchdog;
-use super::{Done, Driver, blocked, failed, gone};
+use super::{Done, Driver, blocked, explanation, failed, gone};
 use crate::daemon;
 use crate::migration::connection::lanes::Outgoing;
 use crate::migration::{error_chain, pack};
@@ -48,6 +48,8 @@ pub(super) struct Precopy {
     pub throttled: Option<Duration>,
     /// The downtime that was predicted when pre-copy ended.
     pub predicted_downtime: Option<Duration>,
+    /// The largest part of the downtime, as predicted after the latest round.
+    pub largest_part: Option<Part>,
     files: FileRounds,
 }
 
@@ -85,6 +87,7 @@ impl Precopy {
             throttled_since: None,
             throttled: None,
             predicted_downtime: None,
+            largest_part: None,
             files: FileRounds { copied: Instant::now(), begun: 0, running: None, latest: Duration::ZERO },
         }
     }
@@ -154,6 +157,8 @@ impl Driver {
         };
         let step = self.precopy.convergence.after_round(round);
         tracing::info!(?round, ?step, "round copied");
+        let copying = if step == Step::PostCopy { Duration::ZERO } else { self.precopy.convergence.transfer_time() };
+        self.precopy.largest_part = Some(self.precopy.shape.largest_part(rtt, untracked, dirty, copying));
         match step {
             Step::Copy => Ok(true),
             Step::Throttle { bytes_per_second } => {
@@ -179,6 +184,8 @@ impl Driver {
         let convergence = &precopy.convergence;
         let downtime = if self.page_server.is_some() { convergence.latest().fixed } else { convergence.downtime() };
         precopy.predicted_downtime = Some(downtime.max(precopy.files.latest));
+        let files = (precopy.files.latest, DowntimeCause::Files);
+        precopy.largest_part = precopy.largest_part.map(|part| prediction::larger(part, files));
         self.peer.lift_limits().map_err(Done::Broken)
     }
 
@@ -214,7 +221,8 @@ impl Driver {
                 (convergence.downtime(), "because it dirties memory faster than it is copied", remedy)
             }
         };
-        let message = format!("it would be paused for about {downtime:.0?}, {cause}; the limit is {limit:.0?}");
+        let part = explanation::predicted(self.precopy.largest_part);
+        let message = format!("it would be paused for about {downtime:.0?}, {cause}; the limit is {limit:.0?}{part}");
         Obstacle::new(Obstacle::DOWNTIME_LIMIT, message).remedy(remedy.to_owned())
     }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use api::{LinkQuality, MigrationLimits, Prediction};
+use api::{DowntimeCause, LinkQuality, MigrationLimits, Prediction};
 use checkpoint::Offer;
 use checkpoint::memory::Untracked;
 
@@ -55,14 +55,40 @@ impl Shape {
 
     /// The downtime without dirty pages. It has two round trips: one between the nodes, and one to the cluster store.
     pub fn fixed_downtime(&self, rtt: Duration, untracked: Untracked) -> Duration {
-        BASE + PER_PROCESS * self.processes.saturating_sub(1)
-            + PER_THREAD * self.threads
-            + PER_SOCKET * self.sockets
-            + Duration::from_secs_f64(self.memory_bytes as f64 / SCAN_BYTES_PER_SECOND)
-            + Duration::from_secs_f64(untracked.scanned_bytes as f64 / SHARED_SCAN_BYTES_PER_SECOND)
-            + hash_time(untracked.shared_bytes)
-            + rtt * 2
+        self.fixed_parts(rtt, untracked).into_iter().map(|(time, _)| time).sum()
     }
+
+    /// The largest part of a pause that spends `copying` on `dirty_bytes` and the untracked private memory.
+    pub fn largest_part(&self, rtt: Duration, untracked: Untracked, dirty_bytes: u64, copying: Duration) -> Part {
+        let memory = if untracked.private_bytes > dirty_bytes {
+            DowntimeCause::UntrackedMemory
+        } else {
+            DowntimeCause::DirtyMemory
+        };
+        let interrupted = (hash_time(untracked.interrupted_bytes), DowntimeCause::SharedMemory);
+        self.fixed_parts(rtt, untracked).into_iter().fold(larger((copying, memory), interrupted), larger)
+    }
+
+    fn fixed_parts(&self, rtt: Duration, untracked: Untracked) -> [Part; 5] {
+        let processes = BASE + PER_PROCESS * self.processes.saturating_sub(1) + PER_THREAD * self.threads;
+        let scans = self.memory_bytes as f64 / SCAN_BYTES_PER_SECOND
+            + untracked.scanned_bytes as f64 / SHARED_SCAN_BYTES_PER_SECOND;
+        [
+            (processes, DowntimeCause::Processes),
+            (PER_SOCKET * self.sockets, DowntimeCause::Sockets),
+            (Duration::from_secs_f64(scans), DowntimeCause::PageTables),
+            (hash_time(untracked.shared_bytes), DowntimeCause::SharedMemory),
+            (rtt * 2, DowntimeCause::Latency),
+        ]
+    }
+}
+
+/// A part of the predicted downtime.
+pub type Part = (Duration, DowntimeCause);
+
+/// The part that takes longer.
+pub fn larger(one: Part, other: Part) -> Part {
+    std::cmp::max_by_key(one, other, |(time, _)| *time)
 }
 
 /// The time that the pause takes to compare this much shared memory with what was sent.
@@ -88,7 +114,10 @@ pub fn predict(job: &Job, link: LinkQuality, limits: MigrationLimits) -> checkpo
         untracked: long.untracked.private_bytes,
         fixed: shape.fixed_downtime(link.rtt, long.untracked),
     };
-    Ok(workload.simulate(link, limits))
+    let mut prediction = workload.simulate(link, limits);
+    let copying = prediction.downtime.saturating_sub(workload.fixed);
+    prediction.downtime_cause = Some(shape.largest_part(link.rtt, long.untracked, long.dirty_bytes, copying).1);
+    Ok(prediction)
 }
 
 /// A model of a job that writes steadily.
