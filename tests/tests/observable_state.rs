@@ -37,3 +37,25 @@ fn a_transient_obstacle_is_retried_until_it_is_gone() {
         job.run("os.read(events, 4096)");
     });
 }
+
+/// A child changes four semaphores, three of them with `SEM_UNDO`.
+const SEMAPHORES: &str = "
+import signal, struct
+libc = ctypes.CDLL(None)
+semaphores = libc.semget(0, 4, 0o600)
+def change(index, by, flags=0): assert libc.semop(semaphores, struct.pack('Hhh', index, by, flags), 1) == 0
+def values(): return [libc.semctl(semaphores, index, 12) for index in range(4)]
+change(0, 1), change(1, 30000), change(2, 5)
+if (child := os.fork()) == 0:
+    change(0, -1, 0x1000), change(1, -29999, 0x1000), change(2, 700, 0x1000), change(3, 3)
+    signal.pause()
+change(3, -1)";
+
+#[test]
+fn semaphore_operations_are_undone_at_an_exit_after_a_migration() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    job.run(SEMAPHORES);
+    fixture.back_and_forth("job", 2, |_| assert_eq!(job.run("values()"), "[0, 1, 705, 2]"));
+    assert_eq!(job.run("os.kill(child, 9); os.wait(); values()"), "[1, 30000, 5, 2]");
+}

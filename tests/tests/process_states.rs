@@ -41,7 +41,6 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("files.working_directory_beyond_the_longest_path", "the kernel doesn't report its path"),
     ("files.write_lease", "both nodes share one kernel in the lab, and the source still has the file open"),
     ("ipc.segment_metadata", "the creator's PID can't be set"),
-    ("ipc.semaphore_with_undo", "the kernel doesn't expose SEM_UNDO adjustments"),
     ("memory.as_many_mappings_as_there_can_be", "a migration needs a few mappings of its own"),
     ("namespaces.descriptor_of_another_namespace", "a namespace without processes can't be recreated"),
     ("namespaces.mount_made_by_the_job", "mounts can't be moved"),

@@ -18,6 +18,20 @@ pub(crate) const NAME: &str = "@extension";
 pub(crate) struct Extension {
     /// The AppArmor labels of the confined threads, by PID and TID.
     pub profiles: BTreeMap<u32, BTreeMap<u32, String>>,
+    /// The semaphore adjustments that aren't zero.
+    pub adjustments: Vec<Adjustment>,
+}
+
+/// The amount that the exit of a process adds to a System V semaphore (`SEM_UNDO`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Adjustment {
+    pub process: u32,
+    /// The ID of the semaphore's set, and its index there.
+    pub set: i32,
+    pub index: u16,
+    /// The semaphore's value.
+    pub value: i16,
+    pub amount: i16,
 }
 
 impl Extension {

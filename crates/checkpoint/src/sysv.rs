@@ -4,8 +4,7 @@
 //! target creates its segment when a layout first names it. Everything else is in [`SystemV`]: permissions, unattached
 //! segments, semaphore values and messages. All objects keep their IDs.
 //!
-//! Not migrated, because the kernel doesn't expose them: semaphore adjustments (`SEM_UNDO`), and the PID and time of an
-//! object's last use.
+//! Not migrated, because the kernel can't set them: the PID and time of an object's last use.
 
 use std::fs::File;
 use std::io;

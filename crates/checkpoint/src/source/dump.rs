@@ -29,6 +29,7 @@ use crate::process::freeze::Frozen;
 use crate::process::state::posix_timers;
 use crate::process::state::seccomp::Filters;
 use crate::process::state::security_labels::Labels;
+use crate::process::state::semaphore_undo;
 use crate::process::vdso::VdsoRanges;
 use crate::sysv;
 
@@ -224,7 +225,12 @@ impl Source {
         record_stop_notifications(&mut images, &layout.namespaces, &mut SourceInjector(&mut by_pid))?;
         check_terminals(&images, &descriptors)?;
         let profiles = Labels::read(&self.inside.proc, by_pid.keys().copied())?.profiles;
-        Extension { profiles }.store(&mut settings)?;
+        let mut adjustments = Vec::new();
+        for (image, pid) in images.iter().filter_map(|image| Some((image, pid_of(image.process)?))) {
+            let (pids, sets) = ((pid, self.inside.init), (&system_v, namespaces.as_slice()));
+            adjustments.extend(semaphore_undo::dump(image, pids, sets, &mut SourceInjector(&mut by_pid))?);
+        }
+        Extension { profiles, adjustments }.store(&mut settings)?;
         survey::sort_parents_first(&mut images, |image| (image.process, image.parent));
         // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
         let (root, root_exit) = match self.control.first()? {

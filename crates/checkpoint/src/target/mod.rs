@@ -41,6 +41,7 @@ use crate::preflight::offer::Offer;
 use crate::process::early_threads;
 use crate::process::exited;
 use crate::process::restore::{self, alive};
+use crate::process::state::semaphore_undo;
 use crate::process::stubs::Stubs;
 use crate::process::vdso_proxy::VdsoProxies;
 use crate::sandbox::auxiliary::Auxiliary;
@@ -379,6 +380,9 @@ impl Target {
         restorer.name_private_sockets(&self.tmpfs.given().map(|own| own.device).collect::<Vec<_>>())?;
         self.tmpfs.finish(&image.shm, &image.tmpfs)?;
 
+        for adjustment in extension.adjustments {
+            semaphore_undo::restore(adjustment, &mut self.stubs)?;
+        }
         restore::processes(&mut self.stubs, &image, &self.xstate_components, &self.nested)?;
         let number_for = |observer: u32, thread: u32| {
             let depth = image.layout.namespaces.member(observer).map_or(0, |member| member.levels.len());

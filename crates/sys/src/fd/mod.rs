@@ -63,6 +63,13 @@ pub fn kcmp(what: Compare, one: (Pid, RawFd), other: (Pid, RawFd)) -> io::Result
     kcmp_order(unsafe { libc::syscall(libc::SYS_kcmp, one.0.as_raw(), other.0.as_raw(), kind, one.1, other.1) })
 }
 
+/// Whether two threads share their list of System V semaphore adjustments, or both have none.
+pub fn kcmp_semaphore_adjustments(one: Pid, other: Pid) -> io::Result<bool> {
+    const KCMP_SYSVSEM: i32 = 6;
+    // SAFETY: kcmp takes five integers with this type.
+    Ok(check(unsafe { libc::syscall(libc::SYS_kcmp, one.as_raw(), other.as_raw(), KCMP_SYSVSEM, 0, 0) })? == 0)
+}
+
 /// Whether an epoll instance watches `file` (a PID and an fd) under the fd number `target`. Several files can be
 /// watched under one number; the first `skip` of them are skipped.
 pub fn kcmp_epoll_target(file: (Pid, RawFd), epoll: (Pid, RawFd), target: RawFd, skip: u32) -> io::Result<bool> {

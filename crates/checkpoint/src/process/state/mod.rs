@@ -8,6 +8,7 @@
 //! | `robust_futexes` | robust futex lists |
 //! | [`seccomp`] | seccomp filters |
 //! | `security_labels` | AppArmor profiles and SELinux contexts |
+//! | `semaphore_undo` | adjustments of System V semaphores |
 //! | [`thread_settings`] | settings from prctl(2) and personality(2) |
 //! | `timed_syscalls` | interrupted system calls with a timeout |
 //! | `xstate` | floating-point and vector registers |
@@ -18,6 +19,7 @@ pub(crate) mod posix_timers;
 pub(crate) mod robust_futexes;
 pub mod seccomp;
 pub(crate) mod security_labels;
+pub(crate) mod semaphore_undo;
 pub mod thread_settings;
 pub(crate) mod timed_syscalls;
 pub(crate) mod xstate;
