@@ -26,7 +26,7 @@ BENCH_PACKAGES := redis-server redis-tools nginx-light wrk iperf3 passt fonts-de
 TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk dnsmasq-base postgresql postfix gunicorn \
 	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap procps passt busybox-static
 # The tests' infrastructure: store, firewalls, BGP, clock jumps, a debugger, certificates.
-TEST_PACKAGES += etcd-server nftables bird2 libfaketime gdb openssl iproute2 jq prometheus
+TEST_PACKAGES += etcd-server iptables nftables bird2 libfaketime gdb openssl iproute2 jq prometheus
 # Container images: their transport, a reference unpacker, and a registry.
 TEST_PACKAGES += skopeo umoci docker-registry
 

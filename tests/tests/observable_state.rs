@@ -59,3 +59,47 @@ fn semaphore_operations_are_undone_at_an_exit_after_a_migration() {
     fixture.back_and_forth("job", 2, |_| assert_eq!(job.run("values()"), "[0, 1, 705, 2]"));
     assert_eq!(job.run("os.kill(child, 9); os.wait(); values()"), "[1, 30000, 5, 2]");
 }
+
+const LOST_STATE: &str = "
+libc, long = ctypes.CDLL(None), ctypes.c_long
+assert os.system('/usr/sbin/tc qdisc add dev lo root pfifo') == 0
+assert libc.syscall(238, 3, ctypes.byref(long(1)), long(2)) == 0  # set_mempolicy(MPOL_INTERLEAVE)
+fcntl.fcntl(os.open('/usr', os.O_RDONLY), fcntl.F_NOTIFY, fcntl.DN_RENAME)
+sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(2)]
+for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), one.bind(('', 4433))";
+
+#[test]
+fn state_that_is_lost_causes_a_warning() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    let warnings = ["qdisc ", "NUMA policy", "/usr (F_NOTIFY)", "UDP port 4433"];
+    let plain = expect(&fixture, "A", &["move", "job", "B"], 0);
+    assert!(warnings.iter().all(|warning| !plain.contains(warning)), "{plain}");
+    job.run(LOST_STATE);
+    assert_says(&expect(&fixture, "A", &["move", "job", "A"], 0), &warnings);
+}
+
+#[test]
+fn private_keys_prevent_a_migration_and_others_cause_a_warning() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    // Keys are machine-wide, so the job has a user of its own. It also joins a new session keyring.
+    job.run("libc = ctypes.CDLL(None); os.setuid(54321); libc.syscall(250, 1, None)");
+    job.run("for keyring in -2, -3: assert libc.syscall(248, b'user', b'name', b'x', 1, keyring) > 0");
+    assert_says(&expect(&fixture, "A", &["move", "job", "B"], 3), &["process or thread keyring"]);
+    job.run("libc.syscall(250, 7, -2)  # KEYCTL_CLEAR");
+    assert_says(&expect(&fixture, "A", &["move", "job", "B"], 0), &["kernel keys of user 54321"]);
+}
+
+#[test]
+fn legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    for change in ["iptables-legacy -A INPUT -p udp -j DROP", "ip6tables-legacy -P FORWARD DROP"] {
+        assert_eq!(job.run(&format!("os.system('/usr/sbin/{change}')")), "0");
+        let refusal = expect(&fixture, "A", &["move", "job", "B"], 3);
+        let remedy = refusal.lines().find_map(|line| line.split_once("run on the job's node: "));
+        fixture.sh("A", remedy.unwrap_or_else(|| panic!("{refusal}")).1);
+    }
+    fixture.move_job("job", "A", "B");
+}

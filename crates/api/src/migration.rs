@@ -421,6 +421,8 @@ pub struct Survey {
     pub needs_gateway: bool,
     /// Whether commands of `migd exec` are connected to their clients.
     pub has_exec: bool,
+    /// The state of its processes that a migration changes, one sentence each.
+    pub process_warnings: Vec<String>,
 }
 
 /// The daemons' plan for making a job's files available on the target.

@@ -3,6 +3,7 @@
 use std::io;
 
 use sys::namespaces::{self, Namespaces};
+use sys::net::iptables;
 use sys::net::netlink::{Netfilter, Netlink};
 use sys::{Pid, helper_thread, libc};
 
@@ -14,10 +15,10 @@ pub(crate) const JOB_INTERFACES: [&str; 2] = ["lo", "eth0"];
 
 /// Lists the obstacles in the network namespace of a process, ignoring the `given` interfaces.
 pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
-    let (mut devices, tables) = enter_kinds(pid, libc::CLONE_NEWNET, || {
+    let (mut devices, tables, legacy) = enter_kinds(pid, libc::CLONE_NEWNET, || {
         // A kernel may have no nftables.
         let tables = Netfilter::open().and_then(|mut netfilter| netfilter.tables_in_effect()).unwrap_or_default();
-        Ok((Netlink::open()?.links()?, tables))
+        Ok((Netlink::open()?.links()?, tables, iptables::tables_in_effect()?))
     })?;
     devices.retain(|device| !given.contains(&device.name.as_str()));
     if !devices.is_empty() {
@@ -30,5 +31,10 @@ pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
     }
     let device = |name| Cause::NetworkInterface { name, host_pid: pid.as_raw() };
     let table = |table| Cause::FirewallRules { table, host_pid: pid.as_raw() };
-    Ok(devices.into_iter().map(|link| device(link.name)).chain(tables.into_iter().map(table)).collect())
+    let legacy = legacy.into_iter().map(|(command, table)| Cause::LegacyFirewallRules {
+        command,
+        table,
+        host_pid: pid.as_raw(),
+    });
+    Ok(devices.into_iter().map(|link| device(link.name)).chain(tables.into_iter().map(table)).chain(legacy).collect())
 }

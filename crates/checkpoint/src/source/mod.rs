@@ -36,8 +36,8 @@ use crate::namespaces::nested::scan::Scanner;
 use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::settings::Settings;
 use crate::obstacles::blocker::{self, Blocker};
-use crate::obstacles::landlock;
 use crate::obstacles::move_obstacle::MoveObstacle;
+use crate::obstacles::{keys, landlock, warnings};
 use crate::pause_heap::ItemCounts;
 use crate::preflight::offer::{Clocks, Offer};
 use crate::preflight::survey;
@@ -197,7 +197,7 @@ impl Source {
         Ok(blocker::untyped(&self.blockers(external)?))
     }
 
-    /// Finds the obstacles to migrating the job. Only a job that has used Landlock is briefly stopped for this.
+    /// Finds the obstacles to migrating the job. Only a job that may use Landlock or keyrings is briefly stopped.
     ///
     /// A file descriptor that is opened or closed during a scan can look like a connection out of the job, so an
     /// obstacle is reported only if repeated scans agree. The dump checks again while the job is frozen.
@@ -224,8 +224,16 @@ impl Source {
                 (Err(_), again) => again,
             };
         }
-        let reasons = seen?;
+        let mut reasons = seen?;
+        if reasons.is_empty() && self.frozen.is_empty() {
+            reasons = keys::obstacles(&self.inside)?;
+        }
         if reasons.is_empty() { self.confined(external) } else { Ok(reasons) }
+    }
+
+    /// Describes the state that the job seems to use and that a migration changes, one sentence each.
+    pub fn warnings(&self) -> Result<Vec<String>> {
+        warnings::find(&self.inside, &self.inside.living()?)
     }
 
     /// Probes for [`landlock`] rules if the job may have added any since the last probe.

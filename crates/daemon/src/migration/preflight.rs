@@ -251,7 +251,8 @@ pub async fn check(
             |program: &str| copied.iter().any(|copied| std::path::Path::new(program).starts_with(&**copied));
         mismatches.retain(|mismatch| !matches!(mismatch, Mismatch::MissingProgram { path, .. } if is_copied(path)));
         checked.report.obstacles.extend(obstacles);
-        (checked.report.disk_bytes, checked.report.notes, checked.departure) = (disk_bytes, notes, Some(departure));
+        checked.report.notes.extend(notes);
+        (checked.report.disk_bytes, checked.departure) = (disk_bytes, Some(departure));
     }
     checked
         .report
@@ -346,6 +347,7 @@ fn report(job: &str, from: &str, to: &str, survey: &Survey) -> MigrationCheck {
     let mut report = MigrationCheck::default();
     (report.job, report.from, report.to) = (job.to_owned(), from.to_owned(), to.to_owned());
     (report.obstacles, report.memory_bytes) = (survey.obstacles.clone(), survey.memory_bytes);
+    report.notes.clone_from(&survey.process_warnings);
     report
 }
 

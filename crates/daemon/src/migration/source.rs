@@ -258,6 +258,8 @@ impl Migration<'_> {
         }
         attach::record(&self.node.storage, self.job, &storage).await?;
         if !report.notes.is_empty() {
+            // The balancer has no client to show them to.
+            tracing::info!(job = self.job.label(), notes = ?report.notes, "the migration has notes");
             self.report(MigrationEvent::progress("check", None, 0, None).with_notes(report.notes));
         }
         let relay_to = relay::relay_to(self.node, &record, options.sockets).await?;

@@ -2,7 +2,7 @@
 //!
 //! | subject | modules |
 //! | --- | --- |
-//! | interfaces, addresses, routes, netfilter | [`netlink`] |
+//! | interfaces, addresses, routes, netfilter | [`netlink`], [`iptables`] |
 //! | TUN and TAP devices | [`tun`] |
 //! | packet sockets | [`packet`], [`capture`], [`multicast`]; ARP and NDP frames in [`neighbours`] |
 //! | eBPF | [`ebpf`], [`intercept`] |
@@ -11,6 +11,7 @@
 pub mod capture;
 pub mod ebpf;
 pub mod intercept;
+pub mod iptables;
 pub mod multicast;
 pub mod neighbours;
 pub mod netlink;

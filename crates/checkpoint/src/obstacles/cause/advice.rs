@@ -62,6 +62,7 @@ impl Cause {
             Cause::Landlock => {
                 ("landlock", remedy("wait until the process exits, or restart it with Landlock disabled"))
             }
+            Cause::PrivateKeys => ("private_keys", remedy("have the program keep its keys in memory or in a file")),
             Cause::ApparmorHat { .. } => ("apparmor_hat", Restart),
             Cause::ApparmorTransition { .. } => ("apparmor_transition", Retry),
             Cause::SelinuxContext { .. } => ("selinux_context", Restart),
@@ -89,6 +90,11 @@ impl Cause {
                 // The family, then the name.
                 let words: Vec<String> = table.splitn(2, ' ').map(quoted).collect();
                 ("firewall_rules", enter(host_pid, "-n", format!("nft delete table {}", words.join(" "))))
+            }
+            Cause::LegacyFirewallRules { command, table, host_pid } => {
+                let only_policies = "sed -E '/^-A|^:[^ ]+ - /d; s/ DROP / ACCEPT /'";
+                let reset = format!("sh -c \"{command}-save -t {table} | {only_policies} | {command}-restore\"");
+                ("firewall_rules", enter(host_pid, "-n", reset))
             }
             Cause::MountedByJob { path, host_pid } => {
                 ("mounted_by_job", enter(host_pid, "-m -p", format!("umount {}", quoted(&path.to_string_lossy()))))

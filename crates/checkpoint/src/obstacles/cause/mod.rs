@@ -40,6 +40,8 @@ pub enum Cause {
     DeadlineScheduling,
     #[error("it is confined by Landlock, and the kernel doesn't expose the rules")]
     Landlock,
+    #[error("it has keys in its process or thread keyring, which can't be migrated")]
+    PrivateKeys,
     #[error("it is in the AppArmor hat {label}, and the kernel doesn't expose the token for leaving it")]
     ApparmorHat { label: String },
     #[error("it is about to execute a program under the AppArmor profile {label}")]
@@ -76,6 +78,8 @@ pub enum Cause {
     NetworkInterface { name: String, host_pid: i32 },
     #[error("the job has added firewall rules (table {table}), which can't be migrated")]
     FirewallRules { table: String, host_pid: i32 },
+    #[error("the job has added {command} rules (table {table}), which can't be migrated")]
+    LegacyFirewallRules { command: &'static str, table: String, host_pid: i32 },
     #[error("the job has mounted this file system, which can't be migrated")]
     MountedByJob { path: PathBuf, host_pid: i32 },
     #[error("the job was started with this mount, but it was unmounted or its mount point was removed")]

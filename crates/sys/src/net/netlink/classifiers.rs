@@ -65,6 +65,18 @@ impl Netlink {
         self.exchange(request, |_, _| {})
     }
 
+    /// The kinds of the qdiscs that were added to any device. Default qdiscs have no handle, and aren't listed.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn added_qdiscs(&mut self) -> io::Result<Vec<String>> {
+        let mut found = Vec::new();
+        self.exchange(Request::new(libc::RTM_GETQDISC, NLM_F_DUMP, &message(0, 0, 0, 0)), |_, body| {
+            found.extend(parse_kind(body).filter(|_| word(body, 8) != Some(0)).map(|(_, kind)| kind));
+        })?;
+        Ok(found)
+    }
+
     /// Adds the clsact qdisc, which provides the tc hooks, to a device. Returns `false` if it already exists.
     ///
     /// # Errors

@@ -1,0 +1,115 @@
+//! Finds state that a migration changes, that the job shows signs of using, and whose loss puts no data at risk.
+//!
+//! The job keeps running, so a process or file that can't be read is skipped.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use sys::net::netlink::Netlink;
+use sys::{Pid, fd, libc};
+
+use crate::descriptors::namespace::visit;
+use crate::error::Result;
+use crate::memory::TrackedProcess;
+use crate::obstacles::keys::{self, Key};
+use crate::sandbox::SandboxView;
+
+/// Mapped files of programs that recognize a child by its start time, and the effect of a new one.
+const START_TIME_USERS: [(&str, &str); 3] = [
+    ("/libjvm.so", "Java's Process.destroy() no longer ends them; use kill(1)"),
+    ("/_psutil_linux.", "existing psutil.Process objects regard them as exited; create new ones"),
+    ("/conmon", "`podman exec` no longer finds their container; restart the container"),
+];
+
+/// The warnings for a job, one sentence each.
+pub(crate) fn find(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Vec<String>> {
+    let parents: HashSet<u32> = processes.iter().map(|process| process.parent).collect();
+    let (mut networks, mut mounts) = (HashSet::new(), HashSet::from([sys::proc::namespace(inside.init, "mnt").ok()]));
+    let (mut warnings, mut of_processes) = (Vec::new(), BTreeMap::<String, Vec<u32>>::new());
+    for &TrackedProcess { process, pid, .. } in processes {
+        let mut warn = |text: String| of_processes.entry(text).or_default().push(process);
+        let maps = if parents.contains(&process) { read(pid, "maps") } else { String::new() };
+        for (_, effect) in START_TIME_USERS.iter().filter(|(file, _)| maps.contains(file)) {
+            warn(format!("its children get a new start time, so {effect}"));
+        }
+        if has_numa_policy(pid) {
+            warn("its NUMA policy is reset, because NUMA nodes differ between machines".to_owned());
+        }
+        for directory in notifying_directories(pid) {
+            warn(format!("it gets no more signals for {} (F_NOTIFY); inotify watches migrate", directory.display()));
+        }
+        if mounts.insert(sys::proc::namespace(pid, "mnt").ok()) && namespace_names(pid) > namespace_names(inside.init) {
+            warn("the names that it has given to namespaces (`ip netns`) are lost".to_owned());
+        }
+        if networks.insert(sys::proc::namespace(pid, "net").ok()) {
+            warnings.extend(of_network(pid));
+        }
+    }
+    warnings.extend(of_processes.iter().map(|(text, all)| match all.len() {
+        1 => format!("process {}: {text}", all[0]),
+        count => format!("process {} and {} more: {text}", all[0], count - 1),
+    }));
+    let users: BTreeSet<u32> =
+        keys::of_users(inside)?.into_iter().filter(Key::is_for_programs).map(|key| key.user).collect();
+    warnings.extend(users.iter().map(|user| {
+        format!("the kernel keys of user {user} don't migrate; if the job uses them, add them again on the target")
+    }));
+    Ok(warnings)
+}
+
+fn of_network(pid: Pid) -> Vec<String> {
+    let qdiscs = visit(pid, libc::CLONE_NEWNET, || Netlink::open()?.added_qdiscs()).unwrap_or_default();
+    let qdiscs = BTreeSet::from_iter(qdiscs)
+        .into_iter()
+        .map(|kind| format!("the job's tc rules (qdisc {kind}) don't migrate; add them again with `migd exec`"));
+    let ports = shared_ports(&(read(pid, "net/udp") + &read(pid, "net/udp6"))).into_iter().map(|port| {
+        format!(
+            "several sockets share UDP port {port}, and a peer may reach another one afterwards; that breaks sessions \
+             that are tied to one socket, as in QUIC"
+        )
+    });
+    qdiscs.chain(ports).collect()
+}
+
+/// The ports of the addresses to which several unconnected sockets are bound, from the text of `/proc/net/udp`.
+fn shared_ports(table: &str) -> BTreeSet<u16> {
+    let mut bound = HashSet::new();
+    let shared = table.lines().filter_map(|line| {
+        let mut words = line.split_ascii_whitespace().skip(1);
+        let (local, remote) = (words.next()?, words.next()?);
+        let port = u16::from_str_radix(local.split_once(':')?.1, 16).ok()?;
+        (remote.ends_with(":0000") && !bound.insert(local)).then_some(port)
+    });
+    shared.collect()
+}
+
+fn has_numa_policy(pid: Pid) -> bool {
+    /// The kernel walks a mapping's pages for each line, and produces only as many lines as are read.
+    const BUFFER_BYTES: usize = 128;
+    // The first line shows the process's policy. Those of single mappings have no effect with one NUMA node.
+    let lines = if Path::new("/sys/devices/system/node/node1").exists() { usize::MAX } else { 1 };
+    let Ok(file) = File::open(format!("/proc/{pid}/numa_maps")) else { return false };
+    let mut lines = BufReader::with_capacity(BUFFER_BYTES, file).lines().map_while(std::io::Result::ok).take(lines);
+    lines.any(|line| line.split(' ').nth(1).is_some_and(|policy| !["default", "local"].contains(&policy)))
+}
+
+/// The kernel doesn't list `F_NOTIFY` requests, but each makes the caller the owner of its descriptor.
+fn notifying_directories(pid: Pid) -> BTreeSet<PathBuf> {
+    let notifying = |entry: fs::DirEntry| {
+        let path = fs::read_link(entry.path()).ok().filter(|path| path.is_absolute() && entry.path().is_dir())?;
+        let directory = sys::process::fetch_descriptor(pid, entry.file_name().to_str()?.parse().ok()?).ok()?;
+        fd::io_owner(directory.as_fd()).ok()?.map(|_| path)
+    };
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().filter_map(notifying).collect()
+}
+
+fn namespace_names(pid: Pid) -> usize {
+    read(pid, "mountinfo").matches(" - nsfs ").count()
+}
+
+fn read(pid: Pid, file: &str) -> String {
+    String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default()).into_owned()
+}
