@@ -7,6 +7,7 @@ use api::{DrainReport, DrainState, JobView};
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, text};
 use tests::load::redis;
+use tests::python::Python;
 use tests::wait::TIMEOUT;
 use tests::{Fixture, Load};
 
@@ -92,4 +93,13 @@ fn home_routed_sockets_are_moved_and_obstacles_are_reported() {
     assert!(left.contains("1 job left on node B"), "{left}");
     assert!(jobs(&fixture).iter().all(|job| (job.node == "A") == (job.name != "boxed")));
     counter.steps(10);
+}
+
+#[test]
+fn the_notes_of_a_migration_are_shown() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "watcher", &[]);
+    job.run("fcntl.fcntl(os.open('/usr', os.O_RDONLY), fcntl.F_NOTIFY, fcntl.DN_RENAME)");
+    let (_, notes) = migd(&fixture, "B", &["drain", "A"], 0);
+    assert!(notes.lines().any(|line| line.contains("note: watcher: ") && line.contains("F_NOTIFY")), "{notes}");
 }

@@ -107,6 +107,24 @@ pub enum DrainEvent {
     Done(DrainOutcome),
 }
 
+/// A [`DrainEvent`] with additional fields. Each decodes as the other, so the releases remain compatible.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DrainProgress {
+    /// See [`DrainEvent::Job`].
+    Job {
+        /// The job's state.
+        #[serde(flatten)]
+        job: DrainJob,
+        /// Information from the job's migration for the user, one sentence each.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        notes: Vec<String>,
+    },
+    /// See [`DrainEvent::Done`].
+    Done(DrainOutcome),
+}
+
 /// Requests about the jobs and volumes that remain on a node after its running jobs have left.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -138,4 +156,17 @@ pub struct IdleItem {
     pub to: Option<String>,
     /// Why it stays.
     pub reason: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_with_and_without_notes_decode_as_each_other() {
+        let released = r#"{"job":{"id":"1","name":"web","from":"a","state":"moved","downtime_us":5,"obstacles":[]}}"#;
+        let Ok(DrainProgress::Job { job, .. }) = serde_json::from_str(released) else { panic!("it doesn't decode") };
+        let noted = serde_json::to_vec(&DrainProgress::Job { job: job.clone(), notes: vec!["note".into()] }).unwrap();
+        assert_eq!(serde_json::from_slice::<DrainEvent>(&noted).unwrap(), DrainEvent::Job(job));
+    }
 }

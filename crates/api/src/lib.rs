@@ -105,7 +105,8 @@ pub use definition::JobDefinition;
 pub use doctor::{DoctorReport, Finding, Prevented};
 pub use downtime_cause::DowntimeCause;
 pub use drain::{
-    DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState, IdleItem, IdleRequest,
+    DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainProgress, DrainReport, DrainRequest, DrainState, IdleItem,
+    IdleRequest,
 };
 pub use encoding::AnyShimRequest;
 pub use events::{Event, EventBatch, EventCursor, EventQuery};

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
+    ApiError, DrainJob, DrainObstacle, DrainOutcome, DrainProgress, DrainReport, DrainRequest, DrainState, ErrorKind,
     Initiator, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, StoreHealth, unix_ms,
 };
 use cluster_addr::{DrainMark, JobRecord};
@@ -63,10 +63,10 @@ struct Drain {
     name: String,
     options: MigrationOptions,
     deadline: Option<Instant>,
-    events: mpsc::UnboundedSender<DrainEvent>,
+    events: mpsc::UnboundedSender<DrainProgress>,
 }
 
-/// Marks a node, lists its jobs, and begins to migrate them. The event stream ends with [`DrainEvent::Done`]; there is
+/// Marks a node, lists its jobs, and begins to migrate them. The event stream ends with [`DrainProgress::Done`]; there is
 /// no stream if the report already has an outcome. When the receiver is dropped, migrations in progress continue and no
 /// others begin.
 ///
@@ -77,7 +77,7 @@ pub async fn begin(
     node: &Arc<MigrationContext>,
     request: DrainRequest,
     mut options: MigrationOptions,
-) -> Result<(DrainReport, Option<mpsc::UnboundedReceiver<DrainEvent>>), ApiError> {
+) -> Result<(DrainReport, Option<mpsc::UnboundedReceiver<DrainProgress>>), ApiError> {
     options.initiator = Initiator::Drain;
     let deadline = request.timeout_ms.map(|limit| Instant::now() + Duration::from_millis(limit));
     let name = request.node.clone().unwrap_or_else(|| node.name.clone());
@@ -145,7 +145,7 @@ pub async fn begin(
             () = drain.events.closed() => return tracing::info!(node = drain.name, "the client has disconnected; the drain stops"),
         };
         tracing::info!(node = drain.name, ?outcome, "the drain ended");
-        let _ = drain.events.send(DrainEvent::Done(outcome));
+        let _ = drain.events.send(DrainProgress::Done(outcome));
     });
     Ok((report, Some(receiver)))
 }
@@ -442,7 +442,7 @@ impl Drain {
 
     fn report(&self, job: &DrainJob) {
         // This fails if the client has disconnected, which ends the drain.
-        let _ = self.events.send(DrainEvent::Job(job.clone()));
+        let _ = self.events.send(DrainProgress::Job { job: job.clone(), notes: Vec::new() });
     }
 
     /// Whether the drain mark was removed in the meantime.
@@ -589,7 +589,7 @@ impl Drain {
         };
         while let Some(event) = events.recv().await {
             match event {
-                MigrationEvent::Progress { phase, bytes, total_bytes, rates, .. } => {
+                MigrationEvent::Progress { phase, bytes, total_bytes, rates, notes, .. } => {
                     let mut phase = match total_bytes {
                         Some(total @ 1..) => format!("{phase} {}%", (bytes.saturating_mul(100) / total).min(100)),
                         _ => phase,
@@ -600,9 +600,10 @@ impl Drain {
                     if let Some(left) = rates.time_left.filter(|left| left.as_secs() > 0) {
                         phase += &format!(", {} s left", left.as_secs());
                     }
-                    if job.phase.as_ref() != Some(&phase) {
+                    if job.phase.as_ref() != Some(&phase) || !notes.is_empty() {
                         job.phase = Some(phase);
-                        self.report(job);
+                        // The client may have disconnected.
+                        let _ = self.events.send(DrainProgress::Job { job: job.clone(), notes });
                     }
                 }
                 MigrationEvent::Done(MigrationOutcome::Moved(summary)) => {

@@ -15,7 +15,7 @@ use crate::cli::shared::storage::MigrationArgs;
 use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
 use api::{
-    ApiError, Client, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
+    ApiError, Client, DrainJob, DrainOutcome, DrainProgress, DrainReport, DrainRequest, DrainState, ErrorKind,
     MigrationOptions, Prediction, request,
 };
 use host::stdout::{print, print_json};
@@ -114,19 +114,27 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
     list.begin(&report)?;
     while report.outcome.is_none() {
         let event = tokio::select! {
-            event = connection.receive::<DrainEvent>() => event.unwrap_or(None),
+            event = connection.receive::<DrainProgress>() => event.unwrap_or(None),
             _ = interrupt.recv() => {
                 list.end()?;
                 return Ok(interrupted(&report));
             }
-            () = &mut deadline => Some(DrainEvent::Done(DrainOutcome::TimedOut)),
+            () = &mut deadline => Some(DrainProgress::Done(DrainOutcome::TimedOut)),
         };
         match event {
-            Some(DrainEvent::Job(job)) => {
+            Some(DrainProgress::Job { job, notes }) => {
+                for note in notes.iter().map(|note| sanitize(&format!("{}: {note}", job.name))) {
+                    // Each attempt repeats its notes.
+                    if !report.notes.contains(&note) {
+                        list.end()?;
+                        output::note(&note);
+                        report.notes.push(note);
+                    }
+                }
                 list.show(&mut report, job)?;
             }
-            Some(DrainEvent::Done(outcome)) => report.outcome = Some(outcome),
-            None => {
+            Some(DrainProgress::Done(outcome)) => report.outcome = Some(outcome),
+            _ => {
                 list.end()?;
                 let message = format!("lost the connection to the daemon while node {} was being drained", report.node);
                 let hint = format!("migrations in progress continue; continue with: migd drain {}", report.node);
