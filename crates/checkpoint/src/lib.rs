@@ -68,7 +68,7 @@ pub use preflight::machine::Machine;
 pub use preflight::mismatch::Mismatch;
 pub use preflight::offer::Offer;
 pub use sandbox::auxiliary::Auxiliary;
-pub use sandbox::mount::Mount;
+pub use sandbox::mount::{COVER_DIRECTORY, Mount};
 pub use sandbox::name_server::NameServer;
 pub use sandbox::versions::{NewVersion, Version, Versions};
 pub use sandbox::{ClockOffsets, Event, ExitStatus, Sandbox, SandboxSpec};

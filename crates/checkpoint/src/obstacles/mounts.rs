@@ -9,6 +9,7 @@ use sys::Pid;
 
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
+use crate::sandbox::mount::COVER_DIRECTORY;
 
 /// Mount points that init sets up after the sandbox was created.
 const INIT_MOUNTS: [&str; 7] =
@@ -42,6 +43,10 @@ impl Mount {
         (&self.place, &self.device) == (&other.place, &other.device) && (self.root == other.root || self.id == other.id)
     }
 
+    fn is_cover(&self) -> bool {
+        self.root.rsplit('/').next() == Some(COVER_DIRECTORY)
+    }
+
     fn path(&self) -> PathBuf {
         OsString::from_vec(unescape(self.place.as_bytes())).into()
     }
@@ -71,8 +76,13 @@ impl InitialMounts {
         let node_mounts = read("thread-self");
         let is_known = |mount: &Mount| self.all.iter().chain(&node_mounts).any(|known| known.is_same(mount));
         let is_later = |place: &str| self.is_container && (place == "/" || place.starts_with("/proc/"));
-        let is_ours =
-            |mount: &Mount| mount.is_hiding || INIT_MOUNTS.contains(&mount.place.as_str()) || is_later(&mount.place);
+        // The node may rename or remove the directory under a cover.
+        let covers = || self.all.iter().filter(|mount| mount.is_cover());
+        let is_cover =
+            |mount: &Mount| covers().any(|cover| (&cover.device, &cover.root) == (&mount.device, &mount.root));
+        let is_ours = |mount: &Mount| {
+            mount.is_hiding || is_cover(mount) || INIT_MOUNTS.contains(&mount.place.as_str()) || is_later(&mount.place)
+        };
         let blocker = |path: &PathBuf, cause| Blocker::new(1, format!("mount {}", path.display()), cause);
         let mut made: Vec<_> = now.iter().filter(|mount| !is_known(mount) && !is_ours(mount)).collect();
         if !made.is_empty() {
@@ -83,7 +93,8 @@ impl InitialMounts {
         let made = made.into_iter().map(Mount::path);
         let made = made.map(|path| blocker(&path, Cause::MountedByJob { path: path.clone(), host_pid: init.as_raw() }));
         // An init that has exited has no mounts.
-        let is_lost = |path: &&PathBuf| !now.is_empty() && now.iter().all(|mount| mount.path() != **path);
+        let is_lost =
+            |path: &&PathBuf| !now.is_empty() && now.iter().chain(covers()).all(|mount| mount.path() != **path);
         made.chain(self.given.iter().filter(is_lost).map(|path| blocker(path, Cause::MountLost))).collect()
     }
 }

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 /// The mount source of a job's tmpfs in `mountinfo`, which distinguishes it from a tmpfs inherited from the node.
 pub(crate) const TMPFS_SOURCE: &str = "migd-tmpfs";
 
+/// A bind of a directory with this name only hides files of the node, so a job migrates without it.
+pub const COVER_DIRECTORY: &str = "stale-notice";
+
 /// The options with which the daemon mounts a volume. Only the first mount of a device applies them.
 pub(crate) const EXT4_OPTIONS: &[u8] = b"discard,noinit_itable";
 /// Inode numbers of a tmpfs up to this one are reserved for init's mount points, whose count may differ between nodes.

@@ -4,12 +4,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use api::{ApiError, ErrorKind, JobStorage, Mount, NodeSource, Source, StorageFile};
+use checkpoint::COVER_DIRECTORY;
 use volumes::{Location, Root, Selection, Storage};
 
 use super::{copies, inventory};
 
-/// The directory that covers a stale copy.
-const NOTICE_DIRECTORY: &str = "stale-notice";
 /// The file that a job finds in place of a stale copy.
 const NOTICE: (&str, &str) = (
     "STALE-COPY-HIDDEN-BY-MIGD",
@@ -83,7 +82,7 @@ pub fn hide(prepared: &mut Prepared, volumes: &Path, stale: &[PathBuf]) -> std::
     if targets.is_empty() {
         return Ok(());
     }
-    let directory = volumes.join(NOTICE_DIRECTORY);
+    let directory = volumes.join(COVER_DIRECTORY);
     std::fs::create_dir_all(&directory)?;
     std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o755))?;
     std::fs::write(directory.join(NOTICE.0), NOTICE.1)?;
@@ -98,7 +97,7 @@ pub fn hide(prepared: &mut Prepared, volumes: &Path, stale: &[PathBuf]) -> std::
 /// The stale copies that [`hide`] has covered.
 pub fn hidden(file: &StorageFile) -> Vec<PathBuf> {
     let is_notice =
-        |mount: &&Mount<_>| matches!(&mount.source, NodeSource::Bind(path) if path.ends_with(NOTICE_DIRECTORY));
+        |mount: &&Mount<_>| matches!(&mount.source, NodeSource::Bind(path) if path.ends_with(COVER_DIRECTORY));
     file.mounts.iter().filter(is_notice).map(|mount| mount.target.clone().into()).collect()
 }
 

@@ -131,6 +131,19 @@ pub fn add_attributes(mount: BorrowedFd<'_>, attributes: Attributes) -> io::Resu
     change(mount, &Change { set: attributes.bits(), clear, propagation: 0, user_namespace: 0 }, true)
 }
 
+/// Makes one mount read-only or writable.
+///
+/// # Errors
+/// As [`set_attributes`]; `EINVAL` unless `mount` is the root of a mount.
+pub fn set_read_only(mount: BorrowedFd<'_>, is_read_only: bool) -> io::Result<()> {
+    let clear = Attributes::READ_ONLY.bits();
+    change(
+        mount,
+        &Change { set: if is_read_only { clear } else { 0 }, clear, propagation: 0, user_namespace: 0 },
+        false,
+    )
+}
+
 /// Sets the propagation type of a mount, and of its submounts if `recursive`.
 ///
 /// # Errors

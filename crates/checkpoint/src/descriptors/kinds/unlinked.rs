@@ -16,6 +16,7 @@ use serde_bytes::ByteBuf;
 use sys::fd::{self, Status};
 use sys::fs::inodes;
 use sys::libc;
+use sys::namespaces::mounts;
 
 use super::super::image::{Kind, RemovedFile, RemovedImage, RemovedKind};
 pub(crate) use super::super::scan::DELETED;
@@ -89,6 +90,24 @@ fn what(file: &OwnedFd, status: &Status) -> io::Result<RemovedKind> {
 
 /// Recreates and unlinks the file, and returns an O_PATH fd. Must run in the job's mount namespace.
 pub(in super::super) fn make(image: &RemovedImage) -> io::Result<OwnedFd> {
+    let refusal = match create(image) {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => error,
+        made => return made,
+    };
+    // The node has removed it from a mount that is read-only for the job, none of whose processes runs yet.
+    for above in nearest_directory(Path::new(OsStr::from_bytes(&image.path))).ancestors() {
+        let mount = fd::open_at(None, above.as_os_str(), libc::O_PATH, 0)?;
+        match mounts::set_read_only(mount.as_fd(), false) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => continue,
+            changed => changed?,
+        }
+        let made = create(image);
+        return mounts::set_read_only(mount.as_fd(), true).and(made);
+    }
+    Err(refusal)
+}
+
+fn create(image: &RemovedImage) -> io::Result<OwnedFd> {
     let RemovedImage { identity: _, path, what, mode, owner } = image;
     create_then_unlink(path, matches!(what, RemovedKind::Directory), |path| {
         let name = path.as_os_str();

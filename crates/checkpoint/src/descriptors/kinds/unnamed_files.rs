@@ -13,6 +13,7 @@ use std::path::Path;
 use serde_bytes::ByteBuf;
 use sys::fs::inodes;
 use sys::memory::memfd;
+use sys::namespaces::mounts;
 use sys::{Pid, fd, libc};
 
 use super::super::image::{ContentFile, ContentImage, Kind, Origin};
@@ -164,6 +165,14 @@ fn make_deleted(directory: &[u8], mode: u32) -> io::Result<OwnedFd> {
     match fd::open_at(None, near.as_os_str(), libc::O_TMPFILE | libc::O_RDWR, mode) {
         // The last round of the file copy may just have removed the directory.
         Err(_) if !near.is_dir() && near.parent().is_some() => make_deleted(directory, mode),
+        // The node has replaced a file that the job sees through a read-only mount.
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+            let writable = mounts::copy(File::open(&near)?.as_fd(), b"", false)?;
+            mounts::set_read_only(writable.as_fd(), false)?;
+            fd::open_at(Some(writable.as_fd()), ".".as_ref(), libc::O_TMPFILE | libc::O_RDWR, mode)
+                // The file system itself is read-only, or lacks O_TMPFILE.
+                .or_else(|_| memfd::create(c"deleted").map(OwnedFd::from))
+        }
         // Not every file system supports O_TMPFILE.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {
             let path = near.join(format!(".migd-file-{}", std::process::id()));
