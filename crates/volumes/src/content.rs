@@ -177,6 +177,12 @@ pub(crate) fn wait_for_writer(file: &File) {
     let _ = rustix::fs::seek(file, SeekFrom::Data(i64::MAX.cast_unsigned()));
 }
 
+/// Waits for any write in progress, including a direct overwrite, which holds the inode lock only shared.
+pub(crate) fn wait_for_all_writers(file: &File) {
+    // The lock is taken exclusively before the attribute is found to be missing.
+    let _ = rustix::fs::fremovexattr(file, c"trusted.migd.none");
+}
+
 /// The first range of data at or after `at`; an empty one at the largest offset if there is none.
 fn next_extent(file: &File, at: u64) -> io::Result<Range<u64>> {
     let seek = |to| rustix::fs::seek(file, to);

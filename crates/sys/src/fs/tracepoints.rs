@@ -3,6 +3,7 @@
 //! The programs append to a queue and never delay a writer. They are detached when their descriptors close. They need
 //! Linux 6.4, for `iomap_dio_complete`, and a kernel with BTF.
 
+use std::collections::HashMap;
 use std::ffi::CStr;
 use std::io;
 use std::ops::Range;
@@ -45,6 +46,8 @@ type Record = [u64; 4];
 enum Probe {
     /// `(folio, address_space)`
     DirtyFolio,
+    /// `(kiocb, iov_iter, ...)`
+    DirectIoBegun,
     /// `(kiocb, error, result)`
     DirectIo,
     /// `(inode)`
@@ -59,7 +62,8 @@ enum Probe {
     Leasing,
 }
 
-const PROBES: [(&CStr, Probe); 9] = [
+const PROBES: [(&CStr, Probe); 10] = [
+    (c"iomap_dio_rw_begin", Probe::DirectIoBegun),
     (c"iomap_dio_complete", Probe::DirectIo),
     (c"writeback_dirty_folio", Probe::DirtyFolio),
     (c"ext4_truncate_exit", Probe::Truncated),
@@ -90,7 +94,7 @@ pub enum Operation {
         /// The thread's ID in the initial PID namespace.
         thread: u32,
     },
-    /// Direct I/O has completed, the file was truncated, or its inode was allocated.
+    /// A direct write has completed, the file was truncated, or its inode was allocated.
     Changed(Range<u64>),
     /// A process is requesting a lease.
     Leasing,
@@ -104,6 +108,8 @@ pub struct Tracepoints {
     queue: OwnedFd,
     /// Counts the records that didn't fit into the queue.
     dropped: SharedWords,
+    /// The inode and position of the direct read that each thread has begun. A completion has no direction.
+    reads: HashMap<u32, (u64, u64)>,
 }
 
 impl Tracepoints {
@@ -114,7 +120,8 @@ impl Tracepoints {
     pub fn attach(device: u64) -> io::Result<Tracepoints> {
         let layout = Layout::of_kernel()?;
         let queue = bpf(BPF_MAP_CREATE, &[BPF_MAP_TYPE_QUEUE, 0, size_of::<Record>() as u32, CAPACITY])?;
-        let mut tracepoints = Tracepoints { programs: Vec::new(), queue, dropped: SharedWords::new(1)? };
+        let mut tracepoints =
+            Tracepoints { programs: Vec::new(), queue, dropped: SharedWords::new(1)?, reads: HashMap::new() };
         for (index, (name, probe)) in (0..).zip(PROBES) {
             let program = tracepoints.assemble(layout, device, index, probe).load_as(BPF_PROG_TYPE_RAW_TRACEPOINT)?;
             let link = bpf(BPF_RAW_TRACEPOINT_OPEN, &[name.as_ptr().expose_provenance() as u64, number(&program)])
@@ -142,7 +149,7 @@ impl Tracepoints {
                 )
             };
             match check(popped) {
-                Ok(_) => report(record[0], decode(record)),
+                Ok(_) => decode(record, &mut self.reads).into_iter().for_each(|operation| report(record[0], operation)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) => return Err(error),
             }
@@ -176,7 +183,7 @@ impl Tracepoints {
         code.load(R7, R6, (probe == Probe::DirtyFolio).into());
         match probe {
             Probe::DirtyFolio => read(&mut code, R7, R7, layout.mapping_host),
-            Probe::DirectIo => {
+            Probe::DirectIoBegun | Probe::DirectIo => {
                 read(&mut code, R7, R7, layout.kiocb_file);
                 read(&mut code, R7, R7, layout.file_inode);
             }
@@ -192,7 +199,7 @@ impl Tracepoints {
         read(&mut code, R8, R7, layout.inode_number);
         code.store(R10, -4, R8);
         match probe {
-            Probe::DirtyFolio | Probe::DirectIo => {
+            Probe::DirtyFolio | Probe::DirectIoBegun | Probe::DirectIo => {
                 code.load(R8, R6, 0);
                 let position = if probe == Probe::DirtyFolio { layout.folio_index } else { layout.kiocb_position };
                 read(&mut code, R8, R8, position);
@@ -204,6 +211,9 @@ impl Tracepoints {
         code.store(R10, -3, R8);
         if matches!(probe, Probe::DirectIo | Probe::Zeroing) {
             code.load(R8, R6, 2);
+        } else if probe == Probe::DirectIoBegun {
+            code.load(R8, R6, 1);
+            read(&mut code, R8, R8, layout.iterator_is_source);
         }
         code.store(R10, -2, R8);
         call(&mut code, if probe == Probe::DirtyFolio { GET_SMP_PROCESSOR_ID } else { GET_CURRENT_PID_TGID });
@@ -246,9 +256,18 @@ fn number(fd: &OwnedFd) -> u64 {
     fd.as_raw_fd().cast_unsigned().into()
 }
 
-fn decode([_, position, length, source]: Record) -> Operation {
+/// Returns `None` for a record that means no change.
+fn decode([inode, position, length, source]: Record, reads: &mut HashMap<u32, (u64, u64)>) -> Option<Operation> {
     let (actor, probe) = ((source >> 32) as u32, PROBES[source as u32 as usize].1);
-    match probe {
+    Some(match probe {
+        Probe::DirectIoBegun => {
+            reads.remove(&actor);
+            // The lowest byte is `iov_iter.data_source`, which is set for a write.
+            if length.to_le_bytes()[0] == 0 && reads.len() < CAPACITY as usize {
+                reads.insert(actor, (inode, position));
+            }
+            return None;
+        }
         Probe::DirtyFolio => {
             // A folio is aligned to its size, so its index bounds the size, whose encoding differs between kernels.
             let pages = 1 << position.trailing_zeros().min(FOLIO_ORDER_MAX);
@@ -257,13 +276,16 @@ fn decode([_, position, length, source]: Record) -> Operation {
         }
         // The position is behind the transferred bytes. A negative length is an error, which may follow a partial write.
         Probe::DirectIo => {
+            if reads.remove(&actor) == Some((inode, position.wrapping_sub(length))) {
+                return None;
+            }
             Operation::Changed(position.checked_sub(length).map_or(0..u64::MAX, |start| start..position))
         }
         Probe::Truncated | Probe::Created => Operation::Changed(position..u64::MAX),
         Probe::Zeroing => Operation::Reallocating { range: position..position.saturating_add(length), thread: actor },
         Probe::Shifting => Operation::Reallocating { range: position..u64::MAX, thread: actor },
         Probe::Leasing => Operation::Leasing,
-    }
+    })
 }
 
 /// The offsets of the members that the programs read.
@@ -273,6 +295,7 @@ struct Layout {
     mapping_host: i32,
     kiocb_file: i32,
     kiocb_position: i32,
+    iterator_is_source: i32,
     file_inode: i32,
     inode_number: i32,
     inode_size: i32,
@@ -292,6 +315,7 @@ impl Layout {
             mapping_host: btf.offset("address_space", "host")?,
             kiocb_file: btf.offset("kiocb", "ki_filp")?,
             kiocb_position: btf.offset("kiocb", "ki_pos")?,
+            iterator_is_source: btf.offset("iov_iter", "data_source")?,
             file_inode: btf.offset("file", "f_inode")?,
             inode_number: btf.offset("inode", "i_ino")?,
             inode_size: btf.offset("inode", "i_size")?,

@@ -106,6 +106,13 @@ impl Collector {
         }
     }
 
+    /// As [`Collector::take`], if all operations are known to be complete, so that none is reported again.
+    pub fn take_finished(&mut self) -> Events {
+        let events = self.take();
+        self.unfinished.clear();
+        events
+    }
+
     /// Returns the changes since the previous call.
     pub fn take(&mut self) -> Events {
         self.drain();

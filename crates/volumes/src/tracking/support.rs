@@ -8,10 +8,12 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::fs::{FallocateFlags, Mode, OFlags};
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags};
+use sys::memory::memfd::SharedMapping;
 
 use super::collector::Collector;
 use crate::status::Status;
+use crate::tree::random_name;
 
 /// linux/magic.h
 const EXT4: i64 = 0xef53;
@@ -56,28 +58,30 @@ pub(super) fn is_plain(file: &File) -> bool {
 }
 
 /// Fails unless the kernel reports each kind of change to an unnamed file, because tracepoints are not a stable
-/// interface. The file is in `spare` if possible, since inotify shows it to programs that watch `tree`.
+/// interface. The file is in `spare` if possible, since inotify shows it to programs that watch `tree`. Directory
+/// entries are tested only there, because they would change the tree.
 pub(super) fn check_kernel(spare: &Path, tree: impl AsFd) -> io::Result<()> {
     static HAS_PASSED: AtomicBool = AtomicBool::new(false);
     if !HAS_PASSED.load(Ordering::Relaxed) {
+        let mut collector = Collector::default();
         match File::open(spare).and_then(|spare| check_file_system(&spare).map(|()| spare)) {
-            Ok(spare) => test(spare),
-            Err(_) => test(tree),
+            Ok(spare) => test_content(&spare, &mut collector).and_then(|()| test_entries(&spare, &mut collector)),
+            Err(_) => test_content(tree, &mut collector),
         }?;
         HAS_PASSED.store(true, Ordering::Relaxed);
     }
     Ok(())
 }
 
-fn test(directory: impl AsFd) -> io::Result<()> {
+fn test_content(directory: impl AsFd, collector: &mut Collector) -> io::Result<()> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::openat(&directory, c".", flags, Mode::empty())?);
-    let (id, mut collector) = (Status::of(&file)?.id(), Collector::default());
+    let id = Status::of(&file)?.id();
     collector.watch(&directory)?;
     let page = |index: u64| index * PAGE_BYTES as u64;
     let mut expect = |what: &str, pages: Range<u64>| {
         let covers = |range: Range<u64>| range.start <= page(pages.start) && page(pages.end) <= range.end;
-        match collector.take().inodes.get(&id).is_some_and(|ranges| ranges.iter().any(covers)) {
+        match collector.take_finished().inodes.get(&id).is_some_and(|ranges| ranges.iter().any(covers)) {
             true => Ok(()),
             false => Err(io::Error::other(format!("the kernel doesn't report {what}"))),
         }
@@ -86,6 +90,13 @@ fn test(directory: impl AsFd) -> io::Result<()> {
     let data = &buffer[buffer.as_ptr().addr().wrapping_neg() % PAGE_BYTES..][..4 * PAGE_BYTES];
     file.write_all_at(data, page(4))?;
     expect("a write", 4..8)?;
+    let mapping = SharedMapping::new(&file, page(8))?;
+    for what in ["a write through a mapping", "a write through a mapping after writeback"] {
+        sys::fs::extents::write_back(file.as_fd())?;
+        mapping.write(page(5), &[2])?;
+        expect(what, 5..6)?;
+    }
+    drop(mapping);
     rustix::fs::fcntl_setfl(&file, OFlags::DIRECT)?;
     for what in ["a direct write", "a direct overwrite"] {
         file.write_all_at(data, page(20))?;
@@ -93,6 +104,36 @@ fn test(directory: impl AsFd) -> io::Result<()> {
     }
     rustix::fs::fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, page(20), page(2))?;
     expect("a new hole", 20..22)?;
+    for (what, mode, pages) in [
+        ("a zeroed range", FallocateFlags::ZERO_RANGE, 22..23),
+        ("a collapsed range", FallocateFlags::COLLAPSE_RANGE, 12..24),
+        ("an inserted range", FallocateFlags::INSERT_RANGE, 12..24),
+    ] {
+        match rustix::fs::fallocate(&file, mode, page(pages.start), page(1)) {
+            // The file system has no extents, or clusters that are larger than a page.
+            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::INVAL) => {}
+            done => done.map_err(io::Error::from).and_then(|()| expect(what, pages))?,
+        }
+    }
     file.set_len(page(10))?;
     expect("a truncation", 10..24)
+}
+
+/// The collector must watch the directory's file system.
+fn test_entries(directory: &File, collector: &mut Collector) -> io::Result<()> {
+    let id = Status::of(directory)?.id();
+    let mut reports = |names: &[&Vec<u8>]| {
+        let entries = collector.take().entries;
+        names.iter().all(|name| entries.contains(&(id, name.to_vec())))
+    };
+    let (old, new) = (random_name(".migd-test-")?, random_name(".migd-test-")?);
+    rustix::fs::symlinkat(c".", directory, &old[..])?;
+    let has_creation = reports(&[&old]);
+    rustix::fs::renameat(directory, &old[..], directory, &new[..])?;
+    let has_rename = reports(&[&old, &new]);
+    rustix::fs::unlinkat(directory, &new[..], AtFlags::empty())?;
+    match has_creation && has_rename && reports(&[&new]) {
+        true => Ok(()),
+        false => Err(io::Error::other("the kernel doesn't report changes of directory entries")),
+    }
 }

@@ -331,6 +331,10 @@ impl Mirror {
         let Some((file, mut status)) = self.unless_gone(pass, &item.path, opened)? else { return Ok(false) };
         let settled = (!pass.is_last && status.is_settled(now)).then_some((status.changed, status.size));
         let is_tracked = !pass.is_last && self.tracker.is_some();
+        if settled.is_some() && status.holds_data() {
+            // The write that has set the `ctime` may have been slow.
+            content::wait_for_all_writers(&file);
+        }
         if settled.is_some() || is_tracked {
             self.write_protect(&file, &status).at(|| self.root.shown(&item.path))?;
         }

@@ -33,6 +33,8 @@ fn the_last_round_reads_only_what_has_changed() {
             "memory[5 * M:5 * M + 4096] = new()",
             "memory[5 * M:5 * M + 4096] = new(); memory.flush()",
             "page[:] = new(); os.pwrite(direct, page, 7 * M)",
+            "os.preadv(direct, [mmap.mmap(-1, 16 * M)], 0)",
+            "os.preadv(direct, [page], 7 * M); page[:] = new(); os.pwrite(direct, page, 7 * M)",
             "os.pwrite(file, new(), 0); os.copy_file_range(file, file, 4096, 0, 9 * M)",
             "os.pwrite(os.open('../outside', os.O_WRONLY), new(), 11 * M)",
             "allocate(3, 12 * M + 5, 70000); allocate(16, 13 * M, 70000)",
