@@ -140,6 +140,9 @@ pub struct StorageFile {
     /// The directories of a container's image on this node, bottom first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub layers: Vec<PathBuf>,
+    /// The `st_dev` that is reserved for a container's root.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub root_device: Option<u64>,
 }
 
 impl StorageFile {

@@ -11,7 +11,9 @@ use crate::services;
 pub fn layers(storage: &StorageFile) -> Option<Layers> {
     let root = storage.mounts.iter().find(|mount| mount.is_root())?;
     let NodeSource::Ext4(device) = &root.source else { return None };
-    Some(Layers::new(storage.layers.clone(), device.clone(), root.read_only))
+    let mut layers = Layers::new(storage.layers.clone(), device.clone(), root.read_only);
+    layers.root_device = storage.root_device;
+    Some(layers)
 }
 
 /// Mounts the root on which a container's program is to start; `None` if the job is no container.

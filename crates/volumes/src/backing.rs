@@ -120,6 +120,16 @@ impl Backing {
         Ok(ranges)
     }
 
+    /// Returns a function from an inode's number to its position in bytes.
+    pub fn inode_positions(&self, source: &File) -> io::Result<impl Fn(u64) -> Option<u64> + use<>> {
+        let (descriptors, group_inodes) = (self.descriptors(source)?, self.group_inodes);
+        Ok(move |inode: u64| {
+            let index = inode.checked_sub(1)?;
+            let group = Group::parse(descriptors.get(usize::try_from(index.checked_div(group_inodes)?).ok()?)?);
+            Some(group.inode_table * BLOCK_BYTES + index % group_inodes * (BLOCK_BYTES / INODES_PER_BLOCK))
+        })
+    }
+
     fn descriptors(&self, source: &File) -> io::Result<Vec<[u8; DESCRIPTOR_BYTES]>> {
         let mut descriptors = self.backed.clone();
         source.read_exact_at(descriptors.as_flattened_mut(), BLOCK_BYTES)?;

@@ -6,6 +6,7 @@
 //!
 //! The daemon's mount is detached and the loop device is set to autoclear, so both disappear with their last user.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,10 +16,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
-use sys::fs::loop_device::LoopDevice;
+use sys::fs::loop_device::{self, LoopDevice};
 
 use crate::backing::Backing;
 use crate::tree::DirHandle;
@@ -31,9 +33,12 @@ const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,64bi
 const MOUNT_OPTIONS: &[u8] = b"discard,noinit_itable";
 /// How far from the end of the inode table temporary files are created during a transfer.
 const SPARE_INODES: u64 = 1024;
+/// How long another mount of an image may last, such as that of a listing or of a job that has just left.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serializes attaching: an image attached to two loop devices gets two superblocks, which corrupts it.
-static ATTACHING: Mutex<()> = Mutex::new(());
+/// Serializes attaching: an image attached to two loop devices gets two superblocks, which corrupts it. It holds the
+/// numbers for [`Image::remove_idle_devices`].
+static ATTACHING: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 static MOUNT_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// The parameters of a managed volume's file system.
@@ -85,15 +90,65 @@ impl Image {
     pub(crate) fn open(path: &Path, spec: &ImageSpec) -> io::Result<Image> {
         let backing = File::options().read(true).write(true).open(path)?;
         let inode = backing.metadata()?;
-        let _alone = ATTACHING.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = ATTACHING.lock().unwrap_or_else(PoisonError::into_inner);
         let device = match LoopDevice::find(path.file_name().unwrap_or_default(), (inode.dev(), inode.ino()))? {
             Some(device) => device,
             None => LoopDevice::attach_direct(backing.as_fd(), spec.device, BLOCK_BYTES)
                 .map_err(|error| io::Error::other(format!("can't attach a loop device: {error}")))?,
         };
+        used.extend(device.path().ends_with(format!("loop{}", spec.device)).then_some(spec.device));
         let mount = mount(device.path())?;
         MOUNT_COUNT.fetch_add(1, Ordering::Release);
         Ok(Image { device, mount })
+    }
+
+    /// Removes the preferred loop devices that this process has used and that are idle now. Otherwise the kernel gives
+    /// them to any program once the lower ones are in use, and their volumes can't have them again.
+    pub fn remove_idle_devices() {
+        let is_busy = |error: io::Error| error.kind() == io::ErrorKind::ResourceBusy;
+        let numbers = ATTACHING.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        for number in numbers.into_iter().filter(|number| !loop_device::is_attached(*number)) {
+            let mut used = ATTACHING.lock().unwrap_or_else(PoisonError::into_inner);
+            if !loop_device::remove(number).is_err_and(is_busy) {
+                used.remove(&number);
+            }
+        }
+    }
+
+    /// Unmounts the image and its `root`, lets `edit` write to the device, and mounts both again. Returns `false` if
+    /// the image stays mounted elsewhere. If it can't be mounted again, all access to `root` fails.
+    pub(crate) fn edit_unmounted(
+        &mut self,
+        root: &mut DirHandle,
+        edit: impl FnOnce(&File) -> io::Result<()>,
+    ) -> io::Result<bool> {
+        let nothing = || File::open("/dev/null").map(OwnedFd::from);
+        (*root, self.mount) = (DirHandle::of(nothing()?, root.shown(&[])), nothing()?);
+        let (flags, deadline) = (OFlags::RDWR | OFlags::EXCL | OFlags::CLOEXEC, Instant::now() + UNMOUNT_TIMEOUT);
+        // An exclusive open fails while the device is mounted, and makes mounts fail.
+        let edited = loop {
+            let alone = ATTACHING.lock().unwrap_or_else(PoisonError::into_inner);
+            match rustix::fs::open(self.device.path(), flags, Mode::empty()) {
+                Ok(device) => break edit(&device.into()).map(|()| true),
+                Err(rustix::io::Errno::BUSY) if Instant::now() < deadline => drop(alone),
+                Err(rustix::io::Errno::BUSY) => break Ok(false),
+                Err(error) => break Err(error.into()),
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        };
+        let deadline = Instant::now() + UNMOUNT_TIMEOUT;
+        self.mount = loop {
+            match mount(self.device.path()) {
+                // A child of another thread has the exclusive descriptor until it executes its program.
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < deadline => {
+                    std::thread::sleep(Duration::from_millis(2));
+                }
+                mounted => break mounted?,
+            }
+        };
+        MOUNT_COUNT.fetch_add(1, Ordering::Release);
+        *root = self.root(root.shown(&[]))?;
+        edited
     }
 
     /// The block device, which a job mounts in its own namespace.

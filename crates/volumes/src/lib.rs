@@ -3,7 +3,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | [`Storage`], [`Root`] | a node's directories, ext4 images and scratch directories, with a lock per volume |
-//! | [`Image`] | the file system of a managed volume, which keeps inode numbers and directory order |
+//! | [`Image`], `birth_times` | the file system of a managed volume, which keeps file identity and directory order |
 //! | [`SpaceGuard`], `backing` | limits managed volumes to their disk's free space, and allocates the blocks that they use |
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
@@ -21,6 +21,7 @@
 
 mod backing;
 mod baseline;
+mod birth_times;
 #[doc(hidden)]
 mod compat;
 mod content;

@@ -56,6 +56,12 @@ impl Metadata {
         Ok(Metadata { mode, uid, gid, accessed, modified, attributes: file.attributes()? })
     }
 
+    /// Drops overlayfs's reference to the lower file that this one was copied from. It is valid on one node only, where
+    /// it would give the file another inode number than on the others.
+    pub fn forget_overlay_origin(&mut self) {
+        self.attributes.retain(|(name, _)| name[..] != *b"trusted.overlay.origin");
+    }
+
     /// Hashes the metadata except the atime, since reading a file is not a change.
     pub fn digest(&self) -> Digest {
         let Metadata { mode, uid, gid, accessed: _, modified, attributes } = self;

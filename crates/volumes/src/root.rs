@@ -9,6 +9,7 @@ use std::{fs, io};
 use serde_bytes::ByteBuf;
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::birth_times;
 use crate::content::Digest;
 use crate::error::{At, Result, is_gone};
 use crate::image::Image;
@@ -16,7 +17,7 @@ use crate::lookup::Space;
 use crate::mark::{self, CopyState, Mark, Marker};
 use crate::mount_table::{self, Mount};
 use crate::scan::{self, Item, Selection};
-use crate::status::FileKind;
+use crate::status::{FileKind, Status, Time};
 use crate::tree::{DirHandle, join, proc_path};
 use crate::users::{self, User};
 
@@ -35,6 +36,32 @@ impl Root {
     /// As readdir(3).
     pub fn scan(&self, selection: &Selection) -> Result<Vec<Item>> {
         scan::scan(&self.folder, selection)
+    }
+
+    /// The status of an entry, if it exists.
+    ///
+    /// # Errors
+    /// As statx(2).
+    pub fn status(&self, path: &[u8]) -> Result<Option<Status>> {
+        scan::status(&self.folder, path).at(|| self.shown(path))
+    }
+
+    /// Gives the inodes of an image these birth times. None of its files may be open.
+    pub(crate) fn set_birth_times(&mut self, mut times: Vec<(u64, Time)>) -> Result<()> {
+        let present: HashMap<_, _> = self
+            .scan(&Selection::all())?
+            .iter()
+            .filter_map(|item| Some((item.status.inode, item.status.born?)))
+            .collect();
+        times.retain(|(inode, time)| present.get(inode).is_some_and(|born| born != time));
+        if let Some(image) = self.image.as_mut().filter(|_| !times.is_empty())
+            && !image
+                .edit_unmounted(&mut self.folder, |device| birth_times::set(device, &times))
+                .at(|| self.shown(&[]))?
+        {
+            tracing::warn!(image = ?self.shown(&[]), "can't set birth times, because the image is mounted elsewhere");
+        }
+        Ok(())
     }
 
     /// The path of an entry, for messages.

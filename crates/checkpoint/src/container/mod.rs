@@ -3,14 +3,14 @@
 //! The root is an overlay of an image's layers and a writable layer. The processes live in a PID namespace below
 //! init's, which `/proc` shows. They share all other namespaces with init.
 //!
-//! The directories of a mounted overlay must not change, but a migration writes to the target's writable layer until
+//! The directories of an overlay in use must not change, but a migration writes to the target's writable layer until
 //! the pause. So a sandbox begins on a *provisional root*, the same layers under a tmpfs. Init creates all mounts there,
 //! and the owner moves them to the real root before the first process starts or is restored. An upgrade replaces the
 //! root in the same way.
 //!
 //! | module | content |
 //! | --- | --- |
-//! | `root` | mounts a root, and switches a sandbox to it |
+//! | `root`, `work_directory` | mounts a root, and switches a sandbox to it |
 //! | `files` | the files and mount points that a root needs |
 //! | `system` | `/dev`, `/sys` and `/proc`, restricted as in Docker |
 //! | `processes` | starts processes in the container's PID namespace |
@@ -19,3 +19,4 @@ pub(crate) mod files;
 pub(crate) mod processes;
 pub(crate) mod root;
 pub(crate) mod system;
+pub(crate) mod work_directory;

@@ -12,6 +12,7 @@ use sys::namespaces::mounts::{self, Attributes};
 use sys::namespaces::{self, Namespaces};
 use sys::{Pid, fd, helper_thread, libc};
 
+use super::work_directory::WorkDirectory;
 use crate::descriptors::namespace::enter_kinds;
 use crate::namespaces::nested::mountinfo;
 use crate::sandbox::mount::EXT4_OPTIONS;
@@ -26,6 +27,8 @@ pub struct Layers {
     pub device: PathBuf,
     /// Whether the container can't write to its root.
     pub is_read_only: bool,
+    /// The `st_dev` that the root gets if it is free.
+    pub root_device: Option<u64>,
 }
 
 /// A container's root that is mounted, but not attached to a sandbox. Dropping it unmounts it.
@@ -35,18 +38,32 @@ pub struct ContainerRoot(OwnedFd);
 impl Layers {
     /// Creates a description from its fields.
     pub fn new(image: Vec<PathBuf>, device: PathBuf, is_read_only: bool) -> Layers {
-        Layers { image, device, is_read_only }
+        Layers { image, device, is_read_only, root_device: None }
     }
 
     /// Mounts the image under an empty tmpfs.
     pub(crate) fn mount_provisional(&self) -> io::Result<ContainerRoot> {
-        self.mount_under(mounts::make("tmpfs", b"tmpfs", b"")?)
+        Ok(self.mount_under(mounts::make("tmpfs", b"tmpfs", b"")?, None)?.0)
     }
 
     /// Mounts the image under the writable layer. `prepare` runs before the root may become read-only.
     pub(crate) fn mount(&self, prepare: impl FnOnce(&ContainerRoot) -> io::Result<()>) -> io::Result<ContainerRoot> {
-        let root = self.mount_under(mounts::make("ext4", self.device.as_os_str().as_bytes(), EXT4_OPTIONS)?)?;
+        let (root, work) = self.mount_unused()?;
+        work.remove_others();
         prepare(&root)?;
+        self.finish(root)
+    }
+
+    /// Mounts the image under a writable layer that may still change. overlayfs caches what it looks up, so the root
+    /// must not be used before [`Layers::finish`].
+    pub(crate) fn mount_unused(&self) -> io::Result<(ContainerRoot, WorkDirectory)> {
+        self.mount_under(mounts::make("ext4", self.device.as_os_str().as_bytes(), EXT4_OPTIONS)?, self.root_device)
+    }
+
+    /// Completes a root whose writable layer is final.
+    pub(crate) fn finish(&self, root: ContainerRoot) -> io::Result<ContainerRoot> {
+        // This makes overlayfs read the owner and mode of the upper directory again.
+        chown(format!("/proc/self/fd/{}", root.number()), None, None)?;
         if self.is_read_only {
             mounts::add_attributes(root.as_fd(), Attributes::READ_ONLY)?;
         }
@@ -55,7 +72,7 @@ impl Layers {
 
     /// Before Linux 6.15, overlayfs takes only attached directories. So a thread attaches `writable` in a mount
     /// namespace that ends with it.
-    fn mount_under(&self, writable: OwnedFd) -> io::Result<ContainerRoot> {
+    fn mount_under(&self, writable: OwnedFd, device: Option<u64>) -> io::Result<(ContainerRoot, WorkDirectory)> {
         helper_thread::run("container root", || {
             namespaces::unshare(Namespaces::MOUNT)?;
             namespaces::make_mounts_slave()?;
@@ -71,13 +88,14 @@ impl Layers {
                 fs::set_permissions(&upper, model.permissions())?;
                 fs::create_dir(&work)?;
             }
-            let (upper, work) = (File::open(upper)?, File::open(work)?);
+            let (upper, work) = (File::open(upper)?, WorkDirectory::create_in(&work)?);
             let lower: Vec<_> = lower.iter().map(AsFd::as_fd).collect();
-            sys::fs::overlay::mount(&lower, Some([upper.as_fd(), work.as_fd()]), place)?;
+            let mount = || sys::fs::overlay::mount(&lower, Some([upper.as_fd(), work.own.as_fd()]), place);
+            device.map_or_else(mount, |device| sys::fs::anonymous_device::mount_as(device, place, mount))?;
             let root = mounts::copy(File::open(place)?.as_fd(), b"", false)?;
             // Containers may create device nodes, and no cgroup restricts their use.
             mounts::add_attributes(root.as_fd(), Attributes::NO_DEVICES)?;
-            Ok(ContainerRoot(root))
+            Ok((ContainerRoot(root), work))
         })
     }
 }

@@ -3,8 +3,9 @@
 use std::os::fd::AsFd;
 
 use super::Target;
-use crate::container::root::ContainerRoot;
+use crate::container::root::{ContainerRoot, Layers};
 use crate::container::system;
+use crate::container::work_directory::WorkDirectory;
 use crate::error::{Error, Result};
 use crate::namespaces::nested::{Level, Member, Namespaces};
 use crate::process::stubs::NAMESPACE_INIT;
@@ -15,6 +16,23 @@ pub(super) struct Mounted {
     has_proc: bool,
     /// Unmounted with the target, after the pause.
     _provisional_root: Option<ContainerRoot>,
+    /// The real root, until the job is switched to it.
+    root: Option<ContainerRoot>,
+    work: Option<WorkDirectory>,
+}
+
+impl Mounted {
+    /// Mounts the real root before the pause, because getting its device number takes long.
+    pub fn new(layers: Option<&Layers>) -> Result<Mounted> {
+        let mounted = layers.map(Layers::mount_unused).transpose();
+        let (root, work) = mounted.map_err(|error| Error::system("mounting the container's root", error))?.unzip();
+        Ok(Mounted { root, work, ..Mounted::default() })
+    }
+
+    /// Removes what the source's mount has left in the writable layer, once the job runs.
+    pub fn clean_up(&self) {
+        self.work.iter().for_each(WorkDirectory::remove_others);
+    }
 }
 
 impl Target {
@@ -40,8 +58,8 @@ impl Target {
 
     /// Switches init and the stubs to the real root. The writable layer must be final.
     pub(super) fn mount_container_root(&mut self) -> Result<()> {
-        let Some(layers) = &self.stubs.inside.layers else { return Ok(()) };
-        let former = layers.mount(|_| Ok(())).and_then(|root| root.replace_in(self.stubs.inside.init));
+        let (Some(layers), Some(root)) = (&self.stubs.inside.layers, self.container.root.take()) else { return Ok(()) };
+        let former = layers.finish(root).and_then(|root| root.replace_in(self.stubs.inside.init));
         let former = former.map_err(|error| Error::system("mounting the container's root", error))?;
         self.container._provisional_root = Some(former);
         Ok(())

@@ -52,6 +52,7 @@ impl CompleteTree {
             }
         }
         target.stubs.release_init()?;
+        target.container.clean_up();
         target.control.adopted()
     }
 }

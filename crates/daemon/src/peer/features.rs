@@ -32,6 +32,8 @@ pub enum Feature {
     Images = 13,
     /// Records of jobs that don't run, and checked deletions of volumes.
     Manifests = 14,
+    /// Birth times and device numbers in transfers, and `migd volume convert`.
+    FileIdentity = 15,
 }
 
 /// The features that a peer has. Release 0.1.0 has none.
@@ -41,7 +43,7 @@ pub struct Features(u32);
 
 impl Features {
     /// Those of this release.
-    pub const OWN: Features = Features::up_to(Feature::Manifests);
+    pub const OWN: Features = Features::up_to(Feature::FileIdentity);
 
     pub const fn up_to(last: Feature) -> Features {
         Features(last as u32)

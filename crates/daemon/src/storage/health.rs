@@ -59,6 +59,7 @@ pub fn start(node: &Arc<Node>) {
         // The thread outlasts the daemon's tasks, and must not keep the store open.
         let Some(owner) = owner.upgrade() else { return };
         state_dir::reserve_space(&owner.paths);
+        volumes::Image::remove_idle_devices();
         let states = states.lock().unwrap_or_else(PoisonError::into_inner).clone();
         examine_jobs(&owner, &states);
     };

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`attach`] | attaches volumes to a job, and fetches their current copies |
 //! | [`mounts`] | the mounts that a job's shim sets up |
+//! | [`devices`] | the device numbers that are reserved for a volume |
 //! | [`copies`] | the state of this node's copy of a volume |
 //! | [`records`], [`users`] | the volumes in the store, and the jobs that have them |
 //! | [`inventory`], [`registration`] | this node's own list of its volumes, which corrects a restored store |
@@ -31,6 +32,7 @@ pub mod containers;
 pub mod context;
 pub mod copies;
 pub mod deletion;
+mod devices;
 pub mod health;
 pub mod inventory;
 pub mod leaving;

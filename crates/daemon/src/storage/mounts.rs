@@ -7,7 +7,7 @@ use api::{ApiError, ErrorKind, JobStorage, Mount, NodeSource, Source, StorageFil
 use checkpoint::COVER_DIRECTORY;
 use volumes::{Location, Root, Selection, Storage};
 
-use super::{copies, inventory};
+use super::{copies, devices, inventory};
 
 /// The file that a job finds in place of a stale copy.
 const NOTICE: (&str, &str) = (
@@ -58,6 +58,10 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
         let is_covered = |other: &Mount<Source>| other != mount && path.starts_with(&other.target);
         match root.image().map(volumes::Image::device) {
             Some(device) => {
+                if let (Source::Volume(layer), true) = (&mount.source, mount.is_root()) {
+                    let top = root.status(&[]).map_err(ApiError::internal)?;
+                    prepared.file.root_device = top.and_then(|top| devices::for_root(layer, top.device));
+                }
                 prepared.file.mounts.push(mount.with(NodeSource::Ext4(device)));
                 prepared.images.push(root);
             }

@@ -21,7 +21,7 @@ use crate::node::shim_link::Link;
 use crate::peer::client::wait_until_dead;
 use crate::peer::protocol::Arriving;
 use crate::peer::request;
-use crate::peer::{Peers, Request};
+use crate::peer::{Feature, Peers, Request};
 use crate::task;
 
 /// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
@@ -47,13 +47,18 @@ impl Departure {
         job: Subject,
         storage: JobStorage,
     ) -> Result<Departure, ApiError> {
+        let is_current = node.peers.supports(target.peer, Feature::FileIdentity).await?;
         let (link, socket) = open(&node.peers, target, request::Storage(arriving)).await?;
         let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
         let watchdog = task::spawn(async move {
             wait_until_dead(&watched).await;
             let _ = TcpStream::from(watched).shutdown(Shutdown::Both);
         });
-        let planner = Planner::new(Transfer::new(link, &node.volumes), &node.volumes, job, storage);
+        let mut transfer = Transfer::new(link, &node.volumes);
+        if !is_current {
+            transfer.assume_earlier_target();
+        }
+        let planner = Planner::new(transfer, &node.volumes, job, storage);
         Ok(Departure {
             node: Arc::clone(node),
             planner: Arc::new(Mutex::new(Some(planner))),

@@ -14,9 +14,12 @@ const LOOP_SET_STATUS64: libc::Ioctl = 0x4c04;
 const LOOP_GET_STATUS64: libc::Ioctl = 0x4c05;
 const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
 const LOOP_CTL_ADD: libc::Ioctl = 0x4c80;
+const LOOP_CTL_REMOVE: libc::Ioctl = 0x4c81;
 const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const LO_FLAGS_DIRECT_IO: u32 = 16;
+const LOOP_MAJOR: u32 = 7;
+pub(super) const CONTROL: &str = "/dev/loop-control";
 /// How often to retry when another process takes the free device first.
 const ATTACH_ATTEMPTS: usize = 1000;
 
@@ -91,25 +94,31 @@ impl LoopDevice {
     }
 
     fn attach_with(config: &Config, preferred: Option<u32>) -> io::Result<LoopDevice> {
-        let control = File::open("/dev/loop-control")?;
+        let control = File::open(CONTROL)?;
         let configure = |number: i64| {
             let device = LoopDevice::open(Path::new(&format!("/dev/loop{number}")))?;
             // SAFETY: the kernel reads a `loop_config`, whose layout `Config` has.
             check(unsafe { libc::ioctl(device.file.as_raw_fd(), LOOP_CONFIGURE, std::ptr::from_ref(config)) })?;
             Ok::<_, io::Error>(device)
         };
-        if let Some(number) = preferred {
+        for number in preferred.into_iter().cycle().take(ATTACH_ATTEMPTS) {
             // SAFETY: this request takes an integer. It fails if the device exists, which is fine.
-            unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_ADD, libc::c_ulong::from(number)) };
-            if let Ok(device) = configure(number.into()) {
-                return Ok(device);
+            let added = check(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_ADD, libc::c_ulong::from(number)) });
+            let exists = added.is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists);
+            match configure(number.into()) {
+                Ok(device) => return Ok(device),
+                // The kernel is still detaching or removing the device.
+                Err(error) if exists && is_unavailable(&error) && !is_attached(number) => {
+                    std::thread::sleep(std::time::Duration::from_millis(1));
+                }
+                Err(_) => break,
             }
         }
         for _ in 0..ATTACH_ATTEMPTS {
             // SAFETY: this request takes no argument.
             match configure(check(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) })?) {
                 // The request for a free device doesn't reserve it: another process has taken or removed it.
-                Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENXIO | libc::ENOENT)) => {}
+                Err(error) if is_unavailable(&error) => {}
                 other => return other,
             }
         }
@@ -180,6 +189,33 @@ impl LoopDevice {
         check(unsafe { libc::ioctl(self.file.as_raw_fd(), LOOP_GET_STATUS64, &raw mut info) })?;
         Ok(info)
     }
+}
+
+fn is_unavailable(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENXIO | libc::ENOENT))
+}
+
+/// Whether the loop device with this number has a backing file.
+#[must_use]
+pub fn is_attached(number: u32) -> bool {
+    fs::read(format!("/sys/block/loop{number}/loop/backing_file")).is_ok_and(|name| !name.is_empty())
+}
+
+/// `st_dev` of a file system on the loop device with this number, which need not exist.
+#[must_use]
+pub fn device_of(number: u32) -> u64 {
+    let partitions = fs::read_to_string("/sys/module/loop/parameters/max_part").unwrap_or_default();
+    libc::makedev(LOOP_MAJOR, number.saturating_mul(partitions.trim().parse::<u32>().unwrap_or(0) + 1))
+}
+
+/// Removes a loop device, so that the kernel doesn't offer it as a free one.
+///
+/// # Errors
+/// `EBUSY` if it is attached or open, `ENODEV` if there is none.
+pub fn remove(number: u32) -> io::Result<()> {
+    let control = File::open(CONTROL)?;
+    // SAFETY: this request takes an integer.
+    check(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_REMOVE, libc::c_ulong::from(number)) }).map(drop)
 }
 
 /// The machine's loop devices that have a backing file. No device is opened, so none is kept from being detached.

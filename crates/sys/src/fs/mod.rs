@@ -1,6 +1,8 @@
 //! Files and file systems: [`inodes`] and their metadata, [`extents`], [`leases`], disk images on a [`loop_device`],
-//! [`overlay`] mounts, [`opens`] of a file, [`usage`], and changes as [`fanotify`] and [`tracepoints`] report them.
+//! [`overlay`] mounts and their [`anonymous_device`], [`opens`] of a file, [`usage`], and changes as
+//! [`fanotify`] and [`tracepoints`] report them.
 
+pub mod anonymous_device;
 mod btf;
 pub mod extents;
 pub mod fanotify;

@@ -164,6 +164,13 @@ pub fn set_propagation(mount: BorrowedFd<'_>, propagation: Propagation, recursiv
 /// # Errors
 /// As fsopen(2) and fsconfig(2); `ENODEV` if the kernel lacks this file system type.
 pub fn make(kind: &str, source: &[u8], options: &[u8]) -> io::Result<OwnedFd> {
+    let context = make_superblock(kind, source, options)?;
+    // SAFETY: fsmount takes three integers.
+    owned(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), 1, 0) })
+}
+
+/// Creates a file system without mounting it. It lasts until the descriptor is closed.
+pub(crate) fn make_superblock(kind: &str, source: &[u8], options: &[u8]) -> io::Result<OwnedFd> {
     // linux/mount.h
     const FSCONFIG_SET_FLAG: libc::c_int = 0;
     const FSCONFIG_SET_STRING: libc::c_int = 1;
@@ -189,8 +196,7 @@ pub fn make(kind: &str, source: &[u8], options: &[u8]) -> io::Result<OwnedFd> {
         }
     }
     configure(FSCONFIG_CMD_CREATE, None, None)?;
-    // SAFETY: fsmount takes three integers.
-    owned(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), 1, 0) })
+    Ok(context)
 }
 
 /// Makes a file system's superblock read-only, which affects all its mounts.

@@ -41,7 +41,10 @@ pub(super) fn send(
 ) -> Result<Summary> {
     let Source { root, path, file, status, changed } = *source;
     let shown = || root.shown(path);
-    let metadata = Metadata::read(&Handle::Open(file), status).at(shown)?;
+    let mut metadata = Metadata::read(&Handle::Open(file), status).at(shown)?;
+    if root.image.is_some() {
+        metadata.forget_overlay_origin();
+    }
     let block_bytes = blocks.block_bytes();
     before.hashes.truncate(before.hashes.partition_point(|(at, _)| *at < status.size));
     let (windows, data_bytes, preallocated) = match changed {

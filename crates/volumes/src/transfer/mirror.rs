@@ -102,6 +102,8 @@ struct Pass<'a> {
     is_last: bool,
     /// Whether the whole tree was scanned.
     is_walk: bool,
+    /// Whether new regular files get their content.
+    has_content: bool,
     /// When the scan began.
     scanned: Time,
     /// Loaded when the first file is read.
@@ -131,6 +133,31 @@ impl Mirror {
         }
     }
 
+    /// Creates an image's entries with their birth times. The target unmounts it for that, which empties its page
+    /// cache, so the content follows in the first round.
+    pub fn send_birth_times(&mut self, connection: &mut Connection, round: &mut Round) -> Result<()> {
+        if self.root.image.is_none() {
+            return Ok(());
+        }
+        let (scanned, mut items, touched) = (Time::now(), self.root.scan(&self.spec.selection)?, BTreeSet::new());
+        drop_repeated(&mut items);
+        let mut pass = Pass {
+            connection,
+            round,
+            is_last: false,
+            is_walk: true,
+            has_content: false,
+            scanned,
+            leases: None,
+            touched,
+        };
+        pass.connection.queue(&Request::Select(self.id))?;
+        let difference = self.model.compare(&items, None, |_| false);
+        self.send_names(&mut pass, &items, difference)?;
+        let times = items.iter().filter_map(|item| Some((item.status.inode, item.status.born?)));
+        pass.connection.confirm(&Request::BirthTimes(times.collect()))
+    }
+
     /// Starts tracking changes, if that is possible for the tree. See [`Tracker::start`] for `spare`.
     pub fn track(&mut self, spare: &Path) {
         if matches!(self.spec.selection, Selection::AllExcept(_)) {
@@ -147,7 +174,16 @@ impl Mirror {
         let (mut items, scope) = self.scan()?;
         round.scanned += items.len() as u64;
         let is_walk = scope.is_none();
-        let mut pass = Pass { connection, round, is_last, is_walk, scanned, leases: None, touched: BTreeSet::new() };
+        let mut pass = Pass {
+            connection,
+            round,
+            is_last,
+            is_walk,
+            has_content: true,
+            scanned,
+            leases: None,
+            touched: BTreeSet::new(),
+        };
         if self.root.image.is_some() && !is_last {
             drop_repeated(&mut items);
         }
@@ -283,7 +319,8 @@ impl Mirror {
             symlink: symlink.into(),
         };
         match status.kind {
-            FileKind::Regular => return self.send_file(pass, item, true),
+            FileKind::Regular if pass.has_content => return self.send_file(pass, item, true),
+            FileKind::Regular => return pass.connection.change(create(Vec::new())).map(|()| true),
             // Its metadata follows after its content.
             FileKind::Directory => {
                 pass.connection.change(create(Vec::new()))?;

@@ -86,6 +86,7 @@ pub struct Transfer {
     needs: Needs,
     outdated_bytes: u64,
     tracks_changes: bool,
+    has_earlier_target: bool,
 }
 
 /// Inspecting the target. These methods fail if a file can't be read on either node, or the connection breaks.
@@ -102,7 +103,13 @@ impl Transfer {
             needs: Needs::default(),
             outdated_bytes: 0,
             tracks_changes: true,
+            has_earlier_target: false,
         }
+    }
+
+    /// Restricts the transfer to the requests that a target of release 0.3 knows.
+    pub fn assume_earlier_target(&mut self) {
+        self.has_earlier_target = true;
     }
 
     /// Looks up paths on the target.
@@ -401,6 +408,9 @@ impl Transfer {
             if !mirror.has_begun {
                 let baseline = self.storage.baseline(&mirror.spec.owner).to_bytes();
                 self.connection.queue(&Request::Accept(mirror.id, baseline.into()))?;
+                if !self.has_earlier_target {
+                    mirror.send_birth_times(&mut self.connection, &mut round)?;
+                }
                 if !is_last && self.tracks_changes {
                     mirror.track(self.storage.own_directory());
                 }

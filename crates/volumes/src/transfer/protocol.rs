@@ -5,6 +5,8 @@
 //!    Look, Digests, Children, TakeProbe,
 //!    FindUser, Examine              ----->   responds; changes nothing
 //!    Ensure, Accept                 ----->   creates parents and logs; marks the trees as partial
+//!  for each image:
+//!    Select, Change..., BirthTimes  ----->   creates the entries without content, and sets their birth times
 //!  each round:
 //!    Select, Change..., Hashes      ----->   applies the changes
 //!    Sync                           ----->   makes them durable; after the last round, marks the trees as complete
@@ -22,7 +24,7 @@ use crate::lookup::{Lookup, Space};
 use crate::mark::Mark;
 use crate::metadata::Metadata;
 use crate::scan::{Item, Selection};
-use crate::status::FileKind;
+use crate::status::{FileKind, Time};
 use crate::storage::Location;
 use crate::users::User;
 
@@ -62,6 +64,9 @@ pub(super) enum Request {
     Commit,
     /// [`Response::Done`], after the rollback.
     Abort,
+    /// Sets birth times in the selected image, by inode number. Release 0.3 lacks this and the following requests.
+    /// [`Response::Done`].
+    BirthTimes(Vec<(u64, Time)>),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -168,6 +168,7 @@ impl Receiver {
                 let replica = self.replica()?;
                 Response::Hashes(paths.iter().map(|path| replica.summary(path)).collect::<Result<_>>()?)
             }
+            Request::BirthTimes(times) => self.replica()?.set_birth_times(times).map(|()| Response::Done)?,
             Request::Ping => Response::Done,
             Request::Sync { is_last } => {
                 self.sync(is_last)?;

@@ -21,7 +21,7 @@ use crate::mark::{self, CopyState, Mark, Marker};
 use crate::metadata::{self, Handle, Metadata};
 use crate::root::{Root, is_marked};
 use crate::scan::{Item, Selection};
-use crate::status::{FileKind, Status};
+use crate::status::{FileKind, Status, Time};
 use crate::storage::{Location, Lock, Storage};
 use crate::tree::{DirHandle, parent};
 
@@ -197,6 +197,12 @@ impl Replica {
             }
         };
         result.at(|| self.root.shown(&path))
+    }
+
+    /// Call [`Replica::begin`] again afterwards.
+    pub fn set_birth_times(&mut self, times: Vec<(u64, Time)>) -> Result<()> {
+        (self.file, self.goal) = (None, None);
+        self.root.set_birth_times(times)
     }
 
     pub fn summary(&mut self, path: &[u8]) -> Result<Summary> {

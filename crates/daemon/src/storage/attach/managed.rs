@@ -16,14 +16,12 @@ use crate::storage::containers::distribution;
 use crate::storage::containers::image_files::ImageFiles;
 use crate::storage::context::StorageContext;
 use crate::storage::records::{list, put};
-use crate::storage::{blocking, copies};
+use crate::storage::{blocking, copies, devices};
 
 /// The smallest and the largest file system of a managed volume. Its image is sparse.
 const SIZE_BYTES: std::ops::RangeInclusive<u64> = (16 << 20)..=(8 << 40);
 /// The largest size that a managed volume gets by default.
 const DEFAULT_SIZE_MAX: u64 = 1 << 40;
-/// The numbers of the loop devices that managed volumes prefer, far above those that other programs get.
-const DEVICES: std::ops::Range<u32> = 4096..32768;
 
 /// A name for a new writable layer or anonymous volume.
 ///
@@ -85,13 +83,7 @@ pub async fn format(node: &Arc<StorageContext>, name: &str, size_bytes: Option<u
             .clamp(*SIZE_BYTES.start(), DEFAULT_SIZE_MAX),
     };
     let id = ids::new_volume().map_err(ApiError::internal)?;
-    let is_free = |device: &u32| {
-        !others
-            .iter()
-            .any(|other| matches!(other.record.kind, VolumeKind::Managed { device: taken, .. } if taken == *device))
-    };
-    let first = DEVICES.start + u32::from_str_radix(&id[..7], 16).unwrap_or(0) % (DEVICES.end - DEVICES.start);
-    let device = (first..DEVICES.end).chain(DEVICES).find(is_free).unwrap_or(first);
+    let device = devices::choose(&others, u32::from_str_radix(&id[..7], 16).unwrap_or(0));
     let kind = VolumeKind::Managed { name: name.to_owned(), size_bytes, device };
     let volume = VolumeRecord::new(id, kind, node.name.clone(), unix_ms());
     blocking(node, move |node| node.volumes.open_or_create(&copies::location(&volume)).map(|_| volume)).await
