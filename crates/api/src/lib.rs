@@ -139,7 +139,7 @@ pub use status::{
     NodeView, ServiceStatus, SocketListing, StorageHealth, StoreHealth,
 };
 pub use storage::{
-    CopyStatus, CopyView, JobStorage, Mount, NodeSource, RequestedSource, Source, StorageFile, StorageRequest,
-    StorageSnapshot, VolumeList, VolumeRequest, VolumeView,
+    CopyStatus, CopyView, FileIdentity, JobStorage, Mount, NodeSource, RequestedSource, Source, StorageFile,
+    StorageRequest, StorageSnapshot, VolumeConversion, VolumeList, VolumeRequest, VolumeView,
 };
 pub use streams::{AttachEvent, AttachInput, CaptureEvent, Output};

@@ -138,6 +138,9 @@ pub enum LifecycleRequest {
     },
     /// Changes nothing, and reports the job's definition and the volumes that its removal would delete.
     Describe,
+    /// Copies a directory of the job into a new managed volume, which the job then has in its place. A running job is
+    /// stopped meanwhile.
+    Convert(crate::VolumeConversion),
 }
 
 /// The substitutes that one start may use for the volumes whose current copies are unavailable.

@@ -14,7 +14,7 @@ use crate::migration_figures::{LinkQuality, MigrationSummary, Prediction, Rates}
 use crate::migration_limits::{MigrationLimits, RequestedLimits};
 use crate::reply::ApiError;
 
-/// The options of a migration. All but `sockets`, `limits`, `initiator` and `user` become part of the job's record.
+/// The options of a migration. `ship`, `volumes` and `close_sockets` become part of the job's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -27,6 +27,9 @@ pub struct MigrationOptions {
     pub volumes: Vec<String>,
     /// See [`crate::JobStorage::close_sockets`].
     pub close_sockets: Vec<String>,
+    /// See [`crate::JobStorage::ignore_file_identity`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_file_identity: bool,
     /// The limits that override the defaults of the source node.
     pub limits: RequestedLimits,
     /// For the history only; older releases ignore it.
@@ -434,12 +437,15 @@ pub struct FilePlan {
     pub covered: Vec<FilePath>,
     /// Directories and files that are being copied, and so change on the target until the last round.
     pub copied: Vec<FilePath>,
-    /// Files outside the covered directories that the plan already accounts for.
+    /// Files that the plan already accounts for.
     pub settled: Vec<HeldFile>,
     /// Mapped files that differ at the target, whose pages are to be sent.
     pub differing: Vec<FilePath>,
     /// Whether the daemon must run a last round during the pause, even if there are no unplanned files.
     pub has_last_round: bool,
+    /// Whether files that are open for writing must be settled even in the covered directories.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub checks_identity: bool,
     /// The component that checks the files outside the covered directories.
     pub checker: Checker,
     /// See [`crate::JobStorage::close_sockets`].

@@ -233,6 +233,9 @@ pub struct LifecycleReport {
     /// Anything that the operator may not expect, one sentence each.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// For [`crate::LifecycleRequest::Convert`]: the name of the new volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
     /// For [`crate::LifecycleRequest::Describe`]: the job's definition, if it has one. If it comes from the store,
     /// [`crate::HIDDEN_VALUE`] may stand for its secrets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -245,7 +248,7 @@ pub struct LifecycleReport {
 impl LifecycleReport {
     /// A report without warnings.
     pub fn new(job: JobEntry) -> LifecycleReport {
-        LifecycleReport { job, warnings: Vec::new(), definition: None, own_volumes: Vec::new() }
+        LifecycleReport { job, warnings: Vec::new(), volume: None, definition: None, own_volumes: Vec::new() }
     }
 }
 

@@ -20,6 +20,9 @@ pub struct StorageRequest {
     pub close_sockets: Vec<String>,
     /// If a volume's current copy is unavailable, the job may start on a stale copy of at most this age.
     pub allow_stale_ms: Option<u64>,
+    /// See [`JobStorage::ignore_file_identity`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_file_identity: bool,
     /// See [`JobStorage::image`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageRef>,
@@ -87,6 +90,9 @@ pub struct JobStorage {
     pub ship: bool,
     /// Unix sockets of services on the node. A migration closes the job's connections to them.
     pub close_sockets: Vec<String>,
+    /// Whether the job migrates although files whose identity it depends on get another.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_file_identity: bool,
     /// The image of a container. The volume that is [mounted at `/`](Mount::is_root) is its writable layer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageRef>,
@@ -109,8 +115,8 @@ impl JobStorage {
             Source::Scratch(_) => None,
         };
         let mounts = self.mounts.iter().filter_map(wanted).collect();
-        let JobStorage { mounts: _, ship, close_sockets, image } = self.clone();
-        StorageRequest { mounts, ship, close_sockets, allow_stale_ms: None, image }
+        let JobStorage { mounts: _, ship, close_sockets, ignore_file_identity, image } = self.clone();
+        StorageRequest { mounts, ship, close_sockets, allow_stale_ms: None, ignore_file_identity, image }
     }
 }
 
@@ -185,6 +191,45 @@ pub struct StorageSnapshot {
     /// The job's definition, which names these volumes. Earlier releases saved none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub definition: Option<Box<crate::JobDefinition>>,
+    /// The files whose identity the job depends on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub identities: Vec<FileIdentity>,
+}
+
+/// Those parts of a file's identity that a job depends on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FileIdentity {
+    /// The index of the job's mount that has the file.
+    pub mount: Option<usize>,
+    /// The file's path in that mount, or else on the node.
+    pub path: crate::migration::FilePath,
+    /// `st_dev`.
+    pub device: Option<u64>,
+    /// `st_ino`.
+    pub inode: Option<u64>,
+    /// The birth time in milliseconds since the Unix epoch.
+    pub born_ms: Option<u64>,
+}
+
+impl FileIdentity {
+    /// A file of whose identity no part matters yet.
+    pub fn new(mount: Option<usize>, path: PathBuf) -> Self {
+        Self { mount, path: path.into(), device: None, inode: None, born_ms: None }
+    }
+}
+
+/// The managed volume that is to replace a directory of a job.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VolumeConversion {
+    /// The directory, as the job sees it.
+    pub directory: String,
+    /// The volume's name; by default derived from those of the job and the directory.
+    pub name: Option<String>,
+    /// As in [`VolumeRequest::Create`].
+    pub size_bytes: Option<u64>,
 }
 
 /// Requests about volumes.

@@ -85,6 +85,29 @@ pub enum Reason {
     },
     /// A file can't be read or written.
     Storage(StorageError),
+    /// The job depends on a part of a file's identity that would change.
+    FileIdentity {
+        /// The file's kind and path.
+        file: String,
+        part: &'static str,
+        loss: IdentityLoss,
+    },
+}
+
+/// Why a file's identity would change.
+#[derive(Debug, PartialEq, Eq)]
+pub enum IdentityLoss {
+    /// It isn't in a managed volume, which this directory could become.
+    Unmanaged(Option<PathBuf>),
+    /// The source still has the device number on the kernel that both nodes share.
+    OneKernel,
+    /// The target can't provide this device number.
+    DeviceTaken(u64),
+    /// The job doesn't have the device number that is reserved for its volume.
+    Unreserved,
+    /// It was created after the target had set the birth times.
+    CreatedLate,
+    OldTarget,
 }
 
 /// The code of [`Reason::HalfReadDirectory`], for which a migration waits.
@@ -200,12 +223,45 @@ impl Participants {
                 format!("the job changes its files so fast that the last changes would pause it for {round_s} s"),
                 "migrate the job when it writes less".to_owned(),
             ),
+            Reason::FileIdentity { file, part, loss } => self.identity(&file, part, loss),
             Reason::Storage(error) => {
                 let node = if matches!(error, StorageError::File { side: Side::Local, .. }) { source } else { target };
                 Obstacle::new("files_not_copied", format!("node {node}: {error}")).transient(error.is_transient())
             }
         };
         obstacle.at(target)
+    }
+
+    fn identity(&self, file: &str, part: &str, loss: IdentityLoss) -> Obstacle {
+        let Participants { job, source, target } = self;
+        let restart = format!("restart the job on the target: migd stop {job} && migd start {job} --on {target}");
+        let (cause, remedy) = match loss {
+            IdentityLoss::Unmanaged(directory) => {
+                let remedy = match directory.as_deref().map(quoted) {
+                    Some(directory) => format!(
+                        "make the directory a managed volume, which restarts the job: migd volume convert {job} {directory}"
+                    ),
+                    None => "keep the file in a managed volume: migd run -v NAME:DIR ...".to_owned(),
+                };
+                ("only a managed volume keeps it".to_owned(), remedy)
+            }
+            IdentityLoss::OneKernel => (
+                format!("node {source} holds that number on the same kernel"),
+                format!(
+                    "move the job through a file: migd checkpoint {job} -o {job}.checkpoint && migd restore \
+                     {job}.checkpoint --node {target} && rm {job}.checkpoint"
+                ),
+            ),
+            IdentityLoss::DeviceTaken(device) => {
+                (format!("its device {}:{} is in use", rustix::fs::major(device), rustix::fs::minor(device)), restart)
+            }
+            IdentityLoss::Unreserved => (format!("the job didn't get its reserved number on node {source}"), restart),
+            IdentityLoss::CreatedLate => ("the file was created during the migration".to_owned(), restart),
+            IdentityLoss::OldTarget => ("that node runs an older release of migd".to_owned(), restart),
+        };
+        let message = format!("the job depends on the {part} of {file}, which would change on node {target}: {cause}");
+        Obstacle::new("file_identity", message)
+            .remedy(format!("{remedy}; or accept the risk: migd move {job} {target} --ignore-file-identity"))
     }
 
     fn conflict(&self, volume: &Path, conflict: Conflict) -> Obstacle {

@@ -82,7 +82,7 @@ pub enum Operation {
     Migration,
     /// The offer of a job that doesn't run to another node.
     Relocation,
-    /// A change of the job's processes together with its definition.
+    /// A change of the job's processes or volumes together with its definition.
     Update,
 }
 

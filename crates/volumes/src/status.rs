@@ -144,7 +144,10 @@ impl Status {
     }
 
     /// Reads the status of an open file.
-    pub(crate) fn of(file: impl AsFd) -> io::Result<Status> {
+    ///
+    /// # Errors
+    /// As statx(2).
+    pub fn of(file: impl AsFd) -> io::Result<Status> {
         Status::at(file, b"")
     }
 

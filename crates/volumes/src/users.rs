@@ -19,6 +19,13 @@ pub struct User {
     pub file: (u64, u64),
 }
 
+impl User {
+    /// Finds a process that uses the file with this device and inode number.
+    pub fn of(file: (u64, u64)) -> Option<User> {
+        find(&HashSet::from([file]))
+    }
+}
+
 /// Finds the first process, other than the caller, that uses one of these files, given by device and inode number.
 pub(crate) fn find(files: &HashSet<(u64, u64)>) -> Option<User> {
     // Errors are ignored: processes can exit during the scan.

@@ -143,8 +143,12 @@ with lock: assert sum(open('/counts', 'rb').read()) == sum(shared[:]) == written
 assert len(os.read(watcher, 100)) == 32 and child.poll() is None
 assert libc.flock(os.open('/srv/data/seed', os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB) == -1
 [os.pread(file, 4, 0) for file in [lower.fileno(), deleted.fileno(), copied.fileno(), unnamed, status.fileno()]] + [private[:4]]";
-    for node in ["B", "A", "B"] {
-        migd(&fixture, "move python", &[node]);
+    assert_says(&refused(&fixture, "move python B", REFUSED), &["inode number of the image's file /srv/data/seed"]);
+    let mut inode = None;
+    for arguments in [&["B", "--ignore-file-identity"][..], &["A"], &["B"]] {
+        migd(&fixture, "move python", arguments);
+        let now = job.run("os.fstat(copied.fileno()).st_ino");
+        assert_eq!(*inode.get_or_insert(now.clone()), now, "it changes only once");
         assert_eq!(job.run(check), r"[b'root', b'old\n', b'seed', b'unna', b'1 (p', b'root']");
     }
 }
@@ -159,4 +163,38 @@ fn a_target_without_room_for_the_image_refuses_before_the_pause() {
     assert_eq!(fixture.sh("B", &format!("find {store} -type f -size +8; mount -o remount,size=50m {store}")), "");
     migd(&fixture, "move web B", &[]);
     assert_eq!(exec(&fixture, "web", "wget -qO- localhost"), "v1");
+}
+
+#[test]
+fn a_directory_of_the_root_becomes_a_volume() {
+    let fixture = Fixture::new();
+    migd(&fixture, &format!("run -d --name web --stop-timeout 0 --image {}", image::web(&fixture, "v1")), &[]);
+    let before = exec(&fixture, "web", "echo new >/srv/data/new; cat /srv/data/seed /srv/data/new");
+    assert_eq!(migd(&fixture, "volume convert web /srv/data", &[]), "web-data\n");
+    migd(&fixture, "move web B", &[]);
+    assert_eq!(
+        exec(&fixture, "web", "grep -q '/srv/data ext4' /proc/mounts; cat /srv/data/seed /srv/data/new"),
+        before
+    );
+}
+
+#[test]
+fn the_root_keeps_its_device_number_once_the_source_has_released_it() {
+    let fixture = Fixture::new();
+    let (image, file) = (image::web(&fixture, "v1"), fixture.path("web.job"));
+    // A container of another lab may have the number.
+    let job = ["first", "second", "third"].into_iter().find(|job| {
+        migd(
+            &fixture,
+            &format!("run -d --name {job} --image {image} --entrypoint sh -- -c"),
+            &["exec sleep 600 3<>/tmp/a.db"],
+        );
+        exec(&fixture, job, "until test -e /tmp/a.db; do sleep 0.1; done");
+        refused(&fixture, &format!("move {job} B"), REFUSED).contains("on the same kernel")
+    });
+    let job = job.expect("a container with its reserved number");
+    let before = exec(&fixture, job, "stat -c '%d %i' /tmp/a.db");
+    migd(&fixture, "checkpoint", &[job, "-o", &file]);
+    migd(&fixture, "restore", &[&file, "--node", "B"]);
+    assert_eq!(exec(&fixture, job, "stat -c '%d %i' /tmp/a.db"), before);
 }

@@ -24,7 +24,7 @@ const WRITES_BETWEEN_MIGRATIONS: u64 = 40;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Database {
-    /// The only option of `migd run`.
+    /// The value of `migd run -v`.
     volume: &'static str,
     /// A shell script that starts the server.
     script: String,
@@ -102,7 +102,11 @@ impl Trial {
         if !self.fixture.lab.jobs(self.node)?.is_empty() {
             self.migd(&["rm", JOB])?;
         }
-        self.migd(&["run", "-d", "--name", JOB, "-w", "/", "-v", volume, "--", "sh", "-ec", script])?;
+        // In a lab a managed volume changes its device number, which SQLite tolerates with a single connection.
+        let option: &[&str] = if volume.starts_with('/') { &[] } else { &["--ignore-file-identity"] };
+        self.migd(
+            &[&["run", "-d", "--name", JOB, "-w", "/", "-v", volume], option, &["--", "sh", "-ec", script]].concat(),
+        )?;
         let job = self.fixture.lab.jobs(self.node)?.pop().context("the job isn't listed")?;
         let deadline = Instant::now() + START_TIMEOUT;
         let connect = || {

@@ -41,6 +41,14 @@ impl Layers {
         Layers { image, device, is_read_only, root_device: None }
     }
 
+    /// Mounts the root of a container that doesn't run, visibly only through the returned `O_PATH` descriptor.
+    ///
+    /// # Errors
+    /// As mount(2).
+    pub fn open(&self) -> io::Result<OwnedFd> {
+        Ok(self.mount(|_| Ok(()))?.0)
+    }
+
     /// Mounts the image under an empty tmpfs.
     pub(crate) fn mount_provisional(&self) -> io::Result<ContainerRoot> {
         Ok(self.mount_under(mounts::make("tmpfs", b"tmpfs", b"")?, None)?.0)

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
-use super::{failover, held_addresses, launch, query, relocate, signals};
+use super::{convert, failover, held_addresses, launch, query, relocate, signals};
 use crate::node::Node;
 use crate::node::description::StartOptions;
 use crate::node::locate::{self, Located};
@@ -75,6 +75,7 @@ pub async fn handle_here(
             LifecycleRequest::UpdateWithConstraints(changes, constraints) => {
                 update(node, &job, changes, constraints).await
             }
+            LifecycleRequest::Convert(wanted) => convert::convert(node, &job, wanted).await,
             LifecycleRequest::Describe => {
                 let (description, report) = (job.handle.description(), report(&job).await?);
                 let own = if job.handle.state().is_retired { Vec::new() } else { description.own_volumes() };
@@ -147,6 +148,7 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
         LifecycleRequest::Recover { .. } | LifecycleRequest::Describe if !features.has(Feature::Manifests) => {
             "doesn't support this option"
         }
+        LifecycleRequest::Convert(_) if !features.has(Feature::FileIdentity) => "can't convert directories",
         LifecycleRequest::Stop(options) if !features.has(Feature::Services) => {
             return stop_on_older_node(node, &job, options).await;
         }

@@ -9,6 +9,7 @@
 //! | [`supervise`] | follows a run's shim, and reports to the driver |
 //! | [`launch`], [`adopt`] | creates a job; resumes those in the state directory |
 //! | [`commands`] | `migd stop`, `start`, `update` and `rm` |
+//! | [`convert`] | `migd volume convert` |
 //! | [`relocate`] | hands a job that doesn't run to another node |
 //! | [`held_addresses`], [`retention`] | a stopped job's addresses; the limits on exited jobs |
 //! | [`sweep`] | corrects the records of jobs that this node lacks |
@@ -34,6 +35,7 @@ pub mod capture;
 pub mod commands;
 pub mod containers;
 pub mod context;
+mod convert;
 pub mod driver;
 pub mod exec;
 pub mod failover;

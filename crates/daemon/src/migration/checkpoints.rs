@@ -32,6 +32,7 @@ use crate::peer::protocol::placement::Applicant;
 use crate::peer::request;
 use crate::peer::{Feature, Peers};
 use crate::placement::search::{self, Choice, Search};
+use crate::storage::job_root::JobRoot;
 use crate::storage::{attach, snapshot};
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
@@ -227,8 +228,8 @@ async fn prepare_files(
 /// # Errors
 /// If a file can't be read.
 pub async fn take_snapshot(node: &Arc<MigrationContext>, job: &LocalJob, files: Vec<HeldFile>) -> Result<(), ApiError> {
-    let storage = job.storage();
-    let taken = attach::blocking(&node.storage, |node| snapshot::take(&node.volumes, storage, files)).await?;
+    let (storage, root) = (job.storage(), JobRoot::of(job).await?);
+    let taken = attach::blocking(&node.storage, |node| snapshot::take(&node.volumes, storage, root, files)).await?;
     *job.snapshot() = Some(taken);
     Ok(())
 }

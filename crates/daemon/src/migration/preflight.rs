@@ -28,6 +28,7 @@ use crate::peer::client::LAUNCH_TIMEOUT;
 use crate::peer::protocol::{Admission, Arriving, MoveOffer};
 use crate::peer::request;
 use crate::peer::{Feature, Features, Peers};
+use crate::storage::job_root::JobRoot;
 use crate::storage::plan::Subject;
 use crate::storage::send::{self, Departure};
 use crate::storage::{attach, paths};
@@ -228,6 +229,8 @@ pub async fn check(
             id: job.id().to_owned(),
             started: Time::from_unix_ms(job.file.spec.created_ms),
             participants: participants.clone(),
+            root: JobRoot::of(job).await?,
+            ignores_identity: options.ignore_file_identity || checked.storage.ignore_file_identity,
         };
         let departure = Departure::connect(&node.storage, target, arriving, subject, checked.storage.clone()).await?;
         let files = survey.files;

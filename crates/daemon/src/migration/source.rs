@@ -412,6 +412,7 @@ impl Migration<'_> {
         let storage = self.job.storage();
         let mut plan = preflight::covering(&storage);
         (plan.checker, plan.copied) = (Checker::Restore, plan.covered.clone());
+        plan.checks_identity = true;
         *self.job.snapshot() = None;
         attach::blocking(&self.node.storage, move |node| snapshot::sync(&node.volumes, &storage)).await?;
         let status = self.job.request::<api::ShimStatus>(&ShimRequest::Status).await;

@@ -13,6 +13,7 @@
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
 //! | [`health`] | full disks, and full or failed volumes |
 //! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
+//! | [`dependents`], [`job_root`] | the files whose identity a job depends on, found through its root |
 //! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
 //! | [`send`], [`receive`] | the two sides of a file transfer; [`transfers`] lists those in progress |
 //! | [`snapshot`] | the state of a job's files in a checkpoint |
@@ -32,9 +33,11 @@ pub mod containers;
 pub mod context;
 pub mod copies;
 pub mod deletion;
+mod dependents;
 mod devices;
 pub mod health;
 pub mod inventory;
+pub mod job_root;
 pub mod leaving;
 pub mod mounts;
 pub mod paths;

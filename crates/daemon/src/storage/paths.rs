@@ -66,7 +66,7 @@ pub fn program_directory(path: &Path) -> Option<&Path> {
 }
 
 /// Whether a file is named like a log, or lies in a directory of logs.
-fn is_named_log(path: &Path) -> bool {
+pub fn is_named_log(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let mut words = name.split(|letter: char| !letter.is_ascii_alphabetic());
     let is_in_logs = path.ancestors().skip(1).filter_map(Path::file_name).any(|name| name == "log" || name == "logs");

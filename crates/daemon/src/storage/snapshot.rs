@@ -5,11 +5,18 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-use api::{ApiError, ErrorKind, HeldFile, JobStorage, Mount, Source, StorageSnapshot, Usage};
-use volumes::{Location, Root, Selection, Storage, StorageError};
+use api::{ApiError, ErrorKind, FileIdentity, HeldFile, JobStorage, Mount, Source, StorageSnapshot, Usage};
+use sys::fs::anonymous_device;
+use volumes::{Location, Root, Selection, Status, Storage, StorageError};
 
-use super::{copies, paths};
+use super::dependents::{self, Sign};
+use super::job_root::JobRoot;
+use super::{copies, devices, paths};
+
+/// How long the processes of a checkpointed job may take to release its device numbers.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Result<T> = std::result::Result<T, StorageError>;
 
@@ -25,11 +32,25 @@ pub fn sync(node: &Storage, storage: &JobStorage) -> Result<()> {
 ///
 /// # Errors
 /// If a file can't be read.
-pub fn take(node: &Storage, storage: JobStorage, files: Vec<HeldFile>) -> Result<StorageSnapshot> {
+pub fn take(
+    node: &Storage,
+    storage: JobStorage,
+    root: Option<JobRoot>,
+    mut files: Vec<HeldFile>,
+) -> Result<StorageSnapshot> {
     // This also makes the next write through a mapping change the file's mtime.
     sync(node, &storage)?;
     let mut snapshot = StorageSnapshot::default();
     snapshot.mounts = storage.mounts.iter().map(|mount| of_mount(node, mount)).collect::<Result<_>>()?;
+    if let Some(root) = root.filter(|_| !storage.ignore_file_identity) {
+        // A checkpoint's pause is long anyway, so the leases are listed.
+        let found = dependents::find(&root, &storage.mounts, &files, false).dependents.into_iter();
+        snapshot.identities =
+            found.filter(|it| ![Sign::Log, Sign::ImageFile].contains(&it.sign)).map(|it| it.identity).collect();
+    }
+    files.retain(|file| {
+        !storage.mounts.iter().any(|it| it.source != Source::Tmpfs && file.path.starts_with(&it.target))
+    });
     for HeldFile { path, usage, .. } in files {
         if usage == Usage::Write || usage == Usage::Append && !paths::is_log(&path) {
             if !volumes::has_write_lease(&path) {
@@ -63,7 +84,49 @@ pub fn check(node: &Storage, name: &str, snapshot: &StorageSnapshot) -> std::res
             return Err(changed(path.display().to_string()));
         }
     }
+    for wanted in &snapshot.identities {
+        let mount = wanted.mount.and_then(|index| snapshot.storage.mounts.get(index));
+        if let Some(part) = lost_part(node, mount, wanted).map_err(ApiError::internal)? {
+            let path = Path::new(mount.map_or("", |mount| &mount.target)).join(&*wanted.path);
+            let message = format!("the job depends on the {part} of {}, which differs on node {name}", path.display());
+            return Err(ApiError::new(ErrorKind::Conflict, message).hint(
+                "restore the job on its former node, or start it again with migd run; or accept the risk: add \
+                 --ignore-file-identity",
+            ));
+        }
+    }
     Ok(())
+}
+
+/// The part of a file's identity that a restore on this node would change.
+fn lost_part(node: &Storage, mount: Option<&Mount<Source>>, wanted: &FileIdentity) -> Result<Option<&'static str>> {
+    let Some(mount) = mount else { return Ok(dependents::difference(wanted, node.look_up(&wanted.path)?.status)) };
+    let reserved =
+        if let Source::Volume(volume) = &mount.source { devices::reserved(volume, mount.is_root()) } else { None };
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        let part = dependents::difference(wanted, restored_status(node, mount, wanted)?);
+        if part != Some(dependents::DEVICE) || wanted.device != reserved || Instant::now() > deadline {
+            return Ok(part);
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// The status that the restored job would see.
+fn restored_status(node: &Storage, mount: &Mount<Source>, file: &FileIdentity) -> Result<Option<Status>> {
+    let Some(root) = open(node, mount)? else { return Ok(None) };
+    let path = dependents::in_volume(mount, file);
+    let mut status = root.status(path.as_os_str().as_bytes())?;
+    if let (Some(status), Source::Volume(layer), true) = (&mut status, &mount.source, mount.is_root()) {
+        let device = devices::for_root(layer, status.device).filter(|device| !anonymous_device::is_taken(*device));
+        status.device = device.unwrap_or(0);
+        // A file of the image has the original's inode number until a transfer drops this attribute.
+        if rustix::fs::lgetxattr(root.proc_path().join(path), "trusted.overlay.origin", &mut [0_u8; 0][..]).is_ok() {
+            status.inode = file.inode.unwrap_or(status.inode);
+        }
+    }
+    Ok(status)
 }
 
 fn open(node: &Storage, mount: &Mount<Source>) -> Result<Option<Root>> {

@@ -125,6 +125,10 @@ impl<D: Definition> Machine<D> {
             Request::Remove | Request::Begin(Operation::Relocation) if self.needs_claim() => {
                 Refuse(Refusal::Restarting)
             }
+            // The update may be copying the job's files.
+            Request::Start(_) | Request::Restart(_) if self.is_idle() && self.operation == Some(Operation::Update) => {
+                Wait
+            }
             Request::Start(_) | Request::Restart(_) | Request::Remove if is_ending => Wait,
             Request::Begin(_) | Request::Remove if self.operation.is_some() || !self.admitted.is_empty() => Wait,
             // The last run's shim may still have the job's log and volumes open.

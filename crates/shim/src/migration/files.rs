@@ -133,7 +133,9 @@ impl Files {
         let settled: HashSet<&HeldFile> = self.plan.settled.iter().collect();
         let mut files = convert(tree.dumped_files(image)?);
         // Whether the offset of a half-read directory stays valid depends on the kind of volume.
-        let is_covered = |file: &HeldFile| file.usage != Usage::HalfReadDirectory && self.plan.covers(&file.path);
+        let is_checked =
+            |usage| usage == Usage::HalfReadDirectory || usage == Usage::Write && self.plan.checks_identity;
+        let is_covered = |file: &HeldFile| !is_checked(file.usage) && self.plan.covers(&file.path);
         files.retain(|file| file.usage != Usage::Library && !settled.contains(file) && !is_covered(file));
         Ok((self.plan.checker == Checker::Restore || !files.is_empty()).then_some(files))
     }

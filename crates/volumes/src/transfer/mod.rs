@@ -8,6 +8,7 @@
 //! | `protocol`, `connection` | the messages, and the source's end of the connection |
 //! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
 //! | `mirror`, `scope`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
+//! | `identity` | the device number and birth times that an image has on the target |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
 //!
 //! # Invariants
@@ -21,6 +22,7 @@
 mod conflict;
 mod connection;
 mod delta;
+mod identity;
 mod mirror;
 mod model;
 mod protocol;
@@ -38,6 +40,7 @@ use std::sync::Arc;
 use serde_bytes::ByteBuf;
 
 pub use conflict::Conflict;
+pub use identity::TargetIdentity;
 pub use receiver::{Undecided, serve};
 
 use crate::content::{BlockSize, Digest};
@@ -141,6 +144,29 @@ impl Transfer {
         }
         match self.connection.call(&Request::FindUser(files))? {
             Response::User(user) => Ok(user),
+            _ => Err(StorageError::unexpected()),
+        }
+    }
+
+    /// The identities of files in the planned image of the volume `owner`; `None` if the target's release can't tell.
+    /// `overlay` is the device number of the container's root, if the image is a writable layer.
+    pub fn identify(
+        &mut self,
+        owner: &str,
+        paths: &[PathBuf],
+        overlay: Option<u64>,
+    ) -> Result<Option<Vec<TargetIdentity>>> {
+        if self.has_earlier_target {
+            return Ok(None);
+        }
+        let mirror =
+            self.mirrors.iter().find(|mirror| mirror.spec.owner == owner).ok_or_else(StorageError::unexpected)?;
+        match self.connection.call(&Request::Identify(
+            mirror.id,
+            paths.iter().map(|path| bytes(path)).collect(),
+            overlay,
+        ))? {
+            Response::Identities(found) if found.len() == paths.len() => Ok(Some(found)),
             _ => Err(StorageError::unexpected()),
         }
     }

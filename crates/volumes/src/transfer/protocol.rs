@@ -3,7 +3,7 @@
 //! ```text
 //!  source                                    target
 //!    Look, Digests, Children, TakeProbe,
-//!    FindUser, Examine              ----->   responds; changes nothing
+//!    FindUser, Examine, Identify    ----->   responds; changes nothing
 //!    Ensure, Accept                 ----->   creates parents and logs; marks the trees as partial
 //!  for each image:
 //!    Select, Change..., BirthTimes  ----->   creates the entries without content, and sets their birth times
@@ -19,6 +19,7 @@
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+use super::identity::TargetIdentity;
 use crate::content::{BlockSize, Digest, Hashes};
 use crate::lookup::{Lookup, Space};
 use crate::mark::Mark;
@@ -67,6 +68,8 @@ pub(super) enum Request {
     /// Sets birth times in the selected image, by inode number. Release 0.3 lacks this and the following requests.
     /// [`Response::Done`].
     BirthTimes(Vec<(u64, Time)>),
+    /// [`Response::Identities`] of files of an image, and of an overlay with this device number.
+    Identify(TreeId, Vec<ByteBuf>, Option<u64>),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -122,6 +125,7 @@ pub(super) enum Response {
     Examined(Examined),
     Hashes(Vec<Summary>),
     Failed(Failure),
+    Identities(Vec<TargetIdentity>),
 }
 
 /// The target's existing copy of a tree.

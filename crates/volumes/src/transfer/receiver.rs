@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::connection::BUFFER_BYTES;
+use super::identity::TargetIdentity;
 use super::protocol::{Change, Failure, Request, Response, TreeId};
 use super::replica::{self, ExaminedTree, Replica};
 use crate::baseline::Baseline;
@@ -169,6 +170,15 @@ impl Receiver {
                 Response::Hashes(paths.iter().map(|path| replica.summary(path)).collect::<Result<_>>()?)
             }
             Request::BirthTimes(times) => self.replica()?.set_birth_times(times).map(|()| Response::Done)?,
+            Request::Identify(id, paths, overlay) => {
+                let (spec, root) = match self.trees.get(id) {
+                    Some(Tree::Examined(tree)) => (&tree.spec, tree.root.as_ref()),
+                    Some(Tree::Accepted(tree)) => (&tree.spec, Some(&tree.root)),
+                    _ => return Err(StorageError::unexpected()),
+                };
+                let read = |path| TargetIdentity::read(&spec.location, root, path, overlay);
+                Response::Identities(paths.iter().map(read).collect::<Result<_>>()?)
+            }
             Request::Ping => Response::Done,
             Request::Sync { is_last } => {
                 self.sync(is_last)?;

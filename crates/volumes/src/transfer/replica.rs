@@ -32,8 +32,8 @@ const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// A tree that the source has examined.
 pub(super) struct ExaminedTree {
-    spec: TreeSpec,
-    root: Option<Root>,
+    pub spec: TreeSpec,
+    pub root: Option<Root>,
     /// The entries that bear marks, or will.
     marked: Vec<Vec<u8>>,
     /// Whether the tree contains only its root and mount points.
@@ -141,10 +141,10 @@ enum Unsynced {
 /// A tree that is being written.
 pub(super) struct Replica {
     storage: Arc<Storage>,
-    spec: TreeSpec,
+    pub spec: TreeSpec,
     /// Declared before `root`, so that it is dropped while the image is still mounted.
     goal: Option<InodeGoal>,
-    root: Root,
+    pub root: Root,
     before: Before,
     marked: Vec<Vec<u8>>,
     /// The state that this transfer last wrote to the marks.

@@ -141,6 +141,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("migd image prune", "migd image prune --all"),
     ("migd volume ls", "migd volume ls"),
     ("migd volume create", "migd volume create data --size 20g"),
+    ("migd volume convert", "migd volume convert db /srv/db"),
     ("migd volume inspect", "migd volume inspect data"),
     ("migd volume rm", "migd volume rm data"),
     ("migd volume prune", "migd volume prune"),

@@ -3,7 +3,9 @@
 use std::fmt::Write;
 use std::process::ExitCode;
 
-use api::{Client, CopyStatus, CopyView, VolumeRequest, VolumeView, request, unix_ms};
+use api::{
+    Client, CopyStatus, CopyView, LifecycleRequest, VolumeConversion, VolumeRequest, VolumeView, request, unix_ms,
+};
 use host::stdout::{print, print_json};
 
 use crate::cli::Target;
@@ -35,6 +37,25 @@ enum VolumeCommand {
     Create {
         /// Volume name, unique in the cluster
         name: String,
+        /// File system size, such as 20g; disk space is allocated on demand [default: the size of the node's disk]
+        #[arg(long, value_name = "SIZE", value_parser = host::units::parse_size)]
+        size: Option<u64>,
+        /// Print as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Turn a job's directory into a managed volume; a running job is restarted
+    #[command(after_help = "The job is stopped while its files are copied. The directory is not deleted.")]
+    Convert {
+        /// Job name or ID prefix
+        #[arg(value_name = "JOB")]
+        job: String,
+        /// Absolute path of the directory, as the job sees it
+        #[arg(value_name = "DIR")]
+        directory: String,
+        /// Volume name, unique in the cluster [default: from the names of the job and the directory]
+        #[arg(long)]
+        name: Option<String>,
         /// File system size, such as 20g; disk space is allocated on demand [default: the size of the node's disk]
         #[arg(long, value_name = "SIZE", value_parser = host::units::parse_size)]
         size: Option<u64>,
@@ -110,6 +131,15 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
         }
         VolumeCommand::Create { name, size, json } => {
             for volume in send(&client, VolumeRequest::Create { name, size_bytes: size }).await? {
+                if json { print_json(&volume)? } else { print(&format!("{}\n", volume.name))? }
+            }
+        }
+        VolumeCommand::Convert { job, directory, name, size, json } => {
+            let mut wanted = VolumeConversion::default();
+            (wanted.directory, wanted.name, wanted.size_bytes) = (directory, name, size);
+            let report = client.call(&request::Lifecycle::new(job, LifecycleRequest::Convert(wanted))).await?;
+            report.warnings.iter().for_each(|note| output::note(&sanitize(note)));
+            for volume in send(&client, VolumeRequest::List { volume: report.volume }).await? {
                 if json { print_json(&volume)? } else { print(&format!("{}\n", volume.name))? }
             }
         }

@@ -50,6 +50,10 @@ pub struct RestoreArgs {
     /// The `--allow-stale` option.
     #[command(flatten)]
     pub stale: StaleArgs,
+    /// Restore even if a file that the job recognizes by its inode number, device number or birth time has another.
+    /// This can corrupt SQLite databases
+    #[arg(long, help_heading = crate::cli::shared::storage::HEADING)]
+    pub ignore_file_identity: bool,
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
@@ -198,7 +202,11 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
         }
     };
     let request = Box::new(RestoreRequest { record, cluster, spec, node });
-    let request = request::Restore::new(request, storage.unwrap_or_default(), args.stale.allowed_ms());
+    let mut storage = storage.unwrap_or_default();
+    if args.ignore_file_identity {
+        storage.identities.clear();
+    }
+    let request = request::Restore::new(request, storage, args.stale.allowed_ms());
     let (begun, mut connection) = match client.stream(&request).await {
         Err(ClientError::Api(error)) if error.kind == ErrorKind::Conflict => {
             failure::show(&error.into());

@@ -52,7 +52,7 @@ pub struct StaleArgs {
     allow_stale: Option<Duration>,
 }
 
-/// Options that also apply to all later migrations of the job.
+/// Options for the files of a job that migrates.
 #[derive(Debug, clap::Args)]
 pub struct MigrationArgs {
     /// Copy the job's open files to the target node in a migration. Unrelated files at the same paths are never
@@ -63,6 +63,10 @@ pub struct MigrationArgs {
     /// a path, @NAME or `all` (repeatable)
     #[arg(long, value_name = "SOCKET", help_heading = HEADING)]
     close_socket: Vec<String>,
+    /// Migrate even if a file that the job recognizes by its inode number, device number or birth time gets another.
+    /// This can corrupt SQLite databases. Only with `migd run` does it apply to later migrations
+    #[arg(long, help_heading = HEADING)]
+    ignore_file_identity: bool,
 }
 
 impl StorageArgs {
@@ -79,6 +83,7 @@ impl StorageArgs {
             .mounts
             .extend(self.tmpfs.into_iter().chain(private).map(|target| Mount::new(RequestedSource::Tmpfs, target)));
         (request.ship, request.close_sockets) = (self.migration.ship, self.migration.close_socket);
+        request.ignore_file_identity = self.migration.ignore_file_identity;
         request.allow_stale_ms = self.stale.allowed_ms();
         request
     }
@@ -99,6 +104,7 @@ impl MigrationArgs {
     pub fn to_options(&self, volumes: &[PathBuf]) -> anyhow::Result<MigrationOptions> {
         let mut options = MigrationOptions::default();
         (options.ship, options.close_sockets) = (self.ship, self.close_socket.clone());
+        options.ignore_file_identity = self.ignore_file_identity;
         options.volumes =
             volumes.iter().map(|path| absolute(path)).collect::<Result<_, _>>().map_err(anyhow::Error::msg)?;
         Ok(options)

@@ -175,7 +175,13 @@ pub async fn send(node: &Arc<StorageContext>, id: &str, target: &NodeAddress) ->
     }
     let mut storage = JobStorage::default();
     storage.mounts.push(Mount::new(Source::Volume(stored.record.clone()), name));
-    let subject = Subject { id: id.to_owned(), started: Time::now(), participants: participants(&target.name) };
+    let subject = Subject {
+        id: id.to_owned(),
+        started: Time::now(),
+        participants: participants(&target.name),
+        root: None,
+        ignores_identity: false,
+    };
     let departure = Departure::connect(node, target, Arriving::default(), subject, storage).await?;
     let (obstacles, storage) = departure
         .with(|planner| {

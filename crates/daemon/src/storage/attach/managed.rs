@@ -120,7 +120,12 @@ pub async fn fill(
 }
 
 /// Initializes an unused volume with the files, owner and mode of the directory that it will cover, as Docker does.
-fn seed(root: &Root, covered: Option<&Path>, no_copy: bool, user: Option<(u32, u32)>) -> Result<(), StorageError> {
+pub(super) fn seed(
+    root: &Root,
+    covered: Option<&Path>,
+    no_copy: bool,
+    user: Option<(u32, u32)>,
+) -> Result<(), StorageError> {
     if !root.is_empty()? {
         return Ok(());
     }

@@ -8,10 +8,12 @@
 //! | `request` | validates the requested mounts |
 //! | [`directory`] | which volume a directory of this node is, and jobs that would start on a stale copy |
 //! | `managed` | creates and seeds managed volumes |
+//! | `conversion` | copies a job's directory into a new managed volume |
 //! | [`fetch`] | brings the current copy from another node |
 //! | [`fallback`] | the choices if that copy is unavailable |
 
 mod choice;
+mod conversion;
 pub mod directory;
 pub mod fallback;
 pub mod fetch;
@@ -26,6 +28,7 @@ use api::{ApiError, ErrorKind, JobStorage, Mount, RequestedSource, Source, Stora
 use cluster_addr::{JobId, VolumeRecord};
 
 pub use self::choice::Start;
+pub use self::conversion::Conversion;
 use self::fetch::Fetched;
 pub use self::managed::{create, create_for, own_name};
 use self::request::normalize;

@@ -45,6 +45,7 @@ impl Resolved {
         let mounts = request::normalize(&node.paths, &wanted.mounts, wanted.image.is_some())?;
         (self.storage.ship, self.storage.close_sockets, self.storage.image) =
             (wanted.ship, wanted.close_sockets, wanted.image);
+        self.storage.ignore_file_identity = wanted.ignore_file_identity;
         let paths = mounts.iter().filter_map(|mount| match &mount.source {
             RequestedSource::Directory(path) => Some(path.clone()),
             _ => None,

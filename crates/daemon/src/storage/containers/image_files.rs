@@ -27,6 +27,14 @@ impl ImageFiles {
         image.mount().map(ImageFiles).map_err(to_api_error)
     }
 
+    /// Mounts an image under the writable layer on `device`, whose container doesn't run.
+    ///
+    /// # Errors
+    /// As mount(2).
+    pub fn of_container(image: &Image, device: PathBuf) -> io::Result<ImageFiles> {
+        checkpoint::Layers::new(image.layers(), device, true).open().map(ImageFiles)
+    }
+
     /// Opens a directory, and returns it with a path by which other processes of the node reach it while it is open.
     pub fn directory(&self, path: &Path) -> Option<(OwnedFd, PathBuf)> {
         let directory = self.open(path, OFlags::DIRECTORY).ok()?;

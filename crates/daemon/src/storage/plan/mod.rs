@@ -8,9 +8,11 @@
 //! | this one | volumes, rounds, commit and abort |
 //! | [`files`] | files, FIFOs and sockets outside the volumes |
 //! | [`directories`] | directories outside the volumes, and data directories that aren't volumes |
+//! | [`identity`] | files whose inode number, device number or birth time must not change |
 
 mod directories;
 mod files;
+mod identity;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -23,6 +25,7 @@ use volumes::transfer::{Conflict, Round, Transfer};
 use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 
 use super::copies;
+use super::job_root::JobRoot;
 use crate::ids;
 use crate::obstacles::{Participants, Reason};
 
@@ -60,6 +63,10 @@ pub struct Subject {
     pub started: Time,
     /// The names of the job and its nodes, for messages.
     pub participants: Participants,
+    /// Its root, if it runs.
+    pub root: Option<JobRoot>,
+    /// Whether a change of a file's identity is only a warning.
+    pub ignores_identity: bool,
 }
 
 /// The plan and the transfer of one migration.
@@ -72,6 +79,8 @@ pub struct Planner {
     /// See [`Planner::file_plan`].
     plan: FilePlan,
     settled: BTreeSet<HeldFile>,
+    /// The files whose identity is checked again in the pause.
+    rechecked: BTreeSet<HeldFile>,
     /// Warnings for the user.
     pub notes: Vec<String>,
     /// Bytes sent before the pause, and during it.
@@ -100,6 +109,7 @@ impl Planner {
     pub fn new(transfer: Transfer, node: &Arc<Storage>, job: Subject, storage: JobStorage) -> Planner {
         let mut plan = FilePlan::default();
         (plan.checker, plan.close_sockets) = (Checker::Daemons, storage.close_sockets.clone());
+        plan.checks_identity = !job.ignores_identity;
         Planner {
             transfer,
             node: Arc::clone(node),
@@ -107,6 +117,7 @@ impl Planner {
             storage,
             plan,
             settled: BTreeSet::new(),
+            rechecked: BTreeSet::new(),
             notes: Vec::new(),
             sent: [0; 2],
             reasons: Vec::new(),
@@ -123,13 +134,17 @@ impl Planner {
 
     /// Plans the job's volumes and `files`.
     pub fn plan(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
-        let planned = self.plan_mounts().and_then(|()| self.settle_files(files, Stage::Running));
+        let planned = self
+            .plan_mounts()
+            .and_then(|()| self.check_identities(&files, Stage::Running))
+            .and_then(|()| self.settle_files(files, Stage::Running));
         self.conclude(planned)
     }
 
     /// Adds files that the job has opened since.
     pub fn add(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
-        let planned = self.settle_files(files, Stage::Running);
+        let planned =
+            self.check_identities(&files, Stage::Running).and_then(|()| self.settle_files(files, Stage::Running));
         self.conclude(planned)
     }
 
@@ -228,7 +243,20 @@ impl Planner {
     }
 
     /// Brings the target up to date with the paused job, which holds the `late` files too.
-    pub fn finish(&mut self, mut late: Vec<HeldFile>) -> Vec<Obstacle> {
+    pub fn finish(&mut self, late: Vec<HeldFile>) -> Vec<Obstacle> {
+        // The last round has covered such files.
+        let is_sent = !late.is_empty() && late.iter().all(|it| it.usage == Usage::Write && self.plan.covers(&it.path));
+        let checked = if late.is_empty() { self.rechecked.iter().cloned().collect() } else { late.clone() };
+        let obstacles = if is_sent { Vec::new() } else { self.send_last(late) };
+        if !obstacles.is_empty() {
+            return obstacles;
+        }
+        let checked = self.check_identities(&checked, Stage::Paused);
+        // If these persist, the next attempt is refused with their remedies.
+        self.conclude(checked).into_iter().map(|obstacle| obstacle.transient(true)).collect()
+    }
+
+    fn send_last(&mut self, mut late: Vec<HeldFile>) -> Vec<Obstacle> {
         let is_changed = |path: &PathBuf, (_, before): &mut (Usage, Option<Status>)| {
             let now = self.node.look_up(path).ok().and_then(|found| found.status);
             now.zip(*before).is_none_or(|(now, before)| !now.is_unchanged(&before))

@@ -1,0 +1,68 @@
+//! A running job's files as the job sees them. Its symbolic links are resolved inside its root.
+
+use std::fs;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use api::{ApiError, ShimRequest, ShimStatus};
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+use volumes::Status;
+
+use crate::node::registry::LocalJob;
+
+/// The root directory of a job's init. It holds no descriptor, which would keep the job's mounts alive.
+#[derive(Debug, Clone)]
+pub struct JobRoot(PathBuf);
+
+/// A file that is held by its path, without having been opened.
+pub struct Pinned {
+    file: OwnedFd,
+    pub status: Status,
+}
+
+impl JobRoot {
+    /// `None` if the job has no processes.
+    ///
+    /// # Errors
+    /// If its shim doesn't respond.
+    pub async fn of(job: &LocalJob) -> Result<Option<JobRoot>, ApiError> {
+        let shim = job.request::<ShimStatus>(&ShimRequest::Status).await?.shim_pid.to_string();
+        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/pid")).ok();
+        let threads = fs::read_dir(format!("/proc/{shim}/task")).into_iter().flatten().flatten();
+        let children: String = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
+        let inits = children.split_whitespace().filter(|child| namespace(child) != namespace(&shim));
+        Ok(inits.map(|init| PathBuf::from(format!("/proc/{init}/root"))).find(|root| root.exists()).map(JobRoot))
+    }
+
+    /// Looks up a path; `None` if the job has removed it. It blocks.
+    pub fn pin(&self, path: &Path) -> Option<Pinned> {
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        let root = rustix::fs::open(&self.0, flags, Mode::empty()).ok()?;
+        let file = loop {
+            match rustix::fs::openat2(&root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
+                // A rename or mount anywhere on the machine has raced with a `..` in the path.
+                Err(rustix::io::Errno::AGAIN) => {}
+                opened => break opened.ok()?,
+            }
+        };
+        Some(Pinned { status: Status::of(&file).ok()?, file })
+    }
+
+    /// A path without its symbolic links.
+    pub fn resolve(&self, path: &Path) -> PathBuf {
+        self.pin(path).and_then(|found| fs::read_link(found.link()).ok()).unwrap_or_else(|| path.to_owned())
+    }
+}
+
+impl Pinned {
+    /// A path by which this process reaches the file.
+    pub fn link(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
+    }
+
+    /// Opens the file for reading.
+    pub fn open(&self) -> Option<fs::File> {
+        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        rustix::fs::open(self.link(), flags, Mode::empty()).ok().map(fs::File::from)
+    }
+}

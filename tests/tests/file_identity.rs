@@ -1,0 +1,122 @@
+//! Files keep their inode number, device number and birth time, or the jobs that depend on them don't migrate.
+
+use tests::Fixture;
+use tests::python::{Python, assert_says, expect};
+
+const REFUSED: i32 = 3;
+const CONNECT: &str = "connect = lambda: sqlite3.connect('/srv/data/db', isolation_level=None); db = connect()";
+const LOCK: &str = "lock = open('/srv/data/write.lock', 'w'); fcntl.lockf(lock, fcntl.LOCK_EX)";
+
+fn migd(fixture: &Fixture, line: &str, status: i32) -> String {
+    expect(fixture, "A", &line.split(' ').collect::<Vec<_>>(), status)
+}
+
+#[test]
+fn sqlite_keeps_all_commits_if_the_remedies_are_followed() {
+    let (fixture, stat) = (Fixture::new(), "exec app stat -c %d,%i,%w /srv/data/db");
+    let file = fixture.path("app.job");
+    let mut job = Python::start(&fixture, "A", "app", &["-v", "/srv/data"]);
+    job.run(&format!("{CONNECT}; db.executescript('pragma journal_mode=wal; create table t as select 1')"));
+    for command in ["move app B", "move app B --dry-run", "drain A"] {
+        assert_says(&migd(&fixture, command, REFUSED), &["SQLite database", "migd volume convert app /srv/data;"]);
+    }
+    migd(&fixture, &format!("checkpoint app -o {file}"), 0);
+    assert_says(&expect(&fixture, "B", &["restore", &file], REFUSED), &["number of /srv/data/db"]);
+    migd(&fixture, &format!("restore {file}"), 0);
+
+    assert_says(&expect(&fixture, "B", &["volume", "convert", "app", "/srv/data"], 0), &["app-data", "old files"]);
+    let mut job = Python::connect(&fixture, "A", "app");
+    job.run(&format!("{CONNECT}; db.execute('insert into t values (1)')"));
+    let before = migd(&fixture, stat, 0);
+    assert_says(&migd(&fixture, "move app B", REFUSED), &["on the same kernel", "migd checkpoint app"]);
+    migd(&fixture, &format!("checkpoint app -o {file}"), 0);
+    expect(&fixture, "B", &["restore", &file], 0);
+    assert_eq!(migd(&fixture, stat, 0), before);
+    job.run("for other in connect(), db: other.execute('insert into t values (1)'); other.close()");
+    assert_eq!(job.run("connect().execute('select count(*) from t').fetchone()"), "(4,)");
+    fixture.sh("A", "test -s /srv/data/db");
+}
+
+#[test]
+fn only_signs_of_dependence_are_refused() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "app", &["-v", "/srv/data", "--tmpfs", "/srv/memory"]);
+    job.run("table = open('/srv/data/ibdata1', 'w+'); table.truncate(8192); fcntl.lockf(table, fcntl.LOCK_EX)");
+    for (open, words) in [
+        (LOCK, "birth time of the lock file"),
+        ("lock = open('/srv/data/dovecot.index.log', 'a+')", "inode number of the mail index"),
+        ("lock = sqlite3.connect('/srv/memory/x'); lock.execute('create table t (n)')", "device number of the SQLite"),
+    ] {
+        job.run(open);
+        assert_says(&migd(&fixture, "move app B", REFUSED), &[words]);
+        job.run("lock.close()");
+    }
+    job.run("open('/srv/data/access.log', 'w').close(); log = open('/srv/data/access.log')");
+    assert_says(&migd(&fixture, "move app B", 0), &["access.log gets another inode number"]);
+    job.run(LOCK);
+    assert_says(&migd(&fixture, "move app A --ignore-file-identity", 0), &["may fail or lose data"]);
+    migd(&fixture, "move app B", REFUSED);
+}
+
+#[test]
+fn a_database_that_is_opened_during_the_migration_stops_it() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "app", &["-v", "/srv/data"]);
+    job.run(&format!("{CONNECT}; db.execute('create table t (n)'); db.close(); memory = os.urandom(20 << 20)"));
+    let mut moving = fixture.migd("A", &["move", "app", "B", "--bandwidth", "8m"]);
+    let moving = moving.stderr(std::process::Stdio::piped()).spawn().unwrap();
+    tests::wait::wait_until("the target receives memory", || !fixture.shims("B").is_empty());
+    job.run("db = connect()");
+    assert_says(&tests::fixture::text(&moving.wait_with_output().unwrap().stderr), &["SQLite database"]);
+    job.run("db.execute('insert into t values (1)')");
+}
+
+#[test]
+fn a_managed_volume_keeps_birth_times() {
+    let (fixture, stat) = (Fixture::new(), "exec app find /srv/data -exec stat -c %n,%i,%w {} +");
+    let mut job = Python::start(&fixture, "A", "app", &["-v", "data:/srv/data"]);
+    for node in ["B", "A", "B"] {
+        job.run(&format!("{LOCK}; os.makedirs('/srv/data/{node}', exist_ok=True)"));
+        let before = migd(&fixture, stat, 0);
+        migd(&fixture, &format!("move app {node}"), 0);
+        assert_eq!(migd(&fixture, stat, 0), before);
+        // The next lock gets the same inode number.
+        job.run("lock.close(); os.remove(lock.name)");
+    }
+    let images = fixture.lab.control("A").with_file_name("volumes");
+    fixture.wait_until_empty("A");
+    let check = format!("e2fsck -fn {}/*.img", images.display());
+    tests::wait::wait_until("the stale image is unmounted and intact", || fixture.try_sh("A", &check).status.success());
+}
+
+#[test]
+fn an_idle_volume_leaves_no_loop_device_for_other_programs() {
+    let fixture = Fixture::new();
+    let device = migd(&fixture, "run -v data:/srv/data -- stat -c /sys/dev/block/%Hd:%Ld /srv/data", 0);
+    assert!(device.starts_with("/sys/dev/block/7:"), "{device}");
+    tests::wait::wait_until("the device is removed", || !std::path::Path::new(device.trim()).exists());
+}
+
+#[test]
+fn a_failed_conversion_leaves_the_job_with_its_directory() {
+    let mut fixture = Fixture::new();
+    fixture.sh("A", "mkdir /srv/data; head -c 20M /dev/urandom >/srv/data/large");
+    migd(&fixture, "run -d --name app -- sleep 600", 0);
+    for (arguments, words) in [
+        ("/srv/none", "not a directory"),
+        ("data", "not an absolute path"),
+        ("/srv", "of the system"),
+        ("/srv/data --size 16m", "No space left"),
+    ] {
+        assert_says(&migd(&fixture, &format!("volume convert app {arguments}"), 1), &[words]);
+    }
+    assert_eq!(migd(&fixture, "volume ls -q", 0), "");
+    let before = migd(&fixture, "exec app cksum /srv/data/large", 0);
+    migd(&fixture, "stop app", 0);
+    migd(&fixture, "volume convert app /srv/data --name data", 0);
+    fixture.reboot("A");
+    fixture.sh("A", "rm -f /srv/data/large");
+    migd(&fixture, "start app", 0);
+    assert_eq!(migd(&fixture, "exec app cksum /srv/data/large", 0), before);
+    assert_says(&migd(&fixture, "volume convert app /srv/data", 1), &["managed volume data already"]);
+}
