@@ -93,6 +93,9 @@ pub struct JobStorage {
     /// Whether the job migrates although files whose identity it depends on get another.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_file_identity: bool,
+    /// The directories in /run that earlier migrations have found to be the job's.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub run_directories: Vec<crate::migration::FilePath>,
     /// The image of a container. The volume that is [mounted at `/`](Mount::is_root) is its writable layer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageRef>,
@@ -115,7 +118,8 @@ impl JobStorage {
             Source::Scratch(_) => None,
         };
         let mounts = self.mounts.iter().filter_map(wanted).collect();
-        let JobStorage { mounts: _, ship, close_sockets, ignore_file_identity, image } = self.clone();
+        let JobStorage { mounts: _, ship, close_sockets, ignore_file_identity, run_directories: _, image } =
+            self.clone();
         StorageRequest { mounts, ship, close_sockets, allow_stale_ms: None, ignore_file_identity, image }
     }
 }

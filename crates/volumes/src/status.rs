@@ -108,6 +108,9 @@ pub struct Status {
     pub born: Option<Time>,
     /// Whether a file system is mounted on it.
     pub is_mount_root: bool,
+    /// Whether a flag of chattr(1) protects it. Known only on its own node.
+    #[serde(skip)]
+    pub(crate) has_flags: bool,
 }
 
 impl Status {
@@ -140,6 +143,12 @@ impl Status {
             changed: Time::of(found.stx_ctime),
             born: (found.stx_mask & StatxFlags::BTIME.bits() != 0).then(|| Time::of(found.stx_btime)),
             is_mount_root: found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT),
+            has_flags: found.stx_attributes.intersects(
+                StatxAttributes::IMMUTABLE
+                    | StatxAttributes::APPEND
+                    | StatxAttributes::ENCRYPTED
+                    | StatxAttributes::VERITY,
+            ),
         })
     }
 

@@ -85,11 +85,12 @@ pub struct Transfer {
     examined: usize,
     mirrors: Vec<Mirror>,
     /// Entries to create at the target, parents first.
-    missing: BTreeMap<PathBuf, (FileKind, Metadata)>,
+    missing: BTreeMap<PathBuf, Request>,
     needs: Needs,
     outdated_bytes: u64,
     tracks_changes: bool,
     has_earlier_target: bool,
+    flagged: Option<PathBuf>,
 }
 
 /// Inspecting the target. These methods fail if a file can't be read on either node, or the connection breaks.
@@ -107,6 +108,7 @@ impl Transfer {
             outdated_bytes: 0,
             tracks_changes: true,
             has_earlier_target: false,
+            flagged: None,
         }
     }
 
@@ -235,12 +237,19 @@ impl Transfer {
         let top = self.storage.top()?;
         for path in path.ancestors().take(lacking) {
             let name = relative(path);
-            let status = top
-                .open_parent(name)
-                .and_then(|(directory, name)| Status::at(directory, name))
-                .at(|| path.to_owned())?;
-            let read = metadata::with_path(&top, name, |file| Metadata::read(file, &status));
-            self.missing.insert(path.to_owned(), (status.kind, read.at(|| path.to_owned())?));
+            let request = top.open_parent(name).and_then(|(directory, last)| {
+                let status = Status::at(&directory, last)?;
+                let metadata = metadata::with_path(&top, name, |file| Metadata::read(file, &status))?;
+                Ok(match status.kind {
+                    FileKind::Symlink if self.has_earlier_target => return Err(io::ErrorKind::Unsupported.into()),
+                    FileKind::Symlink => {
+                        let to = rustix::fs::readlinkat(&directory, last, Vec::new())?;
+                        Request::EnsureLink(bytes(path), to.into_bytes().into(), metadata)
+                    }
+                    kind => Request::Ensure(bytes(path), kind, metadata),
+                })
+            });
+            self.missing.insert(path.to_owned(), request.at(|| path.to_owned())?);
         }
         Ok(None)
     }
@@ -299,6 +308,11 @@ impl Transfer {
         Ok(())
     }
 
+    /// A planned file that is immutable, append-only, encrypted or protected by fs-verity. Its copy won't be.
+    pub fn flagged_file(&self) -> Option<&Path> {
+        self.flagged.as_deref()
+    }
+
     /// The target's file systems that lack space for what is planned.
     pub fn shortages(&self) -> Vec<Conflict> {
         self.needs.shortages().collect()
@@ -338,6 +352,9 @@ impl Transfer {
         selection: Selection,
     ) -> Result<(TreeId, TreeSpec, Vec<Item>, Examined)> {
         let ours = root.scan(&selection)?;
+        if let Some(item) = ours.iter().find(|item| item.status.has_flags) {
+            self.flagged = Some(root.shown(&item.path));
+        }
         let leases = Leases::read();
         ours.iter().try_for_each(|item| leases.check(&item.status).at(|| root.shown(&item.path)))?;
         let block_size = BlockSize::for_tree(ours.iter().map(|item| item.status.allocated).sum());
@@ -427,8 +444,8 @@ impl Transfer {
         if pending.peek().is_none() && self.missing.is_empty() && !is_last {
             return Ok(round);
         }
-        for (path, (kind, metadata)) in std::mem::take(&mut self.missing) {
-            self.connection.queue(&Request::Ensure(bytes(&path), kind, metadata))?;
+        for request in std::mem::take(&mut self.missing).into_values() {
+            self.connection.queue(&request)?;
         }
         for mirror in pending {
             if !mirror.has_begun {

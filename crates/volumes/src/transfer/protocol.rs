@@ -70,6 +70,8 @@ pub(super) enum Request {
     BirthTimes(Vec<(u64, Time)>),
     /// [`Response::Identities`] of files of an image, and of an overlay with this device number.
     Identify(TreeId, Vec<ByteBuf>, Option<u64>),
+    /// Creates a symbolic link with this target, unless its name exists.
+    EnsureLink(ByteBuf, ByteBuf, Metadata),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

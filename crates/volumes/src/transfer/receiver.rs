@@ -92,7 +92,11 @@ impl Receiver {
                 stream.read_exact(&mut data)?;
             }
             let response = match request {
-                Request::Ensure(..) | Request::Accept(..) | Request::Select(_) | Request::Change(_) => {
+                Request::Ensure(..)
+                | Request::EnsureLink(..)
+                | Request::Accept(..)
+                | Request::Select(_)
+                | Request::Change(_) => {
                     if self.failure.is_none() {
                         self.failure = self.change(request, &data).err().map(failure);
                     }
@@ -118,7 +122,8 @@ impl Receiver {
 
     fn change(&mut self, request: Request, data: &[u8]) -> Result<()> {
         match request {
-            Request::Ensure(path, kind, metadata) => self.ensure(as_path(&path), kind, &metadata),
+            Request::Ensure(path, kind, metadata) => self.ensure(as_path(&path), kind, &[], &metadata),
+            Request::EnsureLink(path, to, metadata) => self.ensure(as_path(&path), FileKind::Symlink, &to, &metadata),
             Request::Accept(id, baseline) => {
                 let tree = self.trees.get_mut(id).ok_or_else(StorageError::unexpected)?;
                 let Tree::Examined(offered) = std::mem::replace(tree, Tree::Failed) else {
@@ -196,9 +201,9 @@ impl Receiver {
         }
     }
 
-    fn ensure(&mut self, path: &Path, kind: FileKind, metadata: &Metadata) -> Result<()> {
+    fn ensure(&mut self, path: &Path, kind: FileKind, symlink: &[u8], metadata: &Metadata) -> Result<()> {
         let (top, name) = (self.storage.top()?, relative(path));
-        match replica::create_entry(&top, name, kind, &[]) {
+        match replica::create_entry(&top, name, kind, symlink) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
             made => made.at(|| path.to_owned())?,
         }

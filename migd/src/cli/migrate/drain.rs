@@ -97,7 +97,7 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
             return Ok(failure::report(failure::INTERRUPTED, message, None));
         }
     };
-    report.notes.iter().for_each(|note| output::note(note));
+    report.notes.iter().for_each(|note| output::note(&sanitize(note)));
     let mut predictions = HashMap::new();
     if args.dry_run {
         note_connections(&client, &mut report).await;

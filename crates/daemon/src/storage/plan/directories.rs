@@ -30,7 +30,8 @@ impl Planner {
         }
         let is_there = theirs.status.is_some_and(|status| status.kind == FileKind::Directory);
         let is_nodes = paths::is_system(path) || is_there && path.starts_with("/run");
-        if is_nodes || matches!(usage, Usage::Parent | Usage::HardLink) {
+        let is_followed = self.followed.iter().any(|directory| path.starts_with(directory));
+        if is_nodes || is_followed || matches!(usage, Usage::Parent | Usage::HardLink) {
             return Ok(());
         }
         let ours = self.unplanned(path, self.node.children(path)?);

@@ -236,7 +236,7 @@ impl Planner {
     }
 
     /// Whether nothing is lost, and no program is disturbed, if the target's file is replaced.
-    fn may_replace(&mut self, entry: &Entry) -> Result<bool> {
+    pub(super) fn may_replace(&mut self, entry: &Entry) -> Result<bool> {
         let Entry { path, theirs, .. } = entry;
         let is_in_volume = theirs.mark.is_some() && own_mark(path, theirs).is_none();
         let Some(status) = theirs.status else { return Ok(!theirs.is_diverted && !is_in_volume) };

@@ -9,10 +9,12 @@
 //! | [`files`] | files, FIFOs and sockets outside the volumes |
 //! | [`directories`] | directories outside the volumes, and data directories that aren't volumes |
 //! | [`identity`] | files whose inode number, device number or birth time must not change |
+//! | [`run_directories`] | the directories that the job has made in /run |
 
 mod directories;
 mod files;
 mod identity;
+mod run_directories;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -81,6 +83,8 @@ pub struct Planner {
     settled: BTreeSet<HeldFile>,
     /// The files whose identity is checked again in the pause.
     rechecked: BTreeSet<HeldFile>,
+    /// The directories in /run that the target gets with all their entries.
+    followed: Vec<PathBuf>,
     /// Warnings for the user.
     pub notes: Vec<String>,
     /// Bytes sent before the pause, and during it.
@@ -118,6 +122,7 @@ impl Planner {
             plan,
             settled: BTreeSet::new(),
             rechecked: BTreeSet::new(),
+            followed: Vec::new(),
             notes: Vec::new(),
             sent: [0; 2],
             reasons: Vec::new(),
@@ -134,10 +139,17 @@ impl Planner {
 
     /// Plans the job's volumes and `files`.
     pub fn plan(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
-        let planned = self
-            .plan_mounts()
-            .and_then(|()| self.check_identities(&files, Stage::Running))
-            .and_then(|()| self.settle_files(files, Stage::Running));
+        let planned = self.plan_mounts().and_then(|()| {
+            self.check_identities(&files, Stage::Running)?;
+            self.plan_run_directories(&files)?;
+            self.settle_files(files, Stage::Running)
+        });
+        self.notes.extend(self.transfer.flagged_file().map(|path| {
+            let (path, target) = (path.display(), &self.job.participants.target);
+            format!(
+                "files such as {path} lose the protection of their chattr flags on node {target}; lsattr lists them"
+            )
+        }));
         self.conclude(planned)
     }
 
