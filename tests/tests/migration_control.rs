@@ -52,7 +52,8 @@ fn a_migration_is_predicted_limited_and_cancelled() {
     let is_copying = || fixture.file_on("B", "/srv/data").exists();
     assert_says(&cancel(&fixture, &["-v", "/srv/data"], is_copying), &["phase files", "it was cancelled"]);
 
-    let result = expect(&fixture, "A", &["move", "job", "B", "--bandwidth", "none", "--max-downtime", "1h"], 0);
+    let unlimited = ["move", "job", "B", "--bandwidth", "none", "--max-downtime", "1h", "--downtime-goal", "1h"];
+    let result = expect(&fixture, "A", &unlimited, 0);
     assert!(result.starts_with("job: A -> B") && result.lines().count() == 1, "{result}");
     assert_eq!(job.run("hash(data), os.path.getsize('/srv/data/file')"), format!("({before}, {BYTES})"));
 }
