@@ -19,7 +19,8 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
         eventually(|| cluster.query(node, &format!("node unlend {node}")));
     }
     for job in jobs {
-        if job.known().is_lost {
+        let is_lost = job.known().is_lost;
+        if is_lost {
             recover(cluster, job);
         } else {
             eventually(|| check_intent(cluster, job));
@@ -34,6 +35,7 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
             _ => cluster.migd(node, &format!("move {} {node}", job.name)),
         });
         eventually(|| check_service(cluster, job));
+        revert_conversion(cluster, job, is_lost);
     }
     let writes: usize = jobs.iter().map(|job| job.known().acknowledged.len()).sum();
     cluster.log(&format!("the jobs have all {writes} acknowledged writes"));
@@ -92,6 +94,24 @@ fn recover(cluster: &Cluster, job: &Job) {
     let mut known = job.known();
     facts.into_iter().for_each(|fact| known.history.allow(fact));
     (known.acknowledged, known.is_lost) = (numbers, false);
+}
+
+/// Returns a job to its directory, which lacks the writes since the conversion, so that later rounds have directories too.
+fn revert_conversion(cluster: &Cluster, job: &Job, is_lost: bool) {
+    let Some(volume) = job.known().converted.take() else { return };
+    let turn = Turn::new(cluster, "A", job);
+    eventually(|| turn.migd("rm -f JOB", &[]));
+    // A failed conversion may have left none.
+    let _ = cluster.migd("A", &format!("volume rm --force {volume}"));
+    eventually(|| {
+        commands::run(cluster, "A", job).inspect_err(|_| {
+            if is_lost {
+                let _ = turn.migd("volume rm --force VOLUME", &[]);
+            }
+        })
+    });
+    let (_, numbers) = eventually(|| observe(cluster, job));
+    job.known().acknowledged = numbers;
 }
 
 /// Checks the definition and the data of a job that runs.

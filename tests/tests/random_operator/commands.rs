@@ -15,7 +15,7 @@ type Outcome = Result<(), String>;
 
 enum Command {
     Concurrent(fn(&Turn) -> Outcome),
-    /// No other operator picks the job meanwhile.
+    /// No other operator picks the job meanwhile. It is skipped after a conversion, which may have replaced VOLUME.
     Alone(fn(&Turn) -> Outcome),
 }
 use Command::{Alone, Concurrent};
@@ -47,6 +47,7 @@ const COMMANDS: &[(usize, Command)] = &[
     (1, Concurrent(|it| it.cluster.back_up())),
     (2, Alone(replace)),
     (1, Alone(checkpoint)),
+    (1, Alone(convert)),
     (1, Alone(|it| it.migd("stop JOB", &[DOWN]).map(|()| it.expect_refusal("volume rm VOLUME")))),
     (
         1,
@@ -105,7 +106,9 @@ pub fn issue_any(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
     // Any command may fail. The job's history has the consequences.
     let _ = match deck[rng.usize(..deck.len())] {
         Concurrent(command) => turn.job.turn.read().ok().map(|_shared| command(&turn)),
-        Alone(command) => turn.job.turn.write().ok().map(|_exclusive| command(&turn)),
+        Alone(command) => {
+            turn.job.turn.write().ok().filter(|_| turn.job.known().converted.is_none()).map(|_exclusive| command(&turn))
+        }
     };
 }
 
@@ -124,4 +127,10 @@ fn replace(turn: &Turn) -> Outcome {
 fn checkpoint(turn: &Turn) -> Outcome {
     turn.migd("checkpoint JOB -o FILE", &[Fact::State(State::InFile)])?;
     turn.migd("restore FILE --node NODE", &[RUNNING])
+}
+
+/// It is refused for a job that has a managed volume already.
+fn convert(turn: &Turn) -> Outcome {
+    turn.job.known().converted = turn.job.volume.starts_with('/').then(|| format!("c-{}", turn.number));
+    turn.migd("volume convert JOB /mnt --name c-NUMBER", &[]).inspect_err(|_| turn.job.known().history.allow(DOWN))
 }

@@ -103,8 +103,10 @@ fn replace_node(scene: &mut Scene) {
     let (rows, volumes) = eventually(|| Ok((cluster.list("A", "ps -a")?, cluster.list("A", "volume ls")?)));
     let mut there = Vec::from_iter(rows.iter().chain(&volumes));
     there.retain(|it| it["node"] == node);
-    for job in jobs.iter().filter(|job| there.iter().any(|it| it["name"] == job.name || it["name"] == job.volume)) {
-        job.known().is_lost = true;
+    for job in jobs {
+        let mut known = job.known();
+        let names = [job.name, job.volume, known.converted.as_deref().unwrap_or(job.volume)];
+        known.is_lost = there.iter().any(|it| names.iter().any(|name| it["name"] == *name));
     }
     eventually(|| cluster.migd("A", &format!("node forget {node}")));
     let state = cluster.names.state(node).display().to_string();

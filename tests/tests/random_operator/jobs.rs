@@ -44,6 +44,8 @@ pub struct Known {
     pub address: Option<Ipv4Addr>,
     /// Whether the job or its volume was on a node that was forgotten in this round.
     pub is_lost: bool,
+    /// The managed volume that may have replaced its directory in this round.
+    pub converted: Option<String>,
     /// Whether the store was restored from a backup in this round.
     pub is_store_restored: bool,
 }
