@@ -101,12 +101,14 @@ fmt: ## Format the source
 
 reference: ## Regenerate the command and configuration reference from the source
 	UPDATE_REFERENCE=1 $(TEST) --test reference
+	tests/servers/page
 
 text-lint:
 	$(CARGO) fmt --all --check
 	@.ci/packages python3
 	.ci/links
 	docs/benchmarks/update --check
+	tests/servers/page --check
 
 quick-lint: text-lint
 	$(COMPILER_MEMORY) $(CARGO) clippy --workspace --all-targets -- -D warnings

@@ -2,6 +2,8 @@
 # progress and have no timeout.
 
 MPI_PACKAGES := gcc mpich libmpich-dev openmpi-bin libopenmpi-dev
+SERVER_PACKAGES := python3-sqlalchemy liblucene8-java dovecot-imapd jupyter-server python3-ipykernel \
+	minetest-server apache2 php-fpm mariadb-server rabbitmq-server python3-requests python3-websocket python3-pymysql python3-celery
 WEEK_PACKAGES := python3-psycopg2 python3-redis logrotate
 
 unit: nextest test-packages ## Run the tests of all crates, without the system tests (needs root)
@@ -130,12 +132,13 @@ containers: build test-packages ## Migrate five servers from container images, c
 # The directory of the VM image, and the cases to run (default: all).
 MACHINES ?= $(HOME)/.cache/migd/machines
 CASES ?=
-MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server
+MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server liblucene8-java
 
 machines: deb ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, an hour; CASES="alike update")
 	@.ci/packages $(MACHINE_PACKAGES) $(IMAGE_PACKAGES)
 	[ -e $(MACHINES)/disk.img ] || tests/machines/image $(MACHINES) redis-server haproxy nginx-light postgresql python3 nftables \
-		systemd-resolved libnss-resolve kernel@trixie-backports kernel@bookworm
+		systemd-resolved libnss-resolve apparmor gunicorn python3-sqlalchemy default-jre-headless dovecot-imapd \
+		kernel@trixie-backports kernel@bookworm
 	IMAGES=$(IMAGES) tests/machines/run $(MACHINES) $(PACKAGE_DIR)/migd_$(PACKAGE_VERSION)_amd64.deb $(CASES)
 
 stack: build test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)

@@ -1,6 +1,6 @@
 # The parts of `make test-all`. They cover every case, with fewer repetitions than the targets in long.mk.
 
-ALL_PARTS := dependencies faults states programs repetitions databases outages system etcd-versions net-threads simulations \
+ALL_PARTS := dependencies faults states programs servers repetitions databases outages system etcd-versions net-threads simulations \
 	histories random-operator balancing mpi containers releases rustdoc libraries machines
 PARTS ?= $(ALL_PARTS)
 # These need the CPUs to themselves.
@@ -10,6 +10,7 @@ EXCLUSIVE_PARTS := states balancing mpi system
 FILTER_faults := binary(faults)
 FILTER_states := binary(process_states)
 FILTER_programs := binary(programs)
+FILTER_servers := binary(stock_servers)
 FILTER_net-threads := (package(netplane) & test(/threads$$/)) | binary(net_threads)
 FILTER_databases := binary(databases)
 FILTER_outages := binary(outages)
@@ -47,6 +48,10 @@ part-states:
 
 part-programs:
 	ROUND_TRIPS=$(or $(ROUND_TRIPS),5) $(NEXTEST) --profile slow --run-ignored all -E '$(FILTER_programs)'
+
+part-servers:
+	@$(call need-packages,$(SERVER_PACKAGES))
+	$(SLOW_TESTS)
 
 # The test files that call `tests::repetitions`, at full length.
 REPEATING = $(sort $(shell grep -rl -w repetitions tests/tests | cut -d / -f 3 | cut -d . -f 1))
