@@ -100,7 +100,10 @@ pub enum IdentityLoss {
     /// It isn't in a managed volume, which this directory could become.
     Unmanaged(Option<PathBuf>),
     /// The source still has the device number on the kernel that both nodes share.
-    OneKernel,
+    OneKernel {
+        /// Whether the target could restore a checkpoint of the job.
+        can_restore: bool,
+    },
     /// The target can't provide this device number.
     DeviceTaken(u64),
     /// The job doesn't have the device number that is reserved for its volume.
@@ -245,13 +248,16 @@ impl Participants {
                 };
                 ("only a managed volume keeps it".to_owned(), remedy)
             }
-            IdentityLoss::OneKernel => (
-                format!("node {source} holds that number on the same kernel"),
-                format!(
+            IdentityLoss::OneKernel { can_restore } => {
+                let through_file = format!(
                     "move the job through a file: migd checkpoint {job} -o {job}.checkpoint && migd restore \
                      {job}.checkpoint --node {target} && rm {job}.checkpoint"
-                ),
-            ),
+                );
+                (
+                    format!("node {source} holds that number on the same kernel"),
+                    if can_restore { through_file } else { restart },
+                )
+            }
             IdentityLoss::DeviceTaken(device) => {
                 (format!("its device {}:{} is in use", rustix::fs::major(device), rustix::fs::minor(device)), restart)
             }

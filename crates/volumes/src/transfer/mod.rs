@@ -308,6 +308,11 @@ impl Transfer {
         Ok(())
     }
 
+    /// How many trees, sets of files and missing entries are planned.
+    pub fn planned_count(&self) -> usize {
+        self.mirrors.len() + self.missing.len()
+    }
+
     /// A planned file that is immutable, append-only, encrypted or protected by fs-verity. Its copy won't be.
     pub fn flagged_file(&self) -> Option<&Path> {
         self.flagged.as_deref()

@@ -45,6 +45,15 @@ impl Planner {
         Ok(())
     }
 
+    /// Call this if the target lacks only the job's volumes, because a restore fetches nothing else.
+    pub(super) fn suggest_checkpoint(&mut self) {
+        for reason in &mut self.reasons {
+            if let Reason::FileIdentity { loss: IdentityLoss::OneKernel { can_restore }, .. } = reason {
+                *can_restore = true;
+            }
+        }
+    }
+
     /// Only shared storage may keep the identity, and a network file system's device number differs between machines.
     fn check_unmanaged(&mut self, mount: Option<&Mount<Source>>, dependent: &Dependent) -> Result<()> {
         let inner = &*dependent.identity.path;
@@ -98,7 +107,7 @@ impl Planner {
             if let Some(ours) = identity.device.filter(|ours| Some(*ours) != device) {
                 let loss = match Some(ours) == reserved {
                     false => IdentityLoss::Unreserved,
-                    true if theirs.shares_kernel() => IdentityLoss::OneKernel,
+                    true if theirs.shares_kernel() => IdentityLoss::OneKernel { can_restore: false },
                     true => IdentityLoss::DeviceTaken(ours),
                 };
                 self.note_loss(dependent, DEVICE, loss);

@@ -141,8 +141,13 @@ impl Planner {
     pub fn plan(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
         let planned = self.plan_mounts().and_then(|()| {
             self.check_identities(&files, Stage::Running)?;
+            let of_mounts = self.transfer.planned_count();
             self.plan_run_directories(&files)?;
-            self.settle_files(files, Stage::Running)
+            self.settle_files(files, Stage::Running)?;
+            if self.transfer.planned_count() == of_mounts {
+                self.suggest_checkpoint();
+            }
+            Ok(())
         });
         self.notes.extend(self.transfer.flagged_file().map(|path| {
             let (path, target) = (path.display(), &self.job.participants.target);
