@@ -56,10 +56,14 @@ pub(super) fn of_users(inside: &SandboxView) -> Result<Vec<Key>> {
 
 fn parse(line: &str) -> Option<Key> {
     let words: Vec<&str> = line.split_ascii_whitespace().collect();
-    let [_serial, _flags, _usage, _timeout, _permissions, user, _group, kind, description @ ..] = words.as_slice()
+    let [_serial, flags, _usage, _timeout, _permissions, user, _group, kind, description @ ..] = words.as_slice()
     else {
         return None;
     };
+    // The kernel's own keys are outside the quotas.
+    if !flags.contains('Q') {
+        return None;
+    }
     Some(Key { user: user.parse().ok()?, kind: (*kind).to_owned(), description: description.join(" ") })
 }
 
@@ -88,4 +92,17 @@ fn has_keys(thread: &mut Stopped, region: Region) -> io::Result<bool> {
         batch.syscall(libc::SYS_keyctl, &[libc::KEYCTL_READ.into(), keyring.into()]);
     }
     Ok(batch.run(thread, region)?.values().iter().any(|bytes| *bytes > 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_a_freshly_booted_machine_are_not_for_programs() {
+        let is_for_programs = |line| parse(line).is_some_and(|key| key.is_for_programs());
+        assert!(!is_for_programs("1b332f67 I------ 2 perm 000d0000 0 0 user opal-boot-pin: 255"));
+        assert!(!is_for_programs("08f5db70 I--Q--- 1 perm 0b0b0000 0 0 user invocation_id: 16"));
+        assert!(is_for_programs("08f5db71 I--Q--- 1 perm 3f010000 0 0 user ticket: 16"));
+    }
 }
