@@ -8,6 +8,7 @@ use anyhow::{Context, ensure};
 
 use super::{Load, Request, Service, run};
 use crate::Disks;
+use crate::bench::stream::connect;
 use crate::bench::testbed::{KillOnDrop, Server, Testbed};
 
 const PORT: u16 = 3306;
@@ -51,6 +52,8 @@ pub(super) fn start<'testbed>(
     let server =
         testbed.start_command(name, &options[..if lab.disks() == Disks::Shared { 2 } else { 4 }], &argv, PORT)?;
     let (address, rows) = (server.address(), pool_mb.saturating_mul(ROWS_PER_MB));
+    // This waits until the server listens.
+    testbed.client()?.run(|| connect(address)).context("MariaDB does not start")?;
     let sysbench = || {
         let mut command = Command::new("sysbench");
         command.args(["oltp_write_only", &format!("--mysql-host={}", address.ip()), &format!("--table-size={rows}")]);
