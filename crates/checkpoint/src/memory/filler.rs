@@ -144,6 +144,9 @@ impl Filler {
                 });
             }
             let mut script = Script::new(stubs, next.process);
+            if !is_same {
+                mapping::clear_command_line(&mut script)?;
+            }
             mapping::change(&mapped, &stub.deferred.mapped(next), &self.objects, &mut script)?;
             script.run()?;
             stub.failed = stub.failed.intersection(&before.kept(next));

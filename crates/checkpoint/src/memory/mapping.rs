@@ -51,6 +51,8 @@ const O_RDWR: u64 = 2;
 const O_CLOEXEC: u64 = 0o2_000_000;
 const AT_FDCWD: u64 = -100_i64 as u64;
 
+const PR_SET_MM: u64 = 35;
+const PR_SET_MM_MAP: u64 = 14;
 const PR_SET_VMA: u64 = 0x5356_4d41;
 const PR_SET_VMA_ANON_NAME: u64 = 0;
 
@@ -74,6 +76,20 @@ const ADVICE: [(AreaFlags, u64, Option<u64>); 8] = [
 
 /// The number of memory protection keys besides the default key.
 pub(crate) const KEYS: u8 = 15;
+
+/// Gives a new stub an empty command line and environment. The inherited addresses may lie below the job's stack, which
+/// the kernel would extend down to them when a program such as `ps` reads `/proc/PID/cmdline`.
+pub(super) fn clear_command_line(script: &mut Script<'_>) -> io::Result<()> {
+    // `struct prctl_mm_map`. The range of the code must not be empty; the auxiliary vector and executable are kept.
+    let mut addresses = [super::REGION_AT; 11];
+    addresses[1] += 1;
+    let map = [addresses.map(u64::to_ne_bytes).as_flattened(), &[0; 12], &u32::MAX.to_ne_bytes()].concat();
+    script.begin(1, map.len() + 1)?;
+    let arguments =
+        [Value(PR_SET_MM), Value(PR_SET_MM_MAP), script.string(&map), Value(map.len() as u64), Value(0), Value(0)];
+    script.call(number::PRCTL, arguments, "clear the command line");
+    Ok(())
+}
 
 /// Turns the mappings of `before` into those of `next`.
 pub(super) fn change(

@@ -48,6 +48,7 @@ fn churn(seed: u64, rounds: u32) {
             tracker.round(&processes(&group), &mut |process| inject(process.pid, &mut mailbox).map(Some), &mut target);
         let stats = stats.unwrap_or_else(|error| panic!("seed {seed}, round {round}: {error}"));
         eprintln!("seed {seed} round {round}: {stats:?}");
+        target.stubs.read_command_lines();
     }
     group.freeze();
     let frozen = processes(&group);

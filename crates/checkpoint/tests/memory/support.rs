@@ -211,6 +211,14 @@ impl TestStubs {
         TestStubs { program, stubs: BTreeMap::new() }
     }
 
+    /// Reads each stub as `ps` does. The reader's limit decides how far that may extend a stub's stack.
+    pub fn read_command_lines(&self) {
+        let files = |stub: &StubProcess| ["cmdline", "environ"].map(|file| format!("/proc/{}/{file}", stub.child.id()));
+        let mut cat = Command::new("prlimit");
+        cat.args(["--stack=unlimited", "cat"]).args(self.stubs.values().flat_map(files));
+        assert!(cat.output().unwrap().status.success());
+    }
+
     fn ensure(&mut self, process: u32) {
         self.stubs.entry(process).or_insert_with(|| StubProcess::start(&self.program));
     }
