@@ -26,14 +26,17 @@ const MODE: usize = 136;
 const COUNT: usize = 140;
 const LIST: usize = 144;
 const STORAGE: usize = 128;
-/// The maximum number of sources that [`membership`] reads.
-const SOURCES_MAX: usize = 64;
 
 /// The socket's source filter for a group; `None` if it has not joined the group on this interface.
 pub fn membership(fd: BorrowedFd<'_>, interface: i32, group: IpAddr) -> io::Result<Option<Sources>> {
+    read_filter(fd, interface, group, 0)
+}
+
+/// Reads a filter into a buffer for `room` sources, or a larger one if it has more.
+fn read_filter(fd: BorrowedFd<'_>, interface: i32, group: IpAddr, room: u32) -> io::Result<Option<Sources>> {
     let mut buffer = encode(interface, group, &Sources { exclude: true, addresses: Vec::new() });
-    buffer.resize(LIST + SOURCES_MAX * STORAGE, 0);
-    buffer[COUNT..LIST].copy_from_slice(&(SOURCES_MAX as u32).to_ne_bytes());
+    buffer.resize(LIST + room as usize * STORAGE, 0);
+    buffer[COUNT..LIST].copy_from_slice(&room.to_ne_bytes());
     let mut length = buffer.len() as libc::socklen_t;
     // SAFETY: the kernel reads the buffer's header and writes at most `length` bytes, which is the buffer's size.
     let result = unsafe {
@@ -45,8 +48,10 @@ pub fn membership(fd: BorrowedFd<'_>, interface: i32, group: IpAddr) -> io::Resu
         result => result?,
     };
     let word = |at: usize| u32::from_ne_bytes([buffer[at], buffer[at + 1], buffer[at + 2], buffer[at + 3]]);
-    let count = (word(COUNT) as usize).min(SOURCES_MAX);
-    let sources = buffer[LIST..].chunks_exact(STORAGE).take(count);
+    if word(COUNT) > room {
+        return read_filter(fd, interface, group, word(COUNT));
+    }
+    let sources = buffer[LIST..].chunks_exact(STORAGE).take(word(COUNT) as usize);
     Ok(Some(Sources { exclude: word(MODE) == EXCLUDE, addresses: sources.filter_map(read_address).collect() }))
 }
 
