@@ -60,6 +60,33 @@ fn semaphore_operations_are_undone_at_an_exit_after_a_migration() {
     assert_eq!(job.run("os.kill(child, 9); os.wait(); values()"), "[1, 30000, 5, 2]");
 }
 
+/// Has too many mappings for its smaps to be read in every pause, and keeps marking pages with `MADV_WIPEONFORK`.
+const WIPED_PAGES: &str = "
+import mmap, threading, time
+others = [mmap.mmap(-1, 4096, mmap.MAP_PRIVATE, index % 2) for index in range(2100)]
+memory, marked, stop = mmap.mmap(-1, 1 << 30, mmap.MAP_PRIVATE), 0, threading.Event()
+def mark():
+    global marked
+    while not stop.wait(0.002):
+        memory[marked] = 1
+        memory.madvise(18, marked, 4096)
+        marked += 4096
+memory[-1] = 1
+marker = threading.Thread(target=mark)
+marker.start()
+def wrong_in_child():
+    if os.fork() == 0: os._exit(any(memory[:marked:4096]) or not memory[-1])
+    return os.wait()[1]";
+
+#[test]
+fn pages_that_are_marked_during_a_migration_are_wiped_at_a_fork() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    job.run(WIPED_PAGES);
+    fixture.move_job("job", "A", "B");
+    assert_eq!(job.run("stop.set(); marker.join(); wrong_in_child()"), "0");
+}
+
 const LOST_STATE: &str = "
 libc, long = ctypes.CDLL(None), ctypes.c_long
 assert os.system('/usr/sbin/tc qdisc add dev lo root pfifo') == 0

@@ -46,6 +46,13 @@ pub fn furnish_namespace(namespace: BorrowedFd<'_>, addresses: &[(IpAddr, u8)], 
 
 impl NetPlane {
     #[doc(hidden)]
+    #[deprecated(note = "use `observations`")]
+    pub fn keys_and_landlock_calls(&self) -> (crate::DescriptorKeys, u64) {
+        let observed = self.observations();
+        (observed.keys, observed.landlock_calls)
+    }
+
+    #[doc(hidden)]
     #[deprecated(note = "renamed to `add_relay`")]
     pub fn add_line(&self, line: OwnedFd, peer: PeerNode) {
         self.add_relay(line.into(), peer)

@@ -63,7 +63,7 @@ pub use filters::seccomp::filter;
 pub use home::{HomeConnection, HomeState, PeerNode, RelayStats, RemoteStackImage, SharedHomeState};
 pub use image::NetImage;
 pub use image::preview::{NetPreview, Precopied};
-pub use plane::{NetPlane, PacketInlet, PendingFreeze, PortForwarder};
+pub use plane::{NetPlane, Observations, PacketInlet, PendingFreeze, PortForwarder};
 pub use port_forward::ForwardError;
 pub use resolver::{DnsQuery, RESOLVER};
 pub use workers::ThreadSetting;

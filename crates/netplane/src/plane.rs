@@ -103,6 +103,18 @@ impl<T> PendingFreeze<T> {
     }
 }
 
+/// Facts about a job that only its trapped calls reveal.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Observations {
+    /// See [`NetPlane::descriptor_keys`].
+    pub keys: DescriptorKeys,
+    /// The number of landlock_restrict_self(2) calls.
+    pub landlock_calls: u64,
+    /// The number of madvise(2) calls with `MADV_WIPEONFORK`.
+    pub wipe_on_fork_calls: u64,
+}
+
 impl NetPlane {
     /// Starts a plane without sockets. `tun` is the job's TUN device (`sys::net::tun::Tun`), which must be up. `listener` is
     /// the seccomp listener of the job's init.
@@ -332,13 +344,12 @@ impl NetPlane {
 
     /// A live map from the inode of each program's end, as shown in `/proc/PID/fd`, to its socket key.
     pub fn descriptor_keys(&self) -> DescriptorKeys {
-        self.keys_and_landlock_calls().0
+        self.observations().keys
     }
 
-    /// Returns [`NetPlane::descriptor_keys`] and the job's number of landlock_restrict_self(2) calls. A dump needs
-    /// nothing else from the net thread.
-    pub fn keys_and_landlock_calls(&self) -> (DescriptorKeys, u64) {
-        self.request(Command::Keys).unwrap_or_default()
+    /// Everything that a dump of the job's processes needs from the net thread.
+    pub fn observations(&self) -> Observations {
+        self.request(Command::Observations).unwrap_or_default()
     }
 
     /// Whether all connections have had their data and FIN acknowledged (TIME-WAIT doesn't count). Poll this after the

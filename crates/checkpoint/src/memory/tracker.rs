@@ -285,6 +285,11 @@ impl Tracker {
         }
     }
 
+    /// Makes [`finish`](Tracker::finish) read the smaps of every process.
+    pub(crate) fn forget_flags(&mut self) {
+        self.spaces.values_mut().for_each(AddressSpace::forget_flags);
+    }
+
     /// Makes [`finish`](Tracker::finish) skip the pages of private anonymous memory. The final layout doesn't discard
     /// the target's stale copies of them.
     pub(crate) fn postpone(&mut self) {

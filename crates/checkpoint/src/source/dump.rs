@@ -45,6 +45,11 @@ pub struct DumpedMemory {
 }
 
 impl Source {
+    /// Makes the dump read the flags of all mappings, at 20 ms per GB. Otherwise it may use those from pre-copy.
+    pub fn forget_mapping_flags(&mut self) {
+        self.tracker.forget_flags();
+    }
+
     /// The first half of a dump: sends the remaining dirty pages. The sink isn't needed afterwards.
     pub fn dump_memory(&mut self, sink: &mut dyn MemorySink) -> Result<DumpedMemory> {
         if self.frozen.is_empty() {

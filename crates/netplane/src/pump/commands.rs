@@ -9,8 +9,8 @@ use crossbeam::channel::{Receiver, Sender};
 use identity::LinkEnd;
 use sys::fd::epoll::EventFd;
 
+use crate::bridge::RefusedAsyncIo;
 use crate::bridge::takeover::{TakeoverStatus, TakeoverStep};
-use crate::bridge::{DescriptorKeys, RefusedAsyncIo};
 use crate::capture::PacketStream;
 use crate::error::NetError;
 use crate::home::{PeerNode, SharedHomeState};
@@ -70,7 +70,7 @@ pub(crate) enum Command {
     Threads(Sender<NetThreadStatus>),
     Network(Sender<JobNetwork>),
     Connections(Sender<Option<usize>>),
-    Keys(Sender<(DescriptorKeys, u64)>),
+    Observations(Sender<crate::Observations>),
     IsQuiet {
         awaits_fins: bool,
         reply: Sender<bool>,

@@ -107,7 +107,13 @@ impl Pump {
                 Command::Connections(reply) => {
                     let _ = reply.send(self.bridge.stack.as_here().map(|stack| stack.connection_count()));
                 }
-                Command::Keys(reply) => _ = reply.send((self.bridge.descriptor_keys(), self.bridge.landlock_calls)),
+                Command::Observations(reply) => {
+                    let _ = reply.send(crate::Observations {
+                        keys: self.bridge.descriptor_keys(),
+                        landlock_calls: self.bridge.landlock_calls,
+                        wipe_on_fork_calls: self.bridge.wipe_on_fork_calls,
+                    });
+                }
                 Command::RefusedAsyncIo(reply) => _ = reply.send(self.bridge.refused_async_io()),
                 Command::IsQuiet { awaits_fins, reply } => {
                     self.recall_connections();

@@ -46,7 +46,7 @@ use crate::obstacles::cause::Cause;
 ///
 /// **Limit:** for a process that isn't reread during the pause, flags set or cleared since the last read are silently
 /// lost. A mapping created or resized since then gets the flags of the mapping that it overlaps in the cache, or
-/// otherwise none (see [`assume`]). The target may thus lack a recent mlock(2), MADV_DONTFORK or MADV_WIPEONFORK.
+/// otherwise none (see [`assume`]). The target may thus lack a recent mlock(2) or MADV_DONTFORK.
 pub(super) const SMAPS_MAX_BYTES: u64 = 128 << 20;
 /// The cost of one mapping in smaps, in resident bytes that take as long. Beyond 2,000 mappings, smaps isn't reread
 /// during the pause.
@@ -275,6 +275,11 @@ impl AddressSpace {
         }
         let cost = resident_bytes + self.markers_cost(objects) + self.mappings.len() as u64 * MAPPING_COST_BYTES;
         Ok(if self.details_read.is_none() { 0 } else { cost.max(1) })
+    }
+
+    /// Marks the cached smaps as outdated.
+    pub fn forget_flags(&mut self) {
+        self.details_read = None;
     }
 
     /// The cost in smaps of the markers that track shared objects, in resident bytes that take as long.

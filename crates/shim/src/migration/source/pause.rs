@@ -183,6 +183,10 @@ impl Driver {
         stdio: &StdioImage,
         externals: &Externals,
     ) -> Done {
+        // Random number generators detect a fork by this flag, so it must not be lost.
+        if externals.wipe_on_fork_calls != self.precopy.wipe_on_fork_calls {
+            tree.forget_mapping_flags();
+        }
         let mut sink = self.sink(None);
         let memory = tree.dump_memory(&mut sink);
         if let Some(error) = sink.broken.take() {
