@@ -10,8 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::sockets::SocketDescription;
-use api::{Finding, ShimRequest};
+use api::Finding;
 use ipnet::{IpNet, Ipv4Net};
 use sys::net::netlink::Netlink;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -143,7 +142,7 @@ fn gateway_findings(node: &NetworkContext) -> Vec<Finding> {
 
 /// A TCP port on which the job listens for other hosts.
 async fn listening_port(job: &LocalJob) -> Option<u16> {
-    let sockets: Vec<SocketDescription> = job.request(&ShimRequest::Sockets).await.ok()?;
+    let sockets = job.shim().sockets().await.ok()?;
     let mut listening = sockets.into_iter().filter(|socket| socket.state == "LISTEN").filter_map(|socket| socket.local);
     listening.find(|local| !local.ip().is_loopback()).map(|local| local.port())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::{
     ApiError, ConstraintUpdate, ErrorKind, JobDefinition, JobUpdate, Lifecycle, LifecycleReport, LifecycleRequest,
-    Limits, Recovery, ShimRequest, StopOptions,
+    Limits, Recovery, StopOptions,
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
@@ -397,7 +397,7 @@ async fn set_limits(job: &LocalJob, limits: Limits) -> Result<(), ApiError> {
     if job.ended().is_some() {
         return Ok(());
     }
-    job.request_if_supported::<()>(Feature::Services, &ShimRequest::SetLimits(limits)).await?.ok_or_else(|| {
+    job.shim().set_limits(limits).await?.ok_or_else(|| {
         ApiError::new(ErrorKind::Conflict, "its shim is of an older release, which can't change limits")
             .hint(format!("a migration starts a new shim: migd move {} NODE", job.file.spec.name))
     })

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::exec::{ExecInput, ExecReply, ExecRequest, ShimExecRequest};
-use api::{ApiError, Connection, ErrorKind, Reply, ShimRequest, ShimStatus, User, frame};
+use api::{ApiError, Connection, ErrorKind, Reply, User, frame};
 use cluster_addr::records::IN_FILE;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
@@ -159,7 +159,7 @@ async fn open_here(
     match timeout(START_TIMEOUT, exchange).await {
         Ok(Ok((Some(reply), socket))) => Result::from(reply).map(|reply| (reply, socket)),
         // A shim also closes the connection when it exits.
-        Ok(Ok((None, _))) if job.request::<ShimStatus>(&ShimRequest::Status).await.is_ok() => {
+        Ok(Ok((None, _))) if job.shim().status().await.is_ok() => {
             let message =
                 format!("job {name} on node {} has a shim of an older release, which has no exec or attach", node.name);
             Err(ApiError::new(ErrorKind::Conflict, message)

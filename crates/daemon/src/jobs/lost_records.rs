@@ -1,7 +1,7 @@
 //! Running jobs whose claims are missing, because the store was restored from an older backup or an operator has
 //! declared this node lost.
 
-use api::{ErrorKind, ShimRequest, ShimStatus};
+use api::{ErrorKind, ShimRequest};
 use cluster_addr::cluster::RestoreOutcome;
 use cluster_addr::{JobRecord, Owner};
 use lifecycle::Event;
@@ -24,7 +24,7 @@ pub fn notify_drivers(jobs: &Registry, job_cache: &JobCache) {
 
 /// The claim that a job of this node should have.
 async fn record(job: &LocalJob, epoch: u64) -> Option<JobRecord> {
-    let home = job.request::<ShimStatus>(&ShimRequest::Status).await.ok().and_then(|status| status.home);
+    let home = job.shim().status().await.ok().and_then(|status| status.home);
     Some(JobRecord { home: home.map(|home| home.node), ..job.handle.description().claim(epoch)? })
 }
 
@@ -81,7 +81,7 @@ async fn owner_according_to(members: &Members, peers: &Peers, name: &str, id: &s
     }
     // A job that is being received can't be inspected yet, but has a shim. Every release supports this request.
     match peers
-        .request(peer, request::Ask { id: id.to_owned(), question: serde_json::json!(api::ShimRequest::Sockets) })
+        .request(peer, request::Ask { id: id.to_owned(), question: serde_json::json!(ShimRequest::Sockets) })
         .await
     {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => Ok(None),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::port_forward::{CHUNK_MAX, ForwardRequest};
-use api::{ApiError, Connection, ErrorKind, Reply, ShimRequest, ShimStatus};
+use api::{ApiError, Connection, ErrorKind, Reply};
 use cluster_addr::records::IN_FILE;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -125,7 +125,7 @@ async fn connect_here(node: &Node, id: &str, port: Option<u16>) -> Result<Option
     match timeout(CONNECT_TIMEOUT, exchange).await {
         Ok(Ok((Some(reply), socket))) => Result::from(reply).map(|()| socket),
         // A shim also closes the connection when it exits.
-        Ok(Ok((None, _))) if job.request::<ShimStatus>(&ShimRequest::Status).await.is_ok() => {
+        Ok(Ok((None, _))) if job.shim().status().await.is_ok() => {
             let message =
                 format!("job {name} on node {} has a shim of an older release, which can't forward ports", node.name);
             Err(ApiError::new(ErrorKind::Conflict, message)

@@ -22,7 +22,7 @@ use crate::peer::request;
 pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<JobResponse, ApiError> {
     let found = locate::find(node, selector).await?;
     let response = if found.node == node.name {
-        local(&node.jobs, &found.id)?.request(&query).await?
+        local(&node.jobs, &found.id)?.shim().forward(&query).await?
     } else {
         let owner = node.members.find(&found.node).await?;
         if query != serde_json::json!(ShimRequest::Sockets) && !node.peers.supports(owner.peer, Feature::Ask).await? {
@@ -67,7 +67,7 @@ pub async fn inspect_here(node: &Arc<JobContext>, id: &str) -> Result<JobEntry<J
     let JobEntry { base: view, service, .. } = job.entry().await.ok_or_else(|| locate::not_found(id))?;
     let alive = !matches!(job.status().phase, Phase::Ended(_) | Phase::Unclear);
     let detail = match alive {
-        true => match job.request::<Value>(&ShimRequest::Inspect).await {
+        true => match job.shim().inspect().await {
             Ok(detail) => Some(detail),
             Err(error) => Some(serde_json::json!({ "error": error.to_string() })),
         },

@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use api::{ApiError, ErrorKind, ShimRequest};
+use api::{ApiError, ErrorKind};
 
 use crate::node::Node;
 use crate::node::registry::{LocalJob, Phase};
@@ -59,7 +59,7 @@ pub async fn cut_off(job: &LocalJob, reason: &str) {
         return;
     }
     let id = job.id();
-    match job.request::<()>(&ShimRequest::GiveUpAddresses).await {
+    match job.shim().give_up_addresses().await {
         Ok(()) => tracing::error!(
             job = job.label(),
             reason,

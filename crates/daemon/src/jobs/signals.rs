@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, ShimRequest};
+use api::{ApiError, ErrorKind};
 use lifecycle::{Intent, Request};
 
 use super::resolve;
@@ -117,18 +117,17 @@ async fn deliver(node: &Node, job: &LocalJob, signal: i32) -> Result<(), ApiErro
         }
         Phase::Starting => Err(ApiError::new(ErrorKind::Conflict, format!("job {} is being started", job.label()))),
         Phase::Moving { .. } if signal == nix::libc::SIGKILL => {
-            let kill = ShimRequest::Kill { signal };
-            if let Ok(ended) = tokio::time::timeout(INTERRUPT_TIMEOUT, job.request(&kill)).await {
+            if let Ok(ended) = tokio::time::timeout(INTERRUPT_TIMEOUT, job.shim().kill(signal)).await {
                 return ended;
             }
             // The migration is stuck because the store is unreachable.
             if resolve::resolve_here(node, job, None).await? == node.name {
-                return job.request(&kill).await;
+                return job.shim().kill(signal).await;
             }
             // The caller retries on the job's new node.
             Err(ApiError::new(ErrorKind::Conflict, format!("job {} has just moved", job.label())))
         }
-        Phase::Running | Phase::Moving { .. } => match job.request(&ShimRequest::Kill { signal }).await {
+        Phase::Running | Phase::Moving { .. } => match job.shim().kill(signal).await {
             // The shim may have just exited, and the phase may be about to change.
             Err(error) if error.kind == ErrorKind::Unavailable => {
                 let over = |phase: &Phase| !matches!(phase, Phase::Running | Phase::Moving { .. });

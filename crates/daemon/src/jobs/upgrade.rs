@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeRequest, UpgradeStatus, VersionChange};
+use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeStatus, VersionChange};
 use api::{ApiError, ErrorKind};
 use lifecycle::{Durability, Operation, Request};
 
@@ -67,9 +67,7 @@ pub async fn begin_here(
         return impossible(&reason, format!("return it there first: migd move {name} {}", home.node));
     }
     let root = Box::pin(containers::upgrade::prepare(owner, &job, definition, &mut options)).await?;
-    let begun = job
-        .request_if_supported::<UpgradeStatus>(Feature::Services, &UpgradeRequest::BeginUpgrade(Box::new(options)))
-        .await;
+    let begun = job.shim().begin_upgrade(options).await;
     // Without a response, the shim may have begun all the same.
     if let Some(root) = root.filter(|_| !begun.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable)) {
         let status = begun.clone().ok().flatten();

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ShimRequest;
 use api::stats::{ClusterStats, JobStats, NodeStats};
 use balance::load::PERIOD;
 use tokio::task::JoinSet;
@@ -97,7 +96,7 @@ pub async fn of_node(node: &LoadContext) -> ClusterStats {
 /// The number of a job's TCP connections. `None` while it migrates, if its sockets are on another node, or if its shim
 /// is of an older release.
 pub async fn connections(job: &LocalJob) -> Option<u64> {
-    timeout(COUNT_TIMEOUT, job.request_if_supported(Feature::Balance, &ShimRequest::Connections)).await.ok()?.ok()??
+    timeout(COUNT_TIMEOUT, job.shim().connections()).await.ok()?.ok()??
 }
 
 fn truncated(argv: &[String]) -> Vec<String> {

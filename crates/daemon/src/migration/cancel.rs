@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, DepartureRequest, ErrorKind, ResolvedMove};
+use api::{ApiError, ErrorKind, ResolvedMove};
 use cluster_addr::records::IN_FILE;
 use tokio::time::Instant;
 
@@ -65,9 +65,7 @@ pub async fn cancel_here(node: &Node, id: &str) -> Result<(), ApiError> {
             _ if Instant::now() > deadline => return Err(is_stuck(&job)),
             Phase::Moving { .. } => {
                 // Any other failure means that the shim is exiting, which the phase will show.
-                let is_supported =
-                    job.request_if_supported::<()>(Feature::Limits, &DepartureRequest::CancelDeparture).await
-                        != Ok(None);
+                let is_supported = job.shim().cancel_departure().await != Ok(None);
                 if !is_supported && job.responds().await {
                     let message = format!("the shim of job {} is of an older release, which can't cancel", job.label());
                     return Err(ApiError::new(ErrorKind::Conflict, message).hint("the migration continues"));

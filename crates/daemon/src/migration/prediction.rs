@@ -4,9 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{
-    ApiError, DepartureRequest, DowntimeCause, ErrorKind, MigrationCheck, MigrationLimits, MigrationOptions, Prediction,
-};
+use api::{ApiError, DowntimeCause, ErrorKind, MigrationCheck, MigrationLimits, MigrationOptions, Prediction};
 
 use super::context::MigrationContext;
 use super::limits::transfer_time;
@@ -88,9 +86,7 @@ async fn predict_processes(
         return Err(old(&format!("the daemon of node {}", target.name)));
     }
     let link = node.link_probes().measure(&node.peers, target).await?;
-    job.request_if_supported(Feature::Limits, &DepartureRequest::Predict { link, limits })
-        .await?
-        .ok_or_else(|| old("its shim"))
+    job.shim().predict(link, limits).await?.ok_or_else(|| old("its shim"))
 }
 
 fn add_files(prediction: &mut Prediction, bytes: u64) {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, DepartureRequest, ErrorKind, FilePlan, HeldFile, JobInspection, JobStorage, MigrationCheck,
-    MigrationOptions, NodeAddress, Obstacle, OpenFile, Prevented, ShimRequest, ShimStatus, Survey, Usage,
+    ApiError, ErrorKind, FilePlan, HeldFile, JobInspection, JobStorage, MigrationCheck, MigrationOptions, NodeAddress,
+    Obstacle, Prevented, Survey, Usage,
 };
 use balance::placement::Violation;
 use checkpoint::Mismatch;
@@ -305,7 +305,7 @@ pub fn is_momentary(obstacle: &Obstacle) -> bool {
 /// # Errors
 /// If the shim doesn't respond.
 pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Result<(Survey, Shim), ApiError> {
-    let survey = job.request_if_supported(Feature::Storage, &DepartureRequest::Survey(covering(storage))).await;
+    let survey = job.shim().survey(covering(storage)).await;
     if !matches!(survey, Ok(Some(_))) && job.status().phase != Phase::Running {
         return Err(ApiError::new(
             ErrorKind::Conflict,
@@ -315,12 +315,10 @@ pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Resul
     if let Some(survey) = survey? {
         return Ok((survey, Shim::Current));
     }
-    let status = job.request::<ShimStatus>(&ShimRequest::Status).await;
-    let mut survey = survey_of_inspection(&job.request(&ShimRequest::Inspect).await.unwrap_or_default(), target);
+    let status = job.shim().status().await;
+    let mut survey = survey_of_inspection(&job.shim().inspect().await.unwrap_or_default(), target);
     // A shim of release 0.1.0 lists no files, and can't wait for their last round.
-    if let Some(listed) =
-        job.request_if_supported::<Vec<OpenFile>>(Feature::Checkpoints, &ShimRequest::OpenFiles).await?
-    {
+    if let Some(listed) = job.shim().open_files().await? {
         let shim = status?.shim_pid;
         let held = tokio::task::spawn_blocking(move || legacy_files::held(shim, listed)).await;
         survey.files = held.map_err(ApiError::internal)?.map_err(ApiError::internal)?;

@@ -415,7 +415,7 @@ impl Migration<'_> {
         plan.checks_identity = true;
         *self.job.snapshot() = None;
         attach::blocking(&self.node.storage, move |node| snapshot::sync(&node.volumes, &storage)).await?;
-        let status = self.job.request::<api::ShimStatus>(&ShimRequest::Status).await;
+        let status = self.job.shim().status().await;
         let shim = if status.is_ok_and(|status| Features::of_shim(&status).has(Feature::Storage)) {
             Shim::Current
         } else {

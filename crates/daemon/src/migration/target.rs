@@ -181,7 +181,7 @@ async fn catch_up(
     storage: StorageFile,
 ) -> Result<(), ApiError> {
     if spec.isolation.limits != job.spec().isolation.limits {
-        job.request::<()>(&ShimRequest::SetLimits(spec.isolation.limits)).await?;
+        job.shim().set_limits(spec.isolation.limits).await?;
     }
     let edit = |description: &mut Description| {
         description.definition = definition.map(Arc::new).or(description.definition.take());

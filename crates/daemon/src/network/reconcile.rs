@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use api::ShimRequest;
 use node_net::tunnel::Tunnel;
 
 use super::context::NetworkContext;
@@ -53,7 +52,7 @@ pub fn repair_jobs(jobs: &Registry, announce: bool) {
     for job in jobs.all().into_iter().filter(|job| has_links(&job.status().phase)) {
         task::spawn(async move {
             // A shim of an earlier release doesn't know the request.
-            if let Err(error) = job.request::<()>(&ShimRequest::RepairLinks { announce }).await {
+            if let Err(error) = job.shim().repair_links(announce).await {
                 tracing::debug!(job = job.label(), %error, "can't check the job's routes");
             }
         });

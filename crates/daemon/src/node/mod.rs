@@ -22,6 +22,7 @@ pub mod locate;
 pub mod members;
 pub mod ping;
 pub mod registry;
+pub mod shim_client;
 pub mod shim_link;
 pub mod truncate;
 pub mod view;

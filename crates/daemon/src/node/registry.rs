@@ -3,28 +3,21 @@
 //! A run's phase is an observation of its shim. The job's state belongs to its driver.
 
 use std::collections::{HashMap, HashSet};
-use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, ExitFile, JobDefinition, JobFile, JobSpec, JobStorage, Reply, ShimReport, ShimRequest,
-    StorageSnapshot, TransferReply, frame,
+    ApiError, ExitFile, JobDefinition, JobFile, JobSpec, JobStorage, ShimReport, StorageSnapshot, TransferReply,
 };
 use host::paths::{JobPaths, StatePaths};
 use lifecycle::Operation;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
 use super::handle::{Event, JobHandle};
-use crate::peer::{Feature, Features};
 
 /// How many drivers may use the store at once for work that no client waits for, as after a restore.
 const BACKGROUND_TURNS: usize = 8;
-/// Timeout of an ordinary request to a shim.
-pub const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a request for which the shim scans all processes and file descriptors of its job.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The phase of a run, as seen from this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -199,12 +192,12 @@ impl LocalJob {
 
     /// The node that still has pages of the job, during post-copy.
     pub async fn pages_at(&self) -> Option<String> {
-        self.request::<ShimReport>(&ShimRequest::Status).await.ok()?.pages_at
+        self.shim().report().await.ok()?.pages_at
     }
 
     /// Whether the job's shim responds.
     pub async fn responds(&self) -> bool {
-        self.request::<ShimReport>(&ShimRequest::Status).await.is_ok()
+        self.shim().report().await.is_ok()
     }
 
     /// Records the outcome of the migration that began at this epoch, when the store is unreachable.
@@ -299,68 +292,6 @@ impl LocalJob {
         let found = tokio::time::timeout(limit, receiver.wait_for(|status| until(&status.phase))).await;
         // The sender lives as long as `self`, so only the timeout can fail.
         found.ok()?.ok().map(|status| status.clone())
-    }
-
-    /// Sends a request to the job's shim and reads one response.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unavailable`] if the shim doesn't respond, or the error in its response.
-    pub async fn request<R: serde::de::DeserializeOwned>(
-        &self,
-        request: &impl serde::Serialize,
-    ) -> Result<R, ApiError> {
-        let body = self.exchange(frame::encode(request)).await?;
-        frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
-    }
-
-    /// The features of the job's shim; `None` if it doesn't respond.
-    async fn features(&self) -> Option<Features> {
-        let reported = self.report.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let report = match reported {
-            Some(report) => report,
-            None => self.request(&ShimRequest::Status).await.ok()?,
-        };
-        Some(Features::of_shim(&report.status))
-    }
-
-    /// As [`LocalJob::request`], with a timeout that suits large jobs. Returns `None` if the shim lacks the
-    /// feature.
-    ///
-    /// # Errors
-    /// As [`LocalJob::request`].
-    pub async fn request_if_supported<R: serde::de::DeserializeOwned>(
-        &self,
-        feature: Feature,
-        request: &impl serde::Serialize,
-    ) -> Result<Option<R>, ApiError> {
-        let is_supported = self.features().await.map(|features| features.has(feature));
-        if is_supported == Some(false) {
-            return Ok(None);
-        }
-        let exchange = async {
-            let mut connection = api::Connection::connect(&self.paths.socket()).await?;
-            connection.send(request).await?;
-            connection.receive::<Reply<R>>().await
-        };
-        match tokio::time::timeout(SURVEY_TIMEOUT, exchange).await {
-            Ok(Ok(None)) if is_supported.is_some() => Err(self.unavailable("it closed the connection")),
-            Ok(reply) => reply.map_err(|error| self.unavailable(&error.to_string()))?.map(Result::from).transpose(),
-            Err(_) => Err(self.unavailable(&format!("no response within {} s", SURVEY_TIMEOUT.as_secs()))),
-        }
-    }
-
-    /// Sends an encoded request to the shim, and returns the body of its response.
-    async fn exchange(&self, request: io::Result<Vec<u8>>) -> Result<impl AsRef<[u8]>, ApiError> {
-        let exchange = async { api::Connection::connect(&self.paths.socket()).await?.exchange(&request?).await };
-        match tokio::time::timeout(SHIM_TIMEOUT, exchange).await {
-            Ok(response) => response.map_err(|error| self.unavailable(&error.to_string())),
-            Err(_) => Err(self.unavailable(&format!("no response within {} s", SHIM_TIMEOUT.as_secs()))),
-        }
-    }
-
-    fn unavailable(&self, reason: &str) -> ApiError {
-        ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not respond: {reason}", self.label()))
-            .hint(format!("see {}", self.paths.shim_log().display()))
     }
 }
 

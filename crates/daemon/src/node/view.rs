@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use api::{
     Connection, HealthState, JobEntry, JobState, JobView, ServiceStatus, ShimReport, ShimRequest, ShimState,
-    ShimStatus, StorageHealth,
+    StorageHealth,
 };
 use lifecycle::Intent;
 
 use super::events::Events;
 use super::handle::Status;
-use super::registry::{JobStatus, LocalJob, Phase, SHIM_TIMEOUT};
+use super::registry::{JobStatus, LocalJob, Phase};
+use super::shim_client::SHIM_TIMEOUT;
 
 /// How long a job runs before its shim is asked to send its reports, which keeps them out of starts and migrations.
 const FOLLOW_AFTER: Duration = Duration::from_secs(1);
@@ -26,7 +27,7 @@ impl LocalJob {
     /// `migd move` may have returned.
     pub async fn await_arrival(&self) {
         if self.status().phase == Phase::Receiving
-            && let Ok(status) = self.request::<ShimStatus>(&ShimRequest::Status).await
+            && let Ok(status) = self.shim().status().await
             && status.state == ShimState::Running
         {
             self.wait(SHIM_TIMEOUT, |phase| *phase != Phase::Receiving).await;
@@ -68,7 +69,7 @@ impl LocalJob {
         let has_check = || description.definition.as_ref().is_some_and(|definition| definition.health.is_some());
         let mut report = match state == JobState::Running || state == JobState::Moving && has_check() {
             true => match self.known_report(epoch).filter(|_| state == JobState::Running) {
-                None => self.request::<ShimReport>(&ShimRequest::Status).await.ok(),
+                None => self.shim().report().await.ok(),
                 known => known,
             },
             false => None,

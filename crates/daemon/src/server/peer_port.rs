@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, NodeAddress, Reply};
 use cluster_addr::store::StoreError;
-use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
@@ -321,8 +320,8 @@ fn greet(node: &Node, hello: &Hello) -> Result<Welcome, ApiError> {
 }
 
 /// Forwards a request to the shim of a local job.
-async fn query_shim(jobs: &Registry, id: &str, query: &impl Serialize) -> Result<serde_json::Value, ApiError> {
-    locate::local(jobs, id)?.request(query).await
+async fn query_shim(jobs: &Registry, id: &str, query: &serde_json::Value) -> Result<serde_json::Value, ApiError> {
+    locate::local(jobs, id)?.shim().forward(query).await
 }
 
 /// Handles a request that leaves the connection reusable.

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use api::{ApiError, ShimRequest, ShimStatus};
+use api::ApiError;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use volumes::Status;
 
@@ -26,7 +26,7 @@ impl JobRoot {
     /// # Errors
     /// If its shim doesn't respond.
     pub async fn of(job: &LocalJob) -> Result<Option<JobRoot>, ApiError> {
-        let shim = job.request::<ShimStatus>(&ShimRequest::Status).await?.shim_pid.to_string();
+        let shim = job.shim().status().await?.shim_pid.to_string();
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/pid")).ok();
         let threads = fs::read_dir(format!("/proc/{shim}/task")).into_iter().flatten().flatten();
         let children: String = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();

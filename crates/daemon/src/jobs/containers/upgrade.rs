@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use api::upgrade::{ContainerVersion, UpgradeOptions, UpgradeRequest, UpgradeStage, UpgradeStatus};
+use api::upgrade::{ContainerVersion, UpgradeOptions, UpgradeStage, UpgradeStatus};
 use api::{ApiError, ErrorKind, JobDefinition, RequestedSource, Source};
 use lifecycle::Durability;
 
@@ -12,7 +12,6 @@ use super::definition;
 use crate::jobs::context::JobContext;
 use crate::jobs::driver::shim;
 use crate::node::registry::LocalJob;
-use crate::peer::Feature;
 use crate::storage::attach;
 use crate::storage::containers::own_volumes;
 use crate::storage::mounts::Prepared;
@@ -131,7 +130,7 @@ pub async fn remove_layers(node: &Arc<JobContext>, job: &LocalJob, layers: Vec<S
 /// Waits for the end of the upgrade with this first `status`, and removes the new layer unless the job has it then.
 pub async fn clean_up(node: Arc<JobContext>, job: Arc<LocalJob>, root: NewRoot, mut status: Option<UpgradeStatus>) {
     while let Some(seen) = status.take().filter(|status| status.stage != UpgradeStage::Finished) {
-        match job.request_if_supported(Feature::Services, &UpgradeRequest::FollowUpgrade(Box::new(seen))).await {
+        match job.shim().follow_upgrade(seen).await {
             Ok(next) => status = next,
             // The outcome is unknown. An unused layer goes with the job.
             Err(_) => return,

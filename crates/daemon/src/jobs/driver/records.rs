@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, ShimRequest, ShimStatus};
+use api::{ApiError, ErrorKind};
 use cluster_addr::cluster::JobChange;
 use cluster_addr::records::{encode, encode_over, job_key, lost_key, restart_key};
 use cluster_addr::store::Transaction;
@@ -198,7 +198,7 @@ impl Writer {
         let rival = evict_outdated_rivals(node, &job, |_| true).await.map_err(Failure::Store)?;
         match (&running, rival) {
             (Some(run), _) => {
-                let status = run.request::<ShimStatus>(&ShimRequest::Status).await.ok();
+                let status = run.shim().status().await.ok();
                 job.home = status.and_then(|status| status.home).map(|home| home.node);
             }
             (None, Some(rival)) => {

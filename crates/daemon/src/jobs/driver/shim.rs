@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use api::{ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobStorage, NetworkRules, ShimRequest, ShimStatus};
+use api::{ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobStorage, NetworkRules};
 use cluster_addr::JobRecord;
 use host::paths::JobPaths;
 use lifecycle::{Cause, Signal};
@@ -123,20 +123,20 @@ pub async fn start(
 /// If the shim doesn't respond.
 pub(super) async fn signal(jobs: &Registry, id: &str, signal: Signal) -> Result<(), ApiError> {
     let job = locate::local(jobs, id)?;
-    let (request, may_leave_orphans) = match signal {
-        Signal::Stop(signal) => (ShimRequest::Kill { signal }, has_main_process(&job).await),
+    let (signal, may_leave_orphans) = match signal {
+        Signal::Stop(signal) => (signal, has_main_process(&job).await),
         Signal::Kill => {
             tracing::warn!("the job has not exited in time, and is killed");
-            (ShimRequest::Kill { signal: nix::libc::SIGKILL }, false)
+            (nix::libc::SIGKILL, false)
         }
     };
     // Any other error means that no process is left.
-    job.request::<()>(&request).await.or_else(|it| if it.kind == ErrorKind::Unavailable { Err(it) } else { Ok(()) })?;
+    job.shim().kill(signal).await.or_else(|it| if it.kind == ErrorKind::Unavailable { Err(it) } else { Ok(()) })?;
     if may_leave_orphans {
         task::spawn(async move {
             while job.wait(ORPHAN_POLL_INTERVAL, |phase| *phase != Phase::Running).await.is_none() {
                 if !has_main_process(&job).await && job.ended().is_none() {
-                    return drop(job.request::<()>(&request).await);
+                    return drop(job.shim().kill(signal).await);
                 }
             }
         });
@@ -146,7 +146,7 @@ pub(super) async fn signal(jobs: &Registry, id: &str, signal: Signal) -> Result<
 
 /// Whether the job's main process runs, or its shim doesn't tell. Signals go to its orphans otherwise.
 async fn has_main_process(job: &LocalJob) -> bool {
-    !job.request::<ShimStatus>(&ShimRequest::Status).await.is_ok_and(|status| status.pid.is_none())
+    !job.shim().status().await.is_ok_and(|status| status.pid.is_none())
 }
 
 /// Writes the files that matter only to this run, and binds the shim's socket.

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use super::records;
 use crate::network::context::NetworkContext;
 use crate::node::members::Member;
+use crate::node::shim_client::SHIM_TIMEOUT;
 use crate::node::{Node, locate};
 use crate::obstacles::too_old;
 use crate::peer::Feature;
@@ -80,7 +81,8 @@ pub async fn add_details(node: &Node, job: &str, detail: &mut Value) {
 /// Asks the shim that has the job's sockets. `None` if it doesn't respond, or is of an earlier release.
 async fn network_of(node: &Node, job: &JobRecord) -> Option<JobNetwork> {
     if job.address_node() == node.name {
-        return locate::local(&node.jobs, job.id.as_str()).ok()?.request(&ShimRequest::Network).await.ok();
+        let job = locate::local(&node.jobs, job.id.as_str()).ok()?;
+        return tokio::time::timeout(SHIM_TIMEOUT, job.shim().network()).await.ok()?.ok()?;
     }
     let peer = node.members.get(job.address_node())?.peer;
     let request = request::Ask { id: job.id.to_string(), question: serde_json::json!(ShimRequest::Network) };

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::{ApiError, Finding, JobNetwork, NetworkRules, ShimRequest};
+use api::{ApiError, Finding, NetworkRules};
 use cluster_addr::JobId;
 
 use self::records::node_port;
@@ -30,7 +30,6 @@ use super::reconcile;
 use crate::node::Node;
 use crate::node::members::HEARTBEAT_INTERVAL;
 use crate::node::registry::Phase;
-use crate::peer::Feature;
 use crate::peer::protocol::GatewayHealth;
 
 /// Interval between readings of the store.
@@ -125,7 +124,7 @@ async fn learn_rules(node: &Node, rules: &mut HashMap<String, NetworkRules>) -> 
     for job in node.jobs.all() {
         if job.status().phase == Phase::Running
             && !rules.contains_key(job.id())
-            && let Ok(network) = job.request_if_supported::<JobNetwork>(Feature::Network, &ShimRequest::Network).await
+            && let Ok(network) = job.shim().network().await
         {
             let found = network.unwrap_or_default().rules;
             has_ports |= !found.publish.is_empty();

@@ -1,0 +1,157 @@
+//! The requests to a job's shim that have a single response, each with its type.
+//!
+//! All fail with [`ErrorKind::Unavailable`] if the shim doesn't respond, or with the error in its response.
+
+use std::io;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use api::sockets::SocketDescription;
+use api::upgrade::{UpgradeOptions, UpgradeRequest, UpgradeStatus};
+use api::{
+    ApiError, DepartureRequest, ErrorKind, FilePlan, JobNetwork, Limits, LinkQuality, MigrationLimits, OpenFile,
+    Prediction, Reply, ShimReport, ShimRequest, ShimStatus, Survey, frame,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::registry::LocalJob;
+use crate::peer::{Feature, Features};
+
+/// Timeout of an ordinary request.
+pub const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a request for which the shim may scan all processes and file descriptors of its job.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
+
+type Response<T> = Result<T, ApiError>;
+/// `None` if the shim is of a release that lacks the request.
+type IfSupported<T> = Response<Option<T>>;
+
+/// Sends requests to one shim. [`ShimRequest`], [`DepartureRequest`] and [`UpgradeRequest`] describe them.
+#[derive(Clone, Copy)]
+pub struct ShimClient<'a>(&'a LocalJob);
+
+impl LocalJob {
+    /// The client of the job's shim.
+    pub fn shim(&self) -> ShimClient<'_> {
+        ShimClient(self)
+    }
+}
+
+impl ShimClient<'_> {
+    pub async fn report(self) -> Response<ShimReport> {
+        self.request(&ShimRequest::Status).await
+    }
+
+    pub async fn status(self) -> Response<ShimStatus> {
+        Ok(self.report().await?.status)
+    }
+
+    pub async fn inspect(self) -> Response<Value> {
+        self.request(&ShimRequest::Inspect).await
+    }
+
+    pub async fn sockets(self) -> Response<Vec<SocketDescription>> {
+        self.request(&ShimRequest::Sockets).await
+    }
+
+    pub async fn kill(self, signal: i32) -> Response<()> {
+        self.request(&ShimRequest::Kill { signal }).await
+    }
+
+    pub async fn repair_links(self, announce: bool) -> Response<()> {
+        self.request(&ShimRequest::RepairLinks { announce }).await
+    }
+
+    pub async fn give_up_addresses(self) -> Response<()> {
+        self.request(&ShimRequest::GiveUpAddresses).await
+    }
+
+    pub async fn set_limits(self, limits: Limits) -> IfSupported<()> {
+        self.request_if(Feature::Services, &ShimRequest::SetLimits(limits)).await
+    }
+
+    pub async fn connections(self) -> IfSupported<Option<u64>> {
+        self.request_if(Feature::Balance, &ShimRequest::Connections).await
+    }
+
+    pub async fn network(self) -> IfSupported<JobNetwork> {
+        self.request_if(Feature::Network, &ShimRequest::Network).await
+    }
+
+    pub async fn open_files(self) -> IfSupported<Vec<OpenFile>> {
+        self.request_if(Feature::Checkpoints, &ShimRequest::OpenFiles).await
+    }
+
+    pub async fn survey(self, plan: FilePlan) -> IfSupported<Survey> {
+        self.request_if(Feature::Storage, &DepartureRequest::Survey(plan)).await
+    }
+
+    pub async fn predict(self, link: LinkQuality, limits: MigrationLimits) -> IfSupported<Prediction> {
+        self.request_if(Feature::Limits, &DepartureRequest::Predict { link, limits }).await
+    }
+
+    pub async fn cancel_departure(self) -> IfSupported<()> {
+        self.request_if(Feature::Limits, &DepartureRequest::CancelDeparture).await
+    }
+
+    pub async fn begin_upgrade(self, options: UpgradeOptions) -> IfSupported<UpgradeStatus> {
+        self.request_if(Feature::Services, &UpgradeRequest::BeginUpgrade(Box::new(options))).await
+    }
+
+    pub async fn follow_upgrade(self, seen: UpgradeStatus) -> IfSupported<UpgradeStatus> {
+        self.request_if(Feature::Services, &UpgradeRequest::FollowUpgrade(Box::new(seen))).await
+    }
+
+    /// Passes on a client's query without parsing it.
+    pub async fn forward(self, query: &Value) -> Response<Value> {
+        self.request(query).await
+    }
+
+    /// `None` if the shim doesn't respond.
+    pub async fn features(self) -> Option<Features> {
+        let reported = self.0.report.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let report = match reported {
+            Some(report) => report,
+            None => self.report().await.ok()?,
+        };
+        Some(Features::of_shim(&report.status))
+    }
+
+    async fn request<R: DeserializeOwned>(self, request: &impl Serialize) -> Response<R> {
+        let body = self.exchange(frame::encode(request)).await?;
+        frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
+    }
+
+    async fn request_if<R: DeserializeOwned>(self, feature: Feature, request: &impl Serialize) -> IfSupported<R> {
+        let is_supported = self.features().await.map(|features| features.has(feature));
+        if is_supported == Some(false) {
+            return Ok(None);
+        }
+        let exchange = async {
+            let mut connection = api::Connection::connect(&self.0.paths.socket()).await?;
+            connection.send(request).await?;
+            connection.receive::<Reply<R>>().await
+        };
+        match tokio::time::timeout(SURVEY_TIMEOUT, exchange).await {
+            Ok(Ok(None)) if is_supported.is_some() => Err(self.unavailable("it closed the connection")),
+            Ok(reply) => reply.map_err(|error| self.unavailable(&error.to_string()))?.map(Result::from).transpose(),
+            Err(_) => Err(self.unavailable(&format!("no response within {} s", SURVEY_TIMEOUT.as_secs()))),
+        }
+    }
+
+    /// Sends an encoded request, and returns the body of its response.
+    async fn exchange(self, request: io::Result<Vec<u8>>) -> Response<impl AsRef<[u8]>> {
+        let exchange = async { api::Connection::connect(&self.0.paths.socket()).await?.exchange(&request?).await };
+        match tokio::time::timeout(SHIM_TIMEOUT, exchange).await {
+            Ok(response) => response.map_err(|error| self.unavailable(&error.to_string())),
+            Err(_) => Err(self.unavailable(&format!("no response within {} s", SHIM_TIMEOUT.as_secs()))),
+        }
+    }
+
+    fn unavailable(self, reason: &str) -> ApiError {
+        ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not respond: {reason}", self.0.label()))
+            .hint(format!("see {}", self.0.paths.shim_log().display()))
+    }
+}
