@@ -67,6 +67,7 @@ pub use obstacles::move_obstacle::MoveObstacle;
 pub use preflight::machine::Machine;
 pub use preflight::mismatch::Mismatch;
 pub use preflight::offer::Offer;
+pub use process::state::security_labels::distinct_label;
 pub use sandbox::auxiliary::Auxiliary;
 pub use sandbox::mount::{COVER_DIRECTORY, Mount};
 pub use sandbox::name_server::NameServer;

@@ -83,7 +83,8 @@ fn inode(path: &Path) -> Option<Inode> {
     fs::metadata(path).ok().filter(fs::Metadata::is_file).map(|file| (file.dev(), file.ino()))
 }
 
-fn descendants(ancestor: u32) -> io::Result<Vec<i32>> {
+/// The processes below `ancestor`.
+pub fn descendants(ancestor: u32) -> io::Result<Vec<i32>> {
     let mut children: HashMap<i64, Vec<i32>> = HashMap::new();
     for entry in fs::read_dir("/proc")? {
         let Some(process) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };

@@ -312,11 +312,14 @@ pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Resul
             format!("job {} is starting, is migrating or has exited", job.label()),
         ));
     }
-    if let Some(survey) = survey? {
+    let confinement = dropped_label(job).await?;
+    if let Some(mut survey) = survey? {
+        survey.obstacles.extend(confinement);
         return Ok((survey, Shim::Current));
     }
     let status = job.shim().status().await;
     let mut survey = survey_of_inspection(&job.shim().inspect().await.unwrap_or_default(), target);
+    survey.obstacles.extend(confinement);
     // A shim of release 0.1.0 lists no files, and can't wait for their last round.
     if let Some(listed) = job.shim().open_files().await? {
         let shim = status?.shim_pid;
@@ -324,6 +327,26 @@ pub async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Resul
         survey.files = held.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
     }
     Ok((survey, Shim::Earlier))
+}
+
+/// The obstacle of a confined job whose shim is of a release that ignores security labels.
+async fn dropped_label(job: &LocalJob) -> Result<Option<Obstacle>, ApiError> {
+    if job.shim().features().await.is_none_or(|features| features.has(Feature::FileIdentity)) {
+        return Ok(None);
+    }
+    let shim = job.shim().status().await?.shim_pid;
+    let find = move || {
+        let proc = sys::proc::Proc::own();
+        let label = |process: i32| checkpoint::distinct_label(&proc, process.unsigned_abs(), shim).transpose();
+        legacy_files::descendants(shim)?.into_iter().find_map(label).transpose()
+    };
+    let label = tokio::task::spawn_blocking(find).await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
+    let name = &job.file.spec.name;
+    Ok(label.map(|label| {
+        let cause = format!("the job's shim is of an older release, which would drop its security label {label}");
+        Obstacle::new("old_shim", cause)
+            .remedy(format!("restart it with a new shim: migd stop {name} && migd start {name}"))
+    }))
 }
 
 /// A plan that covers only the job's mounts.

@@ -32,7 +32,7 @@ pub enum Feature {
     Images = 13,
     /// Records of jobs that don't run, and checked deletions of volumes.
     Manifests = 14,
-    /// Birth times and device numbers in transfers, and `migd volume convert`.
+    /// Birth times and device numbers in transfers, security labels, preallocated volumes and `migd volume convert`.
     FileIdentity = 15,
 }
 
