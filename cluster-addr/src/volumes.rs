@@ -26,6 +26,9 @@ pub struct VolumeRecord {
     pub job: Option<JobId>,
     /// When it was created, in milliseconds since 1970.
     pub created_ms: u64,
+    /// Whether each copy of a managed volume takes its whole size on the disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preallocated: bool,
 }
 
 /// The kind of a volume.
@@ -61,7 +64,7 @@ pub struct StoredVolume {
 impl VolumeRecord {
     /// A volume on `node` that no job has used yet.
     pub fn new(id: String, kind: VolumeKind, node: String, created_ms: u64) -> VolumeRecord {
-        VolumeRecord { id, kind, node, shared_with: Vec::new(), job: None, created_ms }
+        VolumeRecord { id, kind, node, shared_with: Vec::new(), job: None, created_ms, preallocated: false }
     }
 
     /// Its name or path.

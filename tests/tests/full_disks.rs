@@ -8,6 +8,7 @@ use std::process::Command;
 
 use tests::Fixture;
 use tests::fixture::text;
+use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
 
 /// The file that fills a node's disk.
@@ -167,6 +168,35 @@ fn a_restart_repairs_a_volume_that_failed_while_the_daemon_was_down() {
     free(&fixture, "A", u64::MAX);
     migd(&fixture, "restart db");
     assert_eq!(in_volume(&fixture, "echo new >> file; sync -f .; cat file").as_deref(), Ok("kept\nnew\n"));
+}
+
+#[test]
+fn a_preallocated_volume_is_independent_of_its_disk_and_its_daemon() {
+    let mut fixture = Fixture::new();
+    assert_says(&expect(&fixture, "B", &["volume", "create", "data", "--size", "64G", "--preallocate"], 1), &["space"]);
+    expect(&fixture, "B", &["volume", "create", "data", "--size", "64M", "--preallocate"], 0);
+    expect(&fixture, "B", &["run", "-d", "--name", "db", "-v", "data:/mnt", "--", "sleep", "infinity"], 0);
+    fill(&fixture, "A");
+    free(&fixture, "A", 40 << 20);
+    assert_says(&expect(&fixture, "B", &["move", "db", "A", "--dry-run"], 3), &["free"]);
+    free(&fixture, "A", u64::MAX);
+    migd(&fixture, "move db A");
+    fill(&fixture, "A");
+    await_output(&fixture, "ps", "disk full");
+    in_volume(&fixture, "yes | head -c 40M > file; sync -f .; rm file; sync -f .").expect("the volume has room");
+
+    let jobs: Vec<api::JobView> = serde_json::from_str(&migd(&fixture, "ps --json")).expect("a listing");
+    let path = format!("/proc/{}/root/mnt/file", jobs[0].pid.expect("it runs"));
+    fixture.lab.kill_daemon("A").expect("it was running");
+    fill(&fixture, "A");
+    let mut file = File::create(path).expect("the volume has room");
+    let error = std::io::copy(&mut std::io::repeat(b'y'), &mut file).expect_err("the volume fills up");
+    assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
+    let written = file.sync_all().and_then(|()| file.metadata()).expect("all writes reach the disk").len();
+    assert!(written > 40 << 20, "{written}");
+    restart_daemon(&mut fixture);
+    let read = in_volume(&fixture, "dd if=file iflag=direct bs=1M | tr -dc y | wc -c");
+    assert_eq!(read, Ok(format!("{written}\n")));
 }
 
 #[test]

@@ -627,6 +627,7 @@ async fn updates_preserve_unknown_fields() {
         shared_with: vec![],
         job: None,
         created_ms: 1,
+        preallocated: false,
     };
     store.transact(&Transaction::default().put(volume.key(), crate::records::encode(&volume))).await.expect("written");
     let keys = [job_key(&record.id), node_key("a"), CLUSTER_KEY.to_owned(), volume.key()];

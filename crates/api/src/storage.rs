@@ -269,6 +269,8 @@ pub enum VolumeRequest {
     DryRun(Box<VolumeRequest>),
     /// Lets a removal delete a job's volume or a last copy, or a prune empty directories that migd didn't create.
     Force(Box<VolumeRequest>),
+    /// Makes a new volume take its whole size on the disk.
+    Preallocate(Box<VolumeRequest>),
 }
 
 /// Volumes with their copies.
@@ -293,6 +295,9 @@ pub struct VolumeView {
     pub managed: bool,
     /// The size of a managed volume's file system.
     pub size_bytes: Option<u64>,
+    /// Whether each copy takes that size on its disk.
+    #[serde(default)]
+    pub preallocated: bool,
     /// The node with the current copy.
     pub node: String,
     /// Other nodes that see that copy through shared storage.

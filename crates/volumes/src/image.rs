@@ -1,4 +1,4 @@
-//! The file system of a managed volume: a sparse ext4 image on a loop device.
+//! The file system of a managed volume: an ext4 image on a loop device, which is sparse unless it is preallocated.
 //!
 //! Every node formats its image with the same parameters. The same hash seed gives the same directory order and
 //! offsets, and ext4's `inode_goal` lets a transfer choose each inode number. The loop device keeps its number if that
@@ -18,11 +18,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{FallocateFlags, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use sys::fs::loop_device::{self, LoopDevice};
 
 use crate::backing::Backing;
+use crate::disk::DiskUsage;
 use crate::tree::DirHandle;
 
 const BLOCK_BYTES: u32 = 4096;
@@ -31,6 +32,7 @@ const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,64bi
     dir_nlink,extra_isize,metadata_csum";
 /// `discard` returns freed blocks to the node's disk. A sparse file's inode tables need no zeroing.
 const MOUNT_OPTIONS: &[u8] = b"discard,noinit_itable";
+const PREALLOCATED_OPTIONS: &[u8] = b"nodiscard,noinit_itable";
 /// How far from the end of the inode table temporary files are created during a transfer.
 const SPARE_INODES: u64 = 1024;
 /// How long another mount of an image may last, such as that of a listing or of a job that has just left.
@@ -51,12 +53,15 @@ pub struct ImageSpec {
     pub size_bytes: u64,
     /// The preferred loop device number.
     pub device: u32,
+    /// Whether the image takes its whole size on the disk, and never returns any.
+    #[serde(default)]
+    pub preallocated: bool,
 }
 
 impl ImageSpec {
-    /// Creates a specification from its fields.
+    /// Specifies a sparse image.
     pub fn new(id: String, size_bytes: u64, device: u32) -> ImageSpec {
-        ImageSpec { id, size_bytes, device }
+        ImageSpec { id, size_bytes, device, preallocated: false }
     }
 }
 
@@ -66,6 +71,7 @@ pub struct Image {
     device: LoopDevice,
     /// Keeps the detached mount alive.
     mount: OwnedFd,
+    is_preallocated: bool,
 }
 
 impl Image {
@@ -97,9 +103,9 @@ impl Image {
                 .map_err(|error| io::Error::other(format!("can't attach a loop device: {error}")))?,
         };
         used.extend(device.path().ends_with(format!("loop{}", spec.device)).then_some(spec.device));
-        let mount = mount(device.path())?;
+        let mount = mount(device.path(), spec.preallocated)?;
         MOUNT_COUNT.fetch_add(1, Ordering::Release);
-        Ok(Image { device, mount })
+        Ok(Image { device, mount, is_preallocated: spec.preallocated })
     }
 
     /// Removes the preferred loop devices that this process has used and that are idle now. Otherwise the kernel gives
@@ -138,7 +144,7 @@ impl Image {
         };
         let deadline = Instant::now() + UNMOUNT_TIMEOUT;
         self.mount = loop {
-            match mount(self.device.path()) {
+            match mount(self.device.path(), self.is_preallocated) {
                 // A child of another thread has the exclusive descriptor until it executes its program.
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(2));
@@ -203,9 +209,16 @@ pub(crate) fn mount_count() -> u64 {
     MOUNT_COUNT.load(Ordering::Acquire)
 }
 
-/// Makes a detached mount of an image's loop device.
-pub(crate) fn mount(device: &Path) -> io::Result<OwnedFd> {
-    sys::namespaces::mounts::make("ext4", device.as_os_str().as_bytes(), MOUNT_OPTIONS)
+/// Makes a detached mount of an image's loop device. Later mounts, such as a job's, share its options.
+pub(crate) fn mount(device: &Path, is_preallocated: bool) -> io::Result<OwnedFd> {
+    let options = if is_preallocated { PREALLOCATED_OPTIONS } else { MOUNT_OPTIONS };
+    let mount = sys::namespaces::mounts::make("ext4", device.as_os_str().as_bytes(), options)?;
+    if is_preallocated {
+        // A loop device zeroes blocks by punching a hole.
+        let sysfs = Path::new("/sys/fs/ext4").join(device.file_name().unwrap_or_default());
+        fs::write(sysfs.join("extent_max_zeroout_kb"), "0")?;
+    }
+    Ok(mount)
 }
 
 fn format(path: &Path, spec: &ImageSpec) -> io::Result<()> {
@@ -230,6 +243,23 @@ fn format(path: &Path, spec: &ImageSpec) -> io::Result<()> {
     if !output.status.success() {
         return Err(io::Error::other(format!("mkfs.ext4: {}", String::from_utf8_lossy(&output.stderr).trim())));
     }
+    if spec.preallocated {
+        preallocate(&file, path, spec.size_bytes)?;
+    }
     Backing::read(&file)?.update(&file, &file, 0)?;
     file.sync_all()
+}
+
+fn preallocate(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
+    /// The file systems that need no space to overwrite data: ext4, XFS and tmpfs (linux/magic.h).
+    const IN_PLACE: [i64; 3] = [0xef53, 0x5846_5342, 0x0102_1994];
+    if !IN_PLACE.contains(&rustix::fs::fstatfs(file)?.f_type) {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, "a preallocated volume needs a disk with ext4 or XFS"));
+    }
+    // A failing fallocate(2) would first fill the disk for all other programs.
+    let disk = DiskUsage::of(path)?;
+    if disk.lacks(bytes.saturating_add(disk.margin_bytes())) {
+        return Err(rustix::io::Errno::NOSPC.into());
+    }
+    Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes)?)
 }

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | [`Storage`], [`Root`] | a node's directories, ext4 images and scratch directories, with a lock per volume |
 //! | [`Image`], `birth_times` | the file system of a managed volume, which keeps file identity and directory order |
-//! | [`SpaceGuard`], `backing` | limits managed volumes to their disk's free space, and allocates the blocks that they use |
+//! | [`SpaceGuard`], [`DiskUsage`], `backing` | limits managed volumes to their disk's free space, and allocates the blocks that they use |
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
 //! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
@@ -25,6 +25,7 @@ mod birth_times;
 #[doc(hidden)]
 mod compat;
 mod content;
+mod disk;
 mod error;
 mod image;
 mod leases;
@@ -48,6 +49,7 @@ mod v1;
 
 pub use baseline::Baseline;
 pub use content::Digest;
+pub use disk::DiskUsage;
 pub use error::{Side, StorageError};
 pub use image::{Image, ImageSpec};
 pub use leases::has_write_lease;
@@ -56,7 +58,7 @@ pub use mark::{CopyState, Mark};
 pub use mount_table::remote_mounts;
 pub use root::Root;
 pub use scan::{Item, Selection};
-pub use space::{DiskUsage, SpaceGuard, VolumeState};
+pub use space::{SpaceGuard, VolumeState};
 pub use status::{FileKind, Status, Time};
 pub use storage::{Location, Lock, Storage};
 pub use users::User;

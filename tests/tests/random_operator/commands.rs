@@ -42,7 +42,12 @@ const COMMANDS: &[(usize, Command)] = &[
     (1, Concurrent(|it| it.migd("move --cancel JOB", &[]))),
     (1, Concurrent(|it| it.migd("volume prune", &[]))),
     (1, Concurrent(|it| it.migd("image prune", &[]))),
-    (1, Concurrent(|it| it.migd("volume create v-NUMBER --size 16m", &[]).and(it.migd("volume rm v-NUMBER", &[])))),
+    (
+        1,
+        Concurrent(|it| {
+            it.migd("volume create v-NUMBER --size 16m --preallocate", &[]).and(it.migd("volume rm v-NUMBER", &[]))
+        }),
+    ),
     (1, Concurrent(|it| it.migd("addr reserve a-NUMBER", &[]).and(it.migd("addr release a-NUMBER", &[])))),
     (1, Concurrent(|it| it.cluster.back_up())),
     (2, Alone(replace)),

@@ -21,6 +21,7 @@ const PREFIX_MIN: usize = 4;
 struct Flags {
     dry_run: bool,
     force: bool,
+    preallocate: bool,
 }
 
 /// Responds to a request about volumes.
@@ -33,12 +34,14 @@ pub async fn handle(node: &Arc<StorageContext>, mut request: VolumeRequest) -> R
         match request {
             VolumeRequest::DryRun(inner) => (flags.dry_run, request) = (true, *inner),
             VolumeRequest::Force(inner) => (flags.force, request) = (true, *inner),
+            VolumeRequest::Preallocate(inner) => (flags.preallocate, request) = (true, *inner),
             VolumeRequest::List { volume } => {
                 break select(&node.store, volume.as_deref()).await?.into_iter().map(|it| it.record).collect();
             }
             VolumeRequest::Create { name, size_bytes } if !flags.dry_run => {
                 registration::require_complete(node).await?;
-                break vec![attach::create(node, &name, size_bytes, None).await?];
+                let size = attach::Size { bytes: size_bytes, is_preallocated: flags.preallocate };
+                break vec![attach::create(node, &name, size, None).await?];
             }
             VolumeRequest::Prune { volume, diverged } => {
                 let deletion = if diverged { Deletion::Diverged } else { Deletion::Stale };
@@ -216,7 +219,7 @@ fn view(record: &VolumeRecord, users: &[&User], copies: Vec<CopyView>) -> Volume
     view.job = users.iter().find(|user| !user.job.ended).map(|user| user.job.name.clone());
     view.jobs = users.iter().map(|user| user.job.name.clone()).collect();
     if let VolumeKind::Managed { size_bytes, .. } = record.kind {
-        (view.managed, view.size_bytes) = (true, Some(size_bytes));
+        (view.managed, view.size_bytes, view.preallocated) = (true, Some(size_bytes), record.preallocated);
     }
     view
 }

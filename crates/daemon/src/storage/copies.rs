@@ -16,7 +16,9 @@ type Result<T> = std::result::Result<T, StorageError>;
 pub fn location(volume: &VolumeRecord) -> Location {
     match &volume.kind {
         VolumeKind::Managed { size_bytes, device, .. } => {
-            Location::Image(ImageSpec::new(volume.id.clone(), *size_bytes, *device))
+            let mut spec = ImageSpec::new(volume.id.clone(), *size_bytes, *device);
+            spec.preallocated = volume.preallocated;
+            Location::Image(spec)
         }
         _ => Location::directory(Path::new(volume.name())),
     }

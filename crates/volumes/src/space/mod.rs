@@ -9,10 +9,9 @@
 //! 3. If the disk fills up all the same, the debt is written to space that was held for it (`ballast`).
 //!
 //! This is polling, so writeback that comes between the filling of the disk and the third step fails. Only allocating
-//! a volume's whole size would rule that out.
+//! a volume's whole size rules that out, so a preallocated volume needs none of the measures.
 
 mod ballast;
-mod disk;
 mod mounted;
 
 use std::collections::HashMap;
@@ -22,10 +21,10 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use ballast::Ballast;
-pub use disk::DiskUsage;
 use mounted::Mounted;
 pub use mounted::VolumeState;
 
+use crate::disk::DiskUsage;
 use crate::image;
 
 /// With more room than this, the volumes are examined only once in [`RELAXED_PERIOD`].

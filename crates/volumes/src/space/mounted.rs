@@ -52,6 +52,7 @@ pub(super) struct Mounted {
     /// The mount's directory in sysfs. It stays empty after the unmount, even if the device is reused.
     sysfs: File,
     backing: Backing,
+    is_preallocated: bool,
     usage: Usage,
     /// The usage at which the image was last backed completely.
     backed_at: Option<Usage>,
@@ -94,6 +95,7 @@ impl Mounted {
             device: source.metadata()?.rdev(),
             sysfs,
             backing,
+            is_preallocated: inode.blocks() * 512 >= inode.len() && has_option(name, &["nodiscard"])?,
             usage: Usage::default(),
             backed_at: None,
             free_before: 0,
@@ -118,7 +120,7 @@ impl Mounted {
 
     /// The disk space that completed writes will need.
     pub fn debt_bytes(&self) -> u64 {
-        self.usage.delayed_blocks * BLOCK_BYTES
+        if self.is_preallocated { 0 } else { self.usage.delayed_blocks * BLOCK_BYTES }
     }
 
     /// How much the volume has grown between the last two measurements.
@@ -128,14 +130,15 @@ impl Mounted {
 
     /// Whether writeback needs no disk space, and would free none.
     pub fn is_settled(&self) -> bool {
-        self.usage.delayed_blocks == 0
-            && self.backed_at == Some(self.usage)
-            && self.usage.free.blocks <= self.free_before
+        self.is_preallocated
+            || self.usage.delayed_blocks == 0
+                && self.backed_at == Some(self.usage)
+                && self.usage.free.blocks <= self.free_before
     }
 
     /// Allocates disk space for the blocks that the file system has taken into use: see [`Backing::update`].
     pub fn back(&mut self, keep_bytes: u64) -> io::Result<()> {
-        if self.backed_at != Some(self.usage) {
+        if !self.is_preallocated && self.backed_at != Some(self.usage) {
             let (source, image) = (self.open_device()?, File::options().write(true).open(&self.image)?);
             self.backing.update(&source, &image, keep_bytes)?;
             self.backed_at = Some(self.usage);
@@ -145,6 +148,9 @@ impl Mounted {
 
     /// Makes writes fail with `ENOSPC` once they have taken `room_bytes` since the last measurement.
     pub fn limit(&mut self, room_bytes: u64) -> io::Result<()> {
+        if self.is_preallocated {
+            return Ok(());
+        }
         let room = room_bytes / BLOCK_BYTES;
         self.grace = self.grace.filter(|(_, since)| room < GRACE.0 && since.elapsed() < GRACE.1);
         let most = self.grace.map_or(u64::MAX, |(most, _)| most);
@@ -159,7 +165,7 @@ impl Mounted {
     /// Writes all dirty data to the image, and discards the blocks of deleted files.
     pub fn flush(&mut self) -> io::Result<()> {
         let source = self.open_device()?;
-        let mount = image::mount(&Path::new("/dev").join(&self.name))?;
+        let mount = image::mount(&Path::new("/dev").join(&self.name), self.is_preallocated)?;
         let root = File::open(proc_path(&mount))?;
         rustix::fs::syncfs(&root)?;
         // ext4 drops its own discards while a writer is out of space. Not every disk supports them.
@@ -172,9 +178,8 @@ impl Mounted {
     }
 
     pub fn state(&self) -> io::Result<VolumeState> {
-        let options = fs::read_to_string(Path::new("/proc/fs/ext4").join(&self.name).join("options"))?;
         let Free { blocks, inodes, .. } = self.usage.free;
-        Ok(if options.lines().any(|option| ["ro", "emergency_ro", "shutdown"].contains(&option)) {
+        Ok(if has_option(&self.name, &["ro", "emergency_ro", "shutdown"])? {
             VolumeState::Failed
         } else if blocks < self.reserved + FULL_BLOCKS || inodes == 0 {
             VolumeState::Full
@@ -206,6 +211,12 @@ impl Mounted {
         let device = File::open(Path::new("/dev").join(&self.name))?;
         read_number(&self.sysfs, "reserved_clusters").map(|_| device)
     }
+}
+
+/// Whether the file system on the device `name` has one of these options.
+fn has_option(name: &Path, any: &[&str]) -> io::Result<bool> {
+    let options = fs::read_to_string(Path::new("/proc/fs/ext4").join(name).join("options"))?;
+    Ok(options.lines().any(|option| any.contains(&option)))
 }
 
 fn attribute(sysfs: &File, name: &str) -> PathBuf {

@@ -14,6 +14,7 @@ use crate::lookup::Space;
 use crate::root::Root;
 use crate::scan::Item;
 use crate::status::FileKind;
+use crate::storage::Location;
 use crate::tree::is_within;
 use crate::users::User;
 
@@ -110,18 +111,32 @@ struct Need {
 
 impl Needs {
     /// Adds a tree's requirements, minus what the target's existing copy occupies.
-    pub fn add(&mut self, root: &Root, ours: &[Item], theirs: &Examined) {
+    pub fn add(&mut self, root: &Root, to: &Location, ours: &[Item], theirs: &Examined) {
+        if let (Location::Image(image), Some((point, space))) = (to, theirs.spaces.first())
+            && image.preallocated
+        {
+            self.on(root, point, space).bytes += if theirs.items.is_empty() { i128::from(image.size_bytes) } else { 0 };
+            return;
+        }
         for (items, sign) in [(ours, 1), (&theirs.items[..], -1)] {
             for Item { path, status } in items {
                 let Some((point, space)) = theirs.spaces.get(file_system(&theirs.spaces, path)) else { continue };
-                let need = self.0.entry(space.device);
-                let need = need.or_insert_with(|| Need { path: root.shown(point), space: *space, bytes: 0, inodes: 0 });
+                let need = self.on(root, point, space);
                 let names = if status.kind == FileKind::Directory { 1 } else { status.links.max(1) };
                 need.bytes += sign * i128::from(status.allocated / u64::from(names));
                 // An image uses one inode of the node, regardless of its contents.
                 need.inodes += if root.image.is_none() { sign } else { 0 };
             }
         }
+    }
+
+    fn on(&mut self, root: &Root, point: &[u8], space: &Space) -> &mut Need {
+        self.0.entry(space.device).or_insert_with(|| Need {
+            path: root.shown(point),
+            space: *space,
+            bytes: 0,
+            inodes: 0,
+        })
     }
 
     /// Bytes that the copies add to the target's disks.

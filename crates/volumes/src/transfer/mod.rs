@@ -288,7 +288,7 @@ impl Transfer {
             Err(conflict) => Some(conflict),
         };
         if conflict.is_none() {
-            self.needs.add(&root, &ours, &theirs);
+            self.needs.add(&root, to, &ours, &theirs);
             self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
             self.mirrors.push(Mirror::new(id, spec, from, root, &ours, &theirs.items));
         }
@@ -302,7 +302,7 @@ impl Transfer {
         let root = self.open(&from)?;
         let selection = Selection::Files(names.iter().map(|name| name.to_vec().into()).collect());
         let (id, spec, ours, theirs) = self.examine(owner, &root, to, selection)?;
-        self.needs.add(&root, &ours, &theirs);
+        self.needs.add(&root, to, &ours, &theirs);
         self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
         self.mirrors.push(Mirror::new(id, spec, &from, root, &ours, &theirs.items));
         Ok(())

@@ -40,6 +40,9 @@ enum VolumeCommand {
         /// File system size, such as 20g; disk space is allocated on demand [default: the size of the node's disk]
         #[arg(long, value_name = "SIZE", value_parser = host::units::parse_size)]
         size: Option<u64>,
+        /// Allocate the whole size at once, on each node with a copy, so that a full disk can't affect the volume
+        #[arg(long, requires = "size")]
+        preallocate: bool,
         /// Print as JSON
         #[arg(long)]
         json: bool,
@@ -129,8 +132,10 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
                 )?,
             }
         }
-        VolumeCommand::Create { name, size, json } => {
-            for volume in send(&client, VolumeRequest::Create { name, size_bytes: size }).await? {
+        VolumeCommand::Create { name, size, preallocate, json } => {
+            let create = VolumeRequest::Create { name, size_bytes: size };
+            let request = if preallocate { VolumeRequest::Preallocate(Box::new(create)) } else { create };
+            for volume in send(&client, request).await? {
                 if json { print_json(&volume)? } else { print(&format!("{}\n", volume.name))? }
             }
         }
@@ -226,7 +231,7 @@ fn describe(volume: &VolumeView) -> String {
     line("id", &volume.id);
     line("kind", kind(volume));
     if let Some(bytes) = volume.size_bytes {
-        line("size", &size(bytes));
+        line("size", &(size(bytes) + if volume.preallocated { ", preallocated" } else { "" }));
     }
     line("node", &volume.node);
     if !volume.shared_with.is_empty() {

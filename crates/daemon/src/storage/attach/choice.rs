@@ -6,6 +6,7 @@ use api::{ApiError, ErrorKind, JobDefinition, JobStorage, Mount, Recovery, Reque
 use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 
 use super::fetch::{self, Fetched};
+use super::managed::Size;
 use super::{directory, fallback};
 use crate::storage::context::StorageContext;
 use crate::storage::copies::Gap;
@@ -38,7 +39,7 @@ pub enum Choice {
 pub enum Blank {
     /// The job's writable layer or anonymous volume.
     Own,
-    Managed(String, Option<u64>),
+    Managed(String, Size),
     Directory(String),
 }
 
@@ -58,7 +59,7 @@ impl Start<'_> {
                 directory::find(node, path, allowed_ms).await?.ok_or_else(|| Blank::Directory(path.clone()))
             }
             RequestedSource::Managed { name, .. } => {
-                self.find_managed(name).await?.ok_or_else(|| Blank::Managed(name.clone(), None))
+                self.find_managed(name).await?.ok_or_else(|| Blank::Managed(name.clone(), Size::default()))
             }
             RequestedSource::Volume(id) => self.find_former(id, &mount.target, is_own).await?,
             _ => return Ok(None),
@@ -133,7 +134,10 @@ impl Start<'_> {
     /// A new volume with the name and size of `former`.
     async fn blank_for(&self, former: Option<&VolumeRecord>) -> Result<Blank, ApiError> {
         Ok(match former.map(|volume| &volume.kind) {
-            Some(VolumeKind::Managed { name, size_bytes, .. }) => Blank::Managed(name.clone(), Some(*size_bytes)),
+            Some(VolumeKind::Managed { name, size_bytes, .. }) => {
+                let is_preallocated = former.is_some_and(|volume| volume.preallocated);
+                Blank::Managed(name.clone(), Size { bytes: Some(*size_bytes), is_preallocated })
+            }
             Some(VolumeKind::Directory { path }) => {
                 directory::require_unmarked(self.node, path).await?;
                 Blank::Directory(path.clone())

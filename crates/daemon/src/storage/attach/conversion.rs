@@ -75,7 +75,8 @@ impl Conversion {
             Some(name) => name,
             None => free_name(node, job, &target).await?,
         };
-        let volume = managed::create(node, &name, wanted.size_bytes, Some(id.clone())).await?;
+        let size = managed::Size { bytes: wanted.size_bytes, is_preallocated: false };
+        let volume = managed::create(node, &name, size, Some(id.clone())).await?;
         Ok(Conversion { volume, target, directory, former })
     }
 

@@ -12,16 +12,25 @@ use volumes::{Root, StorageError};
 use super::{adopt, invalid};
 use crate::ids;
 use crate::node::registry::LocalJob;
+use crate::obstacles::too_old;
+use crate::peer::Feature;
 use crate::storage::containers::distribution;
 use crate::storage::containers::image_files::ImageFiles;
 use crate::storage::context::StorageContext;
 use crate::storage::records::{list, put};
 use crate::storage::{blocking, copies, devices};
 
-/// The smallest and the largest file system of a managed volume. Its image is sparse.
+/// The smallest and the largest file system of a managed volume.
 const SIZE_BYTES: std::ops::RangeInclusive<u64> = (16 << 20)..=(8 << 40);
 /// The largest size that a managed volume gets by default.
 const DEFAULT_SIZE_MAX: u64 = 1 << 40;
+
+/// The size of a new volume. By default it is sparse, and as large as the node's disk.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Size {
+    pub bytes: Option<u64>,
+    pub is_preallocated: bool,
+}
 
 /// A name for a new writable layer or anonymous volume.
 ///
@@ -39,7 +48,7 @@ pub fn own_name(is_layer: bool) -> Result<String, ApiError> {
 pub async fn create(
     node: &Arc<StorageContext>,
     name: &str,
-    size_bytes: Option<u64>,
+    size: Size,
     job: Option<JobId>,
 ) -> Result<VolumeRecord, ApiError> {
     if list(&node.store).await?.iter().any(|other| other.record.name() == name) {
@@ -47,7 +56,7 @@ pub async fn create(
             .hint("`migd volume ls` lists the volumes"));
     }
     // The image comes first, so that a record always has one.
-    let mut volume = format(node, name, size_bytes).await?;
+    let mut volume = format(node, name, size).await?;
     volume.job = job;
     if let Err(error) = put(&node.store, None, &volume).await {
         if error.kind != ErrorKind::Unavailable {
@@ -64,17 +73,17 @@ pub async fn create(
 /// # Errors
 /// As [`create`].
 pub async fn create_for(node: &Arc<StorageContext>, name: &str, job: &LocalJob) -> Result<VolumeRecord, ApiError> {
-    create(node, name, None, Some(job.id().parse().map_err(invalid)?)).await
+    create(node, name, Size::default(), Some(job.id().parse().map_err(invalid)?)).await
 }
 
 /// Formats the image of a new volume. Returns its record, which the store doesn't have yet.
 ///
 /// # Errors
 /// As [`create`].
-pub async fn format(node: &Arc<StorageContext>, name: &str, size_bytes: Option<u64>) -> Result<VolumeRecord, ApiError> {
+pub async fn format(node: &Arc<StorageContext>, name: &str, size: Size) -> Result<VolumeRecord, ApiError> {
     cluster_addr::cluster::check_name(name).map_err(|error| node.store.report_error(error))?;
     let others = list(&node.store).await?;
-    let size_bytes = match size_bytes {
+    let size_bytes = match size.bytes {
         Some(size) if SIZE_BYTES.contains(&size) => size,
         Some(_) => return Err(invalid("a volume's size must be between 16M and 8T")),
         None => blocking(node, |node| node.volumes.own_space())
@@ -82,10 +91,19 @@ pub async fn format(node: &Arc<StorageContext>, name: &str, size_bytes: Option<u
             .total_bytes
             .clamp(*SIZE_BYTES.start(), DEFAULT_SIZE_MAX),
     };
+    if size.is_preallocated {
+        // An earlier release would drop the property when it rewrites the record.
+        for member in node.members.all().iter().filter(|it| it.record.name != node.name && it.is_responsive()) {
+            if !node.peers.supports(member.record.peer, Feature::FileIdentity).await? {
+                return Err(too_old(&member.record.name, "can't preallocate volumes"));
+            }
+        }
+    }
     let id = ids::new_volume().map_err(ApiError::internal)?;
     let device = devices::choose(&others, u32::from_str_radix(&id[..7], 16).unwrap_or(0));
     let kind = VolumeKind::Managed { name: name.to_owned(), size_bytes, device };
-    let volume = VolumeRecord::new(id, kind, node.name.clone(), unix_ms());
+    let mut volume = VolumeRecord::new(id, kind, node.name.clone(), unix_ms());
+    volume.preallocated = size.is_preallocated;
     blocking(node, move |node| node.volumes.open_or_create(&copies::location(&volume)).map(|_| volume)).await
 }
 

@@ -30,7 +30,7 @@ use cluster_addr::{JobId, VolumeRecord};
 pub use self::choice::Start;
 pub use self::conversion::Conversion;
 use self::fetch::Fetched;
-pub use self::managed::{create, create_for, own_name};
+pub use self::managed::{Size, create, create_for, own_name};
 use self::request::normalize;
 pub use self::resolved::Resolved;
 pub use super::blocking;

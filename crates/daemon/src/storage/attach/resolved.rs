@@ -199,8 +199,8 @@ impl Resolved {
             registration::require_complete(node).await?;
         }
         let volume = match &blank {
-            Blank::Own => managed::format(node, &managed::own_name(mount.is_root())?, None).await?,
-            Blank::Managed(name, size_bytes) => managed::format(node, name, *size_bytes).await?,
+            Blank::Own => managed::format(node, &managed::own_name(mount.is_root())?, managed::Size::default()).await?,
+            Blank::Managed(name, size) => managed::format(node, name, *size).await?,
             Blank::Directory(path) => directory::new(node, path)?,
         };
         self.created.push(volume.clone());

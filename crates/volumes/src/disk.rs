@@ -15,8 +15,8 @@ pub struct DiskUsage {
     /// Its free space, without that reserved for root.
     pub available_bytes: u64,
     /// Its free space, including all reserved blocks.
-    pub(super) free_bytes: u64,
-    pub(super) is_in_memory: bool,
+    pub(crate) free_bytes: u64,
+    pub(crate) is_in_memory: bool,
     has_inodes: bool,
 }
 
@@ -58,11 +58,11 @@ impl DiskUsage {
     }
 
     /// The space that managed volumes leave free.
-    pub(super) fn margin_bytes(&self) -> u64 {
+    pub(crate) fn margin_bytes(&self) -> u64 {
         MARGIN_MAX_BYTES.min(self.total_bytes / 64)
     }
 
-    pub(super) fn low_bytes(&self) -> u64 {
+    pub(crate) fn low_bytes(&self) -> u64 {
         LOW_MAX_BYTES.min(self.total_bytes / 10)
     }
 }
