@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
 
-use api::{JobState, JobView, MoveOutcome, SocketPlacement};
+use api::{JobState, JobView, MigrationOutcome, SocketPlacement};
 use lab::demo::wire::Watch;
 use sys::net::capture::CaptureFilter;
 use tests::iperf::must_have_flowed;
@@ -198,8 +198,8 @@ fn a_failed_migration_changes_nothing() {
     // The target is down. Try both socket placements.
     fixture.lab.kill_daemon("C").expect("it was running");
     for sockets in [SocketPlacement::Home, SocketPlacement::Along] {
-        let outcome = fixture.lab.try_move_with("redis", "B", "C", sockets);
-        assert!(!matches!(outcome, Ok(MoveOutcome::Moved(_))), "{outcome:?}");
+        let outcome = fixture.lab.migrate("redis", "B", "C", sockets);
+        assert!(!matches!(outcome, Ok(MigrationOutcome::Moved(_))), "{outcome:?}");
         load.must_progress();
         assert_eq!(places(&fixture, "redis"), ("B".to_owned(), Some("A".to_owned())));
     }

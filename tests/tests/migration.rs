@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use api::MoveOutcome;
+use api::MigrationOutcome;
 use lab::demo::redis::{Connection, Reply, encode};
 use lab::demo::wire::Watch;
 use sys::net::capture::CaptureFilter;
@@ -58,17 +58,20 @@ fn a_target_killed_during_a_migration_leaves_the_job_on_the_source() {
     let load = Load::start(|| fixture.client(), 2, move |number, shared| redis(server, number + 1, shared));
     load.must_progress();
     let outcome = std::thread::scope(|scope| {
-        let moving = scope.spawn(|| fixture.lab.try_move("redis", "A", "B"));
+        let moving = scope.spawn(|| fixture.lab.migrate("redis", "A", "B", api::SocketPlacement::Along));
         kill_when_it_appears(&fixture);
         moving.join().expect("no panic")
     });
-    assert!(!matches!(outcome, Ok(MoveOutcome::Moved(_))), "{outcome:?}");
+    assert!(!matches!(outcome, Ok(MigrationOutcome::Moved(_))), "{outcome:?}");
     load.must_progress();
     let jobs = fixture.lab.jobs("A").expect("the daemon responds");
     assert_eq!(jobs.iter().map(|job| job.node.as_str()).collect::<Vec<_>>(), ["A"], "{jobs:?}");
     // The same with the target's daemon down.
     fixture.lab.kill_daemon("B").expect("it was running");
-    assert!(!matches!(fixture.lab.try_move("redis", "A", "B"), Ok(MoveOutcome::Moved(_))));
+    assert!(!matches!(
+        fixture.lab.migrate("redis", "A", "B", api::SocketPlacement::Along),
+        Ok(MigrationOutcome::Moved(_))
+    ));
     load.must_progress();
     // The next try succeeds.
     fixture.lab.restart_daemon("B").unwrap_or_else(|error| panic!("{error:#}"));

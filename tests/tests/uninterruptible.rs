@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use api::{Exit, MoveOutcome, request};
+use api::{Exit, MigrationOutcome, request};
 use sys::libc;
 use sys::proc::{Proc, Task};
 use tests::Fixture;
@@ -34,8 +34,8 @@ fn start_vfork(fixture: &Fixture) {
 
 /// Attempts to migrate a job that can't be paused, and returns the reason for the abort.
 fn attempt_migration(fixture: &Fixture, job: &str) -> String {
-    match fixture.lab.try_move(job, "A", "B") {
-        Ok(MoveOutcome::Aborted { reason, .. }) => reason,
+    match fixture.lab.migrate(job, "A", "B", api::SocketPlacement::Along) {
+        Ok(MigrationOutcome::Aborted { reason, .. }) => reason,
         other => panic!("{other:?}\n{}", fixture.state_logs()),
     }
 }
@@ -150,7 +150,7 @@ fn a_job_that_is_paused_for_a_migration_can_be_killed() {
     let status = lab::call(&fixture.lab.control("B"), &request::Status::new());
     let daemon = status.expect("the daemon responds").pid;
     std::thread::scope(|scope| {
-        let moving = scope.spawn(|| fixture.lab.try_move("frozen", "A", "B"));
+        let moving = scope.spawn(|| fixture.lab.migrate("frozen", "A", "B", api::SocketPlacement::Along));
         while fixture.lab.jobs("A").expect("the daemon responds").iter().all(|job| job.moving_to.is_none()) {}
         // With its daemon stopped, the target can't commit, so the job stays paused.
         stop(daemon);

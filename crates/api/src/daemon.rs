@@ -99,7 +99,7 @@ pub enum DaemonRequest {
         /// The job's name, ID or unique ID prefix.
         job: String,
     },
-    /// Migrates a job. Reply: `JobView`, then [`crate::MoveEvent`]s.
+    /// Migrates a job. Reply: `JobView`, then [`crate::MigrationEvent`]s.
     Move {
         /// The job's name, ID or unique ID prefix.
         job: String,
@@ -124,7 +124,7 @@ pub enum DaemonRequest {
         /// The job's full ID.
         job: String,
     },
-    /// Checkpoints a job to a file. Reply: `CheckpointBegun`, then [`crate::MoveEvent`]s. On the connection passed with
+    /// Checkpoints a job to a file. Reply: `CheckpointBegun`, then [`crate::MigrationEvent`]s. On the connection passed with
     /// the reply, the client acts as the target shim of a migration.
     Checkpoint {
         /// The job's name, ID or unique ID prefix.

@@ -19,7 +19,7 @@
 //! | `container` | the image of a job, and requests about images |
 //! | `definition`, `lifecycle`, `signal`, `health`, [`readiness`] | how a job is started, stopped, restarted and checked |
 //! | `status`, [`stats`], [`sockets`], `streams`, `doctor` | status reports and event streams |
-//! | `migration`, `move_progress`, `checkpoint`, `drain` | live migration and the operations built on it |
+//! | `migration`, `move_summary`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
 //! | `history`, `events` | the records of past migrations; the events of jobs, migrations and nodes |
 //! | `placement` | the labels of nodes, and jobs with constraints |
@@ -58,7 +58,7 @@ mod micros;
 mod migration;
 mod migration_figures;
 mod migration_limits;
-mod move_progress;
+mod move_summary;
 mod net_threads;
 mod network;
 mod placement;
@@ -122,7 +122,7 @@ pub use migration::{
 };
 pub use migration_figures::{LinkQuality, MigrationSummary, PostCopySummary, Prediction, Rates};
 pub use migration_limits::{MigrationLimits, RequestedLimits};
-pub use move_progress::{MoveEvent, MoveOutcome, MovePhase, MoveSummary};
+pub use move_summary::{MovePhase, MoveSummary};
 pub use net_threads::{NetThreadStatus, NetThreads};
 pub use network::{
     AllowRule, ConnectionCounts, GatewayConnections, GatewayRequest, GatewayView, JobNetwork, NetworkRules,

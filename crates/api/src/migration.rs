@@ -135,7 +135,7 @@ pub fn are_transient(obstacles: &[Obstacle]) -> bool {
     !obstacles.is_empty() && obstacles.iter().all(|obstacle| obstacle.transient)
 }
 
-/// A [`crate::MoveEvent`] with additional fields. Each decodes as the other, so the releases remain compatible.
+/// An event during a migration. Earlier releases omit and ignore the optional fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -191,7 +191,7 @@ impl MigrationEvent {
     }
 }
 
-/// A [`crate::MoveOutcome`] with typed obstacles, which earlier releases don't send.
+/// The outcome of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -477,10 +477,12 @@ impl FilePlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MoveEvent, MoveOutcome};
 
     #[test]
+    #[allow(deprecated)]
     fn events_with_and_without_obstacles_decode_as_each_other() {
+        use crate::{MoveEvent, MoveOutcome};
+
         let obstacle = Obstacle::new("no_space", "the disk is full").remedy("free space".to_owned());
         let typed = serde_json::to_vec(&MigrationEvent::Done(MigrationOutcome::refused(vec![obstacle]))).unwrap();
         let reasons = vec!["the disk is full; remedy: free space".to_owned()];

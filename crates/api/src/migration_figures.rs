@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::downtime_cause::DowntimeCause;
 use crate::micros;
-use crate::move_progress::MoveSummary;
+use crate::move_summary::MoveSummary;
 
 /// The measured properties of the connection between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

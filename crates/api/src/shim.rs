@@ -77,7 +77,7 @@ pub enum ShimRequest {
     /// commit. If the connection closes without a final event, the shim has died.
     Watch,
     /// Migrates the job to another node. Passes one file descriptor: the connection to the target's shim, which the
-    /// target's daemon has just accepted. The shim responds with [`crate::MoveEvent`]s. Closing the request's
+    /// target's daemon has just accepted. The shim responds with [`crate::MigrationEvent`]s. Closing the request's
     /// connection doesn't abort the migration.
     MoveOut {
         /// The target.

@@ -50,3 +50,22 @@ pub fn send_request<R: serde::de::DeserializeOwned>(control: &Path, request: &Da
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(api::Client::new(control).request(request))?)
 }
+
+#[doc(hidden)]
+impl crate::Lab {
+    #[deprecated(note = "use `migrate`")]
+    pub fn try_move(&self, job: &str, from: &str, to: &str) -> anyhow::Result<api::MoveOutcome> {
+        self.try_move_with(job, from, to, api::SocketPlacement::Along)
+    }
+
+    #[deprecated(note = "use `migrate`")]
+    pub fn try_move_with(
+        &self,
+        job: &str,
+        from: &str,
+        to: &str,
+        sockets: api::SocketPlacement,
+    ) -> anyhow::Result<api::MoveOutcome> {
+        Ok(serde_json::from_value(serde_json::to_value(self.migrate(job, from, to, sockets)?)?)?)
+    }
+}

@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 
 use super::{Lab, call};
 use api::{
-    Client, Isolation, JobDefinition, JobView, MoveEvent, MoveOutcome, MoveSummary, NetThreads, RunRequest,
+    Client, Isolation, JobDefinition, JobView, MigrationEvent, MigrationOutcome, MoveSummary, NetThreads, RunRequest,
     SocketPlacement, request,
 };
 
@@ -75,21 +75,13 @@ impl Lab {
     ///
     /// # Errors
     /// When the daemon reports an error, or the outcome is unknown.
-    pub fn try_move(&self, job: &str, from: &str, to: &str) -> anyhow::Result<MoveOutcome> {
-        self.try_move_with(job, from, to, SocketPlacement::Along)
-    }
-
-    /// As [`Lab::try_move`], with a choice of migrated or home-routed sockets.
-    ///
-    /// # Errors
-    /// As [`Lab::try_move`].
-    pub fn try_move_with(
+    pub fn migrate(
         &self,
         job: &str,
         from: &str,
         to: &str,
         sockets: SocketPlacement,
-    ) -> anyhow::Result<MoveOutcome> {
+    ) -> anyhow::Result<MigrationOutcome> {
         let client = Client::new(self.control(from));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
@@ -97,10 +89,10 @@ impl Lab {
                 request::Migrate::new(job.to_owned(), to.to_owned(), api::MigrationOptions::with_sockets(sockets));
             let (_, mut events) = client.stream(&request).await?;
             loop {
-                match events.receive::<MoveEvent>().await? {
-                    Some(MoveEvent::Done(outcome)) => return Ok(outcome),
-                    Some(MoveEvent::Failed(error)) => return Err(error.into()),
-                    Some(MoveEvent::Progress { .. }) => {}
+                match events.receive::<MigrationEvent>().await? {
+                    Some(MigrationEvent::Done(outcome)) => return Ok(outcome),
+                    Some(MigrationEvent::Failed(error)) => return Err(error.into()),
+                    Some(_) => {}
                     None => bail!("the daemon of node {from} disconnected during the migration of {job}"),
                 }
             }
@@ -110,7 +102,7 @@ impl Lab {
     /// Migrates a job. A refused or aborted migration is an error.
     ///
     /// # Errors
-    /// As [`Lab::try_move`], and when the job did not move.
+    /// As [`Lab::migrate`], and when the job did not move.
     pub fn move_job(&self, job: &str, from: &str, to: &str) -> anyhow::Result<Moved> {
         self.move_job_with(job, from, to, SocketPlacement::Along)
     }
@@ -121,16 +113,17 @@ impl Lab {
     /// As [`Lab::move_job`].
     pub fn move_job_with(&self, job: &str, from: &str, to: &str, sockets: SocketPlacement) -> anyhow::Result<Moved> {
         let began = Instant::now();
-        let outcome = self.try_move_with(job, from, to, sockets);
+        let outcome = self.migrate(job, from, to, sockets);
         let ended = Instant::now();
         match outcome.with_context(|| format!("the migration of {job} from {from} to {to} failed"))? {
-            MoveOutcome::Moved(summary) => Ok(Moved { summary, began, ended }),
-            MoveOutcome::Refused { reasons } => {
+            MigrationOutcome::Moved(summary) => Ok(Moved { summary: summary.basic, began, ended }),
+            MigrationOutcome::Refused { reasons, .. } => {
                 bail!("the migration of {job} to {to} was refused: {}", reasons.join("; "))
             }
-            MoveOutcome::Aborted { phase, reason } => {
+            MigrationOutcome::Aborted { phase, reason, .. } => {
                 bail!("the migration of {job} to {to} was aborted in phase {phase}: {reason}")
             }
+            other => bail!("the migration of {job} to {to} ended with {other:?}"),
         }
     }
 

@@ -11,8 +11,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::{
-    AttachEvent, AttachInput, Connection, DaemonRequest, DaemonStatus, Exit, ExitFile, JobFile, JobSpec, MoveEvent,
-    MoveOutcome, NodeAddress, Reply, ShimEvent, ShimRequest, ShimStatus, StoreHealth, TransferReply, frame, unix_ms,
+    AttachEvent, AttachInput, Connection, DaemonRequest, DaemonStatus, Exit, ExitFile, JobFile, JobSpec,
+    MigrationEvent, MigrationOutcome, NodeAddress, Reply, ShimEvent, ShimRequest, ShimStatus, StoreHealth,
+    TransferReply, frame, unix_ms,
 };
 use host::paths::JobPaths;
 use sys::namespaces::netns::NetNamespace;
@@ -408,12 +409,12 @@ pub fn start_move<'a>(
 }
 
 impl Moving<'_> {
-    pub fn outcome(mut self) -> MoveOutcome {
+    pub fn outcome(mut self) -> MigrationOutcome {
         loop {
-            match self.from.receive::<MoveEvent>(&mut self.connection).expect("an outcome") {
-                MoveEvent::Progress { .. } => {}
-                MoveEvent::Done(outcome) => return outcome,
-                MoveEvent::Failed(error) => panic!("{error}"),
+            match self.from.receive::<MigrationEvent>(&mut self.connection).expect("an outcome") {
+                MigrationEvent::Progress { .. } => {}
+                MigrationEvent::Done(outcome) => return outcome,
+                other => panic!("{other:?}"),
             }
         }
     }

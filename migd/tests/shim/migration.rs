@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use api::{AttachEvent, Exit, MoveOutcome, ShimEvent, ShimRequest};
+use api::{AttachEvent, Exit, MigrationOutcome, ShimEvent, ShimRequest};
 use handoff::frame::HEADER_LEN;
 use handoff::{Header, Message, SectionKind, encode};
 use netplane::NetImage;
@@ -77,9 +77,12 @@ fn a_job_moves_there_and_back_and_loses_no_output() {
         let target = to.shim(COUNTER, epoch, true);
         let moving = start_move((&source, from), (&target, to), epoch, connected_pair());
         match moving.outcome() {
-            MoveOutcome::Moved(summary) => {
+            MigrationOutcome::Moved(summary) => {
                 eprintln!("{summary:?}");
-                assert_eq!((summary.from, summary.to, summary.epoch), (from.name.clone(), to.name.clone(), epoch + 1));
+                assert_eq!(
+                    (summary.from.clone(), summary.to.clone(), summary.epoch),
+                    (from.name.clone(), to.name.clone(), epoch + 1)
+                );
             }
             other => panic!("{other:?}"),
         }
@@ -120,7 +123,7 @@ fn a_target_that_dies_leaves_the_job_where_it_was() {
         eprintln!("killed after {wait_ms} ms: {outcome:?}");
         assert_nothing_left(&cluster.b);
         if cluster.store.owner().0 == "A" {
-            assert!(matches!(outcome, MoveOutcome::Aborted { .. }), "{outcome:?}");
+            assert!(matches!(outcome, MigrationOutcome::Aborted { .. }), "{outcome:?}");
             assert_runs(&source);
             let mut attached = source.attach(0, true, false);
             attached.read_until("100;");
@@ -171,12 +174,12 @@ fn a_connection_cut_anywhere_leaves_one_owner_that_runs() {
         let (owner, epoch) = cluster.store.owner();
         eprintln!("cut after {limit} of {whole} bytes: {owner} owns epoch {epoch}, {outcome:?}");
         if owner == "A" {
-            assert!(matches!(outcome, MoveOutcome::Aborted { .. }), "{outcome:?}");
+            assert!(matches!(outcome, MigrationOutcome::Aborted { .. }), "{outcome:?}");
             assert_eq!(source.status().epoch, epoch);
             assert_runs(&source);
             assert_nothing_left(&cluster.b);
         } else {
-            assert!(matches!(outcome, MoveOutcome::Moved(_)), "{outcome:?}");
+            assert!(matches!(outcome, MigrationOutcome::Moved(_)), "{outcome:?}");
             assert_eq!(target.wait_running(), epoch);
             assert_runs(&target);
             assert_nothing_left(&cluster.a);
@@ -222,7 +225,7 @@ fn a_failed_network_restore_leaves_the_job_on_the_source() {
     let mut target = cluster.b.shim(COUNTER, 1, true);
     let moving = start_move((&source, &cluster.a), (&target, &cluster.b), 1, lose_connections());
     match moving.outcome() {
-        MoveOutcome::Aborted { reason, .. } => {
+        MigrationOutcome::Aborted { reason, .. } => {
             assert!(reason.contains("no relay connection to the job's sockets"), "{reason}")
         }
         other => panic!("{other:?}"),
@@ -239,7 +242,7 @@ fn moved_bytes() -> usize {
     let target = cluster.b.shim(COUNTER, 1, true);
     let moving = start_move((&source, &cluster.a), (&target, &cluster.b), 1, connected_pair());
     match moving.outcome() {
-        MoveOutcome::Moved(summary) => usize::try_from(summary.precopy_bytes + summary.freeze_bytes).unwrap(),
+        MigrationOutcome::Moved(summary) => usize::try_from(summary.precopy_bytes + summary.freeze_bytes).unwrap(),
         other => panic!("{other:?}"),
     }
 }
@@ -273,7 +276,7 @@ fn a_job_is_not_paused_while_the_store_is_unreachable() {
     cluster.store.dead.store(true, std::sync::atomic::Ordering::SeqCst);
     let moving = start_move((&source, &cluster.a), (&target, &cluster.b), 1, connected_pair());
     match moving.outcome() {
-        MoveOutcome::Aborted { phase, .. } => assert_eq!(phase, "precopy"),
+        MigrationOutcome::Aborted { phase, .. } => assert_eq!(phase, "precopy"),
         other => panic!("{other:?}"),
     }
     assert_runs(&source);

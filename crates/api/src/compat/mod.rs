@@ -13,7 +13,7 @@ pub use crate::job::SocketPlacement as SocketPlace;
 pub use crate::status::NodeRoute as NodeWay;
 #[deprecated(note = "renamed to `StoreHealth`")]
 pub use crate::status::StoreHealth as DirectoryHealth;
-use crate::{ApiError, Client, ClientError, Connection, DaemonRequest, JobView};
+use crate::{ApiError, Client, ClientError, Connection, DaemonRequest, JobView, MoveSummary};
 
 #[deprecated(note = "renamed to `StoreMigrationReport`")]
 pub type Migrated = crate::StoreMigrationReport;
@@ -115,6 +115,24 @@ impl Client {
 pub struct JobList {
     pub jobs: Vec<JobView>,
     pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[deprecated(note = "use `MigrationOutcome`")]
+pub enum MoveOutcome {
+    Moved(MoveSummary),
+    Refused { reasons: Vec<String> },
+    Aborted { phase: String, reason: String },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[deprecated(note = "use `MigrationEvent`")]
+pub enum MoveEvent {
+    Progress { phase: String, round: Option<u32>, bytes: u64, total_bytes: Option<u64> },
+    Done(MoveOutcome),
+    Failed(ApiError),
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 //! | [`handle`] | the queue and the status of a job's driver |
 //! | [`description`], [`files`] | a job's definition, and the files in its directory |
 //! | [`locate`] | finds and lists jobs on any node |
+//! | [`shim_client`] | the requests to a shim |
 //! | [`shim_link`] | hands a connection between nodes to a shim |
 //! | [`events`] | this node's latest events |
 //! | [`truncate`] | shortens texts for records and listings |

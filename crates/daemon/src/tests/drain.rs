@@ -52,7 +52,9 @@ async fn a_drained_node_stays_empty_until_it_is_undrained() {
     assert_eq!(a.drained().await, [false, true, false]);
     let refused = a.run("five", "prog", "B").await.unwrap_err().to_string();
     assert_eq!(refused, "node B is drained and takes no jobs");
-    let MoveEvent::Done(MoveOutcome::Refused { reasons }) = a.move_job("one", "B").await else { panic!("refused") };
+    let MigrationEvent::Done(MigrationOutcome::Refused { reasons, .. }) = a.move_job("one", "B").await else {
+        panic!("refused")
+    };
     assert!(reasons[0].contains("migd undrain B"), "{reasons:?}");
     assert_eq!(c.drain(drain_request("B")).await.unwrap().outcome, Some(DrainOutcome::Empty), "it may be asked again");
 
@@ -131,7 +133,7 @@ async fn no_job_slips_onto_a_node_while_it_is_drained() {
             for number in 0.. {
                 let name = format!("sent-{round}-{number}");
                 a.run(&name, "prog", "A").await.unwrap();
-                if !matches!(a.move_job(&name, "B").await, MoveEvent::Done(MoveOutcome::Moved(_))) {
+                if !matches!(a.move_job(&name, "B").await, MigrationEvent::Done(MigrationOutcome::Moved(_))) {
                     return number;
                 }
             }

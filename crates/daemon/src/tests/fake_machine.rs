@@ -282,23 +282,26 @@ impl Shim {
         let outcome = match stream.read_u64().await {
             Ok(won) => {
                 self.event.send_replace(ShimEvent::Moved { to: target.name.clone(), epoch: won });
-                MoveOutcome::Moved(MoveSummary {
-                    from: self.file.node.name.clone(),
-                    to: target.name,
-                    epoch: won,
-                    downtime_us: 1,
-                    total_us: 2,
-                    precopy_bytes: 0,
-                    freeze_bytes: 8,
-                    phases: Vec::new(),
-                })
+                MigrationOutcome::Moved(Box::new(
+                    MoveSummary {
+                        from: self.file.node.name.clone(),
+                        to: target.name,
+                        epoch: won,
+                        downtime_us: 1,
+                        total_us: 2,
+                        precopy_bytes: 0,
+                        freeze_bytes: 8,
+                        phases: Vec::new(),
+                    }
+                    .into(),
+                ))
             }
             Err(error) => {
                 self.event.send_replace(ShimEvent::Running { epoch });
-                MoveOutcome::Aborted { phase: "residual".into(), reason: error.to_string() }
+                MigrationOutcome::Aborted { phase: "residual".into(), reason: error.to_string(), obstacles: Vec::new() }
             }
         };
-        let _ = connection.send(&MoveEvent::Done(outcome)).await;
+        let _ = connection.send(&MigrationEvent::Done(outcome)).await;
     }
 
     /// Repeats a fence until it wins, as a real shim does when its target is silent.

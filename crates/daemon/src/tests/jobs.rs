@@ -175,6 +175,8 @@ async fn a_refusal_quotes_the_doctor_finding() {
     let Err(ClientError::Api(error)) = a.run("more", "prog", "A").await else { panic!("it can't run") };
     assert_eq!(error.hint.as_deref(), Some("remedy: buy wheels"));
     plant("B", Prevented::Run);
-    let MoveEvent::Done(MoveOutcome::Refused { reasons }) = a.move_job("web", "B").await else { panic!("refused") };
+    let MigrationEvent::Done(MigrationOutcome::Refused { reasons, .. }) = a.move_job("web", "B").await else {
+        panic!("refused")
+    };
     assert_eq!(reasons, ["node B: there are no wheels: nothing rolls; remedy: buy wheels"]);
 }

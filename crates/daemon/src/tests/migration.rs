@@ -13,7 +13,7 @@ async fn output_and_routes_follow_a_move() {
 
     // The request goes to the node that doesn't have the job.
     let end = b.move_job("web", "B").await;
-    let MoveEvent::Done(MoveOutcome::Moved(summary)) = end else { panic!("{end:?}") };
+    let MigrationEvent::Done(MigrationOutcome::Moved(summary)) = end else { panic!("{end:?}") };
     assert_eq!((summary.from.as_str(), summary.to.as_str(), summary.epoch), ("A", "B", 2));
     let seen = until(async || a.job("web").await.filter(|job| job.node == "B")).await;
     assert_eq!((seen.address, seen.epoch, seen.state), (job.address, 2, JobState::Running));
@@ -34,7 +34,7 @@ async fn a_job_is_listed_as_running_as_soon_as_its_move_returns() {
     let (a, _b) = cluster.pair().await;
     a.run("web", "reports late", "A").await.unwrap();
     let end = a.move_job("web", "B").await;
-    assert!(matches!(end, MoveEvent::Done(MoveOutcome::Moved(_))), "{end:?}");
+    assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))), "{end:?}");
     let listed = a.job("web").await.unwrap();
     assert_eq!((listed.node.as_str(), listed.state), ("B", JobState::Running));
 }
@@ -50,7 +50,7 @@ async fn a_job_with_an_old_shim_moves_between_nodes_with_certificates() {
     let mut next = 0;
     read_output(&mut output, &mut next, 3).await;
     let end = b.move_job("web", "B").await;
-    assert!(matches!(end, MoveEvent::Done(MoveOutcome::Moved(_))), "{end:?}");
+    assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))), "{end:?}");
     let goal = next + 10;
     assert_eq!(read_output(&mut output, &mut next, goal).await, None, "the stream goes on");
 }
@@ -62,7 +62,7 @@ async fn a_job_can_return_while_its_previous_shim_is_still_exiting() {
     let job = a.run("web", "ends slowly", "A").await.unwrap();
     for (epoch, name, node, other) in [(2, "B", &b, &a), (3, "A", &a, &b), (4, "B", &b, &a), (5, "A", &a, &b)] {
         let end = a.move_job("web", name).await;
-        assert!(matches!(end, MoveEvent::Done(MoveOutcome::Moved(_))), "{end:?}");
+        assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))), "{end:?}");
         let runs = |job: &JobView| (job.node.as_str(), job.epoch, job.state) == (name, epoch, JobState::Running);
         until(async || node.job("web").await.filter(runs)).await;
         until(async || (!other.paths.job(&job.id).root().exists()).then_some(())).await;
@@ -76,10 +76,10 @@ async fn a_move_that_fails_leaves_the_job_where_it_was() {
     let (a, b) = cluster.pair().await;
     let job = a.run("web", "refuses", "A").await.unwrap();
     let end = a.move_job("web", "B").await;
-    assert!(matches!(end, MoveEvent::Done(MoveOutcome::Aborted { .. })), "{end:?}");
+    assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Aborted { .. })), "{end:?}");
     // Again at once, while the shim that refused it is still there.
     let end = a.move_job("web", "B").await;
-    assert!(matches!(end, MoveEvent::Done(MoveOutcome::Aborted { .. })), "{end:?}");
+    assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Aborted { .. })), "{end:?}");
     let seen = until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
     assert_eq!((seen.node.as_str(), seen.epoch), ("A", 1));
     until(async || (!b.paths.job(&job.id).root().exists()).then_some(())).await;
@@ -92,7 +92,9 @@ async fn a_job_rolls_back_if_the_target_can_not_start_it() {
     let cluster = TestCluster::new();
     let (a, b) = cluster.pair().await;
     let job = b.run("web", "wins and dies", "B").await.unwrap();
-    let MoveEvent::Done(MoveOutcome::Aborted { .. }) = b.move_job("web", "A").await else { panic!("not moved") };
+    let MigrationEvent::Done(MigrationOutcome::Aborted { .. }) = b.move_job("web", "A").await else {
+        panic!("not moved")
+    };
     let back = until(async || match b.transfer(&job, 1, "B", "B").await {
         TransferReply::Unknown { .. } => None,
         response => Some(response),

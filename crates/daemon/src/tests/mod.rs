@@ -206,12 +206,12 @@ impl Daemon {
         self.client.call(&request::Lifecycle::new(job.into(), request)).await
     }
 
-    async fn move_job(&self, job: &str, node: &str) -> MoveEvent {
+    async fn move_job(&self, job: &str, node: &str) -> MigrationEvent {
         let request = request::Migrate::new(job.into(), node.into(), Default::default());
         let (_, mut connection) = self.client.stream(&request).await.unwrap();
         loop {
-            match connection.receive::<MoveEvent>().await.unwrap().expect("an end") {
-                MoveEvent::Progress { .. } => {}
+            match connection.receive::<MigrationEvent>().await.unwrap().expect("an end") {
+                MigrationEvent::Progress { .. } => {}
                 end => return end,
             }
         }

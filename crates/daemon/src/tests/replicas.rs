@@ -37,9 +37,9 @@ async fn a_replicated_store_survives_the_loss_of_any_node() {
     // The first node dies. Jobs start and move as before.
     let first = a.kill();
     until(async || c.run("later", "prog", "C").await.ok()).await;
-    assert!(matches!(b.move_job("web", "C").await, MoveEvent::Done(_)));
+    assert!(matches!(b.move_job("web", "C").await, MigrationEvent::Done(_)));
     let a = cluster.daemon("A", Some(first), JoinMode::Create { prefixes: Vec::new() }).await;
-    assert!(matches!(a.move_job("web", "A").await, MoveEvent::Done(_)));
+    assert!(matches!(a.move_job("web", "A").await, MigrationEvent::Done(_)));
 
     // All are off at once, as after a power cut.
     let addresses = [a, b, c].map(Daemon::kill);

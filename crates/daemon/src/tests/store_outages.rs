@@ -16,7 +16,7 @@ async fn jobs_survive_a_rollback_of_the_store() {
     let copy = cluster.dir.path().join("copy");
     let a = restart(a, &|| assert!(std::fs::copy(&file, &copy).is_ok())).await;
     let started = b.run("new", "prog", "B").await.unwrap();
-    let MoveEvent::Done(MoveOutcome::Moved(_)) = b.move_job("old", "A").await else { panic!("moved") };
+    let MigrationEvent::Done(MigrationOutcome::Moved(_)) = b.move_job("old", "A").await else { panic!("moved") };
 
     let a = restart(a, &|| assert!(std::fs::copy(&copy, &file).is_ok())).await;
     let found = until(async || a.job("new").await).await;
@@ -26,7 +26,7 @@ async fn jobs_survive_a_rollback_of_the_store() {
     assert!(next.address != started.address && next.address != old.address);
     // Until its record is restored, only its own node knows the job.
     until(async || a.client.call(&request::Inspect::new("new".into())).await.ok()).await;
-    let MoveEvent::Done(MoveOutcome::Moved(_)) = a.move_job("new", "A").await else { panic!("moved") };
+    let MigrationEvent::Done(MigrationOutcome::Moved(_)) = a.move_job("new", "A").await else { panic!("moved") };
 }
 
 #[tokio::test]
@@ -125,7 +125,7 @@ async fn resolving_does_not_resume_a_job_that_has_migrated_again() {
     let job = b.run("web", "is not heard", "B").await.unwrap();
     let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "C")).await;
     until(async || c.job("web").await.filter(|job| job.node == "C" && job.state == JobState::Running)).await;
-    let MoveEvent::Done(MoveOutcome::Moved(_)) = c.move_job("web", "A").await else { panic!("moved") };
+    let MigrationEvent::Done(MigrationOutcome::Moved(_)) = c.move_job("web", "A").await else { panic!("moved") };
     until(async || (!c.paths.job(&job.id).root().exists()).then_some(())).await;
     a.kill();
     let request = request::ResolveMove::new("web".into(), None);

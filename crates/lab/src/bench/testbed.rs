@@ -19,7 +19,7 @@ use super::{pasta, procfs};
 use crate::demo::Interrupt;
 use crate::shaping::Shaping;
 use crate::{Disks, Lab, Layout, Spec, Storage, remove_abandoned, require, unique_name};
-use api::{MoveOutcome, MovePhase};
+use api::{MigrationOutcome, MovePhase};
 
 /// Prefix of the names of benchmark labs; the PID follows.
 const NAME: &str = "bench";
@@ -402,7 +402,7 @@ impl Server<'_> {
                 let began = Instant::now();
                 let output = testbed.finish(command, options.time_limit).context("the migration failed")?;
                 let ended = Instant::now();
-                let MoveOutcome::Moved(summary) = serde_json::from_slice(&output.stdout)? else {
+                let MigrationOutcome::Moved(summary) = serde_json::from_slice(&output.stdout)? else {
                     bail!("the job has not moved: {}", String::from_utf8_lossy(&output.stdout));
                 };
                 nodes.reverse();
@@ -412,7 +412,7 @@ impl Server<'_> {
                     ended,
                     downtime_ms: milliseconds(summary.downtime_us),
                     precopy_bytes: summary.phases.iter().find(|phase| phase.name == PRECOPY).map(|phase| phase.bytes),
-                    phases: summary.phases.into_iter().map(phase).collect(),
+                    phases: summary.basic.phases.into_iter().map(phase).collect(),
                 })
             }
             Process::Criu(server) => {

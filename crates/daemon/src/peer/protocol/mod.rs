@@ -368,8 +368,8 @@ mod tests {
     use super::*;
     use crate::peer::request::PeerRequest;
     use api::{
-        AttachEvent, AttachInput, CaptureEvent, Exit, JobInspection, JobState, JobView, MoveEvent, MoveOutcome, Output,
-        Reply, SocketPlacement, Stream,
+        AttachEvent, AttachInput, CaptureEvent, Exit, JobInspection, JobState, JobView, MigrationEvent,
+        MigrationOutcome, Output, Reply, SocketPlacement, Stream,
     };
     use proptest::prelude::*;
 
@@ -505,8 +505,8 @@ mod tests {
                     PeerRequest::Move { sockets, .. } => {
                         assert_eq!(sockets, SocketPlacement::Along);
                         response::<()>(&mut responded).await;
-                        let last = rest::<MoveEvent>(responded).await.pop();
-                        assert!(matches!(last, Some(MoveEvent::Done(MoveOutcome::Moved(_)))), "{last:?}");
+                        let last = rest::<MigrationEvent>(responded).await.pop();
+                        assert!(matches!(last, Some(MigrationEvent::Done(MigrationOutcome::Moved(_)))), "{last:?}");
                         break;
                     }
                     // The rest of the stream belongs to the shims.
