@@ -76,5 +76,7 @@ fn run(command: &mut Command) -> io::Result<()> {
     if output.status.success() {
         return Ok(());
     }
-    Err(io::Error::other(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr).trim())))
+    // sysbench prints its errors to standard output.
+    let said = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
+    Err(io::Error::other(format!("{command:?} failed: {}", String::from_utf8_lossy(said).trim())))
 }
