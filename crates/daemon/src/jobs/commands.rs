@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
-use super::{convert, failover, held_addresses, launch, query, relocate, signals};
+use super::{convert, failover, launch, query, relocate, signals, tombstones};
 use crate::node::Node;
 use crate::node::description::StartOptions;
 use crate::node::locate::{self, Located};
@@ -96,8 +96,7 @@ pub async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
     let found = locate::find(node, selector).await?;
     // Such a job's volumes stay: a checkpoint file can still be restored, and a stale copy may be the last.
     if let Some(records) = locate::without_node(&node.store, &found).await {
-        held_addresses::release(&node.store, &records.id).await?;
-        return records.release_with(&node.store, &records.bury()).await;
+        return tombstones::bury(node, &records).await;
     }
     if found.node == node.name {
         return remove_here(node, &found.id).await;

@@ -3,11 +3,9 @@
 use api::{ApiError, ErrorKind};
 use cluster_addr::records::{AddressRecord, address_key};
 use cluster_addr::{AddressChoice, ClusterError, JobId, JobRecord};
-use lifecycle::Custody;
 
-use crate::store::census::Census;
 use crate::store::handle::Store;
-use crate::store::manifests::{Read, Records};
+use crate::store::manifests::Read;
 
 const PREFIX: &str = "stopped-";
 
@@ -86,19 +84,4 @@ pub async fn release(store: &Store, job: &JobId) -> Result<(), ApiError> {
 /// If the store is unreachable.
 pub async fn release_used(store: &Store, claim: &JobRecord) -> Result<(), ApiError> {
     if claim.reservation == Some(name(&claim.id)) { release(store, &claim.id).await } else { Ok(()) }
-}
-
-/// Frees the name and addresses of a job that another has replaced, and leaves a tombstone for its node. If that node
-/// has returned first, the job stays, because it may run.
-///
-/// # Errors
-/// If the store is unreachable.
-pub async fn bury(store: &Store, job: &JobId) -> Result<(), ApiError> {
-    let records = Records::read(store, job).await?;
-    let Some(last) = records.job() else { return Ok(()) };
-    if records.custody() != Some(Custody::Held) || Census::read(store).await?.awaits(&last.owner.node) {
-        release(store, job).await?;
-        records.release_with(store, &records.bury()).await?;
-    }
-    Ok(())
 }

@@ -10,7 +10,7 @@ use lifecycle::{Machine, Request};
 
 use super::context::JobContext;
 use super::driver::Driver;
-use super::{containers, held_addresses, users};
+use super::{containers, tombstones, users};
 use crate::ids;
 use crate::node::description::{Description, StartOptions};
 use crate::node::registry::{Phase, Registry};
@@ -20,7 +20,6 @@ use crate::peer::request;
 use crate::peer::{Feature, Features};
 use crate::placement::admission;
 use crate::placement::search::{self, Search};
-use crate::store::handle::Store;
 use crate::store::manifests::Records;
 use crate::store::restart_record;
 
@@ -153,7 +152,7 @@ pub async fn run_here(
     let started = driver.handle().request(Request::Start(options), "started");
     driver.spawn()?;
     let job = await_start(&node.jobs, id.as_str(), started).await?.base;
-    if let Err(error) = supersede_lost(&node.store, &job.name, replaces).await {
+    if let Err(error) = supersede_lost(node, &job.name, replaces).await {
         tracing::warn!(job = job.id, %error, "can't record yet that the job replaces a lost one");
     }
     Ok(job)
@@ -196,10 +195,11 @@ pub async fn await_start<T>(
 }
 
 /// Keeps the lost jobs whose name a new job has taken from being restarted, and removes the one that it `replaces`.
-async fn supersede_lost(store: &Store, name: &str, replaces: Option<JobId>) -> Result<(), ApiError> {
+async fn supersede_lost(node: &Node, name: &str, replaces: Option<JobId>) -> Result<(), ApiError> {
     if let Some(lost) = replaces {
-        held_addresses::bury(store, &lost).await?;
+        tombstones::bury_replaced(node, &lost).await?;
     }
+    let store = &node.store;
     let lost = store.cluster()?.lost_jobs().await.map_err(|error| store.report_error(error))?;
     for lost in lost.iter().filter(|lost| lost.job.name == name) {
         Records::read(store, &lost.job.id).await?.stop_lost(store).await?;

@@ -21,6 +21,7 @@
 //! | [`capture`] | a job's packets, across migrations |
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`failover`] | replaces jobs whose node was lost |
+//! | [`tombstones`] | ends jobs that no node holds |
 //! | [`reassigned_addresses`] | handles jobs whose addresses the cluster has reassigned |
 //! | [`upgrade`] | `migd upgrade` and `migd restart` |
 //! | [`users`] | resolves `--user` |
@@ -54,5 +55,6 @@ pub mod signals;
 pub mod stored_definition;
 pub mod supervise;
 pub mod sweep;
+mod tombstones;
 pub mod upgrade;
 pub mod users;

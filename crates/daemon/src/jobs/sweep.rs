@@ -12,6 +12,7 @@ use lifecycle::{Claim, Custody, Event, Orphan};
 
 use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
+use super::tombstones;
 use crate::machine::RunningShim;
 use crate::node::Node;
 use crate::node::handle::Status as JobStatus;
@@ -58,6 +59,9 @@ async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
             let orphan = if is_retired(records) && orphan != Orphan::Outdated { Orphan::Removed } else { orphan };
             correct(node, records, orphan).await?;
         }
+    }
+    for records in all.iter().filter(|records| tombstones::was_buried(node, records)) {
+        tombstones::bury(node, records).await?;
     }
     crate::storage::registration::register(&node.storage, &census).await?;
     if is_registered && census.absent.iter().any(|absent| absent.name == node.name) {

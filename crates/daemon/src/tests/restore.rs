@@ -128,4 +128,12 @@ async fn a_job_that_a_backup_lists_as_lost_starts_only_on_request() {
     assert_eq!(a.job("web").await.unwrap().exit, Some(Exit::Lost));
     let again = a.lifecycle("web", LifecycleRequest::Start { node: None }).await.unwrap().job;
     assert_eq!((again.state, again.address), (JobState::Running, web.address));
+
+    // The same backup doesn't bring it back once its replacement is gone too.
+    a.lifecycle("web", LifecycleRequest::Stop(StopOptions::default())).await.unwrap();
+    a.client.call(&request::Remove::new("web".into())).await.unwrap();
+    let place = a.kill();
+    restore(&cluster.dir.path().join("A"), &copy).await.unwrap();
+    let a = cluster.daemon_with("A", Some(place), JoinMode::Create { prefixes: Vec::new() }, Enrollment::NewCa).await;
+    until(async || (a.job("other").await.is_some() && a.job("web").await.is_none()).then_some(())).await;
 }

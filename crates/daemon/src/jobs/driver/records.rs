@@ -12,7 +12,7 @@ use lifecycle::{Intent, Stored, Version, Write};
 use super::{Failure, Step};
 use crate::jobs::context::JobContext;
 use crate::jobs::stored_definition::StoredDefinition;
-use crate::jobs::{held_addresses, reassigned_addresses};
+use crate::jobs::{held_addresses, reassigned_addresses, tombstones};
 use crate::network::gateway;
 use crate::node::Node;
 use crate::node::description::Description;
@@ -87,7 +87,7 @@ impl Writer {
         if let Some(former) =
             description.definition.as_ref().and_then(|it| it.replaces.as_ref()).filter(|_| has_taken_over)
         {
-            held_addresses::bury(store, former).await.map_err(Failure::Store)?;
+            tombstones::bury_replaced(node, former).await.map_err(Failure::Store)?;
         }
         let keeps_addresses = version.intent == Intent::Stop
             && description.definition.is_some()
