@@ -29,6 +29,8 @@ use writers::{Counter, Search};
 /// The bounds of the polling interval. A writer runs for at least the shorter one between two pauses.
 const TICK_MIN: Duration = Duration::from_micros(50);
 const TICK_MAX: Duration = Duration::from_millis(1);
+/// The longest rest after a slow pass, which may have been blocked rather than busy.
+const REST_MAX: Duration = Duration::from_millis(100);
 /// A thread that hasn't written for this long is no longer watched.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -171,7 +173,10 @@ fn run(inside: &SandboxView, signals: &Signals, work: Work) -> Work {
         });
         tick = if is_urgent { TICK_MIN } else { (2 * tick).min(TICK_MAX) };
         let due = writers.values().filter_map(|writer| writer.hold.as_ref()?.due()).min();
-        thread::park_timeout(due.map_or(tick, |due| tick.min(due.saturating_duration_since(Instant::now()))));
+        let next = due.map_or(tick, |due| tick.min(due.saturating_duration_since(Instant::now())));
+        // A pass over many writers outlasts a tick. Without as long a rest, this real-time thread would take its CPU
+        // from the thread that copies.
+        thread::park_timeout(next.max(now.elapsed().min(REST_MAX)));
         sys::ptrace::detach_pending();
     }
     writers.values_mut().for_each(|writer| writer.hold = None);
