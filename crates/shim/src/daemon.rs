@@ -51,7 +51,10 @@ fn send(mut stream: &UnixStream, request: &DaemonRequest, limit: Duration) -> io
 
 fn receive<R: DeserializeOwned>(mut stream: &UnixStream) -> io::Result<R> {
     let mut header = [0; 4];
-    stream.read_exact(&mut header)?;
+    stream.read_exact(&mut header).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
+        _ => error,
+    })?;
     read_reply(stream, header)
 }
 
