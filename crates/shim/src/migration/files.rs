@@ -59,6 +59,14 @@ pub fn offer(job: &Job, tree: &mut Source) -> checkpoint::Result<checkpoint::Off
     Ok(offer)
 }
 
+/// A round of file copying while the job runs.
+#[derive(Clone, Copy)]
+pub struct FileRound {
+    pub ended: Instant,
+    pub duration: Duration,
+    pub sent_bytes: u64,
+}
+
 /// The files of one migration.
 pub struct Files {
     plan: FilePlan,
@@ -86,8 +94,8 @@ impl Files {
     }
 
     /// Makes the daemon copy the file changes made during memory pre-copy, so that less is left for the pause. The
-    /// thread returns the duration of the daemon's latest round, which predicts the round in the pause.
-    pub fn begin_catch_up(&self) -> std::thread::JoinHandle<Duration> {
+    /// thread returns the daemon's latest round, which predicts the round in the pause.
+    pub fn begin_catch_up(&self) -> std::thread::JoinHandle<FileRound> {
         let (control, request) = (self.control.clone(), request::MoreFiles::new(self.job.clone()));
         std::thread::spawn(move || {
             let begun = Instant::now();
@@ -97,7 +105,8 @@ impl Files {
                 None
             });
             // Daemons of earlier releases run one round and don't describe it.
-            round.map_or(begun.elapsed(), |(duration, _bytes): (Duration, u64)| duration)
+            let (duration, sent_bytes) = round.unwrap_or((begun.elapsed(), 0));
+            FileRound { ended: Instant::now(), duration, sent_bytes }
         })
     }
 

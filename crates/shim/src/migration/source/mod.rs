@@ -6,6 +6,7 @@
 
 mod convergence;
 mod explanation;
+mod file_rounds;
 mod pause;
 mod postcopy;
 mod precopy;

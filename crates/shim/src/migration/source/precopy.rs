@@ -1,6 +1,5 @@
 //! Pre-copy: sends memory, idle sockets and files while the job still runs.
 
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use api::{Channel, DowntimeCause, MigrationEvent, MigrationLimits, Obstacle};
@@ -10,6 +9,7 @@ use handoff::source::Event;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::convergence::{Convergence, Round, Step};
+use super::file_rounds::FileRounds;
 use super::prediction::{self, Part, Shape};
 use super::progress::{Outlook, Progress};
 use super::watchdog::Watchdog;
@@ -21,11 +21,6 @@ use netplane::SocketKey;
 
 /// Sockets per preview message. The target has this many open in both its shim and the process at a time.
 const PREVIEW_SLOTS: usize = 256;
-/// Files that were last copied longer ago than this get another round before the pause, at most [`FILE_ROUNDS`] times.
-const FILES_MAX_AGE: Duration = Duration::from_millis(100);
-const FILE_ROUNDS: u32 = 3;
-/// While the files catch up, memory gets a round at this interval.
-const FILES_WAIT: Duration = Duration::from_millis(50);
 /// Smaller jobs are copied before parallel connections would pay off.
 const LANES_MIN_BYTES: u64 = 128 << 20;
 /// The default number of connections is one per two CPUs, up to this.
@@ -62,16 +57,6 @@ struct SentRound {
     sending: Duration,
 }
 
-/// The daemon's extra rounds of file copying, which run beside the rounds of memory.
-struct FileRounds {
-    /// When the files were last copied.
-    copied: Instant,
-    begun: u32,
-    running: Option<JoinHandle<Duration>>,
-    /// The duration of the latest round, which predicts that of the round in the pause.
-    latest: Duration,
-}
-
 impl Precopy {
     pub fn new(
         limits: MigrationLimits,
@@ -91,7 +76,7 @@ impl Precopy {
             predicted_downtime: None,
             largest_part: None,
             wipe_on_fork_calls: 0,
-            files: FileRounds { copied: Instant::now(), begun: 0, running: None, latest: Duration::ZERO },
+            files: FileRounds::new(limits.downtime_goal),
         }
     }
 }
@@ -187,29 +172,22 @@ impl Driver {
         // The last round of files runs beside the dump.
         let convergence = &precopy.convergence;
         let downtime = if self.page_server.is_some() { convergence.latest().fixed } else { convergence.downtime() };
-        precopy.predicted_downtime = Some(downtime.max(precopy.files.latest));
-        let files = (precopy.files.latest, DowntimeCause::Files);
+        precopy.predicted_downtime = Some(downtime.max(precopy.files.predicted()));
+        let files = (precopy.files.predicted(), DowntimeCause::Files);
         precopy.largest_part = precopy.largest_part.map(|part| prediction::larger(part, files));
         self.peer.lift_limits().map_err(Done::Broken)
     }
 
     /// Has the daemon copy recent file changes. Returns whether the pause should wait for that.
     fn files_are_behind(&mut self) -> bool {
-        let rounds = &mut self.precopy.files;
-        let is_old = self.files.are_copied() && rounds.copied.elapsed() > FILES_MAX_AGE;
-        if rounds.running.is_none() && is_old && rounds.begun < FILE_ROUNDS {
-            rounds.begun += 1;
-            rounds.running = Some(self.files.begin_catch_up());
+        let Precopy { files, convergence, .. } = &mut self.precopy;
+        // The rounds after the switch to post-copy send no memory.
+        let memory_round = if self.page_server.is_some() { Duration::ZERO } else { convergence.latest().duration };
+        let are_behind = files.catch_up(&self.files, memory_round);
+        if are_behind {
+            convergence.excuse_round();
         }
-        let (Some(running), waiting) = (&rounds.running, Instant::now()) else { return false };
-        while !running.is_finished() && waiting.elapsed() < FILES_WAIT {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        if let Some(finished) = rounds.running.take_if(|running| running.is_finished()) {
-            (rounds.copied, rounds.latest) = (Instant::now(), finished.join().unwrap_or_default());
-        }
-        self.precopy.convergence.excuse_round();
-        true
+        are_behind
     }
 
     /// The obstacle for a predicted downtime above the limit.
