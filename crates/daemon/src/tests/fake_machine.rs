@@ -121,6 +121,9 @@ impl Machine for FakeMachine {
     }
 }
 
+/// The source of a job that "stays undecided" waits for this file in the job's directory.
+pub const MAY_FENCE: &str = "may-fence";
+
 /// A fake shim.
 struct Shim {
     paths: JobPaths,
@@ -279,6 +282,9 @@ impl Shim {
             self.event.send_replace(ShimEvent::Running { epoch });
             return;
         }
+        if self.file.spec.argv[0] == "is not heard" && epoch == 1 {
+            return std::future::pending().await;
+        }
         let outcome = match stream.read_u64().await {
             Ok(won) => {
                 self.event.send_replace(ShimEvent::Moved { to: target.name.clone(), epoch: won });
@@ -309,9 +315,10 @@ impl Shim {
         let node = &self.file.node.name;
         let fence = request::Transfer::new(self.file.spec.id.clone(), epoch, node.clone(), node.clone(), None);
         loop {
-            // The test kills the store's node meanwhile.
-            tokio::time::sleep(STEP * 40).await;
-            if let Ok(TransferReply::Won { epoch }) = Client::new(self.file.control.clone()).call(&fence).await {
+            tokio::time::sleep(STEP).await;
+            if self.paths.root().join(MAY_FENCE).exists()
+                && let Ok(TransferReply::Won { epoch }) = Client::new(self.file.control.clone()).call(&fence).await
+            {
                 return epoch;
             }
         }
@@ -354,9 +361,6 @@ impl Shim {
             return;
         }
         self.event.send_replace(ShimEvent::Running { epoch: won });
-        if spec.argv[0] == "is not heard" && won == 2 {
-            return std::future::pending().await;
-        }
         stream.write_u64(won).await.unwrap();
     }
 }

@@ -2,6 +2,17 @@
 
 use super::*;
 
+impl Daemon {
+    /// Begins a migration that never finishes, and waits until the source's shim is in it.
+    async fn begin_endless_move(&self, job: &JobView, node: &str) {
+        let request = request::Migrate::new(job.id.clone(), node.into(), Default::default());
+        self.client.stream(&request).await.unwrap();
+        let mut shim = Connection::connect(&self.paths.job(&job.id).socket()).await.unwrap();
+        shim.send(&ShimRequest::Watch).await.unwrap();
+        while !matches!(shim.receive().await.unwrap().expect("an event"), ShimEvent::Moving { .. }) {}
+    }
+}
+
 #[tokio::test]
 async fn jobs_survive_a_rollback_of_the_store() {
     let cluster = TestCluster::new();
@@ -41,10 +52,8 @@ async fn a_job_keeps_running_if_its_record_vanishes_during_a_migration() {
         let done = peers.exchange::<StoreReply>(a.peer, &PeerRequest::Store(delete), STEP * 1000).await;
         assert!(matches!(done, Ok(Ok(StoreResponse::Transact(Outcome::Done(_))))), "{done:?}");
     };
-    // The migration never finishes, so don't wait for it.
-    let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "A")).await;
+    b.begin_endless_move(&job, "A").await;
     let shim = a.paths.job(&job.id).socket();
-    until(async || shim.exists().then_some(())).await;
     forget().await;
     let reply = b.transfer(&job, 1, "B", "B").await;
     assert!(matches!(reply, TransferReply::Unknown { .. }), "A may still get it: {reply:?}");
@@ -65,10 +74,12 @@ async fn a_stuck_migration_is_resolved_once_the_target_withdraws() {
     let jobs =
         [b.run("web", "stays undecided", "B").await.unwrap(), b.run("old", "stays undecided", "B").await.unwrap()];
     for job in &jobs {
-        let _ = tokio::time::timeout(STEP * 10, b.move_job(&job.name, "C")).await;
-        until(async || c.paths.job(&job.id).socket().exists().then_some(())).await;
+        b.begin_endless_move(job, "C").await;
     }
     let (at, peer) = (c.kill(), a.kill());
+    for job in &jobs {
+        std::fs::write(b.paths.job(&job.id).root().join(fake_machine::MAY_FENCE), "").unwrap();
+    }
     let resolve = async |job: &str, gone: Option<&str>| {
         let request = request::ResolveMove::new(job.into(), gone.map(Into::into));
         b.client.call(&request).await.map(|resolved| resolved.node)
@@ -107,7 +118,7 @@ async fn a_job_that_runs_on_the_target_stays_there_after_a_store_rollback() {
     let a = restart(a, &file, &copy).await;
     // The migration needs the store, to which B reconnects after a moment.
     until(async || b.run("probe", "prog", "B").await.ok()).await;
-    let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "C")).await;
+    b.begin_endless_move(&job, "C").await;
     until(async || c.paths.job(&job.id).begun(2).exists().then_some(())).await;
     let _a = restart(a, &copy, &file).await;
     let response = until(async || match b.transfer(&job, 1, "B", "B").await {
@@ -123,7 +134,7 @@ async fn resolving_does_not_resume_a_job_that_has_migrated_again() {
     let (a, b) = cluster.pair().await;
     let c = cluster.daemon("C", None, JoinMode::Join(a.peer)).await;
     let job = b.run("web", "is not heard", "B").await.unwrap();
-    let _ = tokio::time::timeout(STEP * 50, b.move_job("web", "C")).await;
+    b.begin_endless_move(&job, "C").await;
     until(async || c.job("web").await.filter(|job| job.node == "C" && job.state == JobState::Running)).await;
     let MigrationEvent::Done(MigrationOutcome::Moved(_)) = c.move_job("web", "A").await else { panic!("moved") };
     until(async || (!c.paths.job(&job.id).root().exists()).then_some(())).await;
