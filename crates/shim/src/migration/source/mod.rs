@@ -340,7 +340,10 @@ impl Driver {
                 return actions;
             }
         }
-        self.handle(Event::Disconnected(error.to_string()))
+        self.handle(Event::Disconnected(match error.kind() {
+            io::ErrorKind::WouldBlock => "timed out sending to the job's shim".to_owned(),
+            _ => error.to_string(),
+        }))
     }
 
     fn perform(&mut self, action: Action) -> Done {
