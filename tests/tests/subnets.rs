@@ -37,11 +37,15 @@ fn two_subnets(nodes: usize, arguments: &str) -> Fixture {
     fixture
 }
 
-/// The job's addresses.
+/// The job's addresses, once it listens on both.
 fn servers(fixture: &Fixture, name: &str) -> [SocketAddr; 2] {
     let jobs = fixture.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}"));
     let job = jobs.into_iter().find(|job| job.name == name).expect("it is listed");
-    [IpAddr::V4(job.address), job.address6.expect("the lab has IPv6").into()].map(|ip| SocketAddr::new(ip, REDIS_PORT))
+    [IpAddr::V4(job.address), job.address6.expect("the lab has IPv6").into()].map(|ip| {
+        let server = SocketAddr::new(ip, REDIS_PORT);
+        fixture.wait_until_it_serves(name, server);
+        server
+    })
 }
 
 /// Opens a counting connection from a client to each address.
@@ -109,7 +113,6 @@ fn another_node_forwards_for_a_job_when_the_first_dies() {
     let mut fixture = two_subnets(4, "");
     let _ = fixture.run("B", "redis", &REDIS);
     let servers = servers(&fixture, "redis");
-    fixture.wait_until_it_serves("redis", servers[0]);
     let mut counters = counters(&fixture, "client1", servers);
     counters.iter_mut().for_each(|counter| counter.steps(10));
     let path = |node| nodes(&fixture, "A").into_iter().find(|other| other.name == node).and_then(|other| other.way);
