@@ -139,7 +139,7 @@ fn run_on_a_node(lines: &[String]) -> Output {
     let mut prelude = "set -e; cd /srv\n".to_owned();
     for (name, arguments) in JOBS {
         let first = lines.iter().find(|line| words(line).any(|word| word == name));
-        if first.is_some_and(|line| !line.contains(&format!("--name {name}")) && !line.contains("migd addr")) {
+        if first.is_some_and(|line| !line.contains(&format!("--name {name} ")) && !line.contains("migd addr")) {
             writeln!(prelude, "migd run -d --name {name} {arguments}; sleep 0.5").expect("a string");
         }
     }
