@@ -39,7 +39,7 @@ pub async fn run(node: Arc<JobContext>) {
 async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
     let census = Census::read(&node.store).await?;
     let handles = node.jobs.handles();
-    let is_registered = handles.iter().all(|(id, handle)| {
+    let mut is_registered = handles.iter().all(|(id, handle)| {
         let is_home = node.jobs.get(id).is_some_and(|job| matches!(job.status().phase, Phase::Home { .. }));
         let status = handle.status();
         is_home || status.state.is_retired || status.registered_in == census.restore
@@ -57,6 +57,18 @@ async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
         let is_from_backup = census.awaits(&node.name) && !is_older_than_disk(node, records);
         if let Some(orphan) = Orphan::of(&records.seen_from(&node.name), is_from_backup) {
             let orphan = if is_retired(records) && orphan != Orphan::Outdated { Orphan::Removed } else { orphan };
+            // Once the node is in the census, the job would count as lost when its shim exits, and be restarted.
+            if orphan == Orphan::Missing
+                && let Some(shim) = node.machine.shims().iter().find(|shim| shim.job == records.id.as_str())
+            {
+                tracing::warn!(
+                    job = shim.job,
+                    process = shim.process,
+                    "waiting for the shim of a job without files to exit"
+                );
+                is_registered = false;
+                continue;
+            }
             correct(node, records, orphan).await?;
         }
     }

@@ -111,7 +111,7 @@ pub async fn join(node: &Arc<MembershipContext>, mode: JoinMode, etcd: Option<Et
     until_store_responds(node, || key_sync::register(node, &cluster, is_restored)).await?;
     let (records, _) = until_store_responds(node, || cluster.jobs()).await?;
     if saved.is_none() {
-        refuse_orphans(node, &records)?;
+        refuse_orphans(node, &records).await?;
     }
     match save_cluster_file(node, &cluster.record()) {
         // The former file still leads to the cluster, and the heartbeat tries again.
@@ -248,7 +248,7 @@ async fn create(
         bail!(missing_store_error(saved, node));
     }
     if !exists {
-        refuse_orphans(node, &[])?;
+        refuse_orphans(node, &[]).await?;
     }
     if exists && prefixes.is_empty() {
         return Ok(Cluster::open(backend, own_record(node)).await?);
@@ -433,9 +433,14 @@ async fn refuse_duplicate_name(node: &Arc<Node>, directory: &dyn ClusterStore) -
 
 /// Refuses to start if jobs from an emptied state directory are still running and the cluster doesn't know them: it
 /// could assign their addresses to other jobs.
-fn refuse_orphans(node: &Node, records: &[JobRecord]) -> anyhow::Result<()> {
+async fn refuse_orphans(node: &Node, records: &[JobRecord]) -> anyhow::Result<()> {
+    /// How long a shim may outlive the removal of its job.
+    const EXIT_TIME: Duration = Duration::from_secs(1);
     let known = |job: &str| node.jobs.is_here(job) || records.iter().any(|record| record.id.as_str() == job);
     let is_ours = |shim: &RunningShim| shim.directory.starts_with(node.paths.jobs()) && !known(&shim.job);
+    if node.machine.shims().iter().any(is_ours) {
+        tokio::time::sleep(EXIT_TIME).await;
+    }
     let processes: Vec<_> =
         node.machine.shims().into_iter().filter(is_ours).map(|shim| shim.process.to_string()).collect();
     if processes.is_empty() {
