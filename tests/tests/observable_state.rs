@@ -38,6 +38,18 @@ fn a_transient_obstacle_is_retried_until_it_is_gone() {
     });
 }
 
+#[test]
+fn a_directory_that_was_read_to_its_end_can_be_rewound() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    job.run("libc, buffer, usr = ctypes.CDLL(None), ctypes.create_string_buffer(9999), os.open('/usr', os.O_RDONLY)");
+    let read = "libc.getdents64(usr, buffer, 9999)";
+    let bytes = job.run(read);
+    assert_eq!(job.run(read), "0");
+    fixture.move_job("job", "A", "B");
+    assert_eq!(job.run(&format!("{read}, os.lseek(usr, 0, 0), {read}")), format!("(0, 0, {bytes})"));
+}
+
 /// A child changes four semaphores, three of them with `SEM_UNDO`.
 const SEMAPHORES: &str = "
 import signal, struct

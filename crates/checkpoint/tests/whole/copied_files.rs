@@ -290,6 +290,7 @@ fn directory_end() -> Outcome {
         let files = disks.migrate()?;
         ensure!(!files.iter().any(|file| file.usage == Usage::Directory { is_half_read: true }), "{files:?}");
         disks.expect("entries()", "0")?;
+        disks.expect("os.lseek(directory, 0, 0) or entries() > 0", "True")?;
     }
     Ok(())
 }

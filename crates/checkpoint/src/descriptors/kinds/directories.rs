@@ -29,6 +29,8 @@ pub(in super::super) fn is_at_end(seen: &ScannedFile) -> io::Result<bool> {
 
 /// Moves to the end of a directory, which was at `offset` in the source's file system.
 pub(in super::super) fn seek_to_end(directory: BorrowedFd<'_>, offset: i64) -> io::Result<()> {
+    // If ext4's first read is at the end, it misses a later seek to the start and reports an empty directory.
+    fd::read_directory(directory, &mut [0; ONE_ENTRY_BYTES])?;
     if ends_at(directory, offset) || ends_at(directory, LAST_OFFSET) {
         return Ok(());
     }
