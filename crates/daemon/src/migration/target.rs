@@ -181,7 +181,13 @@ async fn catch_up(
     storage: StorageFile,
 ) -> Result<(), ApiError> {
     if spec.isolation.limits != job.spec().isolation.limits {
-        job.shim().set_limits(spec.isolation.limits).await?;
+        job.shim().set_limits(spec.isolation.limits).await?.ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::Conflict,
+                "the shim on its home node is of an older release, which can't change limits",
+            )
+            .hint(format!("migd stop {0} && migd start {0}", spec.name))
+        })?;
     }
     let edit = |description: &mut Description| {
         description.definition = definition.map(Arc::new).or(description.definition.take());
