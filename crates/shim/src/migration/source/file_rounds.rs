@@ -50,7 +50,9 @@ impl FileRounds {
 
     fn collect(&mut self) {
         if let Some(thread) = self.running.take_if(|running| running.is_finished()) {
-            self.finished.push(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+            // These rounds only shorten the pause, so a failure must not end the shim.
+            let failed = FileRound { ended: Instant::now(), duration: Duration::ZERO, sent_bytes: 0 };
+            self.finished.push(thread.join().unwrap_or(failed));
         }
     }
 
