@@ -67,7 +67,7 @@ fn serve_redis(fixture: &Fixture, node: &str, name: &str) -> [SocketAddr; 2] {
     let job = fixture.run(node, name, &REDIS);
     let addresses = [IpAddr::V4(job.address), job.address6.expect("the lab has IPv6").into()];
     let servers = addresses.map(|address| SocketAddr::new(address, REDIS_PORT));
-    fixture.wait_until_it_serves(name, servers[0]);
+    servers.iter().for_each(|server| fixture.wait_until_it_serves(name, *server));
     servers
 }
 
