@@ -142,3 +142,22 @@ fn legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied() {
     }
     fixture.move_job("job", "A", "B");
 }
+
+/// Sets `IP_XFRM_POLICY` to a `struct xfrm_userpolicy_info` for outgoing IPv4 packets.
+const SOCKET_POLICY: &str = "
+policy, udp = bytearray(168), socket.socket(type=socket.SOCK_DGRAM)
+policy[40], policy[160] = socket.AF_INET, 1
+udp.setsockopt(socket.IPPROTO_IP, 17, policy)";
+
+#[test]
+fn ipsec_policies_prevent_a_migration() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    let ip = |arguments| format!("assert os.system('ip xfrm policy {arguments}') == 0");
+    for (add, remove) in [(&*ip("add dst 10.9.9.9 dir out"), &*ip("flush")), (SOCKET_POLICY, "udp.close()")] {
+        job.run(add);
+        assert_says(&expect(&fixture, "A", &["move", "job", "B"], 3), &["IPsec policy"]);
+        job.run(remove);
+    }
+    fixture.move_job("job", "A", "B");
+}

@@ -1,10 +1,11 @@
-//! Detects network interfaces and firewall rules that a program added to a network namespace. Neither can be migrated.
+//! Detects network interfaces, firewall rules and IPsec policies that a program added to a network namespace. They can't
+//! be migrated.
 
 use std::io;
 
 use sys::namespaces::{self, Namespaces};
 use sys::net::iptables;
-use sys::net::netlink::{Netfilter, Netlink};
+use sys::net::netlink::{Netfilter, Netlink, has_ipsec_policies};
 use sys::{Pid, helper_thread, libc};
 
 use crate::descriptors::namespace::enter_kinds;
@@ -15,10 +16,10 @@ pub(crate) const JOB_INTERFACES: [&str; 2] = ["lo", "eth0"];
 
 /// Lists the obstacles in the network namespace of a process, ignoring the `given` interfaces.
 pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
-    let (mut devices, tables, legacy) = enter_kinds(pid, libc::CLONE_NEWNET, || {
+    let (mut devices, tables, legacy, has_ipsec) = enter_kinds(pid, libc::CLONE_NEWNET, || {
         // A kernel may have no nftables.
         let tables = Netfilter::open().and_then(|mut netfilter| netfilter.tables_in_effect()).unwrap_or_default();
-        Ok((Netlink::open()?.links()?, tables, iptables::tables_in_effect()?))
+        Ok((Netlink::open()?.links()?, tables, iptables::tables_in_effect()?, has_ipsec_policies()?))
     })?;
     devices.retain(|device| !given.contains(&device.name.as_str()));
     if !devices.is_empty() {
@@ -36,5 +37,6 @@ pub(crate) fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
         table,
         host_pid: pid.as_raw(),
     });
-    Ok(devices.into_iter().map(|link| device(link.name)).chain(tables.into_iter().map(table)).chain(legacy).collect())
+    let rules = tables.into_iter().map(table).chain(legacy).chain(has_ipsec.then_some(Cause::IpsecPolicy));
+    Ok(devices.into_iter().map(|link| device(link.name)).chain(rules).collect())
 }

@@ -96,6 +96,7 @@ impl Cause {
                 let reset = format!("sh -c \"{command}-save -t {table} | {only_policies} | {command}-restore\"");
                 ("firewall_rules", enter(host_pid, "-n", reset))
             }
+            Cause::IpsecPolicy => ("ipsec_policy", Restart),
             Cause::MountedByJob { path, host_pid } => {
                 ("mounted_by_job", enter(host_pid, "-m -p", format!("umount {}", quoted(&path.to_string_lossy()))))
             }

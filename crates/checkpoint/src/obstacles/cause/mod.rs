@@ -80,6 +80,8 @@ pub enum Cause {
     FirewallRules { table: String, host_pid: i32 },
     #[error("the job has added {command} rules (table {table}), which can't be migrated")]
     LegacyFirewallRules { command: &'static str, table: String, host_pid: i32 },
+    #[error("the job has an IPsec policy, which can't be migrated; its packets would be sent unencrypted")]
+    IpsecPolicy,
     #[error("the job has mounted this file system, which can't be migrated")]
     MountedByJob { path: PathBuf, host_pid: i32 },
     #[error("the job was started with this mount, but it was unmounted or its mount point was removed")]

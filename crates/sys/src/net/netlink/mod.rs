@@ -3,11 +3,12 @@
 //! A socket belongs to the network namespace in which it was opened. Requests are synchronous: each method waits for
 //! the kernel's acknowledgement. See rtnetlink(7) and linux/rtnetlink.h.
 //!
-//! Submodules add tc classifiers, policy routing, forwarding filters, VXLAN, netfilter, change notifications, and
-//! copying a namespace's addresses, routes and rules.
+//! Submodules add tc classifiers, policy routing, forwarding filters, VXLAN, netfilter, IPsec, change notifications,
+//! and copying a namespace's addresses, routes and rules.
 
 mod classifiers;
 mod forwarding_filter;
+mod ipsec;
 mod messages;
 mod monitor;
 mod netfilter;
@@ -37,6 +38,7 @@ use messages::{
 
 pub use classifiers::TcHook;
 pub use forwarding_filter::ForwardingFilter;
+pub use ipsec::has_ipsec_policies;
 pub use monitor::{Monitor, Notice};
 pub use netfilter::{Netfilter, SourceNat};
 pub use nftables::{Chain, Hook, Rule};
