@@ -105,13 +105,17 @@ assert os.system('/usr/sbin/tc qdisc add dev lo root pfifo') == 0
 assert libc.syscall(238, 3, ctypes.byref(long(1)), long(2)) == 0  # set_mempolicy(MPOL_INTERLEAVE)
 fcntl.fcntl(os.open('/usr', os.O_RDONLY), fcntl.F_NOTIFY, fcntl.DN_RENAME)
 sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(2)]
-for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), one.bind(('', 4433))";
+for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), one.bind(('', 4433))
+udp6, unix = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM), socket.socketpair()
+udp6.setsockopt(socket.IPPROTO_IPV6, 24, 1280), udp6.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, bytes(20))
+for pause_s in 0, 2: libc.sleep(pause_s), unix[0].getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)";
 
 #[test]
 fn state_that_is_lost_causes_a_warning() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &[]);
-    let warnings = ["qdisc ", "NUMA policy", "/usr (F_NOTIFY)", "UDP port 4433"];
+    let warnings =
+        ["qdisc ", "NUMA policy", "/usr (F_NOTIFY)", "UDP port 4433", "IPV6_MTU", "IPV6_PKTINFO", "SO_PEERCRED"];
     let plain = expect(&fixture, "A", &["move", "job", "B"], 0);
     assert!(warnings.iter().all(|warning| !plain.contains(warning)), "{plain}");
     job.run(LOST_STATE);

@@ -13,6 +13,7 @@
 //! * `stream` copies data, EOF and resets between pair and stack; `zero_copy` avoids one copy for bulk data.
 //! * `socket` is the state of one socket; `processes` and `keys` locate sockets among the job's fds.
 //! * `packet_sockets` tracks whether the job has packet or raw sockets.
+//! * `lost_options` notices options of kernel sockets that a migration can't keep.
 //! * `delegation` passes connections to other threads, and `shard` serves them there.
 //! * `takeover` tells the sockets of two versions of the job apart during an upgrade.
 //! * `image`, `queued_data` and `pair_pool` implement freeze and thaw.
@@ -27,6 +28,7 @@ mod info;
 mod keys;
 mod listen;
 mod listing;
+pub(crate) mod lost_options;
 mod native;
 mod notify;
 mod options;
@@ -156,6 +158,7 @@ pub(super) struct Bridge {
     pub(super) landlock_calls: u64,
     /// Number of its madvise(2) calls with `MADV_WIPEONFORK`.
     pub(super) wipe_on_fork_calls: u64,
+    pub(super) lost_options: lost_options::LostOptions,
     takeover: Option<takeover::Takeover>,
     delegation: delegation::Delegation,
 }
@@ -191,6 +194,7 @@ impl Bridge {
             refused_async_io: None,
             landlock_calls: 0,
             wipe_on_fork_calls: 0,
+            lost_options: lost_options::LostOptions::default(),
             takeover: None,
             delegation: delegation::Delegation::default(),
         }

@@ -100,6 +100,7 @@ impl Bridge {
             return;
         }
         let Some((key, end)) = self.find(call) else {
+            self.note_lost_option(call);
             self.reply(call, None, Reply::Proceed);
             return;
         };

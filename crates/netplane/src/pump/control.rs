@@ -112,6 +112,7 @@ impl Pump {
                         keys: self.bridge.descriptor_keys(),
                         landlock_calls: self.bridge.landlock_calls,
                         wipe_on_fork_calls: self.bridge.wipe_on_fork_calls,
+                        lost_options: self.bridge.lost_options.used.iter().copied().collect(),
                     });
                 }
                 Command::RefusedAsyncIo(reply) => _ = reply.send(self.bridge.refused_async_io()),
