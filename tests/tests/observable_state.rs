@@ -108,14 +108,24 @@ sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(2)]
 for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), one.bind(('', 4433))
 udp6, unix = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM), socket.socketpair()
 udp6.setsockopt(socket.IPPROTO_IPV6, 24, 1280), udp6.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, bytes(20))
-for pause_s in 0, 2: libc.sleep(pause_s), unix[0].getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)";
+for pause_s in 0, 2: libc.sleep(pause_s), unix[0].getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+large = b'x' * (130 << 20)
+assert libc.mlock(large, 1) == 0";
 
 #[test]
 fn state_that_is_lost_causes_a_warning() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &[]);
-    let warnings =
-        ["qdisc ", "NUMA policy", "/usr (F_NOTIFY)", "UDP port 4433", "IPV6_MTU", "IPV6_PKTINFO", "SO_PEERCRED"];
+    let warnings = [
+        "qdisc ",
+        "NUMA policy",
+        "/usr (F_NOTIFY)",
+        "UDP port 4433",
+        "IPV6_MTU",
+        "IPV6_PKTINFO",
+        "SO_PEERCRED",
+        "mlock",
+    ];
     let plain = expect(&fixture, "A", &["move", "job", "B"], 0);
     assert!(warnings.iter().all(|warning| !plain.contains(warning)), "{plain}");
     job.run(LOST_STATE);

@@ -340,10 +340,9 @@ impl Job {
 
     /// Identifies the job's fds whose other end is in this shim: its sockets and standard streams.
     pub(super) fn externals(&self) -> Externals {
-        let netplane::Observations { keys: sockets, landlock_calls, wipe_on_fork_calls, .. } =
-            self.plane.observations();
+        let netplane::Observations { keys: sockets, landlock_calls, fork_advice_calls, .. } = self.plane.observations();
         let terminals = self.stdio.terminal().into_iter().chain(self.stdio.execs().terminals()).collect();
-        Externals { sockets, stdio: Arc::clone(&self.stdio), terminals, landlock_calls, wipe_on_fork_calls }
+        Externals { sockets, stdio: Arc::clone(&self.stdio), terminals, landlock_calls, fork_advice_calls }
     }
 }
 
@@ -354,7 +353,7 @@ pub struct Externals {
     stdio: Arc<Stdio>,
     terminals: Vec<Arc<checkpoint::ExternalTerminal>>,
     landlock_calls: u64,
-    pub(super) wipe_on_fork_calls: u64,
+    pub(super) fork_advice_calls: u64,
 }
 
 impl Externals {

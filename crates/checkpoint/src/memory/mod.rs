@@ -8,7 +8,7 @@
 //! | `layout`, `ranges` | the layout format, and sets of address ranges |
 //! | `tracker`, `policy`, `stop` | pre-copy rounds, and the decision to freeze |
 //! | `address_space`, `reader`, `clean_ranges`, `pte_markers`, `direct_io` | finding and reading dirty pages |
-//! | `areas`, `files` | classifying mappings and their files |
+//! | `areas`, `flags`, `files` | classifying mappings, their flags and their files |
 //! | `shared_objects`, `hugetlb`, `cow` | shared memory, huge pages, and pages shared since a fork |
 //! | `filler`, `mapping`, `deferred`, `stubs` | creating and filling the mappings on the target |
 //!
@@ -25,7 +25,7 @@
 //! - Shared memory that is small, uses huge pages or is mapped outside the job is read entirely during the pause. So is
 //!   shared memory whose tracking was interrupted after the last round began (`shared_objects::tracking`).
 //! - During tracking, the kernel doesn't merge a new mapping with its neighbors, so mremap(2) of both at once fails.
-//! - Flags set by madvise(2), mlock(2) or mseal(2) during pre-copy can be lost; see `address_space::SMAPS_MAX_BYTES`.
+//! - Flags set by madvise(2), mlock(2) or mseal(2) during pre-copy can be lost; see `flags`.
 
 mod address_space;
 mod areas;
@@ -35,6 +35,7 @@ mod deferred;
 mod direct_io;
 mod files;
 mod filler;
+mod flags;
 mod hugetlb;
 mod layout;
 mod mapping;
@@ -54,6 +55,7 @@ pub(crate) use areas::blockers;
 pub use areas::{Obstacle, obstacles};
 pub(crate) use files::{FileMapping, file_mappings};
 pub use filler::Filler;
+pub(crate) use flags::may_lose_protection;
 pub(crate) use layout::MappedFile;
 pub use layout::{
     Area, AreaFlags, Backing, KernelArea, Layout, OBJECT_BASE, ObjectKind, ProcessLayout, Protection, SharedObject,

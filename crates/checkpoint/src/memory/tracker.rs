@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 use sys::Pid;
 use sys::memory::vm::{self, DetailedMapping};
 
-use super::address_space::{AddressSpace, Listing, SMAPS_MAX_BYTES};
+use super::address_space::{AddressSpace, Listing};
 use super::cow::Parent;
+use super::flags::SMAPS_MAX_BYTES;
 use super::layout::{Layout, ObjectKind, ProcessLayout};
 use super::ranges::SpanSet;
 use super::reader::Reader;

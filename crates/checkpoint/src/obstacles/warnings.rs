@@ -13,7 +13,7 @@ use sys::{Pid, fd, libc};
 
 use crate::descriptors::namespace::visit;
 use crate::error::Result;
-use crate::memory::TrackedProcess;
+use crate::memory::{TrackedProcess, may_lose_protection};
 use crate::obstacles::keys::{self, Key};
 use crate::sandbox::SandboxView;
 
@@ -37,6 +37,12 @@ pub(crate) fn find(inside: &SandboxView, processes: &[TrackedProcess]) -> Result
         }
         if has_numa_policy(pid) {
             warn("its NUMA policy is reset, because NUMA nodes differ between machines".to_owned());
+        }
+        if may_lose_protection(pid) {
+            warn(
+                "its calls of mlock, mseal or pkey_mprotect during pre-copy can be lost; earlier ones are kept"
+                    .to_owned(),
+            );
         }
         for directory in notifying_directories(pid) {
             warn(format!("it gets no more signals for {} (F_NOTIFY); inotify watches migrate", directory.display()));

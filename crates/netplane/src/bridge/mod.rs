@@ -156,8 +156,8 @@ pub(super) struct Bridge {
     refused_async_io: Option<RefusedAsyncIo>,
     /// Number of landlock_restrict_self(2) calls by the job.
     pub(super) landlock_calls: u64,
-    /// Number of its madvise(2) calls with `MADV_WIPEONFORK`.
-    pub(super) wipe_on_fork_calls: u64,
+    /// Number of its madvise(2) calls with `MADV_WIPEONFORK` or `MADV_DONTFORK`.
+    pub(super) fork_advice_calls: u64,
     pub(super) lost_options: lost_options::LostOptions,
     takeover: Option<takeover::Takeover>,
     delegation: delegation::Delegation,
@@ -193,7 +193,7 @@ impl Bridge {
             precopied: FxHashMap::default(),
             refused_async_io: None,
             landlock_calls: 0,
-            wipe_on_fork_calls: 0,
+            fork_advice_calls: 0,
             lost_options: lost_options::LostOptions::default(),
             takeover: None,
             delegation: delegation::Delegation::default(),

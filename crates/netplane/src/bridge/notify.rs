@@ -83,7 +83,7 @@ impl Bridge {
             return;
         }
         if call.number == libc::SYS_madvise {
-            self.wipe_on_fork_calls += u64::from(call.args[2] as i32 == libc::MADV_WIPEONFORK);
+            self.fork_advice_calls += 1;
             // This fails only if the caller was killed.
             let _ = sys::memory::missing::fault_in(sys::Pid::from_raw(call.thread), call.args[0], call.args[1]);
             self.reply(call, None, Reply::Proceed);

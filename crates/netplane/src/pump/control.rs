@@ -111,7 +111,7 @@ impl Pump {
                     let _ = reply.send(crate::Observations {
                         keys: self.bridge.descriptor_keys(),
                         landlock_calls: self.bridge.landlock_calls,
-                        wipe_on_fork_calls: self.bridge.wipe_on_fork_calls,
+                        fork_advice_calls: self.bridge.fork_advice_calls,
                         lost_options: self.bridge.lost_options.used.iter().copied().collect(),
                     });
                 }

@@ -25,6 +25,7 @@ use crate::process::vdso::VdsoRanges;
 use super::areas::{NotAnArea, classify, describe, push_merged};
 use super::cow::{self, Parent};
 use super::files::{Files, KnownFiles};
+use super::flags::{MAPPING_COST_BYTES, SMAPS_MAX_BYTES, is_protected, resident_bytes};
 use super::layout::{Area, Backing, ProcessLayout};
 use super::ranges::{Span, SpanSet};
 use super::shared_objects::{Mapper, Objects};
@@ -33,24 +34,6 @@ use crate::error::Error;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 
-/// The largest process, by resident size, whose smaps is read regularly.
-///
-/// Only smaps shows a mapping's `VmFlags` (set by mmap, madvise, mlock and mseal) and protection key. Reading it walks
-/// every page: 20 ms per GB, and 10 us per mapping. It is therefore cached:
-///
-/// - In the first pre-copy round it is always read. Later rounds reread it if the cache is older than [`SMAPS_MAX_AGE`]
-///   or a mapping is new or changed; above this size, only if both are true.
-/// - During the pause ([`super::Tracker::finish`]) it is read for processes that have no cache. Other processes qualify
-///   if their resident size plus [`MAPPING_COST_BYTES`] per mapping is within this size. At most one of those is
-///   certain to be read, and the rest only until the last pages have been copied.
-///
-/// **Limit:** for a process that isn't reread during the pause, flags set or cleared since the last read are silently
-/// lost. A mapping created or resized since then gets the flags of the mapping that it overlaps in the cache, or
-/// otherwise none (see [`assume`]). The target may thus lack a recent mlock(2) or MADV_DONTFORK.
-pub(super) const SMAPS_MAX_BYTES: u64 = 128 << 20;
-/// The cost of one mapping in smaps, in resident bytes that take as long. Beyond 2,000 mappings, smaps isn't reread
-/// during the pause.
-const MAPPING_COST_BYTES: u64 = SMAPS_MAX_BYTES / 2000;
 /// The number of write protection markers that take as long in smaps as one resident page.
 const MARKERS_PER_PAGE: u64 = 8;
 const SMAPS_MAX_AGE: Duration = Duration::from_millis(500);
@@ -121,11 +104,6 @@ impl Listing {
     pub fn read(pid: Pid) -> io::Result<Listing> {
         Ok(Listing { text: vm::maps_text(pid)?, resident_bytes: resident_bytes(pid) })
     }
-}
-
-fn resident_bytes(pid: Pid) -> u64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
-    text.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * PAGE
 }
 
 impl AddressSpace {
@@ -274,7 +252,8 @@ impl AddressSpace {
             self.take_mappings(mappings, objects, true)?;
         }
         let cost = resident_bytes + self.markers_cost(objects) + self.mappings.len() as u64 * MAPPING_COST_BYTES;
-        Ok(if self.details_read.is_none() { 0 } else { cost.max(1) })
+        let is_required = cost <= SMAPS_MAX_BYTES && self.details.values().any(is_protected);
+        Ok(if is_required || self.details_read.is_none() { 0 } else { cost.max(1) })
     }
 
     /// Marks the cached smaps as outdated.

@@ -183,8 +183,8 @@ impl Driver {
         stdio: &StdioImage,
         externals: &Externals,
     ) -> Done {
-        // Random number generators detect a fork by this flag, so it must not be lost.
-        if externals.wipe_on_fork_calls != self.precopy.wipe_on_fork_calls {
+        // These flags decide what a child sees; random number generators detect a fork by them.
+        if externals.fork_advice_calls != self.precopy.fork_advice_calls {
             tree.forget_mapping_flags();
         }
         let mut sink = self.sink(None);

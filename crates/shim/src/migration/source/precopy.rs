@@ -47,7 +47,7 @@ pub(super) struct Precopy {
     pub largest_part: Option<Part>,
     files: FileRounds,
     /// The job's count before the first round.
-    pub wipe_on_fork_calls: u64,
+    pub fork_advice_calls: u64,
 }
 
 struct SentRound {
@@ -75,7 +75,7 @@ impl Precopy {
             throttled: None,
             predicted_downtime: None,
             largest_part: None,
-            wipe_on_fork_calls: 0,
+            fork_advice_calls: 0,
             files: FileRounds::new(limits.downtime_goal),
         }
     }
@@ -92,7 +92,7 @@ impl Driver {
 
     fn copy_round_of(&mut self, tree: &mut checkpoint::Source, number: u32) -> Result<(), Done> {
         if number == 1 {
-            self.precopy.wipe_on_fork_calls = self.job.plane.observations().wipe_on_fork_calls;
+            self.precopy.fork_advice_calls = self.job.plane.observations().fork_advice_calls;
             self.stats.enter("precopy", self.peer.sent_bytes());
             self.peer.limit_rate(self.limits.bandwidth).map_err(Done::Broken)?;
             self.open_lanes().and_then(|()| self.send_output()).map_err(Done::Broken)?;
