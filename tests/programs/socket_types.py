@@ -4,6 +4,7 @@
 
 The peers respond to pings. With a GROUP, this program responds to datagrams sent to that group at port 7001.
 """
+import contextlib
 import ctypes
 import select
 import socket
@@ -16,13 +17,14 @@ SO_ATTACH_FILTER, SOL_RAW, ICMP_FILTER, SOL_ICMPV6, ICMP6_FILTER, ETH_P_IP = 26,
 
 
 def exchange(send, sock, fits, what):
-    """Retries, because a packet that is queued in such a socket during a migration is lost."""
+    """Retries, because a packet that is queued in such a socket during a migration is lost, even after select has reported it."""
     for _ in range(10):
         send()
         until = time.monotonic() + 1
         while select.select([sock], [], [], max(0, until - time.monotonic()))[0]:
-            if fits(sock.recv(2048)):
-                return
+            with contextlib.suppress(BlockingIOError):
+                if fits(sock.recv(2048, socket.MSG_DONTWAIT)):
+                    return
     raise SystemExit(f"{what}: nothing came")
 
 
