@@ -226,3 +226,31 @@ fn checkpoints_and_their_successors_outlast_an_older_backup() {
     follow(&fixture, &migd(&fixture, "image prune --all", 1), "its files");
     migd(&fixture, "image prune --all", 0);
 }
+
+#[test]
+#[ignore = "slow: restores the store"]
+fn a_restore_that_fails_together_with_the_store_leaves_the_job_in_its_file() {
+    let mut fixture = Fixture::new();
+    let (backup, file) = (fixture.path("backup"), fixture.path("db.checkpoint"));
+    let mut job = tests::python::Python::start(&fixture, "B", "db", &["--restart=always", "-v", "data:/srv/mnt"]);
+    job.run("data = os.urandom(8 << 20)");
+    migd(&fixture, &format!("cluster backup {backup}"), 0);
+    migd(&fixture, &format!("checkpoint db -o {file}"), 0);
+    fixture.sh("A", "tc qdisc replace dev eth0 root tbf rate 1mbit burst 64k latency 50ms");
+    let mut restore = fixture.migd("A", &["restore", &file, "--node", "B"]).spawn().unwrap();
+    wait_until("the restore begins", || fixture.state_logs().contains("receiving the job"));
+    ["B", "A"].iter().for_each(|node| fixture.lab.kill_daemon(node).unwrap());
+    restore.kill().unwrap();
+    restore.wait().unwrap();
+    fixture.sh("A", "tc qdisc del dev eth0 root");
+    wait_until("the shim fails", || fixture.state_logs().contains("the job does not run here"));
+    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
+    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
+    fixture.lab.restart_daemon("A").unwrap();
+    fixture.rejoin("B");
+    // This waits until all nodes have registered their jobs.
+    retry(&fixture, "volume prune");
+    assert_eq!(migd(&fixture, "ps -aq", 0), "");
+    retry(&fixture, &format!("restore {file} --node B"));
+    assert_eq!(job.run("len(data) >> 20"), "8");
+}

@@ -114,6 +114,12 @@ impl JobPaths {
         self.root.join(format!("begun-{epoch}"))
     }
 
+    /// A marker that a shim leaves if it exits without having run the job that it was to receive. A missing
+    /// [`JobPaths::begun`] doesn't prove that, because a power failure can lose it.
+    pub fn not_received(&self) -> PathBuf {
+        self.root.join("not-received")
+    }
+
     /// The socket that the shim serves.
     pub fn socket(&self) -> PathBuf {
         self.root.join("shim.sock")

@@ -317,6 +317,12 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     let control = control::start(listener, Arc::clone(&shared), commands)?;
     let leftovers = live(&shared, queue).unwrap_or_else(|error| {
         tracing::error!(error = format!("{error:#}"), "the job does not run here");
+        if shared.file.receive
+            && matches!(shared.paths.begun(shared.file.epoch.saturating_add(1)).try_exists(), Ok(false))
+            && let Err(error) = std::fs::File::create(shared.paths.not_received())
+        {
+            tracing::warn!(%error, "can't record that for a daemon that is down");
+        }
         shared.publish(ShimEvent::Failed(api_error(&error)));
         None
     });

@@ -166,8 +166,12 @@ impl Watcher {
     /// Finds out what happened to a run whose shim is gone.
     async fn conclude(&self, last: Option<ShimEvent>) {
         let job = &self.job;
-        // Only for a shim that this daemon started: an older shim may not record when the job begins to run.
-        let never_ran = matches!(self.origin, Origin::Received) && rollback::never_ran(job);
+        // The daemon may have been down when the shim reported this.
+        let has_failed = job.paths.not_received().exists();
+        let failure = || ApiError::new(ErrorKind::Unavailable, format!("job {} did not arrive", job.label()));
+        let last = last.or_else(|| has_failed.then(|| ShimEvent::Failed(failure())));
+        // An older shim may not record when the job begins to run.
+        let never_ran = (has_failed || matches!(self.origin, Origin::Received)) && rollback::never_ran(job);
         let is_abandoned = never_ran && rollback::leave_to_source(&self.node, job).await;
         if is_abandoned || rollback::has_withdrawn(job) {
             // The source may have resumed the job without the store.
