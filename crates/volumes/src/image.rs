@@ -54,7 +54,7 @@ pub struct ImageSpec {
     /// The preferred loop device number.
     pub device: u32,
     /// Whether the image takes its whole size on the disk, and never returns any.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preallocated: bool,
 }
 

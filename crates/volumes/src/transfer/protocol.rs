@@ -15,6 +15,9 @@
 //! ```
 //!
 //! Changes have no response. After a failure the target ignores them, and reports the failure in its next response.
+//!
+//! Structs are encoded by position, and an earlier release rejects one that is longer than it expects. So a new field
+//! comes last, and is skipped unless it is needed.
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -156,4 +159,17 @@ pub(super) struct Failure {
     pub path: ByteBuf,
     pub message: String,
     pub is_transient: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::ImageSpec;
+    use crate::v1::protocol::{receive, send};
+
+    #[test]
+    fn a_sparse_image_has_the_fields_of_release_0_3() {
+        let mut bytes = Vec::new();
+        send(&mut bytes, &ImageSpec::new("id".to_owned(), 1, 2)).unwrap();
+        assert_eq!(receive(&mut &bytes[..]).unwrap(), Some(("id".to_owned(), 1, 2)));
+    }
 }
