@@ -24,7 +24,10 @@ use tonic::client::Grpc;
 use super::failure::CallError;
 use super::{Dial, Link};
 
+/// How long a call waits for a connection, before it tries the next member.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
+/// How long an attempt to connect continues. It outlives its call, or a distant or busy member would never be reached.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between HTTP/2 pings while a call is open. etcd closes connections that ping more often than every 5 s, or
 /// without an open call.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(6);
@@ -48,17 +51,17 @@ pub(super) struct Connection {
     /// `HOST:PORT`.
     authority: String,
     transport: Transport,
-    sender: Mutex<Option<SendRequest<Body>>>,
+    sender: Arc<Mutex<Option<SendRequest<Body>>>>,
 }
 
 impl Connection {
     pub(super) fn new(endpoint: &str, transport: Transport) -> Self {
         let authority = endpoint.split_once("://").map_or(endpoint, |(_, authority)| authority);
-        Self { authority: authority.to_owned(), transport, sender: Mutex::new(None) }
+        Self { authority: authority.to_owned(), transport, sender: Arc::default() }
     }
 
     /// Returns a gRPC client on an open connection. The only error is [`CallError::NotSent`].
-    pub(super) async fn grpc(&self) -> Result<Grpc<Sender>, CallError> {
+    pub(super) async fn grpc(self: &Arc<Self>) -> Result<Grpc<Sender>, CallError> {
         let scheme = if matches!(self.transport, Transport::Tls(_)) { "https" } else { "http" };
         let origin: Uri = format!("{scheme}://{}", self.authority).parse().map_err(not_sent)?;
         let Ok(sender) = tokio::time::timeout(CONNECT_TIMEOUT, self.sender()).await else {
@@ -67,11 +70,20 @@ impl Connection {
         Ok(Grpc::with_origin(Sender(sender?), origin).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    async fn sender(&self) -> Result<SendRequest<Body>, CallError> {
-        let mut current = self.sender.lock().await;
+    async fn sender(self: &Arc<Self>) -> Result<SendRequest<Body>, CallError> {
+        let mut current = Arc::clone(&self.sender).lock_owned().await;
         if let Some(sender) = current.as_ref().filter(|sender| !sender.is_closed()) {
             return Ok(sender.clone());
         }
+        let connection = Arc::clone(self);
+        let attempt = tokio::spawn(async move {
+            let sender = tokio::time::timeout(ATTEMPT_TIMEOUT, connection.connect()).await.map_err(not_sent)??;
+            Ok(current.insert(sender).clone())
+        });
+        attempt.await.map_err(not_sent)?
+    }
+
+    async fn connect(&self) -> Result<SendRequest<Body>, CallError> {
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
@@ -84,7 +96,7 @@ impl Connection {
         let (sender, connection) = builder.handshake(link).await.map_err(not_sent)?;
         // The task ends when the connection fails, or when its last sender is dropped.
         tokio::spawn(connection);
-        Ok(current.insert(sender).clone())
+        Ok(sender)
     }
 
     async fn open_link(&self) -> Result<Box<dyn Link>, CallError> {

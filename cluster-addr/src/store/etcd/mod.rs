@@ -162,8 +162,8 @@ impl Etcd {
         F: Future<Output = Result<T, CallError>>,
     {
         let deadline = tokio::time::Instant::now() + TOTAL_TIMEOUT;
-        let mut last = String::from("no member was tried");
         loop {
+            let mut reasons = Vec::new();
             let first = self.preferred.load(Ordering::Relaxed);
             for turn in 0..self.members.len() {
                 let index = (first + turn) % self.members.len();
@@ -185,12 +185,12 @@ impl Etcd {
                         return Err(StoreError::Unknown(format!("{}: {reason}", member.endpoint)));
                     }
                     Failure::MaybeApplied(reason) | Failure::NotApplied(reason) => {
-                        last = format!("{}: {reason}", member.endpoint);
+                        reasons.push(format!("{}: {reason}", member.endpoint));
                     }
                 }
             }
             if tokio::time::Instant::now() + RETRY_DELAY >= deadline {
-                return Err(StoreError::Unreachable(last));
+                return Err(StoreError::Unreachable(reasons.join("; ")));
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

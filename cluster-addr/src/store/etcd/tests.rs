@@ -17,6 +17,8 @@ use super::*;
 enum Behavior {
     RefuseConnection,
     HangConnecting,
+    /// Succeeds, but takes longer to connect than a call waits.
+    ConnectSlowly,
     /// Closes the connection after it has received a request.
     Disconnect,
     /// Receives requests and never responds.
@@ -98,7 +100,10 @@ impl Dial for Members {
             match self.behaviors[index] {
                 Behavior::RefuseConnection => Err(io::ErrorKind::ConnectionRefused.into()),
                 Behavior::HangConnecting => std::future::pending().await,
-                _ => {
+                behavior => {
+                    if matches!(behavior, Behavior::ConnectSlowly) {
+                        tokio::time::sleep(Duration::from_millis(2500)).await;
+                    }
                     let (client, server) = tokio::io::duplex(1 << 16);
                     tokio::spawn(self.clone().serve(index, server));
                     Ok(Box::new(client) as Box<dyn Link>)
@@ -148,6 +153,13 @@ async fn write_that_was_not_applied_fails_over() {
 async fn write_without_a_connection_is_unreachable_not_unknown() {
     let (_, etcd) = Members::start(&[Behavior::RefuseConnection, Behavior::HangConnecting]).await;
     assert!(matches!(write(&etcd).await, Err(StoreError::Unreachable(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_connection_serves_a_later_attempt() {
+    let (members, etcd) = Members::start(&[Behavior::ConnectSlowly]).await;
+    assert_eq!(write(&etcd).await, Ok(Outcome::Done(7)));
+    assert_eq!(members.receivers_of("Txn"), [0]);
 }
 
 #[tokio::test(start_paused = true)]
