@@ -22,12 +22,11 @@ fn retry(fixture: &Fixture, line: &str) -> String {
     })
 }
 
-/// Runs the commands that follow these words in a message.
-fn follow(fixture: &Fixture, message: &str, words: &str) {
+/// Runs the commands that follow these words in a message, and returns their output.
+fn follow(fixture: &Fixture, message: &str, words: &str) -> String {
     let (_, rest) = message.split_once(&format!("{words}: migd ")).unwrap_or_else(|| panic!("{words:?}: {message}"));
-    for line in rest.split([';', '\n']).next().expect("a command").split(" && migd ") {
-        migd(fixture, line, 0);
-    }
+    let lines = rest.split([';', '\n']).next().expect("a command").split(" && migd ");
+    lines.map(|line| migd(fixture, line, 0)).collect()
 }
 
 /// Starts a job, which creates `/srv/mnt/file`.
@@ -186,6 +185,49 @@ fn a_stale_copy_in_the_way_of_another_volume_can_be_pruned() {
     follow(&fixture, &migd(&fixture, "move new B", 3), "as stale");
     migd(&fixture, "move new B", 0);
     assert_eq!(["old", "new"].map(|job| files(&fixture, job)), ["file\n", "file\n"]);
+}
+
+#[test]
+#[ignore = "slow: waits until a node counts as down, and restores the store"]
+fn a_lost_directory_gives_way_to_its_replacement_also_after_an_older_backup() {
+    let mut fixture = Fixture::with_nodes(3);
+    start(&fixture, "db", "--node C --restart=always -v /srv/db:/srv/mnt");
+    migd(&fixture, "move db B", 0);
+    kill_all_in(&fixture.lab.namespace("B").expect("the node"));
+    retry(&fixture, "node forget B");
+    let backup = fixture.path("backup");
+    migd(&fixture, &format!("cluster backup {backup}"), 0);
+
+    migd(&fixture, "start db --on A --empty-volumes", 0);
+    let pruned = follow(&fixture, &migd(&fixture, "move db C", 3), "as stale");
+    follow(&fixture, &pruned, "to discard the volume");
+    migd(&fixture, "move db C", 0);
+
+    fixture.lab.kill_daemon("A").unwrap();
+    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
+    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
+    fixture.lab.restart_daemon("A").unwrap();
+    retry(&fixture, "move db A");
+    wait_until("the path names one volume", || retry(&fixture, "volume ls -q") == "/srv/db\n");
+}
+
+#[test]
+#[ignore = "slow: restarts daemons"]
+fn a_start_that_is_interrupted_before_its_claim_leaves_no_volume_behind() {
+    let mut fixture = Fixture::with_nodes(3);
+    migd(&fixture, "run --node C -v held:/srv/mnt true", 0);
+    // The start marks the directory, and then waits for its second volume.
+    fixture.sh("C", "ip link set eth0 down");
+    let run = ["run", "-v", "/srv/db:/srv/media", "-v", "held:/srv/mnt", "true"];
+    let mut running = fixture.migd("B", &run).spawn().unwrap();
+    let is_marked = "python3 -c 'import os; exit(not os.listxattr(\"/srv/db\"))'";
+    wait_until("the directory is marked", || fixture.try_sh("B", is_marked).status.success());
+    fixture.reboot("B");
+    assert!(!running.wait().unwrap().success());
+
+    start(&fixture, "db", "-v /srv/db:/srv/mnt");
+    migd(&fixture, "rm -f db", 0);
+    assert_eq!(retry(&fixture, "run --node B -v /srv/db:/srv/mnt ls /srv/mnt"), "file\n");
 }
 
 #[test]

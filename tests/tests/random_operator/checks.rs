@@ -90,10 +90,22 @@ fn recover(cluster: &Cluster, job: &Job) {
         }
         _ => turn.migd("start JOB --allow-stale 24h --empty-volumes", &[RUNNING]),
     });
+    eventually(|| discard_replaced_volumes(cluster, job));
     let (facts, numbers) = eventually(|| observe(cluster, job));
     let mut known = job.known();
     facts.into_iter().for_each(|fact| known.history.allow(fact));
     (known.acknowledged, known.is_lost) = (numbers, false);
+}
+
+/// `--empty-volumes` keeps a lost volume while a node has a part of it, which only a request may delete.
+fn discard_replaced_volumes(cluster: &Cluster, job: &Job) -> Result<(), String> {
+    let mut volumes = cluster.list("A", "volume ls")?;
+    volumes.retain(|volume| volume["name"] == job.volume);
+    if volumes.len() < 2 {
+        return Ok(());
+    }
+    let mut ids = volumes.iter().filter(|volume| volume["job"] != job.name).filter_map(|volume| volume["id"].as_str());
+    ids.try_for_each(|id| cluster.migd("A", &format!("volume rm --force {id}")))
 }
 
 /// Returns a job to its directory, which lacks the writes since the conversion, so that later rounds have directories too.

@@ -78,6 +78,9 @@ async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
     crate::storage::registration::register(&node.storage, &census).await?;
     if is_registered && census.absent.iter().any(|absent| absent.name == node.name) {
         census::set(&node.store, &node.name, Some(census.restore)).await?;
+        if census.awaits(&node.name) && Census::read(&node.store).await?.absent.is_empty() {
+            crate::storage::registration::remove_superseded(&node.storage).await?;
+        }
     }
     Ok(is_registered)
 }

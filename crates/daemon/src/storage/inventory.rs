@@ -17,6 +17,8 @@ use volumes::{Baseline, Location, Storage};
 pub const ENTRY: &str = "json";
 /// The extension of the time by which a transfer had ended: see [`super::leaving`].
 pub const LEAVING: &str = "leaving";
+/// The extension of a record that the store may never get: see [`super::unclaimed`].
+pub const UNCLAIMED: &str = "unclaimed";
 
 /// A volume as it was when it last arrived on this node or got a job there.
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,6 +34,7 @@ pub fn note(storage: &Storage, volume: &VolumeRecord) {
     let entry = Entry { record: volume.clone(), mount_points };
     write(storage, &volume.id, ENTRY, host::json::to_vec(&entry).ok());
     write(storage, &volume.id, LEAVING, None);
+    write(storage, &volume.id, UNCLAIMED, None);
 }
 
 pub fn entry(storage: &Storage, id: &str) -> Option<Entry> {
@@ -42,6 +45,7 @@ pub fn entry(storage: &Storage, id: &str) -> Option<Entry> {
 pub fn forget(storage: &Storage, id: &str) {
     write(storage, id, ENTRY, None);
     write(storage, id, LEAVING, None);
+    write(storage, id, UNCLAIMED, None);
     storage.set_created(id, None);
     // No other volume reads a baseline that stays.
     let _ = storage.set_baseline(id, &Baseline::default());

@@ -11,6 +11,7 @@
 //! | [`commands`] | `migd volume` |
 //! | [`survey`], [`deletion`] | finds and deletes copies on all nodes |
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
+//! | [`unclaimed`] | unmarks a directory after an interrupted start |
 //! | [`health`] | full disks, and full or failed volumes |
 //! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
 //! | [`dependents`], [`job_root`] | the files whose identity a job depends on, found through its root |
@@ -49,6 +50,7 @@ pub mod send;
 pub mod snapshot;
 pub mod survey;
 pub mod transfers;
+mod unclaimed;
 pub mod users;
 
 use std::sync::Arc;

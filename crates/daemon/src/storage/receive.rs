@@ -39,6 +39,7 @@ pub async fn take(node: &Arc<StorageContext>, stream: PeerStream, arriving: Arri
         }
     }
     super::leaving::settle(node).await;
+    super::unclaimed::settle(node).await;
     let (link, storage) = (accept(stream).await?, Arc::clone(&node.volumes));
     let served = tokio::task::spawn_blocking(move || volumes::transfer::serve(link, &storage))
         .await

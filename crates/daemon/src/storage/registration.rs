@@ -7,6 +7,7 @@ use api::{ApiError, CopyStatus, Reply};
 use cluster_addr::{StoredVolume, VolumeRecord};
 
 use super::context::StorageContext;
+use super::users::Users;
 use super::{blocking, copies, inventory, leaving, records, survey};
 use crate::node::Node;
 use crate::store::census::Census;
@@ -37,6 +38,27 @@ pub async fn register(node: &Arc<StorageContext>, census: &Census) -> Result<(),
         }
     }
     leaving::settle(node).await;
+    Ok(())
+}
+
+/// Removes the records of directories that a backup has revived after their replacement: no node has a copy, no job
+/// uses them, and a younger volume has their path. It leaves no tombstone, so a forgotten node that returns registers
+/// its copy again.
+///
+/// # Errors
+/// If the store doesn't respond.
+pub async fn remove_superseded(node: &Arc<StorageContext>) -> Result<(), ApiError> {
+    let all = records::list(&node.store).await?;
+    let has_successor = |old: &VolumeRecord| {
+        all.iter().any(|new| new.record.name() == old.name() && new.record.created_ms > old.created_ms)
+    };
+    for stored in all.iter().filter(|stored| has_successor(&stored.record)) {
+        if survey::one(node, &stored.record).await.is_nowhere()
+            && Users::read(node).await?.of(&stored.record).is_empty()
+        {
+            node.store.cluster()?.remove_volume(stored).await.map_err(|error| node.store.report_error(error))?;
+        }
+    }
     Ok(())
 }
 

@@ -18,7 +18,7 @@ use crate::node::Node;
 use crate::obstacles::quoted;
 use crate::storage::context::StorageContext;
 use crate::storage::records::{list, refuse_if_used, user_of};
-use crate::storage::{blocking, copies};
+use crate::storage::{blocking, copies, unclaimed};
 
 static RESERVED: LazyLock<watch::Sender<Vec<String>>> = LazyLock::new(watch::Sender::default);
 
@@ -192,6 +192,7 @@ pub async fn stale_copies(
 
 /// The volumes that have this path, and the directory's mark.
 async fn look_up(node: &Arc<StorageContext>, path: &str) -> Result<(Vec<StoredVolume>, Option<Mark>), ApiError> {
+    unclaimed::settle(node).await;
     let (owned, depth) = (PathBuf::from(path), Path::new(path).components().count() - 1);
     let mark = blocking(node, move |node| node.volumes.look_up(&owned)).await?.mark;
     let (same_path, others): (Vec<_>, Vec<_>) =

@@ -15,7 +15,7 @@ use super::choice::{Blank, Choice, Start};
 use super::directory::{self, Reservation};
 use super::{adopt, fetch, invalid, managed, request};
 use crate::storage::context::StorageContext;
-use crate::storage::{blocking, copies, records, registration, survey};
+use crate::storage::{blocking, copies, records, registration, survey, unclaimed};
 use crate::store::census::Census;
 use crate::store::manifests;
 
@@ -33,6 +33,10 @@ pub struct Resolved {
     lost: Vec<String>,
     is_claimed: bool,
     reservation: Option<Reservation>,
+    /// See [`unclaimed::begin`].
+    locks: Vec<volumes::Lock>,
+    /// The registrations before any volume was looked up. A later one doesn't make those lookups complete.
+    census: Option<Census>,
 }
 
 impl Resolved {
@@ -56,6 +60,7 @@ impl Resolved {
             if census.awaits(&node.name) {
                 registration::register(node, &census).await?;
             }
+            self.census = Some(census);
         }
         for mount in &mounts {
             let source = match Box::pin(start.choose(mount, definition)).await? {
@@ -194,9 +199,9 @@ impl Resolved {
         definition: &mut JobDefinition,
     ) -> Result<VolumeRecord, ApiError> {
         let node = start.node;
-        if mount.source != RequestedSource::Anonymous {
+        if let Some(census) = self.census.as_ref().filter(|_| mount.source != RequestedSource::Anonymous) {
             // A node that has not registered yet may have the volume.
-            registration::require_complete(node).await?;
+            census.require_complete(&node.peers).await?;
         }
         let volume = match &blank {
             Blank::Own => managed::format(node, &managed::own_name(mount.is_root())?, managed::Size::default()).await?,
@@ -208,6 +213,7 @@ impl Resolved {
             Blank::Own => definition.own_volumes.push(volume.id.clone()),
             Blank::Managed(..) => {}
             Blank::Directory(_) => {
+                self.locks.push(unclaimed::begin(node, volume.clone()).await?);
                 self.directories.extend(directory::create(node, &volume, start.user).await?.into_iter().rev())
             }
         }
