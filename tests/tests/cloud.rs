@@ -145,9 +145,10 @@ fn a_range_of_the_lan_is_checked_used_and_removed() {
 
     // A host that has appeared since.
     fixture.sh("client1", "ip address add 10.99.0.65/24 dev eth0");
-    let servers = serve_redis(&fixture, "B", "redis");
-    assert_eq!(servers[0].ip().to_string(), "10.99.0.66");
-    let mut counters = counters(&fixture, &["client1"], &servers[..1]);
+    let server = SocketAddr::from((fixture.run("B", "redis", &REDIS).address, REDIS_PORT));
+    assert_eq!(server.ip().to_string(), "10.99.0.66");
+    fixture.wait_until_it_serves("redis", server);
+    let mut counters = counters(&fixture, &["client1"], &[server]);
     fixture.move_job("redis", "B", "A");
     step(&mut counters);
     assert_eq!(path(&fixture, "A", "B"), Some(NodeRoute::Link));
