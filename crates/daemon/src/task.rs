@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::Instrument;
@@ -14,6 +15,15 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let future: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(future);
     tokio::spawn(future)
+}
+
+/// Runs work that may block for long, while another thread takes over the other tasks. They include the heartbeats and
+/// the connections between etcd's members, so the store would lose its leader if all workers were blocked.
+pub fn block<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
 }
 
 /// The tasks that the daemon can't do without. If one panics the daemon exits, so that its service manager restarts it.
@@ -61,6 +71,16 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_one_blocks() {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let blocked = spawn(async move {
+            spawn(async move { sender.send(()) });
+            block(|| receiver.recv_timeout(Duration::from_secs(60)))
+        });
+        assert_eq!(blocked.await.unwrap(), Ok(()));
+    }
 
     #[tokio::test]
     async fn only_a_task_that_panics_is_reported() {

@@ -152,7 +152,8 @@ impl NodeNetwork {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // The state only records what was done, so after a panic a step is at worst repeated.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        let wait = || self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        self.state.try_lock().ok().unwrap_or_else(|| crate::task::block(wait))
     }
 
     /// Whether the node's firewall sees jobs' packets.

@@ -14,6 +14,11 @@ use crate::task;
 /// Configures the kernel's network if the cluster has any jobs, which may migrate to this node or route through it, and
 /// undoes the configuration otherwise. Calling it again repairs changes by other programs.
 pub fn apply(node: &NetworkContext) {
+    // For the first job, the kernel may have to load modules.
+    task::block(|| configure(node));
+}
+
+fn configure(node: &NetworkContext) {
     // A starting job is registered before it calls this, so it is either seen below or configures the network
     // afterwards.
     let _one_at_a_time = node.lock_setup();
