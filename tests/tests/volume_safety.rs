@@ -39,6 +39,13 @@ fn files(fixture: &Fixture, job: &str) -> String {
     retry(fixture, &format!("exec {job} ls /srv/mnt"))
 }
 
+/// Restores a backup on node A, whose daemon is down, and starts that daemon.
+fn restore_store(fixture: &mut Fixture, backup: &str) {
+    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
+    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
+    fixture.lab.restart_daemon("A").unwrap();
+}
+
 fn stored_files(fixture: &Fixture, node: &str) -> String {
     fixture.sh(node, &format!("ls {} || true", fixture.lab.control(node).with_file_name("volumes").display()))
 }
@@ -147,9 +154,7 @@ fn only_a_removal_makes_a_copy_garbage() {
     );
     migd(&fixture, "rm writer", 0);
     ["A", "B"].iter().for_each(|node| fixture.lab.kill_daemon(node).unwrap());
-    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
-    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
-    fixture.lab.restart_daemon("A").unwrap();
+    restore_store(&mut fixture, &backup);
     wait_until("node B is missed", || migd(&fixture, "volume prune", 1).contains("node B has not registered"));
     fixture.rejoin("B");
     assert_says(&retry(&fixture, "volume prune"), &["stale copy of moved on node A"]);
@@ -204,9 +209,7 @@ fn a_lost_directory_gives_way_to_its_replacement_also_after_an_older_backup() {
     migd(&fixture, "move db C", 0);
 
     fixture.lab.kill_daemon("A").unwrap();
-    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
-    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
-    fixture.lab.restart_daemon("A").unwrap();
+    restore_store(&mut fixture, &backup);
     retry(&fixture, "move db A");
     wait_until("the path names one volume", || retry(&fixture, "volume ls -q") == "/srv/db\n");
 }
@@ -254,9 +257,7 @@ fn checkpoints_and_their_successors_outlast_an_older_backup() {
         migd(&fixture, &format!("checkpoint {name} -o {}", fixture.path(name)), 0);
     }
     fixture.lab.kill_daemon("A").unwrap();
-    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
-    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
-    fixture.rejoin("A");
+    restore_store(&mut fixture, &backup);
     retry(&fixture, "volume prune");
     migd(&fixture, "start replaced", 0);
     assert_eq!(files(&fixture, "replaced"), "file\n");
@@ -286,13 +287,37 @@ fn a_restore_that_fails_together_with_the_store_leaves_the_job_in_its_file() {
     restore.wait().unwrap();
     fixture.sh("A", "tc qdisc del dev eth0 root");
     wait_until("the shim fails", || fixture.state_logs().contains("the job does not run here"));
-    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
-    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
-    fixture.lab.restart_daemon("A").unwrap();
+    restore_store(&mut fixture, &backup);
     fixture.rejoin("B");
     // This waits until all nodes have registered their jobs.
     retry(&fixture, "volume prune");
     assert_eq!(migd(&fixture, "ps -aq", 0), "");
     retry(&fixture, &format!("restore {file} --node B"));
     assert_eq!(job.run("len(data) >> 20"), "8");
+}
+
+#[test]
+#[ignore = "slow: restores the store"]
+fn a_backup_revives_no_checkpoint_that_was_restored_or_removed() {
+    let mut fixture = Fixture::new();
+    for name in ["kept", "removed", "finished", "running", "stopped"] {
+        start(&fixture, name, &format!("-v {name}:/srv/mnt"));
+        migd(&fixture, &format!("checkpoint {name} -o {}", fixture.path(name)), 0);
+    }
+    let backup = fixture.path("backup");
+    migd(&fixture, &format!("cluster backup {backup}"), 0);
+    for name in ["finished", "running", "stopped"] {
+        migd(&fixture, &format!("restore {}", fixture.path(name)), 0);
+        migd(&fixture, &format!("move {name} B"), 0);
+    }
+    migd(&fixture, "rm -f removed finished", 0);
+    migd(&fixture, "stop stopped", 0);
+    fixture.lab.kill_daemon("A").unwrap();
+    restore_store(&mut fixture, &backup);
+    // This waits until all nodes have registered their jobs.
+    retry(&fixture, "volume prune");
+    assert_eq!(migd(&fixture, "ps -aq", 0).lines().count(), 3, "{}", migd(&fixture, "ps -a", 0));
+    migd(&fixture, "start stopped", 0);
+    migd(&fixture, &format!("restore {}", fixture.path("kept")), 0);
+    assert_eq!(["kept", "running", "stopped"].map(|job| files(&fixture, job)), ["file\n"; 3]);
 }

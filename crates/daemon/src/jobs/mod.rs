@@ -55,6 +55,6 @@ pub mod signals;
 pub mod stored_definition;
 pub mod supervise;
 pub mod sweep;
-mod tombstones;
+pub mod tombstones;
 pub mod upgrade;
 pub mod users;

@@ -75,6 +75,9 @@ async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
     for records in all.iter().filter(|records| tombstones::was_buried(node, records)) {
         tombstones::bury(node, records).await?;
     }
+    for records in all.iter().filter(|_| census.awaits(&node.name)) {
+        tombstones::release_ended_checkpoint(node, records).await?;
+    }
     crate::storage::registration::register(&node.storage, &census).await?;
     if is_registered && census.absent.iter().any(|absent| absent.name == node.name) {
         census::set(&node.store, &node.name, Some(census.restore)).await?;

@@ -1,20 +1,21 @@
 //! Ends the jobs that no node holds, because they are lost or checkpointed.
 //!
 //! A backup would bring a lost job back, and no node's jobs would contradict it. So the node that replaces or removes
-//! one also keeps an empty file, which its [sweep](super::sweep) finds after a restore.
+//! one also keeps an empty file, which its [sweep](super::sweep) finds after a restore. Likewise, the node that
+//! restores or removes a checkpointed job keeps the checkpoint's epoch.
 
 use std::fs;
 use std::path::PathBuf;
 
 use api::ApiError;
-use cluster_addr::JobId;
+use cluster_addr::{JobId, JobRecord};
 use host::durable;
 use lifecycle::Custody;
 
 use super::held_addresses;
 use crate::node::Node;
 use crate::store::census::Census;
-use crate::store::manifests::Records;
+use crate::store::manifests::{Records, Status};
 
 const DIRECTORY: &str = "tombstones";
 
@@ -25,18 +26,37 @@ const DIRECTORY: &str = "tombstones";
 pub async fn bury(node: &Node, records: &Records) -> Result<(), ApiError> {
     held_addresses::release(&node.store, &records.id).await?;
     records.release_with(&node.store, &records.bury()).await?;
-    let Some(file) = file(node, records) else { return Ok(()) };
-    let directory = node.paths.root().join(DIRECTORY);
-    let write = move || {
-        fs::create_dir_all(&directory)?;
-        durable::sync_entry(&directory)?;
-        durable::replace(&file, &[])
-    };
-    // A removal must work on a full disk.
-    if let Err(error) = tokio::task::spawn_blocking(write).await.map_err(ApiError::internal)? {
-        tracing::warn!(job = %records.id, %error, "can't save a tombstone; an older backup would list the job as lost");
+    if let Some(file) = file(node, records) {
+        save(node, file, String::new()).await;
+    }
+    if let Some(claim) = records.claim() {
+        note_checkpoint_end(node, claim).await;
     }
     Ok(())
+}
+
+/// Notes that a claim has ended, if it is that of a checkpoint.
+pub async fn note_checkpoint_end(node: &Node, claim: &JobRecord) {
+    if claim.is_in_file() {
+        save(node, checkpoint_file(node, &claim.id), claim.owner.epoch.to_string()).await;
+    }
+}
+
+/// Releases the claim of a checkpoint that this node has seen end. The job may still exist, so it counts as missing.
+///
+/// # Errors
+/// As [`bury`].
+pub async fn release_ended_checkpoint(node: &Node, records: &Records) -> Result<(), ApiError> {
+    let Some(epoch) = records.claim().filter(|claim| claim.is_in_file()).map(|claim| claim.owner.epoch) else {
+        return Ok(());
+    };
+    let ended = fs::read_to_string(checkpoint_file(node, &records.id)).ok().and_then(|text| text.parse::<u64>().ok());
+    if ended.is_none_or(|ended| ended < epoch) {
+        return Ok(());
+    }
+    let is_registered = records.manifest().is_some_and(|manifest| manifest.version.epoch > epoch);
+    let transaction = if is_registered { records.unchanged() } else { records.mark(Status::Missing, |_| {}) };
+    records.release_with(&node.store, &transaction).await
 }
 
 /// Buries a job that another has replaced. If its node has returned first, the job stays, because it may run.
@@ -60,4 +80,21 @@ pub fn was_buried(node: &Node, records: &Records) -> bool {
 /// The name has the epoch, because a job can turn up and be lost again.
 fn file(node: &Node, records: &Records) -> Option<PathBuf> {
     Some(node.paths.root().join(DIRECTORY).join(format!("{}-{}", records.id, records.lost()?.job.owner.epoch)))
+}
+
+fn checkpoint_file(node: &Node, job: &JobId) -> PathBuf {
+    node.paths.root().join(DIRECTORY).join(format!("{job}-checkpoint"))
+}
+
+/// A failure is only logged, because a removal must work on a full disk.
+async fn save(node: &Node, file: PathBuf, content: String) {
+    let directory = node.paths.root().join(DIRECTORY);
+    let write = move || {
+        let created = fs::create_dir_all(&directory).and_then(|()| durable::sync_entry(&directory));
+        if let Err(error) = created.and_then(|()| durable::replace(&file, content.as_bytes())) {
+            tracing::warn!(file = %file.display(), %error, "can't save a tombstone; an older backup would list the job");
+        }
+    };
+    // A panic has already been logged.
+    let _ = tokio::task::spawn_blocking(write).await;
 }

@@ -11,6 +11,7 @@ use lifecycle::{Durability, Event, State, Transit};
 use super::context::MigrationContext;
 use super::relay;
 use crate::jobs::driver::{Driver, shim};
+use crate::jobs::{rollback, tombstones};
 use crate::monitor::recorder;
 use crate::network::{gateway, paths};
 use crate::node::Node;
@@ -21,7 +22,7 @@ use crate::node::shim_link::{self, Link};
 use crate::obstacles::{Participants, Reason};
 use crate::peer::PeerStream;
 use crate::peer::protocol::placement::Applicant;
-use crate::peer::protocol::{self, Admission, MoveOffer, OfferResponse};
+use crate::peer::protocol::{self, Admission, Begun, MoveOffer, OfferResponse};
 use crate::placement::admission;
 use crate::placement::ledger::Claim;
 use crate::storage::attach;
@@ -82,11 +83,14 @@ pub async fn take(node: &Arc<MigrationContext>, mut stream: PeerStream, offer: M
             return protocol::write(&mut stream, &Reply::Ok(response)).await;
         }
     };
-    let arriving = Arc::clone(&job);
+    let (arriving, context, former) = (Arc::clone(&job), Arc::clone(node), offer.record.clone());
     task::spawn(async move {
         // The node's load lacks the job until it runs.
         arriving.wait(Duration::MAX, |phase| !matches!(phase, Phase::Starting | Phase::Receiving)).await;
         drop(claim);
+        if rollback::has_begun(&context.jobs, arriving.id(), epoch.saturating_add(1)) == Begun::Yes {
+            tombstones::note_checkpoint_end(&context, &former).await;
+        }
     });
     crate::migration::trail::write(&job, offer.trail.clone());
     tracing::info!(job = job.label(), source = offer.source.name, "receiving a job");
