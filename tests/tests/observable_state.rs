@@ -99,6 +99,32 @@ fn pages_that_are_marked_during_a_migration_are_wiped_at_a_fork() {
     assert_eq!(job.run("stop.set(); marker.join(); wrong_in_child()"), "0");
 }
 
+/// Has too many mappings for its smaps to be read in the pause, and keeps locking pages once its writes are tracked.
+const LOCKED_PAGES: &str = "
+import mmap, threading
+others = [mmap.mmap(-1, 4096, mmap.MAP_PRIVATE, index % 2) for index in range(2100)]
+memory, locked, stop = mmap.mmap(-1, 1 << 30, mmap.MAP_PRIVATE), 0, threading.Event()
+libc, start = ctypes.CDLL(None), ctypes.addressof(ctypes.c_char.from_buffer(memory))
+def lock():
+    global locked
+    while b' uw' not in open('/proc/self/smaps', 'rb').read(4096) and not stop.wait(0.001): pass
+    while locked < 1000 and not stop.wait(0.002):
+        assert libc.mlock(ctypes.c_void_p(start + locked * 8192), 4096) == 0
+        locked += 1
+locker = threading.Thread(target=lock)
+locker.start()
+def has_all_locks(): return int(open('/proc/self/status').read().split('VmLck:')[1].split()[0]) == locked * 4";
+
+#[test]
+fn a_first_mlock_during_a_migration_is_kept_or_reported() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    job.run(LOCKED_PAGES);
+    let said = expect(&fixture, "A", &["move", "job", "B"], 0);
+    let is_kept = job.run("stop.set(); locker.join(); has_all_locks()") == "True";
+    assert!(is_kept || said.contains("during pre-copy was lost"), "{said}");
+}
+
 const LOST_STATE: &str = "
 libc, long = ctypes.CDLL(None), ctypes.c_long
 assert os.system('/usr/sbin/tc qdisc add dev lo root pfifo') == 0
@@ -109,6 +135,7 @@ for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), o
 udp6, unix = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM), socket.socketpair()
 udp6.setsockopt(socket.IPPROTO_IPV6, 24, 1280), udp6.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, bytes(20))
 for pause_s in 0, 2: libc.sleep(pause_s), unix[0].getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+raw = socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_ICMP)
 large = b'x' * (130 << 20)
 assert libc.mlock(large, 1) == 0";
 
@@ -125,6 +152,7 @@ fn state_that_is_lost_causes_a_warning() {
         "IPV6_PKTINFO",
         "SO_PEERCRED",
         "mlock",
+        "raw, packet or ping",
     ];
     let plain = expect(&fixture, "A", &["move", "job", "B"], 0);
     assert!(warnings.iter().all(|warning| !plain.contains(warning)), "{plain}");

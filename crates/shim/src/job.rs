@@ -84,6 +84,11 @@ impl Stopped {
     pub fn new(tree: checkpoint::Source) -> Stopped {
         Stopped(Some(tree))
     }
+
+    /// See [`checkpoint::Source::late_warnings`].
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.0.iter().flat_map(checkpoint::Source::late_warnings).collect()
+    }
 }
 
 impl Drop for Stopped {

@@ -10,7 +10,8 @@
 //!   memory](is_protected) are certain to be read, or else one is; the rest only until the last pages have been copied.
 //!
 //! A process that isn't reread during the pause loses the changes since the last read. A mapping created or resized
-//! since then gets the flags of the mapping that it overlaps in the cache, or otherwise none.
+//! since then gets the flags of the mapping that it overlaps in the cache, or otherwise none. Its smaps is read
+//! after the commit instead, to report any [protection](has_same_protection) that was lost.
 
 use sys::Pid;
 use sys::memory::vm::{self, DetailedMapping};
@@ -35,6 +36,12 @@ pub(super) fn is_protected(detailed: &DetailedMapping) -> bool {
     // The kernel seals the vDSO and its data.
     (detailed.has(b"lo") || detailed.has(b"sl") || detailed.protection_key != 0)
         && !detailed.mapping.name.starts_with(b"[v")
+}
+
+/// Whether two entries agree in the flags that are more than a hint.
+pub(super) fn has_same_protection(one: &DetailedMapping, other: &DetailedMapping) -> bool {
+    one.protection_key == other.protection_key
+        && [b"lo", b"sl", b"dd"].into_iter().all(|code| one.has(code) == other.has(code))
 }
 
 pub(super) fn resident_bytes(pid: Pid) -> u64 {

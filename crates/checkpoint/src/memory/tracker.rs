@@ -80,6 +80,8 @@ pub struct Tracker {
     postpones: bool,
     /// Whether the job is writing in a burst that may soon end.
     writes: Writes,
+    /// The processes whose smaps was read during the pause.
+    reread: HashSet<u32>,
 }
 
 /// What is known about the pattern of the job's writes.
@@ -308,7 +310,7 @@ impl Tracker {
     }
 
     /// Sends the remaining pages and the final layout, which is also returned for the image. All processes must be
-    /// frozen; none is modified. Afterwards the tracker may only be dropped.
+    /// frozen; none is modified. No round may follow.
     ///
     /// # Errors
     /// As [`round`](Tracker::round), but a process or mapping that disappears is now an error.
@@ -347,6 +349,7 @@ impl Tracker {
             let details = details.join().map_err(|_| io::Error::other("the thread that reads mappings failed"))??;
             let mut again = Vec::new();
             for (number, details) in details {
+                self.reread.insert(number);
                 if let Some(space) = self.spaces.get_mut(&number)
                     && space.correct(details, &mut self.objects)?
                 {
@@ -365,6 +368,12 @@ impl Tracker {
         self.objects.end_tracking();
         let layout = self.send_layout(processes, sink, |_| true, true)?;
         Ok((layout, RoundStats { bytes, pages: bytes / PAGE, dirty_left: 0 }))
+    }
+
+    /// The processes for which [`finish`](Tracker::finish) has used outdated flags: see [`super::flags`].
+    pub(crate) fn with_missed_protection(&self) -> impl Iterator<Item = u32> {
+        let cached = self.spaces.iter().filter(|(number, _)| !self.reread.contains(number));
+        cached.filter(|(_, space)| space.has_missed_protection()).map(|(number, _)| *number)
     }
 
     /// Adds and removes entries of `spaces` to match `processes`.

@@ -24,6 +24,9 @@ const START_TIME_USERS: [(&str, &str); 3] = [
     ("/conmon", "`podman exec` no longer finds their container; restart the container"),
 ];
 
+/// The tables of the sockets whose queues can't be read without emptying them.
+const RAW_TABLES: [&str; 5] = ["net/raw", "net/raw6", "net/packet", "net/icmp", "net/icmp6"];
+
 /// The warnings for a job, one sentence each.
 pub(crate) fn find(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Vec<String>> {
     let parents: HashSet<u32> = processes.iter().map(|process| process.parent).collect();
@@ -77,7 +80,10 @@ fn of_network(pid: Pid) -> Vec<String> {
              that are tied to one socket, as in QUIC"
         )
     });
-    qdiscs.chain(ports).collect()
+    // Each table begins with a heading.
+    let has_raw = RAW_TABLES.iter().any(|table| read(pid, table).lines().nth(1).is_some());
+    let raw = "packets that wait on the job's raw, packet or ping sockets can be dropped, as by a network";
+    qdiscs.chain(ports).chain(has_raw.then(|| raw.to_owned())).collect()
 }
 
 /// The ports of the addresses to which several unconnected sockets are bound, from the text of `/proc/net/udp`.

@@ -236,6 +236,14 @@ impl Source {
         warnings::find(&self.inside, &self.inside.living()?)
     }
 
+    /// Like [`Source::warnings`], for changes during pre-copy that the dump has missed. It takes up to 20 ms per GB, so
+    /// call it after the commit.
+    pub fn late_warnings(&self) -> Vec<String> {
+        let lost = "a call of mlock, mseal, pkey_mprotect or MADV_DONTDUMP during pre-copy was lost; restart the job if it \
+                    needs that protection";
+        self.tracker.with_missed_protection().map(|process| format!("process {process}: {lost}")).collect()
+    }
+
     /// Probes for [`landlock`] rules if the job may have added any since the last probe.
     fn confined(&mut self, external: &dyn External) -> Result<Vec<Blocker>> {
         let calls = external.landlock_calls();

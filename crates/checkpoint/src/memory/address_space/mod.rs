@@ -25,7 +25,7 @@ use crate::process::vdso::VdsoRanges;
 use super::areas::{NotAnArea, classify, describe, push_merged};
 use super::cow::{self, Parent};
 use super::files::{Files, KnownFiles};
-use super::flags::{MAPPING_COST_BYTES, SMAPS_MAX_BYTES, is_protected, resident_bytes};
+use super::flags::{MAPPING_COST_BYTES, SMAPS_MAX_BYTES, has_same_protection, is_protected, resident_bytes};
 use super::layout::{Area, Backing, ProcessLayout};
 use super::ranges::{Span, SpanSet};
 use super::shared_objects::{Mapper, Objects};
@@ -254,6 +254,13 @@ impl AddressSpace {
         let cost = resident_bytes + self.markers_cost(objects) + self.mappings.len() as u64 * MAPPING_COST_BYTES;
         let is_required = cost <= SMAPS_MAX_BYTES && self.details.values().any(is_protected);
         Ok(if is_required || self.details_read.is_none() { 0 } else { cost.max(1) })
+    }
+
+    /// Whether the final layout misses a change of a mapping's protection. This reads smaps.
+    pub fn has_missed_protection(&self) -> bool {
+        let differs =
+            |new: &DetailedMapping| self.details.get(&new.mapping).is_some_and(|old| !has_same_protection(old, new));
+        vm::detailed_maps(self.process.pid).is_ok_and(|all| all.iter().any(differs))
     }
 
     /// Marks the cached smaps as outdated.

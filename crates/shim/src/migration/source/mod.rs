@@ -546,7 +546,11 @@ impl Driver {
         let mut summary = api::MigrationSummary::from(summary);
         (summary.throttled, summary.predicted_downtime) = (self.precopy.throttled, self.precopy.predicted_downtime);
         let missed = explanation::missed_goal(&summary, self.limits.downtime_goal, self.precopy.largest_part);
-        if let Some(note) = missed.filter(|_| target.name != IN_FILE) {
+        let tree = match &left {
+            Left::Gone(Some(leftovers)) => leftovers.tree.as_ref(),
+            _ => stopped.as_ref().and_then(|(tree, _)| tree.as_ref()),
+        };
+        for note in tree.into_iter().flat_map(Stopped::warnings).chain(missed.filter(|_| target.name != IN_FILE)) {
             tracing::info!("{note}");
             // The client may have disconnected.
             let _ = self.progress.send(MigrationEvent::progress("commit", None, sent, None).with_notes(vec![note]));
