@@ -89,7 +89,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "A volume of job {{ $labels.name }} is read-only after an I/O error"
+          summary: "A volume of job {{ $labels.name }} has had an I/O error"
           description: "Check the disk of node {{ $labels.node }}, and then: migd restart {{ $labels.name }}"
 
       - alert: MigdJobWaiting

@@ -171,6 +171,24 @@ fn a_restart_repairs_a_volume_that_failed_while_the_daemon_was_down() {
 }
 
 #[test]
+fn data_that_is_dropped_at_writeback_is_reported() {
+    let mut fixture = lab();
+    in_volume(&fixture, "yes | head -c 1M > file; sync -f .").expect("there is room");
+    let jobs: Vec<api::JobView> = serde_json::from_str(&migd(&fixture, "ps --json")).expect("a listing");
+    let path = format!("/proc/{}/root/mnt/file", jobs[0].pid.expect("it runs"));
+    let mut file = File::options().append(true).open(path).expect("it exists");
+    fixture.lab.kill_daemon("A").expect("it was running");
+    wait_until("a writeback fails", || {
+        fill(&fixture, "A");
+        file.write_all(&vec![1; 1 << 20]).and_then(|()| file.sync_data()).is_err()
+    });
+    free(&fixture, "A", u64::MAX);
+    restart_daemon(&mut fixture);
+    in_volume(&fixture, "echo new > other; sync other").expect("the journal is intact");
+    await_output(&fixture, "ps", "running, volume failed");
+}
+
+#[test]
 fn a_preallocated_volume_is_independent_of_its_disk_and_its_daemon() {
     let mut fixture = Fixture::new();
     assert_says(&expect(&fixture, "B", &["volume", "create", "data", "--size", "64G", "--preallocate"], 1), &["space"]);

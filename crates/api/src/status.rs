@@ -167,7 +167,7 @@ pub struct StorageHealth {
     pub disk_low: bool,
     /// The names of the job's volumes that have no free space or no free inode.
     pub full_volumes: Vec<String>,
-    /// The names of the job's managed volumes that reject writes after an I/O error, until the job is restarted.
+    /// The names of the job's managed volumes that have had an I/O error, until the job is restarted.
     pub failed_volumes: Vec<String>,
 }
 

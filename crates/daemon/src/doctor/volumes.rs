@@ -27,7 +27,7 @@ pub fn check(node: &Node) -> Vec<Finding> {
         findings.extend(health.failed_volumes.iter().map(|volume| {
             Finding::new(
                 format!("volume {volume} of job {name} on node {here} has failed after an I/O error"),
-                "it rejects all writes, and those that were not synced may be lost",
+                "writes that were not synced may be lost, and it may reject new ones; the kernel's log has details",
                 format!("make sure that the node's disk has free space, and then: migd restart {name}"),
             )
         }));

@@ -121,7 +121,7 @@ fn add_service(metrics: &mut Metrics, job: &JobEntry) {
     let storage = &service.storage_health;
     for (state, volumes) in [("full", &storage.full_volumes), ("failed", &storage.failed_volumes)] {
         let labels = [name[0], ("state", state)];
-        metrics.add("job_volumes", "The job's volumes that reject writes.", &labels, volumes.len() as f64);
+        metrics.add("job_volumes", "The job's volumes that are full or have failed.", &labels, volumes.len() as f64);
     }
     if let Some(health) = &service.health {
         for state in [HealthState::Starting, HealthState::Healthy, HealthState::Unhealthy] {

@@ -133,7 +133,7 @@ impl SpaceGuard {
         }
         let debt = self.debt_bytes();
         let unsettled = self.mounts.values_mut().flatten().filter(|volume| !volume.is_settled());
-        for volume in unsettled.filter(|volume| volume.state().is_ok_and(|state| state != VolumeState::Failed)) {
+        for volume in unsettled.filter(|volume| matches!(volume.is_read_only(), Ok(false))) {
             // Backing comes first, or newly preallocated extents would take the space that is released for the debt.
             let mut step = METADATA_BYTES;
             while self.ballast.bytes() > 0

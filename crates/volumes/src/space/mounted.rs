@@ -30,7 +30,7 @@ pub enum VolumeState {
     Writable,
     /// It or its disk has no room.
     Full,
-    /// It has become read-only after an I/O error. The next mount replays its journal.
+    /// It has dropped data at writeback, or has become read-only after an I/O error. The next mount replays its journal.
     Failed,
 }
 
@@ -177,9 +177,15 @@ impl Mounted {
         self.measure()
     }
 
+    pub fn is_read_only(&self) -> io::Result<bool> {
+        has_option(&self.name, &["ro", "emergency_ro", "shutdown"])
+    }
+
     pub fn state(&self) -> io::Result<VolumeState> {
         let Free { blocks, inodes, .. } = self.usage.free;
-        Ok(if has_option(&self.name, &["ro", "emergency_ro", "shutdown"])? {
+        // ext4 only warns when it can't write a file's data, and a job that doesn't sync never learns of it. Unlike the
+        // error that syncfs(2) returns once, this count lasts as long as the mount.
+        Ok(if self.is_read_only()? || read_number(&self.sysfs, "warning_count")? > 0 {
             VolumeState::Failed
         } else if blocks < self.reserved + FULL_BLOCKS || inodes == 0 {
             VolumeState::Full
