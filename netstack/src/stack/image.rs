@@ -6,7 +6,6 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::net::IpAddr;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +19,6 @@ use crate::fragments::{Fragments, Partial};
 use crate::hash::Keys;
 use crate::ip;
 use crate::tcp::Tuple;
-use crate::tcp::connection::AfterThaw;
 use crate::tcp::half_open::HalfOpen;
 use crate::tcp::time_wait::TimeWait;
 use crate::{Config, Instant, State};
@@ -29,14 +27,6 @@ use crate::{Config, Instant, State};
 /// formats stay readable, so a new field needs `#[serde(default)]`. The test `golden` thaws an image of every released
 /// format.
 const VERSION: u32 = 1;
-
-/// A connection that has been idle for this long sends no ACK after a thaw.
-const THAW_ACK_IDLE_MAX: Duration = Duration::from_secs(60);
-/// After a thaw, idle connections send their ACKs in paced batches of this size. Batches grow if there would be more
-/// than `THAW_ACK_BATCHES_MAX`, because an ACK must not be delayed by 500 ms or more (RFC 9293, MUST-40).
-const THAW_ACK_BATCH: usize = 64;
-const THAW_ACK_INTERVAL: Duration = Duration::from_micros(2500);
-const THAW_ACK_BATCHES_MAX: usize = 160;
 
 /// A frozen stack with all its sockets. Created by [`Stack::freeze`] and consumed by [`Stack::thaw`].
 ///
@@ -134,6 +124,7 @@ impl Stack {
             scratch: _,
             default_options: _,
             thawed_at: _,
+            idle_acks: _,
             takeover: _,
             delegation: _,
         } = self;
@@ -232,39 +223,6 @@ impl Stack {
             self.flows.insert(entry.tuple, Flow::TimeWait(index));
             self.ports.add_connection(entry.tuple.local_address(), entry.reuse_address);
             self.time_wait_timers.at_latest(index, entry.ends_at);
-        }
-    }
-
-    /// Makes every connection that isn't idle send an ACK, and reports all sockets but the idle connections as changed.
-    ///
-    /// Recently active idle connections send an ACK too, because their peers' segments may have been lost in the pause.
-    /// Those ACKs are paced, most recently active first, so that thousands of them don't delay the busy connections.
-    fn ack_after_thaw(&mut self, now: Instant) {
-        let slots: Vec<u32> = self.sockets.iter().map(|(slot, _)| slot).collect();
-        let mut idle = Vec::new();
-        for slot in slots {
-            match self.with_connection(now, slot, |connection, _| connection.wake_after_thaw()) {
-                Some(AfterThaw::Idle { latest }) => idle.push((latest, slot)),
-                _ => {
-                    self.touch(slot);
-                    self.note_change(slot);
-                }
-            }
-        }
-        idle.retain(|(latest, _)| now.since(*latest) < THAW_ACK_IDLE_MAX);
-        idle.sort_unstable_by_key(|&(latest, slot)| (std::cmp::Reverse(latest), slot));
-        let batch_len = idle.len().div_ceil(THAW_ACK_BATCHES_MAX).max(THAW_ACK_BATCH);
-        let mut at = now;
-        for some in idle.chunks(batch_len) {
-            for &(_, slot) in some {
-                self.with_connection(now, slot, |connection, _| connection.schedule_ack(now, at));
-                if at == now {
-                    self.touch(slot);
-                } else {
-                    self.watch_timers(slot);
-                }
-            }
-            at += THAW_ACK_INTERVAL;
         }
     }
 }

@@ -6,13 +6,14 @@
 //! * [`transmit`], [`reply`]: output processing and loopback;
 //! * [`takeover`]: two versions of a program on the same ports;
 //! * [`delegation`]: connections that other threads serve;
-//! * [`image`]: freeze and thaw;
+//! * [`image`], [`idle_acks`]: freeze and thaw;
 //! * [`precopied`]: pre-copy of idle sockets;
 //! * [`socket`], [`ports`], [`clock`], [`rate_limit`], [`slab`], [`timer_queue`]: data structures.
 
 mod calls;
 mod clock;
 mod delegation;
+mod idle_acks;
 mod image;
 mod ports;
 mod precopied;
@@ -96,6 +97,7 @@ pub struct Stack {
     default_options: TcpOptions,
     /// The time of the last [`Stack::thaw`], on the stack's clock.
     thawed_at: Option<Instant>,
+    idle_acks: Option<idle_acks::IdleAcks>,
     takeover: Option<takeover::Stage>,
     delegation: Delegation,
 }
@@ -132,6 +134,7 @@ impl Stack {
             scratch: Scratch::default(),
             default_options: TcpOptions::default(),
             thawed_at: None,
+            idle_acks: None,
             takeover: None,
             delegation: Delegation::default(),
         }
@@ -147,7 +150,8 @@ impl Stack {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let queues = [&self.socket_timers, &self.half_open_timers, &self.time_wait_timers];
-        let timers = queues.into_iter().filter_map(TimerQueue::next);
+        let timers =
+            queues.into_iter().filter_map(TimerQueue::next).chain(self.idle_acks.as_ref().map(|acks| acks.due));
         timers.chain(self.fragments.next_timeout()).min().map(|at| self.clock.leave(at))
     }
 
@@ -162,6 +166,7 @@ impl Stack {
                 None => {}
             }
         }
+        self.send_idle_acks(now);
         self.expire_fragments(now);
         while let Some(index) =
             self.half_open_timers.take_due(now, |index| self.half_open.get(index).map(HalfOpen::deadline))

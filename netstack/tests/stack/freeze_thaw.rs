@@ -183,7 +183,13 @@ fn acks_of_idle_connections_are_paced_after_a_thaw() {
     let spoken = pair.log.iter().filter(|seen| seen.from == Side::B).count();
     assert!(spoken < MANY / 2, "{spoken} at once");
     assert!(pair.log.iter().any(|seen| seen.from == Side::B && seen.payload == 3));
-    pair.run_for(Duration::from_millis(500));
+    // A driver that resumes the stack late doesn't get the overdue batches at once.
+    pair.now += Duration::from_millis(50);
+    pair.b.handle_timeout(pair.now);
+    pair.transmit();
+    let spoken = pair.log.iter().filter(|seen| seen.from == Side::B).count();
+    assert!(spoken < MANY / 2, "{spoken} in two batches");
+    pair.run_for(Duration::from_millis(450));
     let spoken = pair.log.iter().filter(|seen| seen.from == Side::B).count();
     assert!(spoken >= MANY, "{spoken}: every connection must send its ACK within 500 ms");
 }

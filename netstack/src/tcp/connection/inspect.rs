@@ -3,7 +3,6 @@
 use super::super::recovery::Phase;
 use super::super::segment::{Flags, Header};
 use super::super::time_wait::{self, TimeWait};
-use super::super::timers::Timer;
 use super::super::{Env, MSS_MIN, timestamp};
 use super::parts::{Acknowledging, Probing};
 use super::{Connection, DELAYED_ACK_MAX, mss_of};
@@ -141,14 +140,11 @@ impl Connection {
         AfterThaw::Busy
     }
 
-    /// Schedules an ACK for `at` or earlier.
-    pub(crate) fn schedule_ack(&mut self, now: Instant, at: Instant) {
-        if at <= now {
-            self.acking.now = true;
-            return;
-        }
-        self.acking.owed = true;
-        self.timers.start(Timer::DelayedAck, at);
+    /// Schedules an immediate ACK if the connection is idle, and returns whether it is.
+    pub(crate) fn ack_if_idle(&mut self) -> bool {
+        let is_idle = self.is_idle();
+        self.acking.now |= is_idle;
+        is_idle
     }
 
     /// Checks the invariants of a connection read from an image.
