@@ -408,6 +408,15 @@ pub struct Filter {
     pub flags: u64,
 }
 
+/// Sleeping threads of one process, which are sent during pre-copy.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct EarlyThreadImages {
+    pub process: u32,
+    /// The time to which their timeouts are relative.
+    pub clocks: Clocks,
+    pub threads: Vec<ThreadImage>,
+}
+
 /// One thread.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ThreadImage {

@@ -20,6 +20,9 @@ pub(crate) struct Extension {
     pub profiles: BTreeMap<u32, BTreeMap<u32, String>>,
     /// The semaphore adjustments that aren't zero.
     pub adjustments: Vec<Adjustment>,
+    /// By PID, the threads that the image omits because their early images are still valid.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unchanged_threads: BTreeMap<u32, Vec<u32>>,
 }
 
 /// The amount that the exit of a process adds to a System V semaphore (`SEM_UNDO`).

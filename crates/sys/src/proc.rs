@@ -323,10 +323,13 @@ pub struct StatusFile(File);
 impl StatusFile {
     /// Reads the task's current status. Fails if it has exited, or has so many groups that the text exceeds a page.
     pub fn read(&self) -> io::Result<Status> {
-        let mut buffer = [0; 4096];
-        let length = self.0.read_at(&mut buffer, 0)?;
-        let text = (length < buffer.len()).then(|| String::from_utf8_lossy(&buffer[..length]));
-        text.and_then(|text| Status::parse(&text)).ok_or_else(|| malformed("status"))
+        Status::parse(&String::from_utf8_lossy(self.read_text(&mut [0; 4096])?)).ok_or_else(|| malformed("status"))
+    }
+
+    /// Reads the current text. Fails if the task has exited, or if the text fills `buffer`.
+    pub fn read_text<'b>(&self, buffer: &'b mut [u8]) -> io::Result<&'b [u8]> {
+        let length = self.0.read_at(buffer, 0)?;
+        (length < buffer.len()).then(|| &buffer[..length]).ok_or_else(|| malformed("status"))
     }
 }
 

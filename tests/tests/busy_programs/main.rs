@@ -2,6 +2,8 @@
 //!
 //! Each C file here is one program; `busy.h` is their frame. `MIGD_SEED` selects other sequences of calls.
 
+mod sleeping_threads;
+
 use std::process::Command;
 
 use api::MigrationOutcome;
@@ -11,14 +13,13 @@ use tests::wait::wait_until;
 use tests::{Fixture, repetitions};
 
 /// Runs a program in a directory volume, and migrates it back and forth.
-fn migrate_busy(name: &str) {
-    let fixture = Fixture::new();
+fn migrate_busy(fixture: &Fixture, name: &str) {
     let (source, program) =
         (format!("{}/tests/busy_programs/{name}.c", env!("CARGO_MANIFEST_DIR")), fixture.path(name));
     assert!(Command::new("cc").args(["-O1", "-pthread", "-o", &program, &source]).status().expect("cc runs").success());
     let seed = std::env::var("MIGD_SEED").unwrap_or_else(|_| "1".to_owned());
     fixture.sh("A", "mkdir /srv/busy");
-    expect(&fixture, "A", &["run", "-d", "--name", name, "-v", "/srv/busy", "-w", "/srv/busy", &program, &seed], 0);
+    expect(fixture, "A", &["run", "-d", "--name", name, "-v", "/srv/busy", "-w", "/srv/busy", &program, &seed], 0);
     let correct_lines = || {
         let log = fixture.logs("A", name);
         assert!(!log.contains("wrong"), "{name}.c with seed {seed}: {}", log.replace("correct\n", ""));
@@ -37,12 +38,12 @@ macro_rules! programs {
     ($($name:ident),*) => {$(
         #[test]
         fn $name() {
-            migrate_busy(stringify!($name));
+            migrate_busy(&Fixture::new(), stringify!($name));
         }
     )*};
 }
 
-programs!(descriptors, direct_reads, directories, forks, mappings, signals, sockets, threads, timers);
+programs!(descriptors, direct_reads, directories, forks, mappings, signals, sleepers, sockets, threads, timers);
 
 #[test]
 fn a_user_of_direct_io_is_pre_copied() {

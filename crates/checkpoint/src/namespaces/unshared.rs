@@ -57,6 +57,7 @@ impl DumpedNamespaces {
 const PER_THREAD: [&str; 5] = ["net", "mnt", "uts", "ipc", "cgroup"];
 
 /// The [`PER_THREAD`] namespaces of a process's main thread.
+#[derive(PartialEq, Eq)]
 pub(crate) struct ThreadNamespaces([Option<u64>; PER_THREAD.len()]);
 
 impl ThreadNamespaces {

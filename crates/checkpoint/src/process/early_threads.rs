@@ -87,7 +87,7 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
         return stub.end_threads(|_| false);
     }
     let numbers = stub.threads.keys().copied().collect();
-    stub.early_threads = EarlyThreads { numbers, credentials: preview.credentials };
+    stub.early_threads = EarlyThreads { numbers, credentials: preview.credentials, ..EarlyThreads::default() };
     Ok(())
 }
 
@@ -115,11 +115,10 @@ pub(crate) fn discard_mismatched(stubs: &mut Stubs, image: &TreeImage) -> Result
         if stub.threads.is_empty() {
             continue;
         }
-        let early = std::mem::take(&mut stub.early_threads);
         let is_nested = image.layout.namespaces.member(process.process).is_some();
-        let matching = if is_nested || has_inherited_state(live) { HashSet::new() } else { matching(live, &early) };
+        let matching =
+            if is_nested || has_inherited_state(live) { HashSet::new() } else { matching(live, &stub.early_threads) };
         stub.end_threads(|thread| matching.contains(&thread))?;
-        stub.early_threads = EarlyThreads { numbers: matching, ..early };
     }
     Ok(())
 }

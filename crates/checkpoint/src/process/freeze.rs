@@ -20,6 +20,7 @@ use crate::memory::TrackedProcess;
 use crate::process::deadline::Deadline;
 use crate::process::interruption;
 use crate::process::state::partial_syscalls;
+use crate::process::watched::Barrier;
 use crate::sandbox::SandboxView;
 
 /// A process whose threads are all stopped.
@@ -29,8 +30,9 @@ pub(crate) struct Frozen {
     pub process: u32,
     /// Its host PID.
     pub pid: Pid,
-    /// Its threads, by TID in the job.
+    /// Its threads other than the [watched](super::watched) ones, by TID in the job.
     pub threads: BTreeMap<u32, Stopped>,
+    _barrier: Barrier,
 }
 
 impl Frozen {
@@ -79,27 +81,28 @@ pub(crate) fn stop_by(
     }
 }
 
-/// Lists the threads that wait for a futex, in processes with many threads. The result affects only the order of a
-/// freeze, so it needn't be current.
-pub(crate) fn idle_threads(inside: &SandboxView, processes: &[TrackedProcess]) -> FxHashSet<u32> {
-    let futex = format!("{} ", sys::libc::SYS_futex);
-    let mut idle = FxHashSet::default();
-    for &TrackedProcess { process, .. } in processes {
-        let threads = inside.proc.threads(process).unwrap_or_default();
-        let is_idle = |thread: &u32| {
-            inside
-                .proc
-                .read(Task::Thread(process, *thread), "syscall")
-                .is_ok_and(|call| call.starts_with(futex.as_bytes()))
-        };
-        if threads.len() >= MANY_THREADS {
-            idle.extend(threads.into_iter().filter(is_idle));
-        }
-    }
-    idle
+/// Lists, by PID, the threads that wait for a futex or in a restarted call, in processes with many threads. The result
+/// is only a hint, so it needn't be current.
+pub(crate) fn idle_threads(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec<(u32, Vec<u32>)> {
+    let calls = [sys::libc::SYS_futex, sys::libc::SYS_restart_syscall].map(|number| format!("{number} "));
+    let idle = |&TrackedProcess { process, .. }: &TrackedProcess| {
+        let mut threads = Some(unwatched_threads(inside, process)).filter(|all| all.len() >= MANY_THREADS)?;
+        threads.retain(|thread| {
+            let call = inside.proc.read(Task::Thread(process, *thread), "syscall").unwrap_or_default();
+            calls.iter().any(|number| call.starts_with(number.as_bytes()))
+        });
+        (!threads.is_empty()).then_some((process, threads))
+    };
+    processes.iter().filter_map(idle).collect()
+}
+
+/// The TIDs of the threads that a freeze of this process stops.
+pub(crate) fn unwatched_threads(inside: &SandboxView, process: u32) -> Vec<u32> {
+    inside.watched.others(process, inside.proc.threads(process).unwrap_or_default())
 }
 
 fn try_stop(inside: &SandboxView, only: Option<u32>, idle: &FxHashSet<u32>, deadline: Deadline) -> Result<Vec<Frozen>> {
+    let _barrier = inside.watched.barrier();
     let (mut running, mut stopped) = (Vec::new(), Vec::new());
     match stop_all(inside, only, idle, deadline, &mut running, &mut stopped) {
         Ok(listed) => collect(inside, &listed, stopped),
@@ -137,8 +140,16 @@ fn stop_all(
             listed = list(inside, only)?;
         }
     }
+    // The early images of watched threads are relative to the main thread, so they are useless once that has exited.
+    for &(process, _) in listed.iter().filter(|(process, _)| inside.watched.count(*process) > 0) {
+        if !inside.pids.outside(process).is_ok_and(|pid| stopped.iter().any(|thread| thread.thread() == pid)) {
+            inside.watched.lock().is_recalled = true;
+            return Err(stuck(inside, process));
+        }
+    }
+    let own: FxHashSet<Pid> = listed.iter().flat_map(|(_, threads)| threads).map(|(_, tid)| *tid).collect();
     // Children that the process forked meanwhile are stopped too.
-    if only.is_some() {
+    if only.is_some() && stopped.iter().any(|thread| !own.contains(&thread.thread())) {
         listed = list(inside, None)?;
     }
     Ok(listed)
@@ -150,7 +161,10 @@ fn is_complete(inside: &SandboxView, only: Option<u32>, listed: &[Listed], stopp
     let stopped: FxHashSet<Pid> = stopped.iter().map(Stopped::thread).collect();
     let is_whole = |(process, threads): &Listed| {
         threads.iter().all(|(_, tid)| stopped.contains(tid))
-            && inside.proc.thread_count(*process).is_ok_and(|count| count == threads.len())
+            && inside
+                .proc
+                .thread_count(*process)
+                .is_ok_and(|count| count == threads.len() + inside.watched.count(*process))
     };
     let numbers = listed.iter().map(|(process, _)| *process);
     listed.iter().all(is_whole) && (only.is_some() || inside.processes().is_ok_and(|now| now.into_iter().eq(numbers)))
@@ -166,7 +180,7 @@ fn list(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Listed>> {
         None => inside.processes()?,
     };
     let threads = |process| {
-        let numbers = inside.proc.threads(process).unwrap_or_default().into_iter();
+        let numbers = unwatched_threads(inside, process).into_iter();
         (process, numbers.filter_map(|number| Some((number, inside.pids.outside(number).ok()?))).collect())
     };
     Ok(processes.into_iter().map(threads).collect())
@@ -296,7 +310,7 @@ fn collect(inside: &SandboxView, listed: &[Listed], stopped: Vec<Stopped>) -> Re
                 tracing::debug!(process, thread = number, %error, "failed to arrange the completion of a partial system call");
             }
         }
-        all.push(Frozen { process, pid, threads });
+        all.push(Frozen { process, pid, threads, _barrier: inside.watched.barrier() });
     }
     Ok(all)
 }

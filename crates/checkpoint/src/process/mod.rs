@@ -5,6 +5,7 @@
 //! | `freeze` | stops all threads with ptrace |
 //! | `interruption` | hides a stop from the thread that it interrupts |
 //! | `dump` | saves a frozen process |
+//! | `sleepers`, `watched` | dump sleeping threads before the pause, and exempt them from a freeze |
 //! | `lineage` | reads the parents and sessions of the job's processes |
 //! | `fork_order` | plans the forks that reproduce these parents and sessions |
 //! | `stubs` | empty processes on the target, into which images are restored |
@@ -24,7 +25,9 @@ pub(crate) mod freeze;
 pub(crate) mod interruption;
 pub(crate) mod lineage;
 pub(crate) mod restore;
+pub(crate) mod sleepers;
 pub mod state;
 pub(crate) mod stubs;
 pub(crate) mod vdso;
 pub(crate) mod vdso_proxy;
+pub(crate) mod watched;

@@ -33,6 +33,7 @@ use crate::obstacles::mounts::InitialMounts;
 pub use crate::preflight::offer::ClockOffsets;
 use crate::preflight::offer::Clocks;
 use crate::process::state::timed_syscalls::InterruptedCalls;
+use crate::process::watched::Watched;
 use crate::sandbox::auxiliary::Auxiliary;
 pub use crate::sandbox::exit_status::ExitStatus;
 use crate::sandbox::mount::Mount;
@@ -113,6 +114,8 @@ pub(crate) struct SandboxView {
     pub owner: i32,
     /// The known deadlines of its threads' interrupted system calls.
     pub calls: InterruptedCalls,
+    /// The threads that a freeze skips.
+    pub watched: Watched,
     /// The offsets of its time namespace.
     pub clock_offsets: ClockOffsets,
     /// Whether the kernel lets a process choose its POSIX timer IDs.
@@ -243,6 +246,7 @@ impl Sandbox {
                     init,
                     owner,
                     calls: InterruptedCalls::default(),
+                    watched: Watched::default(),
                     clock_offsets: spec.clock_offsets.unwrap_or_default(),
                     chooses_timer_ids,
                     initial_mounts: InitialMounts::of(init, mount_points, layers.is_some()),

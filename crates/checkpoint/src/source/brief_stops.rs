@@ -65,7 +65,7 @@ impl BriefStops {
 
     /// Waits until each thread that may be reading a file has left the kernel. No thread waits for another.
     fn await_reads(&self, process: u32) -> Result<()> {
-        let mut threads = self.inside.proc.threads(process).unwrap_or_default();
+        let mut threads = freeze::unwatched_threads(&self.inside, process);
         threads.retain(|thread| self.may_be_reading(Task::Thread(process, *thread)));
         if threads.is_empty() { Ok(()) } else { self.throttle.suspended(|| self.interrupt(process, threads)) }
     }

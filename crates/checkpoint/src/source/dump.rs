@@ -90,7 +90,7 @@ impl Source {
     /// Single-steps threads out of the vDSO, whose code may differ on the target.
     fn leave_vdso(&mut self) -> Result<()> {
         for held in &mut self.frozen {
-            let Frozen { process, pid, threads } = &mut held.frozen;
+            let Frozen { process, pid, threads, .. } = &mut held.frozen;
             let code = match self.tracker.code(*process) {
                 Some(code) => code,
                 None => VdsoRanges::find(*pid, &sys::memory::vm::maps(*pid).unwrap_or_default(), VdsoRanges::default()),
@@ -193,14 +193,25 @@ impl Source {
         let expired = queried.iter().map(|(process, queried)| (*process, queried.expired_timers()));
         self.timers.extend(expired.filter(|(_, timers)| !timers.is_empty()));
         let mut images = Vec::new();
-        let mut last_pid = 1;
+        let (mut last_pid, mut unchanged_threads) = (1, BTreeMap::new());
         for process in self.inside.processes()? {
             let image = match by_pid.get_mut(&process) {
                 Some(held) => {
                     let region = held.region.ok_or(Error::Gone)?;
                     // The entry is missing if the process was killed meanwhile.
                     let queried = queried.remove(&process).ok_or(Error::Gone)?;
-                    dump::process(&mut context, &mut held.frozen, region, queried)?
+                    let common = (held.frozen.leader()?.thread(), queried.settings());
+                    let mut image = dump::process(&mut context, &mut held.frozen, region, queried)?;
+                    if let (ProcessState::Alive(live), 1..) = (&mut image.state, self.inside.watched.count(process)) {
+                        let sleepers = self.sleepers.as_ref().ok_or(Error::Gone)?;
+                        let dumped =
+                            sleepers.dump_changed((process, region), common, &mut context.filters, self.deadline)?;
+                        tracing::info!(process, unchanged = dumped.unchanged.len(), "sleeping threads were skipped");
+                        live.threads.extend(dumped.changed);
+                        last_pid = dumped.unchanged.iter().copied().fold(last_pid, u32::max);
+                        unchanged_threads.insert(process, dumped.unchanged);
+                    }
+                    image
                 }
                 None => {
                     let stat = match self.inside.proc.stat(Task::Process(process)) {
@@ -235,7 +246,7 @@ impl Source {
             let (pids, sets) = ((pid, self.inside.init), (&system_v, namespaces.as_slice()));
             adjustments.extend(semaphore_undo::dump(image, pids, sets, &mut SourceInjector(&mut by_pid))?);
         }
-        Extension { profiles, adjustments }.store(&mut settings)?;
+        Extension { profiles, adjustments, unchanged_threads }.store(&mut settings)?;
         survey::sort_parents_first(&mut images, |image| (image.process, image.parent));
         // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
         let (root, root_exit) = match self.control.first()? {

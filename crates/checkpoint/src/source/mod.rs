@@ -1,12 +1,14 @@
 //! The source side of a migration: pre-copy, freeze, dump, then resume or discard.
 //!
 //! `dump` builds the image, `files` describes the job's files, `frozen` injects syscalls into the frozen processes, and
-//! `userfaultfd` and `brief_stops` serve dirty page tracking. `postcopy` leaves pages behind.
+//! `userfaultfd` and `brief_stops` serve dirty page tracking. `idle` sends state ahead, and `postcopy` leaves pages
+//! behind.
 
 mod brief_stops;
 mod dump;
 mod files;
 mod frozen;
+mod idle;
 mod postcopy;
 mod userfaultfd;
 
@@ -46,6 +48,7 @@ use crate::process::dump::StatusFiles;
 use crate::process::early_threads;
 use crate::process::freeze;
 use crate::process::lineage::Lineage;
+use crate::process::sleepers::Sleepers;
 use crate::process::state::security_labels::Labels;
 use crate::process::stubs::NAMESPACE_INIT;
 use crate::sandbox::{Control, Sandbox, SandboxView};
@@ -83,6 +86,9 @@ pub struct Source {
     control: Arc<Control>,
     // Dropped before the tracker, so that the job resumes without waiting for write protection to be removed.
     frozen: Vec<FrozenWithRegion>,
+    sleepers: Option<Sleepers>,
+    /// See [`Source::verify_idle_state`].
+    verifies: bool,
     tracker: Tracker,
     throttle: Throttle,
     stops: Rc<BriefStops>,
@@ -150,6 +156,8 @@ impl Source {
             inside,
             control,
             frozen: Vec::new(),
+            sleepers: None,
+            verifies: false,
             tracker,
             throttle,
             stops,
@@ -374,7 +382,7 @@ impl Source {
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
         let (mut parts, epolls) = descriptors::preview(&job, external, most)?;
         self.epolls = epolls;
-        self.idle_threads = freeze::idle_threads(&self.inside, &living);
+        self.idle_threads = freeze::idle_threads(&self.inside, &living).into_iter().flat_map(|(_, all)| all).collect();
         self.prepare_dump(&living, parts.iter().map(|part| part.slots.len()).sum());
         parts.extend(early_threads::preview(&self.inside, &living));
         Ok(parts)
@@ -383,7 +391,8 @@ impl Source {
     /// Opens files and allocates memory for the dump.
     fn prepare_dump(&mut self, living: &[TrackedProcess], sockets: usize) {
         let proc = &self.inside.proc;
-        let threads_of = |process| proc.threads(process).unwrap_or_default().into_iter().map(move |tid| (process, tid));
+        let threads_of =
+            |process| freeze::unwatched_threads(&self.inside, process).into_iter().map(move |tid| (process, tid));
         let threads: Vec<_> = living.iter().flat_map(|next| threads_of(next.process)).collect();
         self.statuses = Arc::new(StatusFiles::open(proc, &threads));
         let counts = ItemCounts { processes: living.len(), threads: threads.len(), sockets };
@@ -429,6 +438,7 @@ impl Source {
             drop(frozen);
             std::thread::sleep(delays.next().unwrap_or(FREEZE_RETRY_DELAY_MAX));
         };
+        self.sleepers.iter().for_each(|sleepers| sleepers.find_changed(self.verifies));
         self.files.names.pause();
         self.frozen = frozen.into_iter().map(|frozen| FrozenWithRegion { frozen, region: None }).collect();
         Ok(())

@@ -40,6 +40,7 @@ use crate::pause_heap::ItemCounts;
 use crate::preflight::offer::Offer;
 use crate::process::early_threads;
 use crate::process::exited;
+use crate::process::restore::sleepers::{self, EarlyImages};
 use crate::process::restore::{self, alive};
 use crate::process::state::semaphore_undo;
 use crate::process::stubs::Stubs;
@@ -74,6 +75,7 @@ pub struct Target {
     exit_signals: HashMap<u32, i32>,
     /// File descriptors that were installed in stubs during pre-copy.
     early: Early,
+    sleepers: EarlyImages,
     /// `/dev/shm` and each other tmpfs of the job's.
     tmpfs: tmpfs::restore::TargetTmpfs,
     /// The stubs that were created for [`Layout::zombies`].
@@ -141,6 +143,7 @@ impl Target {
             exit_signals: HashMap::new(),
             zombies: HashSet::new(),
             early: Early::default(),
+            sleepers: EarlyImages::default(),
             tmpfs,
             expects_early_files: offer.has_early_files,
             expects_shared_memory: offer.shares_memory,
@@ -165,6 +168,7 @@ impl Target {
     pub fn layout(&mut self, mut layout: Layout) -> Result<()> {
         self.vdso_proxies.replace_in(&mut layout)?;
         self.mapped_files.prefer_files(&mut layout);
+        sleepers::before_layout(&mut self.stubs, self.filler.current_layout(), &layout)?;
         // Kill only processes of earlier layouts; placeholders for session leaders stay.
         let is_gone = |process: &u32| match self.zombies.contains(process) {
             true => layout.zombies.iter().all(|zombie| zombie.process != *process),
@@ -222,11 +226,12 @@ impl Target {
 
     /// Writes pages into a stub's memory.
     pub fn pages(&mut self, process: u32, address: u64, data: &[u8]) -> Result<()> {
-        self.filler.pages(process, address, data).map_err(memory_error("writing the job's memory"))
+        self.batch(&[crate::MemoryChunk { process, address, data }])
     }
 
     /// Writes several runs of pages, with as few system calls as possible.
     pub fn batch(&mut self, chunks: &[crate::MemoryChunk<'_>]) -> Result<()> {
+        sleepers::before_pages(&mut self.stubs, chunks)?;
         self.filler.batch(chunks).map_err(memory_error("writing the job's memory"))
     }
 
@@ -245,6 +250,12 @@ impl Target {
         let us = (self.stubs.get(process)?.pid, self.stubs.inside.owner);
         descriptors::place_early(&mut self.early, preview, descriptors, us, &mut self.stubs)
             .map_err(|error| Error::process(process, "installing file descriptors", error))
+    }
+
+    /// Restores the threads in a message from [`crate::Source::sleeper_images`].
+    pub fn take_sleepers(&mut self, message: &[u8]) -> Result<()> {
+        let images = codec::from_slice(message).map_err(|error| Error::Image(error.to_string()))?;
+        self.sleepers.add(images, &mut self.stubs, self.filler.current_layout(), &self.xstate_components)
     }
 
     /// Whether the source supports [`crate::Source::share_memory`].
@@ -319,6 +330,7 @@ impl Target {
         let first = image.first()?;
         let extension = Extension::take(&mut image.settings)?;
         self.mount_container_root()?;
+        self.sleepers.complete(&mut image, &extension.unchanged_threads, &mut self.stubs)?;
         early_threads::discard_mismatched(&mut self.stubs, &image)?;
         // The tmpfs files come first, because nested namespaces may bind-mount them.
         self.tmpfs.restore(&image.shm, &image.tmpfs)?;

@@ -31,13 +31,17 @@ impl CompleteTree {
         let (mut first, mut waiting) = (Vec::new(), Vec::new());
         let waits = |thread: &mut Stopped| thread.registers().is_ok_and(|all| all.call() == Some(libc::SYS_futex));
         for (process, _) in alive(&image) {
-            let Some(Stub { process, mut leader, threads, .. }) = target.stubs.remove(process.process) else {
+            let Some(Stub { process, mut leader, threads, early_threads, .. }) = target.stubs.remove(process.process)
+            else {
                 continue;
             };
             // The main thread is resumed before or after all others: if they exit the process, it can only be reaped
             // last.
             let at = if waits(&mut leader) { threads.len() } else { 0 };
-            let mut threads = Vec::from_iter(threads.into_values());
+            // Threads that have slept through the whole migration are the least likely to be woken.
+            let (slept, others): (Vec<_>, Vec<_>) =
+                threads.into_iter().partition(|(number, _)| early_threads.restored.contains_key(number));
+            let mut threads = Vec::from_iter(others.into_iter().chain(slept).map(|(_, thread)| thread));
             threads.insert(at, leader);
             for mut thread in threads {
                 if waits(&mut thread) { &mut waiting } else { &mut first }.push((process, thread));

@@ -19,13 +19,15 @@ pub struct Features {
     pub post_copy: bool,
     /// The target restores the job's terminal, and the commands of `migd exec`.
     pub exec: bool,
+    /// Sleeping threads may be sent during pre-copy, and be omitted from the image.
+    pub sleepers: bool,
 }
 
 impl Features {
     /// The features of this release.
     pub fn supported() -> Features {
         let post_copy = checkpoint::postcopy::is_supported();
-        Features { page_batches: true, takes_packets: true, post_copy, exec: true }
+        Features { page_batches: true, takes_packets: true, post_copy, exec: true, sleepers: true }
     }
 
     /// Reads the features from the payload of a `Hello`.

@@ -240,6 +240,7 @@ impl Receiving<'_> {
                     .make_sockets(&checkpoint::Preview::from_bytes(data).map_err(undecodable("a preview"))?, tree)?;
             }
             Message::Section { kind: SectionKind::EarlyFiles, data } => tree.take_early_files(data)?,
+            Message::Pages { process: extension::SLEEPERS, data, .. } => tree.take_sleepers(data)?,
             Message::Section { kind: SectionKind::NetPreview, data } => {
                 let preview = NetPreview::from_bytes(data).map_err(undecodable("a preview of the sockets"))?;
                 self.parts.precopied.add(preview);

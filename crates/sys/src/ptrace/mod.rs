@@ -1,6 +1,6 @@
 //! Tracing threads with ptrace(2), always through PTRACE_SEIZE.
 //!
-//! A tracee has one of two types. A [`Seized`] is running; [`Seized::interrupt`] and [`Seized::poll_stop`] turn it into
+//! A [`Seized`] tracee is running; [`Seized::interrupt`] and [`Seized::poll_stop`] turn it into
 //! a [`Stopped`], which supports all other operations. Dropping either value detaches the thread, which continues with
 //! the registers and the signal mask that it had when it stopped.
 //!
@@ -26,12 +26,14 @@ pub use dispatch::Dispatch;
 pub use registers::{Register, Registers, restart};
 pub use seized::{Progress, Repair, Seized, back_off, detach_pending};
 pub(crate) use stopped::Call;
-pub use stopped::{RseqConfiguration, Stopped};
+pub use stopped::{RseqConfiguration, Stopped, Waiting};
 
 #[doc(hidden)]
 pub use crate::compat::in_ptrace::*;
 
 const PTRACE_EVENT_STOP: i32 = 128;
+/// The signal number of a [`Waiting`] thread's stops at the entry and exit of its call (`PTRACE_O_TRACESYSGOOD`).
+const CALL_STOP: i32 = libc::SIGTRAP | 0x80;
 
 /// Trace new threads and processes as well.
 const FOLLOW: i32 = libc::PTRACE_O_TRACECLONE | libc::PTRACE_O_TRACEFORK | libc::PTRACE_O_TRACEVFORK;

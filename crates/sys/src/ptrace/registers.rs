@@ -101,6 +101,8 @@ const INTERRUPTIBLE: [i64; 20] = [
 
 /// The kernel's own error numbers for interrupted calls (linux/errno.h), which programs never see.
 pub mod restart {
+    /// `ERESTARTSYS`: restart the call, or fail with EINTR if a handler without `SA_RESTART` runs.
+    pub const SYSTEM: i64 = -512;
     /// `ERESTARTNOHAND`: restart the call, or fail with EINTR if a signal handler runs.
     pub const NO_HANDLER: i64 = -514;
     /// `ERESTART_RESTARTBLOCK`: continue with restart_syscall(2), for which the kernel has saved the deadline.

@@ -7,7 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{Cause, FOLLOW, PTRACE_EVENT_STOP, Report, Stopped, event_message, request, resume, wait};
+use super::{CALL_STOP, Cause, FOLLOW, PTRACE_EVENT_STOP, Report, Stopped, event_message, request, resume, wait};
 use crate::Pid;
 
 /// The result of [`Seized::poll_stop`].
@@ -140,7 +140,7 @@ impl Seized {
                 }
                 Some(Report::Stopped { signal, event }) => {
                     // Any stop clears a pending interrupt, so interrupt again before resuming the thread.
-                    let signal = if event == 0 { signal } else { 0 };
+                    let signal = if event == 0 && signal != CALL_STOP { signal } else { 0 };
                     if matches!(event, libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE) {
                         self.children.push(event_message(self.thread)?);
                     }
@@ -179,6 +179,11 @@ pub fn back_off(waited: Duration) {
 }
 
 impl Seized {
+    /// Drops the value of a thread that is no longer traced.
+    pub(super) fn forget(mut self) {
+        self.ended = true;
+    }
+
     /// Queues the thread for [`detach_pending`].
     pub(super) fn defer_detach(mut self) {
         self.ended = true;

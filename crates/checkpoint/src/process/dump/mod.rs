@@ -36,7 +36,7 @@ use crate::terminals;
 pub(crate) use query::{PendingQuery, QueryResults};
 pub(crate) use reader::Reader;
 pub(crate) use status_files::StatusFiles;
-use thread::ThreadInfo;
+pub(crate) use thread::{ThreadDump, ThreadInfo};
 
 /// Signals are numbered from 1 to this.
 pub(crate) const SIGNALS: usize = 64;
@@ -163,7 +163,8 @@ pub(crate) fn process(
     let text = |path: &Path| path.to_string_lossy().into_owned();
 
     let Context { filters, deadline, .. } = context;
-    let mut threads = thread::threads(inside, frozen, region, leader, filters, &facts.threads, *deadline)?;
+    let mut threads =
+        ThreadDump::new(inside, (number, region), filters, *deadline).frozen(frozen, leader, &facts.threads)?;
     // The main thread comes first.
     threads.sort_by_key(|thread| (thread.thread != number, thread.thread));
 

@@ -14,6 +14,7 @@ use crate::memory::KEYS;
 use crate::process::freeze::Frozen;
 use crate::process::state::ldt;
 use crate::process::state::posix_timers;
+use crate::process::state::thread_settings::ThreadSettings;
 
 /// A process's query before its syscalls have run.
 pub(crate) struct PendingQuery {
@@ -80,6 +81,11 @@ impl PendingQuery {
 }
 
 impl QueryResults {
+    /// The settings of the main thread.
+    pub fn settings(&self) -> ThreadSettings {
+        self.leader.0.settings(&self.leader.1)
+    }
+
     /// The timers whose signals were dequeued. They have to be rearmed if the migration is aborted.
     pub fn expired_timers(&self) -> Vec<PosixTimer> {
         self.process.posix_timers.iter().filter(|timer| timer.expired > 0).copied().collect()

@@ -11,13 +11,18 @@ use sys::{Pid, libc};
 pub(crate) struct StatusFiles(FxHashMap<u32, StatusFile>);
 
 impl StatusFiles {
-    /// Opens the files of these threads, each a PID and a TID. At least half of the caller's fds stay available.
+    /// Opens the files of these threads, each a PID and a TID.
     pub fn open(proc: &Proc, threads: &[(u32, u32)]) -> StatusFiles {
-        let (limit, _) = sys::process::limit(Pid::this(), libc::RLIMIT_NOFILE).unwrap_or_default();
-        let open =
-            |&(process, thread): &(u32, u32)| Some((thread, proc.open_status(Task::Thread(process, thread)).ok()?));
-        let is_spare = |(_, file): &(u32, StatusFile)| u64::from(file.as_fd().as_raw_fd().unsigned_abs()) < limit / 2;
-        StatusFiles(threads.iter().filter_map(open).take_while(is_spare).collect())
+        let open = |&(process, thread): &(u32, u32)| Some((thread, StatusFiles::open_one(proc, process, thread).ok()?));
+        StatusFiles(threads.iter().filter_map(open).collect())
+    }
+
+    /// Opens a thread's file, unless that would leave the caller less than half of its fds.
+    pub fn open_one(proc: &Proc, process: u32, thread: u32) -> std::io::Result<StatusFile> {
+        let (limit, _) = sys::process::limit(Pid::this(), libc::RLIMIT_NOFILE)?;
+        let file = proc.open_status(Task::Thread(process, thread))?;
+        let is_spare = u64::from(file.as_fd().as_raw_fd().unsigned_abs()) < limit / 2;
+        is_spare.then_some(file).ok_or_else(|| std::io::Error::from_raw_os_error(libc::EMFILE))
     }
 
     /// Reads a thread's current status.

@@ -28,47 +28,80 @@ const PR_GET_TID_ADDRESS: i32 = 40;
 /// Bytes that the kernel writes for a thread's name.
 const NAME_BYTES: usize = 16;
 
-/// Dumps all threads of a frozen process. `leader` holds the results of the main thread's query, which has already run.
-pub(super) fn threads(
-    inside: &SandboxView,
-    frozen: &mut Frozen,
+/// Returns the state of a thread, given its TID and its host TID.
+type ReadInfo<'a> = &'a dyn Fn(u32, Pid) -> io::Result<ThreadInfo>;
+
+/// Dumps stopped threads of one process.
+pub(crate) struct ThreadDump<'a> {
+    pub inside: &'a SandboxView,
+    pub process: u32,
     region: Region,
-    leader: (Query, Results),
-    filters: &mut Filters,
-    info: &mpsc::Receiver<io::Result<ThreadInfo>>,
+    filters: &'a mut Filters,
     deadline: Deadline,
-) -> Result<Vec<ThreadImage>> {
-    let process = frozen.process;
-    let now_ns = inside.clocks().monotonic_ns;
-    let mut batch = SyscallBatch::new();
-    let query = Query::append(&mut batch);
-    let cpus = sys::process::affinity(sys::process::CALLER).unwrap_or_default();
-    let mut images = Vec::with_capacity(frozen.threads.len());
-    let common = leader.0.settings(&leader.1);
-    let mut add = |number: u32, stopped: &mut Stopped, result: (&Query, &Results)| {
-        deadline.check()?;
-        let failed = |error| Error::process(process, "reading a thread", error);
-        let info = info.recv().map_err(|_| Error::Gone)?.map_err(failed)?;
-        if let Some(cause) = info.obstacle.clone() {
-            return Err(Error::Blocked(vec![Blocker::process(process, cause)]));
-        }
-        let image = thread(inside, number, stopped, result, (info, filters), (now_ns, &cpus)).map_err(failed)?;
-        let settings = Some(result.0.settings(result.1)).filter(|own| *own != common);
-        images.push(ThreadImage { settings, ..image });
-        Ok(())
-    };
-    let mut threads = Vec::from_iter(&mut frozen.threads);
-    let ((number, first), others) = threads.split_first_mut().ok_or(Error::Gone)?;
-    add(**number, first, (&leader.0, &leader.1))?;
-    for some in others.chunks_mut(inject::THREADS_AT_ONCE) {
-        let mut runs: Vec<_> = some.iter_mut().map(|(_, stopped)| (&mut **stopped, batch.clone())).collect();
-        let results = inject::run_in_threads(&mut runs, region);
-        let results = results.map_err(|error| Error::process(process, "querying its threads", error))?;
-        for ((number, stopped), results) in some.iter_mut().zip(&results) {
-            add(**number, stopped, (&query, results))?;
-        }
+    now_ns: i64,
+    cpus: Vec<u32>,
+}
+
+impl<'a> ThreadDump<'a> {
+    pub fn new(
+        inside: &'a SandboxView,
+        (process, region): (u32, Region),
+        filters: &'a mut Filters,
+        deadline: Deadline,
+    ) -> ThreadDump<'a> {
+        let cpus = sys::process::affinity(sys::process::CALLER).unwrap_or_default();
+        ThreadDump { inside, process, region, filters, deadline, now_ns: inside.clocks().monotonic_ns, cpus }
     }
-    Ok(images)
+
+    /// Dumps the threads of a frozen process. `leader` holds the results of the main thread's query, which has already
+    /// run.
+    pub(super) fn frozen(
+        mut self,
+        frozen: &mut Frozen,
+        leader: (Query, Results),
+        info: &mpsc::Receiver<io::Result<ThreadInfo>>,
+    ) -> Result<Vec<ThreadImage>> {
+        let info = |_, _| info.recv().map_err(io::Error::other)?;
+        let mut threads = frozen.threads.iter_mut().map(|(number, thread)| (*number, thread));
+        let (number, first) = threads.next().ok_or(Error::Gone)?;
+        let first = self.image(number, first, (&leader.0, &leader.1), &info)?;
+        let (common, mut images) = (leader.0.settings(&leader.1), self.query(threads.collect(), &info)?);
+        images.insert(0, first);
+        images.iter_mut().for_each(|image| drop(image.settings.take_if(|own| *own == common)));
+        Ok(images)
+    }
+
+    /// Queries and dumps threads. Each image has its thread's settings, even if they are the main thread's.
+    pub fn query(&mut self, mut threads: Vec<(u32, &mut Stopped)>, info: ReadInfo<'_>) -> Result<Vec<ThreadImage>> {
+        let mut batch = SyscallBatch::new();
+        let query = Query::append(&mut batch);
+        let mut images = Vec::with_capacity(threads.len() + 1);
+        for some in threads.chunks_mut(inject::THREADS_AT_ONCE) {
+            let mut runs: Vec<_> = some.iter_mut().map(|(_, stopped)| (&mut **stopped, batch.clone())).collect();
+            let results = inject::run_in_threads(&mut runs, self.region);
+            let results = results.map_err(|error| Error::process(self.process, "querying its threads", error))?;
+            for ((number, stopped), results) in some.iter_mut().zip(&results) {
+                images.push(self.image(*number, stopped, (&query, results), info)?);
+            }
+        }
+        Ok(images)
+    }
+
+    fn image(
+        &mut self,
+        number: u32,
+        stopped: &mut Stopped,
+        result: (&Query, &Results),
+        info: ReadInfo<'_>,
+    ) -> Result<ThreadImage> {
+        self.deadline.check()?;
+        let failed = |error| Error::process(self.process, "reading a thread", error);
+        let info = info(number, stopped.thread()).map_err(failed)?;
+        if let Some(cause) = info.obstacle.clone() {
+            return Err(Error::Blocked(vec![Blocker::process(self.process, cause)]));
+        }
+        thread(self.inside, number, stopped, result, (info, self.filters), (self.now_ns, &self.cpus)).map_err(failed)
+    }
 }
 
 /// Injected syscalls that read the state which only the thread itself can access.
@@ -189,7 +222,7 @@ fn thread(
         timer_slack_ns: results.get(query.slack).unwrap_or_default(),
         filters: filters.of(stopped, status.seccomp_filters)?,
         places,
-        settings: None,
+        settings: Some(query.settings(results)),
         dispatch: stopped.dispatch()?,
         numbers: status.numbers.get(1..).unwrap_or_default().to_vec(),
     })

@@ -5,6 +5,7 @@
 //! that a credential change resets (dumpable, parent death signals) follows, and timers are started last.
 
 mod confinement;
+pub(crate) mod sleepers;
 mod thread;
 
 use std::cell::OnceCell;

@@ -30,9 +30,12 @@ pub(super) fn set_up<'a>(
 ) -> Result<(Option<&'a ThreadImage>, SyscallBatch)> {
     let Stub { process, region, leader, threads, early_threads, .. } = stub;
     let (process, region, images) = (*process, *region, &live.threads);
-    let settings = |stopped: &Stopped, image: &ThreadImage| {
+    let schedule = |stopped: &Stopped, image: &ThreadImage| {
         set_scheduling(stopped.thread(), &image.scheduling)
-            .map_err(|error| Error::process(process, "setting a thread's scheduling attributes", error))?;
+            .map_err(|error| Error::process(process, "setting a thread's scheduling attributes", error))
+    };
+    let settings = |stopped: &Stopped, image: &ThreadImage| {
+        schedule(stopped, image)?;
         Ok(own_settings(image, identity, live, early_threads.contains(image.thread)))
     };
     let mut by_number: FxHashMap<u32, &mut Stopped> =
@@ -40,6 +43,7 @@ pub(super) fn set_up<'a>(
     let (mut first, mut others) = (None, Vec::with_capacity(images.len()));
     for image in images {
         match by_number.remove(&image.thread) {
+            Some(stopped) if early_threads.restored.contains_key(&image.thread) => schedule(stopped, image)?,
             Some(stopped) => others.push((stopped, image)),
             None if first.is_none() => first = Some(image),
             None => return Err(Error::Image(format!("thread {} was never created", image.thread))),
@@ -165,7 +169,7 @@ pub(super) fn set_fs_context(stub: &mut Stub, thread: u32, places: &ThreadFsCont
 }
 
 /// Appends the syscalls for state that a thread registers with the kernel itself.
-fn set_registrations(batch: &mut SyscallBatch, image: &ThreadImage) {
+pub(super) fn set_registrations(batch: &mut SyscallBatch, image: &ThreadImage) {
     batch.require(libc::SYS_set_tid_address, &[image.clear_child_tid.into()]);
     let (head, length) = image.robust_list;
     if head != 0 {

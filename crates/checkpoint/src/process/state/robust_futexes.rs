@@ -29,7 +29,7 @@ pub(crate) fn forget(thread: &mut Stopped, region: Region) -> io::Result<()> {
 }
 
 /// Whether the list is empty. An unreadable list counts as empty, since the kernel ignores it too.
-fn is_empty(thread: &Stopped, head: u64) -> bool {
+pub(crate) fn is_empty(thread: &Stopped, head: u64) -> bool {
     let mut bytes = [0; HEAD_BYTES];
     if sys::process::seccomp::read_memory(thread.thread().as_raw(), head, &mut bytes).is_err() {
         return true;

@@ -23,7 +23,7 @@ use sys::ptrace::{Seized, Stopped};
 
 use crate::descriptors::SyscallInjector;
 use crate::error::{Error, Result};
-use crate::image::Credentials;
+use crate::image::{Credentials, Rseq};
 use crate::memory::REGION_AT;
 use crate::memory::{self, Area, Argument, Backing, Batch, KernelArea, ProcessLayout};
 use crate::namespaces::nested::restore::Mounts;
@@ -69,6 +69,10 @@ pub(crate) struct EarlyThreads {
     /// The TIDs of the threads whose credentials are already set.
     pub numbers: HashSet<u32>,
     pub credentials: Credentials,
+    /// The threads that are restored completely, each with its rseq area and the content that this had before.
+    pub restored: BTreeMap<u32, Option<(Rseq, Vec<u8>)>>,
+    /// Their TIDs, by the address of that area.
+    pub by_rseq: BTreeMap<u64, u32>,
 }
 
 impl EarlyThreads {
@@ -400,9 +404,8 @@ impl Stubs {
     fn clone_from(&mut self, creator: u32, arguments: CloneArguments, numbers: &[u32]) -> Result<Stopped> {
         let process = numbers.first().copied().unwrap_or_default();
         // A pre-created thread may have exited on the source, and its TID may have been reused for this process.
-        let of = |stub: &mut Stub| stub.threads.remove(&process).map(|thread| (thread, stub.region));
-        if let Some((thread, region)) = self.stubs.values_mut().find_map(of) {
-            thread.exit_and_reap(region).map_err(step(process, "terminating a thread that uses its PID"))?;
+        if let Some(stub) = self.stubs.values_mut().find(|stub| stub.threads.contains_key(&process)) {
+            stub.end_threads(|thread| thread != process)?;
         }
         let region = self.region_of(creator)?;
         let thread = match (&mut self.init, creator) {

@@ -1,18 +1,21 @@
 //! Operations on one stub: syscall injection, threads and address space.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
-use sys::inject::{Region, Results, SyscallBatch};
+use sys::inject::{self, Region, Results, SyscallBatch};
 use sys::libc;
+use sys::memory::vm;
 use sys::proc::{Proc, Task};
 use sys::process::PidNamespace;
 use sys::process::clone::CloneArguments;
 use sys::ptrace::{Seized, Stopped};
 
-use super::{FIRST_STOP_TIMEOUT, NAMESPACE_INIT, Stub, clone, overlaps, step};
+use super::{EarlyThreads, FIRST_STOP_TIMEOUT, NAMESPACE_INIT, Stub, clone, overlaps, step};
 use crate::error::{Error, Result};
+use crate::image::Rseq;
 use crate::memory::{Area, REGION_AT};
 use crate::obstacles::cause::Cause;
 use crate::process::state::robust_futexes;
@@ -50,11 +53,31 @@ impl Stub {
     /// Terminates all threads except the main thread and those for which `is_kept` holds.
     pub fn end_threads(&mut self, is_kept: impl Fn(u32) -> bool) -> Result<()> {
         let ended: Vec<u32> = self.threads.keys().copied().filter(|thread| !is_kept(*thread)).collect();
+        self.revert_threads(&ended)?;
         for number in ended {
             self.early_threads.numbers.remove(&number);
             if let Some(thread) = self.threads.remove(&number) {
                 thread.exit_and_reap(self.region).map_err(step(self.process, "terminating a pre-created thread"))?;
             }
+        }
+        Ok(())
+    }
+
+    /// Undoes the early restore of those of these threads that have had one, so that they no longer refer to memory.
+    pub fn revert_threads(&mut self, numbers: &[u32]) -> Result<()> {
+        let EarlyThreads { restored, by_rseq, .. } = &mut self.early_threads;
+        let due: BTreeMap<_, _> = numbers.iter().filter_map(|number| restored.remove_entry(number)).collect();
+        if due.is_empty() {
+            return Ok(());
+        }
+        let with_batch =
+            |(number, thread)| Some((thread, unregister(due.get(number)?.as_ref().map(|(rseq, _)| *rseq))));
+        inject::run_in_threads(&mut Vec::from_iter(self.threads.iter_mut().filter_map(with_batch)), self.region)
+            .map_err(|error| Error::process(self.process, "resetting its threads", error))?;
+        for (rseq, content) in due.into_values().flatten() {
+            by_rseq.remove(&rseq.address);
+            vm::write_vectored(self.pid, [(rseq.address, content.as_slice())].into_iter())
+                .map_err(step(self.process, "resetting a thread's rseq area"))?;
         }
         Ok(())
     }
@@ -140,15 +163,9 @@ impl Stub {
     /// Discards the state inherited from the creator, including its memory unless `keeps_memory` is set.
     pub(super) fn drop_inherited_state(&mut self, owner: RawFd, lead_session: bool, keeps_memory: bool) -> Result<()> {
         let process = self.process;
-        let mut batch = SyscallBatch::new();
-        // The kernel would otherwise keep writing to the inherited rseq area.
-        if let Some(rseq) = self.leader.rseq().map_err(step(process, "reading restartable sequences"))? {
-            const UNREGISTER: i32 = 1;
-            let arguments = [rseq.address.into(), rseq.size.into(), UNREGISTER.into(), rseq.signature.into()];
-            batch.require(libc::SYS_rseq, &arguments);
-        }
-        batch.require(libc::SYS_set_robust_list, &[0.into(), 24.into()]);
-        batch.require(libc::SYS_set_tid_address, &[0.into()]);
+        let rseq = self.leader.rseq().map_err(step(process, "reading restartable sequences"))?;
+        let mut batch =
+            unregister(rseq.map(|own| Rseq { address: own.address, size: own.size, signature: own.signature }));
         if lead_session {
             batch.require(libc::SYS_setsid, &[]);
         }
@@ -207,4 +224,16 @@ impl Stub {
         let _ = sys::process::kill(self.pid, libc::SIGKILL);
         Stopped::reap_all(self.threads.into_values().chain([self.leader]).collect());
     }
+}
+
+/// The syscalls after which the kernel no longer writes to memory for a thread, neither while it runs nor at its exit.
+fn unregister(rseq: Option<Rseq>) -> SyscallBatch {
+    const UNREGISTER: i32 = 1;
+    let mut batch = SyscallBatch::new();
+    if let Some(Rseq { address, size, signature }) = rseq {
+        batch.require(libc::SYS_rseq, &[address.into(), size.into(), UNREGISTER.into(), signature.into()]);
+    }
+    batch.require(libc::SYS_set_robust_list, &[0.into(), 24.into()]);
+    batch.require(libc::SYS_set_tid_address, &[0.into()]);
+    batch
 }

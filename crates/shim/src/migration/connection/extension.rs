@@ -12,5 +12,7 @@ pub const COMPRESSED_BATCH: u32 = u32::MAX - 1;
 pub const LANES: u32 = u32::MAX - 2;
 /// Stands for the next frame of the lane whose index is the address.
 pub const ON_LANE: u32 = u32::MAX - 3;
+/// The images of sleeping threads: see [`checkpoint::Source::sleeper_images`].
+pub const SLEEPERS: u32 = u32::MAX - 4;
 /// A notice about the pages that [post-copy](crate::migration::postcopy) leaves on the source.
 pub const POST_COPY: u32 = u32::MAX - 16;

@@ -15,6 +15,7 @@ use super::progress::{Outlook, Progress};
 use super::watchdog::Watchdog;
 use super::{Done, Driver, blocked, explanation, failed, gone};
 use crate::daemon;
+use crate::migration::connection::extension;
 use crate::migration::connection::lanes::Outgoing;
 use crate::migration::{error_chain, pack};
 use netplane::SocketKey;
@@ -96,6 +97,13 @@ impl Driver {
             self.stats.enter("precopy", self.peer.sent_bytes());
             self.peer.limit_rate(self.limits.bandwidth).map_err(Done::Broken)?;
             self.open_lanes().and_then(|()| self.send_output()).map_err(Done::Broken)?;
+            if verifies_idle_state() {
+                tree.verify_idle_state();
+            }
+            // Post-copy selects the pages of the pause by the registers of all threads.
+            if self.peer.features().sleepers && !self.limits.post_copy {
+                tree.dump_sleepers().map_err(|error| blocked(&error))?;
+            }
         }
         // After the switch to post-copy, a round only waits for the target to free its stale pages.
         if self.page_server.is_some() {
@@ -136,6 +144,7 @@ impl Driver {
         let sending = sent.sending + sent.ended.elapsed().saturating_sub(rtt);
         let dirty = tree.dirty_bytes().map_err(|error| blocked(&error))?;
         let untracked = tree.untracked_memory().map_err(|error| blocked(&error))?;
+        self.precopy.shape.sleepers = u32::try_from(tree.sleeper_count()).unwrap_or(0);
         let round = Round {
             sent: sent.bytes,
             duration: sent.begun.elapsed(),
@@ -228,7 +237,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Sends the list of the job's sockets, so that the target can create them during pre-copy.
+    /// Sends the job's sockets and threads, so that the target can create them during pre-copy.
     fn send_preview(&mut self, tree: &mut checkpoint::Source) -> Result<(), Done> {
         let parts = tree.preview(&self.job.externals(), PREVIEW_SLOTS).map_err(|error| blocked(&error))?;
         for part in &parts {
@@ -236,6 +245,9 @@ impl Driver {
             let message = Message::Section { kind: SectionKind::Preview, data: &data };
             self.peer.send(&message).map_err(Done::Broken)?;
             self.precopy_sockets(part)?;
+        }
+        for data in &tree.sleeper_images().map_err(|error| blocked(&error))? {
+            self.peer.send(&Message::Pages { process: extension::SLEEPERS, address: 0, data }).map_err(Done::Broken)?;
         }
         self.peer.flush().map_err(Done::Broken)
     }
@@ -274,4 +286,10 @@ impl Driver {
         let message = Message::Section { kind: SectionKind::NetPreview, data: &data };
         self.peer.send(&message).map_err(Done::Broken)
     }
+}
+
+/// Whether the pause compares the state that it regards as unchanged with a full dump. Development builds, and so the
+/// system tests, do that by default.
+pub(super) fn verifies_idle_state() -> bool {
+    std::env::var_os("MIGD_VERIFY_IDLE_STATE").map_or(cfg!(debug_assertions), |value| value != "0")
 }

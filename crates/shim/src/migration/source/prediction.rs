@@ -15,6 +15,7 @@ use crate::job::Job;
 const BASE: Duration = Duration::from_micros(8000);
 const PER_PROCESS: Duration = Duration::from_micros(1000);
 const PER_THREAD: Duration = Duration::from_micros(120);
+const PER_SLEEPER: Duration = Duration::from_micros(35);
 const PER_SOCKET: Duration = Duration::from_micros(6);
 /// The rates at which the pause scans the page tables of private and of shared memory, and hashes memory whose writes
 /// aren't tracked.
@@ -38,6 +39,8 @@ const SAMPLE_LONG: Duration = Duration::from_millis(900);
 pub struct Shape {
     processes: u32,
     threads: u32,
+    /// How many of the threads the pause only checks and resumes.
+    pub sleepers: u32,
     sockets: u32,
     pub memory_bytes: u64,
 }
@@ -48,6 +51,7 @@ impl Shape {
         Shape {
             processes: count(offer.processes.len()),
             threads: offer.processes.iter().map(|process| process.threads).sum(),
+            sleepers: 0,
             sockets: count(sockets),
             memory_bytes: offer.memory_bytes,
         }
@@ -70,7 +74,8 @@ impl Shape {
     }
 
     fn fixed_parts(&self, rtt: Duration, untracked: Untracked) -> [Part; 5] {
-        let processes = BASE + PER_PROCESS * self.processes.saturating_sub(1) + PER_THREAD * self.threads;
+        let threads = PER_THREAD * self.threads.saturating_sub(self.sleepers) + PER_SLEEPER * self.sleepers;
+        let processes = BASE + PER_PROCESS * self.processes.saturating_sub(1) + threads;
         let scans = self.memory_bytes as f64 / SCAN_BYTES_PER_SECOND
             + untracked.scanned_bytes as f64 / SHARED_SCAN_BYTES_PER_SECOND;
         [
@@ -102,8 +107,12 @@ pub fn hash_time(bytes: u64) -> Duration {
 /// The job can't be inspected.
 pub fn predict(job: &Job, link: LinkQuality, limits: MigrationLimits) -> checkpoint::Result<Prediction> {
     let mut tree = job.inspect_processes()?;
-    let shape = Shape::of(&tree.offer()?, job.externals().socket_count());
+    let mut shape = Shape::of(&tree.offer()?, job.externals().socket_count());
+    if !limits.post_copy {
+        tree.dump_sleepers()?;
+    }
     let (short, long) = (tree.sample(SAMPLE_SHORT)?, tree.sample(SAMPLE_LONG)?);
+    shape.sleepers = u32::try_from(tree.sleeper_count()).unwrap_or(0);
     let [first, later] = [short, long].map(|sample| sample.dirty_bytes as f64 / sample.interval.as_secs_f64());
     // The dirty set of a job that keeps rewriting the same pages stops growing.
     let is_bounded = long.dirty_bytes < short.dirty_bytes * 2;

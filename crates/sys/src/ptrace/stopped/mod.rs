@@ -1,6 +1,7 @@
 //! A stopped tracee: reading and setting its state, and restoring that state when it is detached.
 
 mod run;
+mod waiting;
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use crate::memory::vm::{self, Remote};
 use crate::process::tgkill;
 
 pub(crate) use run::Call;
+pub use waiting::Waiting;
 
 const PTRACE_GETSIGMASK: u32 = 0x420a;
 const PTRACE_SETSIGMASK: u32 = 0x420b;

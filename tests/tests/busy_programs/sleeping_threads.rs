@@ -1,0 +1,88 @@
+//! Threads that are dumped before the pause, and events that end their sleep. The pause doesn't verify them here,
+//! because that stops them.
+
+use lab::Spec;
+use tests::Fixture;
+use tests::fixture::binary;
+use tests::python::{Python, expect};
+use tests::wait::wait_until;
+
+const SLEEPERS: &str = "
+import threading, time
+wake = threading.Event()
+threads = [threading.Thread(target=wake.wait, args=[index % 2 * 1000 or None]) for index in range(100)]
+for thread in threads: thread.start()
+def wake_all(): return wake.set() or len([thread.join() for thread in threads])
+def await_tracking():
+    while b' uw' not in open('/proc/self/smaps', 'rb').read(4096): time.sleep(0.001)";
+
+fn unverified() -> Fixture {
+    let spec = Spec::new(lab::unique_name("test")).expect("this program has a path");
+    Fixture::of_script(spec, &format!("MIGD_VERIFY_IDLE_STATE=0 exec {} \"$@\"", binary().display()))
+}
+
+fn start(fixture: &Fixture) -> Python {
+    let mut job = Python::start(fixture, "A", "job", &[]);
+    job.run(SLEEPERS);
+    job
+}
+
+/// Runs `action` in the job's main thread during the first round of a migration.
+fn migrate_during(fixture: &Fixture, mut job: Python, action: &str) {
+    job.run(&format!("def act(*_): await_tracking(); {action}"));
+    job.run("import signal; data = os.urandom(8 << 20); signal.signal(signal.SIGUSR1, act)");
+    expect(fixture, "A", &["kill", "-s", "USR1", "job"], 0);
+    expect(fixture, "A", &["move", "job", "B", "--bandwidth", "10MB/s", "--timeout", "2m"], 0);
+}
+
+#[test]
+fn changes_by_other_threads_are_kept() {
+    super::migrate_busy(&unverified(), "sleepers");
+}
+
+#[test]
+fn the_pause_omits_them() {
+    let fixture = unverified();
+    let mut job = start(&fixture);
+    let freeze_bytes = |arguments: &[&str]| match serde_json::from_str(&fixture.migd_output("A", arguments)) {
+        Ok(api::MigrationOutcome::Moved(summary)) => summary.freeze_bytes,
+        other => panic!("{other:?}"),
+    };
+    let without = freeze_bytes(&["move", "job", "B", "--json"]);
+    let with = freeze_bytes(&["move", "job", "A", "--json", "--post-copy"]);
+    assert!(without + 100 * 800 < with, "{without} and {with} bytes");
+    assert_eq!(job.run("wake_all()"), "100");
+}
+
+#[test]
+fn an_abort_and_a_dry_run_release_them() {
+    let fixture = unverified();
+    let mut job = start(&fixture);
+    let jobs = fixture.lab.jobs("A").expect("the daemon responds");
+    let tasks = format!("/proc/{}/task", jobs[0].pid.expect("it runs"));
+    let is_traced = || {
+        let statuses = std::fs::read_dir(&tasks).expect("it runs").flatten().map(|task| task.path().join("status"));
+        statuses.flat_map(std::fs::read_to_string).any(|status| !status.contains("TracerPid:\t0"))
+    };
+    for options in [&["--dry-run"][..], &["--max-downtime", "1ms"]] {
+        fixture.migd("A", &[&["move", "job", "B"], options].concat()).output().expect("migd starts");
+        wait_until("no thread is traced", || !is_traced());
+    }
+    fixture.move_job("job", "A", "B");
+    assert_eq!(job.run("wake_all()"), "100");
+}
+
+#[test]
+fn an_execve_ends_them() {
+    let fixture = unverified();
+    migrate_during(&fixture, start(&fixture), "os.execv('/bin/sleep', ['sleep', '1000'])");
+    assert_eq!(fixture.migd_output("A", &["exec", "job", "sh", "-c", "cat /proc/2/task/*/comm"]), "sleep\n");
+}
+
+#[test]
+fn they_outlive_the_main_thread() {
+    let fixture = unverified();
+    migrate_during(&fixture, start(&fixture), "ctypes.CDLL(None).syscall(60, 0)");
+    let sleeping = "cat /proc/2/task/*/status | grep -c 'State:.[SR]'";
+    assert_eq!(fixture.migd_output("A", &["exec", "job", "sh", "-c", sleeping]), "100\n");
+}
