@@ -169,6 +169,11 @@ impl Keys {
         (self.cookie.of_tuple(tuple, u64::from(irs) << 32 | u64::from(tick)) & 0xffff_ffff) as u32
     }
 
+    /// The keys of a SYN cookie and of its timestamp.
+    pub(crate) fn of_cookies(&self) -> [[u64; 2]; 2] {
+        [self.cookie, self.timestamp].map(|Key(first, second)| [first, second])
+    }
+
     /// A random number.
     pub(crate) fn random(&mut self) -> u64 {
         self.drawn = self.drawn.wrapping_add(1);

@@ -75,7 +75,8 @@ pub use options::{Congestion, TcpOption, TcpOptions};
 pub use packet::{Checksum, Gso, Handled, PartialChecksum, RxPacket, TxPacket};
 pub use socket::{Reuse, Shutdown, SocketError, SocketId, State, Status, Urgent};
 pub use stack::{
-    DelegatedConnection, DivertedPacket, ImageError, Party, PrecopiedSockets, SocketCopy, Stack, StackImage,
+    CookieOffer, DelegatedConnection, DivertedPacket, ImageError, Party, PrecopiedSockets, SocketCopy, Stack,
+    StackImage,
 };
 pub use time::Instant;
 

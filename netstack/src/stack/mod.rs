@@ -4,6 +4,7 @@
 //! * [`calls`]: the socket calls;
 //! * [`receive`]: input processing;
 //! * [`transmit`], [`reply`]: output processing and loopback;
+//! * [`cookie_offload`]: SYN cookies that the driver sends;
 //! * [`takeover`]: two versions of a program on the same ports;
 //! * [`delegation`]: connections that other threads serve;
 //! * [`image`], [`idle_acks`]: freeze and thaw;
@@ -12,6 +13,7 @@
 
 mod calls;
 mod clock;
+mod cookie_offload;
 mod delegation;
 mod idle_acks;
 mod image;
@@ -30,6 +32,7 @@ use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
+pub use self::cookie_offload::CookieOffer;
 pub use self::delegation::{DelegatedConnection, DivertedPacket};
 pub use self::image::{ImageError, StackImage};
 pub use self::precopied::{PrecopiedSockets, SocketCopy};

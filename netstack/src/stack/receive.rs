@@ -333,8 +333,18 @@ impl Stack {
         self.parties_for(tuple).iter().find_map(|&party| self.listener_of(party, tuple))
     }
 
-    /// The most specific bind wins, and a hash chooses among `SO_REUSEPORT` sockets.
+    /// A hash chooses among `SO_REUSEPORT` sockets.
     fn listener_of(&self, party: Party, tuple: &Tuple) -> Option<u32> {
+        let found = self.listeners_of(party, tuple);
+        match found.len() {
+            0 => None,
+            1 => Some(found[0]),
+            count => Some(found[(self.keys.spread(tuple) % count as u64) as usize]),
+        }
+    }
+
+    /// The listeners with the most specific bind.
+    pub(super) fn listeners_of(&self, party: Party, tuple: &Tuple) -> Vec<u32> {
         let mut best = 0;
         let mut found: Vec<u32> = Vec::new();
         for &slot in self.ports.owners(tuple.local_port) {
@@ -357,11 +367,7 @@ impl Stack {
                 found.push(slot);
             }
         }
-        match found.len() {
-            0 => None,
-            1 => Some(found[0]),
-            count => Some(found[(self.keys.spread(tuple) % count as u64) as usize]),
-        }
+        found
     }
 
     #[allow(clippy::too_many_arguments)]
@@ -553,7 +559,7 @@ impl Stack {
 }
 
 /// The parameters of this host's SYN-ACK.
-fn offer(env: &Env<'_>, keys: &Keys, tuple: &Tuple, looped: bool, iss: u32) -> Offer {
+pub(super) fn offer(env: &Env<'_>, keys: &Keys, tuple: &Tuple, looped: bool, iss: u32) -> Offer {
     let limit = receive_limit(env);
     Offer {
         iss,

@@ -22,14 +22,14 @@ const ECN_BIT: u32 = 1 << 5;
 const HASH_MASK: u32 = 0x00ff_ffff;
 
 /// The MSS values that a cookie can encode, the same as on Linux.
-const fn sizes(local: IpAddr) -> [u16; 4] {
+pub(crate) const fn sizes(local: IpAddr) -> [u16; 4] {
     match local {
         IpAddr::V4(_) => [536, 1300, 1440, 1460],
         IpAddr::V6(_) => [1220, 1420, 1440, 8940],
     }
 }
 
-fn tick(now: Instant) -> u32 {
+pub(crate) fn tick(now: Instant) -> u32 {
     u32::try_from((now.as_millis() / 64_000) & 0xff).unwrap_or(0)
 }
 

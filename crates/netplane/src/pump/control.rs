@@ -94,7 +94,10 @@ impl Pump {
                     }
                     let _ = reply.send(self.bridge.describe());
                 }
-                Command::SetRules(rules) => self.edge.rules = rules,
+                Command::SetRules(rules) => {
+                    self.edge.rules = rules;
+                    self.cookies.detach();
+                }
                 Command::SetGateways(view) => {
                     self.workers.set_gateways(&view);
                     self.edge.set_view(view, self.clock.now());
@@ -194,6 +197,7 @@ impl Pump {
     fn park(&mut self) {
         if !self.parked {
             self.parked = true;
+            self.cookies.suspend();
             self.recall_connections();
             let now = self.clock.now();
             if self.forwards.reset(&mut self.bridge.stack, now) {

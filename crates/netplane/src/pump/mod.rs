@@ -44,6 +44,7 @@ use crate::edge::{Edge, EdgeImage};
 use crate::error::NetError;
 use crate::eth0::forwarder::{Amount, Eth0Forwarder};
 use crate::eth0::multicast::MulticastForwarder;
+use crate::filters::cookies::CookieResponders;
 use crate::filters::flood::FloodFilter;
 use crate::filters::syn_limiter::SynLimiter;
 use crate::home::{HomeConnection, Packet, RemoteStack};
@@ -93,6 +94,7 @@ pub(crate) struct Pump {
     cpu_pinning: CpuPinning,
     syn_limiter: SynLimiter,
     flood_filter: FloodFilter,
+    cookies: CookieResponders,
     /// A packet flood was detected in this round.
     is_flooded: bool,
     parked: bool,
@@ -213,6 +215,7 @@ impl Pump {
             cpu_pinning: CpuPinning::default(),
             syn_limiter,
             flood_filter,
+            cookies: CookieResponders::default(),
             is_flooded: false,
             parked,
             is_resume_prepared: false,
@@ -332,6 +335,7 @@ impl Pump {
                 let _ = self.edge.send(&self.tun, &header, [&packet, &[], &[]], now);
             }
             if home.is_frozen() {
+                self.cookies.suspend();
                 home.flush();
                 return;
             }
@@ -387,6 +391,7 @@ impl Pump {
         self.packet_steering.tick(now, &self.tun);
         self.cpu_pinning.tick(now);
         let is_observed = self.captures.is_on() || self.bridge.packet_sockets.any();
+        self.update_cookies(now, is_observed);
         let Pump { workers, bridge, edge, tun, epoll, clock, .. } = self;
         workers.finish_round(
             &mut workers::Context { bridge, edge, tun, epoll: (epoll, TOKEN_WORKERS), clock: *clock, is_observed },
@@ -436,6 +441,7 @@ impl Pump {
             self.bridge.stack.poll_timeout(),
             self.bridge.next_deadline(),
             self.flood_filter.due(),
+            self.cookies.due(),
             self.resolver.due(),
             self.workers.due(),
         ];

@@ -47,6 +47,7 @@ impl Pump {
             cpu_pinning,
             syn_limiter,
             flood_filter,
+            cookies,
             is_flooded,
             clock,
             ..
@@ -72,6 +73,7 @@ impl Pump {
             return;
         }
         if is_syn(data) {
+            cookies.note_syn(data);
             bridge.sweep_for_syn();
         }
         let connections = |bridge: &mut Bridge| bridge.stack.as_here().map(|stack| stack.connection_count());
@@ -159,6 +161,15 @@ impl Pump {
         }
     }
 
+    /// Lets eBPF programs respond to SYNs during a flood, unless a capture or a packet socket would miss those packets.
+    pub(super) fn update_cookies(&mut self, now: Instant, is_observed: bool) {
+        match (self.flood_filter.known_flows(), self.bridge.stack.as_here()) {
+            (Some(_), _) if is_observed => self.cookies.suspend(),
+            (Some(flows), Some(stack)) => self.cookies.update(now, stack, &self.tun, flows, &self.edge.rules),
+            _ => self.cookies.detach(),
+        }
+    }
+
     /// Attaches the flood filter if a flood was detected, and rotates its bitmaps when due.
     pub(super) fn update_flood_filter(&mut self, now: Instant) {
         let Pump { bridge, flood_filter, is_flooded, tun, .. } = self;
@@ -167,12 +178,7 @@ impl Pump {
             return;
         }
         let stack = bridge.stack.as_here();
-        let flows = stack.as_deref().into_iter().flat_map(|stack| {
-            stack.sockets().filter_map(|id| {
-                let (local, remote) = stack.tcp_endpoints(id);
-                local.zip(remote)
-            })
-        });
+        let flows = stack.as_deref().into_iter().flat_map(netstack::Stack::flows);
         *is_flooded = false;
         if due {
             flood_filter.rotate(now, tun, flows);

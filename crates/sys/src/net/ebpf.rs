@@ -26,6 +26,7 @@ const BPF_CGROUP_INET_EGRESS: u32 = 1;
 /// `BPF_PSEUDO_MAP_VALUE`: as the source register of a 64-bit load, it loads the address of a map's value.
 const PSEUDO_MAP_VALUE: u8 = 2;
 const KTIME_GET_NS: i32 = 5;
+const L4_CSUM_REPLACE: i32 = 11;
 const SKB_LOAD_BYTES: i32 = 26;
 const GET_SOCKET_COOKIE: i32 = 46;
 const WORD_LEN: usize = 8;
@@ -400,6 +401,21 @@ impl Assembler {
         self.push(0x85, 0, 0, 0, SKB_LOAD_BYTES);
     }
 
+    /// Adds the result of [`Helper::CsumDiff`] in `R0` to the TCP or UDP checksum at `offset` (`bpf_l4_csum_replace`).
+    pub fn adjust_transport_checksum(&mut self, offset: i32) {
+        self.apply(Arithmetic::Set, Register::R1, Register::R6);
+        self.apply(Arithmetic::Set, Register::R2, offset);
+        self.apply(Arithmetic::Set, Register::R3, 0);
+        self.apply(Arithmetic::Set, Register::R4, Register::R0);
+        self.apply(Arithmetic::Set, Register::R5, 0);
+        self.push(0x85, 0, 0, 0, L4_CSUM_REPLACE);
+    }
+
+    /// Converts the low 32 bits of a register to network byte order, and clears the others.
+    pub fn swap_word(&mut self, register: Register) {
+        self.push(0xdc, register as u8, 0, 0, 32);
+    }
+
     /// Loads the cookie (SO_COOKIE) of the packet's socket into `R0`.
     pub fn load_cookie(&mut self) {
         self.apply(Arithmetic::Set, Register::R1, Register::R6);
@@ -470,10 +486,7 @@ impl Assembler {
     pub fn attach_to_sockets(&self) -> io::Result<Attached> {
         let program = self.load_as(BPF_PROG_TYPE_CGROUP_SKB)?;
         let root = namespaces::root_cgroup()?;
-        let attach = |kind| {
-            let [program, target] = [&program, &root].map(|fd| fd.as_raw_fd().cast_unsigned());
-            bpf(BPF_LINK_CREATE, &LinkAttributes { program, target, kind, flags: 0 })
-        };
+        let attach = |kind| Link::new(program.as_fd(), root.as_raw_fd().cast_unsigned(), kind);
         Ok(Attached { _links: [attach(BPF_CGROUP_INET_EGRESS)?, attach(BPF_CGROUP_INET_INGRESS)?] })
     }
 
@@ -526,6 +539,31 @@ impl AsFd for Filter {
 #[derive(Debug)]
 pub struct Classifier(OwnedFd);
 
+impl Classifier {
+    /// Appends the program to the tcx egress hook of a device in the caller's network namespace.
+    ///
+    /// # Errors
+    /// As bpf(2); EINVAL before Linux 6.6.
+    pub fn attach_to_egress(&self, device: u32) -> io::Result<Link> {
+        const BPF_TCX_EGRESS: u32 = 47;
+        Link::new(self.as_fd(), device, BPF_TCX_EGRESS)
+    }
+}
+
+/// Keeps a program attached.
+#[derive(Debug)]
+#[must_use]
+pub struct Link {
+    _link: OwnedFd,
+}
+
+impl Link {
+    pub(crate) fn new(program: BorrowedFd<'_>, target: u32, kind: u32) -> io::Result<Link> {
+        let program = program.as_raw_fd().cast_unsigned();
+        Ok(Link { _link: bpf(BPF_LINK_CREATE, &LinkAttributes { program, target, kind, flags: 0 })? })
+    }
+}
+
 impl AsFd for Classifier {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
@@ -536,5 +574,5 @@ impl AsFd for Classifier {
 #[derive(Debug)]
 #[must_use]
 pub struct Attached {
-    _links: [OwnedFd; 2],
+    _links: [Link; 2],
 }

@@ -8,7 +8,7 @@
 //! | packet | passes |
 //! | --- | --- |
 //! | not TCP, or a fragment | always |
-//! | known flow: it has a socket, or the stack recently sent it something other than a reset | always |
+//! | known flow: the stack has it, recently sent it something other than a reset, or it has a valid [cookie](super::cookies) | always |
 //! | a retransmitted SYN | at [`Limits::again`] |
 //! | any other SYN | at [`Limits::new`], plus one for each completed handshake |
 //! | anything else (ACKs, data and resets of connections that never existed) | at [`Limits::stray`] |
@@ -41,6 +41,8 @@ const SYN_MEMORY: Duration = Duration::from_secs(2);
 const ROTATIONS_PER_FLOW_MAP: u64 = 8;
 /// Number of rotations without a drop after which the flood is considered over.
 const QUIET_ROTATIONS: u32 = 3;
+/// This many unused cookies count as one drop. Real clients leave a few unused too.
+const COOKIES_PER_DROP: i64 = 4096;
 /// More resets than this within [`RESET_WINDOW`] indicate a flood: no job has that many connections to reset.
 const RESETS_MAX: u64 = 2_000;
 const RESET_WINDOW: Duration = Duration::from_millis(100);
@@ -67,6 +69,8 @@ const SYN_BIT_SHIFTS: [i32; 3] = [25, 31, 37];
 
 // Word offsets in the memory shared with the program. The two bitmaps of a kind are interleaved word by word.
 const SYN_GENERATION: usize = 0;
+/// The cookies that eBPF programs have sent, less those that have come back.
+const UNUSED_COOKIES: usize = 1;
 const KINDS: usize = 3;
 /// Three words for each rate limiter: the earliest time for the next packet, packets dropped, packets passed.
 const LIMITERS: usize = 8;
@@ -173,6 +177,11 @@ impl FloodFilter {
         }
     }
 
+    /// The known flows, while the filter is attached.
+    pub(crate) fn known_flows(&self) -> Option<KnownFlows<'_>> {
+        Some(KnownFlows { shared: &self.attached.as_ref()?.shared, seed: self.seed })
+    }
+
     /// When [`FloodFilter::rotate`] is due.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.attached.as_ref().map(|attached| attached.rotate_at)
@@ -228,7 +237,47 @@ impl AttachedFilter {
     /// How many packets the filter has dropped.
     fn dropped(&self) -> u64 {
         let words = self.shared.words();
-        (0..KINDS).map(|kind| words[LIMITERS + LIMITER_WORDS * kind + 1].load(Ordering::Relaxed)).sum()
+        let cookies = words[UNUSED_COOKIES].load(Ordering::Relaxed).cast_signed() / COOKIES_PER_DROP;
+        let limited = (0..KINDS).map(|kind| words[LIMITERS + LIMITER_WORDS * kind + 1].load(Ordering::Relaxed));
+        limited.sum::<u64>().saturating_add_signed(cookies)
+    }
+}
+
+/// Emits eBPF code that uses the filter's bitmaps.
+#[derive(Clone, Copy)]
+pub(crate) struct KnownFlows<'a> {
+    shared: &'a SharedWords,
+    seed: u64,
+}
+
+impl KnownFlows<'_> {
+    /// As [`hash_packet`], but known flows take the returned jumps too.
+    pub fn jump_if_known(self, code: &mut Assembler) -> Vec<Jump> {
+        let mut jumps = hash_packet(code, self.seed);
+        locate_bit(code, self.shared, FLOWS, FLOW_BITS);
+        code.load(R2, R1, 0);
+        code.load(R3, R1, 1);
+        code.apply(Or, R2, R3);
+        jumps.push(code.jump_if(AnyBit, R2, R0));
+        jumps
+    }
+
+    /// Counts a cookie that was sent.
+    pub fn note_cookie(self, code: &mut Assembler) {
+        self.add_unused_cookies(code, 1);
+    }
+
+    /// Makes the flow with the hash in `R7` known, because its cookie has come back.
+    pub fn note_handshake(self, code: &mut Assembler) {
+        locate_bit(code, self.shared, FLOWS, FLOW_BITS);
+        (0..2).for_each(|generation| code.or_to(R1, generation, R0));
+        self.add_unused_cookies(code, -1);
+    }
+
+    fn add_unused_cookies(self, code: &mut Assembler, count: i32) {
+        code.address(R1, self.shared, UNUSED_COOKIES);
+        code.apply(Set, R0, count);
+        code.add_to(R1, 0, R0);
     }
 }
 
@@ -239,8 +288,8 @@ fn clear(words: &[AtomicU64], generation: u64) {
     }
 }
 
-/// Parses an outgoing TCP segment into its local address, remote address and flags.
-fn segment(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
+/// Parses a TCP segment into its source, destination and flags.
+pub(super) fn segment(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
     let (source, destination, tcp): (IpAddr, IpAddr, &[u8]) = match packet.first()? >> 4 {
         4 if i32::from(*packet.get(9)?) == IPPROTO_TCP => {
             let source: [u8; 4] = packet.get(12..16)?.try_into().ok()?;
@@ -276,13 +325,7 @@ fn segment(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
 /// ```
 fn program(shared: &SharedWords, seed: u64, limits: &Limits) -> Assembler {
     let mut code = Assembler::new();
-    let mut pass = hash_packet(&mut code, seed);
-    // R0: the flow's bit; R1: the address of its word among the known flows.
-    locate_bit(&mut code, shared, FLOWS, FLOW_BITS);
-    code.load(R2, R1, 0);
-    code.load(R3, R1, 1);
-    code.apply(Or, R2, R3);
-    pass.push(code.jump_if(AnyBit, R2, R0));
+    let pass = KnownFlows { shared, seed }.jump_if_known(&mut code);
 
     code.load_packet(Size::Byte, Some(R8), 13);
     code.apply(And, R0, SYN_RST_ACK);
@@ -388,4 +431,4 @@ fn limit(code: &mut Assembler, shared: &SharedWords, kind: usize, interval: u64,
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

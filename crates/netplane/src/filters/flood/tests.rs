@@ -9,6 +9,13 @@ const ONCE: Limits = Limits { new: 1 << 50, again: 1 << 50, stray: 1 << 50, burs
 const ACK: u8 = 0x10;
 const SYN_FLAG: u8 = 0x02;
 
+impl FloodFilter {
+    pub(crate) fn drop_all_strays(&self) {
+        let words = self.attached.as_ref().expect("it is attached").shared.words();
+        words[LIMITERS + LIMITER_WORDS * STRAY].store(u64::MAX, Ordering::Relaxed);
+    }
+}
+
 /// A TUN device in its own namespace, with a packet socket to inject packets.
 struct Device {
     tun: Tun,
@@ -56,19 +63,19 @@ impl Device {
     }
 }
 
-fn peer(index: u32, v6: bool) -> SocketAddr {
+pub(crate) fn peer(index: u32, v6: bool) -> SocketAddr {
     let [_, _, high, low] = index.to_be_bytes();
     let address =
         if v6 { format!("fd00::{index:x}").parse().expect("an address") } else { IpAddr::from([10, 1, high, low]) };
     SocketAddr::new(address, 4000)
 }
 
-fn own(v6: bool) -> SocketAddr {
+pub(crate) fn own(v6: bool) -> SocketAddr {
     let address = if v6 { "fd00::ffff:1".parse().expect("an address") } else { IpAddr::from([10, 0, 0, 1]) };
     SocketAddr::new(address, 80)
 }
 
-fn packet(source: SocketAddr, destination: SocketAddr, flags: u8) -> Vec<u8> {
+pub(crate) fn packet(source: SocketAddr, destination: SocketAddr, flags: u8) -> Vec<u8> {
     let mut packet = match (source.ip(), destination.ip()) {
         (IpAddr::V4(source), IpAddr::V4(destination)) => {
             let mut packet = vec![0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, 6, 0, 0];
