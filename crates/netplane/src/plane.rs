@@ -195,6 +195,12 @@ impl NetPlane {
         self.request(|reply| Command::Precopy { keys, reset, reply })
     }
 
+    /// Makes a freeze also take the images of the sockets that it omits, and fail if one differs from its preview. Call
+    /// it before [`NetPlane::preview`].
+    pub fn verify_idle_state(&self) {
+        self.command(Command::VerifyIdleState);
+    }
+
     /// Parks the plane and starts taking its image in the background. No data is transferred after this returns.
     ///
     /// `stays` has the effect of [`NetPlane::freeze_without_sockets`]. `changed_only` omits the sockets that are

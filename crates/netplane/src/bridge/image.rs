@@ -144,6 +144,7 @@ impl Bridge {
         // Sort by creation order, which roughly matches the sockets' order in memory on the target.
         keys.sort_unstable();
         precopied.sort_unstable();
+        self.verify(&precopied, &places)?;
         let sockets = keys.into_iter().map(|key| self.image(key, &places)).collect::<Result<Vec<_>, _>>()?;
         Ok(BridgeImage {
             next_key: self.next_key,
@@ -164,11 +165,29 @@ impl Bridge {
             let Some(id) = socket.id().filter(|_| !self.queued.contains(&key)) else { continue };
             let Some(copy) = self.stack.precopy(id) else { continue };
             let image = socket_image(key, socket, false, QueuedData::default(), QueuedData::default());
+            if let Some(sent) = &mut self.sent_copies {
+                sent.insert(key, copy.clone());
+            }
             copies.push(copy);
             self.precopied.insert(key, image.clone());
             images.push(image);
         }
         (copies, images)
+    }
+
+    /// Compares the sockets that count as unchanged with their pre-copied images, if that was requested.
+    fn verify(&mut self, unchanged: &[SocketKey], places: &SocketLocations) -> Result<(), NetError> {
+        let Some(sent) = self.sent_copies.take() else { return Ok(()) };
+        let encode = |copy: Option<&SocketCopy>| codec::to_vec(copy?).ok();
+        for &key in unchanged {
+            let copy = self.sockets.get(&key).and_then(Socket::id).and_then(|id| self.stack.precopy(id));
+            if encode(copy.as_ref()) != encode(sent.get(&key))
+                || self.image(key, places)?.as_ref() != self.precopied.get(&key)
+            {
+                return Err(NetError::Corrupt(format!("socket {key} has changed unnoticed since it was pre-copied")));
+            }
+        }
+        Ok(())
     }
 
     /// Forgets which sockets were pre-copied.

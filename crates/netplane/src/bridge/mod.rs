@@ -153,6 +153,8 @@ pub(super) struct Bridge {
     pub(super) packet_sockets: PacketSocketTracker,
     /// Images of the sockets that were sent to the target during pre-copy.
     precopied: FxHashMap<SocketKey, SocketImage>,
+    /// The stack's parts of those images, if a freeze must verify them.
+    pub(super) sent_copies: Option<FxHashMap<SocketKey, netstack::SocketCopy>>,
     refused_async_io: Option<RefusedAsyncIo>,
     /// Number of landlock_restrict_self(2) calls by the job.
     pub(super) landlock_calls: u64,
@@ -191,6 +193,7 @@ impl Bridge {
             unsettled_listeners: FxHashSet::default(),
             packet_sockets: PacketSocketTracker::default(),
             precopied: FxHashMap::default(),
+            sent_copies: None,
             refused_async_io: None,
             landlock_calls: 0,
             fork_advice_calls: 0,

@@ -64,6 +64,7 @@ pub(crate) enum Command {
         reply: Sender<Option<PacketStream>>,
     },
     Describe(Sender<Vec<SocketDescription>>),
+    VerifyIdleState,
     SetRules(NetworkRules),
     SetGateways(GatewayView),
     SetThreads(ThreadSetting),

@@ -94,6 +94,7 @@ impl Pump {
                     }
                     let _ = reply.send(self.bridge.describe());
                 }
+                Command::VerifyIdleState => self.bridge.sent_copies = Some(Default::default()),
                 Command::SetRules(rules) => {
                     self.edge.rules = rules;
                     self.cookies.detach();

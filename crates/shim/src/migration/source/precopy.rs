@@ -99,6 +99,7 @@ impl Driver {
             self.open_lanes().and_then(|()| self.send_output()).map_err(Done::Broken)?;
             if verifies_idle_state() {
                 tree.verify_idle_state();
+                self.job.plane.verify_idle_state();
             }
             // Post-copy selects the pages of the pause by the registers of all threads.
             if self.peer.features().sleepers && !self.limits.post_copy {
@@ -290,6 +291,6 @@ impl Driver {
 
 /// Whether the pause compares the state that it regards as unchanged with a full dump. Development builds, and so the
 /// system tests, do that by default.
-pub(super) fn verifies_idle_state() -> bool {
+fn verifies_idle_state() -> bool {
     std::env::var_os("MIGD_VERIFY_IDLE_STATE").map_or(cfg!(debug_assertions), |value| value != "0")
 }
