@@ -348,6 +348,20 @@ fn keepalive_finds_a_dead_peer() {
 }
 
 #[test]
+fn simultaneous_keepalive_probes_are_both_acknowledged() {
+    let mut pair = Pair::new(16, Link::default());
+    let (listener, client) = (pair.listen(80, 1), pair.b.tcp_open());
+    pair.b.tcp_connect(pair.now, client, ([127, 0, 0, 1], 80).into()).expect("a new socket");
+    pair.run_for(SECOND);
+    let both = [client, pair.b.tcp_accept(pair.now, listener).expect("a connection")];
+    for option in [TcpOption::KeepIdle(SECOND), TcpOption::KeepInterval(SECOND), TcpOption::KeepAlive(true)] {
+        both.iter().for_each(|id| pair.b.tcp_set(pair.now, *id, option).expect("a socket"));
+    }
+    pair.run_for(100 * SECOND);
+    assert_eq!(both.map(|id| pair.b.status(id).state), [State::Established; 2]);
+}
+
+#[test]
 fn user_timeout_ends_a_stalled_connection() {
     //= https://www.rfc-editor.org/rfc/rfc5482#section-3
     //= type=test

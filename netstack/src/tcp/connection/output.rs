@@ -323,7 +323,10 @@ impl Connection {
                 //# configurable to send a keep-alive segment containing one garbage octet (MAY-6), for compatibility
                 //# with erroneous TCP implementations.
                 let seq = self.snd.una().back(1);
+                // The peer discards such a segment, so it can't replace a pending ACK, such as that of the peer's probe.
+                let owes_ack = self.acking.now || self.acking.soon || self.acking.owed;
                 let header = self.acknowledging_header(env, seq, Flags::NONE);
+                self.acking.now = owes_ack;
                 self.statistics.segments_out += 1;
                 Some(self.emission(header, (0, 0), None, 0))
             }
