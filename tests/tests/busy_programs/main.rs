@@ -26,8 +26,9 @@ fn migrate_busy(fixture: &Fixture, name: &str) {
         log.lines().count()
     };
     fixture.wait_for_log("A", name, "\n");
-    for target in ["B", "A"].into_iter().cycle().take(repetitions(3, 30)) {
-        let moved = fixture.migd("A", &["move", name, target, "--timeout", "2m"]).output().expect("migd starts");
+    for (target, connections) in [("B", "1"), ("A", "3")].into_iter().cycle().take(repetitions(3, 30)) {
+        let arguments = ["move", name, target, "--timeout", "2m", "--connections", connections];
+        let moved = fixture.migd("A", &arguments).output().expect("migd starts");
         let before = correct_lines();
         assert!(moved.status.success(), "seed {seed}: {}\n{}", text(&moved.stderr), fixture.state_logs());
         wait_until("the program continues", || correct_lines() > before + 1);

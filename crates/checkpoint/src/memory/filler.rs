@@ -189,6 +189,17 @@ impl Filler {
         Ok(())
     }
 
+    /// The layout of the chunks' process, if they can be written without this filler: all are in its writable anonymous
+    /// memory.
+    pub(crate) fn layout_if_plain(&self, chunks: &[MemoryChunk<'_>]) -> Option<&ProcessLayout> {
+        let layout = self.layout.process(chunks.first()?.process)?;
+        let is_plain = |area: &Area| area.backing == Backing::Anonymous && area.protection.contains(Protection::WRITE);
+        let are_plain =
+            chunks.iter().all(|chunk| chunk.process == layout.process && area_of(layout, chunk).is_ok_and(is_plain));
+        (are_plain && chunks.len() <= MAX_SEGMENTS && self.stubs.get(&layout.process)?.failed.is_empty())
+            .then_some(layout)
+    }
+
     /// Finds the shared object that had this inode on the source, for fds that refer to it.
     #[must_use]
     pub fn object(&self, device: (u32, u32), inode: u64) -> Option<BorrowedFd<'_>> {

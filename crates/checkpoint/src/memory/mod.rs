@@ -10,7 +10,7 @@
 //! | `address_space`, `reader`, `clean_ranges`, `pte_markers`, `direct_io` | finding and reading dirty pages |
 //! | `areas`, `flags`, `files` | classifying mappings, their flags and their files |
 //! | `shared_objects`, `hugetlb`, `cow` | shared memory, huge pages, and pages shared since a fork |
-//! | `filler`, `mapping`, `deferred`, `stubs` | creating and filling the mappings on the target |
+//! | `filler`, `placement`, `mapping`, `deferred`, `stubs` | creating and filling the mappings on the target |
 //!
 //! Invariants:
 //! - A page that isn't sent reads on the target as its backing: zeros, or the file's bytes.
@@ -39,6 +39,7 @@ mod flags;
 mod hugetlb;
 mod layout;
 mod mapping;
+mod placement;
 mod policy;
 mod pte_markers;
 mod ranges;
@@ -62,8 +63,10 @@ pub use layout::{
     Zombie,
 };
 pub(crate) use mapping::KEYS;
+pub use placement::Placement;
 pub use policy::{Budget, Next, Policy, Reason};
 pub use ranges::{Span, SpanSet};
+pub use reader::UnreadBatch;
 pub use stop::StopProcess;
 pub use stubs::{Argument, Batch, Call, MAX_CALLS, MAX_DATA, Stubs};
 pub use tracker::{Inject, TrackedProcess, Tracker};
@@ -105,6 +108,22 @@ pub trait MemorySink {
     /// Any error aborts the migration.
     fn batch(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
         chunks.iter().try_for_each(|chunk| self.pages(*chunk))
+    }
+
+    /// Takes a batch that another thread will [read](UnreadBatch::read) and send, or returns it to be read by the caller.
+    ///
+    /// # Errors
+    /// Any error aborts the migration.
+    fn delegate(&mut self, batch: UnreadBatch) -> io::Result<Option<UnreadBatch>> {
+        Ok(Some(batch))
+    }
+
+    /// Waits until all delegated batches have been read.
+    ///
+    /// # Errors
+    /// Any error aborts the migration.
+    fn await_reads(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

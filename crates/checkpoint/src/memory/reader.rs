@@ -1,6 +1,10 @@
-//! Reads a process's pages in large batches, skips zero pages, and passes the rest to the sink.
+//! Reads a process's pages in large batches, skips zero pages, and passes the rest to the sink. A sink may have its own
+//! threads read the batches.
 
+use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
 
 use sys::Pid;
 use sys::memory::vm::{self, MAX_SEGMENTS, Memory, Remote};
@@ -22,13 +26,36 @@ pub(super) struct Reader {
 pub(super) struct Reading<'a> {
     reader: &'a mut Reader,
     sink: &'a mut dyn MemorySink,
-    process: u32,
-    pid: Pid,
-    memory: &'a Memory,
-    /// An unreadable page is an error only if the process is frozen; otherwise it has just been unmapped.
-    frozen: bool,
+    origin: Origin,
     queue: Vec<Run>,
     queued: usize,
+    /// The outcomes of the latest batches, in ascending order of addresses, and the sum of the earlier ones.
+    outcomes: VecDeque<Receiver<io::Result<Outcome>>>,
+    outcome: Outcome,
+}
+
+/// The process that is read.
+#[derive(Debug, Clone)]
+struct Origin {
+    process: u32,
+    pid: Pid,
+    memory: Arc<Memory>,
+    /// An unreadable page is an error only if the process is frozen; otherwise it has just been unmapped.
+    frozen: bool,
+}
+
+/// Up to 1 MiB of a process's pages, which any thread can read.
+#[derive(Debug)]
+pub struct UnreadBatch {
+    origin: Origin,
+    runs: Vec<Run>,
+    outcome: Sender<io::Result<Outcome>>,
+}
+
+/// A batch that is being read.
+struct Filling<'a> {
+    origin: Origin,
+    buffer: &'a mut [u8],
     outcome: Outcome,
 }
 
@@ -72,20 +99,12 @@ impl Reader {
         sink: &'a mut dyn MemorySink,
         process: u32,
         pid: Pid,
-        memory: &'a Memory,
+        memory: &Arc<Memory>,
         frozen: bool,
     ) -> Reading<'a> {
-        Reading {
-            reader: self,
-            sink,
-            process,
-            pid,
-            memory,
-            frozen,
-            queue: Vec::new(),
-            queued: 0,
-            outcome: Outcome::default(),
-        }
+        let origin = Origin { process, pid, memory: Arc::clone(memory), frozen };
+        let (queue, outcomes, outcome) = Default::default();
+        Reading { reader: self, sink, origin, queue, queued: 0, outcomes, outcome }
     }
 }
 
@@ -109,24 +128,61 @@ impl Reading<'_> {
     /// Reads and sends the remaining runs.
     pub fn finish(mut self) -> io::Result<Outcome> {
         self.flush()?;
-        Ok(self.outcome)
+        self.sink.await_reads()?;
+        self.add_outcomes()?;
+        self.outcomes.is_empty().then_some(self.outcome).ok_or_else(|| io::Error::other("a batch was never read"))
     }
 
-    /// Reads the queued runs consecutively into the buffer, and hands them to the sink as one batch.
+    /// Hands the queued runs to the sink as one batch.
     fn flush(&mut self) -> io::Result<()> {
-        let mut queue = std::mem::take(&mut self.queue);
-        let mut at = 0;
-        // Consecutive runs that use the same read method are read together; usually that is the whole batch.
-        let method = |run: &Run| (run.traits.readable, run.traits.shared);
-        for group in queue.chunk_by(|one, other| method(one) == method(other)) {
-            at = self.read_group(group, at)?;
+        if std::mem::take(&mut self.queued) == 0 {
+            return Ok(());
         }
-        self.send(&queue)?;
-        queue.clear();
-        (self.queue, self.queued) = (queue, 0);
+        let (outcome, receiver) = mpsc::channel();
+        self.outcomes.push_back(receiver);
+        let batch = UnreadBatch { origin: self.origin.clone(), runs: std::mem::take(&mut self.queue), outcome };
+        let chunks = self.sink.delegate(batch)?.map(|batch| batch.read(&mut self.reader.buffer)).unwrap_or_default();
+        if !chunks.is_empty() {
+            self.sink.batch(&chunks)?;
+        }
+        self.add_outcomes()
+    }
+
+    fn add_outcomes(&mut self) -> io::Result<()> {
+        while let Some(Ok(outcome)) = self.outcomes.front().map(Receiver::try_recv) {
+            let Outcome { sent, zeros, unreadable } = outcome?;
+            self.outcome.sent.append(&sent);
+            self.outcome.zeros.append(&zeros);
+            self.outcome.unreadable.append(&unreadable);
+            self.outcomes.pop_front();
+        }
         Ok(())
     }
+}
 
+impl UnreadBatch {
+    /// The size of its pages.
+    pub fn bytes(&self) -> usize {
+        self.runs.iter().map(|run| run.remote.length).sum()
+    }
+
+    /// Reads the pages into `buffer`, and returns those that must be sent. After an error there are none, and the round
+    /// fails.
+    pub fn read(self, buffer: &mut Vec<u8>) -> Vec<MemoryChunk<'_>> {
+        buffer.resize(BATCH_BYTES, 0);
+        let mut filling = Filling { origin: self.origin, buffer, outcome: Outcome::default() };
+        // Consecutive runs that use the same read method are read together; usually that is the whole batch.
+        let method = |run: &Run| (run.traits.readable, run.traits.shared);
+        let mut groups = self.runs.chunk_by(|one, other| method(one) == method(other));
+        let mut chunks = Vec::with_capacity(self.runs.len());
+        let read = groups.try_fold(0, |at, group| filling.read_group(group, at));
+        // The round may have failed meanwhile.
+        let _ = self.outcome.send(read.map(|_| filling.select(&self.runs, &mut chunks)));
+        chunks
+    }
+}
+
+impl<'a> Filling<'a> {
     /// Reads runs into the buffer from `at` on, and returns where they end.
     fn read_group(&mut self, group: &[Run], mut at: usize) -> io::Result<usize> {
         let Some(RunTraits { readable, shared, .. }) = group.first().map(|run| run.traits) else { return Ok(at) };
@@ -135,7 +191,7 @@ impl Reading<'_> {
         let mut rest = remotes.as_mut_slice();
         while at < end {
             let read = if readable && !shared {
-                vm::read_vectored(self.pid, &mut self.reader.buffer[at..end], rest)?
+                vm::read_vectored(self.origin.pid, &mut self.buffer[at..end], rest)?
             } else {
                 self.read_each(rest, at)
             };
@@ -153,7 +209,7 @@ impl Reading<'_> {
     fn read_each(&mut self, remotes: &[Remote], at: usize) -> usize {
         let mut end = at;
         for &Remote { address, length } in remotes {
-            if self.memory.read(address, &mut self.reader.buffer[end..end + length]).is_err() {
+            if self.origin.memory.read(address, &mut self.buffer[end..end + length]).is_err() {
                 break;
             }
             end += length;
@@ -163,9 +219,9 @@ impl Reading<'_> {
 
     /// Reads a page at which a larger read has stopped, because it is protected or has just been unmapped.
     fn read_page(&mut self, address: u64, at: usize) -> io::Result<()> {
-        match self.memory.read(address, &mut self.reader.buffer[at..at + PAGE as usize]) {
+        match self.origin.memory.read(address, &mut self.buffer[at..at + PAGE as usize]) {
             Ok(()) => {}
-            Err(error) if self.frozen => {
+            Err(error) if self.origin.frozen => {
                 let what = format!("page {address:x} can't be read ({error}): is its memory faulty?");
                 return Err(io::Error::new(error.kind(), what));
             }
@@ -174,11 +230,10 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Sends the runs that are in the buffer, except for zero and unreadable pages.
-    fn send(&mut self, runs: &[Run]) -> io::Result<()> {
+    /// Lists the runs that are in the buffer, except for zero and unreadable pages.
+    fn select(mut self, runs: &[Run], chunks: &mut Vec<MemoryChunk<'a>>) -> Outcome {
         let Outcome { sent, zeros, unreadable } = &mut self.outcome;
-        let mut chunks: Vec<MemoryChunk<'_>> = Vec::with_capacity(runs.len());
-        let mut rest = self.reader.buffer.as_slice();
+        let mut rest = &*self.buffer;
         for run in runs {
             let (mut start, end) = (run.remote.address, run.remote.address + run.remote.length as u64);
             while start < end {
@@ -193,14 +248,14 @@ impl Reading<'_> {
                             zeros.push(span);
                         } else {
                             sent.push(span);
-                            chunks.push(MemoryChunk { process: self.process, address, data });
+                            chunks.push(MemoryChunk { process: self.origin.process, address, data });
                         }
                     });
                 }
                 start = change;
             }
         }
-        if chunks.is_empty() { Ok(()) } else { self.sink.batch(&chunks) }
+        self.outcome
     }
 }
 

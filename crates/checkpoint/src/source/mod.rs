@@ -33,7 +33,9 @@ use crate::external::External;
 use crate::files::large::{self, LargeFile};
 use crate::files::tmpfs;
 use crate::image::{PosixTimer, VERSION_EXTENDED, VERSION_SEVENTH};
-use crate::memory::{Layout, MemoryChunk, MemorySink, RoundStats, SpanSet, TrackedProcess, Tracker, Zombie};
+use crate::memory::{
+    Layout, MemoryChunk, MemorySink, RoundStats, SpanSet, TrackedProcess, Tracker, UnreadBatch, Zombie,
+};
 use crate::namespaces::nested::scan::Scanner;
 use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::settings::Settings;
@@ -516,5 +518,13 @@ impl MemorySink for WithCloneAttributes<'_> {
 
     fn batch(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
         self.sink.batch(chunks)
+    }
+
+    fn delegate(&mut self, batch: UnreadBatch) -> io::Result<Option<UnreadBatch>> {
+        self.sink.delegate(batch)
+    }
+
+    fn await_reads(&mut self) -> io::Result<()> {
+        self.sink.await_reads()
     }
 }

@@ -1,9 +1,10 @@
 //! The target side of a migration: creates stub processes, fills their memory, restores them and resumes them.
 //!
-//! `tree` recreates the relations between processes, `container` mounts a container's root and `/proc`, `postcopy`
-//! registers missing pages, and `resume` starts the job.
+//! `tree` recreates the relations between processes, `container` mounts a container's root and `/proc`, `fresh_pages`
+//! speeds up the first round, `postcopy` registers missing pages, and `resume` starts the job.
 
 mod container;
+mod fresh_pages;
 mod postcopy;
 mod resume;
 mod tree;
@@ -31,7 +32,7 @@ use crate::files::tmpfs;
 use crate::image::{TreeImage, VERSION, VERSION_FIRST};
 use crate::image_extension::Extension;
 use crate::init::protocol::Root;
-use crate::memory::{Filler, Layout, ProcessLayout};
+use crate::memory::{Filler, Layout, Placement, ProcessLayout};
 use crate::namespaces::nested::restore::CreatedNamespaces;
 use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::settings;
@@ -50,6 +51,7 @@ use crate::sandbox::{Control, Sandbox};
 use crate::sysv;
 use crate::terminals::Terminals;
 use crate::terminals::external::ExternalTerminal;
+use fresh_pages::FreshPages;
 
 pub use resume::CompleteTree;
 
@@ -66,6 +68,8 @@ pub struct Target {
     post_copy: Option<postcopy::PostCopy>,
     stubs: Stubs,
     filler: Filler,
+    /// `None` after the first round.
+    fresh: Option<FreshPages>,
     /// The nested namespaces created so far.
     nested: CreatedNamespaces,
     container: container::Mounted,
@@ -134,6 +138,7 @@ impl Target {
             control: sandbox.control(),
             post_copy: None,
             filler,
+            fresh: Some(FreshPages::default()),
             copied,
             terminals: Some(Terminals::of(inside.init)),
             container: container::Mounted::new(inside.layers.as_deref())?,
@@ -166,6 +171,7 @@ impl Target {
 
     /// Updates the stubs and their mappings to match the source's current memory layout.
     pub fn layout(&mut self, mut layout: Layout) -> Result<()> {
+        self.fresh = self.fresh.take().map(|_| FreshPages::default());
         self.vdso_proxies.replace_in(&mut layout)?;
         self.mapped_files.prefer_files(&mut layout);
         sleepers::before_layout(&mut self.stubs, self.filler.current_layout(), &layout)?;
@@ -231,8 +237,21 @@ impl Target {
 
     /// Writes several runs of pages, with as few system calls as possible.
     pub fn batch(&mut self, chunks: &[crate::MemoryChunk<'_>]) -> Result<()> {
+        let written = match self.plan_batch(chunks)? {
+            Some(placement) => placement.write(chunks),
+            None => self.filler.batch(chunks),
+        };
+        written.map_err(memory_error("writing the job's memory"))
+    }
+
+    /// Lets another thread write these chunks, if possible; otherwise call [`Target::batch`]. The write must have ended
+    /// before any other method is called, and before the same pages are written again.
+    pub fn plan_batch(&mut self, chunks: &[crate::MemoryChunk<'_>]) -> Result<Option<Placement>> {
         sleepers::before_pages(&mut self.stubs, chunks)?;
-        self.filler.batch(chunks).map_err(memory_error("writing the job's memory"))
+        let Some(layout) = self.filler.layout_if_plain(chunks) else { return Ok(None) };
+        let (stub, ends) = (self.stubs.get(layout.process)?, [0, chunks.len() - 1].map(|index| chunks[index].address));
+        let fresh = self.fresh.as_mut().and_then(|fresh| fresh.get(stub, layout, ends));
+        Ok(Some(Placement { pid: stub.pid, fresh }))
     }
 
     /// Installs the caller's file descriptors, one per slot of the preview, at the fd numbers in the preview, and
@@ -275,6 +294,7 @@ impl Target {
 
     /// Does the work of [`Target::restore`] that doesn't depend on the image. Call it after each pre-copy round.
     pub fn anticipate_image(&mut self) {
+        self.fresh = None;
         self.settings.refresh(self.stubs.inside.init);
         if !self.spare.is_started() {
             self.spare = Spare::start("in the job");
@@ -327,6 +347,7 @@ impl Target {
                 image.version
             )));
         }
+        self.fresh = None;
         let first = image.first()?;
         let extension = Extension::take(&mut image.settings)?;
         self.mount_container_root()?;

@@ -98,7 +98,7 @@ fn check(layout: &Layout, process: u32, pages: &SpanSet) -> Result<Vec<Span>> {
 fn register(stub: &mut Stub, areas: &[Span], missing: &SpanSet) -> Result<FaultHandler> {
     let process = stub.process;
     let failed = |error| Error::process(process, "registering its missing pages", error);
-    let handler = create_handler(stub)?;
+    let handler = stub.userfaultfd(CREATE_FLAGS).and_then(FaultHandler::new).map_err(failed)?;
     let mut pagemap = Pagemap::open(stub.pid).map_err(failed)?;
     let mut present = || {
         let (query, mut present) =
@@ -121,18 +121,6 @@ fn register(stub: &mut Stub, areas: &[Span], missing: &SpanSet) -> Result<FaultH
         areas.iter().try_for_each(|area| handler.unregister(area.start, area.end)).map_err(failed)?;
     }
     Err(failed(io::Error::other("the kernel keeps filling them")))
-}
-
-fn create_handler(stub: &mut Stub) -> Result<FaultHandler> {
-    const WHAT: &str = "creating a userfaultfd";
-    let mut batch = SyscallBatch::new();
-    let created = batch.require(libc::SYS_userfaultfd, &[CREATE_FLAGS.into()]);
-    let number = stub.run(&batch, WHAT)?.raw(created) as i32;
-    let handler = sys::process::fetch_descriptor(stub.pid, number).and_then(FaultHandler::new);
-    let mut batch = SyscallBatch::new();
-    batch.require(libc::SYS_close, &[number.into()]);
-    stub.run(&batch, WHAT)?;
-    handler.map_err(|error| Error::process(stub.process, WHAT, error))
 }
 
 fn free(stub: &mut Stub, pages: &SpanSet) -> Result<()> {

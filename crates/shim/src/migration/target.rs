@@ -488,7 +488,16 @@ impl Driver<'_> {
     /// Waits for the source, and performs the actions that follow.
     fn wait(&mut self) {
         let accept = || self.shared.channels.accept(api::Channel::Bulk, Limits::default().hello);
-        match self.lanes.next(&mut self.peer, accept) {
+        let arrival = self.lanes.next(&mut self.peer, accept);
+        let arrival = match self.place_in_parallel(arrival) {
+            Ok(Some(arrival)) => arrival,
+            Ok(None) => return,
+            Err(error) => {
+                let actions = self.machine.handle_event(Event::Failed(error_chain(error.as_ref())));
+                return self.perform_all(actions, None);
+            }
+        };
+        match arrival {
             Arrival::Frame(frame) => {
                 match frame.message() {
                     Ok(message) => {
@@ -510,6 +519,24 @@ impl Driver<'_> {
                 let actions = self.machine.handle_event(Event::Disconnected(reason));
                 self.perform_all(actions, None);
             }
+        }
+    }
+
+    /// Lets a lane write its own batch, if possible. Anything else is returned once all those writes have ended.
+    fn place_in_parallel(&mut self, arrival: Arrival) -> anyhow::Result<Option<Arrival>> {
+        let mut planned = None;
+        if let (Arrival::Frame(frame), Phase::Receiving(receiving)) = (&arrival, &mut self.phase)
+            && self.lanes.has_carried_latest()
+            && let Ok(Message::Pages { process: extension::BATCH, address: runs, data }) = frame.message()
+        {
+            let chunks = batch::chunks(runs, data)?;
+            planned = receiving.processes.tree.plan_batch(&chunks)?.zip(batch::extent(&chunks));
+        }
+        match (arrival, planned) {
+            (Arrival::Frame(frame), Some((placement, extent))) => {
+                Ok(self.lanes.place(frame, placement, extent).map(|()| None)?)
+            }
+            (arrival, _) => Ok(self.lanes.await_writes().map(|()| Some(arrival))?),
         }
     }
 

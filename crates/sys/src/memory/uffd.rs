@@ -1,4 +1,4 @@
-//! userfaultfd(2) used from outside the process that owns it, for write tracking only.
+//! userfaultfd(2) used from outside the process that owns it, to track writes and to create pages.
 //!
 //! The descriptor is created *inside* the tracked process, because it is permanently bound to its creator's address
 //! space, and is fetched with `pidfd_getfd`. Every ioctl here then acts on that process's memory. With `WP_ASYNC` the
@@ -68,6 +68,7 @@ const fn request(direction: u64, number: u64, size: usize) -> u64 {
 const UFFDIO_API: u64 = request(3, 0x3F, size_of::<ApiArgument>());
 const UFFDIO_REGISTER: u64 = request(3, 0x00, size_of::<RegisterArgument>());
 const UFFDIO_UNREGISTER: u64 = request(2, 0x01, size_of::<Range>());
+const UFFDIO_COPY: u64 = request(3, 0x03, size_of::<[u64; 5]>());
 const UFFDIO_WRITEPROTECT: u64 = request(3, 0x06, size_of::<WriteProtectArgument>());
 
 /// A userfaultfd of another process (or this one) that tracks writes asynchronously.
@@ -137,6 +138,17 @@ impl WriteTracker {
         // SAFETY: UFFDIO_WRITEPROTECT reads one `struct uffdio_writeprotect`, which `WriteProtectArgument` mirrors; it
         // changes no content of memory.
         check(unsafe { libc::ioctl(self.fd.as_raw_fd(), UFFDIO_WRITEPROTECT, &raw mut argument) }).map(drop)
+    }
+
+    /// Creates absent pages of a registered mapping with this content (`UFFDIO_COPY`).
+    ///
+    /// # Errors
+    /// `EEXIST` or `EAGAIN` if a page is present; those before it have been created. `ENOENT` unless the pages are in one
+    /// registered mapping.
+    pub fn copy(&self, address: u64, data: &[u8]) -> io::Result<()> {
+        let mut argument = [address, data.as_ptr().expose_provenance() as u64, data.len() as u64, 0, 0];
+        // SAFETY: UFFDIO_COPY reads `data`, and reads and writes one `struct uffdio_copy`, which has five words.
+        check(unsafe { libc::ioctl(self.fd.as_raw_fd(), UFFDIO_COPY, &raw mut argument) }).map(drop)
     }
 
     /// Reads one pending event, if there is one, so that the process continues. A forked child isn't tracked.

@@ -101,7 +101,7 @@ impl AddressSpace {
             }
             let mut swapped = SpanSet::new();
             for span in found.swapped.spans() {
-                let process = (self.process.pid, &self.memory, &mut self.pagemap);
+                let process = (self.process.pid, &*self.memory, &mut self.pagemap);
                 swapped.append(&pte_markers::own_pages(process, stretch, *span, &query)?);
             }
             all.populated.append(&found.populated.union(&clean.union(&swapped)));

@@ -46,7 +46,7 @@ pub(super) struct AddressSpace {
     tracker: Option<WriteTracker>,
     pagemap: Pagemap,
     knows_guards: bool,
-    memory: Memory,
+    memory: Arc<Memory>,
     /// The cached smaps entries.
     details: HashMap<Mapping, DetailedMapping>,
     /// When smaps was last read.
@@ -114,7 +114,7 @@ impl AddressSpace {
             tracker: None,
             knows_guards: pagemap.knows_guard_pages(),
             pagemap,
-            memory: Memory::open(process.pid)?,
+            memory: Arc::new(Memory::open(process.pid)?),
             details: HashMap::new(),
             details_read: None,
             surveyed: None,
@@ -199,7 +199,7 @@ impl AddressSpace {
             self.surveyed = None;
             self.code = VdsoRanges::default();
             self.pagemap = Pagemap::open(process.pid)?;
-            self.memory = Memory::open(process.pid)?;
+            self.memory = Arc::new(Memory::open(process.pid)?);
         }
         Ok(!same)
     }
@@ -209,7 +209,7 @@ impl AddressSpace {
         // The process may have called execve(2) since `follow`. A later call invalidates the userfaultfd, which
         // `follow` detects, so files opened now never outlive their address space unnoticed.
         self.pagemap = Pagemap::open(self.process.pid)?;
-        self.memory = Memory::open(self.process.pid)?;
+        self.memory = Arc::new(Memory::open(self.process.pid)?);
         self.tracker = Some(WriteTracker::new(userfaultfd)?);
         self.has_copied = false;
         self.register_all()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::RawFd;
+use std::os::fd::{OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
 use sys::inject::{self, Region, Results, SyscallBatch};
@@ -48,6 +48,19 @@ impl Stub {
     pub fn run_on(&mut self, thread: u32, batch: &SyscallBatch, what: &'static str) -> Result<Results> {
         let stopped = self.threads.get_mut(&thread).unwrap_or(&mut self.leader);
         batch.run(stopped, self.region).map_err(|error| Error::process(self.process, what, error))
+    }
+
+    /// Creates a userfaultfd for its memory.
+    pub fn userfaultfd(&mut self, flags: u64) -> io::Result<OwnedFd> {
+        let mut batch = SyscallBatch::new();
+        let created = batch.require(libc::SYS_userfaultfd, &[flags.into()]);
+        let number =
+            RawFd::try_from(batch.run(&mut self.leader, self.region)?.raw(created)).map_err(io::Error::other)?;
+        let own = sys::process::fetch_descriptor(self.pid, number);
+        let mut batch = SyscallBatch::new();
+        batch.require(libc::SYS_close, &[number.into()]);
+        batch.run(&mut self.leader, self.region)?;
+        own
     }
 
     /// Terminates all threads except the main thread and those for which `is_kept` holds.

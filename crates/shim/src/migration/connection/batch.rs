@@ -9,6 +9,7 @@
 use std::io;
 
 use checkpoint::MemoryChunk;
+use checkpoint::memory::Span;
 use handoff::frame::MAX_CHUNK;
 
 const ENTRY_BYTES: usize = 16;
@@ -126,6 +127,12 @@ pub fn chunks(runs: u64, data: &[u8]) -> io::Result<Vec<MemoryChunk<'_>>> {
     };
     let chunks = entries(table).map(take).collect::<io::Result<_>>()?;
     if pages.is_empty() { Ok(chunks) } else { Err(malformed()) }
+}
+
+/// The smallest range that contains all chunks.
+pub fn extent(chunks: &[MemoryChunk<'_>]) -> Option<Span> {
+    let end = chunks.iter().map(|chunk| chunk.address.saturating_add(chunk.data.len() as u64)).max()?;
+    Some(Span { start: chunks.iter().map(|chunk| chunk.address).min()?, end })
 }
 
 fn split(runs: u64, data: &[u8]) -> io::Result<(&[u8], &[u8])> {

@@ -1,7 +1,8 @@
-//! Lanes: parallel connections for memory, so that several CPUs compress and encrypt it.
+//! Lanes: parallel connections for memory, so that several CPUs read, compress, encrypt and write it.
 //!
 //! For each batch that it gives to a lane, the source sends a marker on the main connection. The target replaces each
-//! marker by that lane's next frame, so it sees all messages in the order in which they were sent.
+//! marker by that lane's next frame, so it sees all messages in the order in which they were sent. It checks each
+//! batch, and has the lane's [placer](super::placers) write it. A message on the main connection waits for those writes.
 
 use std::io;
 use std::net::{Shutdown, TcpStream};
@@ -12,6 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use checkpoint::MemoryChunk;
+use checkpoint::memory::{Placement, Span, UnreadBatch};
 use crossbeam::channel::{self, Receiver, RecvTimeoutError, SendTimeoutError, Sender};
 use handoff::message::Message;
 use handoff::{Limits, Timer};
@@ -19,6 +21,7 @@ use identity::LinkEnd;
 
 use super::batch::{self, Batch};
 use super::extension::{LANES, ON_LANE};
+use super::placers::Placers;
 use super::{Arrival, Frame, Peer};
 
 /// The most lanes that a target accepts.
@@ -44,9 +47,24 @@ impl Drop for Closer {
 /// The source's lanes. Without any, all memory takes the main connection.
 #[derive(Debug, Default)]
 pub struct Outgoing {
-    /// Each lane's queue, and the batches that it has sent, for reuse.
-    lanes: Vec<(Sender<Batch>, Receiver<Batch>, Closer)>,
+    lanes: Vec<Lane>,
     next: usize,
+}
+
+#[derive(Debug)]
+struct Lane {
+    queue: Sender<Work>,
+    /// The batches that it has sent, for reuse.
+    spent: Receiver<Batch>,
+    /// One message for each [`Work::Read`] whose pages it has read, and the number of those still to come.
+    reads: (Receiver<()>, usize),
+    _closer: Closer,
+}
+
+/// The content of one frame.
+enum Work {
+    Send(Batch),
+    Read(UnreadBatch),
 }
 
 impl Outgoing {
@@ -60,13 +78,13 @@ impl Outgoing {
             let peer = Peer::new(link.client(), Limits::default())?;
             let closer = Closer(peer.connection()?);
             let ((queue, batches), (recycle, spent)) = (channel::bounded(DEPTH), channel::unbounded());
-            let sent_bytes = Arc::clone(&main.lane_bytes);
+            let (sent_bytes, (has_read, reads)) = (Arc::clone(&main.lane_bytes), channel::unbounded());
             thread::Builder::new().name("lane".into()).spawn(move || {
-                if let Err(error) = send_all(peer, index, &batches, &recycle, &sent_bytes) {
+                if let Err(error) = send_all(peer, index, &batches, (&recycle, &has_read), &sent_bytes) {
                     tracing::debug!(%error, index, "a parallel connection has ended");
                 }
             })?;
-            lanes.push((queue, spent, closer));
+            lanes.push(Lane { queue, spent, reads: (reads, 0), _closer: closer });
         }
         if !lanes.is_empty() {
             main.send_pages(LANES, lanes.len() as u64, &[]).and_then(|()| main.flush())?;
@@ -83,39 +101,79 @@ impl Outgoing {
             return main.send_memory(chunks);
         }
         for group in batch::groups(chunks) {
-            self.next = (self.next + 1) % self.lanes.len();
-            let (queue, spent, _) = &self.lanes[self.next];
-            let mut batch = spent.try_recv().unwrap_or_default();
+            let mut batch = self.lanes[self.next].spent.try_recv().unwrap_or_default();
             batch.fill(&group);
-            loop {
-                batch = match queue.send_timeout(batch, CHECK_INTERVAL) {
-                    Ok(()) => break,
-                    Err(SendTimeoutError::Timeout(batch)) if !has_ended(main) => batch,
-                    Err(_) => return Err(broken()),
-                };
-            }
-            main.send_pages(ON_LANE, self.next as u64, &[]).and_then(|()| main.flush())?;
+            self.queue(Work::Send(batch), main)?;
         }
         Ok(())
+    }
+
+    /// See [`checkpoint::MemorySink::delegate`].
+    ///
+    /// # Errors
+    /// A connection has failed.
+    pub fn delegate(&mut self, batch: UnreadBatch, main: &mut Peer) -> io::Result<Option<UnreadBatch>> {
+        if self.lanes.is_empty() || batch.bytes() < LANE_BYTES_MIN {
+            return Ok(Some(batch));
+        }
+        self.lanes[self.next].reads.1 += 1;
+        self.queue(Work::Read(batch), main).map(|()| None)
+    }
+
+    /// See [`checkpoint::MemorySink::await_reads`].
+    ///
+    /// # Errors
+    /// A connection has failed.
+    pub fn await_reads(&mut self, main: &Peer) -> io::Result<()> {
+        for Lane { reads: (reads, awaited), .. } in &mut self.lanes {
+            while *awaited > 0 {
+                match reads.recv_timeout(CHECK_INTERVAL) {
+                    Ok(()) => *awaited -= 1,
+                    Err(RecvTimeoutError::Timeout) if !has_ended(main) => {}
+                    Err(_) => return Err(broken()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn queue(&mut self, mut work: Work, main: &mut Peer) -> io::Result<()> {
+        let lane = self.next;
+        self.next = (lane + 1) % self.lanes.len();
+        loop {
+            work = match self.lanes[lane].queue.send_timeout(work, CHECK_INTERVAL) {
+                Ok(()) => return main.send_pages(ON_LANE, lane as u64, &[]).and_then(|()| main.flush()),
+                Err(SendTimeoutError::Timeout(work)) if !has_ended(main) => work,
+                Err(_) => return Err(broken()),
+            };
+        }
     }
 }
 
 fn send_all(
     mut peer: Peer,
     index: u64,
-    batches: &Receiver<Batch>,
-    recycle: &Sender<Batch>,
+    queue: &Receiver<Work>,
+    (recycle, has_read): (&Sender<Batch>, &Sender<()>),
     sent_bytes: &AtomicU64,
 ) -> io::Result<()> {
     peer.send_pages(LANES, index, &[])?;
     peer.flush()?;
     peer.arm(Timer::Precopy)?;
-    for batch in batches {
-        let is_link_limited = peer.queue.regulate(peer.link.get_ref())?;
+    let (mut buffer, mut batch) = (Vec::new(), Batch::default());
+    for work in queue {
+        // The responses fail only if the migration has ended.
+        match work {
+            Work::Send(next) => drop(recycle.send(std::mem::replace(&mut batch, next))),
+            Work::Read(unread) => {
+                // Even an empty batch is sent, because its marker has been.
+                batch.fill(&unread.read(&mut buffer));
+                let _ = has_read.send(());
+            }
+        }
+        let is_link_limited = peer.queue.regulate(peer.link.get_ref())? && batch.runs() > 0;
         peer.write_batch(&batch, is_link_limited).and_then(|()| peer.flush())?;
         sent_bytes.fetch_add(std::mem::take(&mut peer.sent_bytes), Ordering::Relaxed);
-        // The migration may have ended.
-        let _ = recycle.send(batch);
     }
     Ok(())
 }
@@ -127,6 +185,7 @@ pub struct Incoming {
     lanes: Vec<(Receiver<Frame>, Sender<Frame>, Closer)>,
     /// The lane of the latest frame.
     origin: Option<usize>,
+    placers: Placers,
 }
 
 impl Incoming {
@@ -150,6 +209,27 @@ impl Incoming {
                 Err(error) => return Arrival::End(error.to_string()),
             }
         }
+    }
+
+    /// Whether the latest frame has come on a lane.
+    pub fn has_carried_latest(&self) -> bool {
+        self.origin.is_some()
+    }
+
+    /// Has the latest frame's lane write its batch, whose pages lie within `extent`.
+    ///
+    /// # Errors
+    /// An earlier write has failed.
+    pub fn place(&mut self, frame: Frame, placement: Placement, extent: Span) -> io::Result<()> {
+        self.placers.place(self.origin.ok_or_else(broken)?, frame, placement, extent)
+    }
+
+    /// Waits for the writes of [`Incoming::place`].
+    ///
+    /// # Errors
+    /// One has failed.
+    pub fn await_writes(&mut self) -> io::Result<()> {
+        self.placers.finish()
     }
 
     /// Reuses the buffer of the latest frame.
@@ -178,6 +258,7 @@ impl Incoming {
             let closer = Closer(peer.connection()?);
             let ((queue, frames), (recycle, spent)) = (channel::bounded(DEPTH), channel::unbounded());
             thread::Builder::new().name("lane".into()).spawn(move || receive_all(peer, &queue, &spent))?;
+            self.placers.add_lane(recycle.clone())?;
             self.lanes.push((frames, recycle, closer));
         }
         Ok(())

@@ -6,6 +6,7 @@
 pub mod batch;
 pub mod extension;
 pub mod lanes;
+mod placers;
 mod send_queue;
 
 use std::io::{self, IoSlice, Read, Write};

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use checkpoint::memory::UnreadBatch;
 use checkpoint::{MemoryChunk, MemorySink};
 use handoff::message::Message;
 
@@ -38,7 +39,20 @@ impl Driver {
 }
 
 impl PeerSink<'_> {
-    fn keep(&mut self, result: io::Result<()>) -> io::Result<()> {
+    fn send<T>(&mut self, send: impl FnOnce(&mut Outgoing, &mut Peer) -> io::Result<T>) -> io::Result<T> {
+        let begun = Instant::now();
+        let result = send(self.lanes, self.peer);
+        self.sending += begun.elapsed();
+        self.keep(result)
+    }
+
+    fn advance(&mut self, bytes: usize) {
+        if let Some(progress) = &mut self.progress {
+            progress.advance(bytes as u64, self.peer.sent_bytes());
+        }
+    }
+
+    fn keep<T>(&mut self, result: io::Result<T>) -> io::Result<T> {
         result.map_err(|error| {
             let kind = error.kind();
             self.broken = Some(error);
@@ -59,12 +73,21 @@ impl MemorySink for PeerSink<'_> {
     }
 
     fn batch(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
-        let begun = Instant::now();
-        let result = self.lanes.send(chunks, self.peer);
-        self.sending += begun.elapsed();
-        if let Some(progress) = &mut self.progress {
-            progress.advance(chunks.iter().map(|chunk| chunk.data.len() as u64).sum(), self.peer.sent_bytes());
+        self.send(|lanes, peer| lanes.send(chunks, peer))?;
+        self.advance(chunks.iter().map(|chunk| chunk.data.len()).sum());
+        Ok(())
+    }
+
+    fn delegate(&mut self, batch: UnreadBatch) -> io::Result<Option<UnreadBatch>> {
+        let bytes = batch.bytes();
+        let returned = self.send(|lanes, peer| lanes.delegate(batch, peer))?;
+        if returned.is_none() {
+            self.advance(bytes);
         }
-        self.keep(result)
+        Ok(returned)
+    }
+
+    fn await_reads(&mut self) -> io::Result<()> {
+        self.send(|lanes, peer| lanes.await_reads(peer))
     }
 }
