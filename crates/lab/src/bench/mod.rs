@@ -8,6 +8,7 @@
 //! | `latency`, `stream`, `tools`, `iperf3`, `cpu`, `pauses`, `procfs`, `machine` | clients and measurement |
 //! | `statistics`, `output`, `report`, `chart` | results |
 
+mod bridge;
 mod chart;
 mod compare;
 mod cpu;

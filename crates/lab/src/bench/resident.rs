@@ -57,6 +57,9 @@ pub(super) struct Size {
     /// Number of additional server processes, each on its own port
     #[arg(long, default_value_t = 0)]
     pub processes: u32,
+    /// Percentage of the additional threads and processes that wake up ten times a second
+    #[arg(long, default_value_t = 0)]
+    pub active_percent: u32,
     /// Write to random pages instead of one after another
     #[arg(long)]
     pub random: bool,
@@ -66,6 +69,14 @@ pub(super) struct Size {
 }
 
 impl Size {
+    /// How often an active thread, process or connection does something.
+    pub const ACTIVE_PERIOD: Duration = Duration::from_millis(100);
+
+    /// How many of `count` threads, processes or connections are active.
+    pub fn active(self, count: u32) -> u32 {
+        count.saturating_mul(self.active_percent).div_ceil(100).min(count)
+    }
+
     /// Whether the server writes to its memory.
     pub fn writes(self) -> bool {
         self.resident_mb > 0 && (self.full_speed || self.dirty_mb_s > 0)
@@ -73,13 +84,14 @@ impl Size {
 
     /// The corresponding command-line arguments.
     pub fn arguments(self) -> Vec<String> {
-        let Size { resident_mb, dirty_mb_s, threads, mappings, processes, random, full_speed } = self;
+        let Size { resident_mb, dirty_mb_s, threads, mappings, processes, active_percent, random, full_speed } = self;
         let all = [
             ("--resident-mb", resident_mb),
             ("--dirty-mb-s", dirty_mb_s),
             ("--threads", threads),
             ("--mappings", mappings),
             ("--processes", processes),
+            ("--active-percent", active_percent),
         ];
         let flags = [random.then_some("--random"), full_speed.then_some("--full-speed")];
         let values = all.into_iter().flat_map(|(name, value)| [name.to_owned(), value.to_string()]);
@@ -120,20 +132,34 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
         std::thread::spawn(move || if size.full_speed { rewrite(&shared) } else { dirty(&shared, size.dirty_mb_s) });
     }
     std::mem::forget(mapped(size.mappings as usize).context("can't create the mappings")?);
-    for _ in 0..size.threads {
-        let waits = || loop {
-            std::thread::park();
+    for index in 0..size.threads {
+        let waits = move || loop {
+            if index < size.active(size.threads) {
+                std::thread::park_timeout(Size::ACTIVE_PERIOD)
+            } else {
+                std::thread::park()
+            }
         };
         std::thread::Builder::new().stack_size(STACK).spawn(waits).context("can't create the threads")?;
     }
-    for _ in 0..size.processes {
+    for index in 0..size.processes {
+        let active_percent = if index < size.active(size.processes) { 100 } else { 0 };
         let own = std::env::current_exe().context("can't find the current executable")?;
         let mut command = std::process::Command::new(own);
-        command.args(["bench", "resident", "--port", "0"]).args(Size { resident_mb: 1, ..Size::default() }.arguments());
+        command
+            .args(["bench", "resident", "--port", "0"])
+            .args(Size { resident_mb: 1, active_percent, ..Size::default() }.arguments());
         // They are killed with the job.
         drop(command.spawn().context("can't start the processes")?);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    if size.active_percent > 0 {
+        runtime.spawn(async {
+            loop {
+                tokio::time::sleep(Size::ACTIVE_PERIOD).await;
+            }
+        });
+    }
     runtime.block_on(serve(args.port, shared)).with_context(|| format!("can't serve on {}", args.port))?;
     Ok(ExitCode::SUCCESS)
 }

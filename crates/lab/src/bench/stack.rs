@@ -22,11 +22,13 @@ pub(super) enum Stack {
     Pasta,
     /// A job of another migd binary, before any migration.
     MigdOther,
+    /// A plain process in a network namespace, behind a bridge and DNAT as in Docker.
+    Bridge,
 }
 
 impl Stack {
     /// The stacks in the order of the tables.
-    pub(super) const ALL: [Stack; 8] = [
+    pub(super) const ALL: [Stack; 9] = [
         Stack::Kernel,
         Stack::Migd,
         Stack::MigdMoved,
@@ -35,6 +37,7 @@ impl Stack {
         Stack::Criu,
         Stack::Pasta,
         Stack::MigdOther,
+        Stack::Bridge,
     ];
 
     /// Whether the server is migrated before it is measured.
@@ -53,6 +56,7 @@ impl Stack {
             Stack::Smoltcp => "smoltcp",
             Stack::Pasta => "pasta",
             Stack::MigdOther => "migd-other",
+            Stack::Bridge => "bridge",
         }
     }
 }

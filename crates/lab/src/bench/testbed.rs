@@ -11,6 +11,7 @@ use anyhow::{Context, bail, ensure};
 use sys::namespaces::netns::NetNamespace;
 use tempfile::TempDir;
 
+use super::bridge::Bridge;
 use super::criu::{Criu, CriuMigration, CriuServer, Endpoints};
 use super::programs::Program;
 use super::stack::Stack;
@@ -176,6 +177,7 @@ impl Testbed {
     pub(super) fn unavailable(&self, stack: Stack) -> Option<String> {
         match stack {
             Stack::Criu => self.criu.as_ref().err().cloned(),
+            Stack::Bridge => require("nft", "nftables").err().map(|error| error.to_string()),
             Stack::Pasta => require("pasta", "passt").err().map(|error| error.to_string()),
             Stack::Kernel | Stack::Migd | Stack::MigdMoved | Stack::MigdOther | Stack::HomeRouted | Stack::Smoltcp => {
                 None
@@ -208,6 +210,7 @@ impl Testbed {
             Stack::HomeRouted => self.start_job(name, program, true),
             Stack::Criu => self.start_for_criu(program),
             Stack::Pasta => self.start_behind_pasta(program),
+            Stack::Bridge => self.start_behind_bridge(program),
             Stack::MigdOther => {
                 let argv = program.argv(self.files.path())?;
                 self.start_command(name, &[], &argv.iter().map(String::as_str).collect::<Vec<_>>(), program.port())
@@ -221,22 +224,14 @@ impl Testbed {
         let child = self.spawn(&program.argv(self.files.path())?)?;
         Ok(Server {
             address: address(node.address, program),
-            process: Process::Plain { _processes: vec![KillOnDrop(child)] },
+            process: Process::Plain { _processes: vec![KillOnDrop(child)], _bridge: None },
         })
     }
 
     /// Starts a plain process in a namespace of its own, and pasta on node A.
     fn start_behind_pasta(&self, program: Program) -> anyhow::Result<Server<'_>> {
         let node = self.lab.layout().member(SOURCE).context("the lab has no node A")?;
-        let start = |argv: Vec<String>| {
-            let (mut process, began) = (KillOnDrop(self.spawn(&argv)?), Instant::now());
-            while !pasta::is_listening(process.0.id(), program.port()).unwrap_or(false) {
-                ensure!(process.0.try_wait()?.is_none(), "{} has exited", argv.join(" "));
-                ensure!(began.elapsed() < STARTUP_TIMEOUT, "{} does not listen", argv.join(" "));
-                self.sleep(Duration::from_millis(5))?;
-            }
-            Ok(process)
-        };
+        let start = |argv| self.spawn_listener(argv, program.port());
         let server = start(pasta::isolated(program.argv(self.files.path())?))?;
         let relay = start(pasta::relay(server.0.id(), node.address, Layout::gateway(0).0, program.port()))?;
         // pasta listens before the server's namespace is reachable. It doesn't retransmit a SYN that is lost then.
@@ -248,8 +243,27 @@ impl Testbed {
         }
         Ok(Server {
             address: address(node.address, program),
-            process: Process::Plain { _processes: vec![relay, server] },
+            process: Process::Plain { _processes: vec![relay, server], _bridge: None },
         })
+    }
+
+    /// Starts a plain process in a namespace of its own, and publishes its port on node A.
+    fn start_behind_bridge(&self, program: Program) -> anyhow::Result<Server<'_>> {
+        let address = address(self.lab.layout().member(SOURCE).context("the lab has no node A")?.address, program);
+        let server = self.spawn_listener(pasta::isolated(program.argv(self.files.path())?), program.port())?;
+        let bridge = Bridge::create(self.node(SOURCE)?, server.0.id(), address)?;
+        Ok(Server { address, process: Process::Plain { _processes: vec![server], _bridge: Some(bridge) } })
+    }
+
+    /// Starts a process, and waits until a socket listens on `port` in its namespace.
+    fn spawn_listener(&self, argv: Vec<String>, port: u16) -> anyhow::Result<KillOnDrop> {
+        let (mut process, began) = (KillOnDrop(self.spawn(&argv)?), Instant::now());
+        while !pasta::is_listening(process.0.id(), port).unwrap_or(false) {
+            ensure!(process.0.try_wait()?.is_none(), "{} has exited", argv.join(" "));
+            ensure!(began.elapsed() < STARTUP_TIMEOUT, "{} does not listen", argv.join(" "));
+            self.sleep(Duration::from_millis(5))?;
+        }
+        Ok(process)
     }
 
     /// Starts smoltcp's server on node A, at an address of its own.
@@ -262,7 +276,10 @@ impl Testbed {
         let host = Ipv4Addr::new(a, b, c, SMOLTCP_HOST);
         let own = std::env::current_exe().context("can't find the current executable")?.display().to_string();
         let child = self.spawn(&[own, "bench".into(), "smoltcp".into(), "--address".into(), host.to_string()])?;
-        Ok(Server { address: address(host, program), process: Process::Plain { _processes: vec![KillOnDrop(child)] } })
+        Ok(Server {
+            address: address(host, program),
+            process: Process::Plain { _processes: vec![KillOnDrop(child)], _bridge: None },
+        })
     }
 
     /// Starts a process on node A for CRIU to migrate.
@@ -327,6 +344,7 @@ pub(super) struct Server<'testbed> {
 enum Process<'testbed> {
     Plain {
         _processes: Vec<KillOnDrop>,
+        _bridge: Option<Bridge>,
     },
     /// The first of `nodes` runs the job.
     Job {

@@ -37,6 +37,7 @@ pub(super) fn colour(stack: Stack) -> &'static str {
         Stack::Criu => "#d55e00",
         Stack::Pasta => "#cc79a7",
         Stack::MigdOther => "#332288",
+        Stack::Bridge => "#999933",
     }
 }
 

@@ -56,7 +56,7 @@ pub(super) struct Args {
     #[arg(long)]
     quick: bool,
     /// Measure only this workload: memory in MB, dirty rate in MB/s or `max`, connections, and optionally random,
-    /// threads=N, mappings=N or processes=N (repeatable)
+    /// threads=N, mappings=N, processes=N, or active=PERCENT of the connections, threads and processes (repeatable)
     #[arg(long = "point", value_name = "MB,MB/S,N", value_parser = parse_point)]
     points: Vec<Point>,
     /// Measure this named workload instead, by migrating one server back and forth (repeatable)
@@ -241,6 +241,9 @@ pub(super) struct Run {
     pub(super) mappings: u32,
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) processes: u32,
+    /// The share of the connections, threads and processes that isn't idle.
+    #[serde(skip_serializing_if = "is_zero")]
+    active_percent: u32,
     /// Whether the server writes to random pages, and whether it rewrites them as fast as it can.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     random: bool,
@@ -266,7 +269,7 @@ pub(super) struct Run {
 impl Run {
     /// Whether the server has no additional threads, mappings or processes, and at most a steady sequential writer.
     fn is_simple(&self) -> bool {
-        self.threads + self.mappings + self.processes == 0 && !self.random && !self.full_speed
+        self.threads + self.mappings + self.processes + self.active_percent == 0 && !self.random && !self.full_speed
     }
 }
 
@@ -394,6 +397,7 @@ impl Run {
             threads: point.size.threads,
             mappings: point.size.mappings,
             processes: point.size.processes,
+            active_percent: point.size.active_percent,
             random: point.size.random,
             full_speed: point.size.full_speed,
             stall_ms: Spread::of(timed.iter().map(|one| one.stall_ms).collect()),

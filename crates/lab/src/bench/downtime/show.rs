@@ -54,7 +54,7 @@ impl Results for Downtime {
     }
 
     fn csv(&self) -> String {
-        let header = "engine,resident_mb,dirty_mb_s,connections,median_ms,min_ms,max_ms,rounds,phases,threads,mappings,processes,random,full_speed\n".to_owned();
+        let header = "engine,resident_mb,dirty_mb_s,connections,median_ms,min_ms,max_ms,rounds,phases,threads,mappings,processes,random,full_speed,active_percent\n".to_owned();
         let line = |run: &Run| {
             let phases: Vec<_> = run.phases_ms.iter().map(|(name, ms)| format!("{name}={ms}")).collect();
             csv_line(&[
@@ -72,6 +72,7 @@ impl Results for Downtime {
                 run.processes.to_string(),
                 run.random.to_string(),
                 run.full_speed.to_string(),
+                run.active_percent.to_string(),
             ])
         };
         header + &self.runs.iter().map(line).collect::<String>()
@@ -84,7 +85,12 @@ impl Run {
         let extras = [("threads", self.threads), ("mappings", self.mappings), ("processes", self.processes)];
         let flags = [self.full_speed.then_some("rewritten at full speed"), self.random.then_some("random writes")];
         let counts = extras.into_iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}"));
-        flags.into_iter().flatten().map(str::to_owned).chain(counts)
+        flags
+            .into_iter()
+            .flatten()
+            .map(str::to_owned)
+            .chain(counts)
+            .chain((self.active_percent > 0).then(|| format!("{}% active", self.active_percent)))
     }
 
     /// The workload's extras, followed by the phases of the stall.

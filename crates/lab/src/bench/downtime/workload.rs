@@ -16,8 +16,16 @@ pub(in crate::bench) struct Point {
 }
 
 pub(super) const fn point(resident_mb: u32, dirty_mb_s: u32, connections: u32) -> Point {
-    let size =
-        Size { resident_mb, dirty_mb_s, threads: 0, mappings: 0, processes: 0, random: false, full_speed: false };
+    let size = Size {
+        resident_mb,
+        dirty_mb_s,
+        threads: 0,
+        mappings: 0,
+        processes: 0,
+        active_percent: 0,
+        random: false,
+        full_speed: false,
+    };
     Point { size, connections }
 }
 
@@ -68,7 +76,12 @@ pub(super) fn parse_point(text: &str) -> Result<Point, String> {
             "threads" => point.size.threads = count()?,
             "mappings" => point.size.mappings = count()?,
             "processes" => point.size.processes = count()?,
-            _ => return Err(format!("expected random, threads=N, mappings=N or processes=N instead of {word:?}")),
+            "active" => point.size.active_percent = count()?.min(100),
+            _ => {
+                return Err(format!(
+                    "expected random, threads=N, mappings=N, processes=N or active=PERCENT instead of {word:?}"
+                ));
+            }
         }
     }
     Ok(point)
@@ -76,7 +89,8 @@ pub(super) fn parse_point(text: &str) -> Result<Point, String> {
 
 impl fmt::Display for Point {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Size { resident_mb, dirty_mb_s, threads, mappings, processes, random, full_speed } = self.size;
+        let Size { resident_mb, dirty_mb_s, threads, mappings, processes, active_percent, random, full_speed } =
+            self.size;
         write!(f, "{resident_mb} MB")?;
         let order = if random { "at random" } else { "sequentially" };
         if full_speed {
@@ -87,7 +101,8 @@ impl fmt::Display for Point {
         let connections = if self.connections > 1 { self.connections } else { 0 };
         let further =
             [(connections, "connections"), (threads, "threads"), (mappings, "mappings"), (processes, "processes")];
-        further.iter().filter(|(count, _)| *count > 0).try_for_each(|(count, name)| write!(f, ", {count} {name}"))
+        further.iter().filter(|(count, _)| *count > 0).try_for_each(|(count, name)| write!(f, ", {count} {name}"))?;
+        if active_percent > 0 { write!(f, ", {active_percent}% active") } else { Ok(()) }
     }
 }
 

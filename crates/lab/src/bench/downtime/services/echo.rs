@@ -3,6 +3,7 @@
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -11,7 +12,7 @@ use lab_servers::{PEER_PORT, echo};
 use super::{Request, Service, run};
 use crate::bench::downtime::workload::Point;
 use crate::bench::programs::Program;
-use crate::bench::resident::{VERIFY, WORK_DONE};
+use crate::bench::resident::{Size, VERIFY, WORK_DONE};
 use crate::bench::stack::Stack;
 use crate::bench::stream::connect;
 use crate::bench::testbed::{Server, Testbed};
@@ -28,6 +29,7 @@ struct Echo<'testbed> {
     address: SocketAddr,
     works: bool,
     idle: Vec<TcpStream>,
+    active: Option<Traffic>,
 }
 
 pub(super) fn synthetic<'testbed>(
@@ -39,8 +41,10 @@ pub(super) fn synthetic<'testbed>(
     let server = testbed.start(stack, name, Program::Resident(point.size))?;
     // The server listens once its memory is filled.
     testbed.wait_until_listening(server.address())?;
-    let idle = open_many(testbed, server.address(), point.connections - 1).context("can't open the connections")?;
-    let service = Echo { testbed, address: server.address(), works: point.size.writes(), idle };
+    let mut idle = open_many(testbed, server.address(), point.connections - 1).context("can't open the connections")?;
+    let active = Vec::from_iter(idle.drain(..point.size.active(point.connections - 1) as usize));
+    let active = (!active.is_empty()).then(|| Traffic::start(active));
+    let service = Echo { testbed, address: server.address(), works: point.size.writes(), idle, active };
     Ok((server, Box::new(service)))
 }
 
@@ -59,7 +63,7 @@ pub(super) fn jvm<'testbed>(
     let argv = ["java", &least, &most, "-cp", &classes, "Allocator", &port, &live_mb, JVM_ALLOCATION_MB_S];
     let server = testbed.start_command(name, &[], &argv, PEER_PORT)?;
     testbed.wait_until_listening(server.address())?;
-    let service = Echo { testbed, address: server.address(), works: true, idle: Vec::new() };
+    let service = Echo { testbed, address: server.address(), works: true, idle: Vec::new(), active: None };
     Ok((server, Box::new(service)))
 }
 
@@ -86,9 +90,37 @@ impl Service for Echo<'_> {
 
     fn verify(&mut self) -> anyhow::Result<()> {
         self.idle.iter().try_for_each(echo::once).context("an idle connection broke during the migration")?;
+        ensure!(self.active.as_ref().is_none_or(Traffic::works), "an active connection broke during the migration");
         let errors = self.query(VERIFY)?;
         ensure!(errors == 0, "the server's memory is corrupt: {errors} errors");
         Ok(())
+    }
+}
+
+/// A thread that keeps using connections, one after another, until this value is dropped.
+struct Traffic(Sender<Sender<()>>);
+
+impl Traffic {
+    fn start(connections: Vec<TcpStream>) -> Traffic {
+        let (traffic, checks) = mpsc::channel::<Sender<()>>();
+        std::thread::spawn(move || {
+            loop {
+                let check = checks.recv_timeout(Size::ACTIVE_PERIOD);
+                if matches!(check, Err(RecvTimeoutError::Disconnected))
+                    || connections.iter().try_for_each(echo::once).is_err()
+                {
+                    return;
+                }
+                let _ = check.map(|check| check.send(()));
+            }
+        });
+        Traffic(traffic)
+    }
+
+    /// Whether every connection echoes once more.
+    fn works(&self) -> bool {
+        let (check, result) = mpsc::channel();
+        self.0.send(check).is_ok() && result.recv().is_ok()
     }
 }
 
