@@ -50,6 +50,7 @@ mod stack;
 mod workers;
 
 pub use api::sockets::{Protocol, SocketDescription, TcpDetail};
+pub use bridge::keepalive_hook::hook_keepalive_options;
 pub use bridge::lost_options::LostOption;
 pub use bridge::pair_pool::SocketPairPool;
 pub use bridge::takeover::{NEW_VERSION_VARIABLE, TakeoverStatus, TakeoverStep};

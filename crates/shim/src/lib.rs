@@ -169,7 +169,12 @@ impl Shared {
         let spec = &self.file.spec;
         let limits = &spec.isolation.limits;
         match ServiceCgroup::find().map(|service| service.enter_job(&spec.id, limits)) {
-            Some(Ok(group)) => drop(self.group.set(group)),
+            Some(Ok(group)) => {
+                drop(self.group.set(group));
+                if let Err(error) = netplane::hook_keepalive_options() {
+                    tracing::info!(%error, "can't attach the eBPF hook for keepalive options; they are trapped");
+                }
+            }
             Some(Err(error)) if *limits == Limits::default() => {
                 tracing::warn!(%error, "can't create a cgroup for the job; it runs without one");
             }

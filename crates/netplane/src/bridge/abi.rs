@@ -1,5 +1,19 @@
 //! Constants of the Linux socket API that the seccomp filter and the bridge share.
 
+use sys::net::option_hook::{HookedOption, OPTIONS};
+
+/// `MAX_TCP_KEEPIDLE` and `MAX_TCP_KEEPINTVL` in seconds, `MAX_TCP_KEEPCNT`, `MAX_TCP_SYNCNT`.
+pub(crate) const KEEP_SECONDS_MAX: i32 = 32_767;
+pub(crate) const KEEP_COUNT_MAX: i32 = 127;
+
+/// The options for which setsockopt(2) isn't intercepted if the keepalive hook is attached.
+pub(crate) const KEEPALIVE_OPTIONS: [HookedOption; OPTIONS] = [
+    (libc::SOL_SOCKET, libc::SO_KEEPALIVE, 0..=u32::MAX),
+    (libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 1..=KEEP_SECONDS_MAX.cast_unsigned()),
+    (libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 1..=KEEP_SECONDS_MAX.cast_unsigned()),
+    (libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 1..=KEEP_COUNT_MAX.cast_unsigned()),
+];
+
 /// `SO_*` options for which setsockopt(2) is intercepted, in addition to [`RECORDED`]. All others act directly on the
 /// program's end of the socket pair.
 pub(crate) const SET_NOTIFIED: [i32; 21] = [

@@ -167,6 +167,15 @@ impl Bridge {
 
     /// Defers a call if its socket is delegated, and returns whether it did.
     pub(super) fn defer_for(&mut self, call: &Notification, key: SocketKey) -> bool {
+        let is_delegated = self.recall_if_delegated(key);
+        if is_delegated {
+            self.delegation.deferred.push((*call, Some(key)));
+        }
+        is_delegated
+    }
+
+    /// Notes a call on a socket, and returns whether the socket must first come back from its worker.
+    pub(super) fn recall_if_delegated(&mut self, key: SocketKey) -> bool {
         let Some(socket) = self.sockets.get_mut(&key) else { return false };
         if let Some(end) = socket.end_mut() {
             end.uses = 0;
@@ -174,7 +183,6 @@ impl Bridge {
         let is_delegated = matches!(socket.phase, Phase::Delegated { .. });
         if is_delegated {
             self.delegation.recalls.push(Recall(key));
-            self.delegation.deferred.push((*call, Some(key)));
         }
         is_delegated
     }

@@ -115,6 +115,7 @@ impl Bridge {
     ///
     /// With `changed_only`, sockets that haven't changed since pre-copy are omitted.
     pub(crate) fn freeze(&mut self, changed_only: bool) -> Result<BridgeImage, NetError> {
+        self.take_hooked_options();
         self.sweep();
         // Iterate over the map: looking up thousands of keys one by one takes several times as long.
         let changed = self.sockets.iter().filter(|(key, socket)| !(changed_only && self.is_unchanged(**key, socket)));

@@ -199,7 +199,7 @@ impl Bridge {
     /// The time of the next timeout of a blocked call, or of the next sweep.
     pub(crate) fn next_deadline(&self) -> Option<netstack::Instant> {
         let sweep = self.natives.as_ref().and_then(|natives| natives.closes.due());
-        self.deadlines.first().map(|&(deadline, ..)| deadline).into_iter().chain(sweep).min()
+        self.deadlines.first().map(|&(deadline, ..)| deadline).into_iter().chain(sweep).chain(self.hooked.poll_at).min()
     }
 
     /// Handles expired timers: timeouts of blocked calls, sweeps, and wake-ups of native listeners.

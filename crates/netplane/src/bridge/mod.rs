@@ -8,6 +8,7 @@
 //! * `notify` receives and dispatches syscalls; `listen`, `connect`, `peek` and `options` emulate them.
 //! * `socket_level` handles `SOL_SOCKET` options, and `recorded` those among them that have no effect; `inert`
 //!   handles such options of the other levels.
+//! * `keepalive_hook` takes the keepalive options without a trap, and `hooked_options` applies them.
 //! * `abi`, `sockaddr` and `info` define the constants and structures of the socket API.
 //! * `native`, `pending_error` and `close_detection` manage native sockets; `listing` shows listeners in ss(8).
 //! * `stream` copies data, EOF and resets between pair and stack; `zero_copy` avoids one copy for bulk data.
@@ -22,9 +23,11 @@ pub(super) mod abi;
 mod close_detection;
 mod connect;
 pub(crate) mod delegation;
+mod hooked_options;
 mod image;
 mod inert;
 mod info;
+pub(crate) mod keepalive_hook;
 mod keys;
 mod listen;
 mod listing;
@@ -93,7 +96,7 @@ pub(super) struct Pair {
 impl Pair {
     pub(super) fn new(nonblocking: bool) -> io::Result<Pair> {
         let (ours, theirs) = unix::pair(nonblocking)?;
-        let inode = unix::inode(theirs.as_fd())?;
+        let inode = keepalive_hook::add(theirs.as_fd())?;
         Ok(Pair { ours, theirs, inode })
     }
 }
@@ -161,6 +164,7 @@ pub(super) struct Bridge {
     /// Number of its madvise(2) calls with `MADV_WIPEONFORK` or `MADV_DONTFORK`.
     pub(super) fork_advice_calls: u64,
     pub(super) lost_options: lost_options::LostOptions,
+    hooked: hooked_options::HookedOptions,
     takeover: Option<takeover::Takeover>,
     delegation: delegation::Delegation,
 }
@@ -198,6 +202,7 @@ impl Bridge {
             landlock_calls: 0,
             fork_advice_calls: 0,
             lost_options: lost_options::LostOptions::default(),
+            hooked: hooked_options::HookedOptions::default(),
             takeover: None,
             delegation: delegation::Delegation::default(),
         }
@@ -542,6 +547,7 @@ impl Bridge {
 
     /// Drops all pairs after the processes have migrated away. The sockets stay in the stack.
     pub(super) fn leave(&mut self) {
+        self.hooked = hooked_options::HookedOptions::default();
         self.sockets.clear();
         self.by_inode = DescriptorKeys::default();
         self.by_id.clear();

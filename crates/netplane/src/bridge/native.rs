@@ -36,7 +36,7 @@ use super::notify::{int, resource_errno};
 use super::pending_error::inject_error;
 use super::sockaddr::{Family, Given, Purpose};
 use super::socket::{Ended, Native, Phase, Socket};
-use super::{Bridge, listing};
+use super::{Bridge, keepalive_hook, listing};
 
 /// Used in place of a notification ID in a deadline, to mean: wake the processes that hold the native listener.
 pub(super) const WAKE_NATIVE: u64 = 0;
@@ -123,7 +123,7 @@ impl Bridge {
             });
             natives.closes.watch(image.key, end.as_fd())?;
             copy_state(pair_end.as_fd(), end.as_fd())?;
-            Ok::<_, io::Error>((unix::inode(end.as_fd())?, end, is_left))
+            Ok::<_, io::Error>((keepalive_hook::add(end.as_fd())?, end, is_left))
         };
         let (inode, end, is_left) = match made() {
             Ok(made) => made,

@@ -55,6 +55,7 @@ impl Bridge {
     }
 
     pub(super) fn handle_call(&mut self, call: &Notification) {
+        self.take_hooked_options();
         if call.number == libc::SYS_socket && (is_packet_socket(call) || is_raw_socket(call)) {
             self.packet_sockets.expect(is_raw_socket(call));
             self.reply(call, None, Reply::Proceed);

@@ -10,6 +10,7 @@ use netstack::{Congestion, TcpInfo, TcpOption, TcpOptions};
 
 use sys::process::seccomp::Notification;
 
+use super::abi::{KEEP_COUNT_MAX, KEEP_SECONDS_MAX};
 use super::inert::{self, Treatment};
 use super::notify::{Reply, int};
 use super::sockaddr::Family;
@@ -20,9 +21,6 @@ use api::sockets::SocketKey;
 
 /// `TCP_CA_NAME_MAX`
 const CONGESTION_NAME_MAX: usize = 16;
-/// `MAX_TCP_KEEPIDLE` and `MAX_TCP_KEEPINTVL` in seconds, `MAX_TCP_KEEPCNT`, `MAX_TCP_SYNCNT`.
-const KEEP_SECONDS_MAX: i32 = 32_767;
-const KEEP_COUNT_MAX: i32 = 127;
 /// `MAX_TCP_WINDOW`, the largest TCP_MAXSEG that can be set, and `TCP_MSS_DEFAULT`.
 const SEGMENT_MAX: i32 = 32_767;
 const SEGMENT_DEFAULT: i32 = 536;
@@ -303,7 +301,7 @@ fn tcp_value(phase: &Phase, options: &TcpOptions, info: &TcpInfo, name: i32) -> 
 }
 
 /// Converts an int option to the stack's option and checks its range. Returns `None` if the stack has no such option.
-fn stack_option(level: i32, name: i32, value: i32) -> Result<Option<TcpOption>, i32> {
+pub(super) fn stack_option(level: i32, name: i32, value: i32) -> Result<Option<TcpOption>, i32> {
     let on = value != 0;
     let seconds = |range: std::ops::RangeInclusive<i32>| {
         let value = range.contains(&value).then_some(value).ok_or(libc::EINVAL)?;

@@ -11,7 +11,7 @@
 
 use sys::process::seccomp::{ARCH_I386, Action, Assembler, Program, X32_BIT};
 
-use crate::bridge::abi;
+use crate::bridge::{abi, keepalive_hook};
 
 /// The seccomp filter to install on a job's init, before it starts any program of the job.
 pub fn filter() -> Program {
@@ -73,7 +73,14 @@ pub fn filter() -> Program {
         program.if_argument(2, u32::MAX, &[0], |program| program.finish(Action::Notify));
         program.finish(Action::Allow);
     });
-    program.if_number(&[libc::SYS_setsockopt], |program| options(program, &abi::SET_NOTIFIED));
+    program.if_number(&[libc::SYS_setsockopt], |program| {
+        for (level, name, _) in abi::KEEPALIVE_OPTIONS.into_iter().filter(|_| keepalive_hook::get().is_some()) {
+            program.if_argument(1, u32::MAX, &[level], |program| {
+                program.if_argument(2, u32::MAX, &[name], |program| program.finish(Action::Allow));
+            });
+        }
+        options(program, &abi::SET_NOTIFIED);
+    });
     program.if_number(&[libc::SYS_getsockopt], |program| options(program, &abi::GET_NOTIFIED));
     program.if_number(&[libc::SYS_ioctl], |program| {
         program.if_argument(1, u32::MAX, &abi::IOCTL_NOTIFIED, |program| program.finish(Action::Notify));

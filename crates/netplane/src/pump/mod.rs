@@ -62,6 +62,7 @@ const TOKEN_ETH0: u64 = u64::MAX - 3;
 const TOKEN_HOME: u64 = u64::MAX - 4;
 const TOKEN_MULTICAST: u64 = u64::MAX - 5;
 const TOKEN_WORKERS: u64 = u64::MAX - 6;
+const TOKEN_OPTIONS: u64 = u64::MAX - 7;
 /// First epoll token for a home's relay connections. It is above all socket keys.
 const TOKEN_RELAYS: u64 = 1 << 62;
 
@@ -143,6 +144,13 @@ impl Pump {
         epoll.add(tun.as_fd(), TOKEN_TUN, Interest::IN | Interest::EDGE).map_err(watch("watch the TUN device"))?;
         epoll.add(listener.as_fd(), TOKEN_LISTENER, Interest::IN).map_err(watch("watch the seccomp listener"))?;
         epoll.add(mailbox.wake.as_fd(), TOKEN_COMMAND, Interest::IN).map_err(watch("watch the mailbox"))?;
+        if let Some(hook) = crate::bridge::keepalive_hook::get() {
+            // An earlier plane of this process may have polled it.
+            hook.set_polled(false);
+            epoll
+                .add(hook.as_fd(), TOKEN_OPTIONS, Interest::IN | Interest::EDGE)
+                .map_err(watch("watch the option hook"))?;
+        }
 
         let stack_config = config.stack_config();
         let forwarder = match config.eth0 {
@@ -284,7 +292,7 @@ impl Pump {
             TOKEN_ETH0 => self.forwarder.iter_mut().for_each(|forwarder| forwarder.readable = true),
             TOKEN_MULTICAST => self.forwarder.iter_mut().for_each(|forwarder| forwarder.groups.readable = true),
             TOKEN_LISTENER => self.note_listener(ready),
-            TOKEN_COMMAND => {}
+            TOKEN_COMMAND | TOKEN_OPTIONS => {}
             TOKEN_WORKERS => self.workers.note_reports(),
             TOKEN_HOME => {
                 if let Some(remote) = self.bridge.stack.as_remote() {
@@ -315,6 +323,7 @@ impl Pump {
         let now = self.clock.now();
         self.bridge.set_now(now);
         self.workers.receive(&mut self.bridge, now);
+        self.bridge.take_hooked_options();
         self.pass_foreign();
         if let Some(remote) = self.bridge.stack.as_remote() {
             remote.receive();

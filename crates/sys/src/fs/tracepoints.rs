@@ -216,7 +216,7 @@ impl Tracepoints {
             read(&mut code, R8, R8, layout.iterator_is_source);
         }
         code.store(R10, -2, R8);
-        call(&mut code, if probe == Probe::DirtyFolio { GET_SMP_PROCESSOR_ID } else { GET_CURRENT_PID_TGID });
+        code.call_by_id(if probe == Probe::DirtyFolio { GET_SMP_PROCESSOR_ID } else { GET_CURRENT_PID_TGID });
         code.apply(Arithmetic::ShiftLeft, R0, 32);
         code.apply(Arithmetic::Or, R0, index);
         code.store(R10, -1, R0);
@@ -225,7 +225,7 @@ impl Tracepoints {
         code.apply(Arithmetic::Set, R2, R10);
         code.apply(Arithmetic::Add, R2, -(size_of::<Record>() as i32));
         code.apply(Arithmetic::Set, R3, 0);
-        call(&mut code, MAP_PUSH_ELEM);
+        code.call_by_id(MAP_PUSH_ELEM);
         let is_queued = code.jump_if(Condition::Equal, R0, 0);
         code.address(R1, &self.dropped, 0);
         code.apply(Arithmetic::Set, R2, 1);
@@ -244,12 +244,8 @@ fn read(code: &mut Assembler, to: Register, base: Register, offset: i32) {
     code.apply(Arithmetic::Set, R2, 8);
     code.apply(Arithmetic::Set, R3, base);
     code.apply(Arithmetic::Add, R3, offset);
-    call(code, PROBE_READ_KERNEL);
+    code.call_by_id(PROBE_READ_KERNEL);
     code.load_memory(Width::Double, to, R10, SLOT);
-}
-
-fn call(code: &mut Assembler, helper: i32) {
-    code.push(0x85, 0, 0, 0, helper);
 }
 
 fn number(fd: &OwnedFd) -> u64 {

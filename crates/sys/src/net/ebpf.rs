@@ -5,6 +5,7 @@
 //! check programs for safety: the kernel's verifier does.
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
@@ -12,7 +13,7 @@ use std::sync::atomic::AtomicU64;
 use crate::errno::owned;
 use crate::namespaces;
 
-const BPF_MAP_CREATE: libc::c_int = 0;
+pub(crate) const BPF_MAP_CREATE: libc::c_int = 0;
 const BPF_PROG_LOAD: libc::c_int = 5;
 const BPF_LINK_CREATE: libc::c_int = 28;
 const BPF_MAP_TYPE_ARRAY: u32 = 2;
@@ -21,6 +22,8 @@ const BPF_PROG_TYPE_SOCKET_FILTER: u32 = 1;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 const BPF_PROG_TYPE_CGROUP_SKB: u32 = 8;
 pub(crate) const BPF_PROG_TYPE_RAW_TRACEPOINT: u32 = 17;
+pub(crate) const BPF_PROG_TYPE_CGROUP_SOCKOPT: u32 = 25;
+pub(crate) const BPF_CGROUP_SETSOCKOPT: u32 = 22;
 const BPF_CGROUP_INET_INGRESS: u32 = 0;
 const BPF_CGROUP_INET_EGRESS: u32 = 1;
 /// `BPF_PSEUDO_MAP_VALUE`: as the source register of a 64-bit load, it loads the address of a map's value.
@@ -51,6 +54,9 @@ struct ProgramAttributes {
     log_level: u32,
     log_size: u32,
     log: u64,
+    /// Kernel version, flags, name and device.
+    unused: [u32; 7],
+    attach_kind: u32,
 }
 
 /// The fields of `union bpf_attr` that attach a program.
@@ -96,12 +102,8 @@ pub fn tcx_programs(device: u32) -> Vec<u32> {
 #[derive(Debug)]
 pub struct SharedWords {
     map: OwnedFd,
-    start: NonNull<AtomicU64>,
-    count: usize,
+    mapped: MappedWords,
 }
-
-// SAFETY: the mapping belongs to this value alone and may be used from any thread, as its words are atomic.
-unsafe impl Send for SharedWords {}
 
 impl SharedWords {
     /// Creates `count` words. All kernels allow up to 524,287 (4 MiB).
@@ -114,24 +116,45 @@ impl SharedWords {
         let attributes =
             MapAttributes { kind: BPF_MAP_TYPE_ARRAY, key_size: 4, value_size, max_entries: 1, flags: BPF_F_MMAPABLE };
         let map = bpf(BPF_MAP_CREATE, &attributes)?;
-        let protection = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new mapping at an address of the kernel's choice.
-        let start = unsafe { libc::mmap(std::ptr::null_mut(), len, protection, libc::MAP_SHARED, map.as_raw_fd(), 0) };
-        if start == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
-        let start = NonNull::new(start.cast()).ok_or_else(io::Error::last_os_error)?;
-        Ok(SharedWords { map, start, count })
+        let mapped = MappedWords::new(map.as_fd(), 0..count, libc::PROT_READ | libc::PROT_WRITE)?;
+        Ok(SharedWords { map, mapped })
     }
 
     /// The words.
+    pub fn words(&self) -> &[AtomicU64] {
+        self.mapped.words()
+    }
+}
+
+/// A mapping of a part of a map's memory.
+#[derive(Debug)]
+pub(crate) struct MappedWords {
+    start: NonNull<AtomicU64>,
+    count: usize,
+}
+
+// SAFETY: the mapping belongs to this value alone and may be used from any thread, as its words are atomic.
+unsafe impl Send for MappedWords {}
+
+impl MappedWords {
+    pub fn new(map: BorrowedFd<'_>, words: Range<usize>, protection: libc::c_int) -> io::Result<MappedWords> {
+        let (len, offset) = (words.len() * WORD_LEN, (words.start * WORD_LEN) as libc::off_t);
+        // SAFETY: a new mapping at an address of the kernel's choice.
+        let start =
+            unsafe { libc::mmap(std::ptr::null_mut(), len, protection, libc::MAP_SHARED, map.as_raw_fd(), offset) };
+        if start == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        Ok(MappedWords { start: NonNull::new(start.cast()).ok_or_else(io::Error::last_os_error)?, count: words.len() })
+    }
+
     pub fn words(&self) -> &[AtomicU64] {
         // SAFETY: the mapping has `count` words, aligned to a page, and lives as long as `self`; all access is atomic.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.count) }
     }
 }
 
-impl Drop for SharedWords {
+impl Drop for MappedWords {
     fn drop(&mut self) {
         // SAFETY: the mapping was made by `new` with this length, and nothing borrows it any more.
         unsafe { libc::munmap(self.start.as_ptr().cast(), self.count * WORD_LEN) };
@@ -375,7 +398,11 @@ impl Assembler {
 
     /// Calls a BPF helper, which clobbers `R0` to `R5`.
     pub fn call(&mut self, helper: Helper) {
-        self.push(0x85, 0, 0, 0, helper as i32);
+        self.call_by_id(helper as i32);
+    }
+
+    pub(crate) fn call_by_id(&mut self, helper: i32) {
+        self.push(0x85, 0, 0, 0, helper);
     }
 
     /// Loads packet data at `offset`, plus the value of `base` if given, into `R0`. If the packet is too short, the
@@ -398,7 +425,7 @@ impl Assembler {
     pub fn copy_packet(&mut self, offset: i32) {
         self.apply(Arithmetic::Set, Register::R1, Register::R6);
         self.apply(Arithmetic::Set, Register::R2, offset);
-        self.push(0x85, 0, 0, 0, SKB_LOAD_BYTES);
+        self.call_by_id(SKB_LOAD_BYTES);
     }
 
     /// Adds the result of [`Helper::CsumDiff`] in `R0` to the TCP or UDP checksum at `offset` (`bpf_l4_csum_replace`).
@@ -408,7 +435,7 @@ impl Assembler {
         self.apply(Arithmetic::Set, Register::R3, 0);
         self.apply(Arithmetic::Set, Register::R4, Register::R0);
         self.apply(Arithmetic::Set, Register::R5, 0);
-        self.push(0x85, 0, 0, 0, L4_CSUM_REPLACE);
+        self.call_by_id(L4_CSUM_REPLACE);
     }
 
     /// Converts the low 32 bits of a register to network byte order, and clears the others.
@@ -419,12 +446,12 @@ impl Assembler {
     /// Loads the cookie (SO_COOKIE) of the packet's socket into `R0`.
     pub fn load_cookie(&mut self) {
         self.apply(Arithmetic::Set, Register::R1, Register::R6);
-        self.push(0x85, 0, 0, 0, GET_SOCKET_COOKIE);
+        self.call_by_id(GET_SOCKET_COOKIE);
     }
 
     /// Loads CLOCK_MONOTONIC, in nanoseconds, into `R0`.
     pub fn load_clock(&mut self) {
-        self.push(0x85, 0, 0, 0, KTIME_GET_NS);
+        self.call_by_id(KTIME_GET_NS);
     }
 
     /// Emits a conditional jump. Set its target with [`Assembler::patch_jumps`].
@@ -517,6 +544,8 @@ impl Assembler {
             }
             .as_ptr()
             .addr() as u64,
+            unused: [0; 7],
+            attach_kind: if kind == BPF_PROG_TYPE_CGROUP_SOCKOPT { BPF_CGROUP_SETSOCKOPT } else { 0 },
             log_level: u32::from(!log.is_empty()),
             log_size: u32::try_from(log.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?,
             log: if log.is_empty() { 0 } else { log.as_mut_ptr().addr() as u64 },

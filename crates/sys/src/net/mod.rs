@@ -5,7 +5,7 @@
 //! | interfaces, addresses, routes, netfilter | [`netlink`], [`iptables`] |
 //! | TUN and TAP devices | [`tun`] |
 //! | packet sockets | [`packet`], [`capture`], [`multicast`]; ARP and NDP frames in [`neighbours`] |
-//! | eBPF | [`ebpf`], [`intercept`] |
+//! | eBPF | [`ebpf`], [`intercept`], [`option_hook`] |
 //! | interface settings | [`steering`] (RPS), [`receive_offload`] (LRO) |
 
 pub mod capture;
@@ -15,6 +15,7 @@ pub mod iptables;
 pub mod multicast;
 pub mod neighbours;
 pub mod netlink;
+pub mod option_hook;
 pub mod packet;
 pub mod receive_offload;
 pub mod steering;
