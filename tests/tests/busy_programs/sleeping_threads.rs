@@ -13,6 +13,11 @@ wake = threading.Event()
 threads = [threading.Thread(target=wake.wait, args=[index % 2 * 1000 or None]) for index in range(100)]
 for thread in threads: thread.start()
 def wake_all(): return wake.set() or len([thread.join() for thread in threads])
+def await_tracing():
+    status = os.open(f'/proc/self/task/{threads[0].native_id}/status', os.O_RDONLY)
+    switches = lambda: os.pread(status, 4096, 0).split(b'_ctxt_switches:')[1]
+    asleep = switches()
+    while switches() == asleep: pass
 def await_tracking():
     while b' uw' not in open('/proc/self/smaps', 'rb').read(4096): time.sleep(0.001)";
 
@@ -27,9 +32,9 @@ fn start(fixture: &Fixture) -> Python {
     job
 }
 
-/// Runs `action` in the job's main thread during the first round of a migration.
+/// Runs `action` in the job's main thread during a migration.
 fn migrate_during(fixture: &Fixture, mut job: Python, action: &str) {
-    job.run(&format!("def act(*_): await_tracking(); {action}"));
+    job.run(&format!("def act(*_): {action}"));
     job.run("import signal; data = os.urandom(8 << 20); signal.signal(signal.SIGUSR1, act)");
     expect(fixture, "A", &["kill", "-s", "USR1", "job"], 0);
     expect(fixture, "A", &["move", "job", "B", "--bandwidth", "10MB/s", "--timeout", "2m"], 0);
@@ -75,14 +80,42 @@ fn an_abort_and_a_dry_run_release_them() {
 #[test]
 fn an_execve_ends_them() {
     let fixture = unverified();
-    migrate_during(&fixture, start(&fixture), "os.execv('/bin/sleep', ['sleep', '1000'])");
+    migrate_during(&fixture, start(&fixture), "await_tracking(); os.execv('/bin/sleep', ['sleep', '1000'])");
     assert_eq!(fixture.migd_output("A", &["exec", "job", "sh", "-c", "cat /proc/2/task/*/comm"]), "sleep\n");
+}
+
+#[test]
+fn an_execve_completes_while_they_are_seized() {
+    let fixture = unverified();
+    let mut job = start(&fixture);
+    job.run("for _ in range(1000): threading.Thread(target=wake.wait).start()");
+    migrate_during(&fixture, job, "await_tracing(); os.execv('/bin/sleep', ['sleep', '1000'])");
+    assert_eq!(fixture.migd_output("A", &["exec", "job", "sh", "-c", "cat /proc/2/task/*/comm"]), "sleep\n");
+}
+
+/// Threads that wait for no futex are left to the freezes. The program calls execve(2) in a loop.
+#[test]
+fn an_execve_completes_during_a_freeze() {
+    let fixture = unverified();
+    let program = "
+import ctypes, os, sys
+libc = ctypes.CDLL(None)
+for _ in range(500): libc.pthread_create(ctypes.byref(ctypes.c_long()), None, libc.pause, None)
+print(flush=True)
+os.execv(sys.executable, sys.orig_argv)";
+    expect(&fixture, "A", &["run", "-d", "--name", "job", "--", "/usr/bin/python3", "-Sc", program], 0);
+    for (from, to) in [("A", "B"), ("B", "A")].repeat(3) {
+        fixture.move_job("job", from, to);
+    }
+    let starts = || fixture.migd_output("A", &["logs", "job"]).len();
+    let before = starts();
+    wait_until("the program starts again", || starts() > before);
 }
 
 #[test]
 fn they_outlive_the_main_thread() {
     let fixture = unverified();
-    migrate_during(&fixture, start(&fixture), "ctypes.CDLL(None).syscall(60, 0)");
+    migrate_during(&fixture, start(&fixture), "await_tracking(); ctypes.CDLL(None).syscall(60, 0)");
     let sleeping = "cat /proc/2/task/*/status | grep -c 'State:.[SR]'";
     assert_eq!(fixture.migd_output("A", &["exec", "job", "sh", "-c", sleeping]), "100\n");
 }

@@ -15,6 +15,7 @@ use sys::Pid;
 use sys::proc::Task;
 use sys::ptrace::{Progress, Seized, Stopped, back_off, detach_pending};
 
+use super::exec_guard::ExecGuard;
 use crate::error::{Error, Result};
 use crate::memory::TrackedProcess;
 use crate::process::deadline::Deadline;
@@ -102,6 +103,7 @@ pub(crate) fn unwatched_threads(inside: &SandboxView, process: u32) -> Vec<u32> 
 }
 
 fn try_stop(inside: &SandboxView, only: Option<u32>, idle: &FxHashSet<u32>, deadline: Deadline) -> Result<Vec<Frozen>> {
+    let _guard = ExecGuard::start(inside)?;
     let _barrier = inside.watched.barrier();
     let (mut running, mut stopped) = (Vec::new(), Vec::new());
     match stop_all(inside, only, idle, deadline, &mut running, &mut stopped) {

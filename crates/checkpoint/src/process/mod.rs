@@ -19,6 +19,7 @@
 pub(crate) mod deadline;
 pub(crate) mod dump;
 pub(crate) mod early_threads;
+pub(crate) mod exec_guard;
 pub(crate) mod exited;
 pub(crate) mod fork_order;
 pub(crate) mod freeze;

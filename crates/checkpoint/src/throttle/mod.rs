@@ -20,6 +20,7 @@ use rustc_hash::FxHashMap;
 use sys::process::SchedulingAttributes;
 use sys::{Pid, libc};
 
+use crate::process::exec_guard::ExecGuard;
 use crate::process::interruption;
 use crate::sandbox::SandboxView;
 use budget::Budget;
@@ -105,7 +106,12 @@ impl Owner {
     fn start(&mut self, work: Work) -> io::Result<()> {
         self.signals.must_stop.store(false, Ordering::Relaxed);
         let (inside, signals) = (self.inside.clone(), Arc::clone(&self.signals));
-        self.worker = Some(thread::Builder::new().name("throttle".into()).spawn(move || run(&inside, &signals, work))?);
+        let guard = ExecGuard::start(&inside).map_err(io::Error::other)?;
+        let guarded = move || {
+            let _guard = guard;
+            run(&inside, &signals, work)
+        };
+        self.worker = Some(thread::Builder::new().name("throttle".into()).spawn(guarded)?);
         Ok(())
     }
 

@@ -22,6 +22,7 @@ use sys::Pid;
 use sys::inject::Region;
 
 use super::deadline::Deadline;
+use super::exec_guard::ExecGuard;
 use super::state::seccomp::Filters;
 use super::state::thread_settings::ThreadSettings;
 use crate::error::{Error, Result};
@@ -41,6 +42,8 @@ pub(crate) struct Sleepers(Option<(Sender<Request>, JoinHandle<()>)>);
 impl Sleepers {
     /// Dumps those of these threads that still sleep. Each entry is a PID with its TIDs.
     pub fn dump_early(inside: &SandboxView, idle: Vec<(u32, Vec<u32>)>) -> Result<Sleepers> {
+        inside.watched.lock().is_recalled = false;
+        let _guard = ExecGuard::start(inside)?;
         let (inside, (requests, received)) = (inside.clone(), mpsc::channel::<Request>());
         let serve = move || {
             let mut tracer = Tracer::new(inside);
@@ -55,6 +58,7 @@ impl Sleepers {
         let thread = std::thread::Builder::new().name("sleepers".into()).spawn(serve).map_err(failed)?;
         let sleepers = Sleepers(Some((requests, thread)));
         sleepers.call(move |tracer| idle.iter().for_each(|(process, threads)| tracer.watch(*process, threads)))?;
+        sleepers.call(Tracer::detach_others)?;
         Ok(sleepers)
     }
 

@@ -4,7 +4,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sys::fd::{self, Compare};
 use sys::inject::{Region, THREADS_AT_ONCE};
@@ -79,6 +79,16 @@ impl Tracer {
                 tracing::debug!(process, %error, "can't dump sleeping threads early");
                 break;
             }
+            self.handle_wakeups();
+        }
+    }
+
+    /// Waits until only sleepers are traced, so that a freeze can seize all other threads.
+    pub fn detach_others(&mut self) {
+        let start = Instant::now();
+        self.handle_wakeups();
+        while ptrace::detach_pending() && start.elapsed() < STOP_TIMEOUT {
+            ptrace::back_off(start.elapsed());
             self.handle_wakeups();
         }
     }
