@@ -32,7 +32,7 @@ impl ExecGuard {
     }
 }
 
-/// The kernel releases the main thread by itself.
+/// The kernel releases the main thread automatically.
 fn reap_killed(inside: &SandboxView, process: u32) {
     for number in inside.proc.threads(process).unwrap_or_default().into_iter().filter(|number| *number != process) {
         if inside.proc.stat(Task::Thread(process, number)).is_ok_and(|stat| stat.is_zombie())
