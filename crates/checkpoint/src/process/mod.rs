@@ -6,6 +6,7 @@
 //! | `interruption` | hides a stop from the thread that it interrupts |
 //! | `dump` | saves a frozen process |
 //! | `sleepers`, `watched` | dump sleeping threads before the pause, and exempt them from a freeze |
+//! | `exec_guard` | keeps an execve(2) from deadlocking with a tracer |
 //! | `lineage` | reads the parents and sessions of the job's processes |
 //! | `fork_order` | plans the forks that reproduce these parents and sessions |
 //! | `stubs` | empty processes on the target, into which images are restored |
