@@ -15,7 +15,7 @@
 //! | --- | --- |
 //! | [`frame`], `encoding`, `connection`, `client` | framing, file descriptor passing, [`Client`] |
 //! | [`request`], `daemon`, `shim`, `reply` | requests, their wire format, and the reply |
-//! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads` | the description of a job |
+//! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads`, `tcp_engine` | the description of a job |
 //! | `container` | the image of a job, and requests about images |
 //! | `definition`, `lifecycle`, `signal`, `health`, [`readiness`] | how a job is started, stopped, restarted and checked |
 //! | `status`, [`stats`], [`sockets`], `streams`, `doctor` | status reports and event streams |
@@ -74,6 +74,7 @@ pub mod stats;
 mod status;
 mod storage;
 mod streams;
+mod tcp_engine;
 pub mod upgrade;
 
 pub use balance::balancer::Loan;
@@ -143,3 +144,4 @@ pub use storage::{
     StorageRequest, StorageSnapshot, VolumeConversion, VolumeList, VolumeRequest, VolumeView,
 };
 pub use streams::{AttachEvent, AttachInput, CaptureEvent, Output};
+pub use tcp_engine::TcpEngine;
