@@ -3,7 +3,7 @@
 //! [`fanotify`] and [`tracepoints`] report them.
 
 pub mod anonymous_device;
-mod btf;
+pub(crate) mod btf;
 pub mod extents;
 pub mod fanotify;
 pub mod inodes;

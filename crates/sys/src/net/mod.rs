@@ -6,12 +6,14 @@
 //! | TUN and TAP devices | [`tun`] |
 //! | packet sockets | [`packet`], [`capture`], [`multicast`]; ARP and NDP frames in [`neighbours`] |
 //! | eBPF | [`ebpf`], [`intercept`], [`option_hook`] |
+//! | the state of TCP sockets | [`kernel_tcp`] |
 //! | interface settings | [`steering`] (RPS), [`receive_offload`] (LRO) |
 
 pub mod capture;
 pub mod ebpf;
 pub mod intercept;
 pub mod iptables;
+pub mod kernel_tcp;
 pub mod multicast;
 pub mod neighbours;
 pub mod netlink;

@@ -295,6 +295,13 @@ impl Tap {
         Ok(Tap(fd))
     }
 
+    /// Lets the device also pass TCP packets that need segmentation.
+    pub fn offload_tcp(&self) -> io::Result<()> {
+        let offloads = TUN_F_CSUM | TUN_F_USO4 | TUN_F_USO6 | TUN_F_TSO4 | TUN_F_TSO6;
+        // SAFETY: the request takes an integer.
+        check(unsafe { libc::ioctl(self.0.as_raw_fd(), TUNSETOFFLOAD, offloads) }).map(drop)
+    }
+
     /// The device's hardware address.
     pub fn hardware_address(&self) -> io::Result<[u8; 6]> {
         let mut request = ifreq_named("")?;

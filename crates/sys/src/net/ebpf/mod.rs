@@ -4,18 +4,21 @@
 //! [`SharedWords`]. For programs that redirect packets it also supports the stack and calls of a [`Helper`]. It doesn't
 //! check programs for safety: the kernel's verifier does.
 
+mod map;
+
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 
+pub use self::map::Map;
 use crate::errno::owned;
 use crate::namespaces;
 
 pub(crate) const BPF_MAP_CREATE: libc::c_int = 0;
 const BPF_PROG_LOAD: libc::c_int = 5;
-const BPF_LINK_CREATE: libc::c_int = 28;
+pub(crate) const BPF_LINK_CREATE: libc::c_int = 28;
 const BPF_MAP_TYPE_ARRAY: u32 = 2;
 const BPF_F_MMAPABLE: u32 = 1 << 10;
 const BPF_PROG_TYPE_SOCKET_FILTER: u32 = 1;
@@ -24,6 +27,9 @@ const BPF_PROG_TYPE_CGROUP_SKB: u32 = 8;
 pub(crate) const BPF_PROG_TYPE_RAW_TRACEPOINT: u32 = 17;
 pub(crate) const BPF_PROG_TYPE_CGROUP_SOCKOPT: u32 = 25;
 pub(crate) const BPF_CGROUP_SETSOCKOPT: u32 = 22;
+const BPF_PROG_TYPE_TRACING: u32 = 26;
+pub(crate) const BPF_TRACE_ITER: u32 = 28;
+const BPF_TCX_INGRESS: u32 = 46;
 const BPF_CGROUP_INET_INGRESS: u32 = 0;
 const BPF_CGROUP_INET_EGRESS: u32 = 1;
 /// `BPF_PSEUDO_MAP_VALUE`: as the source register of a 64-bit load, it loads the address of a map's value.
@@ -57,6 +63,9 @@ struct ProgramAttributes {
     /// Kernel version, flags, name and device.
     unused: [u32; 7],
     attach_kind: u32,
+    /// BTF, function and line information.
+    debugging: [u32; 9],
+    attach_function: u32,
 }
 
 /// The fields of `union bpf_attr` that attach a program.
@@ -76,7 +85,6 @@ pub(crate) fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<OwnedFd
 /// The IDs of the programs at a device's tcx ingress hook, which run before all tc filters. Empty before Linux 6.6.
 pub fn tcx_programs(device: u32) -> Vec<u32> {
     const BPF_PROG_QUERY: libc::c_int = 16;
-    const BPF_TCX_INGRESS: u32 = 46;
     /// The fields of `union bpf_attr` for a query. The kernel also writes to those that follow `count`.
     #[repr(C)]
     #[derive(Default)]
@@ -518,11 +526,20 @@ impl Assembler {
     }
 
     pub(crate) fn load_as(&self, kind: u32) -> io::Result<OwnedFd> {
-        match self.load_with(kind, &mut []) {
+        self.load_explained(kind, 0)
+    }
+
+    /// Loads the program for the iterator whose `bpf_iter_*` function has this BTF ID.
+    pub(crate) fn load_iterator(&self, function: u32) -> io::Result<OwnedFd> {
+        self.load_explained(BPF_PROG_TYPE_TRACING, function)
+    }
+
+    fn load_explained(&self, kind: u32, function: u32) -> io::Result<OwnedFd> {
+        match self.load_with(kind, function, &mut []) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EACCES)) => {
                 let mut log = vec![0; 256 << 10];
                 // The second attempt fails for the same reason, and fills the log.
-                drop(self.load_with(kind, &mut log));
+                drop(self.load_with(kind, function, &mut log));
                 let end = log.iter().position(|&byte| byte == 0).unwrap_or(log.len());
                 let log = String::from_utf8_lossy(&log[..end]);
                 let last: Vec<&str> = log.lines().rev().take(4).collect();
@@ -532,12 +549,12 @@ impl Assembler {
         }
     }
 
-    fn load_with(&self, kind: u32, log: &mut [u8]) -> io::Result<OwnedFd> {
+    fn load_with(&self, kind: u32, attach_function: u32, log: &mut [u8]) -> io::Result<OwnedFd> {
         let attributes = ProgramAttributes {
             kind,
             count: u32::try_from(self.0.len()).map_err(|_| io::Error::from_raw_os_error(libc::E2BIG))?,
             instructions: self.0.as_ptr().addr() as u64,
-            license: if matches!(kind, BPF_PROG_TYPE_SCHED_CLS | BPF_PROG_TYPE_RAW_TRACEPOINT) {
+            license: if matches!(kind, BPF_PROG_TYPE_SCHED_CLS | BPF_PROG_TYPE_RAW_TRACEPOINT | BPF_PROG_TYPE_TRACING) {
                 c"Dual MIT/GPL"
             } else {
                 c"Apache-2.0"
@@ -545,7 +562,13 @@ impl Assembler {
             .as_ptr()
             .addr() as u64,
             unused: [0; 7],
-            attach_kind: if kind == BPF_PROG_TYPE_CGROUP_SOCKOPT { BPF_CGROUP_SETSOCKOPT } else { 0 },
+            attach_kind: match kind {
+                BPF_PROG_TYPE_CGROUP_SOCKOPT => BPF_CGROUP_SETSOCKOPT,
+                BPF_PROG_TYPE_TRACING => BPF_TRACE_ITER,
+                _ => 0,
+            },
+            debugging: [0; 9],
+            attach_function,
             log_level: u32::from(!log.is_empty()),
             log_size: u32::try_from(log.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?,
             log: if log.is_empty() { 0 } else { log.as_mut_ptr().addr() as u64 },
@@ -576,6 +599,11 @@ impl Classifier {
     pub fn attach_to_egress(&self, device: u32) -> io::Result<Link> {
         const BPF_TCX_EGRESS: u32 = 47;
         Link::new(self.as_fd(), device, BPF_TCX_EGRESS)
+    }
+
+    /// As [`Classifier::attach_to_egress`], for the ingress hook.
+    pub fn attach_to_ingress(&self, device: u32) -> io::Result<Link> {
+        Link::new(self.as_fd(), device, BPF_TCX_INGRESS)
     }
 }
 
