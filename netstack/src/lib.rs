@@ -64,6 +64,7 @@ mod info;
 mod ip;
 mod options;
 mod packet;
+pub mod portable;
 mod socket;
 mod stack;
 mod tcp;

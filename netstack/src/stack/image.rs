@@ -35,7 +35,7 @@ const VERSION: u32 = 1;
 pub struct StackImage {
     version: u32,
     /// The time of the freeze. Like all times in the image, it uses the stack's own clock.
-    frozen_at: Instant,
+    pub(super) frozen_at: Instant,
     keys: Keys,
     pub(super) sockets: Slab<Socket>,
     half_open: Slab<HalfOpen>,
@@ -127,6 +127,7 @@ impl Stack {
             idle_acks: _,
             takeover: _,
             delegation: _,
+            foreign_tcp: _,
         } = self;
         StackImage {
             version: VERSION,

@@ -9,12 +9,15 @@
 //! * [`delegation`]: connections that other threads serve;
 //! * [`image`], [`idle_acks`]: freeze and thaw;
 //! * [`precopied`]: pre-copy of idle sockets;
+//! * [`exchange`], [`foreign_tcp`]: handoff to and from another TCP implementation;
 //! * [`socket`], [`ports`], [`clock`], [`rate_limit`], [`slab`], [`timer_queue`]: data structures.
 
 mod calls;
 mod clock;
 mod cookie_offload;
 mod delegation;
+mod exchange;
+mod foreign_tcp;
 mod idle_acks;
 mod image;
 mod ports;
@@ -103,6 +106,7 @@ pub struct Stack {
     idle_acks: Option<idle_acks::IdleAcks>,
     takeover: Option<takeover::Stage>,
     delegation: Delegation,
+    foreign_tcp: Option<Box<foreign_tcp::ForeignTcp>>,
 }
 
 impl Stack {
@@ -140,6 +144,7 @@ impl Stack {
             idle_acks: None,
             takeover: None,
             delegation: Delegation::default(),
+            foreign_tcp: None,
         }
     }
 
@@ -398,11 +403,7 @@ impl Stack {
                 _ => self.drop_time_wait(oldest),
             }
         }
-        let ends_at = entry.ends_at;
-        self.ports.add_connection(tuple.local_address(), entry.reuse_address);
-        let index = self.time_wait.insert(|_, _| entry);
-        self.flows.insert(tuple, Flow::TimeWait(index));
-        self.time_wait_timers.at_latest(index, ends_at);
+        self.add_time_wait(entry);
     }
 
     fn drop_time_wait(&mut self, index: u32) {

@@ -14,7 +14,7 @@ use crate::SocketId;
 /// A socket's state at the time of [`Stack::precopy`]. It is as sensitive as a [`StackImage`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct SocketCopy(Box<Socket>);
+pub struct SocketCopy(pub(super) Box<Socket>);
 
 impl SocketCopy {
     /// The socket's ID.

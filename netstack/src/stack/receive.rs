@@ -102,6 +102,7 @@ impl Stack {
     ) -> Handled {
         match datagram.protocol {
             _ if self.divert(arrival, datagram) => {}
+            protocol::TCP if self.foreign_tcp.is_some() => return self.receive_foreign_tcp(now, arrival, datagram),
             protocol::TCP => self.receive_tcp(now, arrival, datagram, deliver),
             protocol::ICMP if datagram.destination.is_ipv4() => return self.receive_icmp(now, arrival, datagram),
             protocol::ICMPV6 if datagram.destination.is_ipv6() => return self.receive_icmp(now, arrival, datagram),
@@ -167,6 +168,7 @@ impl Stack {
         match icmp::parse(datagram, arrival.verify) {
             // An error about a non-TCP packet belongs to the stack that sent that packet.
             Some(Message::Failed(failure)) if original_segment(failure.original).is_none() => return foreign,
+            Some(Message::Failed(_)) if self.foreign_tcp.is_some() => return foreign,
             None => return foreign,
             Some(Message::Echo(request)) => {
                 let traffic_class = datagram.traffic_class & !3;
@@ -454,7 +456,7 @@ impl Stack {
         true
     }
 
-    fn segment_for_half_open(
+    pub(super) fn segment_for_half_open(
         &mut self,
         now: Instant,
         index: u32,

@@ -64,15 +64,7 @@ impl Replies {
             identification: 0,
             flow_label: options.flow_label,
         };
-        let start = ip_header.len();
-        let mut packet = vec![0; start + segment::HEADER_MAX];
-        let len = header.write(&mut packet[start..]);
-        packet.truncate(start + len);
-        ip_header.write(&mut packet, len);
-        let pseudo = ip::pseudo_header_sum(tuple.local, tuple.remote, ip::protocol::TCP, len);
-        let sum = ip::internet_checksum(pseudo, &[&packet[start..]]);
-        packet[start + 16..start + 18].copy_from_slice(&sum.to_be_bytes());
-        self.push(packet, looped);
+        self.push(header.packet(&ip_header, &[]), looped);
     }
 }
 

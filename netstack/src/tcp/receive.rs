@@ -12,6 +12,7 @@ use super::segment::SackBlocks;
 use super::seq::Seq;
 use super::urgent::{NoUrgent, Urgent, UrgentByte};
 use crate::Instant;
+use crate::portable::Buffered;
 use crate::time::is_measurable;
 
 /// The maximum number of out-of-order ranges. Data that would create more is dropped, and the peer retransmits it.
@@ -113,6 +114,26 @@ impl Receiver {
         self.nxt = irs + 1;
         self.edge = self.nxt + offered;
         self.scale = scale;
+    }
+
+    /// The unread data, without an urgent byte that was read out of band.
+    pub(crate) fn export(&self) -> Buffered {
+        let mut unread = Buffered { bytes: self.ring.parts(0, self.ring.len()).concat(), urgent: None };
+        match self.urgent.map(|urgent| (urgent.at.since(self.base()), urgent.byte)) {
+            Some((at, UrgentByte::Taken)) if at < self.ring.len() => _ = unread.bytes.remove(at),
+            Some((at, _)) if at < self.ring.len() => unread.urgent = Some(at),
+            _ => {}
+        }
+        unread
+    }
+
+    /// Fills a newly synchronized receiver, regardless of its limit.
+    pub(crate) fn import(&mut self, unread: &Buffered, has_fin: bool, window: usize) {
+        self.urgent = unread.urgent.map(|at| Urgent { at: self.nxt + at, byte: UrgentByte::Held(unread.bytes[at]) });
+        self.ring.append(&unread.bytes);
+        (self.fin, self.finished) = (has_fin.then(|| self.nxt + unread.bytes.len()), has_fin);
+        self.nxt += unread.bytes.len() + usize::from(has_fin);
+        self.edge = self.nxt + window;
     }
 
     pub(crate) const fn irs(&self) -> Seq {

@@ -228,6 +228,21 @@ pub(crate) struct Header {
 }
 
 impl Header {
+    /// A whole IP packet with this header and its checksum.
+    pub(crate) fn packet(&self, ip_header: &ip::Header, payload: &[u8]) -> Vec<u8> {
+        let start = ip_header.len();
+        let mut packet = vec![0; start + HEADER_MAX];
+        let header_len = self.write(&mut packet[start..]);
+        packet.truncate(start + header_len);
+        packet.extend_from_slice(payload);
+        let len = header_len + payload.len();
+        ip_header.write(&mut packet, len);
+        let pseudo = ip::pseudo_header_sum(ip_header.source, ip_header.destination, ip::protocol::TCP, len);
+        let sum = ip::internet_checksum(pseudo, &[&packet[start..]]);
+        packet[start + 16..start + 18].copy_from_slice(&sum.to_be_bytes());
+        packet
+    }
+
     /// Writes header and options into the start of `buffer`, with a checksum of zero. Returns their length.
     pub(crate) fn write(&self, buffer: &mut [u8]) -> usize {
         let mut options = OptionWriter { buffer: &mut buffer[20..HEADER_MAX], len: 0 };

@@ -192,6 +192,11 @@ impl Sender {
         self.urgent = Some(self.base + self.ring.len());
     }
 
+    /// The index of the last urgent byte among the queued ones.
+    pub(crate) fn urgent_index(&self) -> Option<usize> {
+        self.urgent?.since(self.base).checked_sub(1)
+    }
+
     /// Whether urgent data is unacknowledged.
     pub(crate) const fn is_urgent(&self) -> bool {
         self.urgent.is_some()

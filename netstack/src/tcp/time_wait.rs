@@ -86,11 +86,14 @@ impl TimeWait {
             return Disposition::Drop;
         }
         let repeated_fin = segment.has(Flags::FIN) && segment.seq.wrapping_add(len) == self.rcv_nxt;
-        if self.acked_at.is_some_and(|at| now.since(at) < ACK_INTERVAL) {
-            return Disposition::Drop;
-        }
-        self.acked_at = Some(now);
-        Disposition::Acknowledge { restart: repeated_fin }
+        if self.may_ack(now) { Disposition::Acknowledge { restart: repeated_fin } } else { Disposition::Drop }
+    }
+
+    /// Applies the rate limit of ACKs.
+    pub(crate) fn may_ack(&mut self, now: Instant) -> bool {
+        let may = self.acked_at.is_none_or(|at| now.since(at) >= ACK_INTERVAL);
+        self.acked_at = if may { Some(now) } else { self.acked_at };
+        may
     }
 
     /// The header of an ACK sent in TIME-WAIT.

@@ -11,6 +11,7 @@
 //! * [`output`]: the choice of the next segment.
 //! * [`timeout`]: timer handlers.
 //! * [`mtu`]: path MTU discovery.
+//! * [`portable`]: conversion for another TCP implementation.
 //! * [`inspect`]: accessors, `TCP_INFO`, and the hooks for freeze and thaw.
 //!
 //! A connection is plain data and contains all of its state, so it is frozen by serializing it.
@@ -23,6 +24,7 @@ mod mtu;
 mod open;
 mod output;
 mod parts;
+mod portable;
 mod timeout;
 
 use std::time::Duration;

@@ -59,7 +59,7 @@ pub(crate) fn receive_limit(env: &Env<'_>) -> usize {
 }
 
 impl Connection {
-    fn new(env: &Env<'_>, parameters: Parameters, state: State) -> Self {
+    pub(super) fn new(env: &Env<'_>, parameters: Parameters, state: State) -> Self {
         let Parameters { tuple, iss, timestamp_offset, flow_label, looped } = parameters;
         let now = env.now;
         let own = own_mss(env, &tuple, looped);
