@@ -12,6 +12,7 @@ use crate::lifecycle::{Lifecycle, RestartPolicy};
 use crate::network::NetworkRules;
 use crate::run_request::RunRequest;
 use crate::storage::{JobStorage, StorageRequest};
+use crate::tcp_engine::TcpEngine;
 
 /// Maximum number of jobs that one job has an anti-affinity to.
 const ANTI_AFFINITY_MAX: usize = 256;
@@ -46,6 +47,9 @@ pub struct JobDefinition {
     /// The number of net threads, instead of the node's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub net_threads: Option<crate::NetThreads>,
+    /// The TCP engine. If a new job has none, its node fills in its default; see [`JobDefinition::tcp_engine`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tcp: Option<TcpEngine>,
     /// The user's settings for a job that runs from [an image](StorageRequest::image).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Box<crate::ContainerOptions>>,
@@ -76,10 +80,16 @@ impl JobDefinition {
             window,
             constraints,
             net_threads,
+            tcp: None,
             container,
             own_volumes: Vec::new(),
             replaces: None,
         }
+    }
+
+    /// The TCP engine of a job that has been created.
+    pub fn tcp_engine(&self) -> TcpEngine {
+        self.tcp.unwrap_or_default()
     }
 
     /// When the job is restarted.
@@ -103,7 +113,7 @@ impl JobDefinition {
 
     /// An option of the job that only a daemon that keeps definitions supports, for use in messages.
     pub fn service_option(&self) -> Option<&'static str> {
-        self.essential_option().or(self.net_threads.map(|_| "--net-threads"))
+        self.essential_option().or(self.net_threads.map(|_| "--net-threads")).or(self.tcp.map(|_| "--tcp"))
     }
 
     /// Like [`JobDefinition::service_option`], without the options that a running job may lose on an older node.
@@ -118,12 +128,14 @@ impl JobDefinition {
             window: _,
             constraints,
             net_threads: _,
+            tcp,
             container: _,
             own_volumes: _,
             replaces: _,
         } = self;
         let options = [
             (storage.image.is_some(), "--image"),
+            (*tcp == Some(TcpEngine::Kernel), "--tcp kernel"),
             (lifecycle.restart != RestartPolicy::No, "restart policies"),
             (health.is_some(), "health checks"),
             (*terminal, "--tty"),

@@ -14,7 +14,7 @@ use crate::migration_figures::{LinkQuality, MigrationSummary, Prediction, Rates}
 use crate::migration_limits::{MigrationLimits, RequestedLimits};
 use crate::reply::ApiError;
 
-/// The options of a migration. `ship`, `volumes` and `close_sockets` become part of the job's record.
+/// The options of a migration. `ship`, `volumes`, `close_sockets` and `tcp` become part of the job's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -30,6 +30,9 @@ pub struct MigrationOptions {
     /// See [`crate::JobStorage::ignore_file_identity`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_file_identity: bool,
+    /// The job's TCP engine from this migration on, instead of its current one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tcp: Option<crate::TcpEngine>,
     /// The limits that override the defaults of the source node.
     pub limits: RequestedLimits,
     /// For the history only; older releases ignore it.

@@ -18,6 +18,8 @@ use super::{Lab, call, cgroups, network, processes};
 use api::{NodeList, request};
 use host::lab_paths::LabNames;
 
+/// The environment variable with which tests set the default TCP engine of all nodes.
+const TCP_VARIABLE: &str = "MIGD_TEST_TCP";
 /// Startup timeout of a daemon. It normally needs tens of milliseconds.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
@@ -93,6 +95,7 @@ impl Daemon {
             command.arg("--directory").arg(url);
         }
         command.args(entry_hook.map(|hook| format!("--entry-hook={hook}")));
+        command.args(std::env::var(TCP_VARIABLE).ok().map(|engine| format!("--tcp={engine}")));
         if names.root().join(METRICS_FILE).exists() {
             command.arg(format!("--metrics-listen={}", member.address));
         }

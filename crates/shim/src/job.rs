@@ -15,7 +15,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::stdio::{ProgramEnds, Stdio};
 use super::upgrade::notify::Notifications;
 use super::{Shared, container, daemon};
-use api::{EnvironmentFile, Exit, ExitFile, JobSpec, NetworkRules, NodeSource, ShimEvent, StorageFile, request};
+use api::{
+    EnvironmentFile, Exit, ExitFile, JobSpec, NetworkRules, NodeSource, ShimEvent, StorageFile, TcpEngine, request,
+};
 use host::cgroups::JobCgroup;
 use identity::LinkEnd;
 use netplane::{CaptureSite, NetConfig, NetPlane, PeerNode, ThreadSetting, configure_namespace};
@@ -111,7 +113,12 @@ pub struct JobEnvironment {
 
 impl JobEnvironment {
     /// Creates the namespaces, the TUN device and the job's interfaces. No routes are added yet.
-    pub fn create(shared: &Shared, clocks: Option<checkpoint::ClockOffsets>) -> anyhow::Result<JobEnvironment> {
+    pub fn create(
+        shared: &Shared,
+        clocks: Option<checkpoint::ClockOffsets>,
+        engine: TcpEngine,
+    ) -> anyhow::Result<JobEnvironment> {
+        tracing::debug!(%engine, "creating the job's environment");
         let file = &shared.file;
         let spec = SandboxSpec {
             hostname: file.spec.name.clone(),
@@ -205,7 +212,7 @@ impl Announced {
 
 /// Starts the job's program.
 pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
-    let environment = JobEnvironment::create(shared, None)?;
+    let environment = JobEnvironment::create(shared, None, shared.tcp_engine()?)?;
     let config = environment.net_config(shared)?;
     let JobEnvironment { mut sandbox, mut links, tun, listener, eth0: _ } = environment;
     let user = shared.file.spec.user.as_ref();

@@ -164,6 +164,12 @@ impl Shared {
         }
     }
 
+    /// The job's TCP engine on this node.
+    fn tcp_engine(&self) -> anyhow::Result<api::TcpEngine> {
+        let definition = api::JobDefinition::read(&self.paths).context("can't read the job's definition")?;
+        Ok(definition.map(|definition| definition.tcp_engine()).unwrap_or_default())
+    }
+
     /// Creates the job's cgroups and moves the shim into them. A failure is fatal only if the job has resource limits.
     fn enter_cgroup(&self) -> anyhow::Result<()> {
         let spec = &self.file.spec;

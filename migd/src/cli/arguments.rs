@@ -226,6 +226,10 @@ pub struct RunArgs {
     /// or `auto` for up to one thread per two CPUs [default: the setting of the job's node]
     #[arg(long, value_name = "N")]
     pub net_threads: Option<api::NetThreads>,
+    /// TCP engine: `user` for migd's user-space stack, which has the shortest downtime, or `kernel` for kernel sockets,
+    /// which are faster and need Linux 6.9 [default: the setting of the job's first node]
+    #[arg(long, value_name = "ENGINE")]
+    pub tcp: Option<api::TcpEngine>,
     /// Program to run, followed by its arguments. With an image, they replace its command
     #[arg(required_unless_present = super::run::container::GROUP, trailing_var_arg = true, value_name = "PROGRAM")]
     pub argv: Vec<String>,

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, JobDefinition, JobEntry, JobView, RunRequest, StorageRequest, User};
+use api::{ApiError, ErrorKind, JobDefinition, JobEntry, JobView, RunRequest, StorageRequest, TcpEngine, User};
 use cluster_addr::JobId;
 use lifecycle::{Machine, Request};
 
@@ -122,6 +122,10 @@ pub async fn run_here(
     let request = &mut definition.request;
     if let Some(lost) = request.in_place_of.take() {
         definition.replaces = Some(lost.parse().map_err(invalid)?);
+    }
+    // A job that continues another one keeps its engine.
+    if definition.replaces.is_none() && options.former.is_none() && node.tcp != TcpEngine::default() {
+        definition.tcp.get_or_insert(node.tcp);
     }
     let image = definition.storage.image.as_ref().map(containers::definition::short_name);
     let program = image.or(request.argv.first().map(String::as_str)).unwrap_or_default();

@@ -12,6 +12,7 @@
 //! | [`forward`] | passes a migration request to the node that runs the job |
 //! | [`channels`] | opens additional connections between the shims |
 //! | [`relay`] | connects a job to the sockets on its home node |
+//! | `tcp_engine` | the job's TCP engine on the target |
 //! | [`ownership`] | commits or fences a change of owner in the store |
 //! | [`checkpoints`], [`checkpoint_link`], [`waiting_clients`] | migration to and from a file |
 //! | [`drain`], [`idle`] | migrates all jobs off a node, and moves its stopped jobs and unused volumes |
@@ -42,6 +43,7 @@ mod retry;
 pub mod source;
 pub mod target;
 pub mod targets;
+mod tcp_engine;
 pub mod trail;
 pub mod upgrade_shim;
 pub mod waiting_clients;

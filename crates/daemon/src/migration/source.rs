@@ -24,7 +24,7 @@ use super::limits::{self, Allowance};
 use super::preflight::{self, Checked, Shim};
 use super::retry::Retries;
 use super::target::CLEANUP_TIMEOUT;
-use super::{checkpoint_link, forward, legacy_obstacles, relay, trail};
+use super::{checkpoint_link, forward, legacy_obstacles, relay, tcp_engine, trail};
 use crate::monitor::recorder::Recording;
 use crate::node::locate::{self, Located};
 use crate::node::registry::{LocalJob, Phase};
@@ -263,7 +263,8 @@ impl Migration<'_> {
             self.report(MigrationEvent::progress("check", None, 0, None).with_notes(report.notes));
         }
         let relay_to = relay::relay_to(self.node, &record, options.sockets).await?;
-        let (spec, definition, state) = (self.job.spec(), self.job.definition(), self.job.handle.state());
+        let definition = tcp_engine::on_target(self.job, options);
+        let (spec, state) = (self.job.spec(), self.job.handle.state());
         let (restarts, state) = (state.restarts, Some(state));
         let (source, migration) = (self.node.address(), Some(started.clone()));
         let trail = trail::for_departure(&self.node.jobs, self.job, &self.node.name);

@@ -69,6 +69,8 @@ pub struct Node {
     pub paths: StatePaths,
     /// The baseline CPU level for jobs started on this node.
     pub cpu_baseline: Option<CpuBaseline>,
+    /// The default TCP engine for jobs started on this node.
+    pub tcp: api::TcpEngine,
     /// Starts shims and changes the kernel's network configuration.
     pub machine: Arc<dyn Machine>,
     /// Connections to other daemons, and this node's credentials.

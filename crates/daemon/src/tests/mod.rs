@@ -135,6 +135,7 @@ impl TestCluster {
             hops: vec!["::1".parse().unwrap()],
             uplinks: Vec::new(),
             cpu_baseline: None,
+            tcp: api::TcpEngine::User,
             reach: Reach::Auto,
             entry: None,
             network: crate::NetworkArgs::default(),

@@ -201,7 +201,8 @@ impl<'a> Greeting<'a> {
         let elapsed_ns = i64::try_from(hello_sent.elapsed().as_nanos())?;
         process.clocks.monotonic_ns = process.clocks.monotonic_ns.saturating_add(elapsed_ns);
         process.clocks.boottime_ns = process.clocks.boottime_ns.saturating_add(elapsed_ns);
-        let mut environment = JobEnvironment::create(shared, Some(ClockOffsets::continuing(process.clocks)))?;
+        let clocks = ClockOffsets::continuing(process.clocks);
+        let mut environment = JobEnvironment::create(shared, Some(clocks), shared.tcp_engine()?)?;
         let tree = checkpoint::Target::create(&mut environment.sandbox, &process)?;
         let pair_pool = SocketPairPool::new(environment.net_config(shared)?.namespace)?;
         let config = environment.net_config(shared)?;

@@ -46,6 +46,7 @@ impl Line {
         line.option("publish", &job.network.publish);
         line.option("allow", &job.network.allow);
         line.option("net-threads", job.net_threads);
+        line.option("tcp", job.tcp);
         line.option("require", job.constraints.require.iter());
         line.option("anti-affinity", &job.constraints.anti_affinity);
         line.flag("pin", job.constraints.pin);

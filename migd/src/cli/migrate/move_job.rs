@@ -55,6 +55,9 @@ pub struct MoveArgs {
     /// relays all traffic (`home`)
     #[arg(long, value_name = "MODE", value_enum, default_value_t, hide_possible_values = true)]
     pub sockets: SocketPlacement,
+    /// Switch the job to this TCP engine, `user` or `kernel`, without breaking its connections [default: keep its engine]
+    #[arg(long, value_name = "ENGINE", conflicts_with_all = ["resolve", "cancel"])]
+    pub tcp: Option<api::TcpEngine>,
     /// Turn a directory on the source node into a volume that is copied in this and later migrations (repeatable).
     /// `-v DIR` is the same if DIR contains a slash
     #[arg(long, value_name = "DIR", conflicts_with = "resolve", help_heading = "Files")]
@@ -86,7 +89,7 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
     let Some(to) = jobs.pop().filter(|_| args.to.is_some()) else { return resolve(&client, args).await };
     let to = node_name(&client, to);
     let mut options = args.files.to_options(&args.volume)?;
-    (options.sockets, options.limits) = (args.sockets, args.limits.to_limits());
+    (options.sockets, options.tcp, options.limits) = (args.sockets, args.tcp, args.limits.to_limits());
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut first_failure = None;
     for job in jobs {

@@ -63,7 +63,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let network = api::NetworkRules::new(args.publish, args.allow);
     let mut definition = api::JobDefinition::with(request, storage, network);
     args.constraints.to_update().apply_to(&mut definition.constraints);
-    definition.net_threads = args.net_threads;
+    (definition.net_threads, definition.tcp) = (args.net_threads, args.tcp);
     args.terminal.apply(&mut definition, args.detach)?;
     args.lifecycle.apply(&mut definition, args.detach, args.ready.wait);
     // This depends on the restart policy.
