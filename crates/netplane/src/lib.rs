@@ -9,6 +9,8 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `plane` | [`NetPlane`], the handle through which the shim controls the thread |
+//! | `engine` | [`Engine`], which starts a plane with either TCP engine |
+//! | `kernel` | the engine that gives the job kernel sockets instead |
 //! | `pump` | the thread's event loop and the packet path |
 //! | `workers` | additional threads for busy connections |
 //! | `device` | the packet format of the TUN device |
@@ -36,11 +38,13 @@ mod config;
 mod cpus;
 mod device;
 mod edge;
+mod engine;
 mod error;
 mod eth0;
 mod filters;
 mod home;
 mod image;
+mod kernel;
 mod plane;
 mod port_forward;
 mod pump;
@@ -58,6 +62,7 @@ pub use bridge::{BridgeImage, DescriptorKeys, RefusedAsyncIo, SocketKey};
 pub use capture::pcapng::{ENHANCED_PACKET, header as packet_block_header};
 pub use capture::{CaptureImage, CaptureSite, PacketStream};
 pub use config::NetConfig;
+pub use engine::{Arrival, Engine};
 pub use error::NetError;
 pub use eth0::namespace::configure_namespace;
 pub use eth0::udp_sockets::datagram_sockets;

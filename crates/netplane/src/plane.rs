@@ -20,6 +20,7 @@ use crate::error::NetError;
 use crate::home::{HomeConnection, PeerNode, SharedHomeState};
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
+use crate::kernel::KernelTcp;
 use crate::port_forward::{self, ForwardError};
 use crate::pump::commands::{Command, Mailbox};
 use crate::pump::{Pump, Start};
@@ -121,8 +122,9 @@ impl NetPlane {
     /// Starts a plane without sockets. `tun` is the job's TUN device (`sys::net::tun::Tun`), which must be up. `listener` is
     /// the seccomp listener of the job's init.
     pub fn start(config: NetConfig, tun: OwnedFd, listener: OwnedFd) -> io::Result<NetPlane> {
-        let (plane, programs_ends) = NetPlane::launch(config, Start::Fresh, tun, listener, Spare::start(THREAD_NAME))
-            .map_err(io::Error::other)?;
+        let (plane, programs_ends) =
+            NetPlane::launch(config, (Start::Fresh, None), tun, listener, Spare::start(THREAD_NAME))
+                .map_err(io::Error::other)?;
         debug_assert!(programs_ends.is_empty());
         Ok(plane)
     }
@@ -143,12 +145,12 @@ impl NetPlane {
         home: Option<(HomeConnection, u64)>,
     ) -> Result<(NetPlane, BTreeMap<SocketKey, OwnedFd>), NetError> {
         let thread = std::mem::take(&mut pair_pool.thread);
-        NetPlane::launch(config, Start::Thaw(Box::new(image), pair_pool, home), tun, listener, thread)
+        NetPlane::launch(config, (Start::Thaw(Box::new(image), pair_pool, home), None), tun, listener, thread)
     }
 
-    fn launch(
+    pub(crate) fn launch(
         config: NetConfig,
-        start: Start,
+        start: (Start, Option<KernelTcp>),
         tun: OwnedFd,
         listener: OwnedFd,
         thread: Spare,
@@ -193,6 +195,11 @@ impl NetPlane {
     /// [`NetError::Stopped`].
     pub fn preview(&self, keys: Vec<SocketKey>, reset: bool) -> Result<NetPreview, NetError> {
         self.request(|reply| Command::Precopy { keys, reset, reply })
+    }
+
+    /// A socket that keeps the job from migrating.
+    pub fn obstacle(&self) -> Option<api::Obstacle> {
+        self.request(Command::Obstacle).unwrap_or_default()
     }
 
     /// Makes a freeze also take the images of the sockets that it omits, and fail if one differs from its preview. Call

@@ -20,7 +20,7 @@ use api::{
 };
 use host::cgroups::JobCgroup;
 use identity::LinkEnd;
-use netplane::{CaptureSite, NetConfig, NetPlane, PeerNode, ThreadSetting, configure_namespace};
+use netplane::{CaptureSite, Engine, NetConfig, NetPlane, PeerNode, ThreadSetting};
 use node_net::links::Links;
 
 /// Delays after the first address announcement at which it is repeated, in case a neighbour missed one.
@@ -109,6 +109,7 @@ pub struct JobEnvironment {
     pub(super) tun: OwnedFd,
     pub(super) listener: OwnedFd,
     pub(super) eth0: OwnedFd,
+    pub(super) engine: Engine,
 }
 
 impl JobEnvironment {
@@ -118,14 +119,13 @@ impl JobEnvironment {
         clocks: Option<checkpoint::ClockOffsets>,
         engine: TcpEngine,
     ) -> anyhow::Result<JobEnvironment> {
-        tracing::debug!(%engine, "creating the job's environment");
         let file = &shared.file;
         let spec = SandboxSpec {
             hostname: file.spec.name.clone(),
             addresses: file.addresses(),
             hidden: hidden(&file.control),
             clock_offsets: clocks,
-            filter: Some(netplane::filter()),
+            filter: Some(Engine::filter(engine)),
         };
         let storage = storage(shared)?;
         let mounts = mounts(&storage)?;
@@ -144,8 +144,9 @@ impl JobEnvironment {
             }
             None => Links::create(&file.addresses(), &file.uplinks)?,
         };
-        let eth0 = configure_namespace(sandbox.net_namespace(), &file.networks(), links.mtu())?;
-        Ok(JobEnvironment { sandbox, links, tun, listener, eth0 })
+        let (device, user) = ((links.device(), links.mtu()), identity(&file.spec).uid);
+        let (engine, eth0) = Engine::create(engine, sandbox.net_namespace(), &file.networks(), device, user)?;
+        Ok(JobEnvironment { sandbox, links, tun, listener, eth0, engine })
     }
 
     /// The configuration of the job's net plane.
@@ -214,7 +215,7 @@ impl Announced {
 pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     let environment = JobEnvironment::create(shared, None, shared.tcp_engine()?)?;
     let config = environment.net_config(shared)?;
-    let JobEnvironment { mut sandbox, mut links, tun, listener, eth0: _ } = environment;
+    let JobEnvironment { mut sandbox, mut links, tun, listener, eth0: _, engine } = environment;
     let user = shared.file.spec.user.as_ref();
     let definition = api::JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
     if let Some(definition) = &definition
@@ -229,7 +230,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     shared.stdio.send_replace(Some(Arc::clone(&stdio)));
     let launch = command(shared, ends)?;
     shared.limit()?;
-    let plane = NetPlane::start(config, tun, listener).context("can't start the job's network")?;
+    let plane = engine.start(config, tun, listener).context("can't start the job's network")?;
     shared.services.attach(&plane);
     let rules = NetworkRules::read(&shared.paths).context("can't read the job's published ports and access rules")?;
     plane.set_rules(rules);

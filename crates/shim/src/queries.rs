@@ -52,7 +52,7 @@ fn describe(job: &Job) -> serde_json::Value {
     let (obstacles, error) = match blockers {
         // The pager's userfaultfd would look like the program's.
         _ if pending.is_some() => (Vec::from_iter(pending), None),
-        Ok(blockers) => (blockers.iter().map(obstacles::of_blocker).collect(), None),
+        Ok(blockers) => (blockers.iter().map(obstacles::of_blocker).chain(job.plane.obstacle()).collect(), None),
         Err(error) => (Vec::new(), Some(error.to_string())),
     };
     let home = job.shared.home();

@@ -137,6 +137,20 @@ pub(crate) const TCP_IS_MPTCP: i32 = 43;
 pub(crate) const TCP_RTO_MAX_MS: i32 = 44;
 pub(crate) const TCP_RTO_MIN_US: i32 = 45;
 pub(crate) const TCP_DELACK_MAX_US: i32 = 46;
+const TCP_AO_ADD_KEY: i32 = 38;
+
+/// TCP options that no image holds.
+pub(crate) const TCP_UNSUPPORTED: [i32; 9] = [
+    libc::TCP_MD5SIG,
+    libc::TCP_MD5SIG_EXT,
+    TCP_AO_ADD_KEY,
+    libc::TCP_REPAIR,
+    libc::TCP_FASTOPEN_KEY,
+    libc::TCP_INQ,
+    TCP_RTO_MAX_MS,
+    TCP_RTO_MIN_US,
+    TCP_DELACK_MAX_US,
+];
 
 /// `ioctl` requests that are intercepted because a Unix socket would return a different value than TCP. The kernel
 /// handles interface ioctls itself, since the socket was created in the job's network namespace.

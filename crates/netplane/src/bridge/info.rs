@@ -111,6 +111,66 @@ pub(super) fn encode(info: &TcpInfo) -> Vec<u8> {
     out.0
 }
 
+/// Decodes the kernel's `struct tcp_info`, except for the state.
+pub(crate) fn decode(bytes: &[u8]) -> TcpInfo {
+    let word = |at: usize| bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |word| u32::from_le_bytes(*word));
+    let long = |at| u64::from(word(at + 4)) << 32 | u64::from(word(at));
+    let micros = |at| Duration::from_micros(word(at).into());
+    let [_, ca_state, retransmits, probes, backoff, options, scales, _] = long(0).to_le_bytes();
+    TcpInfo {
+        state: None,
+        ca_state,
+        retransmits,
+        probes,
+        backoff,
+        timestamps: options & OPT_TIMESTAMPS != 0,
+        sack: options & OPT_SACK != 0,
+        window_scaling: options & OPT_WSCALE != 0,
+        ecn: options & OPT_ECN != 0,
+        snd_wscale: scales & 0xf,
+        rcv_wscale: scales >> 4,
+        rto: micros(8),
+        ato: micros(12),
+        snd_mss: word(16),
+        rcv_mss: word(20),
+        unacked: word(24),
+        sacked: word(28),
+        lost: word(32),
+        retrans: word(36),
+        last_data_sent: micros(44) * 1000,
+        last_data_recv: micros(52) * 1000,
+        last_ack_recv: micros(56) * 1000,
+        pmtu: word(60),
+        rcv_ssthresh: word(64),
+        rtt: micros(68),
+        rttvar: micros(72),
+        snd_ssthresh: word(76),
+        snd_cwnd: word(80),
+        advmss: word(84),
+        reordering: word(88),
+        rcv_rtt: micros(92),
+        rcv_space: word(96),
+        total_retrans: word(100),
+        bytes_acked: long(120),
+        bytes_received: long(128),
+        segs_out: word(136),
+        segs_in: word(140),
+        notsent_bytes: word(144),
+        min_rtt: micros(148).min(micros(68)),
+        data_segs_in: word(152),
+        data_segs_out: word(156),
+        delivered: word(192),
+        delivered_ce: word(196),
+        bytes_sent: long(200),
+        bytes_retrans: long(208),
+        dsack_dups: word(216),
+        reord_seen: word(220),
+        rcv_ooopack: word(224),
+        snd_wnd: word(228),
+        rcv_wnd: word(232),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,5 +200,6 @@ mod tests {
         assert_eq!(word(148), 99);
         assert_eq!(word(228), 65_535);
         assert_eq!(bytes.len(), 240);
+        assert_eq!(encode(&decode(&bytes))[1..], bytes[1..]);
     }
 }

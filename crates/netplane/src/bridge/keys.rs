@@ -6,6 +6,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use api::sockets::SocketKey;
 use rustc_hash::FxHashMap;
 
+use crate::kernel::descriptors::Descriptors;
+
 /// Maximum number of closed sockets that are remembered.
 const CLOSED_MAX: usize = 4096;
 
@@ -19,19 +21,26 @@ pub struct DescriptorKeys(Arc<RwLock<Inodes>>);
 struct Inodes {
     open: FxHashMap<u64, SocketKey>,
     closed: VecDeque<(u64, SocketKey)>,
+    /// With the kernel engine, a scan replaces the tables.
+    scan: Option<Arc<Descriptors>>,
 }
 
 impl DescriptorKeys {
+    pub(crate) fn of_scan(scan: Arc<Descriptors>) -> DescriptorKeys {
+        DescriptorKeys(Arc::new(RwLock::new(Inodes { scan: Some(scan), ..Inodes::default() })))
+    }
+
     /// The socket whose program's end has this inode.
     pub fn get(&self, inode: &u64) -> Option<SocketKey> {
         let inodes = self.read();
         let closed = || inodes.closed.iter().rev().find(|(closed, _)| closed == inode).map(|(_, key)| *key);
-        inodes.open.get(inode).copied().or_else(closed)
+        inodes.open.get(inode).copied().or_else(closed).or_else(|| inodes.scan.as_ref()?.key(*inode))
     }
 
     /// The number of open sockets.
     pub fn count(&self) -> usize {
-        self.read().open.len()
+        let inodes = self.read();
+        inodes.scan.as_ref().map_or(inodes.open.len(), |scan| scan.count())
     }
 
     /// The open socket with this inode.

@@ -26,8 +26,9 @@ pub(crate) mod delegation;
 mod hooked_options;
 mod image;
 mod inert;
-mod info;
+pub(crate) mod info;
 pub(crate) mod keepalive_hook;
+pub(crate) mod kernel_options;
 mod keys;
 mod listen;
 mod listing;
@@ -39,7 +40,7 @@ pub(crate) mod packet_sockets;
 pub(crate) mod pair_pool;
 mod peek;
 mod pending_error;
-mod processes;
+pub(crate) mod processes;
 mod queued_data;
 mod recorded;
 pub(crate) mod shard;
@@ -72,7 +73,9 @@ use socket::{Phase, Socket};
 pub use api::sockets::SocketKey;
 pub use image::BridgeImage;
 pub(super) use image::SocketImage;
+pub(super) use image::portable::{Connect, ProgramSocket, socket_error};
 pub use keys::DescriptorKeys;
+pub(super) use sockaddr::Family;
 
 /// Maximum buffer size of a pair in each direction. It includes the kernel's overhead, so about half is payload. Memory
 /// is used only while data is queued. A pair starts with `net.core.wmem_default` and grows to this size after it has
@@ -572,7 +575,7 @@ pub(super) fn is_busy(status: &netstack::Status, awaits_fin: bool) -> bool {
 }
 
 /// Names of states as ss(8) prints them.
-fn state_name(state: State) -> &'static str {
+pub(super) fn state_name(state: State) -> &'static str {
     match state {
         State::Closed => "UNCONN",
         State::Listen => "LISTEN",

@@ -250,7 +250,7 @@ fn canonical(level: i32, name: i32) -> (i32, i32) {
     }
 }
 
-fn aliases(option: (i32, i32)) -> Option<Aliases> {
+pub(super) fn aliases(option: (i32, i32)) -> Option<Aliases> {
     ALIASES.into_iter().find(|(both, _)| both.contains(&option))
 }
 

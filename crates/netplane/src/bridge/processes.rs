@@ -206,15 +206,7 @@ impl Processes {
     /// Scans the fds of all processes of the job, and returns a (PID, fd) for each socket inode.
     pub(super) fn scan(&self) -> FxHashMap<u64, (i32, RawFd)> {
         let mut found = FxHashMap::default();
-        let namespace = |pid: i32| PidNamespace::of(Pid::from_raw(pid)).ok();
-        let Some(ours) = self.job_pid.and_then(namespace) else {
-            return found;
-        };
-        for pid in numbers_in("/proc") {
-            // This includes processes in PID namespaces nested within the job's.
-            if ours.inside(Pid::from_raw(pid)).is_err() {
-                continue;
-            }
+        for pid in of_job(self.job_pid) {
             for number in numbers_in(&format!("/proc/{pid}/fd")) {
                 let Ok(target) = std::fs::read_link(format!("/proc/{pid}/fd/{number}")) else {
                     continue;
@@ -233,6 +225,12 @@ pub(super) fn has_devices(thread: i32) -> bool {
     let devices = std::fs::read_to_string(format!("/proc/{thread}/net/dev")).unwrap_or_default();
     // Two lines of headings come first.
     devices.lines().skip(2).any(|line| line.split_once(':').is_some_and(|(name, _)| name.trim() != "lo"))
+}
+
+/// The processes in the PID namespace of the job's init, and in those nested within it.
+pub(crate) fn of_job(init: Option<i32>) -> Vec<i32> {
+    let Some(ours) = init.and_then(|pid| PidNamespace::of(Pid::from_raw(pid)).ok()) else { return Vec::new() };
+    numbers_in("/proc").into_iter().filter(|pid| ours.inside(Pid::from_raw(*pid)).is_ok()).collect()
 }
 
 fn info_of(process: i32, number: RawFd) -> String {

@@ -5,7 +5,7 @@
 //! defaults and dependencies between options are then exactly those of the node's kernel.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -52,12 +52,22 @@ impl RecordedOptions {
         // An unconnected TCP socket rejects timestamp IDs, which a connected one accepts, like a UDP socket.
         let kind = if abi::TIMESTAMPS.contains(&name) { libc::SOCK_DGRAM } else { libc::SOCK_STREAM };
         let socket = socket::socket(libc::AF_INET, kind, 0)?;
+        self.apply(socket.as_fd());
+        Ok(socket)
+    }
+
+    pub(super) fn apply(&self, socket: BorrowedFd<'_>) {
         // The list may come from an image. Skip other options, whose values could contain pointers.
         for (name, value) in self.0.iter().filter(|(name, _)| abi::RECORDED.contains(name)) {
             // Ignore errors: the option may have been set on a node with a newer kernel.
-            drop(socket::set_option(socket.as_fd(), libc::SOL_SOCKET, *name, value));
+            drop(socket::set_option(socket, libc::SOL_SOCKET, *name, value));
         }
-        Ok(socket)
+    }
+}
+
+impl FromIterator<(i32, Vec<u8>)> for RecordedOptions {
+    fn from_iter<T: IntoIterator<Item = (i32, Vec<u8>)>>(options: T) -> Self {
+        RecordedOptions(options.into_iter().map(|(name, value)| (name, ByteBuf::from(value))).collect())
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// Family of a program's socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Family {
+pub(crate) enum Family {
     V4,
     V6,
 }
@@ -40,7 +40,7 @@ pub(super) enum Purpose {
 }
 
 impl Family {
-    pub(super) fn number(self) -> i32 {
+    pub(crate) fn number(self) -> i32 {
         match self {
             Family::V4 => libc::AF_INET,
             Family::V6 => libc::AF_INET6,
@@ -48,7 +48,7 @@ impl Family {
     }
 
     /// The wildcard address with port 0.
-    pub(super) fn wildcard(self) -> SocketAddr {
+    pub(crate) fn wildcard(self) -> SocketAddr {
         match self {
             Family::V4 => SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0),
             Family::V6 => SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0),
@@ -104,7 +104,7 @@ impl Family {
     }
 
     /// Encodes an address as the `sockaddr` of this family.
-    pub(super) fn encode(self, address: SocketAddr) -> Vec<u8> {
+    pub(crate) fn encode(self, address: SocketAddr) -> Vec<u8> {
         let port = address.port().to_be_bytes();
         match (self, address.ip()) {
             (Family::V4, IpAddr::V4(ip)) => {

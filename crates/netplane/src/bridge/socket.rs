@@ -385,6 +385,12 @@ pub(super) struct BridgeOptions {
     /// SO_PEEK_OFF, which acts on the program's end. An image has the offset at the time of the freeze.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) peek_offset: Option<i32>,
+    /// The TCP_CONGESTION of a kernel socket, which the stack may lack.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) congestion: Option<String>,
+    /// The UID of a kernel socket, on which SO_REUSEPORT depends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) owner: Option<u32>,
 }
 
 impl Socket {

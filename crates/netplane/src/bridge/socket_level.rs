@@ -30,8 +30,8 @@ const RECEIVE_BUFFER_DEFAULT: i32 = 131_072;
 /// The default maximum of `net.ipv4.tcp_wmem`.
 const SEND_BUFFER_TUNED_MAX: i32 = 4 << 20;
 /// The bits of SO_BUF_LOCK.
-const SEND_BUFFER_LOCK: i32 = 1;
-const RECEIVE_BUFFER_LOCK: i32 = 2;
+pub(super) const SEND_BUFFER_LOCK: i32 = 1;
+pub(super) const RECEIVE_BUFFER_LOCK: i32 = 2;
 /// The network interfaces of a job.
 const DEVICES: [&str; 2] = ["lo", "eth0"];
 
@@ -252,6 +252,8 @@ impl BridgeOptions {
             inert,
             recorded: _,
             buffer_locks: _,
+            congestion: _,
+            owner: _,
             peek_offset,
         } = self;
         let in_line = inert.contains_key(&(libc::SOL_SOCKET, libc::SO_OOBINLINE));

@@ -40,6 +40,12 @@ struct TcpFlow {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GatewayFlow(FlowKey, Option<TcpFlow>);
 
+impl GatewayFlow {
+    pub(super) fn gateway(self) -> Option<GatewayId> {
+        self.1.map(|flow| flow.gateway)
+    }
+}
+
 /// The saved state of [`Flows`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -204,6 +210,10 @@ impl Flows {
             Some(flow) => self.tcp.insert(key, flow),
             None => self.tcp.remove(&key),
         };
+    }
+
+    pub(super) fn translated(&self) -> impl Iterator<Item = (FlowKey, GatewayId)> {
+        self.tcp.iter().map(|(key, flow)| (*key, flow.gateway))
     }
 
     pub(super) fn has_tcp(&self) -> bool {

@@ -21,7 +21,7 @@ use sys::net::tun::{self, ETHERNET_LEN, HEADER_LEN, Tun};
 
 use self::flows::{FlowKey, Flows};
 pub(crate) use self::flows::{FlowsImage, GatewayFlow};
-use self::packet::Packet;
+use self::packet::{Kind, Packet};
 
 /// The saved state of an [`Edge`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -118,27 +118,44 @@ impl Edge {
         self.flows.route(&Packet::parse(packet)?, &self.view, &self.rules, now)
     }
 
-    /// Forgets closed connections, if there are many.
-    pub(crate) fn sweep(&mut self, stack: &Stack) {
-        if self.flows.needs_sweep() {
-            self.flows.sweep(open_connections(stack));
-        }
+    /// If the packet opens a TCP connection, returns that and its recorded gateway.
+    pub(crate) fn route_opening(&mut self, packet: &[u8], now: Instant) -> Option<(FlowKey, Option<GatewayId>)> {
+        let parsed =
+            Packet::parse(packet).filter(|parsed| matches!(parsed.kind, Kind::Syn { .. } | Kind::SynAck { .. }))?;
+        let key = (parsed.source.port(), parsed.destination);
+        self.route(packet, now);
+        Some((key, self.flows.tcp_flow(key).gateway()))
     }
 
-    /// The rules, and the connections through gateways if the sockets are in the local `stack`.
-    pub(crate) fn describe(&mut self, stack: Option<&Stack>, now: Instant) -> JobNetwork {
+    /// The TCP connections with a recorded gateway.
+    pub(crate) fn translated(&self) -> impl Iterator<Item = (FlowKey, GatewayId)> {
+        self.flows.translated()
+    }
+
+    /// Forgets closed connections if there are many, and returns whether it did. `open` lists the job's connections, unless they are on another node.
+    pub(crate) fn sweep(&mut self, open: impl FnOnce() -> Option<Vec<FlowKey>>) -> bool {
+        self.flows.needs_sweep().then(open).flatten().map(|open| self.flows.sweep(open.into_iter())).is_some()
+    }
+
+    /// The rules, and the connections through gateways if the sockets are on this node.
+    pub(crate) fn describe(
+        &mut self,
+        is_here: bool,
+        open: impl FnOnce() -> Option<Vec<FlowKey>>,
+        now: Instant,
+    ) -> JobNetwork {
         let mut network = JobNetwork::default();
         network.rules = self.rules.clone();
-        if let Some(stack) = stack {
+        if is_here {
             let has_tcp = self.flows.has_tcp() || !self.rules.publish.is_empty();
-            let open = has_tcp.then(|| open_connections(stack)).into_iter().flatten();
+            let open = has_tcp.then(open).flatten().into_iter().flatten();
             network.gateways = self.flows.count(open, &self.view, now).into_iter().collect();
         }
         network
     }
 }
 
-fn open_connections(stack: &Stack) -> impl Iterator<Item = FlowKey> {
+pub(crate) fn open_connections(stack: &Stack) -> impl Iterator<Item = FlowKey> {
     stack.sockets().filter(|id| stack.status(*id).state != State::Closed).filter_map(|id| {
         let (local, remote) = stack.tcp_endpoints(id);
         Some((local?.port(), remote?))

@@ -29,13 +29,16 @@ pub fn configure_namespace(
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             sys::namespaces::netns::enter(namespace).map_err(NetError::io("enter the job's network namespace"))?;
-            configure(addresses, mtu)
+            let tap =
+                Tap::create("eth0", hardware_address(addresses)).map_err(NetError::io("create the job's eth0"))?;
+            configure(addresses, mtu).map(|()| tap.into())
         });
         thread.join().expect("nothing in the thread panics")
     })
 }
 
-fn configure(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> {
+/// Configures the caller's namespace, which has an `eth0`.
+pub(crate) fn configure(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<(), NetError> {
     let failed = NetError::io;
     let mut netlink = Netlink::open().map_err(failed("open an rtnetlink socket in the job"))?;
     let lo = netlink.link("lo").map_err(failed("find the job's lo"))?;
@@ -45,8 +48,8 @@ fn configure(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> 
     // Allow unprivileged ping, as systemd does on the host. The setting also applies to IPv6.
     std::fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")
         .map_err(failed("allow ping sockets in the job"))?;
-    let tap = Tap::create("eth0", hardware_address(addresses)).map_err(failed("create the job's eth0"))?;
     let eth0 = netlink.link("eth0").map_err(failed("find the job's eth0"))?;
+    netlink.set_ethernet(eth0.index, hardware_address(addresses)).map_err(failed("set the job's MAC address"))?;
     netlink.set_noarp(eth0.index).map_err(failed("switch ARP off on the job's eth0"))?;
     let has_v6 = addresses.iter().any(|(address, _)| address.is_ipv6());
     if has_v6 {
@@ -71,7 +74,7 @@ fn configure(addresses: &[(IpAddr, u8)], mtu: u32) -> Result<OwnedFd, NetError> 
     if has_v6 {
         netlink.wait_for_addresses().map_err(failed("wait for the job's IPv6 address"))?;
     }
-    Ok(tap.into())
+    Ok(())
 }
 
 fn set_ipv6(name: &str, value: &str) -> io::Result<()> {
@@ -79,7 +82,7 @@ fn set_ipv6(name: &str, value: &str) -> io::Result<()> {
 }
 
 /// A locally administered MAC address, made from the job's first IP address.
-fn hardware_address(addresses: &[(IpAddr, u8)]) -> [u8; 6] {
+pub(crate) fn hardware_address(addresses: &[(IpAddr, u8)]) -> [u8; 6] {
     let octets = match addresses.first() {
         Some((IpAddr::V4(address), _)) => address.octets(),
         Some((IpAddr::V6(address), _)) => {

@@ -15,16 +15,7 @@ use crate::bridge::{abi, keepalive_hook};
 
 /// The seccomp filter to install on a job's init, before it starts any program of the job.
 pub fn filter() -> Program {
-    let mut program = Assembler::new();
-    program.if_arch(ARCH_I386, |program| {
-        program.if_number(&I386_SOCKET_CALLS, |program| program.finish(Action::Errno(libc::ENOSYS)));
-        program.finish(Action::Allow);
-    });
-    program.if_number_has_bits(X32_BIT, |program| program.finish(Action::Errno(libc::ENOSYS)));
-    program.if_number(&abi::ASYNC_IO_SETUP_CALLS, |program| program.finish(Action::Notify));
-    program.if_number(&[libc::SYS_io_uring_enter, libc::SYS_io_uring_register], |program| {
-        program.finish(Action::Errno(libc::ENOSYS));
-    });
+    let mut program = common(Action::Notify);
     for (numbers, flags, wanted) in abi::FLAGS_NOTIFIED {
         program.if_number(&numbers, |program| {
             for &wanted in wanted {
@@ -33,7 +24,6 @@ pub fn filter() -> Program {
             program.finish(Action::Allow);
         });
     }
-    program.if_number(&[libc::SYS_socket], socket);
     program.if_number(
         &[
             libc::SYS_bind,
@@ -49,24 +39,6 @@ pub fn filter() -> Program {
     );
     // Epoll registrations affect when native sockets are used and how they are replaced: see `bridge::native`.
     program.if_number(&[libc::SYS_epoll_create, libc::SYS_epoll_create1], |program| program.finish(Action::Notify));
-    // Counted, because nothing else reveals that a job may have Landlock rules, which a migration would lose.
-    program.if_number(&[libc::SYS_landlock_restrict_self], |program| program.finish(Action::Notify));
-    // A child must not get these pages, which a post-copy pager would supply if they were still missing.
-    program.if_number(&[libc::SYS_madvise], |program| {
-        program.if_argument(2, u32::MAX, &[libc::MADV_DONTFORK, libc::MADV_WIPEONFORK], |program| {
-            program.finish(Action::Notify)
-        });
-        program.finish(Action::Allow);
-    });
-    // This flag hides mappings from the tracking of shared memory: see `Bridge::note_no_atime`.
-    program.if_number(&[libc::SYS_fcntl], |program| {
-        program.if_argument(1, u32::MAX, &[libc::F_SETFL], |program| {
-            program.if_argument(2, libc::O_NOATIME.cast_unsigned(), &[libc::O_NOATIME], |program| {
-                program.finish(Action::Notify)
-            });
-        });
-        program.finish(Action::Allow);
-    });
     // splice, and sendfile without an offset, can take whole pages out of a socket: see `Bridge::note_splice`.
     program.if_number(&[libc::SYS_splice], |program| program.finish(Action::Notify));
     program.if_number(&[libc::SYS_sendfile], |program| {
@@ -89,6 +61,65 @@ pub fn filter() -> Program {
     program.build()
 }
 
+/// The filter of the kernel engine, which traps no call that a server makes per connection.
+pub(crate) fn kernel_filter() -> Program {
+    let mut program = common(Action::Allow);
+    let option = |program: &mut Assembler, level, names: &[i32], action| {
+        program.if_argument(1, u32::MAX, &[level], |program| {
+            program.if_argument(2, u32::MAX, names, |program| program.finish(action))
+        });
+    };
+    // An upgrade lets two versions listen on the same ports.
+    program.if_number(&[libc::SYS_bind, libc::SYS_listen], |program| program.finish(Action::Notify));
+    // Options that an image can't hold fail as with the other engine. The trapped ones are those of `bridge::lost_options`.
+    program.if_number(&[libc::SYS_setsockopt], |program| {
+        option(program, libc::IPPROTO_TCP, &[libc::TCP_ULP], Action::Errno(libc::ENOENT));
+        option(program, libc::IPPROTO_TCP, &abi::TCP_UNSUPPORTED, Action::Errno(libc::ENOPROTOOPT));
+        option(program, libc::SOL_SOCKET, &[abi::SO_ZEROCOPY, abi::SO_RESERVE_MEM], Action::Errno(libc::EOPNOTSUPP));
+        option(program, libc::IPPROTO_IPV6, &[libc::IPV6_MTU, libc::IPV6_PKTINFO], Action::Notify);
+        program.finish(Action::Allow);
+    });
+    program.if_number(&[libc::SYS_getsockopt], |program| {
+        option(program, libc::SOL_SOCKET, &[libc::SO_PEERCRED], Action::Notify);
+        program.finish(Action::Allow);
+    });
+    program.build()
+}
+
+/// The rules of both engines. `tcp` applies to the creation of a TCP socket.
+fn common(tcp: Action) -> Assembler {
+    let mut program = Assembler::new();
+    program.if_arch(ARCH_I386, |program| {
+        program.if_number(&I386_SOCKET_CALLS, |program| program.finish(Action::Errno(libc::ENOSYS)));
+        program.finish(Action::Allow);
+    });
+    program.if_number_has_bits(X32_BIT, |program| program.finish(Action::Errno(libc::ENOSYS)));
+    program.if_number(&abi::ASYNC_IO_SETUP_CALLS, |program| program.finish(Action::Notify));
+    program.if_number(&[libc::SYS_io_uring_enter, libc::SYS_io_uring_register], |program| {
+        program.finish(Action::Errno(libc::ENOSYS));
+    });
+    program.if_number(&[libc::SYS_socket], |program| socket(program, tcp));
+    // Counted, because nothing else reveals that a job may have Landlock rules, which a migration would lose.
+    program.if_number(&[libc::SYS_landlock_restrict_self], |program| program.finish(Action::Notify));
+    // A child must not get these pages, which a post-copy pager would supply if they were still missing.
+    program.if_number(&[libc::SYS_madvise], |program| {
+        program.if_argument(2, u32::MAX, &[libc::MADV_DONTFORK, libc::MADV_WIPEONFORK], |program| {
+            program.finish(Action::Notify)
+        });
+        program.finish(Action::Allow);
+    });
+    // This flag hides mappings from the tracking of shared memory: see `Bridge::note_no_atime`.
+    program.if_number(&[libc::SYS_fcntl], |program| {
+        program.if_argument(1, u32::MAX, &[libc::F_SETFL], |program| {
+            program.if_argument(2, libc::O_NOATIME.cast_unsigned(), &[libc::O_NOATIME], |program| {
+                program.finish(Action::Notify)
+            });
+        });
+        program.finish(Action::Allow);
+    });
+    program
+}
+
 /// `socketcall`, `socket`, `bind`, `connect`, `listen`, `accept4` and `io_uring_setup` of the i386 table, and `splice`, `sendfile` and
 /// `sendfile64`, which could be used on a socket inherited from a 64-bit program.
 const I386_SOCKET_CALLS: [i64; 10] = [102, 359, 361, 362, 363, 364, 425, 313, 187, 239];
@@ -96,13 +127,13 @@ const I386_SOCKET_CALLS: [i64; 10] = [102, 359, 361, 362, 363, 364, 425, 313, 18
 /// Socket types come with `SOCK_NONBLOCK` and `SOCK_CLOEXEC` in the same argument.
 const TYPE_MASK: u32 = 0xf;
 
-fn socket(program: &mut Assembler) {
+fn socket(program: &mut Assembler, tcp: Action) {
     program.if_argument(0, u32::MAX, &[libc::AF_UNIX, libc::AF_NETLINK], |program| program.finish(Action::Allow));
     // Intercepted so that the plane starts mirroring the stack's packets to packet sockets.
     program.if_argument(0, u32::MAX, &[libc::AF_PACKET], |program| program.finish(Action::Notify));
     program.if_argument(0, u32::MAX, &[libc::AF_INET, libc::AF_INET6], |program| {
         program.if_argument(1, TYPE_MASK, &[libc::SOCK_STREAM], |program| {
-            program.if_argument(2, u32::MAX, &[0, libc::IPPROTO_TCP], |program| program.finish(Action::Notify));
+            program.if_argument(2, u32::MAX, &[0, libc::IPPROTO_TCP], |program| program.finish(tcp));
             program.finish(Action::Errno(libc::EPROTONOSUPPORT));
         });
         program.if_argument(1, TYPE_MASK, &[libc::SOCK_DGRAM], datagram);
@@ -202,6 +233,29 @@ mod tests {
             // The third argument is a length, a pointer to an offset, or flags.
             assert_eq!(action(number, &[3, 2, 0x1000]), ALLOW, "{number}");
         }
+    }
+
+    #[test]
+    fn the_kernel_engine_traps_no_call_of_a_connection() {
+        let action = |number, [a, b, c]: [i32; 3]| {
+            kernel_filter().evaluate(ARCH_X86_64, number, [a, b, c, 0, 0, 0].map(|n| n as u64))
+        };
+        assert_eq!(action(libc::SYS_socket, [libc::AF_INET6, libc::SOCK_STREAM, 0]), ALLOW);
+        let calls = [
+            libc::SYS_connect,
+            libc::SYS_accept4,
+            libc::SYS_getsockname,
+            libc::SYS_getpeername,
+            libc::SYS_shutdown,
+            libc::SYS_splice,
+            libc::SYS_setsockopt,
+            libc::SYS_getsockopt,
+        ];
+        for number in calls {
+            assert_eq!(action(number, [3, libc::IPPROTO_TCP, libc::TCP_NODELAY]), ALLOW, "{number}");
+            assert_eq!(action(number, [3, libc::SOL_SOCKET, libc::SO_ERROR]), ALLOW, "{number}");
+        }
+        assert_eq!(action(libc::SYS_setsockopt, [3, libc::IPPROTO_TCP, libc::TCP_MD5SIG]), errno(libc::ENOPROTOOPT));
     }
 
     #[test]

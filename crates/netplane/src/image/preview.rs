@@ -17,6 +17,9 @@ use crate::image::NetImage;
 pub struct NetPreview {
     pub(crate) stack: Vec<SocketCopy>,
     pub(crate) sockets: Vec<SocketImage>,
+    /// The time of the copies, on their stack's clock.
+    #[serde(default)]
+    pub(crate) clock: Option<netstack::Instant>,
 }
 
 impl NetPreview {
@@ -56,7 +59,7 @@ pub struct Precopied {
 impl Precopied {
     /// Adds the images of a preview. A later image of a socket replaces the earlier one.
     pub fn add(&mut self, preview: NetPreview) {
-        let NetPreview { stack, sockets } = preview;
+        let NetPreview { stack, sockets, clock: _ } = preview;
         stack.into_iter().for_each(|copy| self.stack.add(copy));
         for image in sockets {
             let index = *self.indexes.entry(image.key()).or_insert(self.sockets.len());

@@ -64,6 +64,7 @@ pub(crate) enum Command {
         reply: Sender<Option<PacketStream>>,
     },
     Describe(Sender<Vec<SocketDescription>>),
+    Obstacle(Sender<Option<api::Obstacle>>),
     VerifyIdleState,
     SetRules(NetworkRules),
     SetGateways(GatewayView),

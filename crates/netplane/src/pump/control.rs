@@ -9,12 +9,14 @@ use sys::fd::epoll::{Events, Interest};
 
 use super::commands::Command;
 use super::resolving::from_home;
-use super::{EVENTS_PER_ROUND, Pump, TOKEN_LISTENER, TOKEN_RELAYS};
+use super::{EVENTS_PER_ROUND, Pump, TOKEN_LISTENER, TOKEN_RELAYS, open_flows};
 use crate::error::NetError;
 use crate::eth0::forwarder::Amount;
 use crate::home::HomeServer;
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
+use crate::kernel::KernelTcp;
+use crate::{DescriptorKeys, SocketKey};
 
 impl Pump {
     /// Handles all queued commands. Sending a reply fails only if the caller has stopped waiting for it.
@@ -22,15 +24,11 @@ impl Pump {
         self.mailbox.wake.clear();
         while let Ok(command) = self.mailbox.commands.try_recv() {
             match command {
-                Command::Precopy { keys, reset, reply } => {
-                    if reset {
-                        self.bridge.reset_precopied();
-                    }
-                    let (stack, sockets) = self.bridge.precopy(&keys);
-                    let _ = reply.send(NetPreview { stack, sockets });
-                }
+                Command::Precopy { keys, reset, reply } => _ = reply.send(self.precopy(&keys, reset)),
+                Command::Obstacle(reply) => _ = reply.send(self.kernel.as_ref().and_then(KernelTcp::obstacle)),
                 Command::Freeze { stays, changed_only, parked, reply } => {
                     self.park();
+                    let _freezing = self.kernel.as_ref().map(KernelTcp::announce_freeze);
                     let _ = parked.send(());
                     reply(self.freeze(stays, changed_only));
                 }
@@ -85,6 +83,7 @@ impl Pump {
                 }
                 Command::Capture { number, snap_length, reply } => {
                     self.recall_connections();
+                    self.kernel.iter().for_each(|kernel| kernel.set_shortcut(false));
                     let _ = reply.send(self.captures.claim(number, snap_length));
                 }
                 Command::Describe(reply) => {
@@ -92,28 +91,38 @@ impl Pump {
                         self.recall_connections();
                         self.bridge.sweep();
                     }
-                    let _ = reply.send(self.bridge.describe());
+                    let _ =
+                        reply.send(self.kernel.as_ref().map_or_else(|| self.bridge.describe(), KernelTcp::describe));
                 }
-                Command::VerifyIdleState => self.bridge.sent_copies = Some(Default::default()),
+                Command::VerifyIdleState => match &mut self.kernel {
+                    Some(kernel) => kernel.verifies = true,
+                    None => self.bridge.sent_copies = Some(Default::default()),
+                },
                 Command::SetRules(rules) => {
                     self.edge.rules = rules;
                     self.cookies.detach();
+                    self.mirror_edge();
                 }
                 Command::SetGateways(view) => {
                     self.workers.set_gateways(&view);
                     self.edge.set_view(view, self.clock.now());
+                    self.mirror_edge();
                 }
                 Command::SetThreads(setting) => self.workers.configure(setting),
                 Command::Threads(reply) => _ = reply.send(self.workers.status()),
                 Command::Network(reply) => {
-                    let _ = reply.send(self.edge.describe(self.bridge.stack.as_here().as_deref(), self.clock.now()));
+                    let is_here = self.bridge.stack.as_here().is_some();
+                    let open = || open_flows(self.kernel.as_ref(), &mut self.bridge);
+                    let _ = reply.send(self.edge.describe(is_here, open, self.clock.now()));
                 }
                 Command::Connections(reply) => {
-                    let _ = reply.send(self.bridge.stack.as_here().map(|stack| stack.connection_count()));
+                    let in_stack = self.bridge.stack.as_here().map(|stack| stack.connection_count());
+                    let _ = reply.send(self.kernel.as_ref().map_or(in_stack, KernelTcp::connection_count));
                 }
                 Command::Observations(reply) => {
+                    let scan = self.kernel.as_mut().map(KernelTcp::descriptors);
                     let _ = reply.send(crate::Observations {
-                        keys: self.bridge.descriptor_keys(),
+                        keys: scan.map_or_else(|| self.bridge.descriptor_keys(), DescriptorKeys::of_scan),
                         landlock_calls: self.bridge.landlock_calls,
                         fork_advice_calls: self.bridge.fork_advice_calls,
                         lost_options: self.bridge.lost_options.used.iter().copied().collect(),
@@ -124,7 +133,7 @@ impl Pump {
                     self.recall_connections();
                     let home_works = self.bridge.stack.as_home().is_some_and(|(home, _)| home.has_work());
                     let quiet = !home_works && self.bridge.is_quiet(awaits_fins) && self.forwards.is_quiet();
-                    let _ = reply.send(quiet);
+                    let _ = reply.send(quiet && self.kernel.iter().all(|kernel| kernel.is_quiet(awaits_fins)));
                 }
                 Command::ResolveWith(queries) => self.resolver.queries = Some(queries),
                 // Dropping the request tells its sender that the job doesn't run here.
@@ -150,6 +159,18 @@ impl Pump {
         std::ops::ControlFlow::Continue(())
     }
 
+    fn precopy(&mut self, keys: &[SocketKey], reset: bool) -> NetPreview {
+        let now = self.clock.now();
+        if let (Some(kernel), Some(stack)) = (&mut self.kernel, self.bridge.stack.as_here()) {
+            return kernel.precopy(keys, reset, stack, now);
+        }
+        if reset {
+            self.bridge.reset_precopied();
+        }
+        let (stack, sockets) = self.bridge.precopy(keys);
+        NetPreview { stack, sockets, clock: self.bridge.stack.as_here().map(|stack| stack.own_time(now)) }
+    }
+
     fn freeze(&mut self, stays: bool, changed_only: bool) -> Result<NetImage, NetError> {
         let now = self.clock.now();
         self.bridge.set_now(now);
@@ -159,10 +180,14 @@ impl Pump {
         bridge.resolver = self.freeze_resolver(now);
         bridge.edge = self.edge.freeze(now);
         bridge.threads = self.workers.freeze();
-        let stack = match (stays, changed_only) {
-            (true, _) => None,
-            (false, true) => self.bridge.stack.freeze_changed(now),
-            (false, false) => self.bridge.stack.freeze(now),
+        let stack = match (&mut self.kernel, self.bridge.stack.as_here()) {
+            (Some(kernel), Some(stack)) => {
+                let image = kernel.freeze(changed_only, stack, &mut bridge, self.clock.now());
+                Some(Box::new(image.map_err(NetError::io("dump the kernel sockets"))?))
+            }
+            _ if stays => None,
+            _ if changed_only => self.bridge.stack.freeze_changed(now),
+            _ => self.bridge.stack.freeze(now),
         };
         let remote = if stack.is_none() { Some(self.bridge.stack.remote_image(&self.bridge.ids())?) } else { None };
         let packets = self.bridge.stack.as_home().map(|(home, _)| home.recent_packets()).unwrap_or_default();
@@ -199,6 +224,7 @@ impl Pump {
         if !self.parked {
             self.parked = true;
             self.cookies.suspend();
+            self.kernel.iter().for_each(KernelTcp::park);
             self.recall_connections();
             let now = self.clock.now();
             if self.forwards.reset(&mut self.bridge.stack, now) {
@@ -225,6 +251,8 @@ impl Pump {
             self.prepare_resume();
             self.is_resume_prepared = false;
             self.parked = false;
+            self.kernel.iter_mut().for_each(KernelTcp::unpark);
+            self.resumed_at = Some(self.clock.now());
             self.tun_readable = true;
             if let Some(forwarder) = &mut self.forwarder {
                 forwarder.readable = true;

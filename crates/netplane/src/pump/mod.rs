@@ -6,6 +6,7 @@
 //!
 //! * [`packets`] is the packet path; [`busy_poll`], [`cpu_pinning`] and [`packet_steering`] tune it.
 //! * [`resolving`] diverts the packets to and from the job's resolver.
+//! * [`shortcut`] controls the kernel engine's packet path.
 //! * [`commands`] defines the commands from other threads, and [`control`] executes them.
 
 mod busy_poll;
@@ -15,6 +16,7 @@ mod cpu_pinning;
 mod packet_steering;
 mod packets;
 mod resolving;
+mod shortcut;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -49,6 +51,7 @@ use crate::filters::flood::FloodFilter;
 use crate::filters::syn_limiter::SynLimiter;
 use crate::home::{HomeConnection, Packet, RemoteStack};
 use crate::image::NetImage;
+use crate::kernel::KernelTcp;
 use crate::port_forward::{self, Forwards};
 use crate::random::random;
 use crate::resolver::{Resolver, is_segment_of_resolver};
@@ -76,6 +79,9 @@ pub(crate) enum Start {
 pub(crate) struct Pump {
     workers: Workers,
     bridge: Bridge,
+    kernel: Option<KernelTcp>,
+    /// The end of the last pause, while its packets may still be queued.
+    resumed_at: Option<Instant>,
     tun: Tun,
     edge: Edge,
     forwarder: Option<Eth0Forwarder>,
@@ -110,7 +116,7 @@ pub(crate) struct Pump {
 impl Pump {
     pub(crate) fn new(
         config: NetConfig,
-        start: Start,
+        (start, mut kernel): (Start, Option<KernelTcp>),
         tun: OwnedFd,
         listener: OwnedFd,
         mailbox: Mailbox,
@@ -171,7 +177,8 @@ impl Pump {
         let mut late_packets = Vec::new();
         let mut resolver = Resolver::new(std::sync::Arc::clone(&mailbox.wake));
         let (mut edge, mut threads) = (EdgeImage::of_new_job(), ThreadsImage::default());
-        let (bridge, programs_ends) = match start {
+        let mut kernel_ends = BTreeMap::new();
+        let (mut bridge, mut programs_ends) = match start {
             None => {
                 let stack = netstack::Stack::new(stack_config, Secrets(random()?), clock.now());
                 (Bridge::new(Stack::here(stack), listener, Rc::clone(&epoll), config.init_pid), BTreeMap::new())
@@ -185,9 +192,22 @@ impl Pump {
                     late_packets = lacking.map(|(_, packet)| packet).collect();
                 }
                 captures.thaw(recordings);
-                let mut stack = match (stack, away, home) {
+                let mut stack = match (stack, away, home, &mut kernel) {
+                    (Some(image), .., Some(kernel)) if inner.is_empty() => {
+                        let thaw =
+                            |image| netstack::Stack::thaw(image, clock.now(), stack_config).map_err(io::Error::other);
+                        let stack;
+                        (stack, kernel_ends) = kernel
+                            .thaw((*image, &mut bridge), clock.now(), thaw)
+                            .map_err(watch("restore the kernel sockets"))?;
+                        Stack::here(stack)
+                    }
+                    (.., Some(_)) => {
+                        let cause = "the job has home-routed sockets or network namespaces of its own; use --tcp user";
+                        return Err(watch("restore the kernel sockets")(io::Error::other(cause)));
+                    }
                     (Some(stack), ..) => Stack::here(netstack::Stack::thaw(*stack, clock.now(), stack_config)?),
-                    (None, Some(image), Some((home, epoch))) => {
+                    (None, Some(image), Some((home, epoch)), _) => {
                         let remote = RemoteStack::new(home, epoch, image);
                         remote
                             .watch(&epoll, TOKEN_HOME)
@@ -200,12 +220,20 @@ impl Pump {
                 Bridge::thaw(stack, bridge, listener, Rc::clone(&epoll), config.init_pid, pairs)?
             }
         };
+        programs_ends.append(&mut kernel_ends);
+        if let (Some(kernel), Some(stack)) = (&mut kernel, bridge.stack.as_here()) {
+            stack.set_foreign_tcp();
+            kernel.init = config.init_pid;
+            kernel.unpark();
+        }
         let syn_limiter = SynLimiter::new(clock.now());
         let flood_filter = FloodFilter::new(u64::from_ne_bytes(random()?), clock.now(), &tun);
         let packet_steering = PacketSteering::new(clock.now(), bridge.sockets_made());
-        let pump = Pump {
+        let mut pump = Pump {
             workers: Workers::thaw(threads, clock.now()),
             bridge,
+            kernel,
+            resumed_at: None,
             tun,
             edge: Edge::thaw(edge, clock.now()),
             forwarder,
@@ -232,6 +260,7 @@ impl Pump {
             rounds_held: 0,
             refused_packets: 0,
         };
+        pump.mirror_edge();
         Ok((pump, programs_ends))
     }
 
@@ -392,9 +421,10 @@ impl Pump {
         if let Some(remote) = self.bridge.stack.as_remote() {
             remote.transmit();
         }
-        if let Some(stack) = self.bridge.stack.as_here() {
-            self.edge.sweep(stack);
+        if self.edge.sweep(|| open_flows(self.kernel.as_ref(), &mut self.bridge)) {
+            self.mirror_edge();
         }
+        self.update_shortcut(now);
         self.update_flood_filter(now);
         self.packet_steering.note_sockets(self.bridge.sockets_made());
         self.packet_steering.tick(now, &self.tun);
@@ -457,4 +487,9 @@ impl Pump {
         let due = due.into_iter().flatten().min()?;
         Some(due.since(self.clock.now()))
     }
+}
+
+/// The local port and the remote address of each connection, unless they are on another node.
+fn open_flows(kernel: Option<&KernelTcp>, bridge: &mut Bridge) -> Option<Vec<(u16, std::net::SocketAddr)>> {
+    kernel.map(KernelTcp::flows).or_else(|| Some(crate::edge::open_connections(bridge.stack.as_here()?).collect()))
 }

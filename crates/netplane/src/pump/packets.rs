@@ -38,6 +38,7 @@ impl Pump {
     fn handle_packet(&mut self, place: usize) {
         let Pump {
             bridge,
+            kernel,
             edge,
             forwarder,
             slots,
@@ -68,7 +69,7 @@ impl Pump {
         if !edge.admits(data, || clock.now()) {
             return;
         }
-        if !syn_limiter.admits(data, || clock.now()) {
+        if kernel.is_none() && !syn_limiter.admits(data, || clock.now()) {
             *is_flooded = true;
             return;
         }
@@ -87,7 +88,9 @@ impl Pump {
             packet_steering.note_bulk();
         }
         if handled == Handled::Foreign {
-            pass_to_job(forwarder.as_mut(), bridge, header_bytes, data);
+            if kernel.iter_mut().zip(bridge.stack.as_here()).all(|(kernel, stack)| kernel.adopt_handshake(stack)) {
+                pass_to_job(forwarder.as_mut(), bridge, header_bytes, data);
+            }
         } else if bridge.packet_sockets.any()
             && let Some(forwarder) = forwarder
         {
@@ -133,7 +136,7 @@ impl Pump {
                 self.busy_poll.note_bulk();
                 self.packet_steering.note_bulk();
             }
-            self.is_flooded |= self.flood_filter.note_sent(now, packet.header);
+            self.is_flooded |= self.kernel.is_none() && self.flood_filter.note_sent(now, packet.header);
             let (header, parts) = device::to_send(&packet);
             // A write error is treated as packet loss, which TCP retransmits.
             if let Err(error) = self.edge.send(&self.tun, &header, parts, now) {
@@ -147,15 +150,20 @@ impl Pump {
 
     /// Forwards packets from the job's `eth0` to the TUN device, or to the home node.
     pub(super) fn send_from_job(&mut self, amount: Amount) {
-        let Pump { bridge, forwarder, tun, edge, captures, clock, .. } = self;
+        let Pump { bridge, forwarder, tun, edge, kernel, captures, clock, .. } = self;
         let Some(forwarder) = forwarder else { return };
-        forwarder.sends_tcp = bridge.packet_sockets.any();
+        forwarder.sends_tcp = kernel.is_some() || bridge.packet_sockets.any();
         match bridge.stack.as_remote() {
             Some(remote) => forwarder.send_outward(amount, captures, &mut |header, packet| {
                 remote.send_packet(header, packet);
                 Ok(())
             }),
             None => forwarder.send_outward(amount, captures, &mut |header, packet| {
+                if let (Some(kernel), Some(stack)) = (&mut *kernel, bridge.stack.as_here())
+                    && !super::shortcut::note_outgoing(kernel, stack, edge, packet, clock.now())
+                {
+                    return Ok(());
+                }
                 edge.send(tun, header, [packet, &[], &[]], clock.now())
             }),
         }

@@ -32,7 +32,7 @@ impl Pump {
             if self.captures.is_on() {
                 self.captures.packet(Direction::In, &[&packet]);
             }
-            if !is_segment_of_resolver(&packet) {
+            if !is_segment_of_resolver(&packet) || self.kernel.is_some() {
                 self.forwarder.iter_mut().for_each(|forwarder| forwarder.receive(&WHOLE, &packet));
             } else if let Some(remote) = self.bridge.stack.as_remote() {
                 remote.send_packet(&WHOLE, &packet);

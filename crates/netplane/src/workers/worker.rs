@@ -181,7 +181,7 @@ impl Worker {
     fn report(&mut self) {
         let returned = self.shard.take_released();
         if !returned.is_empty() {
-            self.edge.sweep(self.shard.stack());
+            self.edge.sweep(|| Some(crate::edge::open_connections(self.shard.stack()).collect()));
             self.reports.send(Report::Returned(returned));
         }
         while let Some(packet) = self.shard.stack().poll_diverted() {

@@ -38,7 +38,8 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     survey.has_exec = job.stdio.execs().has_clients();
     survey.process_warnings = tree.warnings()?;
     survey.process_warnings.extend(job.plane.observations().lost_options.iter().map(ToString::to_string));
-    survey.obstacles = tree.blockers(&job.externals())?.iter().map(obstacles::of_blocker).collect();
+    survey.obstacles =
+        tree.blockers(&job.externals())?.iter().map(obstacles::of_blocker).chain(job.plane.obstacle()).collect();
     survey.files = convert(tree.held_files()?);
     settle_all_but_libraries(&mut tree, &survey.files);
     match offer(job, &mut tree) {

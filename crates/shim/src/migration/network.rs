@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use checkpoint::{ExternalKey, Preview};
-use netplane::{HomeConnection, NetConfig, NetImage, NetPlane, Precopied, RelayStats, SocketKey, SocketPairPool};
+use netplane::{Arrival, HomeConnection, NetConfig, NetImage, NetPlane, RelayStats, SocketKey};
 use node_net::links::Links;
 
 use super::sections::OutputCopy;
@@ -66,10 +66,7 @@ pub struct Parts<'a> {
     pub links: Links,
     pub tun: OwnedFd,
     pub listener: OwnedFd,
-    /// Socket pairs created during pre-copy.
-    pub pair_pool: SocketPairPool,
-    /// Images of sockets that arrived before the freeze.
-    pub precopied: Precopied,
+    pub arrival: Arrival,
     pub output: OutputCopy,
     pub origin: Origin<'a>,
 }
@@ -81,21 +78,15 @@ pub struct ProgramEnds {
 }
 
 impl Parts<'_> {
-    /// Creates socket pairs and installs them in the processes, during pre-copy.
+    /// Creates sockets and installs them in the processes, during pre-copy.
     pub fn make_sockets(&mut self, preview: &Preview, tree: &mut checkpoint::Target) -> anyhow::Result<()> {
-        let key = |&(_, key): &(_, ExternalKey)| match key {
-            ExternalKey::Socket(number) => Ok(SocketKey(number)),
+        let slot = |&(fd, key): &(_, ExternalKey)| match key {
+            ExternalKey::Socket(number) => Ok((fd, SocketKey(number))),
             ExternalKey::Stdio(_) => Err(anyhow::anyhow!("a preview names a standard stream")),
         };
-        let keys = preview.slots.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
-        let ends = self.pair_pool.create_pairs(&keys)?;
-        tree.place_early(preview, &ends)?;
-        if let Some(pid) = tree.host_pid(preview.process) {
-            for (key, (number, _)) in keys.iter().zip(&preview.slots) {
-                self.pair_pool.locate(*key, pid.as_raw(), *number);
-            }
-        }
-        Ok(())
+        let slots = preview.slots.iter().map(slot).collect::<anyhow::Result<Vec<_>>>()?;
+        let ends = self.arrival.create_sockets(tree.host_pid(preview.process).map(|pid| pid.as_raw()), &slots)?;
+        Ok(tree.place_early(preview, &ends)?)
     }
 
     /// Builds the parked network from its image. `tree` holds the sockets created during pre-copy.
@@ -107,17 +98,16 @@ impl Parts<'_> {
         shared: &Shared,
         steps: &mut Steps,
     ) -> anyhow::Result<(Network, ProgramEnds)> {
-        let Parts { config, links, tun, listener, mut pair_pool, precopied, output, origin } = self;
+        let Parts { config, links, tun, listener, mut arrival, output, origin } = self;
         let mut image = NetImage::from_bytes(image).map_err(undecodable("the sockets' image"))?;
-        precopied.complete(&mut image)?;
+        let placed = tree.early_keys();
+        arrival.complete(&mut image, |key| placed.contains(&ExternalKey::Socket(key.0)))?;
         steps.end("sockets");
         let (stdio, streams) =
             Stdio::restore(output.finish(), &shared.paths.output(), shared.file.spec.user.as_ref(), streams, tree)?;
         let stdio = scopeguard::guard(stdio, |stdio| stdio.finish());
-        let placed = tree.early_keys();
-        pair_pool.retain(|key| placed.contains(&ExternalKey::Socket(key.0)));
         let (sockets, relay) = find_sockets(origin, &mut image, shared.file.epoch + 1, steps)?;
-        let (plane, ends) = NetPlane::thaw(config, image, tun, listener, pair_pool, relay)?;
+        let (plane, ends) = arrival.thaw(config, image, tun, listener, relay)?;
         shared.services.attach(&plane);
         plane.set_gateways(shared.gateways());
         plane.set_threads(netplane::ThreadSetting::Node(shared.net_threads));

@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use anyhow::Context;
 use checkpoint::{ClockOffsets, Sandbox, TreeImage};
 use handoff::message::{Claim, Message, Offer, ResidualEnd, SectionKind, Wanted};
 use handoff::target::{Action, Event, Extension, Outcome};
@@ -27,7 +28,7 @@ use crate::{Shared, daemon, obstacles};
 use api::{ApiError, ErrorKind, NodeAddress, Obstacle};
 use host::job_log::Log;
 use identity::LinkEnd;
-use netplane::{HomeConnection, NetPlane, NetPreview, Precopied, SocketPairPool};
+use netplane::{HomeConnection, NetPlane, NetPreview};
 
 /// The phases of an incoming migration, in order.
 enum Phase<'a> {
@@ -204,10 +205,9 @@ impl<'a> Greeting<'a> {
         let clocks = ClockOffsets::continuing(process.clocks);
         let mut environment = JobEnvironment::create(shared, Some(clocks), shared.tcp_engine()?)?;
         let tree = checkpoint::Target::create(&mut environment.sandbox, &process)?;
-        let pair_pool = SocketPairPool::new(environment.net_config(shared)?.namespace)?;
         let config = environment.net_config(shared)?;
-        let JobEnvironment { sandbox, links, tun, listener, eth0: _ } = environment;
-        let parts = Parts { config, links, tun, listener, pair_pool, precopied: Precopied::default(), output, origin };
+        let JobEnvironment { sandbox, links, tun, listener, eth0: _, engine } = environment;
+        let parts = Parts { config, links, tun, listener, arrival: engine.expect()?, output, origin };
         let sections = Sections::new(sys::proc::available_memory());
         Ok(Box::new(Receiving { claim, processes: Processes { tree, sandbox }, parts, sections }))
     }
@@ -244,7 +244,7 @@ impl Receiving<'_> {
             Message::Pages { process: extension::SLEEPERS, data, .. } => tree.take_sleepers(data)?,
             Message::Section { kind: SectionKind::NetPreview, data } => {
                 let preview = NetPreview::from_bytes(data).map_err(undecodable("a preview of the sockets"))?;
-                self.parts.precopied.add(preview);
+                self.parts.arrival.add_preview(preview).context("can't restore the idle connections")?;
             }
             Message::Section { kind, data } => self.sections.append(*kind, data)?,
             message => fill(tree, message)?,

@@ -242,10 +242,10 @@ impl Driver {
     fn send_preview(&mut self, tree: &mut checkpoint::Source) -> Result<(), Done> {
         let parts = tree.preview(&self.job.externals(), PREVIEW_SLOTS).map_err(|error| blocked(&error))?;
         for part in &parts {
+            self.precopy_sockets(part)?;
             let data = pack(part).map_err(|error| failed(error.to_string()))?;
             let message = Message::Section { kind: SectionKind::Preview, data: &data };
             self.peer.send(&message).map_err(Done::Broken)?;
-            self.precopy_sockets(part)?;
         }
         for data in &tree.sleeper_images().map_err(|error| blocked(&error))? {
             self.peer.send(&Message::Pages { process: extension::SLEEPERS, address: 0, data }).map_err(Done::Broken)?;

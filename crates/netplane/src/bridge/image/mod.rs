@@ -9,6 +9,8 @@
 //!
 //! A thaw recreates each pair with the same content and state, so that programs see no difference.
 
+pub(super) mod portable;
+
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::io::IoSlice;

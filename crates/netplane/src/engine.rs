@@ -1,0 +1,133 @@
+//! Starts a job's plane with either TCP engine. A running [`NetPlane`] has the same interface for both.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
+
+use api::TcpEngine;
+use sys::helper_thread::Spare;
+use sys::namespaces::netns::NetNamespace;
+use sys::process::seccomp::Program;
+
+use crate::bridge::pair_pool::THREAD_NAME;
+use crate::filters::seccomp;
+use crate::kernel::KernelTcp;
+use crate::pump::Start;
+use crate::{
+    HomeConnection, NetConfig, NetError, NetImage, NetPlane, NetPreview, Precopied, SocketKey, SocketPairPool,
+};
+
+/// A network namespace that is set up for one engine.
+pub struct Engine {
+    namespace: NetNamespace,
+    kernel: Option<KernelTcp>,
+}
+
+impl std::fmt::Debug for Engine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Engine").field("is_kernel", &self.kernel.is_some()).finish_non_exhaustive()
+    }
+}
+
+impl Engine {
+    /// The seccomp filter for the job's init.
+    pub fn filter(kind: TcpEngine) -> Program {
+        if kind == TcpEngine::Kernel { seccomp::kernel_filter() } else { seccomp::filter() }
+    }
+
+    /// Sets up a namespace as [`crate::configure_namespace`] does, and also returns [`NetConfig::eth0`]. `tun` is the name and the
+    /// MTU of the job's TUN device, and `user` is the job's UID.
+    ///
+    /// # Errors
+    /// A syscall failed, or the kernel lacks a feature that the engine needs.
+    pub fn create(
+        kind: TcpEngine,
+        namespace: BorrowedFd<'_>,
+        addresses: &[(IpAddr, u8)],
+        tun: (&str, u32),
+        user: u32,
+    ) -> Result<(Engine, OwnedFd), NetError> {
+        let namespace =
+            NetNamespace::from(namespace.try_clone_to_owned().map_err(NetError::io("duplicate a namespace"))?);
+        let (kernel, eth0) = match kind {
+            TcpEngine::Kernel => {
+                KernelTcp::create(&namespace, addresses, tun, user).map(|(kernel, eth0)| (Some(kernel), eth0))?
+            }
+            _ => (None, crate::configure_namespace(namespace.as_fd(), addresses, tun.1)?),
+        };
+        Ok((Engine { namespace, kernel }, eth0))
+    }
+
+    /// See [`NetPlane::start`].
+    pub fn start(self, config: NetConfig, tun: OwnedFd, listener: OwnedFd) -> Result<NetPlane, NetError> {
+        Ok(NetPlane::launch(config, (Start::Fresh, self.kernel), tun, listener, Spare::start(THREAD_NAME))?.0)
+    }
+
+    /// Prepares for a job that migrates here, from either engine.
+    pub fn expect(self) -> io::Result<Arrival> {
+        let pool = SocketPairPool::new(Some(self.namespace.as_fd().try_clone_to_owned()?))?;
+        Ok(Arrival { engine: self, pool, precopied: Precopied::default() })
+    }
+}
+
+/// The sockets of a migration's target during pre-copy.
+#[derive(Debug)]
+pub struct Arrival {
+    engine: Engine,
+    pool: SocketPairPool,
+    precopied: Precopied,
+}
+
+impl Arrival {
+    /// Takes the images of idle connections. They should precede [`Arrival::create_sockets`] for the same keys.
+    pub fn add_preview(&mut self, preview: NetPreview) -> io::Result<()> {
+        if let Some(kernel) = &mut self.engine.kernel {
+            self.engine.namespace.run(|| kernel.restore_early(&preview))?;
+        }
+        self.precopied.add(preview);
+        Ok(())
+    }
+
+    /// Returns non-blocking sockets, in order, that the process with this host PID gets as these fds. Returns fewer near the fd limit.
+    pub fn create_sockets(&mut self, process: Option<i32>, slots: &[(RawFd, SocketKey)]) -> io::Result<Vec<OwnedFd>> {
+        let keys: Vec<SocketKey> = slots.iter().map(|(_, key)| *key).collect();
+        if let Some(kernel) = &mut self.engine.kernel {
+            return self.engine.namespace.run(|| kernel.early_ends(&keys));
+        }
+        let ends = self.pool.create_pairs(&keys)?;
+        if let Some(process) = process {
+            slots.iter().for_each(|(number, key)| self.pool.locate(*key, process, *number));
+        }
+        Ok(ends)
+    }
+
+    /// Adds the pre-copied sockets to the final image. `is_placed` tells which of the created sockets a process has.
+    pub fn complete(&mut self, image: &mut NetImage, is_placed: impl Fn(SocketKey) -> bool) -> Result<(), NetError> {
+        if let Some(kernel) = &mut self.engine.kernel {
+            kernel.unchanged = image.bridge.omitted().to_vec();
+            kernel.set_placed(&is_placed);
+        }
+        self.pool.retain(is_placed);
+        std::mem::take(&mut self.precopied).complete(image)
+    }
+
+    /// See [`NetPlane::thaw`].
+    pub fn thaw(
+        mut self,
+        config: NetConfig,
+        image: NetImage,
+        tun: OwnedFd,
+        listener: OwnedFd,
+        home: Option<(HomeConnection, u64)>,
+    ) -> Result<(NetPlane, BTreeMap<SocketKey, OwnedFd>), NetError> {
+        let thread = std::mem::take(&mut self.pool.thread);
+        NetPlane::launch(
+            config,
+            (Start::Thaw(Box::new(image), self.pool, home), self.engine.kernel),
+            tun,
+            listener,
+            thread,
+        )
+    }
+}

@@ -1,0 +1,255 @@
+//! Makes an image of the kernel's sockets, by importing them into a stack that never runs, the *mirror*.
+//!
+//! The sockets are only read, so an abort has nothing to undo. Their output is held from before the first read, so no peer has seen a
+//! later state than the image's. A packet that another CPU was already delivering can make the sockets disagree; they are then read again.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use api::Obstacle;
+use api::sockets::SocketKey;
+use netstack::portable::{Connection, Endpoint};
+use netstack::{Instant, SocketId, Stack, StackImage, State};
+use rustc_hash::{FxHashMap, FxHashSet};
+use sys::net::kernel_tcp::{Record, Role};
+
+use super::descriptors::Descriptors;
+use super::{KernelTcp, decode};
+use crate::bridge::kernel_options::SocketOptions;
+use crate::bridge::{BridgeImage, Connect, Family, ProgramSocket, SocketImage};
+use crate::image::preview::NetPreview;
+
+const ATTEMPTS: usize = 8;
+
+/// The source's state during a migration.
+pub(super) struct Precopy {
+    mirror: Stack,
+    /// The connections that were idle at the start, by inode, and their ID in the mirror once they are sent.
+    idle: FxHashMap<u64, (Record, Option<SocketId>)>,
+    /// By [`Record::options`].
+    options: FxHashMap<u128, Arc<SocketOptions>>,
+}
+
+#[derive(Default)]
+struct Sockets {
+    unchanged: Vec<SocketKey>,
+    held: Vec<ProgramSocket>,
+    unowned: Vec<Connection>,
+    in_flight: FxHashSet<u64>,
+}
+
+fn inconsistent() -> io::Error {
+    io::Error::new(io::ErrorKind::Interrupted, "the sockets keep changing")
+}
+
+impl Precopy {
+    fn new(stack: &Stack) -> Precopy {
+        Precopy { mirror: stack.sibling(), idle: FxHashMap::default(), options: FxHashMap::default() }
+    }
+}
+
+impl KernelTcp {
+    /// The first socket that can't migrate.
+    pub(crate) fn obstacle(&self) -> Option<Obstacle> {
+        self.inspector.sockets().ok()?.iter().find_map(|record| self.obstacle_of(record))
+    }
+
+    fn obstacle_of(&self, record: &Record) -> Option<Obstacle> {
+        let message = format!("the TCP socket at {} uses {}", record.local, self.inspector.unsupported(record)?);
+        Some(
+            Obstacle::new("tcp_socket_feature", message)
+                .remedy("disable that feature in the program's configuration, and restart the job".to_owned()),
+        )
+    }
+
+    /// The images of the idle connections among `keys`.
+    pub(crate) fn precopy(&mut self, keys: &[SocketKey], reset: bool, stack: &Stack, now: Instant) -> NetPreview {
+        let now_ms = decode::clock_ms();
+        let mut precopy = self.precopy.take().filter(|_| !reset).unwrap_or_else(|| {
+            // The pause dumps every socket that isn't sent now, and reports errors.
+            let idle = self.inspector.sockets().into_iter().flatten().filter_map(|record| {
+                let (Role::Open(inode), at) = (record.role, &record.variables) else { return None };
+                let is_idle = decode::state(&record) == State::Established && decode::queued(&record) == (0, 0);
+                (is_idle && at.rcv_wup == at.rcv_nxt && !at.is_read_shut).then_some((inode, (record, None)))
+            });
+            Precopy { idle: idle.collect(), ..Precopy::new(stack) }
+        });
+        let mut preview = NetPreview { clock: Some(stack.own_time(now)), ..NetPreview::default() };
+        for key in keys {
+            let Some((record, sent @ None)) = precopy.idle.get_mut(&key.0) else { continue };
+            let Ok(options) = self.options(record, &self.descriptors, &mut precopy.options) else { continue };
+            let Ok(connection) = decode::connection(&self.inspector, record, now_ms) else { continue };
+            let image = SocketImage::import(
+                held(*key, record, options, Endpoint::Connection(connection)),
+                &mut precopy.mirror,
+                now,
+            );
+            *sent = image.id();
+            preview.stack.extend(sent.and_then(|id| precopy.mirror.precopy(id)));
+            preview.sockets.push(image);
+        }
+        self.precopy = Some(precopy);
+        preview
+    }
+
+    /// Adds the sockets to `bridge`, and returns their stack's image. `stack` is the pump's.
+    pub(crate) fn freeze(
+        &mut self,
+        changed_only: bool,
+        stack: &Stack,
+        bridge: &mut BridgeImage,
+        now: Instant,
+    ) -> io::Result<StackImage> {
+        let now_ms = decode::clock_ms();
+        let mut precopy = self.precopy.take().filter(|_| changed_only).unwrap_or_else(|| Precopy::new(stack));
+        let descriptors = Descriptors::scan(&self.inspector, self.init)?;
+        let mut attempts = (0..ATTEMPTS).map(|_| self.read(&descriptors, &mut precopy, now_ms));
+        let read = attempts.find(|read| !matches!(read, Err(error) if error.kind() == io::ErrorKind::Interrupted));
+        let Sockets { mut unchanged, held, unowned, in_flight } = read.ok_or_else(inconsistent)??;
+        self.descriptors.in_flight.get_or_init(|| in_flight);
+
+        let Precopy { mirror, idle, .. } = &mut precopy;
+        unchanged.sort_unstable();
+        let outdated = idle.iter().filter(|(inode, _)| unchanged.binary_search(&SocketKey(**inode)).is_err());
+        outdated.filter_map(|(_, (_, sent))| *sent).for_each(|id| mirror.discard(id));
+        bridge
+            .set_sockets(held.into_iter().map(|socket| SocketImage::import(socket, mirror, now)).collect(), unchanged);
+        unowned
+            .into_iter()
+            .chain(self.path.cookies.handshakes(now_ms))
+            .for_each(|connection| mirror.import_unowned(now, &connection));
+        mirror.copy_unowned(stack);
+        let image = if changed_only { mirror.freeze_changed(now) } else { mirror.freeze(now) };
+        // Freeing thousands of sockets can wait for the end of the pause.
+        self.spent = Some(precopy);
+        Ok(image)
+    }
+
+    fn read(&self, descriptors: &Descriptors, precopy: &mut Precopy, now_ms: u64) -> io::Result<Sockets> {
+        let mut records = self.inspector.sockets()?;
+        // The iterator may skip a socket when it resumes in a hash bucket that has changed.
+        if records.iter().filter(|record| !matches!(record.role, Role::Request | Role::Remnant)).count()
+            != count_hashed()?
+        {
+            return Err(inconsistent());
+        }
+        let listed: FxHashSet<_> = records.iter().map(|record| record.address).collect();
+        for (.., closed) in descriptors.tcp.values().filter(|(.., address)| !listed.contains(address)) {
+            records.push(self.inspector.socket(*closed)?);
+        }
+        let queued = records.iter().filter(|record| record.role == Role::Queued);
+        let mut queued: FxHashMap<_, _> = queued.map(|record| (record.address, record.clone())).collect();
+        let connection = |record: &Record| decode::connection(&self.inspector, record, now_ms);
+        let (mut sockets, mut changed) = (Sockets::default(), Vec::new());
+        for record in &records {
+            if let Some(obstacle) = self.obstacle_of(record) {
+                return Err(io::Error::other(obstacle.to_string()));
+            }
+            match record.role {
+                Role::Open(inode) => {
+                    sockets.in_flight.extend((!descriptors.tcp.contains_key(&inode)).then_some(inode));
+                    match precopy.idle.get(&inode) {
+                        Some((earlier, Some(_))) if earlier == record => sockets.unchanged.push(SocketKey(inode)),
+                        _ => changed.push((inode, record)),
+                    }
+                }
+                Role::Queued => {}
+                _ => sockets.unowned.push(connection(record)?),
+            }
+        }
+        // A socket in flight gets its options from an equal one. The order of creation is that of `SO_REUSEPORT` groups.
+        changed.sort_unstable_by_key(|(inode, _)| (sockets.in_flight.contains(inode), *inode));
+        for (inode, record) in changed {
+            let at = &record.variables;
+            let endpoint = match decode::state(record) {
+                State::Listen => {
+                    // A connection that was reset is only in the queue.
+                    let child = |address| queued.remove(&address).map_or_else(|| self.inspector.socket(address), Ok);
+                    let children = self.inspector.accept_queue(record)?.into_iter().map(child);
+                    Endpoint::Listener(
+                        record.local,
+                        at.backlog,
+                        children.map(|child| connection(&child?)).collect::<Result<_, _>>()?,
+                    )
+                }
+                State::Closed if !at.was_connected && !at.is_connecting => {
+                    let local = (record.local.ip(), if at.is_bound { record.local.port() } else { 0 }).into();
+                    Endpoint::Idle((at.is_bound || !record.local.ip().is_unspecified()).then_some(local))
+                }
+                _ => Endpoint::Connection(connection(record)?),
+            };
+            sockets.held.push(held(
+                SocketKey(inode),
+                record,
+                self.options(record, descriptors, &mut precopy.options)?,
+                endpoint,
+            ));
+        }
+        if self.verifies {
+            self.verify_options(&records, descriptors, precopy)?;
+        }
+        queued.is_empty().then_some(sockets).ok_or_else(inconsistent)
+    }
+
+    fn options(
+        &self,
+        record: &Record,
+        descriptors: &Descriptors,
+        known: &mut FxHashMap<u128, Arc<SocketOptions>>,
+    ) -> io::Result<Arc<SocketOptions>> {
+        if let Some(options) = known.get(&record.options) {
+            return Ok(Arc::clone(options));
+        }
+        let socket = if let Role::Open(inode) = record.role { descriptors.duplicate(inode) } else { None };
+        let socket =
+            socket.ok_or_else(|| io::Error::other("a TCP socket is in transit between two processes; try again"))?;
+        let is_current =
+            || self.inspector.socket(record.address).is_ok_and(|current| current.options == record.options);
+        let (was_current, family) = (is_current(), if record.is_v6 { Family::V6 } else { Family::V4 });
+        let mut options = SocketOptions::read(socket.as_fd(), family, record.variables.user_mss)?;
+        // Autotuning changes a connection's clamp.
+        if record.remote.port() != 0 {
+            options.tcp.window_clamp = 0;
+        }
+        if !(was_current && is_current()) {
+            return Err(inconsistent());
+        }
+        Ok(Arc::clone(known.entry(record.options).or_insert(Arc::new(options))))
+    }
+
+    /// Checks that sockets with equal digests have equal options.
+    fn verify_options(&self, records: &[Record], descriptors: &Descriptors, precopy: &Precopy) -> io::Result<()> {
+        // Reading all options of a socket takes 200 system calls, so large jobs are sampled.
+        for record in records.iter().step_by(1 + records.len() / 200) {
+            if let Some(assumed) = precopy.options.get(&record.options)
+                && let Ok(actual) = self.options(record, descriptors, &mut FxHashMap::default())
+                && actual != *assumed
+            {
+                return Err(io::Error::other(format!("a socket has {actual:?} instead of {assumed:?}")));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn held(key: SocketKey, record: &Record, options: Arc<SocketOptions>, endpoint: Endpoint) -> ProgramSocket {
+    let (at, is_closed) = (&record.variables, decode::state(record) == State::Closed);
+    // The SYN counts as an acknowledged byte. A program that has sent more doesn't wait in connect(2).
+    let connect = match at.bytes_acked {
+        0 if at.is_connecting && is_closed => Connect::Failed,
+        0 | 1 if at.is_connecting => Connect::Pending,
+        _ => Connect::Reported,
+    };
+    let is_read_shut = at.is_read_shut && !at.has_received_fin && !is_closed;
+    ProgramSocket { key, alias: None, options, endpoint, connect, is_read_shut }
+}
+
+/// The kernel's own count of the namespace's listeners and full connections.
+fn count_hashed() -> io::Result<usize> {
+    let count =
+        |text: String| text.lines().find(|line| line.starts_with("TCP"))?.split(' ').nth(2)?.parse::<isize>().ok();
+    let v4 = count(std::fs::read_to_string("/proc/thread-self/net/sockstat")?).ok_or(io::ErrorKind::InvalidData)?;
+    let v6 = std::fs::read_to_string("/proc/thread-self/net/sockstat6").ok().and_then(count);
+    Ok((v4 + v6.unwrap_or(0)).cast_unsigned())
+}

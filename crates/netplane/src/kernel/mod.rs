@@ -1,0 +1,156 @@
+//! The kernel engine: the job has real TCP sockets, which are converted to and from the stack's image at a migration.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `path` | carries the packets, past the pump |
+//! | `descriptors`, `decode`, `describe` | find and read the sockets |
+//! | `dump`, `restore` | the two conversions |
+//!
+//! The pump still has a bridge and a stack, both without sockets. They serve the remaining trapped calls, ICMP and fragments, and
+//! finish the handshakes and TIME-WAIT entries that have migrated here.
+
+mod decode;
+mod describe;
+pub(crate) mod descriptors;
+mod dump;
+pub(crate) mod path;
+mod restore;
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use api::sockets::SocketKey;
+use netstack::{Instant, Stack};
+use rustc_hash::FxHashSet;
+use sys::namespaces::netns::NetNamespace;
+use sys::net::kernel_tcp::{Inspector, Loopback};
+
+use self::descriptors::Descriptors;
+use self::path::{Mode, Path, Selector};
+use crate::error::NetError;
+use crate::eth0::namespace;
+
+/// The engine's state. Only threads in the job's network namespace may use it.
+pub(crate) struct KernelTcp {
+    pub(crate) path: Path,
+    inspector: Inspector,
+    loopback: Loopback,
+    /// The PID of the job's init.
+    pub(crate) init: Option<i32>,
+    /// The job's UID.
+    user: u32,
+    /// The latest scan, which the dump of the processes shares.
+    descriptors: Arc<Descriptors>,
+    precopy: Option<dump::Precopy>,
+    spent: Option<dump::Precopy>,
+    /// See [`crate::NetPlane::verify_idle_state`].
+    pub(crate) verifies: bool,
+    early: restore::early::EarlySockets,
+    /// The sockets that the arriving image omits.
+    pub(crate) unchanged: Vec<SocketKey>,
+    /// The number of half-open connections whose packets go to the pump.
+    handshakes: usize,
+}
+
+impl KernelTcp {
+    /// Sets up the job's namespace, with all TCP blocked. Also returns the pump's end of `eth0`.
+    pub(crate) fn create(
+        namespace: &NetNamespace,
+        networks: &[(IpAddr, u8)],
+        (tun_name, mtu): (&str, u32),
+        user: u32,
+    ) -> Result<(KernelTcp, OwnedFd), NetError> {
+        let addresses: Vec<IpAddr> = networks.iter().map(|(address, _)| *address).collect();
+        let (path, tap) =
+            Path::create(namespace.as_fd(), tun_name, (&addresses, namespace::hardware_address(networks)), mtu)
+                .map_err(NetError::io("create the devices of the kernel TCP engine"))?;
+        let inside = namespace.run(|| {
+            namespace::configure(networks, mtu).map_err(io::Error::other)?;
+            // A repaired socket would ignore the congestion marks that it has promised to echo.
+            std::fs::write("/proc/sys/net/ipv4/tcp_ecn", "0")?;
+            Ok((Inspector::new()?, Loopback::attach()?))
+        });
+        let (inspector, loopback) = inside.map_err(NetError::io("start the kernel TCP engine"))?;
+        loopback.set_blocked(true);
+        let engine = KernelTcp {
+            path,
+            inspector,
+            loopback,
+            init: None,
+            user,
+            descriptors: Arc::default(),
+            precopy: None,
+            spent: None,
+            verifies: false,
+            early: Default::default(),
+            unchanged: Vec::new(),
+            handshakes: 0,
+        };
+        Ok((engine, tap))
+    }
+
+    /// Stops all TCP traffic. Packets from and to the node queue for the pump.
+    pub(crate) fn park(&self) {
+        self.path.set_mode(Mode::Pump);
+        self.loopback.set_blocked(true);
+    }
+
+    /// Lets packets flow, at first through the pump, behind the queued ones.
+    pub(crate) fn unpark(&mut self) {
+        self.path.set_mode(Mode::Pump);
+        self.loopback.set_blocked(false);
+        self.spent = None;
+    }
+
+    pub(crate) fn set_shortcut(&self, is_on: bool) {
+        self.path.set_mode(if is_on { Mode::Shortcut } else { Mode::Pump });
+    }
+
+    /// Scans the job's descriptors.
+    pub(crate) fn descriptors(&mut self) -> Arc<Descriptors> {
+        match Descriptors::scan(&self.inspector, self.init) {
+            Ok(descriptors) => self.descriptors = Arc::new(descriptors),
+            Err(error) => tracing::warn!(%error, "can't list the job's sockets"),
+        }
+        Arc::clone(&self.descriptors)
+    }
+
+    /// Makes the latest scan exact: its lookups of unlisted sockets wait for the freeze, at most until the guard is dropped.
+    pub(crate) fn announce_freeze(&self) -> impl Drop + use<> {
+        self.descriptors.is_frozen.store(true, Ordering::SeqCst);
+        scopeguard::guard(Arc::clone(&self.descriptors), |scan| _ = scan.in_flight.get_or_init(FxHashSet::default))
+    }
+
+    /// Notes which of the early sockets a process has.
+    pub(crate) fn set_placed(&mut self, is_placed: impl Fn(SocketKey) -> bool) {
+        self.early.iter_mut().for_each(|(key, early)| early.is_placed &= is_placed(*key));
+    }
+
+    /// Gives the kernel the connection whose handshake the stack's last packet completes, if any. Returns whether the kernel
+    /// may get that packet, which it would otherwise answer with a reset.
+    pub(crate) fn adopt_handshake(&mut self, stack: &mut Stack) -> bool {
+        let Some(connection) = stack.poll_handshake() else { return true };
+        // As on Linux, the peer or the SYN-ACK timer tries again if the accept queue is full.
+        let result = restore::connection::enqueue(&self.loopback.injector(), &connection);
+        if result.is_err_and(|error| error.kind() != io::ErrorKind::ConnectionRefused) {
+            return false;
+        }
+        stack.end_handshake(&connection);
+        self.path.remove(Selector::Handshake(connection.local.port(), connection.remote));
+        self.handshakes = self.handshakes.saturating_sub(1);
+        true
+    }
+
+    /// Returns the flows of failed handshakes to the shortcut, once they are half of all.
+    pub(crate) fn sweep_handshakes(&mut self, stack: &Stack, now: Instant) {
+        if 2 * stack.connections_without_socket().0 < self.handshakes {
+            let open: FxHashSet<_> =
+                stack.handshakes(now).map(|it| Selector::Handshake(it.local.port(), it.remote)).collect();
+            self.path.retain(|selector| !matches!(selector, Selector::Handshake(..)) || open.contains(selector));
+            self.handshakes = open.len();
+        }
+    }
+}

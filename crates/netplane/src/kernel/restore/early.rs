@@ -1,0 +1,96 @@
+//! The sockets that a target creates during pre-copy. Idle connections are restored completely then.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use api::sockets::SocketKey;
+use netstack::portable::Endpoint;
+use rustc_hash::FxHashMap;
+
+use super::connection::{self, Repair};
+use super::set_reuse;
+use crate::bridge::kernel_options::SocketOptions;
+use crate::bridge::{Connect, Family, ProgramSocket};
+use crate::image::preview::NetPreview;
+use crate::kernel::KernelTcp;
+
+/// By key.
+pub(in crate::kernel) type EarlySockets = FxHashMap<SocketKey, Early>;
+
+#[derive(Debug)]
+pub(in crate::kernel) struct Early {
+    pub(super) fd: OwnedFd,
+    family: Family,
+    /// The connection that it has.
+    pub(super) socket: Option<ProgramSocket>,
+    /// Whether a process has it.
+    pub is_placed: bool,
+}
+
+impl Early {
+    /// Whether `socket` can be rebuilt in this one, which keeps its descriptor and epoll registrations.
+    pub(super) fn can_become(&self, socket: &ProgramSocket) -> bool {
+        let Endpoint::Connection(connection) = &socket.endpoint else { return false };
+        let fits = |earlier: &ProgramSocket| {
+            // Options can't be unset, and these would keep the queues from being filled.
+            let tcp = &socket.options.tcp;
+            let is_plain = !tcp.cork && tcp.notsent_lowat == 0 && tcp.receive_buffer.is_none();
+            let is_bound =
+                matches!(&earlier.endpoint, Endpoint::Connection(earlier) if earlier.local == connection.local);
+            earlier.options == socket.options && is_plain && is_bound
+        };
+        // A blocking socket would wait in connect(2).
+        self.family == socket.options.family
+            && socket.connect == Connect::Reported
+            && self.socket.as_ref().is_none_or(fits)
+    }
+}
+
+impl KernelTcp {
+    /// Restores the connections of a preview. The pause restores those from a release whose previews lack the clock.
+    pub(crate) fn restore_early(&mut self, preview: &NetPreview) -> io::Result<()> {
+        let (Some(clock), injector) = (preview.clock, self.loopback.injector()) else { return Ok(()) };
+        for (image, copy) in preview.sockets.iter().zip(&preview.stack) {
+            let socket = image.clone().export(|id| copy.export(clock).filter(|_| id == copy.id()));
+            let is_usual = |socket: &ProgramSocket| socket.alias.is_none() && !socket.is_read_shut;
+            let Some(socket) = socket.filter(is_usual) else { continue };
+            let (Endpoint::Connection(connection), family) = (&socket.endpoint, socket.options.family) else {
+                continue;
+            };
+            let restore = || {
+                let fd = socket.options.open()?;
+                socket.options.apply_to_unbound(fd.as_fd(), self.user)?;
+                connection::bind(fd.as_fd(), &family.encode(connection.local))?;
+                let repair = Repair { fd: fd.as_fd(), family, connection, injector: &injector };
+                repair.rebuild(socket.connect)?;
+                connection::leave_repair(fd.as_fd())?;
+                socket.options.apply(fd.as_fd())?;
+                socket.options.bind_to_device(fd.as_fd())?;
+                // Its listener comes later.
+                set_reuse(fd.as_fd(), true).map(|()| fd)
+            };
+            match restore() {
+                Ok(fd) => {
+                    _ = self.early.insert(socket.key, Early { fd, family, socket: Some(socket), is_placed: false })
+                }
+                // An earlier connection with the same addresses has closed since it was sent.
+                Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a socket for each key. The family of one that wasn't restored is a guess.
+    pub(crate) fn early_ends(&mut self, keys: &[SocketKey]) -> io::Result<Vec<OwnedFd>> {
+        let family = self.early.values().next().map_or(Family::V4, |early| early.family);
+        let end = |key: &SocketKey| {
+            let early = match self.early.remove(key) {
+                Some(early) => early,
+                None => Early { fd: SocketOptions::of_orphan(family).open()?, family, socket: None, is_placed: false },
+            };
+            self.early.entry(*key).or_insert(Early { is_placed: true, ..early }).fd.try_clone()
+        };
+        keys.iter().map(end).collect()
+    }
+}
