@@ -463,6 +463,11 @@ pub fn is_job_device(device: &str) -> bool {
     device.strip_prefix(PREFIX).is_some_and(|number| !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit()))
 }
 
+/// Whether a device is a job's: its TUN device, or the veth or TAP device of its kernel TCP engine.
+pub fn belongs_to_job(device: &str) -> bool {
+    is_job_device(device.strip_suffix(['v', 't']).unwrap_or(device))
+}
+
 fn create_tun(existing: &[Link]) -> io::Result<(Tun, String)> {
     for number in 0..MAX_DEVICES {
         let name = format!("{PREFIX}{number}");

@@ -11,7 +11,7 @@ use api::NodeAddress;
 use ipnet::IpNet;
 use node_net::bypass::{self, Network};
 use node_net::gateway::{self, GatewayRecord, GatewaySpec, Paths};
-use node_net::links::is_job_device;
+use node_net::links::{belongs_to_job, is_job_device};
 use node_net::node_settings::{self, Change, Firewall};
 use node_net::shadowing;
 use node_net::tunnel::{self, Tunnel};
@@ -561,7 +561,7 @@ fn restrict_forwarding(
                 both_ways: link.name == tunnel::DEVICE,
                 priority: FILTER_PRIORITY,
             };
-            let is_outside = |link: &&Link| link.name != "lo" && !is_job_device(&link.name);
+            let is_outside = |link: &&Link| link.name != "lo" && !belongs_to_job(&link.name);
             let forwarding = if v4 { ingress_links } else { links };
             wanted.extend(forwarding.iter().filter(is_outside).map(guard));
         }

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use sys::net::netlink::{Link, Netlink, Network};
 
-use crate::links::is_job_device;
+use crate::links::belongs_to_job;
 
 /// Of a larger routing table, such as a full BGP table, only this many of the shortest prefixes are considered.
 const ROUTES_MAX: usize = 1024;
@@ -45,7 +45,7 @@ impl Paths {
         let outer = addresses.iter().filter(|(_, network)| !host_only.contains(network));
         let mut interfaces = Vec::new();
         for index in outer.map(|(device, _)| *device).collect::<BTreeSet<_>>() {
-            interfaces.extend(netlink.link_at(index)?.filter(|link| link.name != "lo" && !is_job_device(&link.name)));
+            interfaces.extend(netlink.link_at(index)?.filter(|link| link.name != "lo" && !belongs_to_job(&link.name)));
         }
         // The counters would make every reading differ.
         interfaces.iter_mut().for_each(|link| link.counters = Default::default());
