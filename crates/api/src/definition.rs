@@ -113,7 +113,7 @@ impl JobDefinition {
 
     /// An option of the job that only a daemon that keeps definitions supports, for use in messages.
     pub fn service_option(&self) -> Option<&'static str> {
-        self.essential_option().or(self.net_threads.map(|_| "--net-threads")).or(self.tcp.map(|_| "--tcp"))
+        self.essential_option().or(self.net_threads.map(|_| "--net-threads"))
     }
 
     /// Like [`JobDefinition::service_option`], without the options that a running job may lose on an older node.

@@ -35,6 +35,11 @@ pub enum PlacementRequest {
         /// The node.
         node: String,
     },
+    /// Asks why a node can't run jobs with `--tcp kernel`. Reply: `Option<Obstacle>`.
+    CheckKernelTcp {
+        /// The node, instead of the local one.
+        node: Option<String>,
+    },
 }
 
 /// A job that a drain has moved away from a node.

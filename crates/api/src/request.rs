@@ -122,6 +122,9 @@ requests! {
     Undrain(node: Option<String>) -> bool = DaemonRequest::Undrain { node };
     /// Lists the jobs that a node's last drain moved away.
     Displaced(node: String) -> Vec<DisplacedJob> = DaemonRequest::Placement(PlacementRequest::Displaced { node });
+    /// Why a node can't run jobs with `--tcp kernel`, if it can't.
+    CheckKernelTcp(node: Option<String>) -> Option<crate::Obstacle> =
+        DaemonRequest::Placement(PlacementRequest::CheckKernelTcp { node });
     /// Checkpoints a job, and streams [`MigrationEvent`]s.
     Checkpoint(job: String) -> CheckpointBegun = DaemonRequest::Checkpoint { job };
     /// Reads the state of a job's files at its last checkpoint.

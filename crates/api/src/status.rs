@@ -154,6 +154,9 @@ pub struct ServiceStatus {
     /// The problems of the job's volumes and of its node's disk.
     #[serde(skip_serializing_if = "StorageHealth::is_good")]
     pub storage_health: StorageHealth,
+    /// The job's TCP engine; `None` if its node is of an earlier release or doesn't respond, or the job is checkpointed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tcp: Option<crate::TcpEngine>,
 }
 
 /// The problems of a running job's storage.

@@ -26,6 +26,12 @@ pub struct Participants {
 pub enum Reason {
     /// The target runs a release that lacks the described feature.
     OldTarget(&'static str),
+    /// The target can't run the kernel TCP engine.
+    NoKernelTcp {
+        cause: String,
+        /// Whether the job runs, so that its migration could switch the engine.
+        can_switch: bool,
+    },
     /// The target is drained.
     Drained,
     /// A constraint of the job, or of a job on the target, forbids the migration.
@@ -129,6 +135,10 @@ impl Participants {
                 format!("node {target} runs an older release of migd, which {lack}"),
                 format!("update migd on node {target}; its jobs keep running"),
             ),
+            Reason::NoKernelTcp { cause, can_switch: false } => no_kernel_tcp(target, &cause),
+            Reason::NoKernelTcp { cause, can_switch: true } => {
+                no_kernel_tcp(target, &cause).remedy(self.use_user_tcp())
+            }
             Reason::Drained => lasting(
                 "target_drained",
                 format!("node {target} is drained and takes no jobs"),
@@ -233,6 +243,11 @@ impl Participants {
             }
         };
         obstacle.at(target)
+    }
+
+    /// The remedy for a job that can't have the kernel TCP engine on the target.
+    pub fn use_user_tcp(&self) -> String {
+        format!("use the user-space engine: migd move {} {} --tcp user", self.job, self.target)
     }
 
     fn identity(&self, file: &str, part: &str, loss: IdentityLoss) -> Obstacle {
@@ -397,6 +412,16 @@ pub fn no_memory(bytes: u64) -> Obstacle {
 pub fn reclaimed(node: &str) -> Obstacle {
     Obstacle::new("target_reclaimed", format!("node {node} is lent, and takes no jobs while it has load of its own"))
         .remedy("wait until that node is idle, or add a node".to_owned())
+        .at(node)
+}
+
+/// The feature that a release with only one TCP engine lacks.
+pub const NO_KERNEL_TCP: &str = "doesn't support --tcp kernel";
+
+/// The obstacle of a node that can't run the kernel TCP engine.
+pub fn no_kernel_tcp(node: &str, cause: &str) -> Obstacle {
+    Obstacle::new("no_kernel_tcp", format!("node {node} can't run jobs with --tcp kernel: {cause}"))
+        .remedy("use a node that has Linux 6.9 or later with BTF, or run the job with --tcp user".to_owned())
         .at(node)
 }
 

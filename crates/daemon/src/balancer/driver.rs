@@ -157,6 +157,7 @@ impl Surroundings for Cluster<'_> {
             Refusal::Drained => format!("node {node} is drained"),
             Refusal::Down => format!("node {node} does not respond"),
             Refusal::Reclaimed => format!("node {node} {}", Rejection::Reclaimed),
+            Refusal::NoKernelTcp(cause) => obstacles::no_kernel_tcp(node, &cause).message,
             Refusal::Constraint(violation) => {
                 let concerned = if violation == Violation::Pinned { &self.node.name } else { node };
                 obstacles::of_violation(&job.file.spec.name, concerned, &violation, true).message

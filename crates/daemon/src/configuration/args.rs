@@ -81,10 +81,6 @@ pub struct Args {
     /// 1-4 within which it follows the load, or `auto` for up to one thread per two CPUs
     #[arg(long, value_name = "N", default_value_t)]
     pub net_threads: api::NetThreads,
-    /// TCP engine of jobs started on this node, unless `migd run --tcp` sets it: `user` or `kernel`. A job keeps its
-    /// engine when it migrates
-    #[arg(long, value_name = "ENGINE", default_value_t)]
-    pub tcp: api::TcpEngine,
     /// Baseline CPU level for jobs started on this node: x86-64-v2, x86-64-v3 or x86-64-v4. CPU features above it are
     /// hidden from jobs, so that they can migrate to nodes with older CPUs [default: all features of this node's CPU]
     #[arg(long, value_name = "LEVEL")]

@@ -63,6 +63,7 @@ pub async fn examine(node: &Arc<NetworkContext>) -> Vec<Finding> {
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
     findings.extend(directory);
+    findings.extend(default_tcp_engine(node).await);
     findings.extend(super::replicas::examine(node).await);
     findings.extend(others);
     findings.extend(super::paths::entry_node(node).await);
@@ -75,6 +76,16 @@ pub async fn examine(node: &Arc<NetworkContext>) -> Vec<Finding> {
 fn local(node: &NetworkContext) -> Vec<Finding> {
     [uplinks(node), dns::check(node), firewall(node), reverse_paths(node), volumes::check(node), jobs::check(node)]
         .concat()
+}
+
+/// Reports a configured TCP engine that the node can't run.
+async fn default_tcp_engine(node: &Node) -> Option<Finding> {
+    let cause = node.check_tcp(node.tcp).await.err()?;
+    Some(Finding::new(
+        format!("the default TCP engine is `{}`, which node {} can't run: {cause}", node.tcp, node.name),
+        "only jobs with --tcp user can start on it",
+        "boot Linux 6.9 or later with BTF; or set tcp = \"user\" in /etc/migd/migd.toml, then: systemctl restart migd",
+    ))
 }
 
 /// Reports uplinks that are down or missing.

@@ -15,7 +15,7 @@ use crate::ids;
 use crate::node::description::{Description, StartOptions};
 use crate::node::registry::{Phase, Registry};
 use crate::node::{Node, locate};
-use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, too_old};
+use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, NO_KERNEL_TCP, too_old};
 use crate::peer::request;
 use crate::peer::{Feature, Features};
 use crate::placement::admission;
@@ -69,6 +69,7 @@ fn needs(definition: &JobDefinition) -> Vec<(Feature, String)> {
     let service_option = format!("doesn't support {}", option.unwrap_or_default());
     let all = [
         (definition.storage.image.is_some(), Feature::Images, NO_CONTAINERS),
+        (definition.tcp_engine() == TcpEngine::Kernel, Feature::KernelTcp, NO_KERNEL_TCP),
         (request.is_restricted(), Feature::Isolation, "can't restrict jobs"),
         (request.restart, Feature::Restart, "doesn't support --restart"),
         (!definition.network.is_empty(), Feature::Network, "doesn't support --publish or --allow"),

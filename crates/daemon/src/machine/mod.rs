@@ -25,6 +25,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use api::{ApiError, EnvironmentFile, Finding, Limits, NodeAddress};
@@ -80,6 +81,12 @@ pub trait Machine: Send + Sync + 'static {
     /// # Errors
     /// The missing feature, with a remedy.
     fn refuse_limits(&self, limits: &Limits) -> Result<(), ApiError>;
+
+    /// Checks that the machine can run the kernel TCP engine. It may block for tens of milliseconds.
+    ///
+    /// # Errors
+    /// The missing feature.
+    fn check_kernel_tcp(&self) -> io::Result<()>;
 
     /// Routes an address to another node; a local job's own route takes precedence. If `is_carried`, also proxies ARP
     /// or NDP for it. Returns whether proxying has just begun, so that the address must be announced.
@@ -175,11 +182,13 @@ pub struct Linux {
     network: NodeNetwork,
     tunnel: TunnelCheck,
     net_threads: api::NetThreads,
+    /// Whether the kernel TCP engine has passed its self-test. A failure isn't kept, because it may be transient.
+    has_kernel_tcp: AtomicBool,
 }
 
 impl Linux {
     pub fn new(network: NodeNetwork, net_threads: api::NetThreads) -> Linux {
-        Linux { network, tunnel: TunnelCheck::default(), net_threads }
+        Linux { network, tunnel: TunnelCheck::default(), net_threads, has_kernel_tcp: AtomicBool::new(false) }
     }
 }
 
@@ -217,6 +226,14 @@ impl Machine for Linux {
 
     fn refuse_limits(&self, limits: &Limits) -> Result<(), ApiError> {
         Ok(cgroups::check_limits(limits)?)
+    }
+
+    fn check_kernel_tcp(&self) -> io::Result<()> {
+        if !self.has_kernel_tcp.load(Ordering::Relaxed) {
+            std::fs::metadata("/sys/kernel/btf/vmlinux")?;
+            self.has_kernel_tcp.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     fn route_via(&self, address: IpAddr, node: &NodeAddress, is_carried: bool) -> io::Result<bool> {

@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, MigrationOutcome, RequestedLimits};
+use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, RequestedLimits};
 use tokio::sync::mpsc;
 
-use super::limits;
+use super::{limits, tcp_engine};
 use crate::node::locate::Located;
 use crate::node::members::Members;
 use crate::obstacles::too_old;
@@ -43,17 +43,29 @@ pub async fn migration(
     {
         let requested = std::mem::take(&mut options.limits).resolve(&RequestedLimits::default());
         if let Some(obstacle) = limits::refuse_for_old_node(&job.node, &requested) {
-            let (events, receiver) = mpsc::unbounded_channel();
-            // The receiver still exists, so this can't fail.
-            let _ = events.send(MigrationEvent::Done(MigrationOutcome::refused(vec![obstacle])));
-            return Ok(receiver);
+            return Ok(refused(obstacle));
         }
+    }
+    if options.tcp.is_some() {
+        let features = peers.features(members.find(&job.node).await?.peer).await?;
+        if let Some(obstacle) = tcp_engine::refuse_for_old_node(&job.node, features, &options) {
+            return Ok(refused(obstacle));
+        }
+        // The jobs of an older node have the user-space engine already.
+        options.tcp = options.tcp.filter(|_| features.has(Feature::KernelTcp));
     }
     let needed = if options.close_sockets.is_empty() { Feature::Checkpoints } else { Feature::Storage };
     if !options.are_basic() && !peers.supports(members.find(&job.node).await?.peer, needed).await? {
         return Err(too_old(&job.node, "doesn't support these options"));
     }
     request(members, peers, job, request::Migrate { id, node: to, options }).await
+}
+
+fn refused(obstacle: Obstacle) -> mpsc::UnboundedReceiver<MigrationEvent> {
+    let (events, receiver) = mpsc::unbounded_channel();
+    // The receiver still exists, so this can't fail.
+    let _ = events.send(MigrationEvent::Done(MigrationOutcome::refused(vec![obstacle])));
+    receiver
 }
 
 /// Sends `request` to the node that runs the job, and returns the progress events that it streams back.

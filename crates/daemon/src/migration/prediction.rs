@@ -31,7 +31,8 @@ pub async fn dry_run(
         return dry_run_here(node, &job.id, to, options).await;
     }
     let owner = node.members.find(&job.node).await?;
-    if !node.peers.supports(owner.peer, Feature::Limits).await? {
+    let needed = if options.tcp == Some(api::TcpEngine::Kernel) { Feature::KernelTcp } else { Feature::Limits };
+    if !node.peers.supports(owner.peer, needed).await? {
         return preflight::dry_run(node, job, to, options).await;
     }
     let request = request::PredictMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };

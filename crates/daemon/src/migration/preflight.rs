@@ -18,7 +18,7 @@ use cluster_addr::JobRecord;
 use volumes::Time;
 
 use super::context::MigrationContext;
-use super::{legacy_files, legacy_obstacles, limits, relay};
+use super::{legacy_files, legacy_obstacles, limits, relay, tcp_engine};
 use crate::machine::checks;
 use crate::network::{self, gateway};
 use crate::node::locate;
@@ -92,8 +92,9 @@ pub async fn dry_run(
     let owner = node.members.find(&job.node).await?;
     let features = node.peers.features(owner.peer).await?;
     let requested = options.limits.resolve(&api::RequestedLimits::default());
-    if let Some(obstacle) =
-        limits::refuse_for_old_node(&job.node, &requested).filter(|_| !features.has(Feature::Limits))
+    if let Some(obstacle) = limits::refuse_for_old_node(&job.node, &requested)
+        .filter(|_| !features.has(Feature::Limits))
+        .or_else(|| tcp_engine::refuse_for_old_node(&job.node, features, options))
     {
         let mut report = report(&job.name, &job.node, to, &Survey::default());
         report.obstacles.push(obstacle);
@@ -172,10 +173,15 @@ pub async fn check(
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(NO_CONTAINERS)));
         return Ok(checked);
     }
+    if let Some(obstacle) = tcp_engine::obstacle(job, &checked.record, options, &participants, features) {
+        checked.report.obstacles.push(obstacle);
+        return Ok(checked);
+    }
+    let definition = tcp_engine::on_target(job, options);
     if !features.has(Feature::Balance) && !constraints.is_empty() {
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_CONSTRAINTS)));
     } else if !features.has(Feature::Services)
-        && job.definition().is_some_and(|definition| definition.essential_option().is_some())
+        && definition.as_ref().is_some_and(|definition| definition.essential_option().is_some())
     {
         let reason = Reason::OldTarget("can't keep the job's restart policy, stop options, health check or terminal");
         checked.report.obstacles.push(participants.obstacle(reason));
@@ -207,7 +213,7 @@ pub async fn check(
         relay_to,
         migration: None,
         storage: checked.storage.clone(),
-        definition: job.definition().filter(|_| !constraints.is_empty()),
+        definition: definition.filter(|definition| !constraints.is_empty() || definition.tcp.is_some()),
         restarts: 0,
         state: None,
         trail: Default::default(),

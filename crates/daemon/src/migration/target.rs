@@ -212,6 +212,9 @@ async fn judge(node: &Arc<MigrationContext>, offer: &MoveOffer) -> Result<(), Re
     };
     node.refuse_if_faulty(Prevented::Run).map_err(faulty)?;
     node.machine.refuse_limits(&offer.spec.isolation.limits).map_err(faulty)?;
+    let engine = offer.definition.as_ref().map(JobDefinition::tcp_engine).unwrap_or_default();
+    let can_switch = !offer.record.is_in_file();
+    node.check_tcp(engine).await.map_err(|cause| Reason::NoKernelTcp { cause, can_switch })?;
     // The source has checked only the path from this node.
     if let Some(finding) = paths::prove(&node.network, &offer.source.name).await {
         return Err(Reason::Fault(finding));

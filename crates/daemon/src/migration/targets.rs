@@ -22,6 +22,7 @@ pub fn applicant(inspection: &JobEntry<JobInspection>) -> Applicant {
         name: inspection.job.name.clone(),
         constraints: inspection.service.constraints.clone(),
         demand: Demand::new(cpu, detail["memory_bytes"].as_u64().unwrap_or(0)),
+        tcp: inspection.service.tcp.unwrap_or_default(),
     }
 }
 
@@ -49,6 +50,8 @@ impl<'a> Targets<'a> {
         if applicant.constraints.pin {
             return Err(vec![obstacles::of_violation(&job.name, &job.node, &Violation::Pinned, true)]);
         }
+        // The dry run checks the engine, which the migration may switch.
+        let applicant = Applicant { tcp: api::TcpEngine::User, ..applicant };
         let search =
             Search::new(&node.placement, applicant, true, |name| name != job.node && Some(name) != excluded).await;
         Ok(Targets { node, job, options, search, obstacles: Vec::new() })

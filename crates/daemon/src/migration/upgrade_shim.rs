@@ -40,6 +40,12 @@ async fn renew(
     options: &MigrationOptions,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
     let local = locate::local(&node.jobs, &job.id)?;
+    if let Some(engine) = options.tcp.filter(|engine| *engine != local.tcp_engine()) {
+        let message = format!("job {} must leave node {} to switch its TCP engine", job.label(), node.name);
+        return Err(
+            ApiError::new(ErrorKind::Invalid, message).hint(format!("migd move {} best --tcp {engine}", job.name))
+        );
+    }
     let view = local.view().await;
     let Some(JobView { shim_release: Some(release), .. }) = view else {
         return Err(ApiError::new(ErrorKind::Invalid, format!("job {} is on node {} already", job.label(), node.name)));

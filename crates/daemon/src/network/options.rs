@@ -1,4 +1,4 @@
-//! The daemon's options for DNS, for metrics and for the entry node's role.
+//! The daemon's options for DNS, for metrics, for the entry node's role and for the jobs' TCP engine.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -22,6 +22,10 @@ pub struct NetworkArgs {
     /// table. It runs when this node becomes the entry node
     #[arg(long, value_name = "COMMAND")]
     pub entry_hook: Option<String>,
+    /// TCP engine of jobs started on this node, unless `migd run --tcp` sets it: `user` or `kernel`. A job keeps its
+    /// engine when it migrates
+    #[arg(long, value_name = "ENGINE", default_value_t)]
+    pub tcp: api::TcpEngine,
 }
 
 impl NetworkArgs {

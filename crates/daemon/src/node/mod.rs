@@ -107,6 +107,19 @@ impl Node {
         })
     }
 
+    /// Checks that this node can run a TCP engine.
+    ///
+    /// # Errors
+    /// The cause.
+    pub async fn check_tcp(&self, engine: api::TcpEngine) -> Result<(), String> {
+        if engine == api::TcpEngine::User {
+            return Ok(());
+        }
+        let machine = Arc::clone(&self.machine);
+        let checked = tokio::task::spawn_blocking(move || machine.check_kernel_tcp()).await;
+        checked.unwrap_or_else(|error| Err(error.into())).map_err(|error| error.to_string())
+    }
+
     /// Refuses an operation if `migd doctor` finds a problem on this machine that would make it fail.
     ///
     /// # Errors

@@ -144,6 +144,10 @@ impl LocalJob {
         self.handle.status().description.definition.as_deref().cloned()
     }
 
+    pub fn tcp_engine(&self) -> api::TcpEngine {
+        self.handle.status().description.definition.as_ref().map(|it| it.tcp_engine()).unwrap_or_default()
+    }
+
     /// Where the job may run.
     pub fn constraints(&self) -> api::Constraints {
         self.handle.status().description.definition.as_ref().map(|it| it.constraints.clone()).unwrap_or_default()

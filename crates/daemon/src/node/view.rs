@@ -44,7 +44,7 @@ impl LocalJob {
         self.await_arrival().await;
         let JobStatus { phase, epoch } = self.status();
         let mut service = ServiceStatus::default();
-        service.constraints = self.constraints();
+        (service.constraints, service.tcp) = (self.constraints(), Some(self.tcp_engine()));
         service.storage_health = self.storage_health();
         let Status { state: job, description, restart_at_ms, start_error, has_exited, .. } =
             self.handle.status().clone();

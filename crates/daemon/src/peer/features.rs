@@ -34,6 +34,8 @@ pub enum Feature {
     Manifests = 14,
     /// Birth times and device numbers in transfers, security labels, preallocated volumes and `migd volume convert`.
     FileIdentity = 15,
+    /// [`api::TcpEngine::Kernel`].
+    KernelTcp = 16,
 }
 
 /// The features that a peer has. Release 0.1.0 has none.
@@ -43,7 +45,7 @@ pub struct Features(u32);
 
 impl Features {
     /// Those of this release.
-    pub const OWN: Features = Features::up_to(Feature::FileIdentity);
+    pub const OWN: Features = Features::up_to(Feature::KernelTcp);
 
     pub const fn up_to(last: Feature) -> Features {
         Features(last as u32)

@@ -22,14 +22,16 @@ pub fn applicant(definition: &JobDefinition) -> Applicant {
         name: definition.request.name.clone().unwrap_or_default(),
         constraints: definition.constraints.clone(),
         demand: limit.map_or(Demand::UNKNOWN, limited),
+        tcp: definition.tcp_engine(),
     }
 }
 
 /// Accepts a job that is about to start on this node.
 ///
 /// # Errors
-/// If a constraint forbids that, or the store is unreachable.
+/// If a constraint forbids that, the node can't run the job's TCP engine, or the store is unreachable.
 pub async fn claim_new(node: &PlacementContext, definition: &JobDefinition) -> Result<Claim, ApiError> {
+    check_tcp(node, definition).await?;
     claim(node, applicant(definition), true).await?.map_err(|violation| refusal(node, definition, &violation))
 }
 
@@ -38,7 +40,15 @@ pub async fn claim_new(node: &PlacementContext, definition: &JobDefinition) -> R
 /// # Errors
 /// As [`claim_new`].
 pub async fn check_new(node: &PlacementContext, definition: &JobDefinition) -> Result<(), ApiError> {
+    check_tcp(node, definition).await?;
     check(node, &applicant(definition)).await?.map_err(|violation| refusal(node, definition, &violation))
+}
+
+async fn check_tcp(node: &Node, definition: &JobDefinition) -> Result<(), ApiError> {
+    node.check_tcp(definition.tcp_engine()).await.map_err(|cause| {
+        let name = definition.request.name.as_deref().unwrap_or_default();
+        obstacles::into_error(&format!("can't start job {name}"), &[obstacles::no_kernel_tcp(&node.name, &cause)])
+    })
 }
 
 fn refusal(node: &Node, definition: &JobDefinition, violation: &Violation) -> ApiError {
@@ -84,6 +94,9 @@ pub async fn respond(node: &PlacementContext, query: PlacementQuery) -> Result<O
             return Ok(None);
         }
     };
+    if let Err(cause) = node.check_tcp(job.tcp).await {
+        return Ok(Some(Response::Refused(Refusal::NoKernelTcp(cause))));
+    }
     if node.members.is_cached_as_drained() {
         match node.members.refuse_if_drained().await {
             Err(error) if error.kind == ErrorKind::Conflict => return Ok(Some(Response::Refused(Refusal::Drained))),

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::{ApiError, BEST_NODE, ErrorKind, Obstacle};
+use api::{ApiError, BEST_NODE, ErrorKind, Obstacle, TcpEngine};
 use balance::placement::{self, Candidate, Demand, Violation};
 use tokio::task::JoinSet;
 
@@ -36,6 +36,20 @@ const REFUSALS_MAX: usize = 8;
 /// Whether `name` asks for the best node.
 pub fn means_best(node: &PlacementContext, name: &str) -> bool {
     name == BEST_NODE && node.members.get(name).is_none()
+}
+
+/// Why node `name` takes no jobs with the kernel TCP engine, if it takes none.
+///
+/// # Errors
+/// If the node reports an error.
+pub async fn check_kernel_tcp(node: &Arc<PlacementContext>, name: &str) -> Result<Option<Obstacle>, ApiError> {
+    let job = Applicant { tcp: TcpEngine::Kernel, ..Applicant::default() };
+    let cause = match query(Arc::clone(node), name.to_owned(), job, Some(Feature::KernelTcp)).await.1 {
+        Reply::Current(Ok(Some(Response::Refused(Refusal::NoKernelTcp(cause))))) => cause,
+        Reply::Current(response) => return response.map(|_| None),
+        Reply::Older(_) | Reply::TooOld => "it runs an older release of migd".to_owned(),
+    };
+    Ok(Some(obstacles::no_kernel_tcp(name, &cause)))
 }
 
 /// A search for a job's node. It yields each node at most once.
@@ -100,6 +114,7 @@ impl Search {
         is_allowed: impl Fn(&str) -> bool,
     ) -> Search {
         let needed = (!job.constraints.is_empty()).then_some(Feature::Balance);
+        let needed = needed.max((job.tcp == TcpEngine::Kernel).then_some(Feature::KernelTcp));
         let (unasked, open, versions, refusals) = Default::default();
         let asked = Instant::now();
         let mut search =
@@ -290,6 +305,7 @@ impl Search {
         match refusal {
             Refusal::Drained | Refusal::Down => {}
             Refusal::Reclaimed => self.add_refusal(obstacles::reclaimed(name)),
+            Refusal::NoKernelTcp(cause) => self.add_refusal(obstacles::no_kernel_tcp(name, &cause)),
             Refusal::Constraint(violation) => {
                 self.add_refusal(obstacles::of_violation(&self.job.name, name, &violation, self.exists));
             }

@@ -287,6 +287,11 @@ async fn handle(
         DaemonRequest::Undrain { node: name } => {
             reply::<request::Undrain>(&mut connection, drain::undo(node, name).await).await
         }
+        DaemonRequest::Placement(PlacementRequest::CheckKernelTcp { node: name }) => {
+            let obstacle =
+                crate::placement::search::check_kernel_tcp(&node.placement, name.as_ref().unwrap_or(&node.name)).await;
+            reply::<request::CheckKernelTcp>(&mut connection, obstacle).await
+        }
         DaemonRequest::Placement(PlacementRequest::Labels) => {
             reply::<request::ListLabels>(&mut connection, Ok(node.placement.all_labels())).await
         }

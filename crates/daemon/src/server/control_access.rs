@@ -46,7 +46,11 @@ fn is_read_only(request: &DaemonRequest) -> bool {
         DaemonRequest::Status
         | DaemonRequest::Nodes
         | DaemonRequest::Stats
-        | DaemonRequest::Placement(api::PlacementRequest::Labels | api::PlacementRequest::Displaced { .. })
+        | DaemonRequest::Placement(
+            api::PlacementRequest::Labels
+            | api::PlacementRequest::Displaced { .. }
+            | api::PlacementRequest::CheckKernelTcp { .. },
+        )
         | DaemonRequest::Jobs { .. }
         | DaemonRequest::Inspect { .. }
         | DaemonRequest::Sockets { .. }

@@ -1,17 +1,21 @@
 //! The store's record of how to restart a job whose node is lost: its definition.
 //!
-//! The record has the oldest of four forms that holds all of the definition. An earlier release fails to read a later
-//! form, and so doesn't start the job without its volumes, its access rules, its restart policy or its constraints.
+//! The record has the oldest of five forms that holds all of the definition. An earlier release fails to read a later
+//! form, and so doesn't start the job without its volumes, its access rules, its restart policy, its constraints or
+//! its TCP engine.
 
 use std::io;
 
-use api::{ApiError, ErrorKind, JobDefinition, JobStorage, NetworkRules, RunRequest, StorageRequest};
+use api::{ApiError, ErrorKind, JobDefinition, JobStorage, NetworkRules, RunRequest, StorageRequest, TcpEngine};
 use cluster_addr::store::VALUE_MAX;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Record {
+    KernelTcp {
+        kernel_tcp: JobDefinition,
+    },
     Constrained {
         constrained: JobDefinition,
     },
@@ -37,6 +41,7 @@ pub fn encode(definition: &JobDefinition) -> Result<Option<Vec<u8>>, ApiError> {
     }
     let JobDefinition { request, storage, network, .. } = definition.clone();
     let record = match definition.service_option() {
+        _ if definition.tcp_engine() == TcpEngine::Kernel => Record::KernelTcp { kernel_tcp: definition.clone() },
         _ if !definition.constraints.is_empty() => Record::Constrained { constrained: definition.clone() },
         Some(_) => Record::Whole { definition: definition.clone() },
         None if storage == StorageRequest::default() && network.is_empty() => Record::Bare(request),
@@ -61,7 +66,9 @@ pub fn encode(definition: &JobDefinition) -> Result<Option<Vec<u8>>, ApiError> {
 /// If it is none of them.
 pub fn decode(bytes: &[u8]) -> io::Result<JobDefinition> {
     Ok(match serde_json::from_slice(bytes)? {
-        Record::Constrained { constrained: definition } | Record::Whole { definition } => definition,
+        Record::KernelTcp { kernel_tcp: definition }
+        | Record::Constrained { constrained: definition }
+        | Record::Whole { definition } => definition,
         Record::WithStorage { request, storage, network } => JobDefinition::with(request, storage, network),
         Record::Bare(request) => JobDefinition::new(request),
     })
@@ -92,8 +99,10 @@ mod tests {
             (RestartPolicy::OnNodeLoss, true, false, "request"),
             (RestartPolicy::Always, false, false, "definition"),
             (RestartPolicy::Always, false, true, "constrained"),
+            (RestartPolicy::Always, false, true, "kernel_tcp"),
         ] {
             definition.constraints.pin = pin;
+            definition.tcp = (key == "kernel_tcp").then_some(TcpEngine::Kernel);
             definition.set_restart_policy(policy);
             definition.storage.ship = ship;
             let bytes = encode(&definition).unwrap().unwrap();

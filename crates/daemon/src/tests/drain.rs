@@ -3,7 +3,7 @@
 use super::*;
 
 impl Daemon {
-    async fn drain(&self, request: DrainRequest) -> Result<DrainReport, ClientError> {
+    pub(super) async fn drain(&self, request: DrainRequest) -> Result<DrainReport, ClientError> {
         let (mut report, mut connection) =
             self.client.stream(&request::Drain::new(request, Default::default())).await?;
         while report.outcome.is_none() {

@@ -26,12 +26,19 @@ impl Drop for FakeHost {
     }
 }
 
+/// The name of a node that can't run the kernel TCP engine.
+pub const OLD_KERNEL: &str = "old-kernel";
+
 pub struct FakeMachine {
     pub name: String,
     pub host: Arc<FakeHost>,
 }
 
 impl Machine for FakeMachine {
+    fn check_kernel_tcp(&self) -> io::Result<()> {
+        if self.name == OLD_KERNEL { Err(io::Error::other("no BTF")) } else { Ok(()) }
+    }
+
     fn refuse_limits(&self, _: &Limits) -> Result<(), ApiError> {
         Ok(())
     }

@@ -10,6 +10,7 @@ mod other_clusters;
 mod replicas;
 mod restore;
 mod store_outages;
+mod tcp_engines;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -57,6 +58,8 @@ struct TestCluster {
     dir: tempfile::TempDir,
     /// The wanted number of store replicas.
     replicas: usize,
+    /// The default engine of the daemons that are started next.
+    tcp: TcpEngine,
 }
 
 impl TestCluster {
@@ -68,7 +71,7 @@ impl TestCluster {
             faults: Mutex::default(),
             shims: Arc::default(),
         });
-        Self { host, dir: tempfile::tempdir().unwrap(), replicas: 1 }
+        Self { host, dir: tempfile::tempdir().unwrap(), replicas: 1, tcp: TcpEngine::User }
     }
 
     /// Starts a daemon and waits until it has joined.
@@ -135,10 +138,9 @@ impl TestCluster {
             hops: vec!["::1".parse().unwrap()],
             uplinks: Vec::new(),
             cpu_baseline: None,
-            tcp: api::TcpEngine::User,
             reach: Reach::Auto,
             entry: None,
-            network: crate::NetworkArgs::default(),
+            network: crate::NetworkArgs { tcp: self.tcp, ..Default::default() },
             mode,
             etcd: None,
             enrollment,

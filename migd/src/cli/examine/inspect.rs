@@ -82,6 +82,9 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
     if let Some(address) = job.address6 {
         line("ipv6", &address.to_string());
     }
+    if let Some(engine) = service.tcp {
+        line("tcp", &engine.to_string());
+    }
     line("state", &state(job, service, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
     if let Some(health) = &service.health {
         let checked = health.checked_ms.map(|at| format!(", checked {} ago", age(now.saturating_sub(at))));
@@ -173,7 +176,9 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
                 counts.iter().map(|(state, count)| format!("{count} {}", socket_state(state))).collect();
             line("sockets", &if counts.is_empty() { "none".into() } else { counts.join(", ") });
         }
-        if let Ok(threads) = serde_json::from_value::<api::NetThreadStatus>(take("net_threads")) {
+        if let Ok(threads) = serde_json::from_value::<api::NetThreadStatus>(take("net_threads"))
+            && service.tcp != Some(api::TcpEngine::Kernel)
+        {
             let api::NetThreadStatus { setting, running, .. } = threads;
             line(
                 "network",

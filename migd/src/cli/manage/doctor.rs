@@ -19,11 +19,25 @@ pub struct DoctorArgs {
     pub json: bool,
 }
 
+/// The output of `--json`.
+#[derive(serde::Serialize)]
+struct Annotated<'a> {
+    #[serde(flatten)]
+    report: &'a DoctorReport,
+    /// The optional features that the node lacks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
+}
+
 /// `migd doctor`.
 pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
-    let request = request::Doctor::new(args.patient.map(|name| crate::cli::shared::target::node_name(&client, name)));
-    let report = match client.call(&request).await {
+    let node = args.patient.map(|name| crate::cli::shared::target::node_name(&client, name));
+    let requests = (request::Doctor::new(node.clone()), request::CheckKernelTcp::new(node));
+    let (report, kernel_tcp) = tokio::join!(client.call(&requests.0), client.call(&requests.1));
+    // An older daemon doesn't know that request, and the report covers a node that doesn't respond.
+    let notes = Vec::from_iter(kernel_tcp.ok().flatten().map(|obstacle| obstacle.message));
+    let report = match report {
         Ok(report) => report,
         Err(error @ ClientError::NotRunning { .. }) => {
             DoctorReport { node: None, findings: check_without_daemon(error) }
@@ -31,9 +45,10 @@ pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCod
         Err(error) => return Err(error.into()),
     };
     if args.json {
-        print_json(&report)?;
+        print_json(&Annotated { report: &report, notes })?;
     } else {
         print(&describe(&report))?;
+        notes.iter().try_for_each(|note| print(&format!("note: {note}\n")))?;
     }
     Ok(if report.findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(failure::FAULTY) })
 }

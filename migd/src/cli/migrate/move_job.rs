@@ -90,6 +90,9 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
     let to = node_name(&client, to);
     let mut options = args.files.to_options(&args.volume)?;
     (options.sockets, options.tcp, options.limits) = (args.sockets, args.tcp, args.limits.to_limits());
+    if args.tcp.is_some() {
+        crate::cli::shared::tcp_engine::require_support(&client).await?;
+    }
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut first_failure = None;
     for job in jobs {

@@ -64,6 +64,9 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let mut definition = api::JobDefinition::with(request, storage, network);
     args.constraints.to_update().apply_to(&mut definition.constraints);
     (definition.net_threads, definition.tcp) = (args.net_threads, args.tcp);
+    if args.tcp.is_some() {
+        crate::cli::shared::tcp_engine::require_support(&client).await?;
+    }
     args.terminal.apply(&mut definition, args.detach)?;
     args.lifecycle.apply(&mut definition, args.detach, args.ready.wait);
     // This depends on the restart policy.

@@ -10,4 +10,5 @@ pub mod storage;
 pub mod streams;
 pub mod table;
 pub mod target;
+pub mod tcp_engine;
 pub mod terminal;

@@ -14,6 +14,8 @@ pub struct Applicant {
     pub name: String,
     pub constraints: Constraints,
     pub demand: Demand,
+    /// The TCP engine that the node must be able to run.
+    pub tcp: api::TcpEngine,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,4 +56,6 @@ pub enum Refusal {
     Reclaimed,
     /// The job's constraints, or another job's, forbid it.
     Constraint(Violation),
+    /// The node can't run the kernel TCP engine, for this reason.
+    NoKernelTcp(String),
 }
