@@ -194,14 +194,14 @@ fn benchmarks_start_their_servers_in_jobs() {
 
 #[test]
 fn the_comparison_relates_a_job_and_its_rivals_to_the_kernel() {
-    let options = "bench compare --quick --stacks migd,pasta,bridge --tests rr,redis-connect --json";
+    let options = "bench compare --quick --stacks migd,pasta,bridge,migd-kernel --tests rr,redis-connect --json";
     let output = Command::new(binary()).args(options.split(' ')).output().expect("migd starts");
     assert!(output.status.success(), "{}", text(&output.stderr));
     let measured: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let runs = measured["runs"].as_array().expect("a list");
     let stacks: Vec<_> = runs.iter().map(|run| &run["stack"]).collect();
-    assert_eq!(stacks, ["kernel", "migd", "pasta", "bridge"].repeat(2), "{measured}");
-    for (run, kernel) in runs.chunks(4).flat_map(|test| test[1..].iter().map(|run| (run, &test[0]))) {
+    assert_eq!(stacks, ["kernel", "migd", "pasta", "bridge", "migd-kernel"].repeat(2), "{measured}");
+    for (run, kernel) in runs.chunks(5).flat_map(|test| test[1..].iter().map(|run| (run, &test[0]))) {
         let number = |value: &serde_json::Value| value.as_f64().expect("a number");
         let ratio = number(&run["median"]) / number(&kernel["median"]);
         assert!((number(&run["to_kernel"]["median"]) - ratio).abs() < 0.01, "{run}");

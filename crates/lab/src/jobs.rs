@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 
 use super::{Lab, call};
 use api::{
-    Client, Isolation, JobDefinition, JobView, MigrationEvent, MigrationOutcome, MoveSummary, NetThreads, RunRequest,
+    Client, Isolation, JobDefinition, JobView, MigrationEvent, MigrationOutcome, MoveSummary, RunRequest,
     SocketPlacement, request,
 };
 
@@ -40,16 +40,16 @@ impl Lab {
     /// # Errors
     /// The daemon's error.
     pub fn run(&self, node: &str, name: &str, argv: &[&str]) -> anyhow::Result<JobView> {
-        self.run_with_threads(node, name, argv, None)
+        self.run_defined(node, name, argv, |_| {})
     }
 
-    /// [`Lab::run`] with a number of net threads other than the node's default.
-    pub(crate) fn run_with_threads(
+    /// [`Lab::run`] with the options that `define` sets.
+    pub(crate) fn run_defined(
         &self,
         node: &str,
         name: &str,
         argv: &[&str],
-        net_threads: Option<NetThreads>,
+        define: impl FnOnce(&mut JobDefinition),
     ) -> anyhow::Result<JobView> {
         let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/sbin:/usr/bin:/sbin:/bin".to_owned());
         let request = RunRequest {
@@ -65,9 +65,17 @@ impl Lab {
             in_place_of: None,
         };
         let mut definition = JobDefinition::new(request);
-        definition.net_threads = net_threads;
+        define(&mut definition);
         call(&self.control(node), &request::Run::new(definition))
             .with_context(|| format!("can't run {} on node {node}", argv.first().unwrap_or(&"nothing")))
+    }
+
+    /// Why a node can't run jobs with `--tcp kernel`, if it can't.
+    pub(crate) fn kernel_tcp_obstacle(&self, node: &str) -> Option<String> {
+        match call(&self.control(node), &request::CheckKernelTcp::new(None)) {
+            Ok(obstacle) => obstacle.map(|obstacle| obstacle.message),
+            Err(error) => Some(error.to_string()),
+        }
     }
 
     /// Migrates a job through the daemon of `from`, and returns when the migration has completed, been refused or been

@@ -15,6 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use api::TcpEngine;
 use lab_servers::peer::ECHO;
 use serde::Serialize;
 use sys::namespaces::netns::NetNamespace;
@@ -140,7 +141,7 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let mut runs = Vec::new();
     for &flood in &args.floods {
         for &direction in flood.directions() {
-            let mut figures = [Vec::new(), Vec::new()];
+            let mut figures = vec![Vec::new(); bench.servers.len()];
             for _ in 0..args.rounds {
                 for (server, figures) in bench.servers.iter().zip(&mut figures) {
                     figures.push(bench.round(server, flood, direction)?);
@@ -239,10 +240,18 @@ impl<'a> Bench<'a> {
         command.args(&argv[1..]).stdin(Stdio::null()).stdout(Stdio::null());
         let plain = KillOnDrop(node.run(|| command.spawn())?);
         let host = lab.layout().member(NODE).context("the lab has no node A")?.address;
-        let job = lab.run_with_threads(NODE, "peer", &argv, args.net_threads)?;
-        let shim = job.pid.and_then(|pid| u32::try_from(pid).ok()).and_then(shim_of);
         let target = |stack, host, shim| Target { stack, address: SocketAddr::new(IpAddr::V4(host), PORT), shim };
-        let servers = vec![target(Stack::Kernel, host, None), target(Stack::Migd, job.address, shim)];
+        let start = |stack: Stack, engine| {
+            let job = lab.run_defined(NODE, stack.name(), &argv, |job| {
+                (job.net_threads, job.tcp) = (args.net_threads, Some(engine))
+            })?;
+            anyhow::Ok(target(stack, job.address, job.pid.and_then(|pid| u32::try_from(pid).ok()).and_then(shim_of)))
+        };
+        let mut servers = vec![target(Stack::Kernel, host, None), start(Stack::Migd, TcpEngine::User)?];
+        match lab.kernel_tcp_obstacle(NODE) {
+            None => servers.push(start(Stack::MigdKernel, TcpEngine::Kernel)?),
+            Some(reason) => eprintln!("{} is not measured: {reason}", Stack::MigdKernel.name()),
+        }
 
         let attacker = lab.namespace(ATTACKER)?;
         let uplink_of = |namespace: &NetNamespace| namespace.run(|| Netlink::open()?.link(UPLINK));

@@ -89,7 +89,7 @@ enum BenchCommand {
     Loss(loss::Args),
     /// Measure throughput and new connections of kernel TCP and migd under floods of forged segments
     Flood(flood::Args),
-    /// Compare all stacks: kernel TCP, migd before and after a migration, home-routed sockets, pasta, smoltcp and CRIU
+    /// Compare all stacks: kernel TCP, migd before and after a migration, home-routed sockets, --tcp kernel, pasta, smoltcp and CRIU
     Compare(compare::Args),
     /// Measure the client stall of migd and CRIU for synthetic and real servers, on fast and slow links
     Downtime(Box<downtime::Args>),

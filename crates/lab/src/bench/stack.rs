@@ -24,11 +24,13 @@ pub(super) enum Stack {
     MigdOther,
     /// A plain process in a network namespace, behind a bridge and DNAT as in Docker.
     Bridge,
+    /// A job with `--tcp kernel`, before any migration.
+    MigdKernel,
 }
 
 impl Stack {
     /// The stacks in the order of the tables.
-    pub(super) const ALL: [Stack; 9] = [
+    pub(super) const ALL: [Stack; 10] = [
         Stack::Kernel,
         Stack::Migd,
         Stack::MigdMoved,
@@ -38,6 +40,7 @@ impl Stack {
         Stack::Pasta,
         Stack::MigdOther,
         Stack::Bridge,
+        Stack::MigdKernel,
     ];
 
     /// Whether the server is migrated before it is measured.
@@ -57,6 +60,7 @@ impl Stack {
             Stack::Pasta => "pasta",
             Stack::MigdOther => "migd-other",
             Stack::Bridge => "bridge",
+            Stack::MigdKernel => "migd-kernel",
         }
     }
 }

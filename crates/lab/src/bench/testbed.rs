@@ -20,7 +20,7 @@ use super::{pasta, procfs};
 use crate::demo::Interrupt;
 use crate::shaping::Shaping;
 use crate::{Disks, Lab, Layout, Spec, Storage, remove_abandoned, require, unique_name};
-use api::{MigrationOutcome, MovePhase};
+use api::{MigrationOutcome, MovePhase, TcpEngine};
 
 /// Prefix of the names of benchmark labs; the PID follows.
 const NAME: &str = "bench";
@@ -49,6 +49,8 @@ pub(super) struct Setup {
     pub(super) separate_store: bool,
     pub(super) disks: Disks,
     pub(super) link: Shaping,
+    /// The jobs' TCP engine, instead of the default.
+    pub(super) tcp: Option<TcpEngine>,
 }
 
 /// How a job is migrated.
@@ -65,6 +67,7 @@ pub(super) struct Testbed {
     lab: Lab,
     /// The node on which jobs start, and the one to which they migrate first.
     nodes: [&'static str; 2],
+    tcp: Option<TcpEngine>,
     interrupt: Interrupt,
     /// A working CRIU, or the reason why there is none.
     criu: Result<Criu, String>,
@@ -95,7 +98,7 @@ impl Testbed {
         lab.shape(setup.link)?;
         let files = tempfile::Builder::new().prefix("migd-bench").tempdir();
         let files = files.context("can't create a directory for the servers' files")?;
-        Ok(Testbed { lab, nodes, interrupt, criu: Criu::find(), files })
+        Ok(Testbed { lab, nodes, tcp: setup.tcp, interrupt, criu: Criu::find(), files })
     }
 
     pub(super) fn lab(&self) -> &Lab {
@@ -177,6 +180,7 @@ impl Testbed {
     pub(super) fn unavailable(&self, stack: Stack) -> Option<String> {
         match stack {
             Stack::Criu => self.criu.as_ref().err().cloned(),
+            Stack::MigdKernel => self.lab.kernel_tcp_obstacle(self.nodes[0]),
             Stack::Bridge => require("nft", "nftables").err().map(|error| error.to_string()),
             Stack::Pasta => require("pasta", "passt").err().map(|error| error.to_string()),
             Stack::Kernel | Stack::Migd | Stack::MigdMoved | Stack::MigdOther | Stack::HomeRouted | Stack::Smoltcp => {
@@ -206,8 +210,9 @@ impl Testbed {
         match stack {
             Stack::Kernel => self.start_plain(program),
             Stack::Smoltcp => self.start_smoltcp(program),
-            Stack::Migd | Stack::MigdMoved => self.start_job(name, program, false),
-            Stack::HomeRouted => self.start_job(name, program, true),
+            Stack::Migd | Stack::MigdMoved | Stack::HomeRouted | Stack::MigdKernel => {
+                self.start_job(stack, name, program)
+            }
             Stack::Criu => self.start_for_criu(program),
             Stack::Pasta => self.start_behind_pasta(program),
             Stack::Bridge => self.start_behind_bridge(program),
@@ -300,10 +305,12 @@ impl Testbed {
     }
 
     /// Starts a job on the first node.
-    fn start_job(&self, name: &str, program: Program, home_routed: bool) -> anyhow::Result<Server<'_>> {
+    fn start_job(&self, stack: Stack, name: &str, program: Program) -> anyhow::Result<Server<'_>> {
         let argv = program.argv(self.files.path())?;
         let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
-        let view = self.lab.run(self.nodes[0], name, &argv)?;
+        let tcp = if stack == Stack::MigdKernel { Some(TcpEngine::Kernel) } else { self.tcp };
+        let view = self.lab.run_defined(self.nodes[0], name, &argv, |job| job.tcp = tcp)?;
+        let home_routed = stack == Stack::HomeRouted;
         let process = Process::Job { testbed: self, name: name.to_owned(), nodes: self.nodes, home_routed };
         Ok(Server { address: address(view.address, program), process })
     }
@@ -317,7 +324,8 @@ impl Testbed {
         port: u16,
     ) -> anyhow::Result<Server<'_>> {
         let mut command = self.migd(self.nodes[0]);
-        command.args(["run", "--detach", "--name", name, "--workdir", "/"]).args(options).arg("--").args(argv);
+        command.args(["run", "--detach", "--name", name, "--workdir", "/"]).args(options);
+        command.args(self.tcp.map(|engine| format!("--tcp={engine}"))).arg("--").args(argv);
         self.finish(command, STARTUP_TIMEOUT)?;
         let view = self.lab.jobs(self.nodes[0])?.into_iter().find(|job| job.name == name).context("the job is gone")?;
         let process = Process::Job { testbed: self, name: name.to_owned(), nodes: self.nodes, home_routed: false };

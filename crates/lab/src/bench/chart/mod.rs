@@ -38,6 +38,7 @@ pub(super) fn colour(stack: Stack) -> &'static str {
         Stack::Pasta => "#cc79a7",
         Stack::MigdOther => "#332288",
         Stack::Bridge => "#999933",
+        Stack::MigdKernel => "#882255",
     }
 }
 

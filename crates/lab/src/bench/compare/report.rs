@@ -117,8 +117,10 @@ impl Run {
     fn of(samples: &Samples, case: Case, stack: Stack) -> Option<Run> {
         let ((test, streams), figures) = (case, samples.figures(case, stack));
         let cpu = |applies: bool, scale: f64| samples.spread(case, stack, |it| applies.then_some(it.cpu_s * scale));
-        let is_rival =
-            matches!(stack, Stack::MigdMoved | Stack::HomeRouted | Stack::MigdOther | Stack::Pasta | Stack::Bridge);
+        let is_rival = matches!(
+            stack,
+            Stack::MigdMoved | Stack::HomeRouted | Stack::MigdOther | Stack::Pasta | Stack::Bridge | Stack::MigdKernel
+        );
         let errors: u64 = figures.iter().map(|figure| figure.errors).sum();
         Some(Run {
             stack,

@@ -82,6 +82,9 @@ pub(super) struct Args {
     /// Requests per second of the client; 0 sends them back to back [default: 0, or the scenario's]
     #[arg(long, value_name = "N")]
     client_rate: Option<u32>,
+    /// Pass --tcp to `migd run`, except for the other migd binary
+    #[arg(long, value_name = "ENGINE", conflicts_with = "save")]
+    tcp: Option<api::TcpEngine>,
     /// Pass --post-copy to `migd move`
     #[arg(long)]
     post_copy: bool,
@@ -141,6 +144,7 @@ impl Args {
             binary: self.with_release.clone().filter(|_| engine == Engine::MigdOther),
             unencrypted: self.with_unencrypted && matches!(engine, Engine::MigdPlain | Engine::MigdOther),
             link,
+            tcp: self.tcp.filter(|_| !engine.is_baseline()),
             ..Setup::default()
         }
     }
