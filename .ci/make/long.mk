@@ -57,6 +57,10 @@ net-threads: build test-packages ## Test the socket calls, floods and migrations
 	MIGD_BINARY=$(MIGD) MIGRATIONS=$(or $(THREAD_MIGRATIONS),1000) $(TEST) --test net_threads -- \
 		--include-ignored --test-threads=1 --nocapture
 
+tcp-engines: build test-packages ## Migrate 1,000 times under bulk transfers, churn and packet loss, switching TCP engines at random (needs root; ENGINE_MIGRATIONS=N, SEED=N)
+	MIGD_BINARY=$(MIGD) MIGRATIONS=$(or $(ENGINE_MIGRATIONS),1000) SEED=$(or $(SEED),$$(date +%s)) $(TEST) --test tcp_engines -- \
+		--ignored --nocapture through_random_switches
+
 # FAULT_SECONDS is the duration of each SIGSTOP or partition. FAULT_TESTS selects tests by name: survives_every_fault,
 # cancel, throttling, post_copy, or a step such as freeze.
 faults: quick test-packages ## Inject kill -9, SIGSTOP, partitions and cancels at each step of a migration (needs root, 20 minutes; FAULT_TESTS=NAME)

@@ -1,7 +1,7 @@
 # The parts of `make test-all`. They cover every case, with fewer repetitions than the targets in long.mk.
 
 ALL_PARTS := dependencies faults states programs servers repetitions databases outages system etcd-versions net-threads simulations \
-	histories random-operator balancing mpi containers releases rustdoc libraries machines
+	faults-kernel servers-kernel tcp-engines histories random-operator balancing mpi containers releases rustdoc libraries machines
 PARTS ?= $(ALL_PARTS)
 # These need the CPUs to themselves.
 EXCLUSIVE_PARTS := states balancing mpi system
@@ -11,6 +11,9 @@ FILTER_faults := binary(faults)
 FILTER_states := binary(process_states)
 FILTER_programs := binary(programs)
 FILTER_servers := binary(stock_servers)
+FILTER_faults-kernel := $(FILTER_faults)
+FILTER_servers-kernel := $(FILTER_servers)
+FILTER_tcp-engines := binary(tcp_engines)
 FILTER_net-threads := (package(netplane) & test(/threads$$/)) | binary(net_threads)
 FILTER_databases := binary(databases)
 FILTER_outages := binary(outages)
@@ -40,7 +43,9 @@ part-dependencies:
 	$(CARGO) fetch --locked
 	$(CARGO) deny --offline check licenses sources bans
 
-part-faults:
+part-faults-kernel part-servers-kernel: export MIGD_TEST_TCP = kernel
+
+part-faults part-faults-kernel:
 	$(SLOW_TESTS) --test-threads 6
 
 part-states:
@@ -49,7 +54,7 @@ part-states:
 part-programs:
 	ROUND_TRIPS=$(or $(ROUND_TRIPS),5) $(NEXTEST) --profile slow --run-ignored all -E '$(FILTER_programs)'
 
-part-servers:
+part-servers part-servers-kernel:
 	@$(call need-packages,$(SERVER_PACKAGES))
 	$(SLOW_TESTS)
 
@@ -77,6 +82,9 @@ part-etcd-versions:
 part-net-threads:
 	NETPLANE_THREADS=4 MIGRATIONS=$(or $(THREAD_MIGRATIONS),30) \
 		$(NEXTEST) --profile slow --run-ignored all -E '(package(netplane) & kind(test)) | binary(net_threads)'
+
+part-tcp-engines:
+	MIGRATIONS=$(or $(ENGINE_MIGRATIONS),100) $(SLOW_TESTS)
 
 # The property tests and the file operations get new seeds.
 part-simulations:

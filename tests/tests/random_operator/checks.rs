@@ -137,14 +137,15 @@ fn check_service(cluster: &Cluster, job: &Job) -> Result<(), String> {
     job.write(cluster)
 }
 
-fn observe(cluster: &Cluster, job: &Job) -> Result<([Fact; 3], Vec<u64>), String> {
+fn observe(cluster: &Cluster, job: &Job) -> Result<([Fact; 4], Vec<u64>), String> {
     let (state, (version, mut numbers)) = (state_of(cluster, job)?, job.read(cluster)?);
     // A write that was never synced may read as zeros.
     numbers.retain(|number| *number != 0);
     let row = job.find(cluster, "A")?.unwrap_or_default();
     let limit = row["restart_policy"].as_str().and_then(|policy| policy.strip_prefix("on-failure:")?.parse().ok());
     let limit = limit.ok_or_else(|| format!("job {} has another policy: {row}", job.name))?;
-    Ok(([Fact::State(state), Fact::Version(version), Fact::Limit(limit)], numbers))
+    let engine = row["tcp"].as_str().unwrap_or_default().parse()?;
+    Ok(([Fact::State(state), Fact::Version(version), Fact::Limit(limit), Fact::Engine(engine)], numbers))
 }
 
 fn conclude(job: &Job, facts: &[Fact]) -> Result<(), String> {

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use api::TcpEngine;
 use fastrand::Rng;
 
 use crate::cluster::{Cluster, NODES};
@@ -31,7 +32,8 @@ const COMMANDS: &[(usize, Command)] = &[
     (1, Concurrent(|it| it.migd("restart JOB", &[RUNNING]))),
     (2, Concurrent(|it| it.migd("update --restart=on-failure:NUMBER JOB", &[Fact::Limit(it.number)]))),
     (2, Concurrent(|it| it.migd("upgrade --hold JOB IMAGE -- PROGRAM", &[Fact::Version(it.number)]))),
-    (4, Concurrent(|it| it.migd("move JOB NODE", &[]))),
+    (2, Concurrent(|it| it.migd("move JOB NODE", &[]))),
+    (3, Concurrent(|it| it.migd("move JOB NODE --tcp ENGINE", &[Fact::Engine(it.engine())]))),
     (1, Concurrent(|it| it.migd("move JOB NODE --post-copy", &[]))),
     (1, Concurrent(|it| it.migd("move JOB NODE --sockets home", &[]))),
     (1, Concurrent(|it| it.migd("drain NODE --keep-going --timeout 20s", &[]).and(it.migd("undrain NODE", &[])))),
@@ -83,6 +85,7 @@ impl<'a> Turn<'a> {
         let words = [
             ("JOB", job.name),
             ("NODE", node),
+            ("ENGINE", &self.engine().to_string()),
             ("NUMBER", &number.to_string()),
             ("VOLUME", job.volume),
             ("FILE", &job.file),
@@ -96,6 +99,10 @@ impl<'a> Turn<'a> {
             .iter()
             .for_each(|fact| if outcome.is_ok() { history.confirm(*fact, began) } else { history.allow(*fact) });
         outcome
+    }
+
+    fn engine(&self) -> TcpEngine {
+        if self.number.is_multiple_of(2) { TcpEngine::User } else { TcpEngine::Kernel }
     }
 
     fn expect_refusal(&self, template: &str) {
@@ -119,8 +126,8 @@ pub fn issue_any(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
 
 pub fn run(cluster: &Cluster, node: &str, job: &Job) -> Outcome {
     let turn = Turn::new(cluster, node, job);
-    let line = "run -d --name JOB --restart=on-failure:NUMBER -v VOLUME:/mnt IMAGE -- PROGRAM";
-    turn.migd(line, &[RUNNING, Fact::Version(turn.number), Fact::Limit(turn.number)])?;
+    let line = "run -d --name JOB --tcp ENGINE --restart=on-failure:NUMBER -v VOLUME:/mnt IMAGE -- PROGRAM";
+    turn.migd(line, &[RUNNING, Fact::Version(turn.number), Fact::Limit(turn.number), Fact::Engine(turn.engine())])?;
     job.find(cluster, node).map(drop)
 }
 

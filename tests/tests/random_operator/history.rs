@@ -11,6 +11,7 @@ pub enum Fact {
     Version(u64),
     /// The limit of its restarts.
     Limit(u64),
+    Engine(api::TcpEngine),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

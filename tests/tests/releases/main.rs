@@ -132,6 +132,36 @@ fn a_job_with_several_net_threads_migrates_to_an_older_node_and_back() {
 
 #[test]
 #[ignore = "slow: needs earlier releases"]
+fn an_older_node_takes_a_job_only_with_the_user_space_engine() {
+    for release in [SECOND, THIRD] {
+        let mut lab = Mixed::new(release, 2, Disks::Separate);
+        lab.upgrade(&["A"]);
+        let fixture = &lab.fixture;
+        let migd = |line: &str| drop(fixture.migd_output("A", &Vec::from_iter(line.split(' '))));
+        let assert_refused = |node, line: &str| {
+            let output = fixture.migd(node, &Vec::from_iter(line.split(' '))).output().expect("migd starts");
+            let text = tests::fixture::text(&[output.stdout, output.stderr].concat());
+            assert!(!output.status.success() && text.contains("node B runs an older release"), "{line}: {text}");
+        };
+        migd(&format!("run -d --name redis --tcp kernel -- {}", REDIS.join(" ")));
+        let server = SocketAddr::from((lab.job("redis").address, REDIS_PORT));
+        fixture.wait_until_it_serves("redis", server);
+        let mut counter = Counter::new(fixture, server);
+        counter.steps(50);
+        assert_refused("A", "run -d --node B --tcp kernel true");
+        assert_refused("B", "run -d --tcp kernel true");
+        assert_refused("A", "move redis B");
+        migd("move redis B --tcp user");
+        counter.steps(50);
+        assert_refused("A", "move redis A --tcp kernel");
+        assert_refused("A", "move redis A --tcp kernel --dry-run");
+        migd("move redis A --tcp user");
+        counter.steps(50);
+    }
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
 fn an_older_node_takes_no_container() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     lab.upgrade(&["A"]);

@@ -1,0 +1,42 @@
+//! The kernel TCP engine, and switching between the engines. `MIGD_TEST_TCP=kernel` runs any other test with it.
+
+mod choice;
+mod exact_bytes;
+mod features;
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde_json::Value;
+use tests::Fixture;
+use tests::python::{Python, expect};
+
+const KERNEL: &str = "kernel";
+const USER: &str = "user";
+
+/// Runs `migd` for node A with arguments that contain no spaces. It must succeed.
+fn migd(fixture: &Fixture, line: &str) -> String {
+    fixture.migd_output("A", &Vec::from_iter(line.split(' ')))
+}
+
+/// Like [`migd`], for a command that must fail with this status. Returns its messages.
+fn refused(fixture: &Fixture, line: &str, status: i32) -> String {
+    expect(fixture, "A", &Vec::from_iter(line.split(' ')), status)
+}
+
+fn inspect(fixture: &Fixture, job: &str) -> Value {
+    serde_json::from_str(&migd(fixture, &format!("inspect --json {job}"))).expect("JSON")
+}
+
+/// A port on a job's IPv4 and IPv6 address.
+fn addresses(fixture: &Fixture, job: &str, port: u16) -> [SocketAddr; 2] {
+    let job = inspect(fixture, job);
+    ["address", "address6"].map(|key| (job[key].as_str().expect(key).parse::<IpAddr>().expect(key), port).into())
+}
+
+/// Checks the engine that the job called `job` is said to have, and the one that serves the test's connection to it.
+#[track_caller]
+fn assert_engine(fixture: &Fixture, job: &mut Python, engine: &str) {
+    assert_eq!(inspect(fixture, "job")["tcp"], engine);
+    let connections = job.run("os.popen('ss -Htn state established').read()");
+    assert_eq!(connections.contains(&fixture.client_address().to_string()), engine == KERNEL, "ss: {connections}");
+}
