@@ -230,7 +230,7 @@ impl Machine for Linux {
 
     fn check_kernel_tcp(&self) -> io::Result<()> {
         if !self.has_kernel_tcp.load(Ordering::Relaxed) {
-            std::fs::metadata("/sys/kernel/btf/vmlinux")?;
+            sys::net::kernel_tcp::check()?;
             self.has_kernel_tcp.store(true, Ordering::Relaxed);
         }
         Ok(())
