@@ -21,7 +21,7 @@ const DIRTY_INTERVAL: Duration = Duration::from_mins(5);
 
 pub struct JobMeter {
     processes: Processes,
-    /// The job's TUN device; a job whose sockets are on its home node has none.
+    /// The device that counts the job's traffic; a job whose sockets are on its home node has none.
     device: Option<String>,
     sample: JobSample,
     /// When the memory and the stalls were read, and the job's CPU time then.

@@ -95,7 +95,9 @@ impl Sampler {
                 let shims = shims.get_or_insert_with(|| node.machine.shims());
                 shims.iter().find(|shim| shim.job == job.id()).map(|shim| Processes::Tree(shim.process))
             });
-            let meter = |processes| JobMeter::new(processes, tun_device(job.file.address.into()), interfaces);
+            let meter = |processes| {
+                JobMeter::new(processes, traffic_device(job.file.address.into(), job.tcp_engine()), interfaces)
+            };
             if let Some(meter) = processes.and_then(meter) {
                 self.jobs.insert(job.id().to_owned(), (job, meter));
             }
@@ -107,10 +109,12 @@ fn runs_here(job: &LocalJob) -> bool {
     matches!(job.status().phase, Phase::Running | Phase::Moving { .. })
 }
 
-/// The TUN device to which a job's address is routed.
-fn tun_device(address: IpAddr) -> Option<String> {
+/// The device that counts a job's traffic: the TUN device to which its address is routed, or the veth to which the kernel
+/// engine redirects the packets before that.
+fn traffic_device(address: IpAddr, engine: api::TcpEngine) -> Option<String> {
     let name = device_name(|netlink| Some(netlink.path_to(address).ok()??.device));
-    name.filter(|name| node_net::links::is_job_device(name))
+    let tun = name.filter(|name| node_net::links::is_job_device(name))?;
+    Some(if engine == api::TcpEngine::Kernel { format!("{tun}v") } else { tun })
 }
 
 fn device_name(index: impl FnOnce(&mut Netlink) -> Option<u32>) -> Option<String> {
