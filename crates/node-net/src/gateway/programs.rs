@@ -283,7 +283,7 @@ pub(super) enum Hop {
 /// C:
 ///
 /// ```c
-/// if (skb->ingress_ifindex || eth.dst == own.mac)
+/// if (skb->ingress_ifindex && skb->mark != MARK || eth.dst == own.mac)
 ///     return TC_ACT_OK;
 /// ttl = GATEWAY_HOP_LIMIT;
 /// if (eth.dst == peer.mac && peer.is_tunnelled) {
@@ -299,8 +299,11 @@ pub(super) fn to_gateways(own: GatewayId, peers: &[(GatewayId, Hop)]) -> Assembl
         i32::from_be_bytes(number)
     };
     let mut code = Assembler::new();
+    let from_job = code.jump_if_marked();
     code.load_field(R7, SkbField::IngressIfindex);
     let captured = code.jump_if(NotEqual, R7, 0);
+    code.patch_jumps([from_job]);
+    code.set_marked(false);
     code.load_packet(Size::Word, None, 2);
     code.apply(Set, R8, R0);
     let elsewhere = code.jump_if(NotEqual, R8, number(own));

@@ -94,6 +94,8 @@ pub(super) fn outgoing(path: &Path, addresses: &[IpAddr], tun: u32, tap: u32) ->
     to_pump.push(code.jump_if(Equal, R1, 0));
     code.apply(Set, R3, R0);
     overwrite_start(&mut code, 6);
+    // The gateway interface would take a frame that has arrived on a device for one from the network.
+    code.set_marked(true);
     code.load(R0, R7, GATEWAY_DEVICE as i16);
     redirect(&mut code, R0, 0);
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-use super::{Arithmetic, Assembler, BPF_MAP_CREATE, MapAttributes, Register, bpf};
+use super::{Assembler, BPF_MAP_CREATE, MapAttributes, Register, bpf};
 use crate::errno::check;
 
 // linux/bpf.h
@@ -50,16 +50,5 @@ impl Assembler {
         self.set_wide(Register::R1, BPF_PSEUDO_MAP_FD, map.0.as_raw_fd().cast_unsigned(), 0);
         self.stack_address(Register::R2, key);
         self.call_by_id(MAP_LOOKUP_ELEM);
-    }
-
-    /// As [`Assembler::add_to`], and `from` gets the former value.
-    pub fn fetch_add(&mut self, base: Register, index: i16, from: Register) {
-        self.push(0xdb, base as u8, from as u8, index * 8, 0x01);
-    }
-
-    /// Sets `to` to the frame pointer plus `offset`.
-    pub fn stack_address(&mut self, to: Register, offset: i16) {
-        self.apply(Arithmetic::Set, to, Register::R10);
-        self.apply(Arithmetic::Add, to, i32::from(offset));
     }
 }

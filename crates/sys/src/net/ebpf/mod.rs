@@ -4,6 +4,7 @@
 //! [`SharedWords`]. For programs that redirect packets it also supports the stack and calls of a [`Helper`]. It doesn't
 //! check programs for safety: the kernel's verifier does.
 
+mod idioms;
 mod map;
 
 use std::io;
@@ -12,6 +13,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 
+pub(crate) use self::idioms::MARK;
 pub use self::map::Map;
 use crate::errno::owned;
 use crate::namespaces;

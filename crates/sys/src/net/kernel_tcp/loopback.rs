@@ -17,20 +17,17 @@ use super::record::{TCP_CLOSE, TCP_LISTEN};
 use crate::net::ebpf::Arithmetic::Set;
 use crate::net::ebpf::Condition::{Equal, Greater, NotEqual};
 use crate::net::ebpf::Register::{R0, R1, R2, R3, R4, R5, R6, R7, R8, R9};
-use crate::net::ebpf::{Assembler, Helper, Link, SharedWords, Size, SkbField, Width};
+use crate::net::ebpf::{Assembler, Helper, Link, MARK, SharedWords, Size, SkbField, Width};
 use crate::socket;
 
 /// The index of the loopback interface in every namespace.
 pub(super) const INDEX: u32 = 1;
-/// The `SO_MARK` of injected packets.
-const MARK: i32 = 0x6d69_6764;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 // linux/bpf.h
 const SKC_LOOKUP_TCP: i32 = 99;
 const SKC_TO_TCP_SOCK: i32 = 137;
 const BPF_PSEUDO_KFUNC_CALL: u8 = 2;
-const SKB_MARK: i16 = 8;
 const SOCK_STATE: i16 = 72;
 const TCX_NEXT: i32 = -1;
 const TCX_DROP: i32 = 2;
@@ -173,8 +170,7 @@ fn program(shared: &SharedWords, layout: &Layout) -> Assembler {
     let mut code = Assembler::new();
     let load = |code: &mut Assembler, to, word: usize| code.load(to, R7, word as i16);
     code.address(R7, shared, 0);
-    code.load_memory(Width::Word, R0, R6, SKB_MARK);
-    let is_injected = code.jump_if(Equal, R0, MARK);
+    let is_injected = code.jump_if_marked();
     load(&mut code, R0, IS_BLOCKED);
     let is_open = code.jump_if(Equal, R0, 0);
     for (ethertype, protocol_at) in [(0x0800_u16, 14 + 9), (0x86dd, 14 + 6)] {

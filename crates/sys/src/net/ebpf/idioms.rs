@@ -1,0 +1,33 @@
+//! Short instruction sequences that several programs share.
+
+use super::{Arithmetic, Assembler, Condition, Jump, Register, Width};
+
+/// The packet mark by which one of migd's programs recognizes a packet from another, or from the shim.
+pub(crate) const MARK: i32 = 0x6d69_6764;
+/// The offset of `mark` in `struct __sk_buff`.
+const SKB_MARK: i16 = 8;
+
+impl Assembler {
+    /// Gives the packet migd's mark, or none. Clobbers `R0`.
+    pub fn set_marked(&mut self, is_marked: bool) {
+        self.apply(Arithmetic::Set, Register::R0, if is_marked { MARK } else { 0 });
+        self.store_memory(Width::Word, Register::R6, SKB_MARK, Register::R0);
+    }
+
+    /// Jumps if the packet has migd's mark. Clobbers `R0`.
+    pub fn jump_if_marked(&mut self) -> Jump {
+        self.load_memory(Width::Word, Register::R0, Register::R6, SKB_MARK);
+        self.jump_if(Condition::Equal, Register::R0, MARK)
+    }
+
+    /// As [`Assembler::add_to`], and `from` gets the former value.
+    pub fn fetch_add(&mut self, base: Register, index: i16, from: Register) {
+        self.push(0xdb, base as u8, from as u8, index * 8, 0x01);
+    }
+
+    /// Sets `to` to the frame pointer plus `offset`.
+    pub fn stack_address(&mut self, to: Register, offset: i16) {
+        self.apply(Arithmetic::Set, to, Register::R10);
+        self.apply(Arithmetic::Add, to, i32::from(offset));
+    }
+}
