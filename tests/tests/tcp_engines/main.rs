@@ -3,6 +3,7 @@
 mod choice;
 mod exact_bytes;
 mod features;
+mod states;
 
 use std::net::{IpAddr, SocketAddr};
 
