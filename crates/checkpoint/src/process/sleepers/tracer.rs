@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 
 use sys::fd::{self, Compare};
 use sys::inject::{Region, THREADS_AT_ONCE};
-use sys::proc::{StatusFile, Task};
+use sys::proc::Task;
 use sys::ptrace::{self, Cause, Register, Registers, Seized, Stopped, Waiting, restart};
 use sys::{Pid, libc};
 
-use super::attributes::Attributes;
+use super::attributes::{AttributeFiles, Attributes};
 use crate::error::{Error, Result};
 use crate::image::{EarlyThreadImages, InterruptedCall, ThreadImage};
 use crate::memory::REGION_AT;
 use crate::namespaces::unshared::ThreadNamespaces;
 use crate::parallel;
 use crate::process::deadline::Deadline;
-use crate::process::dump::{StatusFiles, ThreadDump, ThreadInfo};
+use crate::process::dump::{ThreadDump, ThreadInfo};
 use crate::process::interruption;
 use crate::process::state::robust_futexes;
 use crate::process::state::seccomp::Filters;
@@ -46,7 +46,7 @@ pub(super) struct Tracer {
 struct Sleeper {
     process: u32,
     thread: Waiting,
-    status: StatusFile,
+    files: AttributeFiles,
     attributes: Attributes,
     image: Box<ThreadImage>,
 }
@@ -98,9 +98,9 @@ impl Tracer {
         let failed = |error| Error::process(process, "watching a thread", error);
         let (mut threads, mut baselines) = (Vec::new(), Vec::new());
         for (number, thread) in stop_sleeping(inside, process, numbers) {
-            let status = StatusFiles::open_one(&inside.proc, process, number).map_err(failed)?;
+            let files = AttributeFiles::open(&inside.proc, process, number).map_err(failed)?;
             // These are read before the image, so that a change in between counts as one.
-            baselines.push((Attributes::read(&status, thread.thread(), pid).map_err(failed)?.0, status));
+            baselines.push((Attributes::read(&files, thread.thread(), pid).map_err(failed)?.0, files));
             threads.push((number, thread));
         }
         let Some((_, first)) = threads.first_mut() else { return Ok(()) };
@@ -110,13 +110,13 @@ impl Tracer {
         let dump = ThreadDump::new(inside, (process, region), filters, Deadline::default());
         let images = dump_all(dump, pid, threads.iter_mut().map(|(number, thread)| (*number, thread)).collect());
         region.remove(&mut threads[0].1).map_err(failed)?;
-        for (((number, thread), (attributes, status)), image) in threads.into_iter().zip(baselines).zip(images?) {
+        for (((number, thread), (attributes, files)), image) in threads.into_iter().zip(baselines).zip(images?) {
             let tid = thread.thread();
             if is_self_contained(&thread, &image)
                 && let Some(thread) = thread.wait_again().map_err(failed)?
             {
                 inside.watched.lock().threads.entry(process).or_default().insert(number);
-                self.asleep.insert(tid, Sleeper { process, thread, status, attributes, image: Box::new(image) });
+                self.asleep.insert(tid, Sleeper { process, thread, files, attributes, image: Box::new(image) });
             }
         }
         Ok(())
@@ -177,7 +177,7 @@ impl Tracer {
         let pids: BTreeMap<u32, Pid> = same.map(|(process, (pid, _))| (*process, *pid)).collect();
         // A thread that was just woken may not have reached its stop yet, but it no longer sleeps.
         let changed = parallel::map(&Vec::from_iter(&self.asleep), |&(&tid, sleeper)| {
-            let now = pids.get(&sleeper.process).and_then(|pid| Attributes::read(&sleeper.status, tid, *pid).ok());
+            let now = pids.get(&sleeper.process).and_then(|pid| Attributes::read(&sleeper.files, tid, *pid).ok());
             now.is_none_or(|(attributes, sleeps)| !sleeps || attributes != sleeper.attributes).then_some(tid)
         });
         let changed = changed.iter().flatten().filter_map(|tid| self.asleep.remove(tid)).collect();
