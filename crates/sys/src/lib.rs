@@ -3,6 +3,7 @@
 //! | module | subject |
 //! | --- | --- |
 //! | [`fd`] | file descriptors, pipes, epoll and other event descriptors, terminals |
+//! | [`fd_tables`] | reading a stopped process's descriptors and epoll watches with eBPF |
 //! | [`fs`] | inodes, extents, leases, loop devices |
 //! | [`socket`] | socket calls and options, Unix sockets, sock_diag |
 //! | [`proc`] | parsers for /proc |
@@ -17,6 +18,7 @@
 //! | [`heap`] | prefaulting and trimming the caller's heap |
 
 pub mod fd;
+pub mod fd_tables;
 pub mod fs;
 pub mod heap;
 pub mod helper_thread;
