@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::Stack;
+use super::summary::Summaries;
 use crate::Instant;
 use crate::tcp::connection::AfterThaw;
 
@@ -27,11 +28,15 @@ pub(super) struct IdleAcks {
 
 impl Stack {
     /// Makes every connection that isn't idle send an ACK, and reports all sockets but the idle connections as changed.
-    pub(super) fn ack_after_thaw(&mut self, now: Instant) {
-        let slots: Vec<u32> = self.sockets.iter().map(|(slot, _)| slot).collect();
-        let mut idle = Vec::new();
-        for slot in slots {
-            match self.with_connection(now, slot, |connection, _| connection.wake_after_thaw()) {
+    pub(super) fn ack_after_thaw(&mut self, now: Instant, summaries: &Summaries) {
+        let mut idle = Vec::with_capacity(self.sockets.len());
+        for slot in self.sockets.indices() {
+            let after = match summaries.get(&self.sockets, slot).and_then(|summary| summary.idle_since) {
+                Some(latest) => Some(AfterThaw::Idle { latest }),
+                None if self.sockets.get(slot).is_none() => continue,
+                None => self.with_connection(now, slot, |connection, _| connection.wake_after_thaw()),
+            };
+            match after {
                 Some(AfterThaw::Idle { latest }) if now.since(latest) < IDLE_MAX => idle.push((Reverse(latest), slot)),
                 Some(AfterThaw::Idle { .. }) => {}
                 _ => {

@@ -14,6 +14,7 @@ use super::rate_limit::Limiter;
 use super::reply::Replies;
 use super::slab::{PartialSlab, Slab};
 use super::socket::{Kind, Socket};
+use super::summary::{Summaries, Summary};
 use super::{Flow, Stack};
 use crate::fragments::{Fragments, Partial};
 use crate::hash::Keys;
@@ -52,6 +53,8 @@ pub struct StackImage {
     foreign: VecDeque<serde_bytes::ByteBuf>,
     /// Replaces `sockets` in an image that omits the pre-copied ones.
     pub(super) rest: Option<PartialSlab<Socket>>,
+    #[serde(skip)]
+    pub(super) summaries: Summaries,
 }
 
 /// Why an image can't be thawed.
@@ -135,6 +138,7 @@ impl Stack {
             keys: keys.clone(),
             sockets: copied,
             rest,
+            summaries: Summaries::default(),
             half_open: half_open.clone(),
             time_wait: time_wait.clone(),
             ready: ready.iter().chain(held.iter().filter(|slot| !ready.contains(slot))).copied().collect(),
@@ -150,8 +154,9 @@ impl Stack {
     /// Recreates a stack from an image. Connections that aren't idle send an ACK at the next [`Stack::poll_transmit`].
     pub fn thaw(image: StackImage, now: Instant, config: Config) -> Result<Stack, ImageError> {
         let frozen_at = image.frozen_at;
-        let mut stack = Stack::thaw_silently(image, now, config)?;
-        stack.ack_after_thaw(frozen_at);
+        let (mut stack, summaries) = Stack::from_image(image, now, config)?;
+        stack.ack_after_thaw(frozen_at, &summaries);
+        stack.reset_precopied();
         stack.thawed_at = Some(frozen_at);
         Ok(stack)
     }
@@ -159,6 +164,12 @@ impl Stack {
     /// Like [`Stack::thaw`], but without the extra ACKs: the stack sends exactly the segments that the original would
     /// have sent. Prefer [`Stack::thaw`] after a migration, during which packets may have been lost.
     pub fn thaw_silently(image: StackImage, now: Instant, config: Config) -> Result<Stack, ImageError> {
+        let (mut stack, _) = Stack::from_image(image, now, config)?;
+        stack.reset_precopied();
+        Ok(stack)
+    }
+
+    fn from_image(image: StackImage, now: Instant, config: Config) -> Result<(Stack, Summaries), ImageError> {
         image.check(&config)?;
         let StackImage {
             version: _,
@@ -175,6 +186,7 @@ impl Stack {
             fragments,
             foreign,
             rest: _,
+            summaries,
         } = image;
         let mut stack = Stack::with_keys(config, keys, Clock::resume(frozen_at, now));
         stack.sockets = sockets;
@@ -192,27 +204,27 @@ impl Stack {
         }
         stack.ready = ready;
         stack.changed = changed;
-        stack.rebuild();
-        Ok(stack)
+        stack.rebuild(&summaries);
+        Ok((stack, summaries))
     }
 
     /// Rebuilds the lookup tables and timer queues.
-    fn rebuild(&mut self) {
+    fn rebuild(&mut self, summaries: &Summaries) {
         self.flows.reserve(self.sockets.len() + self.half_open.len() + self.time_wait.len());
-        for (slot, socket) in self.sockets.iter() {
-            if let Some(bound) = socket.bound {
-                self.ports.add_owner(bound.port(), slot);
+        for slot in self.sockets.indices() {
+            let socket = || self.sockets.get(slot);
+            let summary = summaries.get(&self.sockets, slot).copied().or_else(|| Summary::of(socket()?));
+            if let Some(port) = summary.map_or_else(|| Some(socket()?.bound?.port()), |summary| summary.bound_port) {
+                self.ports.add_owner(port, slot);
             }
-            let Kind::Connection(connection) = &socket.kind else {
-                continue;
-            };
-            if connection.state != State::Closed {
-                self.flows.insert(connection.tuple, Flow::Socket(slot));
+            let Some(Summary { tuple, is_open, counted, reuse_address, deadline, .. }) = summary else { continue };
+            if is_open {
+                self.flows.insert(tuple, Flow::Socket(slot));
             }
-            if socket.counted {
-                self.ports.add_connection(connection.tuple.local_address(), socket.options.reuse_address);
+            if counted {
+                self.ports.add_connection(tuple.local_address(), reuse_address);
             }
-            if let Some(deadline) = connection.next_timeout() {
+            if let Some(deadline) = deadline {
                 self.socket_timers.at_latest(slot, deadline);
             }
         }
@@ -262,7 +274,12 @@ impl StackImage {
             }
             Ok(())
         };
-        for (slot, socket) in self.sockets.iter() {
+        for slot in self.sockets.indices() {
+            if let Some(summary) = self.summaries.get(&self.sockets, slot) {
+                claim(&summary.tuple)?;
+                continue;
+            }
+            let Some(socket) = self.sockets.get(slot) else { continue };
             if socket.id.index() != slot {
                 return corrupt(format!("socket {:?} is in the wrong slot {slot}", socket.id));
             }

@@ -27,6 +27,7 @@ mod receive;
 mod reply;
 pub(crate) mod slab;
 mod socket;
+mod summary;
 mod takeover;
 pub(crate) mod timer_queue;
 mod transmit;

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::slab::{Copies, Slab};
 use super::socket::{Kind, Socket};
+use super::summary::Summaries;
 use super::{ImageError, Stack, StackImage};
-use crate::SocketId;
+use crate::{SocketId, TcpOptions};
 
 /// A socket's state at the time of [`Stack::precopy`]. It is as sensitive as a [`StackImage`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -21,6 +22,12 @@ impl SocketCopy {
     #[must_use]
     pub fn id(&self) -> SocketId {
         self.0.id
+    }
+
+    /// The socket's options.
+    #[must_use]
+    pub fn options(&self) -> &TcpOptions {
+        &self.0.options
     }
 }
 
@@ -49,7 +56,7 @@ impl Stack {
     /// Whether a socket is unchanged since it was last pre-copied.
     #[must_use]
     pub fn is_unchanged(&self, id: SocketId) -> bool {
-        self.socket(id).is_some() && self.sockets.is_precopied(id.index())
+        id.stack() == 0 && self.sockets.precopied(id.index()) == Some(id.generation())
     }
 
     /// Invalidates all copies made by [`Stack::precopy`].
@@ -60,12 +67,16 @@ impl Stack {
 
 /// The pre-copied sockets that a target has received, for [`StackImage::complete`].
 #[derive(Clone, Debug, Default)]
-pub struct PrecopiedSockets(Copies<Socket>);
+pub struct PrecopiedSockets {
+    copies: Copies<Socket>,
+    summaries: Summaries,
+}
 
 impl PrecopiedSockets {
     /// Adds a copy, replacing any earlier copy of a socket in the same slot.
     pub fn add(&mut self, copy: SocketCopy) {
-        self.0.add(copy.id().index(), copy.id().generation(), *copy.0);
+        self.summaries.set(&copy.0, self.copies.plausible_len());
+        self.copies.add(copy.id().index(), copy.id().generation(), *copy.0);
     }
 }
 
@@ -78,7 +89,8 @@ impl StackImage {
     pub fn complete(&mut self, precopied: PrecopiedSockets) -> Result<(), ImageError> {
         let Some(rest) = self.rest.take() else { return Ok(()) };
         let incomplete = |slot| ImageError::Corrupt(format!("the pre-copied socket in slot {slot} is missing"));
-        self.sockets = Slab::complete(rest, precopied.0).map_err(incomplete)?;
+        self.sockets = Slab::complete(rest, precopied.copies).map_err(incomplete)?;
+        self.summaries = precopied.summaries;
         Ok(())
     }
 }

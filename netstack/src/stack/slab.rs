@@ -9,15 +9,16 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Slab<T> {
     places: Vec<Slot<T>>,
     free: Vec<u32>,
+    /// By index, the generation of each value that has not been borrowed mutably since [`Slab::mark_precopied`]. This is
+    /// apart from the slots, because merely loading thousands of those takes milliseconds.
+    #[serde(skip)]
+    precopied: Vec<Option<u32>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Slot<T> {
     generation: u32,
     value: Option<T>,
-    /// The value has not been borrowed mutably since [`Slab::mark_precopied`].
-    #[serde(skip)]
-    precopied: bool,
 }
 
 /// A slab without its pre-copied values.
@@ -45,7 +46,7 @@ pub(crate) struct Copies<T> {
 
 impl<T> Slot<T> {
     fn empty() -> Slot<T> {
-        Slot { generation: 0, value: None, precopied: false }
+        Slot { generation: 0, value: None }
     }
 }
 
@@ -56,13 +57,18 @@ impl<T> Default for Copies<T> {
 }
 
 impl<T> Copies<T> {
-    /// Adds a value, replacing any earlier one with the same index.
-    pub(crate) fn add(&mut self, index: u32, generation: u32, value: T) {
+    /// The number of slots that may be allocated for the values so far.
+    pub(crate) fn plausible_len(&self) -> usize {
         /// The number of empty slots allowed, in addition to one per value.
         const SLACK: usize = 1024;
+        2 * self.added + SLACK
+    }
+
+    /// Adds a value, replacing any earlier one with the same index.
+    pub(crate) fn add(&mut self, index: u32, generation: u32, value: T) {
         self.added += 1;
-        let place = Slot { generation, value: Some(value), precopied: false };
-        if index as usize > 2 * self.added + SLACK {
+        let place = Slot { generation, value: Some(value) };
+        if index as usize >= self.plausible_len() {
             self.far.insert(index, place);
             return;
         }
@@ -74,7 +80,7 @@ impl<T> Copies<T> {
 
 impl<T> Default for Slab<T> {
     fn default() -> Self {
-        Slab { places: Vec::new(), free: Vec::new() }
+        Slab { places: Vec::new(), free: Vec::new(), precopied: Vec::new() }
     }
 }
 
@@ -87,7 +93,6 @@ impl<T> Slab<T> {
         });
         let place = &mut self.places[index as usize];
         place.generation = place.generation.wrapping_add(1);
-        place.precopied = false;
         place.value = Some(make(index, place.generation));
         index
     }
@@ -95,7 +100,7 @@ impl<T> Slab<T> {
     pub(crate) fn remove(&mut self, index: u32) -> Option<T> {
         let place = self.places.get_mut(index as usize)?;
         let value = place.value.take()?;
-        place.precopied = false;
+        self.unmark(index);
         self.free.push(index);
         Some(value)
     }
@@ -105,24 +110,34 @@ impl<T> Slab<T> {
     }
 
     pub(crate) fn get_mut(&mut self, index: u32) -> Option<&mut T> {
-        let place = self.places.get_mut(index as usize)?;
-        place.precopied = false;
-        place.value.as_mut()
+        self.unmark(index);
+        self.places.get_mut(index as usize)?.value.as_mut()
     }
 
     /// Marks a value as pre-copied, until it is next borrowed mutably.
     pub(crate) fn mark_precopied(&mut self, index: u32) {
-        if let Some(place) = self.places.get_mut(index as usize) {
-            place.precopied = place.value.is_some();
+        if let Some(place) = self.places.get(index as usize).filter(|place| place.value.is_some()) {
+            self.precopied.resize(self.places.len(), None);
+            self.precopied[index as usize] = Some(place.generation);
         }
     }
 
-    pub(crate) fn is_precopied(&self, index: u32) -> bool {
-        self.places.get(index as usize).is_some_and(|place| place.precopied)
+    fn unmark(&mut self, index: u32) {
+        self.precopied.get_mut(index as usize).and_then(Option::take);
+    }
+
+    /// The generation of a value that is marked as pre-copied.
+    pub(crate) fn precopied(&self, index: u32) -> Option<u32> {
+        *self.precopied.get(index as usize)?
     }
 
     pub(crate) fn reset_precopied(&mut self) {
-        self.places.iter_mut().for_each(|place| place.precopied = false);
+        self.precopied = Vec::new();
+    }
+
+    /// The indices of all slots, including the free ones.
+    pub(crate) fn indices(&self) -> std::ops::Range<u32> {
+        0..u32::try_from(self.places.len()).unwrap_or(u32::MAX)
     }
 
     /// Clones the slab without its pre-copied values.
@@ -130,17 +145,17 @@ impl<T> Slab<T> {
     where
         T: Clone,
     {
-        let (precopied, others): (Vec<_>, Vec<_>) = (0..).zip(&self.places).partition(|(_, place)| place.precopied);
+        let (precopied, others): (Vec<_>, Vec<_>) = self.indices().partition(|index| self.precopied(*index).is_some());
         PartialSlab {
-            places: u32::try_from(self.places.len()).unwrap_or(u32::MAX),
-            precopied: precopied.into_iter().map(|(index, _)| index).collect(),
-            others: others.into_iter().map(|(index, place)| (index, place.clone())).collect(),
+            places: self.indices().end,
+            precopied,
+            others: others.into_iter().map(|index| (index, self.places[index as usize].clone())).collect(),
             free: self.free.clone(),
         }
     }
 
-    /// Rebuilds a slab from `rest` and the copies that it refers to. Fails with the index of a missing or duplicate
-    /// slot.
+    /// Rebuilds a slab from `rest` and the copies that it refers to, which are marked as pre-copied. Fails with the
+    /// index of a missing or duplicate slot.
     pub(crate) fn complete(rest: PartialSlab<T>, copies: Copies<T>) -> Result<Slab<T>, u32> {
         let PartialSlab { places: count, precopied, others, free } = rest;
         if precopied.len() + others.len() != count as usize {
@@ -154,9 +169,12 @@ impl<T> Slab<T> {
         for (index, place) in far.into_iter().filter(|(index, _)| *index < count) {
             places[index as usize] = place;
         }
-        if let Some(index) = precopied.into_iter().find(|&index| !set(index) || places[index as usize].value.is_none())
-        {
-            return Err(index);
+        let mut marks = vec![None; count as usize];
+        for index in precopied {
+            if !set(index) || places[index as usize].value.is_none() {
+                return Err(index);
+            }
+            marks[index as usize] = Some(places[index as usize].generation);
         }
         for (index, place) in others {
             if !set(index) {
@@ -164,7 +182,7 @@ impl<T> Slab<T> {
             }
             places[index as usize] = place;
         }
-        Ok(Slab { places, free })
+        Ok(Slab { places, free, precopied: marks })
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -131,13 +131,18 @@ impl Connection {
     /// After a thaw, schedules an immediate ACK unless the connection is idle, so that the peer needn't wait for its
     /// RTO.
     pub(crate) fn wake_after_thaw(&mut self) -> AfterThaw {
-        if self.is_idle() {
-            return AfterThaw::Idle { latest: self.last_received.max(self.last_data_sent) };
+        if let Some(latest) = self.idle_since() {
+            return AfterThaw::Idle { latest };
         }
         if self.is_synchronized() {
             self.acking.now = true;
         }
         AfterThaw::Busy
+    }
+
+    /// The time of the last activity, if the connection is idle.
+    pub(crate) fn idle_since(&self) -> Option<Instant> {
+        self.is_idle().then(|| self.last_received.max(self.last_data_sent))
     }
 
     /// Schedules an immediate ACK if the connection is idle, and returns whether it is.
