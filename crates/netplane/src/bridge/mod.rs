@@ -17,7 +17,7 @@
 //! * `lost_options` notices options of kernel sockets that a migration can't keep.
 //! * `delegation` passes connections to other threads, and `shard` serves them there.
 //! * `takeover` tells the sockets of two versions of the job apart during an upgrade.
-//! * `image`, `queued_data` and `pair_pool` implement freeze and thaw.
+//! * `image`, `queued_data`, `pair_pool` and `prepared` implement freeze and thaw; `table` tracks changes for them.
 
 pub(super) mod abi;
 mod close_detection;
@@ -40,6 +40,7 @@ pub(crate) mod packet_sockets;
 pub(crate) mod pair_pool;
 mod peek;
 mod pending_error;
+pub(crate) mod prepared;
 pub(crate) mod processes;
 mod queued_data;
 mod recorded;
@@ -48,6 +49,7 @@ mod sockaddr;
 mod socket;
 mod socket_level;
 mod stream;
+mod table;
 pub(crate) mod takeover;
 pub(crate) mod zero_copy;
 
@@ -128,7 +130,7 @@ pub(super) struct Bridge {
     listener: Listener,
     epoll: Rc<Epoll>,
     now: Instant,
-    sockets: FxHashMap<SocketKey, Socket>,
+    sockets: table::SocketTable,
     by_inode: DescriptorKeys,
     by_id: FxHashMap<SocketId, SocketKey>,
     next_key: u64,
@@ -157,10 +159,8 @@ pub(super) struct Bridge {
     unsettled_listeners: FxHashSet<SocketKey>,
     /// Tracks whether the stack's packets must be mirrored to the job's packet sockets.
     pub(super) packet_sockets: PacketSocketTracker,
-    /// Images of the sockets that were sent to the target during pre-copy.
-    precopied: FxHashMap<SocketKey, SocketImage>,
-    /// The stack's parts of those images, if a freeze must verify them.
-    pub(super) sent_copies: Option<FxHashMap<SocketKey, netstack::SocketCopy>>,
+    /// The images that were sent to the target during pre-copy, if a freeze must verify them.
+    pub(super) sent_copies: Option<FxHashMap<SocketKey, (netstack::SocketCopy, SocketImage)>>,
     refused_async_io: Option<RefusedAsyncIo>,
     /// Number of landlock_restrict_self(2) calls by the job.
     pub(super) landlock_calls: u64,
@@ -182,7 +182,7 @@ impl Bridge {
             listener,
             epoll,
             now: Instant::ZERO,
-            sockets: FxHashMap::default(),
+            sockets: table::SocketTable::default(),
             by_inode: DescriptorKeys::default(),
             by_id: FxHashMap::default(),
             next_key: 1,
@@ -199,7 +199,6 @@ impl Bridge {
             natives: natives.ok(),
             unsettled_listeners: FxHashSet::default(),
             packet_sockets: PacketSocketTracker::default(),
-            precopied: FxHashMap::default(),
             sent_copies: None,
             refused_async_io: None,
             landlock_calls: 0,
@@ -243,13 +242,14 @@ impl Bridge {
         }
     }
 
-    /// Queues every socket with bytes waiting on either side.
+    /// Queues every socket with bytes waiting on either side, at the end of a pause.
     pub(super) fn enqueue_busy(&mut self) {
         let is_idle = |socket: &Socket| {
             image::has_no_pending_events(socket) && socket.id().is_some_and(|id| self.stack.is_idle(id))
         };
-        let busy = self.sockets.iter().filter(|(_, socket)| !is_idle(socket));
-        let keys: Vec<SocketKey> = busy.map(|(key, _)| *key).collect();
+        let mut keys = self.sockets.changed();
+        keys.retain(|key| !is_idle(&self.sockets[key]));
+        self.sockets.reset_precopied();
         for key in keys {
             self.enqueue(key);
         }

@@ -6,14 +6,18 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 
-use rustc_hash::FxHashMap;
 use sys::fd::epoll::Epoll;
 use sys::helper_thread::Spare;
 
+use super::prepared::{Prepared, Reserved};
 use super::{Pair, SocketKey, watch};
 
 /// Number of fds below RLIMIT_NOFILE that the pool leaves for other uses.
 const DESCRIPTORS_FOR_OTHERS: usize = 1024;
+/// The memory that a thaw allocates for the lookup tables of the stack.
+const THAW_BYTES_PER_SOCKET: usize = 192;
+/// That memory is prefaulted for this many sockets at a time.
+const PREFAULT_STEP: usize = 1024;
 /// The name of the net thread.
 pub(crate) const THREAD_NAME: &str = "net";
 
@@ -21,21 +25,11 @@ pub(crate) const THREAD_NAME: &str = "net";
 #[derive(Debug)]
 pub struct SocketPairPool {
     pub(crate) epoll: Epoll,
-    pub(crate) pairs: FxHashMap<SocketKey, Reserved>,
+    pub(crate) prepared: Box<Prepared>,
     /// The future plane's net thread.
     pub(crate) thread: Spare,
     namespace: Option<OwnedFd>,
     room: usize,
-}
-
-/// Our end of a pre-created pair whose other end is already installed in a process.
-#[derive(Debug)]
-pub(crate) struct Reserved {
-    pub(crate) ours: OwnedFd,
-    /// Inode of the program's end.
-    pub(crate) inode: u64,
-    /// The host PID and the fd of the program's end, if they are known.
-    pub(crate) place: Option<(i32, RawFd)>,
 }
 
 impl SocketPairPool {
@@ -55,22 +49,22 @@ impl SocketPairPool {
         // Cache the number now, so that the thaw doesn't have to find it.
         crate::cpus::count();
         let thread = Spare::start(THREAD_NAME);
-        Ok(SocketPairPool { epoll: Epoll::new()?, pairs: FxHashMap::default(), thread, namespace, room })
+        Ok(SocketPairPool { epoll: Epoll::new()?, prepared: Box::default(), thread, namespace, room })
     }
 
-    pub(crate) fn into_parts(self) -> (Epoll, FxHashMap<SocketKey, Reserved>) {
-        (self.epoll, self.pairs)
+    pub(crate) fn into_parts(self) -> (Epoll, Prepared) {
+        (self.epoll, *self.prepared)
     }
 
     /// Drops the pairs for which `is_kept` returns `false`.
     pub fn retain(&mut self, is_kept: impl Fn(SocketKey) -> bool) {
-        self.pairs.retain(|key, _| is_kept(*key));
+        self.prepared.retain(is_kept);
     }
 
     /// Records the host PID and the fd at which a program's end is installed. It saves the job's next freeze a scan of
     /// all descriptors.
     pub fn locate(&mut self, key: SocketKey, pid: i32, number: RawFd) {
-        if let Some(reserved) = self.pairs.get_mut(&key) {
+        if let Some(reserved) = self.prepared.pairs.get_mut(&key) {
             reserved.place = Some((pid, number));
         }
     }
@@ -81,7 +75,8 @@ impl SocketPairPool {
     /// # Errors
     /// socketpair(2) failed, or a key already has a pair.
     pub fn create_pairs(&mut self, keys: &[SocketKey]) -> io::Result<Vec<OwnedFd>> {
-        let keys = &keys[..keys.len().min(self.room.saturating_sub(self.pairs.len()))];
+        let count = self.prepared.pairs.len() + self.prepared.sockets.len();
+        let keys = &keys[..keys.len().min(self.room.saturating_sub(count))];
         let namespace = self.namespace.as_ref();
         // In a separate thread, because entering a namespace changes the calling thread.
         let made = std::thread::scope(|scope| {
@@ -96,10 +91,15 @@ impl SocketPairPool {
         let mut programs_ends = Vec::with_capacity(made.len());
         for (&key, Pair { ours, theirs, inode }) in keys.iter().zip(made) {
             watch(&self.epoll, key, ours.as_fd())?;
-            if self.pairs.insert(key, Reserved { ours, inode, place: None }).is_some() {
+            if self.prepared.sockets.contains_key(&key)
+                || self.prepared.pairs.insert(key, Reserved { ours, inode, place: None }).is_some()
+            {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("socket {key} occurs twice")));
             }
             programs_ends.push(theirs);
+        }
+        if count / PREFAULT_STEP < (count + keys.len()) / PREFAULT_STEP {
+            self.thread.prefault((count + keys.len() + PREFAULT_STEP) * THAW_BYTES_PER_SOCKET);
         }
         Ok(programs_ends)
     }

@@ -7,11 +7,11 @@
 //! still in the CPU cache. The kernel's count of unread bytes gives a lower bound on what was read. If that count is
 //! unavailable (our end is closed) or unreliable (see `Bridge::spliced`), the slot gets new pages instead.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sys::memory::zero_copy::{PAGE, Pages, SplicePipe};
 use sys::net::tun;
@@ -56,11 +56,22 @@ struct FreeSlots {
     stale: Vec<usize>,
 }
 
+/// Only one thread uses the slots. The lock makes sockets `Send`, so that a target can build them before its net thread
+/// runs.
+#[derive(Clone, Debug)]
+struct SharedSlots(Arc<Mutex<FreeSlots>>);
+
+impl SharedSlots {
+    fn lock(&self) -> MutexGuard<'_, FreeSlots> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// A slot whose payload is queued in a pair.
 #[derive(Debug)]
 pub(crate) struct InFlightSlot {
     slot: usize,
-    free_slots: Rc<RefCell<FreeSlots>>,
+    free_slots: SharedSlots,
     settled: bool,
     /// The stream offset in the pair at which the payload ends.
     pub(crate) end: u64,
@@ -75,7 +86,7 @@ impl InFlightSlot {
 
 impl Drop for InFlightSlot {
     fn drop(&mut self) {
-        let mut free_slots = self.free_slots.borrow_mut();
+        let mut free_slots = self.free_slots.lock();
         if self.settled { free_slots.free.push(self.slot) } else { free_slots.stale.push(self.slot) }
     }
 }
@@ -98,7 +109,7 @@ struct BatchEntry {
 
 /// Splices the payload of the current packet into a socket pair.
 pub(crate) struct ZeroCopySender {
-    free_slots: Rc<RefCell<FreeSlots>>,
+    free_slots: SharedSlots,
     /// `None` disables zero-copy: the pipe couldn't be created, or pages couldn't be replaced.
     pipe: Option<SplicePipe>,
     /// The slot of the packet that is being handled.
@@ -111,7 +122,7 @@ pub(crate) struct ZeroCopySender {
 impl SlotPool {
     pub(crate) fn new() -> io::Result<SlotPool> {
         let free_slots = FreeSlots { free: (BATCH..SLOTS).rev().collect(), stale: Vec::new() };
-        let free_slots = Rc::new(RefCell::new(free_slots));
+        let free_slots = SharedSlots(Arc::new(Mutex::new(free_slots)));
         let pipe = SplicePipe::new(PIPE_PAGES).map_err(|error| {
             tracing::warn!(%error, "can't create the pipe for zero-copy receive; received data is copied instead");
         });
@@ -159,7 +170,7 @@ impl SlotPool {
         if !self.sender.is_in_flight.replace(false) {
             return;
         }
-        let mut free_slots = self.sender.free_slots.borrow_mut();
+        let mut free_slots = self.sender.free_slots.lock();
         if let Some(slot) = free_slots.free.pop() {
             self.batch[index].slot = slot;
             return;
@@ -182,7 +193,7 @@ impl SlotPool {
 
     /// Whether no slot is free, so that the caller should reclaim slots that have been read.
     pub(crate) fn is_short(&self) -> bool {
-        self.sender.free_slots.borrow().free.is_empty()
+        self.sender.free_slots.lock().free.is_empty()
     }
 }
 
@@ -209,16 +220,13 @@ impl ZeroCopySender {
         if headers <= HEADERS_MAX {
             self.headers.set(headers);
         }
-        let free_slots = self.free_slots.borrow();
+        let free_slots = self.free_slots.lock();
         if free_slots.free.is_empty() && free_slots.stale.is_empty() {
             return None;
         }
         Some(pipe.send(end, payload).map(|count| {
             self.is_in_flight.set(true);
-            (
-                count,
-                InFlightSlot { slot: self.current, free_slots: Rc::clone(&self.free_slots), settled: false, end: 0 },
-            )
+            (count, InFlightSlot { slot: self.current, free_slots: self.free_slots.clone(), settled: false, end: 0 })
         }))
     }
 }

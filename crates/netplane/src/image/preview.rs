@@ -8,6 +8,7 @@ use netstack::{PrecopiedSockets, SocketCopy};
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 
+use crate::bridge::pair_pool::SocketPairPool;
 use crate::bridge::{SocketImage, SocketKey};
 use crate::error::NetError;
 use crate::image::NetImage;
@@ -54,6 +55,8 @@ pub struct Precopied {
     sockets: Vec<SocketImage>,
     /// The index of each key in `sockets`.
     indexes: FxHashMap<SocketKey, usize>,
+    /// Whether a pool has further sockets.
+    has_pool: bool,
 }
 
 impl Precopied {
@@ -70,6 +73,20 @@ impl Precopied {
         }
     }
 
+    /// Like [`Precopied::add`], but the connections that have a pair in `pool` are built there now instead of in the
+    /// pause. The completed image can then be thawed only with that pool.
+    pub fn add_to_pool(&mut self, mut preview: NetPreview, pool: &mut SocketPairPool) {
+        for (image, copy) in std::mem::take(&mut preview.sockets).into_iter().zip(&preview.stack) {
+            if pool.prepared.knows(image.key()) && !self.indexes.contains_key(&image.key()) {
+                pool.prepared.thaw(image, copy);
+                self.has_pool = true;
+            } else {
+                preview.sockets.push(image);
+            }
+        }
+        self.add(preview);
+    }
+
     /// Adds the pre-copied sockets that the final image omits.
     ///
     /// # Errors
@@ -78,6 +95,6 @@ impl Precopied {
         if let Some(stack) = &mut image.stack {
             stack.complete(self.stack)?;
         }
-        image.bridge.complete(self.sockets)
+        image.bridge.complete(self.sockets, self.has_pool)
     }
 }

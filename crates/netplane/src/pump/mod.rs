@@ -25,7 +25,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use netstack::{Instant, Secrets};
-use rustc_hash::FxHashMap;
 use sys::fd::epoll::{Epoll, Events, Interest};
 use sys::net::tun::Tun;
 use sys::process::seccomp::Listener;
@@ -132,9 +131,7 @@ impl Pump {
         let clock = Clock::start();
         let parked = matches!(start, Start::Thaw(..));
         let (epoll, pairs, start) = match start {
-            Start::Fresh => {
-                (Epoll::new().map_err(NetError::io("create an epoll instance"))?, FxHashMap::default(), None)
-            }
+            Start::Fresh => (Epoll::new().map_err(NetError::io("create an epoll instance"))?, Default::default(), None),
             Start::Thaw(image, pair_pool, home) => {
                 let (epoll, pairs) = pair_pool.into_parts();
                 (epoll, pairs, Some((image, home)))

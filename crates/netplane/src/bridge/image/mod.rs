@@ -29,7 +29,7 @@ use sys::{fd, socket};
 use super::connect::fill_up;
 use super::delegation::ThreadsImage;
 use super::native::NativeImage;
-use super::pair_pool::Reserved;
+use super::prepared::{Prepared, Reserved};
 use super::sockaddr::Family;
 use super::socket::{BridgeOptions, Connected, Connecting, End, Ended, Listening, Phase, Socket, Undelivered};
 use super::{Bridge, PAIR_BUFFER};
@@ -119,10 +119,10 @@ impl Bridge {
     pub(crate) fn freeze(&mut self, changed_only: bool) -> Result<BridgeImage, NetError> {
         self.take_hooked_options();
         self.sweep();
-        // Iterate over the map: looking up thousands of keys one by one takes several times as long.
-        let changed = self.sockets.iter().filter(|(key, socket)| !(changed_only && self.is_unchanged(**key, socket)));
-        let mut keys: Vec<SocketKey> = changed.map(|(key, _)| *key).collect();
-        keys.sort_unstable();
+        if !changed_only {
+            self.sockets.reset_precopied();
+        }
+        let keys = self.changed_keys();
         for &key in &keys {
             self.enqueue(key);
         }
@@ -138,15 +138,8 @@ impl Bridge {
         let places = SocketLocations::default();
         self.drop_closed(&places);
         // Serving one socket may have changed another.
-        let (changed, mut precopied) = (std::mem::take(&mut keys), Vec::with_capacity(self.sockets.len()));
-        for (&key, socket) in &self.sockets {
-            // A socket that was created meanwhile isn't untouched, since it wasn't pre-copied.
-            let is_unchanged = changed_only && changed.binary_search(&key).is_err() && self.is_untouched(key, socket);
-            if is_unchanged { &mut precopied } else { &mut keys }.push(key);
-        }
-        // Sort by creation order, which roughly matches the sockets' order in memory on the target.
-        keys.sort_unstable();
-        precopied.sort_unstable();
+        let keys = self.changed_keys();
+        let precopied = Vec::from_iter(self.sockets.precopied().keys().copied());
         self.verify(&precopied, &places)?;
         let sockets = keys.into_iter().map(|key| self.image(key, &places)).collect::<Result<Vec<_>, _>>()?;
         Ok(BridgeImage {
@@ -169,10 +162,10 @@ impl Bridge {
             let Some(copy) = self.stack.precopy(id) else { continue };
             let image = socket_image(key, socket, false, QueuedData::default(), QueuedData::default());
             if let Some(sent) = &mut self.sent_copies {
-                sent.insert(key, copy.clone());
+                sent.insert(key, (copy.clone(), image.clone()));
             }
             copies.push(copy);
-            self.precopied.insert(key, image.clone());
+            self.sockets.mark_precopied(key, id);
             images.push(image);
         }
         (copies, images)
@@ -184,9 +177,8 @@ impl Bridge {
         let encode = |copy: Option<&SocketCopy>| codec::to_vec(copy?).ok();
         for &key in unchanged {
             let copy = self.sockets.get(&key).and_then(Socket::id).and_then(|id| self.stack.precopy(id));
-            if encode(copy.as_ref()) != encode(sent.get(&key))
-                || self.image(key, places)?.as_ref() != self.precopied.get(&key)
-            {
+            let (sent_copy, sent_image) = sent.get(&key).map(|(copy, image)| (copy, image)).unzip();
+            if encode(copy.as_ref()) != encode(sent_copy) || self.image(key, places)?.as_ref() != sent_image {
                 return Err(NetError::Corrupt(format!("socket {key} has changed unnoticed since it was pre-copied")));
             }
         }
@@ -195,23 +187,15 @@ impl Bridge {
 
     /// Forgets which sockets were pre-copied.
     pub(crate) fn reset_precopied(&mut self) {
-        self.precopied = FxHashMap::default();
+        self.sockets.reset_precopied();
         self.stack.reset_precopied();
     }
 
-    /// Whether a socket is unchanged since pre-copy. The pair needn't be inspected: received data would have modified
-    /// the stack's socket, and a write by the program would have caused an event.
-    fn is_unchanged(&self, key: SocketKey, socket: &Socket) -> bool {
-        let is_same = |image: &SocketImage| {
-            socket_image(key, socket, false, QueuedData::default(), QueuedData::default()) == *image
-        };
-        self.is_untouched(key, socket) && self.precopied.get(&key).is_some_and(is_same)
-    }
-
-    fn is_untouched(&self, key: SocketKey, socket: &Socket) -> bool {
-        has_no_pending_events(socket)
-            && socket.id().is_some_and(|id| self.stack.is_unchanged(id))
-            && (self.queued.is_empty() || !self.queued.contains(&key))
+    /// The sockets that may have changed since pre-copy. The pairs needn't be inspected: received data would have
+    /// modified the stack's socket, and a write by the program would have caused an event.
+    fn changed_keys(&mut self) -> Vec<SocketKey> {
+        self.sockets.retain_precopied(|key, id| self.stack.is_unchanged(id) && !self.queued.contains(&key));
+        self.sockets.changed()
     }
 
     fn forget_calls(&mut self, key: SocketKey) {
@@ -298,24 +282,28 @@ impl Bridge {
         self.duplicate_checked(place, inode)
     }
 
-    /// Rebuilds a bridge from an image, using the pre-created `pairs` where possible. Also returns the programs' ends
+    /// Rebuilds a bridge from an image, using the `prepared` pairs where possible. Also returns the programs' ends
     /// of all other pairs.
     pub(crate) fn thaw(
         stack: Stack,
-        image: BridgeImage,
+        mut image: BridgeImage,
         listener: Listener,
         epoll: Rc<Epoll>,
         init_pid: Option<i32>,
-        mut pairs: FxHashMap<SocketKey, Reserved>,
+        mut prepared: Prepared,
     ) -> Result<(Bridge, BTreeMap<SocketKey, OwnedFd>), NetError> {
         let mut bridge = Bridge::new(stack, listener, epoll, init_pid);
         let mut programs_ends = BTreeMap::new();
         bridge.next_key = image.next_key;
+        prepared.reconcile(&mut image)?;
+        let Prepared { mut pairs, sockets, by_inode, by_id, images: _ } = prepared;
+        (bridge.sockets, bridge.by_inode, bridge.by_id) = (sockets, by_inode, by_id);
         bridge.reserve(image.sockets.len());
-        if !image.precopied.is_empty() {
-            return Err(NetError::Corrupt(format!("{} precopied sockets are missing", image.precopied.len())));
-        }
         let known: FxHashSet<SocketId> = bridge.stack.sockets().into_iter().collect();
+        let mut early = bridge.sockets.precopied().iter();
+        if let Some((key, _)) = early.find(|(key, id)| key.0 >= image.next_key || !known.contains(id)) {
+            return Err(NetError::Corrupt(format!("the pre-copied socket {key} is out of range or not in the stack")));
+        }
         for socket in image.sockets {
             let key = socket.key;
             let native = socket.native;
@@ -345,8 +333,19 @@ impl Bridge {
 
     /// Rebuilds one socket. Returns the program's end, or `None` if `reserved` was used, whose other end is already
     /// installed in the process.
-    fn thaw_socket(&mut self, image: SocketImage, reserved: Option<Reserved>) -> std::io::Result<Option<OwnedFd>> {
-        let reserved = reserved.filter(|_| self.needs_only_our_end(&image));
+    fn thaw_socket(&mut self, mut image: SocketImage, reserved: Option<Reserved>) -> std::io::Result<Option<OwnedFd>> {
+        if let Some(reserved) = reserved
+            && let PhaseImage::Connected { id, reported, end_passed, finished } = image.phase
+            && image.needs_only_our_end(self.stack.tcp_options(id))
+        {
+            let unread = QueuedData { bytes: std::mem::take(&mut image.unread), mark: image.unread_mark };
+            write_queued(reserved.ours.as_fd(), &unread)?;
+            if end_passed {
+                unix::shutdown(reserved.ours.as_fd(), Half::Write)?;
+            }
+            self.insert(image.key, image.into_connection(id, Connected { reported, end_passed, finished }, reserved));
+            return Ok(None);
+        }
         let SocketImage {
             key,
             family,
@@ -369,23 +368,6 @@ impl Bridge {
         } = image;
         let unread = QueuedData { bytes: unread, mark: unread_mark };
         let written = QueuedData { bytes: written, mark: written_mark };
-        if let Some(Reserved { ours, inode, place }) = reserved
-            && let PhaseImage::Connected { id, reported, end_passed, finished } = phase
-        {
-            write_queued(ours.as_fd(), &unread)?;
-            if end_passed {
-                unix::shutdown(ours.as_fd(), Half::Write)?;
-            }
-            let connected = Connected { reported, end_passed, finished };
-            let mut socket = Socket::new(family, inode, Phase::Connected { id, end: End::new(ours), connected });
-            socket.options = options;
-            socket.undelivered = undelivered;
-            socket.error = error;
-            socket.bound = bound;
-            socket.seen_at = place;
-            self.insert(key, socket);
-            return Ok(None);
-        }
         let (ours, theirs, inode) = self.make_pair(false)?;
         options.apply(theirs.as_fd());
         self.watch(key, &ours)?;
@@ -448,19 +430,6 @@ impl Bridge {
         Ok(Some(theirs))
     }
 
-    /// Whether a socket can be thawed without its program's end, as most connected sockets can.
-    fn needs_only_our_end(&self, image: &SocketImage) -> bool {
-        let PhaseImage::Connected { id, .. } = image.phase else { return false };
-        let options = self.stack.tcp_options(id);
-        let is_default = options.send_buffer.is_none() && options.receive_buffer.is_none();
-        is_default
-            && image.native.is_none()
-            && image.written.is_empty()
-            && !image.shut_write
-            && !image.shut_read
-            && image.options.is_in_bridge_only()
-    }
-
     /// Applies the program's SO_SNDBUF and SO_RCVBUF to the pair.
     pub(super) fn size_pair(&self, socket: &Socket, program_end: BorrowedFd<'_>) {
         let (Some(id), Some(end)) = (socket.id(), socket.end()) else {
@@ -479,21 +448,92 @@ impl Bridge {
 }
 
 impl BridgeImage {
-    /// Adds the pre-copied sockets that were omitted from the image.
-    pub(crate) fn complete(&mut self, mut precopied: Vec<SocketImage>) -> Result<(), NetError> {
+    /// Adds the pre-copied sockets that were omitted from the image. If a pool has some of them, the thaw adds those.
+    pub(crate) fn complete(&mut self, mut precopied: Vec<SocketImage>, has_pool: bool) -> Result<(), NetError> {
+        if has_pool && precopied.is_empty() {
+            return Ok(());
+        }
         // The copies stay where they are: moving thousands to new memory would take milliseconds.
         let mut omitted: FxHashSet<SocketKey> = std::mem::take(&mut self.precopied).into_iter().collect();
         precopied.retain(|image| omitted.remove(&image.key));
-        if let Some(key) = omitted.iter().next() {
+        if let Some(key) = omitted.iter().next().filter(|_| !has_pool) {
             return Err(NetError::Corrupt(format!("socket {key} was never copied")));
         }
+        self.precopied.extend(omitted);
         precopied.append(&mut self.sockets);
         self.sockets = precopied;
         Ok(())
     }
 }
 
+impl Prepared {
+    /// Whether a socket has a pair here, or had one when it was pre-copied.
+    pub(crate) fn knows(&self, key: SocketKey) -> bool {
+        self.pairs.contains_key(&key) || self.sockets.contains_key(&key) || self.images.contains_key(&key)
+    }
+
+    /// Builds a pre-copied connection if that leaves its pair untouched, and otherwise keeps its image.
+    pub(crate) fn thaw(&mut self, image: SocketImage, copy: &SocketCopy) {
+        let key = image.key;
+        self.revert(key);
+        self.images.remove(&key);
+        if let PhaseImage::Connected { id, reported, end_passed: end_passed @ false, finished } = image.phase
+            && id == copy.id()
+            && image.unread.is_empty()
+            && image.needs_only_our_end(copy.options())
+            && let Some(reserved) = self.pairs.remove(&key)
+        {
+            self.insert(key, id, image.into_connection(id, Connected { reported, end_passed, finished }, reserved));
+        } else {
+            self.images.insert(key, image);
+        }
+    }
+
+    /// Drops the pairs for which `is_kept` returns `false`. Their connections become images again.
+    pub(super) fn retain(&mut self, is_kept: impl Fn(SocketKey) -> bool) {
+        for key in Vec::from_iter(self.sockets.precopied().keys().copied().filter(|key| !is_kept(*key))) {
+            let image = socket_image(key, &self.sockets[&key], false, QueuedData::default(), QueuedData::default());
+            self.images.insert(key, image);
+            self.revert(key);
+        }
+        self.pairs.retain(|key, _| is_kept(*key));
+    }
+
+    /// Reverts the connections that have changed, and adds the other omitted sockets to the image.
+    fn reconcile(&mut self, image: &mut BridgeImage) -> Result<(), NetError> {
+        let mut changed = self.sockets.precopied().clone();
+        for key in image.precopied.drain(..).filter(|key| changed.remove(key).is_none()) {
+            let missing = || NetError::Corrupt(format!("socket {key} was never copied"));
+            image.sockets.push(self.images.remove(&key).ok_or_else(missing)?);
+        }
+        changed.into_keys().for_each(|key| self.revert(key));
+        Ok(())
+    }
+}
+
 impl SocketImage {
+    /// Whether a connected socket can be thawed without its program's end, as most can.
+    fn needs_only_our_end(&self, options: &TcpOptions) -> bool {
+        let is_default = options.send_buffer.is_none() && options.receive_buffer.is_none();
+        is_default
+            && self.native.is_none()
+            && self.written.is_empty()
+            && !self.shut_write
+            && !self.shut_read
+            && self.options.is_in_bridge_only()
+    }
+
+    /// Builds such a socket, without its queued data.
+    fn into_connection(self, id: SocketId, connected: Connected, Reserved { ours, inode, place }: Reserved) -> Socket {
+        let mut socket = Socket::new(self.family, inode, Phase::Connected { id, end: End::new(ours), connected });
+        socket.options = self.options;
+        socket.undelivered = self.undelivered;
+        socket.error = self.error;
+        socket.bound = self.bound;
+        socket.seen_at = place;
+        socket
+    }
+
     /// The socket's key.
     pub(crate) fn key(&self) -> SocketKey {
         self.key
