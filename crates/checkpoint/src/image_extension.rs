@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+use crate::descriptors::baseline::Difference;
 use crate::error::{Error, Result};
 
 pub(crate) const NAME: &str = "@extension";
@@ -23,6 +24,9 @@ pub(crate) struct Extension {
     /// By PID, the threads that the image omits because their early images are still valid.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unchanged_threads: BTreeMap<u32, Vec<u32>>,
+    /// Set if the image omits the descriptors of unchanged sockets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sockets: Option<Difference>,
 }
 
 /// The amount that the exit of a process adds to a System V semaphore (`SEM_UNDO`).

@@ -6,16 +6,18 @@ use std::io;
 use std::os::fd::{AsFd, RawFd};
 use std::os::unix::ffi::OsStringExt;
 
+use rustc_hash::FxHashMap;
 use sys::fd::tty;
 use sys::fd::{self, Owner};
 use sys::proc::{Proc, Task};
 use sys::{Pid, libc};
 
-use super::epoll_info::{EpollInfo, Prefetched};
+use super::epoll_info::{EpollInfo, Prefetched, is_epoll};
 use super::fd_query::{self, FdStatus};
 use super::held_paths::{self, Scope};
-use super::image::{Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, TargetKind, TreeDescriptors};
-use super::in_flight;
+use super::image::{EpollWatch, Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, TargetKind, TreeDescriptors};
+use super::in_flight::{self, Queues};
+use super::incremental::Incremental;
 use super::kinds::unix::outside_peers::NodeConnections;
 use super::kinds::{self, DumpContext, DumpError, ScanContext, index32, locks};
 use super::scan::{self, ListedTable, Scan, ScannedFd, ScannedFile, is_gone};
@@ -43,7 +45,7 @@ fn blocker(seen: &ScannedFile, cause: Cause) -> Blocker {
 }
 
 fn scan_running(job: &Job<'_>) -> Result<Scan> {
-    scan::scan(job).map_err(|error| Error::system("reading the job's descriptors", error))
+    scan::scan(job).map_err(unreadable)
 }
 
 /// Finds the fds that prevent a migration. The job keeps running; fds that it closes during the scan are skipped.
@@ -141,8 +143,13 @@ pub fn dump(
     epolls: &mut [EpollInfo],
     injector: &mut dyn SyscallInjector,
 ) -> Result<TreeDescriptors> {
-    let known =
-        Known { queues: None, names: LinkFinder::of(job.init), connections: None, deadline: Deadline::default() };
+    let known = Known {
+        queues: None,
+        names: LinkFinder::of(job.init),
+        connections: None,
+        deadline: Deadline::default(),
+        incremental: None,
+    };
     dump_for(job, external, layout, epolls, injector, known, false).map_err(|error| match error {
         Error::Blocked(blockers) => Error::Stays(blocker::untyped(&blockers)),
         other => other,
@@ -155,6 +162,7 @@ pub(crate) struct Known<'a> {
     pub names: LinkFinder,
     pub connections: Option<&'a NodeConnections>,
     pub deadline: Deadline,
+    pub incremental: Option<&'a mut Incremental>,
 }
 
 /// Like [`dump`]. With `takes_unaccepted`, the caller dumps unaccepted connections: see [`super::unaccepted`].
@@ -167,23 +175,15 @@ pub(crate) fn dump_for(
     known: Known<'_>,
     takes_unaccepted: bool,
 ) -> Result<TreeDescriptors> {
-    let (scanned, prefetched) = if Prefetched::is_quick(epolls) {
-        (scan_frozen(job, injector), Ok(Prefetched::read(epolls)))
-    } else {
-        std::thread::scope(|scope| {
-            let prefetched = scope.spawn(|| Prefetched::read(epolls));
-            (scan_frozen(job, injector), prefetched.join())
-        })
+    let mut incremental = known.incremental;
+    let scanned =
+        incremental.as_mut().map(|incremental| scan_changed(job, external, incremental)).transpose()?.flatten();
+    let verifier = incremental.filter(|incremental| incremental.verifies && scanned.is_some());
+    let FrozenScan { scan, flags, queues, mut watches } = match scanned {
+        Some(scanned) => scanned,
+        None => scan_all(job, external, epolls, injector)?,
     };
-    let (mut scan, mut flags) = scanned?;
-    // If the thread panicked, fdinfo is read on demand instead.
-    if let Ok(prefetched) = prefetched {
-        prefetched.cache_in(&scan);
-    }
     known.deadline.check()?;
-    scan.read_ahead(external);
-    let queues = in_flight::follow(&mut scan, &mut flags, external)
-        .map_err(|error| Error::system("reading the queues of the job's sockets", error))?;
     let mut view = ScanContext::new(job, external, &scan, true);
     view.names = known.names;
     view.connections = known.connections;
@@ -205,9 +205,10 @@ pub(crate) fn dump_for(
     let mut files = Vec::with_capacity(scan.files.len());
     for (index, seen) in scan.files.iter().enumerate() {
         let key = view.key(seen);
-        let kind = match key {
-            Some(key) => Kind::External(key),
-            None => match known.deadline.check().map(|()| dump_file(seen, index, &mut dump))? {
+        let kind = match (key, watches.remove(&index)) {
+            (Some(key), _) => Kind::External(key),
+            (None, Some(watches)) => Kind::Epoll { watches },
+            (None, None) => match known.deadline.check().map(|()| dump_file(seen, index, &mut dump))? {
                 Ok(kind) => kind,
                 Err(DumpError::Blocked(cause)) => {
                     reasons.push(blocker(seen, cause));
@@ -232,19 +233,41 @@ pub(crate) fn dump_for(
     }
     let mut image = dump.image;
     image.files = files;
-    for table in &scan.tables {
-        let slots = table.entries.iter().map(|entry| Slot {
-            number: entry.number,
-            file: index32(entry.file),
-            close_on_exec: entry.flags.is_some_and(|flags| flags & libc::O_CLOEXEC != 0),
-        });
-        let processes = table.processes.iter().map(|process| process.process).collect();
-        image.tables.push(Table { processes, slots: slots.collect() });
+    image.tables = tables(&scan);
+    if let Some(verifier) = verifier {
+        verifier.verify(&image, &outline(job, external, &scan_all(job, external, epolls, injector)?)?)?;
     }
     image.process_locks = process_locks(&scan)?;
     translate_lock_owners(&mut image, job);
     assign_socket_files(&mut image);
     Ok(image)
+}
+
+fn tables(scan: &Scan) -> Vec<Table> {
+    let slot = |entry: &scan::Entry| Slot {
+        number: entry.number,
+        file: index32(entry.file),
+        close_on_exec: entry.flags.is_some_and(|flags| flags & libc::O_CLOEXEC != 0),
+    };
+    let table = |table: &scan::ScannedTable| Table {
+        processes: table.processes.iter().map(|process| process.process).collect(),
+        slots: table.entries.iter().map(slot).collect(),
+    };
+    scan.tables.iter().map(table).collect()
+}
+
+/// The image of a scan, with placeholders for the files that are neither external nor epoll instances.
+fn outline(job: &Job<'_>, external: &dyn External, full: &FrozenScan) -> Result<TreeDescriptors> {
+    let FrozenScan { scan, flags, .. } = full;
+    let view = ScanContext::new(job, external, scan, true);
+    let mut files = Vec::new();
+    for (index, (seen, flags)) in scan.files.iter().zip(flags).enumerate() {
+        let watches = if is_epoll(seen) { kinds::epoll::watches(scan, seen, index) } else { Ok(Vec::new()) };
+        let watches = watches.map_err(|error| failure(seen, error))?;
+        let kind = view.key(seen).map_or(Kind::Epoll { watches }, Kind::External);
+        files.push(OpenFile { flags: reopen_flags(*flags), kind, owner: None });
+    }
+    Ok(TreeDescriptors { tables: tables(scan), files, ..TreeDescriptors::default() })
 }
 
 fn dump_file(seen: &ScannedFile, index: usize, dump: &mut DumpContext<'_>) -> std::result::Result<Kind, DumpError> {
@@ -259,13 +282,71 @@ fn reopen_flags(flags: i32) -> i32 {
     if flags & libc::O_TMPFILE == libc::O_TMPFILE { flags & !libc::O_TMPFILE } else { flags }
 }
 
-/// Scans a frozen job. Returns its fds, and the status flags of each open file.
-fn scan_frozen(job: &Job<'_>, injector: &mut dyn SyscallInjector) -> Result<(Scan, Vec<i32>)> {
-    let unreadable = |error| Error::system("reading the job's descriptors", error);
+/// The fds of a frozen job.
+struct FrozenScan {
+    scan: Scan,
+    /// The status flags of each open file.
+    flags: Vec<i32>,
+    queues: Queues,
+    /// The watches of the epoll instances that have been read already, by file index.
+    watches: FxHashMap<usize, Vec<EpollWatch>>,
+}
+
+fn unreadable(error: io::Error) -> Error {
+    Error::system("reading the job's descriptors", error)
+}
+
+/// Scans all fds but the unchanged sockets. Returns `None` if a full scan is needed.
+fn scan_changed(job: &Job<'_>, external: &dyn External, incremental: &mut Incremental) -> Result<Option<FrozenScan>> {
     let tables = scan::tables(job.processes).map_err(unreadable)?;
-    let first: Vec<Process> = tables.iter().filter_map(|processes| processes.first().copied()).collect();
-    let statuses = fd_query::query_fds(&first, injector)?;
-    let queried: Vec<_> = tables.iter().zip(&first).zip(&statuses).collect();
+    let listing = match incremental.list(&tables, external) {
+        Ok(listing) => listing,
+        Err(error) => {
+            tracing::info!(%error, "can't read the descriptor tables; querying each fd");
+            return Ok(None);
+        }
+    };
+    let mut scanned = scan_listed(&tables, listing.statuses(), external)?;
+    // A file in flight may be an omitted socket, or an epoll instance that watches one.
+    if scanned.scan.files.last().is_some_and(ScannedFile::is_in_flight) {
+        return Ok(None);
+    }
+    scanned.watches = incremental.accept(listing, &scanned.scan);
+    Ok(Some(scanned))
+}
+
+/// Scans all fds with injected syscalls and fdinfo.
+fn scan_all(
+    job: &Job<'_>,
+    external: &dyn External,
+    epolls: &mut [EpollInfo],
+    injector: &mut dyn SyscallInjector,
+) -> Result<FrozenScan> {
+    let mut query = || {
+        let tables = scan::tables(job.processes).map_err(unreadable)?;
+        let first: Vec<Process> = tables.iter().filter_map(|processes| processes.first().copied()).collect();
+        scan_listed(&tables, fd_query::query_fds(&first, injector)?, external)
+    };
+    let (scanned, prefetched) = if Prefetched::is_quick(epolls) {
+        (query(), Ok(Prefetched::read(epolls)))
+    } else {
+        std::thread::scope(|scope| {
+            let prefetched = scope.spawn(|| Prefetched::read(epolls));
+            (query(), prefetched.join())
+        })
+    };
+    let scanned = scanned?;
+    // If the thread panicked, fdinfo is read on demand instead.
+    if let Ok(prefetched) = prefetched {
+        prefetched.cache_in(&scanned.scan);
+    }
+    Ok(scanned)
+}
+
+/// Identifies the files of these fds, and those in flight.
+fn scan_listed(tables: &[Vec<Process>], statuses: Vec<Vec<FdStatus>>, external: &dyn External) -> Result<FrozenScan> {
+    let first = tables.iter().filter_map(|processes| processes.first());
+    let queried: Vec<_> = tables.iter().zip(first).zip(&statuses).collect();
     let scanned = parallel::map(&queried, |&((processes, first), statuses)| {
         let failed = |error| Error::process(first.process, "reading its descriptors", error);
         let table =
@@ -287,7 +368,10 @@ fn scan_frozen(job: &Job<'_>, injector: &mut dyn SyscallInjector) -> Result<(Sca
             of_files[entry.file] = status.flags;
         }
     }
-    Ok((scan, of_files))
+    scan.read_ahead(external);
+    let queues = in_flight::follow(&mut scan, &mut of_files, external)
+        .map_err(|error| Error::system("reading the queues of the job's sockets", error))?;
+    Ok(FrozenScan { scan, flags: of_files, queues, watches: FxHashMap::default() })
 }
 
 /// Reads the recipient of a file's I/O signals (F_GETOWN_EX, F_GETSIG).

@@ -138,7 +138,7 @@ impl Table {
 }
 
 /// The number of fds that a process has open; `None` before Linux 6.2, which doesn't report it.
-fn open_count(pid: Pid) -> Option<usize> {
+pub(super) fn open_count(pid: Pid) -> Option<usize> {
     let size = std::fs::metadata(format!("/proc/{pid}/fd")).ok()?.len();
     usize::try_from(size).ok().filter(|count| *count > 0)
 }

@@ -11,6 +11,7 @@
 //! | `pending_accept`, `unaccepted` | connections that a Unix server hasn't accepted |
 //! | `dump` | running the handlers |
 //! | `preview` | predicting the external sockets before the freeze |
+//! | `baseline`, `incremental` | omitting the unchanged external sockets from the image |
 //! | `namespace` | running code in the job's namespaces |
 //! | `restore` | recreating the files and installing them in the stubs |
 //!
@@ -25,12 +26,14 @@
 //! - Resources that only one node can hold (locks, and Unix socket paths on a shared file system) are taken in
 //!   [`Restorer::finish`], after the commit.
 
+pub(crate) mod baseline;
 mod dump;
 mod epoll_info;
 mod fd_query;
 pub(crate) mod held_paths;
 pub mod image;
 mod in_flight;
+mod incremental;
 mod kinds;
 pub(crate) mod namespace;
 pub(crate) mod pending_accept;
@@ -53,6 +56,7 @@ pub(crate) use fd_query::table_size;
 pub(crate) use dump::{Known, adjust_timer_clocks, blockers, dump_for};
 pub use dump::{dump, obstacles, required_files};
 pub use image::TreeDescriptors;
+pub(crate) use incremental::Incremental;
 pub(crate) use kinds::hard_linked::{names as names_for_the_move, remove_names};
 pub(crate) use kinds::locks::{HeldLock, held as held_locks};
 pub(crate) use kinds::message_queues::{QueueDirectory, make as make_queues, named as named_queues};
@@ -69,8 +73,8 @@ pub(crate) use preview::Early;
 pub use preview::{EpollPreview, Preview, preview};
 pub use restore::Restorer;
 pub(crate) use restore::hand_over;
-pub(crate) use restore::place_early;
 pub(crate) use restore::{make_programs, make_removed};
+pub(crate) use restore::{place_early, take_baseline};
 pub(crate) use scan::sharing;
 
 #[doc(hidden)]

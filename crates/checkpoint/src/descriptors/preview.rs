@@ -12,6 +12,7 @@ use serde_bytes::ByteBuf;
 use sys::libc;
 
 use super::Job;
+use super::baseline::{Difference, Entry};
 use super::epoll_info::{self, EpollInfo};
 use super::kinds::{ScanContext, epoll};
 use super::scan;
@@ -58,19 +59,58 @@ pub(crate) struct Early {
     pub slots: FxHashMap<(u32, RawFd), ExternalKey>,
     /// Epoll instances, with their watches by fd.
     pub epolls: FxHashMap<(u32, RawFd), FxHashMap<RawFd, (u32, u64)>>,
+    /// The source's [baseline](super::baseline), and how the final image relates to it.
+    pub(super) baseline: Vec<(Entry, Standing)>,
+    pub difference: Option<Difference>,
+}
+
+/// The state of a baseline's socket on the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// If it is installed, [`Early::slots`] and [`Early::epolls`] list it.
+    Unsettled,
+    /// It is installed as its entry describes, and listed nowhere else.
+    Settled,
+    /// It was settled, but the caller replaces it.
+    Discarded,
 }
 
 impl Early {
     /// The fds in use in a process.
     pub fn taken(&self, process: u32) -> FxHashSet<RawFd> {
         let places = self.slots.keys().chain(self.epolls.keys());
-        places.filter(|place| place.0 == process).map(|place| place.1).collect()
+        places.filter(|place| place.0 == process).map(|place| place.1).chain(self.settled(process)).collect()
+    }
+
+    /// The fds of a process's settled sockets, in ascending order.
+    pub fn settled(&self, process: u32) -> impl Iterator<Item = RawFd> {
+        let start = self.baseline.partition_point(|(entry, _)| entry.process < process);
+        let end = self.baseline.partition_point(|(entry, _)| entry.process <= process);
+        self.baseline[start..end].iter().filter(|(_, standing)| *standing == Standing::Settled).map(|(it, _)| it.number)
+    }
+
+    /// The keys of the installed sockets.
+    pub fn keys(&self) -> impl Iterator<Item = ExternalKey> {
+        let settled = self.baseline.iter().filter(|(_, standing)| *standing == Standing::Settled);
+        self.slots.values().copied().chain(settled.map(|(entry, _)| entry.key))
+    }
+
+    /// Discards the sockets for which `is_kept` is false.
+    pub fn retain(&mut self, is_kept: impl Fn(ExternalKey) -> bool) {
+        self.slots.retain(|_, key| is_kept(*key));
+        for (entry, standing) in &mut self.baseline {
+            if *standing == Standing::Settled && !is_kept(entry.key) {
+                *standing = Standing::Discarded;
+            }
+        }
     }
 
     /// Forgets the fds of a process that no longer exists.
     pub fn forget(&mut self, process: u32) {
         self.slots.retain(|place, _| place.0 != process);
         self.epolls.retain(|place, _| place.0 != process);
+        let own = self.baseline.iter_mut().filter(|(entry, _)| entry.process == process);
+        own.for_each(|(_, standing)| *standing = Standing::Unsettled);
     }
 }
 

@@ -198,12 +198,12 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// Prefetches, in parallel, duplicates of non-external sockets and the fdinfo of anonymous inodes. Failures are
-    /// retried on demand.
+    /// Prefetches, in parallel, duplicates of non-external sockets and the fdinfo of anonymous inodes other than
+    /// epoll instances. Failures are retried on demand.
     pub fn read_ahead(&self, external: &dyn External) {
         let is_wanted = |seen: &&ScannedFile| match seen.socket {
             Some(_) => seen.socket_key(external).is_none(),
-            None => seen.link.starts_with(b"anon_inode:") && seen.info.get().is_none(),
+            None => seen.link.starts_with(b"anon_inode:") && !seen.is_anonymous("eventpoll"),
         };
         let wanted: Vec<&ScannedFile> = self.files.iter().filter(is_wanted).collect();
         let places: Vec<_> = wanted.iter().map(|seen| (seen.pid, seen.number, seen.socket.is_some())).collect();

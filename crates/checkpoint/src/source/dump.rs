@@ -158,6 +158,7 @@ impl Source {
             names: self.files.names.clone(),
             connections: Some(&self.connections),
             deadline: self.deadline,
+            incremental: self.incremental.as_mut(),
         };
         let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, batches, known, true)?;
         descriptors::adjust_timer_clocks(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
@@ -246,7 +247,8 @@ impl Source {
             let (pids, sets) = ((pid, self.inside.init), (&system_v, namespaces.as_slice()));
             adjustments.extend(semaphore_undo::dump(image, pids, sets, &mut SourceInjector(&mut by_pid))?);
         }
-        Extension { profiles, adjustments, unchanged_threads }.store(&mut settings)?;
+        let sockets = self.incremental.as_ref().and_then(descriptors::Incremental::difference);
+        Extension { profiles, adjustments, unchanged_threads, sockets }.store(&mut settings)?;
         survey::sort_parents_first(&mut images, |image| (image.process, image.parent));
         // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
         let (root, root_exit) = match self.control.first()? {

@@ -1,9 +1,14 @@
-//! Dumps and sends idle threads before the pause: see [`crate::process::sleepers`].
+//! Sends idle state before the pause: see [`crate::process::sleepers`] and [`crate::descriptors::baseline`].
 
 use super::Source;
+use crate::descriptors::{Preview, Process};
 use crate::error::{Error, Result};
+use crate::image::TreeImage;
+use crate::image_extension::Extension;
 use crate::process::freeze;
 use crate::process::sleepers::Sleepers;
+
+const SOCKETS_PER_MESSAGE: usize = 4096;
 
 impl Source {
     /// Dumps the sleeping threads of processes with many threads, so that the pause can skip those that still sleep.
@@ -26,6 +31,27 @@ impl Source {
     /// The number of threads that have slept since [`Source::dump_sleepers`].
     pub fn sleeper_count(&self) -> usize {
         self.inside.watched.lock().threads.values().map(|threads| threads.len()).sum()
+    }
+
+    /// Makes the dump omit the descriptors of those previewed sockets that stay unchanged. Returns the messages for
+    /// [`crate::Target::take_baseline`], which must follow the previews. Call it at most once.
+    pub fn baseline(&mut self, previews: &[Preview]) -> Result<Vec<Vec<u8>>> {
+        let Some(incremental) = &mut self.incremental else { return Ok(Vec::new()) };
+        let processes =
+            Vec::from_iter(self.inside.living()?.iter().map(|it| Process { process: it.process, pid: it.pid }));
+        let parts = incremental.set_baseline(&processes, previews).chunks(SOCKETS_PER_MESSAGE).chain([&[][..]]);
+        parts.map(|part| codec::to_vec(&part).map_err(|error| Error::Image(error.to_string()))).collect()
+    }
+
+    /// Records which of the omitted sockets have an edge-triggered event pending; otherwise the target raises one for
+    /// each. Call it only after the external sockets' state has been taken, because that may raise events.
+    pub fn add_pending_events(&self, image: &mut TreeImage) -> Result<()> {
+        let Some(incremental) = &self.incremental else { return Ok(()) };
+        let mut extension = Extension::take(&mut image.settings)?;
+        if let Some(sockets) = &mut extension.sockets {
+            sockets.pending = incremental.pending();
+        }
+        extension.store(&mut image.settings)
     }
 
     /// Makes the pause also dump the state that it regards as unchanged, and fail if that differs.

@@ -103,6 +103,7 @@ pub struct Source {
     connections: descriptors::NodeConnections,
     /// The job's epoll instances as of the last scan.
     epolls: Vec<descriptors::EpollInfo>,
+    incremental: Option<descriptors::Incremental>,
     /// `/dev/shm` and each other tmpfs of the job's.
     tmpfs: Vec<tmpfs::mounted::OwnTmpfs>,
     /// The tmpfs files that were pre-copied.
@@ -168,6 +169,7 @@ impl Source {
             unaccepted: Taken::default(),
             connections: descriptors::NodeConnections::default(),
             epolls: Vec::new(),
+            incremental: None,
             early_files: tmpfs::early::Sent::default(),
             accept_check: None,
             settings: Arc::default(),
@@ -384,6 +386,7 @@ impl Source {
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
         let (mut parts, epolls) = descriptors::preview(&job, external, most)?;
         self.epolls = epolls;
+        self.incremental = self.incremental.take().or_else(|| descriptors::Incremental::new(&processes, self.verifies));
         self.idle_threads = freeze::idle_threads(&self.inside, &living).into_iter().flat_map(|(_, all)| all).collect();
         self.prepare_dump(&living, parts.iter().map(|part| part.slots.len()).sum());
         parts.extend(early_threads::preview(&self.inside, &living));

@@ -271,6 +271,15 @@ impl Target {
             .map_err(|error| Error::process(process, "installing file descriptors", error))
     }
 
+    /// Takes a message from [`crate::Source::baseline`].
+    ///
+    /// This consumes the initial EPOLLOUT of the early sockets' edge-triggered watches. From now on the caller must
+    /// change such a socket only in ways that wake its waiters, or replace it.
+    pub fn take_baseline(&mut self, message: &[u8]) -> Result<()> {
+        let entries = codec::from_slice(message).map_err(|error| Error::Image(error.to_string()))?;
+        descriptors::take_baseline(&mut self.early, entries, &mut self.stubs)
+    }
+
     /// Restores the threads in a message from [`crate::Source::sleeper_images`].
     pub fn take_sleepers(&mut self, message: &[u8]) -> Result<()> {
         let images = codec::from_slice(message).map_err(|error| Error::Image(error.to_string()))?;
@@ -298,7 +307,7 @@ impl Target {
         self.settings.refresh(self.stubs.inside.init);
         if !self.spare.is_started() {
             self.spare = Spare::start("in the job");
-            let (processes, sockets) = (self.stubs.numbers().len(), self.early.slots.len());
+            let (processes, sockets) = (self.stubs.numbers().len(), self.early.keys().count());
             sys::heap::prefault(ItemCounts { processes, threads: self.threads, sockets }.tracer_bytes());
         }
         // The first call executes CPUID, which is slow in a virtual machine.
@@ -312,12 +321,18 @@ impl Target {
 
     /// The file descriptors that are already installed, and that [`Target::restore`] therefore won't request.
     pub fn early_keys(&self) -> HashSet<ExternalKey> {
-        self.early.slots.values().copied().collect()
+        self.early.keys().collect()
+    }
+
+    /// Tests for membership in [`Target::early_keys`], and is several times faster to build and to query.
+    pub fn early_key_filter(&self) -> impl Fn(ExternalKey) -> bool + use<> {
+        let keys = rustc_hash::FxHashSet::from_iter(Vec::from_iter(self.early.keys()));
+        move |key| keys.contains(&key)
     }
 
     /// Discards the descriptors from [`Target::place_early`] for which `is_kept` is false.
     pub fn keep_early(&mut self, is_kept: impl Fn(ExternalKey) -> bool) {
-        self.early.slots.retain(|_, key| is_kept(*key));
+        self.early.retain(is_kept);
     }
 
     /// Takes the master of a terminal that [`crate::External::terminals`] listed on the source; otherwise the terminal
@@ -350,6 +365,7 @@ impl Target {
         self.fresh = None;
         let first = image.first()?;
         let extension = Extension::take(&mut image.settings)?;
+        self.early.difference = extension.sockets;
         self.mount_container_root()?;
         self.sleepers.complete(&mut image, &extension.unchanged_threads, &mut self.stubs)?;
         early_threads::discard_mismatched(&mut self.stubs, &image)?;

@@ -126,29 +126,33 @@ impl Handler for Epoll {
     }
 
     fn dump(&self, seen: &ScannedFile, index: usize, dump: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
-        let scan = dump.view.scan;
-        let has_it = |table: usize| scan.tables[table].entries.iter().any(|entry| entry.file == index);
-        let mut finder = Finder {
-            scan,
-            epoll: seen,
-            tables: (0..scan.tables.len()).filter(|table| has_it(*table)).collect(),
-            by_inode: None,
-            lines_of: FxHashMap::default(),
-        };
-        let mut watches = Vec::new();
-        for text in seen.info()?.values("tfd:") {
-            let line = parse(text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "epoll fdinfo"))?;
-            // Drop the watch if no process of the job has the file open: the job can neither remove it nor see events
-            // on it.
-            let Some(file) = finder.find(line)? else {
-                tracing::debug!(number = line.number, inode = line.inode, "an epoll watch outlived its descriptors");
-                continue;
-            };
-            let Line { number, events, data, .. } = line;
-            watches.push(EpollWatch { number, file: index32(file), events, data });
-        }
-        Ok(Kind::Epoll { watches })
+        Ok(Kind::Epoll { watches: watches(dump.view.scan, seen, index)? })
     }
+}
+
+/// Reads the watches of the instance that has this index in `scan`.
+pub(in super::super) fn watches(scan: &Scan, seen: &ScannedFile, index: usize) -> io::Result<Vec<EpollWatch>> {
+    let has_it = |table: usize| scan.tables[table].entries.iter().any(|entry| entry.file == index);
+    let mut finder = Finder {
+        scan,
+        epoll: seen,
+        tables: (0..scan.tables.len()).filter(|table| has_it(*table)).collect(),
+        by_inode: None,
+        lines_of: FxHashMap::default(),
+    };
+    let mut watches = Vec::new();
+    for text in seen.info()?.values("tfd:") {
+        let line = parse(text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "epoll fdinfo"))?;
+        // Drop the watch if no process of the job has the file open: the job can neither remove it nor see events
+        // on it.
+        let Some(file) = finder.find(line)? else {
+            tracing::debug!(number = line.number, inode = line.inode, "an epoll watch outlived its descriptors");
+            continue;
+        };
+        let Line { number, events, data, .. } = line;
+        watches.push(EpollWatch { number, file: index32(file), events, data });
+    }
+    Ok(watches)
 }
 
 #[cfg(test)]

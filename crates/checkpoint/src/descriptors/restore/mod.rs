@@ -10,6 +10,7 @@ mod early;
 mod epolls;
 mod in_flight;
 mod open_files;
+mod settled;
 mod tables;
 
 use std::collections::HashMap;
@@ -24,6 +25,7 @@ use sys::{fd, libc};
 
 pub(crate) use self::channel::hand_over;
 pub(crate) use self::early::place as place_early;
+pub(crate) use self::settled::take_baseline;
 use super::image::{ContentImage, Kind, Origin, Slot, TreeDescriptors};
 use super::kinds::unix::loggers::Reconnected;
 use super::kinds::unix::restore::Unfinished;
@@ -155,8 +157,9 @@ impl Restorer {
         externals: &mut Externals<'_>,
         objects: &mut Objects<'_>,
     ) -> Result<()> {
-        let mut uses = self.count_uses();
         self.kept_epolls = early::kept_epolls(self);
+        settled::reconcile(self, injector)?;
+        let mut uses = self.count_uses();
         open_files::make(self, injector, objects)?;
         early::fetch_misplaced(self, &uses)?;
         in_flight::finish_sockets(self, externals)?;

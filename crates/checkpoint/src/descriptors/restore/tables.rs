@@ -111,9 +111,12 @@ fn send(
     let pid = restorer.processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid);
     let pid = pid.ok_or_else(|| Error::Image(format!("process {process} has no stub")))?;
     let failed = |error| failed(process, error);
-    let occupied: Vec<RawFd> = slots.iter().map(|slot| slot.number).collect();
+    let mut occupied = Vec::from_iter(restorer.early.settled(process));
     let mut batch = SyscallBatch::new();
-    let kept = early::kept(restorer, process, &slots, &mut batch);
+    let mut kept = early::kept(restorer, process, &slots, &mut batch);
+    kept.extend(&occupied);
+    occupied.extend(slots.iter().map(|slot| slot.number));
+    occupied.sort();
     let channel = Channel::open(process, pid, &occupied, &kept, &mut batch, opening).map_err(failed)?;
 
     let mut filling = Filling { channel: &channel, batch, messages: Vec::new(), gathered: Vec::new() };
