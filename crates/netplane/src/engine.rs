@@ -67,7 +67,7 @@ impl Engine {
     /// Prepares for a job that migrates here, from either engine.
     pub fn expect(self) -> io::Result<Arrival> {
         let pool = SocketPairPool::new(Some(self.namespace.as_fd().try_clone_to_owned()?))?;
-        Ok(Arrival { engine: self, pool, precopied: Precopied::default() })
+        Ok(Arrival { engine: self, pool, precopied: Precopied::default(), previews: Vec::new() })
     }
 }
 
@@ -77,6 +77,8 @@ pub struct Arrival {
     engine: Engine,
     pool: SocketPairPool,
     precopied: Precopied,
+    /// Previews that wait for their socket pairs.
+    previews: Vec<NetPreview>,
 }
 
 impl Arrival {
@@ -84,8 +86,10 @@ impl Arrival {
     pub fn add_preview(&mut self, preview: NetPreview) -> io::Result<()> {
         if let Some(kernel) = &mut self.engine.kernel {
             self.engine.namespace.run(|| kernel.restore_early(&preview))?;
+            self.precopied.add(preview);
+        } else {
+            self.previews.push(preview);
         }
-        self.precopied.add(preview);
         Ok(())
     }
 
@@ -99,7 +103,12 @@ impl Arrival {
         if let Some(process) = process {
             slots.iter().for_each(|(number, key)| self.pool.locate(*key, process, *number));
         }
+        self.build_previews();
         Ok(ends)
+    }
+
+    fn build_previews(&mut self) {
+        self.previews.drain(..).for_each(|preview| self.precopied.add_to_pool(preview, &mut self.pool));
     }
 
     /// Adds the pre-copied sockets to the final image. `is_placed` tells which of the created sockets a process has.
@@ -108,6 +117,7 @@ impl Arrival {
             kernel.unchanged = image.bridge.omitted().to_vec();
             kernel.set_placed(&is_placed);
         }
+        self.build_previews();
         self.pool.retain(is_placed);
         std::mem::take(&mut self.precopied).complete(image)
     }

@@ -75,7 +75,7 @@ impl Precopied {
 
     /// Like [`Precopied::add`], but the connections that have a pair in `pool` are built there now instead of in the
     /// pause. The completed image can then be thawed only with that pool.
-    pub fn add_to_pool(&mut self, mut preview: NetPreview, pool: &mut SocketPairPool) {
+    pub(crate) fn add_to_pool(&mut self, mut preview: NetPreview, pool: &mut SocketPairPool) {
         for (image, copy) in std::mem::take(&mut preview.sockets).into_iter().zip(&preview.stack) {
             if pool.prepared.knows(image.key()) && !self.indexes.contains_key(&image.key()) {
                 pool.prepared.thaw(image, copy);

@@ -100,8 +100,8 @@ impl Parts<'_> {
     ) -> anyhow::Result<(Network, ProgramEnds)> {
         let Parts { config, links, tun, listener, mut arrival, output, origin } = self;
         let mut image = NetImage::from_bytes(image).map_err(undecodable("the sockets' image"))?;
-        let placed = tree.early_keys();
-        arrival.complete(&mut image, |key| placed.contains(&ExternalKey::Socket(key.0)))?;
+        let is_placed = tree.early_key_filter();
+        arrival.complete(&mut image, move |key| is_placed(ExternalKey::Socket(key.0)))?;
         steps.end("sockets");
         let (stdio, streams) =
             Stdio::restore(output.finish(), &shared.paths.output(), shared.file.spec.user.as_ref(), streams, tree)?;

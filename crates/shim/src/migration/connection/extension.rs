@@ -14,5 +14,7 @@ pub const LANES: u32 = u32::MAX - 2;
 pub const ON_LANE: u32 = u32::MAX - 3;
 /// The images of sleeping threads: see [`checkpoint::Source::sleeper_images`].
 pub const SLEEPERS: u32 = u32::MAX - 4;
+/// The descriptors of sockets: see [`checkpoint::Source::baseline`].
+pub const BASELINE: u32 = u32::MAX - 5;
 /// A notice about the pages that [post-copy](crate::migration::postcopy) leaves on the source.
 pub const POST_COPY: u32 = u32::MAX - 16;

@@ -231,6 +231,7 @@ impl Driver {
             Err(Unsent::Broken(error)) => return Done::Broken(error),
             Err(Unsent::NotEncoded(reason)) => return failed(reason),
         };
+        let image = image.and_then(|mut image| tree.add_pending_events(&mut image).map(|()| image));
         let (late, image) = match image.and_then(|image| Ok((self.files.late(tree, &image)?, image.to_bytes()))) {
             Ok((late, Ok(image))) => (late, image),
             Ok((_, Err(error))) => return failed(error.to_string()),

@@ -247,6 +247,13 @@ impl Driver {
             let message = Message::Section { kind: SectionKind::Preview, data: &data };
             self.peer.send(&message).map_err(Done::Broken)?;
         }
+        if self.peer.features().baseline {
+            for data in &tree.baseline(&parts).map_err(|error| blocked(&error))? {
+                self.peer
+                    .send(&Message::Pages { process: extension::BASELINE, address: 0, data })
+                    .map_err(Done::Broken)?;
+            }
+        }
         for data in &tree.sleeper_images().map_err(|error| blocked(&error))? {
             self.peer.send(&Message::Pages { process: extension::SLEEPERS, address: 0, data }).map_err(Done::Broken)?;
         }
