@@ -148,7 +148,14 @@ impl KernelTcp {
             }
             match record.role {
                 Role::Open(inode) => {
-                    sockets.in_flight.extend((!descriptors.tcp.contains_key(&inode)).then_some(inode));
+                    let is_unique = match descriptors.tcp.get(&inode) {
+                        Some((.., address)) => *address == record.address,
+                        None => sockets.in_flight.insert(inode),
+                    };
+                    // The kernel's counter has 32 bits.
+                    if !is_unique {
+                        return Err(io::Error::other(format!("two sockets have the inode {inode}; try again later")));
+                    }
                     match precopy.idle.get(&inode) {
                         Some((earlier, Some(_))) if earlier == record => sockets.unchanged.push(SocketKey(inode)),
                         _ => changed.push((inode, record)),
