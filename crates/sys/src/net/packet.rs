@@ -99,9 +99,18 @@ impl OffloadSocket {
     }
 }
 
+/// linux/if_packet.h
+const PACKET_IGNORE_OUTGOING: i32 = 23;
+
 /// A packet socket for one EtherType on one device.
 #[derive(Debug)]
 pub struct FrameSocket(OwnedFd);
+
+impl AsFd for FrameSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
 
 impl FrameSocket {
     /// Opens a socket for the frames with this EtherType on the device with index `link`. [`FrameSocket::receive`]
@@ -125,7 +134,6 @@ impl FrameSocket {
         timeout: Duration,
         words: &[(u32, u32)],
     ) -> io::Result<FrameSocket> {
-        const PACKET_IGNORE_OUTGOING: i32 = 23;
         // Classic BPF opcodes (linux/bpf_common.h).
         const LOAD_WORD: u16 = 0x20;
         const JUMP_EQUAL: u16 = 0x15;
@@ -139,6 +147,17 @@ impl FrameSocket {
         socket::set_filter(socket.as_fd(), &program)?;
         socket::set_int_option(socket.as_fd(), libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)?;
         FrameSocket::bind(socket, link, ethertype, timeout)
+    }
+
+    /// Opens a non-blocking socket for the incoming frames that `filter` keeps. It gets them before any tc filter.
+    ///
+    /// # Errors
+    /// As [`FrameSocket::open`].
+    pub fn open_filtered(link: u32, filter: &super::ebpf::Filter) -> io::Result<FrameSocket> {
+        let socket = socket::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_NONBLOCK, 0)?;
+        socket::set_int_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_BPF, filter.as_fd().as_raw_fd())?;
+        socket::set_int_option(socket.as_fd(), libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)?;
+        FrameSocket::bind(socket, link, libc::ETH_P_ALL as u16, Duration::ZERO)
     }
 
     fn bind(socket: OwnedFd, link: u32, ethertype: u16, timeout: Duration) -> io::Result<FrameSocket> {

@@ -154,10 +154,10 @@ pub fn packet_rings(diag: &OwnedFd, inode: u64) -> io::Result<(Option<RingReques
     }
 }
 
-const NLM_F_DUMP: u16 = 0x300;
+pub(super) const NLM_F_DUMP: u16 = 0x300;
 
 /// The `struct nlmsghdr` of a request whose total size is `length`.
-fn header(length: u32, flags: u16) -> Vec<u8> {
+pub(super) fn header(length: u32, flags: u16) -> Vec<u8> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const NLM_F_REQUEST: u16 = 1;
     let mut request = Vec::with_capacity(length as usize);
@@ -206,7 +206,7 @@ fn dump(diag: &OwnedFd, states: u32) -> io::Result<HashMap<u64, UnixSocket>> {
 }
 
 /// Calls `take` for each message of a dump.
-fn each_response(diag: &OwnedFd, mut take: impl FnMut(&[u8])) -> io::Result<()> {
+pub(super) fn each_response(diag: &OwnedFd, mut take: impl FnMut(&[u8])) -> io::Result<()> {
     let mut buffer = vec![0u8; 64 << 10];
     loop {
         let length = fd::read(diag.as_fd(), &mut buffer)?;
@@ -227,7 +227,7 @@ fn each_response(diag: &OwnedFd, mut take: impl FnMut(&[u8])) -> io::Result<()> 
 }
 
 /// A netlink message, decoded.
-enum Response {
+pub(super) enum Response {
     Done,
     /// An errno.
     Failed(i32),
@@ -235,7 +235,7 @@ enum Response {
 }
 
 /// Decodes the first message, and returns its size in bytes too.
-fn message(bytes: &[u8]) -> io::Result<(Response, usize)> {
+pub(super) fn message(bytes: &[u8]) -> io::Result<(Response, usize)> {
     let malformed = || io::Error::from_raw_os_error(libc::EBADMSG);
     if bytes.len() < 16 {
         return Err(malformed());
@@ -255,7 +255,7 @@ fn message(bytes: &[u8]) -> io::Result<(Response, usize)> {
     Ok((response, size))
 }
 
-fn word(bytes: &[u8], at: usize) -> u32 {
+pub(super) fn word(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_ne_bytes)
 }
 

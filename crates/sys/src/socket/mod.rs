@@ -10,6 +10,7 @@ pub mod diag;
 pub mod interfaces;
 pub mod multicast_groups;
 pub mod tcp;
+pub mod tcp_diag;
 pub mod unix;
 
 use std::io;
@@ -115,6 +116,16 @@ pub fn peer_idle_time(fd: BorrowedFd<'_>) -> io::Result<Duration> {
 pub fn int_option(fd: BorrowedFd<'_>, level: i32, name: i32) -> io::Result<i32> {
     let bytes = option(fd, level, name)?;
     bytes.try_into().map(i32::from_ne_bytes).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))
+}
+
+/// Identifies the socket's network namespace (`SO_NETNS_COOKIE`).
+pub fn namespace_cookie(fd: BorrowedFd<'_>) -> io::Result<u64> {
+    const SO_NETNS_COOKIE: i32 = 71;
+    let (mut cookie, mut length) = (0_u64, 8);
+    let value = (&raw mut cookie).cast();
+    // SAFETY: the kernel writes at most `length` bytes into the value of that length.
+    check(unsafe { libc::getsockopt(fd.as_raw_fd(), libc::SOL_SOCKET, SO_NETNS_COOKIE, value, &raw mut length) })?;
+    Ok(cookie)
 }
 
 /// `setsockopt(2)`.

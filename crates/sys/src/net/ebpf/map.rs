@@ -10,6 +10,7 @@ use crate::errno::check;
 const BPF_MAP_UPDATE_ELEM: libc::c_int = 2;
 const BPF_MAP_DELETE_ELEM: libc::c_int = 3;
 const BPF_MAP_TYPE_HASH: u32 = 1;
+const BPF_MAP_TYPE_SOCKHASH: u32 = 18;
 const BPF_F_NO_PREALLOC: u32 = 1;
 const BPF_PSEUDO_MAP_FD: u8 = 1;
 const MAP_LOOKUP_ELEM: i32 = 1;
@@ -22,6 +23,12 @@ impl<const N: usize> Map<N> {
     /// Creates a hash map. Its buckets take 16 bytes per possible entry.
     pub fn hash(max_entries: u32) -> io::Result<Self> {
         let (kind, flags) = (BPF_MAP_TYPE_HASH, BPF_F_NO_PREALLOC);
+        bpf(BPF_MAP_CREATE, &MapAttributes { kind, key_size: N as u32, value_size: 8, max_entries, flags }).map(Map)
+    }
+
+    /// Creates a map of sockets, which are inserted by descriptor and leave it when they close. A lookup returns a reference.
+    pub fn sockets(max_entries: u32) -> io::Result<Self> {
+        let (kind, flags) = (BPF_MAP_TYPE_SOCKHASH, 0);
         bpf(BPF_MAP_CREATE, &MapAttributes { kind, key_size: N as u32, value_size: 8, max_entries, flags }).map(Map)
     }
 

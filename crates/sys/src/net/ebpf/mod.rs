@@ -6,6 +6,7 @@
 
 mod idioms;
 mod map;
+mod socket_lookup;
 
 use std::io;
 use std::ops::Range;
@@ -31,6 +32,8 @@ pub(crate) const BPF_PROG_TYPE_CGROUP_SOCKOPT: u32 = 25;
 pub(crate) const BPF_CGROUP_SETSOCKOPT: u32 = 22;
 const BPF_PROG_TYPE_TRACING: u32 = 26;
 pub(crate) const BPF_TRACE_ITER: u32 = 28;
+const BPF_PROG_TYPE_SK_LOOKUP: u32 = 30;
+const BPF_SK_LOOKUP: u32 = 36;
 const BPF_TCX_INGRESS: u32 = 46;
 const BPF_CGROUP_INET_INGRESS: u32 = 0;
 const BPF_CGROUP_INET_EGRESS: u32 = 1;
@@ -567,6 +570,7 @@ impl Assembler {
             attach_kind: match kind {
                 BPF_PROG_TYPE_CGROUP_SOCKOPT => BPF_CGROUP_SETSOCKOPT,
                 BPF_PROG_TYPE_TRACING => BPF_TRACE_ITER,
+                BPF_PROG_TYPE_SK_LOOKUP => BPF_SK_LOOKUP,
                 _ => 0,
             },
             debugging: [0; 9],
