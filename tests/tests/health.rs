@@ -65,7 +65,10 @@ fn migrations_and_checks_do_not_disturb_each_other() {
     expect(&fixture, "A", &["move", "web", "B"], 0);
     wait_for_probe(3);
     web.run("status = 500");
-    expect(&fixture, "A", &["move", "web", "A", "--sockets", "home"], 0);
+    // Only the user-space engine has home-routed sockets.
+    let is_kernel = std::env::var("MIGD_TEST_TCP").is_ok_and(|engine| engine == "kernel");
+    let sockets: &[&str] = if is_kernel { &[] } else { &["--sockets", "home"] };
+    expect(&fixture, "A", &[&["move", "web", "A"], sockets].concat(), 0);
     wait_for_health(&fixture, "web", "unhealthy", "500");
     web.run("status = 302");
     wait_for_health(&fixture, "web", "healthy", "302");

@@ -49,8 +49,18 @@ fn assert_reset(mut stream: impl Read) {
 
 #[test]
 fn forwarded_ports_follow_the_job() {
+    // The job is on this node, on the other, here with its sockets there, and on the other again.
+    follow("user", &[("A", "B", false), ("B", "A", true), ("A", "B", false), ("B", "", false)]);
+}
+
+#[test]
+fn forwarded_ports_follow_a_job_with_kernel_tcp() {
+    follow("kernel", &[("A", "B", false), ("B", "", false)]);
+}
+
+fn follow(engine: &str, moves: &[(&str, &str, bool)]) {
     let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "web", &[]);
+    let mut job = Python::start(&fixture, "A", "web", &["--tcp", engine]);
     job.run(SERVERS);
     assert_says(&expect(&fixture, "A", &["port-forward", "other", "80"], 1), &["there is no job"]);
 
@@ -71,8 +81,7 @@ fn forwarded_ports_follow_the_job() {
     let message = errors.next().expect("a message").expect("text");
     assert_says(&message, &["port 7003 of job web", "nothing listens"]);
 
-    // The job is on this node, on the other, here with its sockets there, and on the other again.
-    for (from, to, is_home_routed) in [("A", "B", false), ("B", "A", true), ("A", "B", false), ("B", "", false)] {
+    for &(from, to, is_home_routed) in moves {
         assert_echoes(connect(&fixture, v4), 4 << 20);
         assert_echoes(connect(&fixture, v6), 0);
         if to.is_empty() {

@@ -1,6 +1,7 @@
 //! `migd upgrade` and `migd restart` replace a job's processes, and no client is refused.
 
 mod http;
+mod kernel_tcp;
 mod repeated;
 
 use std::io::{self, BufRead, BufReader, Write};

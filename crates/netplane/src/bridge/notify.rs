@@ -39,14 +39,15 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 const CAP_NET_BIND_SERVICE: u32 = 10;
 
 /// Truncates a syscall argument to an `int`, as the kernel does.
-pub(super) fn int(argument: u64) -> i32 {
+pub(crate) fn int(argument: u64) -> i32 {
     (argument as u32).cast_signed()
 }
 
 impl Bridge {
-    /// Receives and handles the oldest pending syscall. The seccomp listener must be readable.
-    pub(crate) fn handle_next_call(&mut self) {
+    /// Receives and handles the oldest pending syscall, unless `intercept` has handled it. The seccomp listener must be readable.
+    pub(crate) fn handle_next_call(&mut self, mut intercept: impl FnMut(&seccomp::Listener, &Notification) -> bool) {
         match self.listener.receive() {
+            Ok(Some(call)) if intercept(&self.listener, &call) => {}
             Ok(Some(call)) => self.handle_call(&call),
             // The call was cancelled meanwhile.
             Ok(None) => {}
@@ -377,7 +378,7 @@ impl Bridge {
         let Phase::Idle { id, .. } = &socket.phase else {
             return Err(libc::EINVAL);
         };
-        if is_privileged(address.port()) && !has_capability(call.thread, CAP_NET_BIND_SERVICE) {
+        if !may_bind(call.thread, address.port()) {
             return Err(libc::EACCES);
         }
         let options = self.stack.tcp_options(*id);
@@ -539,6 +540,11 @@ fn has_lasting_effect(call: &Notification) -> bool {
         libc::SYS_getsockopt => int(call.args[1]) == libc::SOL_SOCKET && int(call.args[2]) == libc::SO_ERROR,
         _ => false,
     }
+}
+
+/// Whether a thread has the privileges to bind a port.
+pub(crate) fn may_bind(thread: i32, port: u16) -> bool {
+    !is_privileged(port) || has_capability(thread, CAP_NET_BIND_SERVICE)
 }
 
 /// Whether binding a port requires a capability. The net thread is in the job's network namespace.

@@ -207,17 +207,18 @@ impl Processes {
     pub(super) fn scan(&self) -> FxHashMap<u64, (i32, RawFd)> {
         let mut found = FxHashMap::default();
         for pid in of_job(self.job_pid) {
-            for number in numbers_in(&format!("/proc/{pid}/fd")) {
-                let Ok(target) = std::fs::read_link(format!("/proc/{pid}/fd/{number}")) else {
-                    continue;
-                };
-                if let Some(inode) = socket_inode(&target.to_string_lossy()) {
-                    found.insert(inode, (pid, number));
-                }
-            }
+            found.extend(sockets_of(pid).map(|(inode, number)| (inode, (pid, number))));
         }
         found
     }
+}
+
+/// The inode and the fd of each socket of a process.
+pub(crate) fn sockets_of(pid: i32) -> impl Iterator<Item = (u64, RawFd)> {
+    numbers_in(&format!("/proc/{pid}/fd")).into_iter().filter_map(move |number| {
+        let target = std::fs::read_link(format!("/proc/{pid}/fd/{number}")).ok()?;
+        Some((socket_inode(&target.to_string_lossy())?, number))
+    })
 }
 
 /// Whether the network namespace of a thread has more than its loopback device.

@@ -21,11 +21,11 @@ const LEN_V6: usize = 28;
 /// The kernel also accepts the shorter `sockaddr_in6` of RFC 2133, without the scope.
 const LEN_V6_MIN: usize = 24;
 /// `sizeof(struct sockaddr_storage)`: no address is longer.
-pub(super) const LEN_MAX: usize = 128;
+pub(crate) const LEN_MAX: usize = 128;
 
 /// An address that a program passed in a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Given {
+pub(crate) enum Given {
     /// `AF_UNSPEC` in connect(2), which dissolves a connection.
     Unspecified,
     /// A socket address. IPv4-mapped addresses are converted to IPv4.
@@ -34,7 +34,7 @@ pub(super) enum Given {
 
 /// The syscall that an address was passed to. Validation differs between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     Bind,
     Connect,
 }
@@ -56,7 +56,7 @@ impl Family {
     }
 
     /// Reads an address as Linux does; an error is an errno.
-    pub(super) fn decode(self, bytes: &[u8], purpose: Purpose) -> Result<Given, i32> {
+    pub(crate) fn decode(self, bytes: &[u8], purpose: Purpose) -> Result<Given, i32> {
         let Some(given) = bytes.get(..2).map(|family| i32::from(u16::from_ne_bytes([family[0], family[1]]))) else {
             return Err(libc::EINVAL);
         };

@@ -51,11 +51,30 @@ pub struct TakeoverStatus {
     pub silent_ports: Vec<u16>,
     /// The number of accepted connections that the old version has open.
     pub old_connections: usize,
+    /// The reason why the takeover can't go on without losing connections. It must still be ended.
+    pub obstacle: Option<String>,
+}
+
+impl TakeoverStatus {
+    /// The status of a new version that listens on some ports, and has accepted connections on some.
+    pub(crate) fn of_ports(required: &BTreeSet<u16>, listening: &BTreeSet<u16>, served: &BTreeSet<u16>) -> Self {
+        TakeoverStatus {
+            closed_ports: required.difference(listening).copied().collect(),
+            silent_ports: required.intersection(listening).copied().filter(|port| !served.contains(port)).collect(),
+            ..TakeoverStatus::default()
+        }
+    }
+}
+
+/// Tells the processes of the two versions apart. The fields are those of [`TakeoverStep::Begin`].
+#[derive(Clone, Copy)]
+pub(crate) struct Lineage {
+    pub init: u32,
+    pub ancestor: u32,
 }
 
 pub(super) struct Takeover {
-    init: u32,
-    ancestor: u32,
+    lineage: Lineage,
     /// The ports on which the old version listened.
     old_ports: BTreeSet<u16>,
     required: BTreeSet<u16>,
@@ -87,7 +106,7 @@ impl Bridge {
     /// Assigns a socket that `thread` has just created to its version.
     pub(super) fn assign_party(&mut self, id: SocketId, thread: i32) {
         if let (Some(takeover), Some(stack), 0) = (&self.takeover, self.stack.as_here(), id.stack()) {
-            stack.set_party(id, if takeover.is_new(thread.cast_unsigned()) { Party::New } else { Party::Old });
+            stack.set_party(id, takeover.lineage.party(thread.cast_unsigned()));
         }
     }
 
@@ -109,7 +128,7 @@ impl Bridge {
             None => well_known(&old_ports, stack.config().ephemeral_ports),
         };
         let (served, probes) = Default::default();
-        self.takeover = Some(Takeover { init, ancestor, old_ports, required, served, probes });
+        self.takeover = Some(Takeover { lineage: Lineage { init, ancestor }, old_ports, required, served, probes });
     }
 
     fn prepare_start(&mut self, inodes: &[u64]) {
@@ -164,17 +183,19 @@ impl Bridge {
             stack.party(id) == Party::Old && local.is_some_and(|local| takeover.old_ports.contains(&local.port()))
         };
         let is_open = |phase: &&Phase| matches!(phase, Phase::Connected { id, .. } if id.stack() == 0 && is_old(*id));
-        let is_silent = |port: &u16| !takeover.served.contains(port);
         Some(TakeoverStatus {
-            closed_ports: takeover.required.difference(&listening).copied().collect(),
-            silent_ports: takeover.required.intersection(&listening).copied().filter(is_silent).collect(),
             old_connections: self.sockets.values().map(|socket| &socket.phase).filter(is_open).count(),
+            ..TakeoverStatus::of_ports(&takeover.required, &listening, &takeover.served)
         })
     }
 }
 
-impl Takeover {
-    fn is_new(&self, thread: u32) -> bool {
+impl Lineage {
+    pub(crate) fn party(self, thread: u32) -> Party {
+        if self.is_new(thread) { Party::New } else { Party::Old }
+    }
+
+    fn is_new(self, thread: u32) -> bool {
         let proc = Proc::own();
         let eldest = || {
             let mut process = thread;
@@ -195,7 +216,7 @@ impl Takeover {
 
 /// The ports that a new version is expected to reopen. One in the ephemeral range was probably chosen by the stack, so
 /// it counts only if there are no others.
-fn well_known(ports: &BTreeSet<u16>, (first, last): (u16, u16)) -> BTreeSet<u16> {
+pub(crate) fn well_known(ports: &BTreeSet<u16>, (first, last): (u16, u16)) -> BTreeSet<u16> {
     let fixed: BTreeSet<u16> = ports.iter().copied().filter(|port| !(first..=last).contains(port)).collect();
     if fixed.is_empty() { ports.clone() } else { fixed }
 }

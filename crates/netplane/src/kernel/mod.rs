@@ -5,6 +5,7 @@
 //! | `path` | carries the packets, past the pump |
 //! | `descriptors`, `decode`, `describe` | find and read the sockets |
 //! | `dump`, `restore` | the two conversions |
+//! | `takeover` | passes the listeners' ports to a new version of the job |
 //!
 //! The pump still has a bridge and a stack, both without sockets. They serve the remaining trapped calls, ICMP and fragments, and
 //! finish the handshakes and TIME-WAIT entries that have migrated here.
@@ -15,6 +16,7 @@ pub(crate) mod descriptors;
 mod dump;
 pub(crate) mod path;
 mod restore;
+pub(crate) mod takeover;
 
 use std::io;
 use std::net::IpAddr;

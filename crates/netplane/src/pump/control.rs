@@ -9,13 +9,14 @@ use sys::fd::epoll::{Events, Interest};
 
 use super::commands::Command;
 use super::resolving::from_home;
-use super::{EVENTS_PER_ROUND, Pump, TOKEN_LISTENER, TOKEN_RELAYS, open_flows};
+use super::{EVENTS_PER_ROUND, Pump, TOKEN_LISTENER, TOKEN_RELAYS, TOKEN_TAKEOVER, open_flows};
 use crate::error::NetError;
 use crate::eth0::forwarder::Amount;
 use crate::home::HomeServer;
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
 use crate::kernel::KernelTcp;
+use crate::kernel::takeover::Takeover;
 use crate::{DescriptorKeys, SocketKey};
 
 impl Pump {
@@ -142,6 +143,9 @@ impl Pump {
                     self.forwards.open(request, &mut self.bridge.stack, &self.epoll, self.clock.now());
                     self.round();
                 }
+                Command::TakeOver(step, reply) if self.kernel.is_some() => {
+                    let _ = reply.send(Takeover::step(&mut self.takeover, step, &self.epoll, TOKEN_TAKEOVER));
+                }
                 Command::TakeOver(step, reply) => {
                     self.recall_connections();
                     // A step must see the closes of the processes that have exited.
@@ -224,12 +228,13 @@ impl Pump {
         if !self.parked {
             self.parked = true;
             self.cookies.suspend();
-            self.kernel.iter().for_each(KernelTcp::park);
             self.recall_connections();
             let now = self.clock.now();
             if self.forwards.reset(&mut self.bridge.stack, now) {
                 self.transmit(now);
             }
+            // This also blocks the loopback interface, so it follows those resets.
+            self.kernel.iter().for_each(KernelTcp::park);
             // Flush `eth0`, because packets queued there aren't part of the image.
             self.send_from_job(Amount::Everything);
             drop(self.epoll.modify(self.bridge.listener().as_fd(), TOKEN_LISTENER, Interest::empty()));

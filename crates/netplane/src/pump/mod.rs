@@ -51,6 +51,7 @@ use crate::filters::syn_limiter::SynLimiter;
 use crate::home::{HomeConnection, Packet, RemoteStack};
 use crate::image::NetImage;
 use crate::kernel::KernelTcp;
+use crate::kernel::takeover::Takeover;
 use crate::port_forward::{self, Forwards};
 use crate::random::random;
 use crate::resolver::{Resolver, is_segment_of_resolver};
@@ -65,6 +66,7 @@ const TOKEN_HOME: u64 = u64::MAX - 4;
 const TOKEN_MULTICAST: u64 = u64::MAX - 5;
 const TOKEN_WORKERS: u64 = u64::MAX - 6;
 const TOKEN_OPTIONS: u64 = u64::MAX - 7;
+const TOKEN_TAKEOVER: u64 = u64::MAX - 8;
 /// First epoll token for a home's relay connections. It is above all socket keys.
 const TOKEN_RELAYS: u64 = 1 << 62;
 
@@ -91,6 +93,8 @@ pub(crate) struct Pump {
     captures: Captures,
     resolver: Resolver,
     forwards: Forwards,
+    /// The kernel engine's part in an upgrade.
+    takeover: Option<Takeover>,
     /// Non-TCP packets that the former home node received during the migration, to be delivered on resume.
     late_packets: Vec<Packet>,
     /// Packets that were taken from a TUN device during a pause. They precede those in this one.
@@ -226,6 +230,7 @@ impl Pump {
         let syn_limiter = SynLimiter::new(clock.now());
         let flood_filter = FloodFilter::new(u64::from_ne_bytes(random()?), clock.now(), &tun);
         let packet_steering = PacketSteering::new(clock.now(), bridge.sockets_made());
+        let forwards = Forwards::new(&config.addresses, kernel.is_some());
         let mut pump = Pump {
             workers: Workers::thaw(threads, clock.now()),
             bridge,
@@ -240,7 +245,8 @@ impl Pump {
             slots,
             captures,
             resolver,
-            forwards: Forwards::new(&config.addresses),
+            forwards,
+            takeover: None,
             late_packets,
             delivered: VecDeque::new(),
             busy_poll: BusyPoll::new(),
@@ -319,6 +325,7 @@ impl Pump {
             TOKEN_MULTICAST => self.forwarder.iter_mut().for_each(|forwarder| forwarder.groups.readable = true),
             TOKEN_LISTENER => self.note_listener(ready),
             TOKEN_COMMAND | TOKEN_OPTIONS => {}
+            TOKEN_TAKEOVER => self.takeover.iter().for_each(Takeover::admit_local_clients),
             TOKEN_WORKERS => self.workers.note_reports(),
             TOKEN_HOME => {
                 if let Some(remote) = self.bridge.stack.as_remote() {
@@ -385,7 +392,9 @@ impl Pump {
             // syscall.
             self.calls_waiting = false;
             self.serve(now);
-            self.bridge.handle_next_call();
+            self.bridge.handle_next_call(|seccomp, call| {
+                self.takeover.as_mut().is_some_and(|it| it.handle_call(seccomp, call))
+            });
         }
         if self.tun_readable {
             self.receive_packets();

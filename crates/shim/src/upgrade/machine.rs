@@ -29,6 +29,8 @@ const RECORD_DELAY: Duration = Duration::from_millis(200);
 const MIN_UPTIME: Duration = Duration::from_secs(1);
 /// The upper limit of all timeouts, which keeps deadlines from overflowing.
 const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
+/// The remedy for an obstacle to a takeover.
+const OBSTACLE_ADVICE: &str = "Stop the job and run it again, or first move it to another node with --tcp user";
 
 /// An upgrade in progress.
 #[derive(Debug)]
@@ -103,7 +105,14 @@ impl Upgrade {
         let versions = Versions::new(&job.sandbox).map_err(failed)?;
         let [init, ancestor] = [job.sandbox.init_pid(), versions.ancestor()].map(|pid| pid.as_raw().cast_unsigned());
         let step = TakeoverStep::Begin { init, ancestor, hold: options.hold, ports: options.ports.clone() };
-        let has_ports = !job.plane.take_over(step).closed_ports.is_empty();
+        let takeover = job.plane.take_over(step);
+        if let Some(obstacle) = takeover.obstacle {
+            job.plane.take_over(TakeoverStep::End);
+            let (name, node) = (&job.shared.file.spec.name, &job.shared.file.node.name);
+            let error = ApiError::new(ErrorKind::Conflict, format!("job {name} on node {node}: {obstacle}"));
+            return Err(error.hint(OBSTACLE_ADVICE));
+        }
+        let has_ports = !takeover.closed_ports.is_empty();
         let is_observable = has_ports || definition.health.is_some() || job.notifications.is_some();
         let default_uptime = if options.hold && is_observable { Duration::ZERO } else { MIN_UPTIME };
         let min_uptime = options.min_uptime_ms.map_or(default_uptime, duration);
@@ -261,6 +270,11 @@ impl Upgrade {
         }
         let timeout = duration(self.options.timeout_ms);
         let Some(lack) = lack else {
+            if let Some(obstacle) = job.plane.take_over(TakeoverStep::Look).obstacle {
+                self.fail(&job.shared, obstacle);
+                self.advice = Some(OBSTACLE_ADVICE);
+                return self.abandon_start(job, is_last_resort).map(Some);
+            }
             // Once the new version has clients, a power failure must not bring back the old one.
             if self.status.error.is_none()
                 && let Err(error) = self.options.change.save(&job.shared.paths)
@@ -283,8 +297,12 @@ impl Upgrade {
             }
             _ => "To wait longer, raise --timeout",
         });
-        // A slow start is better than none.
-        if is_last_resort { Ok(Some(Stage::Ending(Version::New))) } else { self.stop(job, Version::New).map(Some) }
+        self.abandon_start(job, is_last_resort).map(Some)
+    }
+
+    /// Stops a version that runs but has failed, unless no other can replace it.
+    fn abandon_start(&self, job: &Job, is_last_resort: bool) -> checkpoint::Result<Stage> {
+        if is_last_resort { Ok(Stage::Ending(Version::New)) } else { self.stop(job, Version::New) }
     }
 
     /// Starts the new version or, after a failure, the old command.

@@ -1,24 +1,28 @@
 //! Connections from outside the job to ports on its loopback, for `migd port-forward` and health checks.
 //!
-//! Each is a socket in the job's stack that no program holds. Its data passes through a Unix socket to the *client*,
+//! Each is a socket of the job's TCP engine that no program holds. Its data passes through a Unix socket to the *client*,
 //! in the chunks that [`api::port_forward`] defines. The connections aren't part of an image: they are reset before a
 //! freeze, so they never hinder a migration.
+
+mod socket;
 
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
+use std::rc::Rc;
 
-use api::port_forward::{CHUNK_MAX, HEADER_LEN};
-use netstack::{Instant, Party, Shutdown, SocketError, SocketId, State, TcpOption};
+use api::port_forward::HEADER_LEN;
+use netstack::{Instant, Party, SocketError};
 use rustc_hash::FxHashMap;
 use sys::fd::epoll::{Epoll, Interest};
 use sys::socket::unix::{self, Receive};
 use tokio::sync::oneshot;
 
+use self::socket::Socket;
 use crate::stack::Stack;
 
-/// The epoll tokens of the clients' sockets. They are above all socket keys.
+/// The epoll tokens of the connections. They are above all socket keys.
 pub(crate) const TOKENS: Range<u64> = 1 << 60..1 << 61;
 /// Maximum number of connections. Each round of the pump looks at all of them.
 const CONNECTIONS_MAX: usize = 256;
@@ -36,7 +40,7 @@ pub enum ForwardError {
     /// The job has too many forwarded connections.
     #[error("the job already has {CONNECTIONS_MAX} forwarded connections")]
     Limit,
-    /// The client's socket can't be watched.
+    /// A socket can't be created or watched.
     #[error(transparent)]
     Io(io::Error),
     /// The listener's queue has stayed full.
@@ -62,10 +66,11 @@ pub(crate) struct Forwards {
     addresses: Vec<IpAddr>,
     connections: FxHashMap<u64, Connection>,
     next_token: u64,
+    is_kernel: bool,
 }
 
 struct Connection {
-    id: SocketId,
+    socket: Socket,
     client: OwnedFd,
     /// `None` once the connection is established.
     attempt: Option<Attempt>,
@@ -82,39 +87,46 @@ struct Connection {
 }
 
 struct Attempt {
+    dialer: Dialer,
+    reply: oneshot::Sender<Result<(), ForwardError>>,
+}
+
+struct Dialer {
     party: Party,
     untried: std::vec::IntoIter<SocketAddr>,
-    reply: oneshot::Sender<Result<(), ForwardError>>,
+    /// With the kernel's TCP, the epoll instance and the token for the sockets.
+    kernel: Option<(Rc<Epoll>, u64)>,
 }
 
 /// One side has failed or disappeared, so the other is reset.
 struct Broken;
 
 impl Forwards {
-    /// `own` are the job's addresses.
-    pub(crate) fn new(own: &[IpAddr]) -> Forwards {
+    /// `own` are the job's addresses. `is_kernel` tells whether it uses the kernel's TCP.
+    pub(crate) fn new(own: &[IpAddr], is_kernel: bool) -> Forwards {
         let addresses = [&[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], own].concat();
-        Forwards { addresses, connections: FxHashMap::default(), next_token: TOKENS.start }
+        Forwards { addresses, connections: FxHashMap::default(), next_token: TOKENS.start, is_kernel }
     }
 
     /// Starts a connection. The reply is sent once it is established or has failed.
-    pub(crate) fn open(&mut self, request: Request, stack: &mut Stack, epoll: &Epoll, now: Instant) {
+    pub(crate) fn open(&mut self, request: Request, stack: &mut Stack, epoll: &Rc<Epoll>, now: Instant) {
         let Request { port, party, client, reply } = request;
-        let mut untried = Vec::from_iter(self.addresses.iter().map(|ip| SocketAddr::new(*ip, port))).into_iter();
-        let id = if self.connections.len() < CONNECTIONS_MAX {
+        let untried = Vec::from_iter(self.addresses.iter().map(|ip| SocketAddr::new(*ip, port))).into_iter();
+        let mut dialer = Dialer { party, untried, kernel: self.is_kernel.then(|| (Rc::clone(epoll), self.next_token)) };
+        let socket = if self.connections.len() < CONNECTIONS_MAX {
             let watched = epoll.add(client.as_fd(), self.next_token, Interest::IN | Interest::OUT | Interest::EDGE);
-            watched.map_err(ForwardError::Io).and_then(|()| connect(stack, now, party, &mut untried))
+            watched.map_err(ForwardError::Io).and_then(|()| dialer.connect(stack, now))
         } else {
             Err(ForwardError::Limit)
         };
-        let id = match id {
-            Ok(id) => id,
+        let socket = match socket {
+            Ok(socket) => socket,
             Err(error) => return drop(reply.send(Err(error))),
         };
         let connection = Connection {
-            id,
+            socket,
             client,
-            attempt: Some(Attempt { party, untried, reply }),
+            attempt: Some(Attempt { dialer, reply }),
             is_readable: true,
             is_writable: true,
             header: Vec::new(),
@@ -127,10 +139,11 @@ impl Forwards {
         self.next_token += 1;
     }
 
-    /// Records an epoll event on a client's socket.
+    /// Records an epoll event on a socket of a connection.
     pub(crate) fn note(&mut self, token: u64) {
         if let Some(connection) = self.connections.get_mut(&token) {
             (connection.is_readable, connection.is_writable) = (true, true);
+            connection.socket.handle_event();
         }
     }
 
@@ -145,42 +158,35 @@ impl Forwards {
 
     /// Advances each connection by at most one chunk in each direction.
     pub(crate) fn serve(&mut self, stack: &mut Stack, now: Instant) {
-        self.connections.retain(|_, connection| {
-            if !connection.has_work(stack) {
-                return true;
+        let has_ended = |_: &u64, connection: &mut Connection| {
+            connection.has_work(stack) && (connection.serve(stack, now).is_err() || connection.is_finished())
+        };
+        for (_, connection) in Vec::from_iter(self.connections.extract_if(has_ended)) {
+            if connection.is_finished() {
+                connection.socket.close(stack, now)
+            } else {
+                connection.socket.abort(stack, now)
             }
-            match connection.serve(stack, now) {
-                Ok(()) if !connection.is_finished() => return true,
-                Ok(()) => stack.tcp_close(now, connection.id),
-                Err(Broken) => stack.tcp_abort(now, connection.id),
-            }
-            false
-        });
+        }
     }
 
     /// Resets all connections. Returns whether there were any.
     pub(crate) fn reset(&mut self, stack: &mut Stack, now: Instant) -> bool {
-        self.connections.drain().map(|(_, connection)| stack.tcp_abort(now, connection.id)).count() > 0
+        self.connections.drain().map(|(_, connection)| connection.socket.abort(stack, now)).count() > 0
     }
 }
 
-/// Starts connecting to the next address that the stack can reach.
-fn connect(
-    stack: &mut Stack,
-    now: Instant,
-    party: Party,
-    untried: &mut impl Iterator<Item = SocketAddr>,
-) -> Result<SocketId, ForwardError> {
-    for address in untried {
-        let id = stack.tcp_open(0).map_err(|_| ForwardError::HomeLost)?;
-        stack.as_here().into_iter().for_each(|stack| stack.set_party(id, party));
-        let _ = stack.tcp_set(now, id, TcpOption::NoDelay(true));
-        match stack.tcp_connect(now, id, address) {
-            Ok(()) => return Ok(id),
-            Err(_) => stack.tcp_close(now, id),
-        }
+impl Dialer {
+    /// Starts connecting to the next reachable address.
+    fn connect(&mut self, stack: &mut Stack, now: Instant) -> Result<Socket, ForwardError> {
+        let mut connect = |address| match &self.kernel {
+            Some((epoll, token)) => {
+                Socket::connect_kernel(epoll, *token, address, self.party).map_err(ForwardError::Io)
+            }
+            None => Socket::connect_user(stack, now, address, self.party).map_err(|_| ForwardError::HomeLost),
+        };
+        self.untried.find_map(|address| connect(address).transpose()).unwrap_or(Err(ForwardError::Refused))
     }
-    Err(ForwardError::Refused)
 }
 
 impl Connection {
@@ -190,23 +196,22 @@ impl Connection {
 
     /// Whether [`Connection::serve`] would make progress.
     fn has_work(&self, stack: &Stack) -> bool {
-        if !stack.is_settled(self.id) {
+        if !self.socket.is_settled(stack) {
             return false;
         }
-        let status = stack.status(self.id);
-        let is_closed = status.state == State::Closed;
+        let status = self.socket.status(stack);
         if let Some(attempt) = &self.attempt {
-            return attempt.reply.is_closed() || !matches!(status.state, State::SynSent | State::SynReceived);
+            return attempt.reply.is_closed() || !status.is_connecting;
         }
-        let has_ended = (status.peer_closed || is_closed) && !self.has_job_finished;
-        let is_broken = is_closed && !self.has_client_finished;
-        let can_send = !self.unsent.is_empty() || status.readable > 0 || has_ended || is_broken;
+        let has_ended = (status.peer_closed || status.is_closed) && !self.has_job_finished;
+        let is_broken = status.is_closed && !self.has_client_finished;
+        let can_send = !self.unsent.is_empty() || status.has_data || has_ended || is_broken;
         self.is_writable && can_send || self.can_receive(stack)
     }
 
     fn can_receive(&self, stack: &Stack) -> bool {
-        let status = stack.status(self.id);
-        self.is_readable && (self.remaining == 0 || status.send_space > 0 && status.state != State::Closed)
+        let status = self.socket.status(stack);
+        self.is_readable && if self.remaining == 0 { status.is_flushed } else { status.has_room && !status.is_closed }
     }
 
     fn serve(&mut self, stack: &mut Stack, now: Instant) -> Result<(), Broken> {
@@ -220,15 +225,15 @@ impl Connection {
     }
 
     fn finish_attempt(&mut self, mut attempt: Attempt, stack: &mut Stack, now: Instant) -> Result<(), Broken> {
-        let next = match stack.status(self.id).error {
+        let next = match self.socket.status(stack).error {
             _ if stack.is_lost() => Err(ForwardError::HomeLost),
             Some(SocketError::TimedOut) => Err(ForwardError::TimedOut),
-            Some(SocketError::ConnectionRefused) => connect(stack, now, attempt.party, &mut attempt.untried),
+            Some(SocketError::ConnectionRefused) => attempt.dialer.connect(stack, now),
             _ => return attempt.reply.send(Ok(())).map_err(|_| Broken),
         };
         match next {
-            Ok(id) => {
-                stack.tcp_close(now, std::mem::replace(&mut self.id, id));
+            Ok(socket) => {
+                std::mem::replace(&mut self.socket, socket).abort(stack, now);
                 self.attempt = Some(attempt);
                 Ok(())
             }
@@ -242,21 +247,15 @@ impl Connection {
     /// Passes the job's data to the client.
     fn send(&mut self, stack: &mut Stack, now: Instant) -> Result<(), Broken> {
         if self.unsent.is_empty() {
-            let status = stack.status(self.id);
-            let is_closed = status.state == State::Closed;
-            if status.readable > 0 {
-                let taken = stack.tcp_recv_with(now, self.id, |[data, rest]| {
-                    let data = if data.is_empty() { rest } else { data };
-                    let data = &data[..data.len().min(CHUNK_MAX)];
-                    self.unsent = [&api::port_forward::header(data.len()), data].concat();
-                    data.len()
-                });
-                taken.ok().filter(|count| *count > 0).ok_or(Broken)?;
+            let status = self.socket.status(stack);
+            if status.has_data {
+                let data = Some(self.socket.read(stack, now)).filter(|data| !data.is_empty()).ok_or(Broken)?;
+                self.unsent = [&api::port_forward::header(data.len()), &data[..]].concat();
             } else if status.peer_closed && status.error.is_none() && !self.has_job_finished {
                 self.has_job_finished = true;
                 self.unsent = api::port_forward::header(0).into();
             } else {
-                return if is_closed { Err(Broken) } else { Ok(()) };
+                return if status.is_closed { Err(Broken) } else { Ok(()) };
             }
         }
         let sent = unix::send(self.client.as_fd(), &[IoSlice::new(&self.unsent)]);
@@ -270,10 +269,8 @@ impl Connection {
         let read = |buffer: &mut [u8]| unix::receive(client, &mut [IoSliceMut::new(buffer)], Receive::empty());
         if self.remaining > 0 {
             let mut received = Ok(0);
-            let sent = stack.tcp_send_with(now, self.id, |[room, rest]| {
-                let room = if room.is_empty() { rest } else { room };
-                let length = room.len().min(self.remaining);
-                received = read(&mut room[..length]);
+            let sent = self.socket.write_with(stack, now, self.remaining, |room| {
+                received = read(room);
                 *received.as_ref().unwrap_or(&0)
             });
             sent.map_err(|_| Broken)?;
@@ -288,8 +285,7 @@ impl Connection {
             self.header.clear();
             if self.remaining == 0 {
                 self.has_client_finished = true;
-                // If the connection has failed, `send` notices that.
-                let _ = stack.tcp_shutdown(now, self.id, Shutdown::Write);
+                self.socket.finish(stack, now);
             }
         }
         Ok(())
