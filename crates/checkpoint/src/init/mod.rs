@@ -118,6 +118,10 @@ fn launch(channels: &Channels) -> Result<(), Failure> {
     send(&channels.requests, &Reply::Started { pid: pid.as_raw() }).map_err(during("reporting PID 1"))
 }
 
+/// Stubs inherit the owner's pidfd, so the job's file with the same fd can't be installed before the pause. Programs
+/// create their epoll instances early, at lower numbers.
+const OWNER_FD: i32 = 63;
+
 /// PID 1.
 fn run(channels: &Channels) -> Result<(), Failure> {
     let begin: Begin = receive(&channels.requests).map_err(during("reading the settings"))?;
@@ -126,6 +130,7 @@ fn run(channels: &Channels) -> Result<(), Failure> {
         .and_then(|number| number.parse().ok())
         .ok_or_else(|| Failure { what: "finding the owner".into(), source: io::ErrorKind::InvalidInput.into() })?;
     let owner = process::take_inherited(owner).map_err(during("inheriting the owner's pidfd"))?;
+    let owner = sys::fd::duplicate_from(owner.as_fd(), OWNER_FD).unwrap_or(owner);
 
     namespaces::make_mounts_slave().map_err(during("detaching mounts"))?;
     let mut job_mounts = mounts::Detached::open(&begin)?;

@@ -27,6 +27,12 @@ pub(crate) fn c_string(text: &OsStr) -> io::Result<CString> {
     CString::new(text.as_bytes()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))
 }
 
+/// Duplicates a descriptor to the first free number from `lowest` on, close-on-exec.
+pub fn duplicate_from(fd: BorrowedFd<'_>, lowest: RawFd) -> io::Result<OwnedFd> {
+    // SAFETY: F_DUPFD_CLOEXEC takes an integer, and returns a new descriptor.
+    owned(unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_DUPFD_CLOEXEC, lowest) })
+}
+
 /// The kind of kernel object that `kcmp(2)` compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compare {
