@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use sys::libc;
 
 use crate::external::ExternalKey;
 use crate::files::sparse::Pieces;
@@ -514,6 +515,16 @@ pub struct EpollWatch {
     pub events: u32,
     /// The user data (`epoll_data_t`).
     pub data: u64,
+}
+
+impl EpollWatch {
+    /// Whether it is an EPOLLONESHOT watch that is disarmed.
+    pub(super) fn has_fired(&self) -> bool {
+        /// The epoll flags that select a reporting mode rather than events.
+        const MODES: u32 =
+            (libc::EPOLLONESHOT | libc::EPOLLET | libc::EPOLLWAKEUP | libc::EPOLLEXCLUSIVE).cast_unsigned();
+        self.events & libc::EPOLLONESHOT.cast_unsigned() != 0 && self.events & !MODES == 0
+    }
 }
 
 impl From<(i32, u32, u32, u64)> for EpollWatch {

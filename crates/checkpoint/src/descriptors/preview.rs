@@ -12,7 +12,7 @@ use serde_bytes::ByteBuf;
 use sys::libc;
 
 use super::Job;
-use super::baseline::{Difference, Entry};
+use super::baseline::{Difference, Entry, is_edge_triggered};
 use super::epoll_info::{self, EpollInfo};
 use super::kinds::{ScanContext, epoll};
 use super::scan;
@@ -87,6 +87,14 @@ impl Early {
         let start = self.baseline.partition_point(|(entry, _)| entry.process < process);
         let end = self.baseline.partition_point(|(entry, _)| entry.process <= process);
         self.baseline[start..end].iter().filter(|(_, standing)| *standing == Standing::Settled).map(|(it, _)| it.number)
+    }
+
+    /// Whether the epoll instance with this job PID and fd has an edge-triggered watch.
+    pub fn has_edge_triggered(&self, place: (u32, RawFd)) -> bool {
+        let own =
+            self.baseline.iter().filter_map(|(it, _)| it.watch.filter(|watch| (it.process, watch.epoll) == place));
+        let others = self.epolls.get(&place).into_iter().flat_map(|watches| watches.values());
+        own.map(|watch| watch.events).chain(others.map(|(events, _)| *events)).any(is_edge_triggered)
     }
 
     /// The keys of the installed sockets.

@@ -150,9 +150,12 @@ pub(super) fn kept_epolls(restorer: &Restorer) -> FxHashMap<u32, (u32, RawFd)> {
         let process = table.processes.first().copied().unwrap_or_default();
         for slot in &table.slots {
             let file = &restorer.image.files[slot.file as usize];
+            let Kind::Epoll { watches } = &file.kind else { continue };
             let is_plain = is_simple(file) && file.flags & open_files::SETTABLE == 0;
             let place = (process, slot.number);
-            if matches!(file.kind, Kind::Epoll { .. }) && is_plain && restorer.early.epolls.contains_key(&place) {
+            // Restoring a disarmed watch consumes the instance's events.
+            let loses_edges = watches.iter().any(EpollWatch::has_fired) && restorer.early.has_edge_triggered(place);
+            if is_plain && !loses_edges && restorer.early.epolls.contains_key(&place) {
                 kept.entry(slot.file).or_insert(place);
             }
         }

@@ -21,8 +21,6 @@ use super::{Externals, Restorer};
 use crate::error::{Error, Result};
 
 const FILLING: &str = "restoring its epoll watches";
-/// The epoll flags that select a reporting mode rather than events.
-const MODES: u32 = (libc::EPOLLONESHOT | libc::EPOLLET | libc::EPOLLWAKEUP | libc::EPOLLEXCLUSIVE).cast_unsigned();
 
 /// One watch that a process adds.
 #[derive(Clone, Copy)]
@@ -94,7 +92,7 @@ pub(super) fn fill(
     for (table, additions) in straight {
         let process = channels[table].process;
         let spent: Vec<Addition>;
-        (spent, live[table]) = additions.into_iter().partition(has_fired);
+        (spent, live[table]) = additions.into_iter().partition(|addition| addition.watch.has_fired());
         add_fired(process, &spent, injector).map_err(|error| failed(process, error))?;
     }
     for (table, addition) in displaced {
@@ -140,11 +138,6 @@ fn add(additions: &[Addition]) -> SyscallBatch {
         control(&mut batch, libc::EPOLL_CTL_ADD, addition, addition.watch.number.into(), addition.watch.events);
     }
     batch
-}
-
-fn has_fired(addition: &Addition) -> bool {
-    let events = addition.watch.events;
-    events & libc::EPOLLONESHOT.cast_unsigned() != 0 && events & !MODES == 0
 }
 
 /// Restores EPOLLONESHOT watches that have fired and are disarmed. Adding a watch always arms it, at least for EPOLLERR
