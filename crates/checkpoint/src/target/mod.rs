@@ -305,6 +305,9 @@ impl Target {
     pub fn anticipate_image(&mut self) {
         self.fresh = None;
         self.settings.refresh(self.stubs.inside.init);
+        if let Err(error) = restore::signal_actions::reset(&mut self.stubs) {
+            tracing::debug!(%error, "can't reset signal handlers during pre-copy");
+        }
         if !self.spare.is_started() {
             self.spare = Spare::start("in the job");
             let (processes, sockets) = (self.stubs.numbers().len(), self.early.keys().count());

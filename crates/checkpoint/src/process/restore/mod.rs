@@ -5,6 +5,7 @@
 //! that a credential change resets (dumpable, parent death signals) follows, and timers are started last.
 
 mod confinement;
+pub(crate) mod signal_actions;
 pub(crate) mod sleepers;
 mod thread;
 
@@ -59,11 +60,11 @@ pub(crate) fn processes(
         matches!(live.threads.as_slice(), [only] if only.thread == image.process && only.filters.is_empty() && only.places.is_none())
             && tree.layout.namespaces.member(image.process).is_none()
     };
-    let others = alive(tree).filter(|(image, live)| !is_simple(image, live));
-    stubs.run_each(
-        &Vec::from_iter(others.map(|(image, live)| (image.process, settings(live)))),
-        "setting its signal handlers",
-    )?;
+    let mut batches = Vec::new();
+    for (image, live) in alive(tree).filter(|(image, live)| !is_simple(image, live)) {
+        batches.push((image.process, settings(stubs.get(image.process)?, live)));
+    }
+    stubs.run_each(&batches, "setting its signal handlers")?;
     let inherited = Inherited::read(&stubs.inside);
     let inside = stubs.inside.clone();
     let loader =
@@ -73,7 +74,8 @@ pub(crate) fn processes(
         let limits = raise_hard_limits(stubs.get(image.process)?, live, &inherited.hard_limits)
             .map_err(|error| Error::process(image.process, "reading the limits of this node", error))?;
         let (leader, own) = process(stubs, image, live, tree, nested, &loader)?;
-        let mut batch = if is_simple(image, live) { settings(live) } else { SyscallBatch::new() };
+        let mut batch =
+            if is_simple(image, live) { settings(stubs.get(image.process)?, live) } else { SyscallBatch::new() };
         batch.append(&own);
         leaders.extend(leader.map(|leader| (image.process, leader)));
         inherited.replace(&stubs.inside, image.process, live)?;
@@ -344,19 +346,11 @@ fn mm_map(memory: &MemoryFields, program: u32) -> Vec<u8> {
 }
 
 /// The syscalls that restore signal handlers and other process-wide settings.
-fn settings(live: &LiveProcess) -> SyscallBatch {
+fn settings(stub: &Stub, live: &LiveProcess) -> SyscallBatch {
     let mut batch = SyscallBatch::new();
     batch.require(libc::SYS_umask, &[live.umask.into()]);
-    for (signal, action) in (1i32..).zip(&live.actions) {
-        if signal == libc::SIGKILL || signal == libc::SIGSTOP {
-            continue;
-        }
-        let SignalAction { handler, flags, restorer, mask } = action;
-        let bytes: Vec<u8> = [handler, flags, restorer, mask].into_iter().flat_map(|word| word.to_ne_bytes()).collect();
-        let place = batch.data(&bytes);
-        let set = SIGNAL_SET_BYTES;
-        batch.require(libc::SYS_rt_sigaction, &[signal.into(), place.into(), 0.into(), set.into()]);
-    }
+    let differs = |action: &SignalAction| !stub.has_default_actions || *action != SignalAction::default();
+    signal_actions::set(&mut batch, &live.actions, differs);
     let prctl = |batch: &mut SyscallBatch, what: i32, value: u64| {
         batch.require(libc::SYS_prctl, &[what.into(), value.into(), 0.into(), 0.into(), 0.into()]);
     };

@@ -47,6 +47,8 @@ pub(crate) struct Stub {
     pub session: u32,
     /// It inherited its parent's memory.
     pub is_copy: bool,
+    /// The signal handlers that it inherited have been reset.
+    pub has_default_actions: bool,
     pub leader: Stopped,
     pub region: Region,
     /// Whether `region` is still mapped.
@@ -253,6 +255,7 @@ impl Stubs {
             pid: child.thread(),
             session,
             is_copy: keeps_memory,
+            has_default_actions: false,
             leader: child,
             region: self.region_of(creator)?,
             has_region: true,
