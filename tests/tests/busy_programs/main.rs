@@ -2,6 +2,9 @@
 //!
 //! Each C file here is one program; `busy.h` is their frame. `MIGD_SEED` selects other sequences of calls.
 
+mod idle_processes;
+mod idle_sockets;
+mod precopy;
 mod sleeping_threads;
 
 use std::process::Command;

@@ -1,11 +1,11 @@
 //! Threads that are dumped before the pause, and events that end their sleep. The pause doesn't verify them here,
 //! because that stops them.
 
-use lab::Spec;
 use tests::Fixture;
-use tests::fixture::binary;
 use tests::python::{Python, expect};
 use tests::wait::wait_until;
+
+use super::precopy::{migrate_with_change, unverified};
 
 const SLEEPERS: &str = "
 import threading, time
@@ -20,11 +20,6 @@ def await_tracing():
     while switches() == asleep: pass
 def await_tracking():
     while b' uw' not in open('/proc/self/smaps', 'rb').read(4096): time.sleep(0.001)";
-
-fn unverified() -> Fixture {
-    let spec = Spec::new(lab::unique_name("test")).expect("this program has a path");
-    Fixture::of_script(spec, &format!("MIGD_VERIFY_IDLE_STATE=0 exec {} \"$@\"", binary().display()))
-}
 
 fn start(fixture: &Fixture) -> Python {
     let mut job = Python::start(fixture, "A", "job", &[]);
@@ -43,6 +38,20 @@ fn migrate_during(fixture: &Fixture, mut job: Python, action: &str) {
 #[test]
 fn changes_by_other_threads_are_kept() {
     super::migrate_busy(&unverified(), "sleepers");
+}
+
+#[test]
+fn a_write_to_the_timer_slack_is_kept() {
+    let fixture = unverified();
+    let mut job = start(&fixture);
+    let thread = job.run("threads[0].native_id");
+    let file = |node| {
+        let pid = fixture.lab.jobs(node).expect("the daemon responds")[0].pid.expect("it runs");
+        format!("/proc/{pid}/root/proc/{thread}/timerslack_ns")
+    };
+    let on_source = file("A");
+    migrate_with_change(&fixture, &mut job, |_| std::fs::write(on_source, "12345").expect("root may write it"));
+    assert_eq!(std::fs::read_to_string(file("B")).expect("the thread exists"), "12345\n");
 }
 
 #[test]
