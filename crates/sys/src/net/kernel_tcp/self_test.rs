@@ -25,8 +25,6 @@ impl Inspector {
         let data: Vec<u8> = (0..2500_u32).flat_map(u32::to_le_bytes).collect();
         client.write_all(&data)?;
         server.read_exact(&mut [0])?;
-        socket::set_int_option(server.as_fd(), libc::IPPROTO_TCP, libc::TCP_CORK, 1)?;
-        server.write_all(&data[..100])?;
 
         let role = Role::Open(socket::unix::inode(server.as_fd())?);
         let record = self.sockets()?.into_iter().find(|record| record.role == role).ok_or_else(unknown)?;
@@ -35,10 +33,13 @@ impl Inspector {
         self.page_bias = self.find_page_bias(page.ok_or_else(unknown)?)?.ok_or_else(unknown)?;
         let at = &record.variables;
         let is_right = (record.local, record.remote) == (server.local_addr()?, server.peer_addr()?)
-            && self.unread(&record, at.rcv_nxt.wrapping_sub(at.copied_seq))? == data[1..]
-            // The cork's timer may have sent the data meanwhile.
-            && self.unacknowledged(&record, 100).ok().is_none_or(|queued| queued == data[..100]);
-        is_right.then_some(()).ok_or_else(unknown)
+            && self.unread(&record, at.rcv_nxt.wrapping_sub(at.copied_seq))? == data[1..];
+
+        // This comes last, because the cork's timer may send the data at any time, which makes reads fail.
+        socket::set_int_option(server.as_fd(), libc::IPPROTO_TCP, libc::TCP_CORK, 1)?;
+        server.write_all(&data[..100])?;
+        let queued = self.unacknowledged(&self.socket(record.address)?, 100).ok();
+        (is_right && queued.is_none_or(|queued| queued == data[..100])).then_some(()).ok_or_else(unknown)
     }
 
     /// Most kernels export neither base address. But the `struct page` of a top-level page table points to its owner, and
