@@ -32,6 +32,7 @@ pub mod process;
 pub mod ptrace;
 pub mod socket;
 
+mod btf;
 #[doc(hidden)]
 mod compat;
 mod errno;

@@ -6,8 +6,6 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use api::sockets::SocketKey;
 use rustc_hash::FxHashMap;
 
-use crate::kernel::descriptors::Descriptors;
-
 /// Maximum number of closed sockets that are remembered.
 const CLOSED_MAX: usize = 4096;
 
@@ -22,11 +20,17 @@ struct Inodes {
     open: FxHashMap<u64, SocketKey>,
     closed: VecDeque<(u64, SocketKey)>,
     /// With the kernel engine, a scan replaces the tables.
-    scan: Option<Arc<Descriptors>>,
+    scan: Option<Arc<dyn Scan>>,
+}
+
+/// The sockets that the kernel engine has found in the job's descriptor tables.
+pub(crate) trait Scan: std::fmt::Debug + Send + Sync {
+    fn key(&self, inode: u64) -> Option<SocketKey>;
+    fn count(&self) -> usize;
 }
 
 impl DescriptorKeys {
-    pub(crate) fn of_scan(scan: Arc<Descriptors>) -> DescriptorKeys {
+    pub(crate) fn of_scan(scan: Arc<dyn Scan>) -> DescriptorKeys {
         DescriptorKeys(Arc::new(RwLock::new(Inodes { scan: Some(scan), ..Inodes::default() })))
     }
 

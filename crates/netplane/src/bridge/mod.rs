@@ -77,6 +77,7 @@ pub use image::BridgeImage;
 pub(super) use image::SocketImage;
 pub(super) use image::portable::{Connect, ProgramSocket, socket_error};
 pub use keys::DescriptorKeys;
+pub(super) use keys::Scan;
 pub(super) use sockaddr::Family;
 
 /// Maximum buffer size of a pair in each direction. It includes the kernel's overhead, so about half is payload. Memory

@@ -10,6 +10,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use sys::Pid;
 use sys::net::kernel_tcp::{Inspector, SocketAddress};
 
+use crate::bridge::Scan;
 use crate::bridge::processes::of_job;
 
 /// The job's sockets at one time, by inode.
@@ -39,21 +40,23 @@ impl Descriptors {
         Ok(found)
     }
 
-    /// While the job runs, a socket that is newer than the scan counts as a connection. The pause finds out.
-    pub(crate) fn key(&self, inode: u64) -> Option<SocketKey> {
-        let is_unlisted_tcp = || !self.is_frozen.load(Ordering::SeqCst) || self.in_flight.wait().contains(&inode);
-        (self.tcp.contains_key(&inode) || !self.others.contains(&inode) && is_unlisted_tcp())
-            .then_some(SocketKey(inode))
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        self.tcp.len()
-    }
-
     /// A duplicate of a TCP socket, unless it was closed.
     pub(super) fn duplicate(&self, inode: u64) -> Option<OwnedFd> {
         let &(process, number, _) = self.tcp.get(&inode)?;
         let socket = sys::process::fetch_descriptor(process, number).ok()?;
         (sys::socket::unix::inode(socket.as_fd()).ok()? == inode).then_some(socket)
+    }
+}
+
+impl Scan for Descriptors {
+    /// While the job runs, a socket that is newer than the scan counts as a connection. The pause finds out.
+    fn key(&self, inode: u64) -> Option<SocketKey> {
+        let is_unlisted_tcp = || !self.is_frozen.load(Ordering::SeqCst) || self.in_flight.wait().contains(&inode);
+        (self.tcp.contains_key(&inode) || !self.others.contains(&inode) && is_unlisted_tcp())
+            .then_some(SocketKey(inode))
+    }
+
+    fn count(&self) -> usize {
+        self.tcp.len()
     }
 }

@@ -12,7 +12,7 @@
 
 mod decode;
 mod describe;
-pub(crate) mod descriptors;
+mod descriptors;
 mod dump;
 pub(crate) mod path;
 mod restore;
@@ -32,6 +32,7 @@ use sys::net::kernel_tcp::{Inspector, Loopback};
 
 use self::descriptors::Descriptors;
 use self::path::{Mode, Path, Selector};
+use crate::bridge::Scan;
 use crate::error::NetError;
 use crate::eth0::namespace;
 
@@ -112,12 +113,12 @@ impl KernelTcp {
     }
 
     /// Scans the job's descriptors.
-    pub(crate) fn descriptors(&mut self) -> Arc<Descriptors> {
+    pub(crate) fn descriptors(&mut self) -> Arc<dyn Scan> {
         match Descriptors::scan(&self.inspector, self.init) {
             Ok(descriptors) => self.descriptors = Arc::new(descriptors),
             Err(error) => tracing::warn!(%error, "can't list the job's sockets"),
         }
-        Arc::clone(&self.descriptors)
+        self.descriptors.clone()
     }
 
     /// Makes the latest scan exact: its lookups of unlisted sockets wait for the freeze, at most until the guard is dropped.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::fs::btf::Btf;
+use crate::btf::Btf;
 
 pub(super) struct Layout {
     pub task_files: u64,

@@ -3,7 +3,6 @@
 //! [`fanotify`] and [`tracepoints`] report them.
 
 pub mod anonymous_device;
-pub(crate) mod btf;
 pub mod extents;
 pub mod fanotify;
 pub mod inodes;

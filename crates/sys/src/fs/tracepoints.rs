@@ -11,7 +11,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
-use super::btf::Btf;
+use crate::btf::Btf;
 use crate::errno::check;
 use crate::net::ebpf::Register::{R0, R1, R2, R3, R6, R7, R8, R10};
 use crate::net::ebpf::{

@@ -8,7 +8,7 @@ use super::layout::Layout;
 use super::memory::PROBE_READ_KERNEL;
 use super::record::{SocketAddress, TCP_NEW_SYN_RECV, TCP_TIME_WAIT};
 use crate::Pid;
-use crate::fs::btf::Field;
+use crate::btf::Field;
 use crate::net::ebpf::Arithmetic::{Add, Set};
 use crate::net::ebpf::Condition::{Equal, NotEqual};
 use crate::net::ebpf::Register::{R0, R1, R2, R3, R6, R7, R8, R9};

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::OnceLock;
 
-use crate::fs::btf::{Btf, Field};
+use crate::btf::{Btf, Field};
 
 /// Declares groups of members. Each kind of socket begins with the more general kind, so their offsets have one origin.
 macro_rules! groups {

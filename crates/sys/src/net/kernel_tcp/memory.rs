@@ -4,8 +4,8 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::Ordering::Relaxed;
 
+use crate::btf::Field;
 use crate::errno::check;
-use crate::fs::btf::Field;
 use crate::net::ebpf::Register::{R0, R1, R2, R3, R7};
 use crate::net::ebpf::{Assembler, BPF_PROG_TYPE_RAW_TRACEPOINT, Condition, SharedWords};
 

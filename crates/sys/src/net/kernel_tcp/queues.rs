@@ -7,7 +7,7 @@ use std::io;
 
 use super::record::TCP_LISTEN;
 use super::{Inspector, Record, SocketAddress};
-use crate::fs::btf::Field;
+use crate::btf::Field;
 
 pub(super) const PAGE_BYTES: u64 = 4096;
 /// Ends a walk that a concurrent change has led astray.

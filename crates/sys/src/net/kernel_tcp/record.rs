@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::layout::Layout;
-use crate::fs::btf::Field;
+use crate::btf::Field;
 
 // include/net/tcp_states.h
 const TCP_SYN_RECV: u8 = 3;
