@@ -18,7 +18,8 @@ pub(crate) mod path;
 mod restore;
 pub(crate) mod takeover;
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -56,6 +57,15 @@ pub(crate) struct KernelTcp {
     pub(crate) unchanged: Vec<SocketKey>,
     /// The number of half-open connections whose packets go to the pump.
     handshakes: usize,
+    /// The namespace's `net.ipv4.tcp_orphan_retries`.
+    orphan_retries: File,
+}
+
+impl Drop for KernelTcp {
+    /// The connections that a job leaves behind can't reach their peers, and would keep their memory for minutes.
+    fn drop(&mut self) {
+        drop(self.orphan_retries.write_all(b"1"));
+    }
 }
 
 impl KernelTcp {
@@ -74,9 +84,9 @@ impl KernelTcp {
             namespace::configure(networks, mtu).map_err(io::Error::other)?;
             // A repaired socket would ignore the congestion marks that it has promised to echo.
             std::fs::write("/proc/sys/net/ipv4/tcp_ecn", "0")?;
-            Ok((Inspector::new()?, Loopback::attach()?))
+            Ok((Inspector::new()?, Loopback::attach()?, File::create("/proc/sys/net/ipv4/tcp_orphan_retries")?))
         });
-        let (inspector, loopback) = inside.map_err(NetError::io("start the kernel TCP engine"))?;
+        let (inspector, loopback, orphan_retries) = inside.map_err(NetError::io("start the kernel TCP engine"))?;
         loopback.set_blocked(true);
         let engine = KernelTcp {
             path,
@@ -91,6 +101,7 @@ impl KernelTcp {
             early: Default::default(),
             unchanged: Vec::new(),
             handshakes: 0,
+            orphan_retries,
         };
         Ok((engine, tap))
     }
