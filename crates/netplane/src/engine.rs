@@ -18,6 +18,9 @@ use crate::{
     HomeConnection, NetConfig, NetError, NetImage, NetPlane, NetPreview, Precopied, SocketKey, SocketPairPool,
 };
 
+/// The buckets of a job's own table of connections. The kernel keeps half as many in TIME-WAIT.
+const TABLE_BUCKETS: &str = "32768";
+
 /// A network namespace that is set up for one engine.
 pub struct Engine {
     namespace: NetNamespace,
@@ -31,9 +34,17 @@ impl std::fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// The seccomp filter for the job's init.
-    pub fn filter(kind: TcpEngine) -> Program {
-        if kind == TcpEngine::Kernel { seccomp::kernel_filter() } else { seccomp::filter() }
+    /// Calls `create`, which starts the job's init in a new network namespace with the given seccomp filter. It must start no thread.
+    pub fn create_sandbox<T>(kind: TcpEngine, create: impl FnOnce(Program) -> T) -> io::Result<T> {
+        if kind != TcpEngine::Kernel {
+            return Ok(create(seccomp::filter()));
+        }
+        // Listing the sockets visits their whole hash table. A setting of the parent namespace keeps that from being the node's.
+        let node = NetNamespace::current()?;
+        sys::namespaces::unshare(sys::namespaces::Namespaces::NETWORK)?;
+        let set = std::fs::write("/proc/sys/net/ipv4/tcp_child_ehash_entries", TABLE_BUCKETS);
+        let sandbox = set.map(|()| create(seccomp::kernel_filter()));
+        node.enter().and(sandbox)
     }
 
     /// Sets up a namespace as [`crate::configure_namespace`] does, and also returns [`NetConfig::eth0`]. `tun` is the name and the

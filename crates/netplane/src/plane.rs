@@ -362,7 +362,8 @@ impl NetPlane {
         self.observations().keys
     }
 
-    /// Everything that a dump of the job's processes needs from the net thread.
+    /// Everything that a dump of the job's processes needs from the net thread. With the kernel engine, call this between
+    /// stopping the job and freezing the plane.
     pub fn observations(&self) -> Observations {
         self.request(Command::Observations).unwrap_or_default()
     }

@@ -120,19 +120,19 @@ impl JobEnvironment {
         engine: TcpEngine,
     ) -> anyhow::Result<JobEnvironment> {
         let file = &shared.file;
-        let spec = SandboxSpec {
+        let spec = |filter| SandboxSpec {
             hostname: file.spec.name.clone(),
             addresses: file.addresses(),
             hidden: hidden(&file.control),
             clock_offsets: clocks,
-            filter: Some(Engine::filter(engine)),
+            filter: Some(filter),
         };
         let storage = storage(shared)?;
         let mounts = mounts(&storage)?;
-        let sandbox = match container::layers(&storage) {
-            Some(layers) => Sandbox::create_container(spec, &mounts, layers),
-            None => Sandbox::create_with_name_server(spec, &mounts, super::services::name_server()),
-        };
+        let sandbox = Engine::create_sandbox(engine, |filter| match container::layers(&storage) {
+            Some(layers) => Sandbox::create_container(spec(filter), &mounts, layers),
+            None => Sandbox::create_with_name_server(spec(filter), &mounts, super::services::name_server()),
+        })?;
         let mut sandbox = sandbox.context("can't create the job's namespaces")?;
         if let Some(group) = shared.group.get() {
             group.admit(sandbox.init_pid()).context("can't move the job into its cgroup")?;

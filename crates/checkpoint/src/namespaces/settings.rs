@@ -28,8 +28,8 @@ const FILES: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax
 /// The namespace types that these sysctls belong to.
 const KINDS: i32 = libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
 /// Not migrated: the Fast Open key is a per-node secret, and `ip_forward` resets other sysctls and is set when a job's
-/// network is created.
-const EXCLUDED: [&str; 2] = ["tcp_fastopen_key", "ip_forward"];
+/// network is created. `tcp_ehash_entries` is read-only.
+const EXCLUDED: [&str; 3] = ["tcp_fastopen_key", "ip_forward", "tcp_ehash_entries"];
 
 /// A job's host names, changed sysctls, and addresses, routes and rules.
 pub(crate) type Changes = (HostNames, Vec<(String, ByteBuf)>, Vec<Entry>);

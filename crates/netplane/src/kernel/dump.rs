@@ -93,7 +93,7 @@ impl KernelTcp {
         preview
     }
 
-    /// Adds the sockets to `bridge`, and returns their stack's image. `stack` is the pump's.
+    /// Adds the sockets to `bridge`, and returns their stack's image. `stack` is the pump's. The descriptors must have been scanned since the job stopped.
     pub(crate) fn freeze(
         &mut self,
         changed_only: bool,
@@ -103,8 +103,7 @@ impl KernelTcp {
     ) -> io::Result<StackImage> {
         let now_ms = decode::clock_ms();
         let mut precopy = self.precopy.take().filter(|_| changed_only).unwrap_or_else(|| Precopy::new(stack));
-        let descriptors = Descriptors::scan(&self.inspector, self.init)?;
-        let mut attempts = (0..ATTEMPTS).map(|_| self.read(&descriptors, &mut precopy, now_ms));
+        let mut attempts = (0..ATTEMPTS).map(|_| self.read(&self.descriptors, &mut precopy, now_ms));
         let read = attempts.find(|read| !matches!(read, Err(error) if error.kind() == io::ErrorKind::Interrupted));
         let Sockets { mut unchanged, held, unowned, in_flight } = read.ok_or_else(inconsistent)??;
         self.descriptors.in_flight.get_or_init(|| in_flight);

@@ -125,10 +125,10 @@ impl KernelTcp {
 
     /// Scans the job's descriptors.
     pub(crate) fn descriptors(&mut self) -> Arc<dyn Scan> {
-        match Descriptors::scan(&self.inspector, self.init) {
-            Ok(descriptors) => self.descriptors = Arc::new(descriptors),
-            Err(error) => tracing::warn!(%error, "can't list the job's sockets"),
-        }
+        // With an empty scan, a freeze fails.
+        let scan = Descriptors::scan(&self.inspector, self.init)
+            .inspect_err(|error| tracing::warn!(%error, "can't list the job's sockets"));
+        self.descriptors = Arc::new(scan.unwrap_or_default());
         self.descriptors.clone()
     }
 

@@ -22,7 +22,7 @@ pub(in crate::kernel) struct Early {
     pub(super) fd: OwnedFd,
     family: Family,
     /// The connection that it has.
-    pub(super) socket: Option<ProgramSocket>,
+    pub(super) socket: Option<Box<ProgramSocket>>,
     /// Whether a process has it.
     pub is_placed: bool,
 }
@@ -42,7 +42,7 @@ impl Early {
         // A blocking socket would wait in connect(2).
         self.family == socket.options.family
             && socket.connect == Connect::Reported
-            && self.socket.as_ref().is_none_or(fits)
+            && self.socket.as_deref().is_none_or(fits)
     }
 }
 
@@ -71,7 +71,9 @@ impl KernelTcp {
             };
             match restore() {
                 Ok(fd) => {
-                    _ = self.early.insert(socket.key, Early { fd, family, socket: Some(socket), is_placed: false })
+                    _ = self
+                        .early
+                        .insert(socket.key, Early { fd, family, socket: Some(Box::new(socket)), is_placed: false })
                 }
                 // An earlier connection with the same addresses has closed since it was sent.
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}

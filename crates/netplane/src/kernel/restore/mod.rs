@@ -66,7 +66,8 @@ impl KernelTcp {
         let rebuilt = sockets.into_iter().map(rebuild).collect::<io::Result<Vec<_>>>()?;
         rebuilt.iter().try_for_each(|it| it.rebuild(&injector).map_err(|error| it.explain(error)))?;
         self.verify(&rebuilt)?;
-        let connected = rebuilt.iter().map(|it| &it.socket).chain(unchanged.iter().flat_map(|early| &early.socket));
+        let connected =
+            rebuilt.iter().map(|it| &it.socket).chain(unchanged.iter().filter_map(|early| early.socket.as_deref()));
         complete_local_handshakes(&mut stack, now, connected, &injector)?;
 
         self.path.set_mode(Mode::Pump);
@@ -109,7 +110,13 @@ impl KernelTcp {
         }
         let is_restored = |key: &&SocketKey| self.early.get(key).is_some_and(|early| early.socket.is_some());
         let current: FxHashSet<SocketKey> = self.unchanged.iter().filter(is_restored).copied().collect();
-        let unchanged = current.iter().filter_map(|key| self.early.remove(key)).collect();
+        // In the order of their creation, the descriptors close faster.
+        let unchanged = self
+            .unchanged
+            .iter()
+            .filter(|key| current.contains(key))
+            .filter_map(|key| self.early.remove(key))
+            .collect();
         let held = bridge.take_sockets().into_iter().filter(|socket| !current.contains(&socket.key()));
         let held = held.map(|socket| socket.export(|id| image.export(id))).collect::<Option<Vec<_>>>();
         let mut sockets = held.ok_or_else(|| io::Error::other("a socket's image is corrupt"))?;
@@ -271,6 +278,9 @@ fn complete_local_handshakes<'a>(
     let is_local = |it: &Connection| it.remote.ip().is_loopback() || stack.config().addresses.contains(&it.remote.ip());
     let mut local: FxHashMap<_, _> =
         stack.handshakes(now).filter(is_local).map(|it| ((it.remote, it.local), it)).collect();
+    if local.is_empty() {
+        return Ok(());
+    }
     local.values().for_each(|it| stack.end_handshake(it));
     for socket in sockets {
         if let Endpoint::Connection(client) = &socket.endpoint
