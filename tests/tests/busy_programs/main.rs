@@ -2,7 +2,6 @@
 //!
 //! Each C file here is one program; `busy.h` is their frame. `MIGD_SEED` selects other sequences of calls.
 
-mod idle_processes;
 mod idle_sockets;
 mod precopy;
 mod sleeping_threads;

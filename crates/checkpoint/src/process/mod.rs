@@ -6,7 +6,6 @@
 //! | `interruption` | hides a stop from the thread that it interrupts |
 //! | `dump` | saves a frozen process |
 //! | `sleepers`, `watched` | dump sleeping threads before the pause, and exempt them from a freeze |
-//! | `idle` | queries idle processes before the pause |
 //! | `exec_guard` | keeps an execve(2) from deadlocking with a tracer |
 //! | `lineage` | reads the parents and sessions of the job's processes |
 //! | `fork_order` | plans the forks that reproduce these parents and sessions |
@@ -25,7 +24,6 @@ pub(crate) mod exec_guard;
 pub(crate) mod exited;
 pub(crate) mod fork_order;
 pub(crate) mod freeze;
-pub(crate) mod idle;
 pub(crate) mod interruption;
 pub(crate) mod lineage;
 pub(crate) mod restore;

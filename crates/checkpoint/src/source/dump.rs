@@ -117,19 +117,10 @@ impl Source {
         Ok(image)
     }
 
-    /// Maps a region for injected syscalls into each frozen process that has to be queried.
+    /// Maps a region for injected syscalls into each frozen process.
     fn install_regions(&mut self) -> Result<()> {
-        for held in &mut self.frozen {
-            held.early = self.idle_processes.take(&self.inside.proc, &mut held.frozen);
-        }
-        if let idle @ 1.. = self.frozen.iter().filter(|held| held.early.is_some()).count() {
-            tracing::info!(idle, "early queries of processes are reused");
-        }
-        let mut without_region: Vec<&mut FrozenWithRegion> = self
-            .frozen
-            .iter_mut()
-            .filter(|held| held.region.is_none() && (self.verifies || held.early.is_none()))
-            .collect();
+        let mut without_region: Vec<&mut FrozenWithRegion> =
+            self.frozen.iter_mut().filter(|held| held.region.is_none()).collect();
         let mut leaders = without_region.iter_mut().map(|held| held.frozen.leader()).collect::<Result<Vec<_>>>()?;
         let regions = Region::install_each(&mut leaders, REGION_AT);
         // Record every region that was mapped even after an error, so that it gets unmapped.
@@ -198,7 +189,7 @@ impl Source {
             namespaces: unshared::DumpedNamespaces::new(self.inside.init)
                 .map_err(|error| Error::system("reading the job's namespaces", error))?,
         };
-        let mut queried = query_all(&mut by_pid, &facts, self.verifies)?;
+        let mut queried = query_all(&mut by_pid, &facts)?;
         self.clocks = self.inside.clocks();
         let expired = queried.iter().map(|(process, queried)| (*process, queried.expired_timers()));
         self.timers.extend(expired.filter(|(_, timers)| !timers.is_empty()));
@@ -207,12 +198,13 @@ impl Source {
         for process in self.inside.processes()? {
             let image = match by_pid.get_mut(&process) {
                 Some(held) => {
+                    let region = held.region.ok_or(Error::Gone)?;
                     // The entry is missing if the process was killed meanwhile.
                     let queried = queried.remove(&process).ok_or(Error::Gone)?;
                     let common = (held.frozen.leader()?.thread(), queried.settings());
-                    let mut image = dump::process(&mut context, &mut held.frozen, held.region, queried)?;
+                    let mut image = dump::process(&mut context, &mut held.frozen, region, queried)?;
                     if let (ProcessState::Alive(live), 1..) = (&mut image.state, self.inside.watched.count(process)) {
-                        let (sleepers, region) = self.sleepers.as_ref().zip(held.region).ok_or(Error::Gone)?;
+                        let sleepers = self.sleepers.as_ref().ok_or(Error::Gone)?;
                         let dumped =
                             sleepers.dump_changed((process, region), common, &mut context.filters, self.deadline)?;
                         tracing::info!(process, unchanged = dumped.unchanged.len(), "sleeping threads were skipped");

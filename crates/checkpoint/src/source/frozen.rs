@@ -10,8 +10,7 @@ use sys::libc;
 
 use crate::descriptors::SyscallInjector;
 use crate::error::{Error, Result};
-use crate::memory::REGION_AT;
-use crate::process::dump::{EarlyQuery, PendingQuery, ProcessInfo, QueryResults};
+use crate::process::dump::{PendingQuery, ProcessInfo, QueryResults};
 use crate::process::freeze::Frozen;
 use crate::process::state::robust_futexes;
 
@@ -20,21 +19,12 @@ use crate::process::state::robust_futexes;
 pub(super) struct FrozenWithRegion {
     pub frozen: Frozen,
     pub region: Option<Region>,
-    /// Set if the process is idle. It then gets a region only on demand.
-    pub early: Option<EarlyQuery>,
 }
 
 impl FrozenWithRegion {
-    fn region(&mut self) -> io::Result<Region> {
-        if self.region.is_none() && self.early.is_some() {
-            self.region = Some(Region::install(self.frozen.leader().map_err(io::Error::other)?, REGION_AT, false)?);
-        }
-        self.region.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
-    }
-
     /// See [`robust_futexes`]. This can fail only for threads that were already killed.
     pub(super) fn forget_robust(&mut self) {
-        let Ok(region) = self.region() else { return };
+        let Some(region) = self.region else { return };
         for (number, thread) in &mut self.frozen.threads {
             if let Err(error) = robust_futexes::forget(thread, region) {
                 tracing::debug!(thread = number, %error, "failed to clear the robust futex list");
@@ -62,7 +52,7 @@ impl SyscallInjector for SourceInjector<'_, '_> {
     fn run(&mut self, process: u32, batch: &SyscallBatch) -> io::Result<Results> {
         let gone = || io::Error::from_raw_os_error(libc::ESRCH);
         let held = self.0.get_mut(&process).ok_or_else(gone)?;
-        let region = held.region()?;
+        let region = held.region.ok_or_else(gone)?;
         Ok(batch.run(held.frozen.leader().map_err(io::Error::other)?, region)?)
     }
 
@@ -72,7 +62,7 @@ impl SyscallInjector for SourceInjector<'_, '_> {
         let mut runs = Vec::with_capacity(batches.len());
         for (process, batch) in batches {
             let held = all.remove(process).ok_or(Error::Gone)?;
-            let region = held.region().map_err(|error| Error::process(*process, what, error))?;
+            let region = held.region.ok_or(Error::Gone)?;
             runs.push((held.frozen.leader()?, region, batch));
         }
         let results = sys::inject::run_in_processes(&mut runs).into_iter().zip(batches);
@@ -85,34 +75,21 @@ impl SyscallInjector for SourceInjector<'_, '_> {
     }
 }
 
-/// Queries all processes in parallel for the state that only injected syscalls can read. Idle ones are queried only
-/// with `verifies`.
+/// Queries all processes in parallel for the state that only injected syscalls can read.
 pub(super) fn query_all(
     all: &mut BTreeMap<u32, &mut FrozenWithRegion>,
     facts: &Receiver<(u32, Result<ProcessInfo>)>,
-    verifies: bool,
 ) -> Result<BTreeMap<u32, QueryResults>> {
     let (mut queries, mut batches) = (Vec::with_capacity(all.len()), Vec::with_capacity(all.len()));
     for (process, facts) in facts {
         let held = all.get_mut(&process).ok_or(Error::Gone)?;
-        let injects = verifies || held.early.is_none();
-        let region = injects.then(|| held.region.ok_or(Error::Gone)).transpose()?;
-        let (query, batch) = PendingQuery::new(&mut held.frozen, region, facts?)?;
+        let (query, batch) = PendingQuery::new(&mut held.frozen, held.region.ok_or(Error::Gone)?, facts?)?;
         queries.push((process, query));
-        batches.extend(injects.then_some((process, batch)));
+        batches.push((process, batch));
     }
     let results = SourceInjector(all).run_each(&batches, "querying its state")?;
-    let mut results = BTreeMap::from_iter(batches.iter().map(|(process, _)| *process).zip(results));
-    let parse = |(process, query): (u32, PendingQuery)| {
-        let held = all.get_mut(&process).ok_or(Error::Gone)?;
-        let results = match (results.remove(&process), &held.early) {
-            (Some(full), Some(early)) if full != early.results => {
-                return Err(Error::Image(format!("process {process} has changed unnoticed since its early dump")));
-            }
-            (Some(full), _) => full,
-            (None, early) => early.as_ref().ok_or(Error::Gone)?.results.clone(),
-        };
-        Ok((process, query.parse(&mut held.frozen, results)?))
+    let parse = |((process, query), results): ((u32, PendingQuery), Results)| {
+        Ok((process, query.parse(&mut all.get_mut(&process).ok_or(Error::Gone)?.frozen, results)?))
     };
-    queries.into_iter().map(parse).collect()
+    queries.into_iter().zip(results).map(parse).collect()
 }

@@ -6,7 +6,6 @@ use crate::error::{Error, Result};
 use crate::image::TreeImage;
 use crate::image_extension::Extension;
 use crate::process::freeze;
-use crate::process::idle::IdleProcesses;
 use crate::process::sleepers::Sleepers;
 
 const SOCKETS_PER_MESSAGE: usize = 4096;
@@ -32,14 +31,6 @@ impl Source {
     /// The number of threads that have slept since [`Source::dump_sleepers`].
     pub fn sleeper_count(&self) -> usize {
         self.inside.watched.lock().threads.values().map(|threads| threads.len()).sum()
-    }
-
-    /// Queries the idle processes of a job that has many, so that the pause needn't inject syscalls into those that stay
-    /// idle. Any later stop of a process voids its query, so call this after the first round.
-    pub fn query_idle_processes(&mut self) -> Result<()> {
-        let living = self.inside.living()?;
-        self.idle_processes = self.throttle.suspended(|| IdleProcesses::query(&self.inside, &living));
-        Ok(())
     }
 
     /// Makes the dump omit the descriptors of those previewed sockets that stay unchanged. Returns the messages for

@@ -49,7 +49,6 @@ use crate::process::deadline::Deadline;
 use crate::process::dump::StatusFiles;
 use crate::process::early_threads;
 use crate::process::freeze;
-use crate::process::idle::IdleProcesses;
 use crate::process::lineage::Lineage;
 use crate::process::sleepers::Sleepers;
 use crate::process::state::security_labels::Labels;
@@ -90,7 +89,6 @@ pub struct Source {
     // Dropped before the tracker, so that the job resumes without waiting for write protection to be removed.
     frozen: Vec<FrozenWithRegion>,
     sleepers: Option<Sleepers>,
-    idle_processes: IdleProcesses,
     /// See [`Source::verify_idle_state`].
     verifies: bool,
     tracker: Tracker,
@@ -162,7 +160,6 @@ impl Source {
             control,
             frozen: Vec::new(),
             sleepers: None,
-            idle_processes: IdleProcesses::default(),
             verifies: false,
             tracker,
             throttle,
@@ -448,7 +445,7 @@ impl Source {
         };
         self.sleepers.iter().for_each(|sleepers| sleepers.find_changed(self.verifies));
         self.files.names.pause();
-        self.frozen = frozen.into_iter().map(|frozen| FrozenWithRegion { frozen, region: None, early: None }).collect();
+        self.frozen = frozen.into_iter().map(|frozen| FrozenWithRegion { frozen, region: None }).collect();
         Ok(())
     }
 

@@ -33,7 +33,7 @@ pub(crate) use crate::process::state::posix_timers::SIGNAL_SET_BYTES;
 use crate::process::state::seccomp::Filters;
 use crate::sandbox::{INIT, SandboxView};
 use crate::terminals;
-pub(crate) use query::{EarlyQuery, PendingQuery, QueryResults};
+pub(crate) use query::{PendingQuery, QueryResults};
 pub(crate) use reader::Reader;
 pub(crate) use status_files::StatusFiles;
 pub(crate) use thread::{ThreadDump, ThreadInfo};
@@ -146,11 +146,11 @@ impl ProcessInfo {
     }
 }
 
-/// Dumps a frozen process that has an injection region, unless it is idle.
+/// Dumps a frozen process that has an injection region.
 pub(crate) fn process(
     context: &mut Context<'_>,
     frozen: &mut Frozen,
-    region: Option<Region>,
+    region: Region,
     queried: QueryResults,
 ) -> Result<ProcessImage> {
     let inside = context.inside;
@@ -168,8 +168,7 @@ pub(crate) fn process(
     // The main thread comes first.
     threads.sort_by_key(|thread| (thread.thread != number, thread.thread));
 
-    let segments =
-        if injected.has_segments { ldt::read(frozen.leader()?, region.ok_or(Error::Gone)?) } else { Ok(Vec::new()) };
+    let segments = if injected.has_segments { ldt::read(frozen.leader()?, region) } else { Ok(Vec::new()) };
     let segments = segments.map_err(|error| Error::process(number, "reading its LDT", error))?;
     let working_directory =
         working_directory(context, task, &facts.directory).map_err(failed("opening its working directory"))?;
@@ -289,8 +288,10 @@ fn program_content(context: &mut Context<'_>, task: Task, exe: &Path) -> io::Res
 
 /// The mlockall(2) flags for future mappings. The kernel doesn't expose them, but they apply to the newly mapped
 /// injection region.
-fn future_mlock_flags(pid: sys::Pid, status: &Status, region: Option<Region>) -> io::Result<i32> {
-    let Some(region) = region.filter(|_| status.locked != 0) else { return Ok(0) };
+fn future_mlock_flags(pid: sys::Pid, status: &Status, region: Region) -> io::Result<i32> {
+    if status.locked == 0 {
+        return Ok(0);
+    }
     let mappings = sys::memory::vm::detailed_maps(pid)?;
     let has = |flag: &[u8; 2]| mappings.iter().any(|own| own.mapping.end == region.end() && own.has(flag));
     Ok(match (has(b"lo"), has(b"lf")) {

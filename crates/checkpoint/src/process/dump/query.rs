@@ -1,8 +1,6 @@
 //! Queries the state that only a process itself can read. All processes are queried in parallel, each with one batch of
 //! injected syscalls.
 
-use std::io;
-
 use serde_bytes::ByteBuf;
 use sys::inject::{self, Address, Region, Results, Slot, SyscallBatch};
 use sys::libc;
@@ -39,53 +37,22 @@ pub(crate) struct QueryResults {
     pub(super) leader: (thread::Query, Results),
 }
 
-/// The results of the query of an [idle](crate::process::idle) process, which has no POSIX timers.
-#[derive(Debug)]
-pub(crate) struct EarlyQuery {
-    pub results: Results,
-    pub timer_slack_ns: u64,
-}
-
-impl EarlyQuery {
-    /// Returns `None` if the results change with time, or call for further injected syscalls.
-    pub fn run(thread: &mut Stopped, region: Region) -> io::Result<Option<EarlyQuery>> {
-        let mut batch = SyscallBatch::new();
-        let (process, leader) = (Query::append(&mut batch, &[]), thread::Query::append(&mut batch));
-        let xstate = thread.xstate()?;
-        let results = batch.run(thread, region);
-        thread.set_xstate(&xstate)?;
-        let results = results?;
-        let state = process.parse(&results, &[]);
-        let has_timer = state.interval_timers.iter().any(|timer| timer.left_us != 0 || timer.interval_us != 0);
-        let timer_slack_ns = results.get(leader.slack)?;
-        Ok((!has_timer && !state.has_segments).then_some(EarlyQuery { results, timer_slack_ns }))
-    }
-}
-
 impl PendingQuery {
-    /// Prepares the query, and returns it with the syscalls to inject into the main thread. A process with an
-    /// [`EarlyQuery`] needs no region.
-    pub fn new(
-        frozen: &mut Frozen,
-        region: Option<Region>,
-        facts: ProcessInfo,
-    ) -> Result<(PendingQuery, SyscallBatch)> {
+    /// Prepares the query, and returns it with the syscalls to inject into the main thread.
+    pub fn new(frozen: &mut Frozen, region: Region, facts: ProcessInfo) -> Result<(PendingQuery, SyscallBatch)> {
         let number = frozen.process;
         let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
         let leader = frozen.leader()?;
         let pending = leader.pending_signals(true).map_err(failed("reading its pending signals"))?;
         let mut pending: Vec<ByteBuf> = pending.into_iter().map(|info| ByteBuf::from(info.to_vec())).collect();
-        let mut expired = Vec::new();
-        if let Some(region) = region {
-            // An expired one-shot timer needs no special handling: its pending signal is its whole state.
-            let periodic = periodic_timers(leader, region, &facts.timers, &pending)
-                .map_err(|error| Error::process(number, "querying its timers", error))?;
-            expired = posix_timers::take_expired(leader, region, &mut pending, |timer| periodic.contains(&timer))
-                .map_err(|error| Error::process(number, "dequeuing its timer signals", error))?;
-        }
+        // An expired one-shot timer needs no special handling: its pending signal is its whole state.
+        let periodic = periodic_timers(leader, region, &facts.timers, &pending)
+            .map_err(|error| Error::process(number, "querying its timers", error))?;
+        let expired = posix_timers::take_expired(leader, region, &mut pending, |timer| periodic.contains(&timer))
+            .map_err(|error| Error::process(number, "dequeuing its timer signals", error))?;
         let mut batch = SyscallBatch::new();
         let process = Query::append(&mut batch, &facts.timers);
-        let xstate = (region.is_some() && !process.free_keys.is_empty()).then(|| leader.xstate());
+        let xstate = (!process.free_keys.is_empty()).then(|| leader.xstate());
         let xstate = xstate.transpose().map_err(failed("reading its registers"))?;
         let pending_query =
             PendingQuery { facts, pending, expired, xstate, process, leader: thread::Query::append(&mut batch) };

@@ -35,8 +35,7 @@ type ReadInfo<'a> = &'a dyn Fn(u32, Pid) -> io::Result<ThreadInfo>;
 pub(crate) struct ThreadDump<'a> {
     pub inside: &'a SandboxView,
     pub process: u32,
-    /// `None` for an idle process, which has no thread left to query.
-    region: Option<Region>,
+    region: Region,
     filters: &'a mut Filters,
     deadline: Deadline,
     now_ns: i64,
@@ -46,7 +45,7 @@ pub(crate) struct ThreadDump<'a> {
 impl<'a> ThreadDump<'a> {
     pub fn new(
         inside: &'a SandboxView,
-        (process, region): (u32, Option<Region>),
+        (process, region): (u32, Region),
         filters: &'a mut Filters,
         deadline: Deadline,
     ) -> ThreadDump<'a> {
@@ -79,7 +78,7 @@ impl<'a> ThreadDump<'a> {
         let mut images = Vec::with_capacity(threads.len() + 1);
         for some in threads.chunks_mut(inject::THREADS_AT_ONCE) {
             let mut runs: Vec<_> = some.iter_mut().map(|(_, stopped)| (&mut **stopped, batch.clone())).collect();
-            let results = inject::run_in_threads(&mut runs, self.region.ok_or(Error::Gone)?);
+            let results = inject::run_in_threads(&mut runs, self.region);
             let results = results.map_err(|error| Error::process(self.process, "querying its threads", error))?;
             for ((number, stopped), results) in some.iter_mut().zip(&results) {
                 images.push(self.image(*number, stopped, (&query, results), info)?);
@@ -110,7 +109,7 @@ pub(super) struct Query {
     stack: Address,
     tid_address: Address,
     death_signal: Address,
-    pub slack: Slot,
+    slack: Slot,
     secure_bits: Slot,
     name: Address,
     settings: thread_settings::Query,

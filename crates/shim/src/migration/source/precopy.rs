@@ -125,7 +125,6 @@ impl Driver {
         self.peer.flush().map_err(Done::Broken)?;
         if number == 1 {
             self.send_preview(tree)?;
-            tree.query_idle_processes().map_err(|error| blocked(&error))?;
             if self.wants_early_files {
                 self.send_early_files(tree)?;
             }
