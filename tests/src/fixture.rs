@@ -3,6 +3,7 @@
 //! Its nodes have separate disks, unless the test asks for others. The fixture's directory, the checkout and the `migd`
 //! under test are shared storage: all nodes and the test see them under the same path.
 
+use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -275,7 +276,11 @@ impl Fixture {
     /// When it does not serve in time.
     #[must_use]
     pub fn serve_redis(&self) -> SocketAddr {
-        self.serve("redis", &REDIS, REDIS_PORT)
+        let server = self.serve("redis", &REDIS, REDIS_PORT);
+        // Its IPv6 listener follows the IPv4 one, and it responds only when it has both.
+        let mut stream = self.connect(server).expect("redis listens");
+        stream.write_all(b"PING\r\n").and_then(|()| stream.read_exact(&mut [0; 7])).expect("redis responds");
+        server
     }
 
     /// Waits until `server` accepts connections from the client.
