@@ -287,7 +287,9 @@ impl Tap {
         // SAFETY: the kernel reads one int.
         check(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETHDRSZ, &raw const length) })?;
         // SAFETY: the request takes an integer.
-        check(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETOFFLOAD, TUN_F_CSUM | TUN_F_USO4 | TUN_F_USO6) })?;
+        let offload = |flags: u64| check(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETOFFLOAD, flags) });
+        // Before Linux 6.2, the kernel segments UDP itself.
+        offload(TUN_F_CSUM | TUN_F_USO4 | TUN_F_USO6).or_else(|_| offload(TUN_F_CSUM))?;
         let mut request = ifreq_named(name)?;
         request.ifr_ifru.ifru_hwaddr = hardware(hardware_address);
         // SAFETY: the kernel reads one `ifreq`.
