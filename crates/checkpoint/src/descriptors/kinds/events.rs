@@ -1,7 +1,7 @@
-//! eventfd, timerfd and signalfd, whose whole state is in fdinfo.
+//! eventfd, timerfd and signalfd, whose state is in fdinfo.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sys::fd::events;
@@ -31,12 +31,31 @@ impl Handler for Event {
     fn dump(&self, seen: &ScannedFile, _: usize, _: &mut DumpContext<'_>) -> Result<Kind, DumpError> {
         let info = seen.info()?;
         let count = info.value("eventfd-count:").and_then(|text| u64::from_str_radix(text, 16).ok());
-        let semaphore = info.value("eventfd-semaphore:").map(|text| text != "0");
-        match (count, semaphore) {
-            (Some(count), Some(semaphore)) => Ok(Kind::Event { count, semaphore }),
-            _ => Err(incomplete("an eventfd").into()),
-        }
+        let count = count.ok_or_else(|| incomplete("an eventfd"))?;
+        let semaphore = match info.value("eventfd-semaphore:") {
+            Some(text) => text != "0",
+            None => is_semaphore(seen.file()?.as_fd(), count)?,
+        };
+        Ok(Kind::Event { count, semaphore })
     }
+}
+
+/// Finds the mode of a frozen job's eventfd, which fdinfo lacks before Linux 6.5. With a count of at least 2, only a
+/// semaphore reads as 1. The count is restored.
+fn is_semaphore(eventfd: BorrowedFd<'_>, count: u64) -> io::Result<bool> {
+    let add = |value: u64| if value == 0 { Ok(0) } else { sys::fd::write(eventfd, &value.to_ne_bytes()) };
+    let take = || {
+        let mut value = [0; 8];
+        sys::fd::read(eventfd, &mut value).map(|_| u64::from_ne_bytes(value))
+    };
+    let added = 2u64.saturating_sub(count);
+    add(added)?;
+    let taken = take()?;
+    match taken.checked_sub(added) {
+        Some(own) => add(own).map(drop)?,
+        None => take().map(drop)?,
+    }
+    Ok(taken == 1)
 }
 
 /// timerfd.
@@ -168,6 +187,16 @@ impl Handler for Signal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn probing_an_eventfd_finds_its_mode_and_keeps_its_count() {
+        for (count, semaphore) in [0, 1, 2, 3, u64::MAX - 1].into_iter().flat_map(|it| [(it, false), (it, true)]) {
+            let eventfd = events::eventfd(count, semaphore).unwrap();
+            assert_eq!(is_semaphore(eventfd.as_fd(), count).unwrap(), semaphore);
+            let info = FdInfo::read(sys::Pid::this(), std::os::fd::AsRawFd::as_raw_fd(&eventfd)).unwrap();
+            assert_eq!(info.value("eventfd-count:").unwrap(), format!("{count:x}"));
+        }
+    }
 
     #[test]
     fn advancing_a_timer_keeps_its_phase() {
