@@ -21,6 +21,7 @@ use crate::error::{Error, Result};
 use crate::image::{Credentials, LiveProcess, ProcessState, TreeImage};
 use crate::memory::TrackedProcess;
 use crate::process::restore;
+use crate::process::state::memory_barriers;
 use crate::process::stubs::{EarlyThreads, Stub, Stubs};
 use crate::sandbox::SandboxView;
 
@@ -37,6 +38,9 @@ struct ThreadsPreview {
     /// The capacity of the process's fd table.
     #[serde(default)]
     descriptors: RawFd,
+    /// Registrations for membarrier(2) that the image is certain to have.
+    #[serde(default)]
+    memory_barriers: u64,
 }
 
 /// Lists the threads of each multithreaded process.
@@ -55,7 +59,12 @@ pub(crate) fn preview(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec
         // A process with its own seccomp filters is skipped: they have to be installed before its threads exist.
         let credentials = Credentials::new(&status, 0);
         let descriptors = descriptors::table_size(process.pid).unwrap_or_default();
-        (status.seccomp_filters == inherited).then_some(ThreadsPreview { numbers, credentials, descriptors })
+        (status.seccomp_filters == inherited).then_some(ThreadsPreview {
+            numbers,
+            credentials,
+            descriptors,
+            memory_barriers: memory_barriers::assumed(),
+        })
     };
     let preview = |process: &TrackedProcess| {
         let threads = codec::to_vec(&threads(process)?).ok().map(ByteBuf::from);
@@ -73,6 +82,9 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
     if let Err(error) = grow_fd_table(stub, preview.descriptors, owner) {
         tracing::debug!(process = stub.process, %error, "failed to preallocate the fd table");
     }
+    let mut barriers = SyscallBatch::new();
+    memory_barriers::register(&mut barriers, preview.memory_barriers);
+    stub.run(&barriers, "registering for memory barriers")?;
     // Some TIDs may still be in use by stubs of processes that have exited on the source.
     let numbers: Vec<Vec<u32>> = preview.numbers.iter().map(|number| vec![*number]).collect();
     if let Err(error) = stub.make_threads(&numbers, pids) {
@@ -87,7 +99,12 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
         return stub.end_threads(|_| false);
     }
     let numbers = stub.threads.keys().copied().collect();
-    stub.early_threads = EarlyThreads { numbers, credentials: preview.credentials, ..EarlyThreads::default() };
+    stub.early_threads = EarlyThreads {
+        numbers,
+        credentials: preview.credentials,
+        memory_barriers: preview.memory_barriers,
+        ..EarlyThreads::default()
+    };
     Ok(())
 }
 
@@ -116,8 +133,11 @@ pub(crate) fn discard_mismatched(stubs: &mut Stubs, image: &TreeImage) -> Result
             continue;
         }
         let is_nested = image.layout.namespaces.member(process.process).is_some();
-        let matching =
-            if is_nested || has_inherited_state(live) { HashSet::new() } else { matching(live, &stub.early_threads) };
+        let matching = if is_nested || has_inherited_state(live, &stub.early_threads) {
+            HashSet::new()
+        } else {
+            matching(live, &stub.early_threads)
+        };
         stub.end_threads(|thread| matching.contains(&thread))?;
     }
     Ok(())
@@ -125,8 +145,11 @@ pub(crate) fn discard_mismatched(stubs: &mut Stubs, image: &TreeImage) -> Result
 
 /// Whether the process has state that threads inherit at creation but that the stub gets only during the pause, or that
 /// can be set only while it is single-threaded.
-fn has_inherited_state(live: &LiveProcess) -> bool {
-    !live.namespaces.is_empty() || !live.settings.is_empty() || live.personality != 0 || live.memory_barriers != 0
+fn has_inherited_state(live: &LiveProcess, early: &EarlyThreads) -> bool {
+    !live.namespaces.is_empty()
+        || !live.settings.is_empty()
+        || live.personality != 0
+        || live.memory_barriers != early.memory_barriers
 }
 
 fn matching(live: &LiveProcess, early: &EarlyThreads) -> HashSet<u32> {

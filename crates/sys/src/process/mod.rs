@@ -495,6 +495,13 @@ pub fn xstate_components() -> Vec<XstateComponent> {
     KNOWN.get_or_init(|| present.map(describe).collect()).clone()
 }
 
+/// The commands of membarrier(2) that the kernel supports, as a bit mask.
+pub fn memory_barrier_commands() -> i32 {
+    // SAFETY: the call takes three integers.
+    let commands = unsafe { libc::syscall(libc::SYS_membarrier, libc::MEMBARRIER_CMD_QUERY, 0, 0) };
+    i32::try_from(commands).unwrap_or_default().max(0)
+}
+
 /// The kernel's release.
 pub fn kernel_release() -> String {
     std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned()

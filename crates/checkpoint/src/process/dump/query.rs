@@ -13,6 +13,7 @@ use crate::image::{IntervalTimer, PosixTimer, SignalAction};
 use crate::memory::KEYS;
 use crate::process::freeze::Frozen;
 use crate::process::state::ldt;
+use crate::process::state::memory_barriers;
 use crate::process::state::posix_timers;
 use crate::process::state::thread_settings::ThreadSettings;
 
@@ -126,7 +127,7 @@ struct Query {
     subreaper: Address,
     huge_pages: Slot,
     deny: Slot,
-    barriers: Slot,
+    barriers: memory_barriers::Query,
     merges: Slot,
     segments: Slot,
     /// Allocates every free protection key. The kernel doesn't list a process's keys, so they are inferred from the
@@ -152,7 +153,6 @@ pub(super) struct InjectedState {
 const PR_SET_MEMORY_MERGE: i32 = 67;
 const PR_GET_MEMORY_MERGE: i32 = 68;
 const PR_GET_MDWE: i32 = 66;
-const MEMBARRIER_CMD_GET_REGISTRATIONS: i32 = 1 << 9;
 
 impl Query {
     fn append(batch: &mut SyscallBatch, timers: &[Timer]) -> Query {
@@ -199,9 +199,7 @@ impl Query {
             subreaper,
             huge_pages: batch.require(libc::SYS_prctl, &[libc::PR_GET_THP_DISABLE.into()]),
             deny: batch.syscall(libc::SYS_prctl, &[PR_GET_MDWE.into()]),
-            // Fails in a kernel that was built without membarrier(2).
-            barriers: batch
-                .syscall(libc::SYS_membarrier, &[MEMBARRIER_CMD_GET_REGISTRATIONS.into(), 0.into(), 0.into()]),
+            barriers: memory_barriers::Query::append(batch),
         }
     }
 
@@ -238,7 +236,7 @@ impl Query {
             subreaper: word(self.subreaper, 0) & 0xffff_ffff != 0,
             huge_pages_disabled: value(self.huge_pages) != 0,
             memory_deny_write_execute: value(self.deny),
-            memory_barriers: value(self.barriers),
+            memory_barriers: self.barriers.parse(results),
             settings: Vec::from_iter((results.raw(self.merges) == 1).then_some((PR_SET_MEMORY_MERGE, 1, 0))),
             protection_keys: self.protection_keys(results),
             // modify_ldt(2) returns errors as 32-bit values.

@@ -32,6 +32,7 @@ use crate::obstacles::cause::{Cause, ProcessAttribute};
 use crate::preflight::offer::Clocks;
 use crate::process::dump::SIGNAL_SET_BYTES;
 use crate::process::state::ldt;
+use crate::process::state::memory_barriers;
 use crate::process::state::posix_timers;
 use crate::process::state::seccomp;
 use crate::process::state::thread_settings;
@@ -366,10 +367,7 @@ fn settings(stub: &Stub, live: &LiveProcess) -> SyscallBatch {
             batch.syscall(libc::SYS_pkey_free, &[u64::from(key).into()]);
         }
     }
-    // Register while single-threaded: with more threads the kernel waits for an RCU grace period.
-    for command in (0..64).map(|bit| 1u64 << bit).filter(|command| live.memory_barriers & command != 0) {
-        batch.require(libc::SYS_membarrier, &[command.into(), 0.into(), 0.into()]);
-    }
+    memory_barriers::register(&mut batch, live.memory_barriers);
     batch
 }
 

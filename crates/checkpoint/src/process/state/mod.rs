@@ -3,6 +3,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `ldt` | local descriptor tables |
+//! | `memory_barriers` | registrations for membarrier(2) |
 //! | `partial_syscalls` | system calls that the freeze interrupted after a partial transfer |
 //! | `posix_timers` | timers from timer_create(2) |
 //! | `robust_futexes` | robust futex lists |
@@ -14,6 +15,7 @@
 //! | `xstate` | floating-point and vector registers |
 
 pub(crate) mod ldt;
+pub(crate) mod memory_barriers;
 pub(crate) mod partial_syscalls;
 pub(crate) mod posix_timers;
 pub(crate) mod robust_futexes;

@@ -71,6 +71,8 @@ pub(crate) struct EarlyThreads {
     /// The TIDs of the threads whose credentials are already set.
     pub numbers: HashSet<u32>,
     pub credentials: Credentials,
+    /// The registrations for membarrier(2) that preceded them.
+    pub memory_barriers: u64,
     /// The threads that are restored completely, each with its rseq area and the content that this had before.
     pub restored: BTreeMap<u32, Option<(Rseq, Vec<u8>)>>,
     /// Their TIDs, by the address of that area.
