@@ -5,7 +5,7 @@
 //! since exited or changed are terminated, and missing ones are created. A preview is only a prediction: it may affect
 //! timing, never correctness.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::RawFd;
 
 use serde::{Deserialize, Serialize};
@@ -20,6 +20,7 @@ use crate::descriptors::{self, Preview};
 use crate::error::{Error, Result};
 use crate::image::{Credentials, LiveProcess, ProcessState, TreeImage};
 use crate::memory::TrackedProcess;
+use crate::namespaces::nested::Namespaces;
 use crate::process::restore;
 use crate::process::state::memory_barriers;
 use crate::process::stubs::{EarlyThreads, Stub, Stubs};
@@ -33,6 +34,9 @@ const DESCRIPTORS_MAX: RawFd = 1 << 20;
 struct ThreadsPreview {
     /// Their TIDs.
     numbers: Vec<u32>,
+    /// By TID, a thread's TIDs in nested PID namespaces.
+    #[serde(default)]
+    inner_numbers: HashMap<u32, Vec<u32>>,
     /// The main thread's credentials, which the others usually share.
     credentials: Credentials,
     /// The capacity of the process's fd table.
@@ -58,9 +62,15 @@ pub(crate) fn preview(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec
         let status = inside.proc.status(Task::Process(process.process)).ok()?;
         // A process with its own seccomp filters is skipped: they have to be installed before its threads exist.
         let credentials = Credentials::new(&status, 0);
+        let inner = |&number: &u32| {
+            let own = inside.proc.status(Task::Thread(process.process, number)).ok()?;
+            Some((number, own.numbers.get(1..)?.to_vec()))
+        };
+        let inner_numbers = numbers.iter().filter(|_| status.numbers.len() > 1).filter_map(inner).collect();
         let descriptors = descriptors::table_size(process.pid).unwrap_or_default();
         (status.seccomp_filters == inherited).then_some(ThreadsPreview {
             numbers,
+            inner_numbers,
             credentials,
             descriptors,
             memory_barriers: memory_barriers::assumed(),
@@ -71,6 +81,11 @@ pub(crate) fn preview(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec
         Some(Preview { process: process.process, slots: Vec::new(), epolls: Vec::new(), threads })
     };
     processes.iter().filter_map(preview).collect()
+}
+
+/// Whether a process has no nested namespace that it must enter while it is single-threaded.
+pub(crate) fn are_possible(namespaces: &Namespaces, process: u32) -> bool {
+    namespaces.member(process).is_none_or(|member| (member.mounts, member.users, member.children) == (0, 0, None))
 }
 
 /// Creates the threads of a stub that is still single-threaded. `owner` is any open fd in the stub.
@@ -86,7 +101,9 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
     memory_barriers::register(&mut barriers, preview.memory_barriers);
     stub.run(&barriers, "registering for memory barriers")?;
     // Some TIDs may still be in use by stubs of processes that have exited on the source.
-    let numbers: Vec<Vec<u32>> = preview.numbers.iter().map(|number| vec![*number]).collect();
+    let inner = |number: &u32| preview.inner_numbers.get(number).cloned().unwrap_or_default();
+    let mut numbers = Vec::from_iter(preview.numbers.iter().map(|number| [vec![*number], inner(number)].concat()));
+    numbers.retain(|own| own.len() == 1 + stub.levels.len());
     if let Err(error) = stub.make_threads(&numbers, pids) {
         tracing::debug!(process = stub.process, %error, "failed to create threads during pre-copy");
     }
@@ -98,7 +115,7 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
         tracing::debug!(process = stub.process, %error, "failed to create threads during pre-copy");
         return stub.end_threads(|_| false);
     }
-    let numbers = stub.threads.keys().copied().collect();
+    let numbers = stub.threads.keys().map(|number| (*number, inner(number))).collect();
     stub.early_threads = EarlyThreads {
         numbers,
         credentials: preview.credentials,
@@ -132,8 +149,8 @@ pub(crate) fn discard_mismatched(stubs: &mut Stubs, image: &TreeImage) -> Result
         if stub.threads.is_empty() {
             continue;
         }
-        let is_nested = image.layout.namespaces.member(process.process).is_some();
-        let matching = if is_nested || has_inherited_state(live, &stub.early_threads) {
+        let is_possible = are_possible(&image.layout.namespaces, process.process);
+        let matching = if !is_possible || has_inherited_state(live, &stub.early_threads) {
             HashSet::new()
         } else {
             matching(live, &stub.early_threads)
@@ -154,7 +171,7 @@ fn has_inherited_state(live: &LiveProcess, early: &EarlyThreads) -> bool {
 
 fn matching(live: &LiveProcess, early: &EarlyThreads) -> HashSet<u32> {
     let fits = live.threads.iter().filter(|thread| {
-        early.contains(thread.thread)
+        early.numbers.get(&thread.thread) == Some(&thread.numbers)
             && thread.credentials == early.credentials
             && thread.filters.is_empty()
             && thread.places.is_none()

@@ -262,7 +262,8 @@ impl Target {
         if !self.stubs.contains(process) {
             return Ok(());
         }
-        if let Some(threads) = preview.threads.as_ref().filter(|_| !self.stubs.is_nested(process)) {
+        let are_possible = early_threads::are_possible(&self.filler.current_layout().namespaces, process);
+        if let Some(threads) = preview.threads.as_ref().filter(|_| are_possible) {
             let (pids, owner) = (Arc::clone(&self.stubs.inside.pids), self.stubs.inside.owner);
             early_threads::make(self.stubs.get(process)?, threads, &pids, owner)?;
         }

@@ -68,8 +68,8 @@ pub(crate) struct Stub {
 /// The threads of a stub that were created during pre-copy.
 #[derive(Debug, Default)]
 pub(crate) struct EarlyThreads {
-    /// The TIDs of the threads whose credentials are already set.
-    pub numbers: HashSet<u32>,
+    /// The threads whose credentials are already set: by TID, the TIDs in nested PID namespaces.
+    pub numbers: HashMap<u32, Vec<u32>>,
     pub credentials: Credentials,
     /// The registrations for membarrier(2) that preceded them.
     pub memory_barriers: u64,
@@ -82,7 +82,7 @@ pub(crate) struct EarlyThreads {
 impl EarlyThreads {
     /// Whether a thread's credentials are already set.
     pub fn contains(&self, thread: u32) -> bool {
-        self.numbers.contains(&thread)
+        self.numbers.contains_key(&thread)
     }
 }
 
