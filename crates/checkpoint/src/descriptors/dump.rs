@@ -347,14 +347,24 @@ fn scan_all(
 fn scan_listed(tables: &[Vec<Process>], statuses: Vec<Vec<FdStatus>>, external: &dyn External) -> Result<FrozenScan> {
     let first = tables.iter().filter_map(|processes| processes.first());
     let queried: Vec<_> = tables.iter().zip(first).zip(&statuses).collect();
+    // The first fd of each open file, where those are known.
+    let mut first_fds = FxHashMap::default();
+    for ((_, first), statuses) in &queried {
+        for status in statuses.iter().filter(|status| status.socket.is_none()) {
+            first_fds.entry(status.file).or_insert((first.process, status.number));
+        }
+    }
     let scanned = parallel::map(&queried, |&((processes, first), statuses)| {
         let failed = |error| Error::process(first.process, "reading its descriptors", error);
         let table =
             ListedTable::with_fds(processes.clone(), first.pid, statuses.iter().map(|status| status.number).collect());
         let table = table.map_err(failed)?;
-        let observe = |status: &FdStatus| match status.socket {
-            Some(inode) => Ok(ScannedFd::socket(status.number, inode)),
-            None => ScannedFd::read(&table, status.number),
+        let observe = |status: &FdStatus| match (status.socket, status.file) {
+            (Some(inode), _) => Ok(ScannedFd::socket(status.number, inode)),
+            (None, Some(file)) if first_fds[&status.file] != (first.process, status.number) => {
+                Ok(ScannedFd::repeated(status.number, file))
+            }
+            (None, file) => ScannedFd::read(&table, status.number, file),
         };
         let observed = statuses.iter().map(observe).collect::<io::Result<Vec<_>>>().map_err(failed)?;
         Ok((table, observed))

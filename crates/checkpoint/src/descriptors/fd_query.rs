@@ -29,6 +29,8 @@ pub(super) struct FdStatus {
     pub flags: i32,
     /// Inode of a socket.
     pub socket: Option<u64>,
+    /// The open file description, which injected syscalls can't identify.
+    pub file: Option<sys::fd_tables::Id>,
 }
 
 /// Returns the fds of each process, in ascending order. The processes must not share fd tables.
@@ -129,7 +131,13 @@ impl Table {
                     // A socket file opened with O_PATH counts as a file.
                     let is_socket = mode & libc::S_IFMT == libc::S_IFSOCK && flags & libc::O_PATH == 0;
                     let close_on_exec = own & libc::FD_CLOEXEC as u64 != 0;
-                    self.statuses.push(FdStatus { number, close_on_exec, flags, socket: is_socket.then_some(inode) });
+                    self.statuses.push(FdStatus {
+                        number,
+                        close_on_exec,
+                        flags,
+                        socket: is_socket.then_some(inode),
+                        file: None,
+                    });
                 }
             }
         }

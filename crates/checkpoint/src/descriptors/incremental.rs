@@ -192,11 +192,12 @@ impl State {
 
 impl Listing {
     pub fn statuses(&self) -> Vec<Vec<FdStatus>> {
-        let status = |&Descriptor { number, close_on_exec, flags, socket, .. }: &Descriptor| FdStatus {
+        let status = |&Descriptor { number, close_on_exec, flags, socket, file, .. }: &Descriptor| FdStatus {
             number,
             close_on_exec,
             flags,
             socket,
+            file: Some(file),
         };
         self.tables.iter().map(|table| table.iter().map(status).collect()).collect()
     }

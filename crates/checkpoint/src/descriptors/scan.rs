@@ -5,7 +5,7 @@
 //! still. A socket inode has exactly one open file description, so sockets are compared by inode. Other files are
 //! compared with kcmp(2) if their links are equal.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -13,9 +13,12 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 
 use rustc_hash::FxHashMap;
-use sys::Pid;
 use sys::fd::{self, Compare, Status};
+use sys::fd_tables::Id;
+use sys::{Pid, libc, socket};
 
+use super::image::SocketOption;
+use super::kinds::sockets;
 use super::{Job, Process};
 use crate::external::{External, ExternalKey, FdKind};
 use crate::parallel;
@@ -40,6 +43,7 @@ pub(super) struct ScannedFile {
     info: OnceCell<FdInfo>,
     file: OnceCell<OwnedFd>,
     key: OnceCell<Option<ExternalKey>>,
+    unix_options: RefCell<Option<Vec<SocketOption>>>,
 }
 
 impl ScannedFile {
@@ -55,6 +59,7 @@ impl ScannedFile {
             info: OnceCell::new(),
             file: OnceCell::from(file),
             key: OnceCell::new(),
+            unix_options: RefCell::default(),
         }
     }
 
@@ -88,7 +93,7 @@ impl ScannedFile {
 
     /// The `S_IFMT` bits of the file's mode.
     pub fn file_type(&self) -> u32 {
-        self.status.map_or(sys::libc::S_IFSOCK, |status| status.file_type())
+        self.status.map_or(libc::S_IFSOCK, |status| status.file_type())
     }
 
     /// The link target, for messages.
@@ -117,6 +122,12 @@ impl ScannedFile {
     pub fn cache_info(&self, info: FdInfo) {
         // If it is already cached, the content is the same.
         let _ = self.info.set(info);
+    }
+
+    /// The options of a Unix socket.
+    pub fn unix_options(&self) -> io::Result<Vec<SocketOption>> {
+        let file = self.file()?.as_fd();
+        Ok(self.unix_options.take().unwrap_or_else(|| sockets::options(file, libc::AF_UNIX)))
     }
 
     /// A local duplicate of the fd; cached.
@@ -198,21 +209,27 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// Prefetches, in parallel, duplicates of non-external sockets and the fdinfo of anonymous inodes other than
-    /// epoll instances. Failures are retried on demand.
+    /// Prefetches, in parallel, duplicates of anonymous inodes and non-external sockets, the options of Unix sockets,
+    /// and the fdinfo of anonymous inodes other than epoll instances. Failures are retried on demand.
     pub fn read_ahead(&self, external: &dyn External) {
         let is_wanted = |seen: &&ScannedFile| match seen.socket {
             Some(_) => seen.socket_key(external).is_none(),
-            None => seen.link.starts_with(b"anon_inode:") && !seen.is_anonymous("eventpoll"),
+            None => seen.link.starts_with(b"anon_inode:"),
         };
         let wanted: Vec<&ScannedFile> = self.files.iter().filter(is_wanted).collect();
-        let places: Vec<_> = wanted.iter().map(|seen| (seen.pid, seen.number, seen.socket.is_some())).collect();
-        let read = parallel::map(&places, |&(pid, number, is_socket)| match is_socket {
-            true => (sys::process::fetch_descriptor(pid, number).ok(), None),
-            false => (None, FdInfo::read(pid, number).ok()),
+        let needs_info = |seen: &ScannedFile| seen.socket.is_none() && !seen.is_anonymous("eventpoll");
+        let places: Vec<_> = wanted.iter().map(|seen| (seen.pid, seen.number, needs_info(seen))).collect();
+        let is_unix = |file: &&OwnedFd| {
+            socket::int_option(file.as_fd(), libc::SOL_SOCKET, libc::SO_DOMAIN).ok() == Some(libc::AF_UNIX)
+        };
+        let read = parallel::map(&places, |&(pid, number, needs_info)| {
+            let file = sys::process::fetch_descriptor(pid, number).ok();
+            let options = file.as_ref().filter(is_unix).map(|file| sockets::options(file.as_fd(), libc::AF_UNIX));
+            (file, options, needs_info.then(|| FdInfo::read(pid, number).ok()).flatten())
         });
-        for (seen, (file, info)) in wanted.into_iter().zip(read) {
+        for (seen, (file, options, info)) in wanted.into_iter().zip(read) {
             let _ = (file.map(|file| seen.file.set(file)), info.map(|info| seen.cache_info(info)));
+            seen.unix_options.replace(options);
         }
     }
 }
@@ -240,7 +257,13 @@ impl ListedTable {
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Link {
     Socket(u64),
-    Other { link: Vec<u8>, device: u64, inode: u64 },
+    /// An earlier fd has the same [`ScannedFd::file`].
+    Repeated,
+    Other {
+        link: Vec<u8>,
+        device: u64,
+        inode: u64,
+    },
 }
 
 /// A descriptor that was read.
@@ -249,17 +272,24 @@ pub(super) struct ScannedFd {
     number: RawFd,
     link: Link,
     status: Option<Status>,
+    /// The open file description, if it is known without kcmp(2).
+    file: Option<Id>,
 }
 
 impl ScannedFd {
     /// A descriptor that is known to be the socket with this inode.
     pub fn socket(number: RawFd, inode: u64) -> ScannedFd {
-        ScannedFd { number, link: Link::Socket(inode), status: None }
+        ScannedFd { number, link: Link::Socket(inode), status: None, file: None }
     }
 
     /// Reads an fd's link and the status of its target.
-    pub fn read(table: &ListedTable, number: RawFd) -> io::Result<ScannedFd> {
-        observe_one(table, number, &mut [0; 4097])
+    pub fn read(table: &ListedTable, number: RawFd, file: Option<Id>) -> io::Result<ScannedFd> {
+        Ok(ScannedFd { file, ..observe_one(table, number, &mut [0; 4097])? })
+    }
+
+    /// A descriptor of the same open file as an earlier one.
+    pub fn repeated(number: RawFd, file: Id) -> ScannedFd {
+        ScannedFd { number, link: Link::Repeated, status: None, file: Some(file) }
     }
 }
 
@@ -320,24 +350,25 @@ fn observe_one(table: &ListedTable, number: RawFd, buffer: &mut [u8]) -> io::Res
     let name = name_of(number)?;
     let link = fd::read_link_at(table.directory.as_fd(), &name, buffer)?;
     if let Some(inode) = bracketed(link, b"socket:[") {
-        return Ok(ScannedFd { number, link: Link::Socket(inode), status: None });
+        return Ok(ScannedFd::socket(number, inode));
     }
     let link = link.to_vec();
     let status = fd::status_at(table.directory.as_fd(), &name, true)?;
     let link = Link::Other { link, device: status.device, inode: status.inode };
-    Ok(ScannedFd { number, link, status: Some(status) })
+    Ok(ScannedFd { number, link, status: Some(status), file: None })
 }
 
 /// Groups the fds by open file description.
 pub(super) fn group(listed: Vec<ListedTable>, observed: Vec<Vec<ScannedFd>>) -> io::Result<Scan> {
     let mut scan = Scan::default();
     let mut sockets: FxHashMap<u64, usize> = FxHashMap::default();
+    let mut by_id: FxHashMap<Id, usize> = FxHashMap::default();
     // Files with equal links, sorted in kcmp(2) order for binary search.
     let mut alike: HashMap<Link, Vec<usize>> = HashMap::new();
     for (table, observed) in listed.into_iter().zip(observed) {
         let Some(&Process { process, pid }) = table.processes.first() else { continue };
         let mut entries = Vec::with_capacity(observed.len());
-        for ScannedFd { number, link, status } in observed {
+        for ScannedFd { number, link, status, file: id } in observed {
             let next = scan.files.len();
             let seen = |socket: Option<u64>, link: Vec<u8>| ScannedFile {
                 pid,
@@ -349,15 +380,21 @@ pub(super) fn group(listed: Vec<ListedTable>, observed: Vec<Vec<ScannedFd>>) -> 
                 info: OnceCell::new(),
                 file: OnceCell::new(),
                 key: OnceCell::new(),
+                unix_options: RefCell::default(),
             };
-            let file = match link {
-                Link::Socket(inode) => *sockets.entry(inode).or_insert_with(|| {
+            let file = match (link, id) {
+                (Link::Socket(inode), _) => *sockets.entry(inode).or_insert_with(|| {
                     scan.files.push(seen(Some(inode), Vec::new()));
                     next
                 }),
-                Link::Other { link: ref text, .. } => {
-                    let new = seen(None, text.clone());
-                    let known = alike.entry(link).or_default();
+                (Link::Repeated, _) => *id.and_then(|id| by_id.get(&id)).ok_or(io::ErrorKind::InvalidInput)?,
+                (Link::Other { link, .. }, Some(id)) => *by_id.entry(id).or_insert_with(|| {
+                    scan.files.push(seen(None, link));
+                    next
+                }),
+                (Link::Other { link, device, inode }, None) => {
+                    let new = seen(None, link.clone());
+                    let known = alike.entry(Link::Other { link, device, inode }).or_default();
                     match search(known, &scan.files, pid, number)? {
                         Ok(place) => known[place],
                         Err(place) => {
@@ -375,11 +412,11 @@ pub(super) fn group(listed: Vec<ListedTable>, observed: Vec<Vec<ScannedFd>>) -> 
     Ok(scan)
 }
 
-const DIRECTORY: i32 = sys::libc::O_RDONLY | sys::libc::O_DIRECTORY;
+const DIRECTORY: i32 = libc::O_RDONLY | libc::O_DIRECTORY;
 
 /// Whether an error of /proc says that the process or descriptor went away.
 pub(super) fn is_gone(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(sys::libc::ENOENT | sys::libc::ESRCH | sys::libc::EBADF))
+    matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH | libc::EBADF))
 }
 
 fn name_of(number: RawFd) -> io::Result<CString> {
@@ -455,7 +492,7 @@ mod tests {
     fn duplicated_fds_share_an_open_file() {
         let (read, write) = fd::pipe(0).unwrap();
         let copy = read.try_clone().unwrap();
-        let again = fd::reopen(read.as_fd(), sys::libc::O_RDONLY | sys::libc::O_NONBLOCK).unwrap();
+        let again = fd::reopen(read.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK).unwrap();
         let own = Process { process: 7, pid: Pid::this() };
         let scan = scan(&Job { init: Pid::this(), processes: &[own] }).unwrap();
         let file = |fd: &OwnedFd| {

@@ -27,7 +27,7 @@ use super::super::image::{
 };
 use super::super::in_flight::Message;
 use super::super::scan::ScannedFile;
-use super::{DumpContext, DumpError, Handler, ScanContext, sockets as native};
+use super::{DumpContext, DumpError, Handler, ScanContext};
 use crate::obstacles::cause::{Cause, UnixAddress};
 
 /// States as sock_diag shows them.
@@ -227,7 +227,7 @@ fn image(
         reset,
         queue,
         peer_credentials,
-        options: native::options(fd, libc::AF_UNIX),
+        options: seen.unix_options()?,
         unaccepted: socket.waiting.iter().map(|client| Unaccepted::of(dump.sockets.get(client).copied())).collect(),
     })
 }
