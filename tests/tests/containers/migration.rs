@@ -114,6 +114,24 @@ fn processes_that_commands_have_left_keep_their_parents_and_sessions() {
 }
 
 #[test]
+fn threads_exist_before_the_pause_and_keep_their_ids() {
+    let fixture = Fixture::new();
+    let image = image::build(&fixture, "python", image::PYTHON_LAYER, json!({}));
+    let mut job = Python::start(&fixture, "A", "python", &["--image", &image]);
+    job.run(
+        "import threading
+wake, same = threading.Event(), []
+def sleep(): wake.wait(); same.append(threading.get_native_id() == threading.current_thread().native_id)
+threads = [threading.Thread(target=sleep) for _ in range(100)]
+for thread in threads: thread.start()",
+    );
+    migd(&fixture, "move python B", &[]);
+    assert!(fixture.state_logs().contains("100 threads were created before the pause"), "{}", fixture.state_logs());
+    migd(&fixture, "move python A", &[]);
+    assert_eq!(job.run("wake.set(); [thread.join() for thread in threads]; sum(same)"), "100");
+}
+
+#[test]
 fn open_and_mapped_files_of_the_root_survive() {
     let fixture = Fixture::new();
     let image = image::build(&fixture, "python", image::PYTHON_LAYER, json!({}));

@@ -140,6 +140,7 @@ fn grow_fd_table(stub: &mut Stub, descriptors: RawFd, owner: RawFd) -> Result<()
 
 /// Terminates the pre-created threads that don't match the image.
 pub(crate) fn discard_mismatched(stubs: &mut Stubs, image: &TreeImage) -> Result<()> {
+    let mut kept = 0;
     for process in &image.processes {
         let ProcessState::Alive(live) = &process.state else { continue };
         if !stubs.contains(process.process) {
@@ -156,7 +157,9 @@ pub(crate) fn discard_mismatched(stubs: &mut Stubs, image: &TreeImage) -> Result
             matching(live, &stub.early_threads)
         };
         stub.end_threads(|thread| matching.contains(&thread))?;
+        kept += matching.len();
     }
+    tracing::info!("{kept} threads were created before the pause");
     Ok(())
 }
 
