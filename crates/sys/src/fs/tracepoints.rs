@@ -14,23 +14,15 @@ use std::sync::atomic::Ordering;
 use crate::btf::Btf;
 use crate::errno::check;
 use crate::net::ebpf::Register::{R0, R1, R2, R3, R6, R7, R8, R10};
-use crate::net::ebpf::{
-    Arithmetic, Assembler, BPF_PROG_TYPE_RAW_TRACEPOINT, Condition, Register, SharedWords, Width, bpf,
-};
+use crate::net::ebpf::tracepoint::{GET_CURRENT_PID_TGID, Tracepoint};
+use crate::net::ebpf::{Arithmetic, Assembler, BPF_MAP_CREATE, Condition, SharedWords, bpf};
 
 // linux/bpf.h
-const BPF_MAP_CREATE: libc::c_int = 0;
-const BPF_OBJ_GET_INFO_BY_FD: libc::c_int = 15;
-const BPF_RAW_TRACEPOINT_OPEN: libc::c_int = 17;
 const BPF_MAP_LOOKUP_AND_DELETE_ELEM: libc::c_int = 21;
 const BPF_MAP_TYPE_QUEUE: u32 = 22;
 const BPF_PSEUDO_MAP_FD: u8 = 1;
 const GET_SMP_PROCESSOR_ID: i32 = 8;
-const GET_CURRENT_PID_TGID: i32 = 14;
 const MAP_PUSH_ELEM: i32 = 87;
-const PROBE_READ_KERNEL: i32 = 113;
-/// The position of `recursion_misses` in `struct bpf_prog_info`, in words.
-const RECURSION_MISSES: usize = 26;
 
 /// The capacity of the queue, in records.
 const CAPACITY: u32 = 1 << 16;
@@ -103,8 +95,7 @@ pub enum Operation {
 /// Traces one ext4 file system until it is dropped.
 #[derive(Debug)]
 pub struct Tracepoints {
-    /// Each program with its attachment.
-    programs: Vec<[OwnedFd; 2]>,
+    programs: Vec<Tracepoint>,
     queue: OwnedFd,
     /// Counts the records that didn't fit into the queue.
     dropped: SharedWords,
@@ -123,10 +114,7 @@ impl Tracepoints {
         let mut tracepoints =
             Tracepoints { programs: Vec::new(), queue, dropped: SharedWords::new(1)?, reads: HashMap::new() };
         for (index, (name, probe)) in (0..).zip(PROBES) {
-            let program = tracepoints.assemble(layout, device, index, probe).load_as(BPF_PROG_TYPE_RAW_TRACEPOINT)?;
-            let link = bpf(BPF_RAW_TRACEPOINT_OPEN, &[name.as_ptr().expose_provenance() as u64, number(&program)])
-                .map_err(|error| io::Error::new(error.kind(), format!("tracepoint {name:?}: {error}")))?;
-            tracepoints.programs.push([program, link]);
+            tracepoints.programs.push(Tracepoint::attach(name, &tracepoints.assemble(layout, device, index, probe))?);
         }
         Ok(tracepoints)
     }
@@ -163,18 +151,8 @@ impl Tracepoints {
     /// # Errors
     /// As bpf(2).
     pub fn losses(&self) -> io::Result<u64> {
-        let mut losses = self.dropped.words()[0].load(Ordering::SeqCst);
-        for [program, _] in &self.programs {
-            let mut info = [0u64; RECURSION_MISSES + 1];
-            let mut attributes =
-                [number(program) | (size_of_val(&info) as u64) << 32, (&raw mut info).expose_provenance() as u64];
-            let size = size_of_val(&attributes);
-            // SAFETY: the kernel updates the attributes and writes at most the stated length to `info`, whose zeros
-            // request no arrays.
-            check(unsafe { libc::syscall(libc::SYS_bpf, BPF_OBJ_GET_INFO_BY_FD, &raw mut attributes, size) })?;
-            losses += info[RECURSION_MISSES];
-        }
-        Ok(losses)
+        let misses = self.programs.iter().map(Tracepoint::misses).sum::<io::Result<u64>>()?;
+        Ok(self.dropped.words()[0].load(Ordering::SeqCst) + misses)
     }
 
     /// Builds a program that appends a [`Record`] if the inode is on `device`. `R6` holds the arguments, `R7` the inode.
@@ -182,29 +160,29 @@ impl Tracepoints {
         let mut code = Assembler::new();
         code.load(R7, R6, (probe == Probe::DirtyFolio).into());
         match probe {
-            Probe::DirtyFolio => read(&mut code, R7, R7, layout.mapping_host),
+            Probe::DirtyFolio => code.read_kernel(R7, R7, layout.mapping_host),
             Probe::DirectIoBegun | Probe::DirectIo => {
-                read(&mut code, R7, R7, layout.kiocb_file);
-                read(&mut code, R7, R7, layout.file_inode);
+                code.read_kernel(R7, R7, layout.kiocb_file);
+                code.read_kernel(R7, R7, layout.file_inode);
             }
             _ => {}
         }
-        read(&mut code, R8, R7, layout.inode_super_block);
-        read(&mut code, R8, R8, layout.super_block_device);
+        code.read_kernel(R8, R7, layout.inode_super_block);
+        code.read_kernel(R8, R8, layout.super_block_device);
         // The kernel's dev_t has 32 bits, of which 20 are the minor number.
         code.apply(Arithmetic::ShiftLeft, R8, 32);
         code.set(R1, u64::from(libc::major(device) << 20 | libc::minor(device)) << 32);
         let is_elsewhere = code.jump_if(Condition::NotEqual, R8, R1);
 
-        read(&mut code, R8, R7, layout.inode_number);
+        code.read_kernel(R8, R7, layout.inode_number);
         code.store(R10, -4, R8);
         match probe {
             Probe::DirtyFolio | Probe::DirectIoBegun | Probe::DirectIo => {
                 code.load(R8, R6, 0);
                 let position = if probe == Probe::DirtyFolio { layout.folio_index } else { layout.kiocb_position };
-                read(&mut code, R8, R8, position);
+                code.read_kernel(R8, R8, position);
             }
-            Probe::Truncated => read(&mut code, R8, R7, layout.inode_size),
+            Probe::Truncated => code.read_kernel(R8, R7, layout.inode_size),
             Probe::Zeroing | Probe::Shifting => code.load(R8, R6, 1),
             Probe::Created | Probe::Leasing => code.apply(Arithmetic::Set, R8, 0),
         }
@@ -213,7 +191,7 @@ impl Tracepoints {
             code.load(R8, R6, 2);
         } else if probe == Probe::DirectIoBegun {
             code.load(R8, R6, 1);
-            read(&mut code, R8, R8, layout.iterator_is_source);
+            code.read_kernel(R8, R8, layout.iterator_is_source);
         }
         code.store(R10, -2, R8);
         code.call_by_id(if probe == Probe::DirtyFolio { GET_SMP_PROCESSOR_ID } else { GET_CURRENT_PID_TGID });
@@ -234,18 +212,6 @@ impl Tracepoints {
         code.finish(0);
         code
     }
-}
-
-/// Emits a load of the word at the kernel address `base + offset`. It uses the stack below the record.
-fn read(code: &mut Assembler, to: Register, base: Register, offset: i32) {
-    const SLOT: i16 = -40;
-    code.apply(Arithmetic::Set, R1, R10);
-    code.apply(Arithmetic::Add, R1, i32::from(SLOT));
-    code.apply(Arithmetic::Set, R2, 8);
-    code.apply(Arithmetic::Set, R3, base);
-    code.apply(Arithmetic::Add, R3, offset);
-    code.call_by_id(PROBE_READ_KERNEL);
-    code.load_memory(Width::Double, to, R10, SLOT);
 }
 
 fn number(fd: &OwnedFd) -> u64 {

@@ -1,11 +1,13 @@
 //! Process operations other than tracing: pidfds, signals, waiting, clocks, scheduling, limits and CPU features.
 //!
-//! [`clone`] starts processes, [`identity`] sets their credentials, and [`seccomp`] filters their system calls.
+//! [`clone`] starts processes, [`identity`] sets their credentials, [`seccomp`] filters their system calls, and
+//! [`syscall_counter`] counts them.
 
 pub mod activation;
 pub mod clone;
 pub mod identity;
 pub mod seccomp;
+pub mod syscall_counter;
 
 mod pid_translation;
 

@@ -7,6 +7,7 @@ use super::{Assembler, BPF_MAP_CREATE, MapAttributes, Register, bpf};
 use crate::errno::check;
 
 // linux/bpf.h
+const BPF_MAP_LOOKUP_ELEM: libc::c_int = 1;
 const BPF_MAP_UPDATE_ELEM: libc::c_int = 2;
 const BPF_MAP_DELETE_ELEM: libc::c_int = 3;
 const BPF_MAP_TYPE_HASH: u32 = 1;
@@ -33,8 +34,14 @@ impl<const N: usize> Map<N> {
     }
 
     /// Adds or replaces an entry. Fails with E2BIG if the map is full.
-    pub fn insert(&self, key: &[u8; N], value: u64) -> io::Result<()> {
-        self.access(BPF_MAP_UPDATE_ELEM, key, Some(&value))
+    pub fn insert(&self, key: &[u8; N], mut value: u64) -> io::Result<()> {
+        self.access(BPF_MAP_UPDATE_ELEM, key, Some(&mut value))
+    }
+
+    /// Reads an entry of a hash map. Fails with ENOENT if there is none.
+    pub(crate) fn get(&self, key: &[u8; N]) -> io::Result<u64> {
+        let mut value = 0;
+        self.access(BPF_MAP_LOOKUP_ELEM, key, Some(&mut value)).map(|()| value)
     }
 
     /// Removes an entry. Fails with ENOENT if there is none.
@@ -42,10 +49,10 @@ impl<const N: usize> Map<N> {
         self.access(BPF_MAP_DELETE_ELEM, key, None)
     }
 
-    fn access(&self, command: libc::c_int, key: &[u8; N], value: Option<&u64>) -> io::Result<()> {
-        let value = value.map_or(0, |value| std::ptr::from_ref(value).expose_provenance());
+    fn access(&self, command: libc::c_int, key: &[u8; N], value: Option<&mut u64>) -> io::Result<()> {
+        let value = value.map_or(0, |value| std::ptr::from_mut(value).expose_provenance());
         let attributes = [self.0.as_raw_fd() as usize, key.as_ptr().expose_provenance(), value, 0];
-        // SAFETY: the kernel only reads the key and the value, which have the map's sizes.
+        // SAFETY: the kernel only reads the key and accesses the value, which have the map's sizes.
         check(unsafe { libc::syscall(libc::SYS_bpf, command, &raw const attributes, size_of_val(&attributes)) })
             .map(drop)
     }

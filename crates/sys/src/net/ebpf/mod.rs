@@ -7,6 +7,7 @@
 mod idioms;
 mod map;
 mod socket_lookup;
+pub(crate) mod tracepoint;
 
 use std::io;
 use std::ops::Range;
