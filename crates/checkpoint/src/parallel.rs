@@ -19,6 +19,12 @@ pub(crate) fn map<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) 
     results.into_iter().filter_map(|result| result.into_inner().unwrap_or_else(PoisonError::into_inner)).collect()
 }
 
+/// Applies `work` to each item, which it may change.
+pub(crate) fn update<'a, T: Send + 'a>(items: impl Iterator<Item = &'a mut T>, work: impl Fn(&mut T) + Sync) {
+    let items = Vec::from_iter(items.map(Mutex::new));
+    for_each(items.len(), &|index| work(&mut items[index].lock().unwrap_or_else(PoisonError::into_inner)));
+}
+
 fn for_each(count: usize, work: &(dyn Fn(usize) + Sync)) {
     static CPUS: OnceLock<usize> = OnceLock::new();
     let cpus = *CPUS.get_or_init(|| sys::process::affinity(sys::process::CALLER).map_or(1, |all| all.len()));

@@ -2,6 +2,7 @@
 //!
 //! Each C file here is one program; `busy.h` is their frame. `MIGD_SEED` selects other sequences of calls.
 
+mod idle_processes;
 mod idle_sockets;
 mod precopy;
 mod sleeping_threads;
@@ -14,11 +15,17 @@ use tests::python::{Python, expect};
 use tests::wait::wait_until;
 use tests::{Fixture, repetitions};
 
-/// Runs a program in a directory volume, and migrates it back and forth.
-fn migrate_busy(fixture: &Fixture, name: &str) {
+/// Returns the path of the binary.
+fn compile(fixture: &Fixture, name: &str) -> String {
     let (source, program) =
         (format!("{}/tests/busy_programs/{name}.c", env!("CARGO_MANIFEST_DIR")), fixture.path(name));
     assert!(Command::new("cc").args(["-O1", "-pthread", "-o", &program, &source]).status().expect("cc runs").success());
+    program
+}
+
+/// Runs a program in a directory volume, and migrates it back and forth.
+fn migrate_busy(fixture: &Fixture, name: &str) {
+    let program = compile(fixture, name);
     let seed = std::env::var("MIGD_SEED").unwrap_or_else(|_| "1".to_owned());
     fixture.sh("A", "mkdir /srv/busy");
     expect(fixture, "A", &["run", "-d", "--name", name, "-v", "/srv/busy", "-w", "/srv/busy", &program, &seed], 0);

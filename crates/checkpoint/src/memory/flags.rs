@@ -8,6 +8,7 @@
 //! - During the pause ([`super::Tracker::finish`]) it is read for processes that have no cache. Other processes qualify
 //!   if their resident size plus [`MAPPING_COST_BYTES`] per mapping is within that size. Those with [protected
 //!   memory](is_protected) are certain to be read, or else one is; the rest only until the last pages have been copied.
+//!   Idle processes are skipped, because their cache is current.
 //!
 //! A process that isn't reread during the pause loses the changes since the last read. A mapping created or resized
 //! since then gets the flags of the mapping that it overlaps in the cache, or otherwise none. Its smaps is read

@@ -80,8 +80,8 @@ pub struct Tracker {
     postpones: bool,
     /// Whether the job is writing in a burst that may soon end.
     writes: Writes,
-    /// The processes whose smaps was read during the pause.
-    reread: HashSet<u32>,
+    /// The processes whose flags are known to be current in the pause.
+    current: HashSet<u32>,
 }
 
 /// What is known about the pattern of the job's writes.
@@ -293,6 +293,16 @@ impl Tracker {
         self.spaces.values_mut().for_each(AddressSpace::forget_flags);
     }
 
+    /// Tells [`finish`](Tracker::finish) that these processes haven't changed a mapping's flags since their first round.
+    pub(crate) fn trust_flags(&mut self, processes: impl Iterator<Item = u32>) {
+        self.current.extend(processes);
+    }
+
+    /// Whether a frozen process's smaps differs from the cache.
+    pub(crate) fn has_stale_flags(&self, process: u32) -> bool {
+        self.spaces.get(&process).is_some_and(AddressSpace::has_stale_flags)
+    }
+
     /// Makes [`finish`](Tracker::finish) skip the pages of private anonymous memory. The final layout doesn't discard
     /// the target's stale copies of them.
     pub(crate) fn postpone(&mut self) {
@@ -328,6 +338,7 @@ impl Tracker {
             let surveyed = listing.and_then(|listing| space.survey_frozen(listing, &mut self.objects));
             match surveyed.map_err(|error| explain(process, "list its mappings", error))? {
                 0 => required.push((*number, process.pid)),
+                _ if self.current.contains(number) => {}
                 1..=SMAPS_MAX_BYTES if required.is_empty() => required.push((*number, process.pid)),
                 1..=SMAPS_MAX_BYTES => optional.push((*number, process.pid)),
                 _ => {}
@@ -349,7 +360,7 @@ impl Tracker {
             let details = details.join().map_err(|_| io::Error::other("the thread that reads mappings failed"))??;
             let mut again = Vec::new();
             for (number, details) in details {
-                self.reread.insert(number);
+                self.current.insert(number);
                 if let Some(space) = self.spaces.get_mut(&number)
                     && space.correct(details, &mut self.objects)?
                 {
@@ -372,7 +383,7 @@ impl Tracker {
 
     /// The processes for which [`finish`](Tracker::finish) has used outdated flags: see [`super::flags`].
     pub(crate) fn with_missed_protection(&self) -> impl Iterator<Item = u32> {
-        let cached = self.spaces.iter().filter(|(number, _)| !self.reread.contains(number));
+        let cached = self.spaces.iter().filter(|(number, _)| !self.current.contains(number));
         cached.filter(|(_, space)| space.has_missed_protection()).map(|(number, _)| *number)
     }
 
@@ -453,6 +464,11 @@ impl Tracker {
                     process.map_or(Ok(()), |process| self.stop.await_reads(process.process))
                 };
                 bytes += self.objects.round(sink, is_frozen, &await_reads)?;
+            }
+            if is_frozen {
+                let is_due = |number| generations.get(number).is_some_and(|(of, _)| *of == now);
+                let spaces = self.spaces.iter_mut().filter_map(|(number, space)| is_due(number).then_some(space));
+                parallel::update(spaces, AddressSpace::scan_ahead);
             }
             for (number, _) in due {
                 let Some(space) = self.spaces.get_mut(&number) else { continue };

@@ -6,13 +6,15 @@ use std::os::fd::OwnedFd;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
+use sys::inject::Region;
 use sys::libc;
 use sys::proc::Task;
 use sys::ptrace::back_off;
 
 use super::userfaultfd;
 use crate::error::{Error, Result};
-use crate::memory::{StopProcess, TrackedProcess};
+use crate::memory::{REGION_AT, StopProcess, TrackedProcess};
+use crate::process::dump::IdleProcesses;
 use crate::process::freeze::{self, Frozen};
 use crate::sandbox::SandboxView;
 use crate::throttle::Throttle;
@@ -33,11 +35,13 @@ pub(super) struct BriefStops {
     throttle: Throttle,
     /// The latest stop, and the PID of its process.
     latest: RefCell<(Weak<Stop>, u32)>,
+    /// Set if processes are queried in their first stop.
+    pub idle: RefCell<Option<IdleProcesses>>,
 }
 
 impl BriefStops {
     pub fn new(inside: SandboxView, throttle: Throttle) -> Rc<BriefStops> {
-        Rc::new(BriefStops { inside, throttle, latest: RefCell::default() })
+        Rc::new(BriefStops { inside, throttle, latest: RefCell::default(), idle: RefCell::default() })
     }
 
     pub fn callbacks(self: &Rc<Self>) -> StopProcess {
@@ -49,7 +53,31 @@ impl BriefStops {
     /// See [`crate::memory::Inject`].
     pub fn inject(&self, process: TrackedProcess) -> io::Result<Option<OwnedFd>> {
         let stop = self.stop(process.process).map_err(io::Error::other)?;
-        userfaultfd::inject(&mut stop.borrow_mut(), process).map_err(io::Error::other)
+        let all = &mut stop.borrow_mut();
+        let injected = match &mut *self.idle.borrow_mut() {
+            Some(idle) => idle.excuse(process.process, |idle| self.inject_stopped(all, process, Some(idle))),
+            None => self.inject_stopped(all, process, None),
+        };
+        injected.map_err(io::Error::other)
+    }
+
+    fn inject_stopped(
+        &self,
+        all: &mut [Frozen],
+        process: TrackedProcess,
+        idle: Option<&mut IdleProcesses>,
+    ) -> Result<Option<OwnedFd>> {
+        let TrackedProcess { process, pid, .. } = process;
+        let failed = |what: &'static str| move |error: io::Error| Error::process(process, what, error);
+        let frozen = all.iter_mut().find(|frozen| frozen.process == process).ok_or(Error::Gone)?;
+        let region = Region::install(frozen.leader()?, REGION_AT, true)
+            .map_err(failed("mapping pages for injected syscalls"))?;
+        let made = userfaultfd::inject(frozen.leader()?, region, pid);
+        if let Some(Err(error)) = idle.map(|idle| idle.query(&self.inside, frozen, region)) {
+            tracing::debug!(process, %error, "can't query a process early");
+        }
+        region.remove(frozen.leader()?).map_err(failed("unmapping the pages for injected syscalls"))?;
+        made.map_err(failed("creating a userfaultfd"))
     }
 
     /// Stops a process, or shares the stop that it is in.

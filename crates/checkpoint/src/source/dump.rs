@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use sys::inject::{Region, SyscallBatch};
+use sys::inject::SyscallBatch;
 use sys::libc;
 use sys::proc::Task;
 
-use super::frozen::{FrozenWithRegion, SourceInjector, query_all};
+use super::frozen::{SourceInjector, install_regions, query_all};
 use super::{Source, WithCloneAttributes};
 use crate::descriptors::{self, SyscallInjector, TreeDescriptors};
 use crate::error::{Error, Result};
@@ -17,7 +17,7 @@ use crate::files::tmpfs;
 use crate::image::{ProcessImage, ProcessState, TreeImage, VERSION};
 use crate::image_extension::Extension;
 use crate::init::protocol::Root;
-use crate::memory::{Layout, MemorySink, REGION_AT, TrackedProcess};
+use crate::memory::{Layout, MemorySink, TrackedProcess};
 use crate::namespaces::nested::{self, Namespaces};
 use crate::namespaces::unshared;
 use crate::obstacles::blocker::Blocker;
@@ -63,6 +63,7 @@ impl Source {
             self.spares.pop().unwrap_or_default(),
         )?;
         self.leave_vdso()?;
+        self.find_idle_processes()?;
         let living = self.inside.living()?;
         let zombies = self.note_lineage(&living)?;
         let namespaces =
@@ -114,26 +115,8 @@ impl Source {
         }
         let mut image = self.dump_processes(external, &living, &layout, reader)?;
         image.layout = layout;
+        self.early_actions.omit_from(&mut image);
         Ok(image)
-    }
-
-    /// Maps a region for injected syscalls into each frozen process.
-    fn install_regions(&mut self) -> Result<()> {
-        let mut without_region: Vec<&mut FrozenWithRegion> =
-            self.frozen.iter_mut().filter(|held| held.region.is_none()).collect();
-        let mut leaders = without_region.iter_mut().map(|held| held.frozen.leader()).collect::<Result<Vec<_>>>()?;
-        let regions = Region::install_each(&mut leaders, REGION_AT);
-        // Record every region that was mapped even after an error, so that it gets unmapped.
-        let mut outcome = Ok(());
-        for (held, region) in without_region.into_iter().zip(regions) {
-            match region {
-                Ok(region) => held.region = Some(region),
-                Err(error) => {
-                    outcome = Err(Error::process(held.frozen.process, "mapping pages for injected syscalls", error))
-                }
-            }
-        }
-        outcome
     }
 
     fn dump_processes(
@@ -143,9 +126,9 @@ impl Source {
         layout: &Layout,
         reader: Reader,
     ) -> Result<TreeImage> {
-        self.install_regions()?;
+        install_regions(self.frozen.iter_mut().filter(|held| !self.unchanged.contains(held.frozen.process)))?;
         let mut by_pid: BTreeMap<_, _> = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
-        let facts = reader.facts(self.spares.pop().unwrap_or_default())?;
+        let facts = reader.facts(self.unchanged.clone(), self.spares.pop().unwrap_or_default())?;
         let processes: Vec<descriptors::Process> =
             living.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
         let job = descriptors::Job { init: self.inside.init, processes: &processes };
@@ -189,7 +172,7 @@ impl Source {
             namespaces: unshared::DumpedNamespaces::new(self.inside.init)
                 .map_err(|error| Error::system("reading the job's namespaces", error))?,
         };
-        let mut queried = query_all(&mut by_pid, &facts)?;
+        let mut queried = query_all(&mut by_pid, &facts, &self.unchanged)?;
         self.clocks = self.inside.clocks();
         let expired = queried.iter().map(|(process, queried)| (*process, queried.expired_timers()));
         self.timers.extend(expired.filter(|(_, timers)| !timers.is_empty()));
@@ -198,15 +181,19 @@ impl Source {
         for process in self.inside.processes()? {
             let image = match by_pid.get_mut(&process) {
                 Some(held) => {
-                    let region = held.region.ok_or(Error::Gone)?;
                     // The entry is missing if the process was killed meanwhile.
                     let queried = queried.remove(&process).ok_or(Error::Gone)?;
+                    self.unchanged.verify(process, &queried)?;
                     let common = (held.frozen.leader()?.thread(), queried.settings());
-                    let mut image = dump::process(&mut context, &mut held.frozen, region, queried)?;
+                    let mut image = dump::process(&mut context, &mut held.frozen, held.region, queried)?;
                     if let (ProcessState::Alive(live), 1..) = (&mut image.state, self.inside.watched.count(process)) {
                         let sleepers = self.sleepers.as_ref().ok_or(Error::Gone)?;
-                        let dumped =
-                            sleepers.dump_changed((process, region), common, &mut context.filters, self.deadline)?;
+                        let dumped = sleepers.dump_changed(
+                            (process, held.region()?),
+                            common,
+                            &mut context.filters,
+                            self.deadline,
+                        )?;
                         tracing::info!(process, unchanged = dumped.unchanged.len(), "sleeping threads were skipped");
                         live.threads.extend(dumped.changed);
                         last_pid = dumped.unchanged.iter().copied().fold(last_pid, u32::max);

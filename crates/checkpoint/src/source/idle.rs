@@ -1,14 +1,21 @@
-//! Sends idle state before the pause: see [`crate::process::sleepers`] and [`crate::descriptors::baseline`].
+//! Sends idle state before the pause: see [`crate::process::sleepers`], [`IdleProcesses`] and
+//! [`crate::descriptors::baseline`].
 
 use super::Source;
 use crate::descriptors::{Preview, Process};
 use crate::error::{Error, Result};
 use crate::image::TreeImage;
 use crate::image_extension::Extension;
+use crate::process::dump::IdleProcesses;
 use crate::process::freeze;
+use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::sleepers::Sleepers;
 
 const SOCKETS_PER_MESSAGE: usize = 4096;
+/// With fewer processes, the pause gains too little to trace the node's system calls for it.
+const PROCESSES_MIN: usize = 4;
+/// Keeps a message of signal actions below 1 MB.
+const PROCESSES_PER_MESSAGE: usize = 256;
 
 impl Source {
     /// Dumps the sleeping threads of processes with many threads, so that the pause can skip those that still sleep.
@@ -31,6 +38,41 @@ impl Source {
     /// The number of threads that have slept since [`Source::dump_sleepers`].
     pub fn sleeper_count(&self) -> usize {
         self.inside.watched.lock().threads.values().map(|threads| threads.len()).sum()
+    }
+
+    /// Makes the first round query the processes, so that the pause needn't query those that stay idle. Call it before
+    /// that round, and after [`Source::verify_idle_state`].
+    pub fn track_idle_processes(&mut self) -> Result<()> {
+        if self.verifies || self.inside.processes()?.len() >= PROCESSES_MIN {
+            let idle = IdleProcesses::new().inspect_err(
+                |error| tracing::info!(%error, "can't trace system calls; the pause queries each process"),
+            );
+            self.stops.idle.replace(idle.ok());
+        }
+        Ok(())
+    }
+
+    /// Makes the dump omit the signal actions that stay as the first round has found them. Returns the messages for
+    /// [`crate::Target::take_signal_actions`].
+    pub fn signal_actions(&mut self) -> Result<Vec<Vec<u8>>> {
+        let actions = self.stops.idle.borrow().as_ref().map(IdleProcesses::signal_actions);
+        self.early_actions = EarlyActions(actions.unwrap_or_default());
+        let encode = |part| codec::to_vec(&part).map_err(|error| Error::Image(error.to_string()));
+        let all = Vec::from_iter(&self.early_actions.0);
+        all.chunks(PROCESSES_PER_MESSAGE).map(encode).collect()
+    }
+
+    /// The job must be frozen.
+    pub(super) fn find_idle_processes(&mut self) -> Result<()> {
+        if let Some(idle) = self.stops.idle.take() {
+            self.unchanged = idle.unchanged(self.frozen.iter().map(|held| &held.frozen), self.verifies);
+        }
+        if let Some(process) = self.unchanged.processes().find(|it| self.verifies && self.tracker.has_stale_flags(*it))
+        {
+            return Err(Error::Image(format!("the mappings of process {process} have changed unnoticed")));
+        }
+        self.tracker.trust_flags(self.unchanged.processes());
+        Ok(())
     }
 
     /// Makes the dump omit the descriptors of those previewed sockets that stay unchanged. Returns the messages for

@@ -46,10 +46,11 @@ use crate::pause_heap::ItemCounts;
 use crate::preflight::offer::{Clocks, Offer};
 use crate::preflight::survey;
 use crate::process::deadline::Deadline;
-use crate::process::dump::StatusFiles;
+use crate::process::dump::{StatusFiles, Unchanged};
 use crate::process::early_threads;
 use crate::process::freeze;
 use crate::process::lineage::Lineage;
+use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::sleepers::Sleepers;
 use crate::process::state::security_labels::Labels;
 use crate::process::stubs::NAMESPACE_INIT;
@@ -89,6 +90,8 @@ pub struct Source {
     // Dropped before the tracker, so that the job resumes without waiting for write protection to be removed.
     frozen: Vec<FrozenWithRegion>,
     sleepers: Option<Sleepers>,
+    unchanged: Unchanged,
+    early_actions: EarlyActions,
     /// See [`Source::verify_idle_state`].
     verifies: bool,
     tracker: Tracker,
@@ -160,6 +163,8 @@ impl Source {
             control,
             frozen: Vec::new(),
             sleepers: None,
+            unchanged: Unchanged::default(),
+            early_actions: EarlyActions::default(),
             verifies: false,
             tracker,
             throttle,

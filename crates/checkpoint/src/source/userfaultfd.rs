@@ -4,35 +4,22 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use sys::inject::{Region, SyscallBatch};
-use sys::libc;
 use sys::ptrace::Stopped;
+use sys::{Pid, libc};
 
-use crate::error::{Error, Result};
-use crate::memory::{REGION_AT, TrackedProcess};
-use crate::process::freeze::Frozen;
-
-/// Has one of the stopped processes create a userfaultfd, and duplicates that. Returns `None` if the process's fd table
-/// is full or the kernel lacks userfaultfd.
-pub(super) fn inject(all: &mut [Frozen], process: TrackedProcess) -> Result<Option<OwnedFd>> {
-    let number = process.process;
-    let failed = |what: &'static str| move |error: io::Error| Error::process(number, what, error);
-    let frozen = all.iter_mut().find(|frozen| frozen.process == number).ok_or(Error::Gone)?;
-    let leader = frozen.leader()?;
-    let region = Region::install(leader, REGION_AT, true).map_err(failed("mapping pages for injected syscalls"))?;
-    let made = (|| {
-        let remote = match userfaultfd(leader, region) {
-            Ok(remote) => remote,
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENOSYS)) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let local = sys::process::fetch_descriptor(process.pid, remote);
-        let mut batch = SyscallBatch::new();
-        batch.require(libc::SYS_close, &[remote.into()]);
-        batch.run(leader, region)?;
-        local.map(Some)
-    })();
-    region.remove(leader).map_err(failed("unmapping the pages for injected syscalls"))?;
-    made.map_err(failed("creating a userfaultfd"))
+/// Has a stopped process create a userfaultfd, and duplicates that. Returns `None` if the process's fd table is full or
+/// the kernel lacks userfaultfd.
+pub(super) fn inject(leader: &mut Stopped, region: Region, pid: Pid) -> io::Result<Option<OwnedFd>> {
+    let remote = match userfaultfd(leader, region) {
+        Ok(remote) => remote,
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENOSYS)) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let local = sys::process::fetch_descriptor(pid, remote);
+    let mut batch = SyscallBatch::new();
+    batch.require(libc::SYS_close, &[remote.into()]);
+    batch.run(leader, region)?;
+    local.map(Some)
 }
 
 /// Has a process create a userfaultfd, and returns its fd number in that process. If the process is at its soft

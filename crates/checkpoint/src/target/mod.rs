@@ -41,6 +41,7 @@ use crate::pause_heap::ItemCounts;
 use crate::preflight::offer::Offer;
 use crate::process::early_threads;
 use crate::process::exited;
+use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::restore::sleepers::{self, EarlyImages};
 use crate::process::restore::{self, alive};
 use crate::process::state::semaphore_undo;
@@ -80,6 +81,7 @@ pub struct Target {
     /// File descriptors that were installed in stubs during pre-copy.
     early: Early,
     sleepers: EarlyImages,
+    actions: EarlyActions,
     /// `/dev/shm` and each other tmpfs of the job's.
     tmpfs: tmpfs::restore::TargetTmpfs,
     /// The stubs that were created for [`Layout::zombies`].
@@ -149,6 +151,7 @@ impl Target {
             zombies: HashSet::new(),
             early: Early::default(),
             sleepers: EarlyImages::default(),
+            actions: EarlyActions::default(),
             tmpfs,
             expects_early_files: offer.has_early_files,
             expects_shared_memory: offer.shares_memory,
@@ -287,6 +290,13 @@ impl Target {
         self.sleepers.add(images, &mut self.stubs, self.filler.current_layout(), &self.xstate_components)
     }
 
+    /// Takes a message from [`crate::Source::signal_actions`]. [`Target::anticipate_image`] restores them.
+    pub fn take_signal_actions(&mut self, message: &[u8]) -> Result<()> {
+        let actions: Vec<(u32, _)> = codec::from_slice(message).map_err(|error| Error::Image(error.to_string()))?;
+        self.actions.0.extend(actions);
+        Ok(())
+    }
+
     /// Whether the source supports [`crate::Source::share_memory`].
     pub fn expects_shared_memory(&self) -> bool {
         self.expects_shared_memory
@@ -306,8 +316,8 @@ impl Target {
     pub fn anticipate_image(&mut self) {
         self.fresh = None;
         self.settings.refresh(self.stubs.inside.init);
-        if let Err(error) = restore::signal_actions::reset(&mut self.stubs) {
-            tracing::debug!(%error, "can't reset signal handlers during pre-copy");
+        if let Err(error) = self.actions.restore(&mut self.stubs) {
+            tracing::debug!(%error, "can't set signal handlers during pre-copy");
         }
         if !self.spare.is_started() {
             self.spare = Spare::start("in the job");
@@ -371,6 +381,7 @@ impl Target {
         let extension = Extension::take(&mut image.settings)?;
         self.early.difference = extension.sockets;
         self.mount_container_root()?;
+        self.actions.complete(&mut image);
         self.sleepers.complete(&mut image, &extension.unchanged_threads, &mut self.stubs)?;
         early_threads::discard_mismatched(&mut self.stubs, &image)?;
         // The tmpfs files come first, because nested namespaces may bind-mount them.

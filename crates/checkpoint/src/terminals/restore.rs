@@ -135,7 +135,9 @@ impl Terminals {
             }
         }
         for process in processes.iter().filter(|process| matches!(process.state, ProcessState::Alive(_))) {
-            check(process, stubs)?;
+            if process.terminal.is_some() || !self.masters.is_empty() {
+                check(process, stubs)?;
+            }
         }
         let mut opened = Opened::new();
         for (index, file) in descriptors.files.iter().enumerate() {

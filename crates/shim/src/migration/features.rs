@@ -23,13 +23,23 @@ pub struct Features {
     pub sleepers: bool,
     /// The descriptors of sockets may be sent during pre-copy, and be omitted from the image.
     pub baseline: bool,
+    /// Signal actions may be sent during pre-copy, and be omitted from the image.
+    pub signal_actions: bool,
 }
 
 impl Features {
     /// The features of this release.
     pub fn supported() -> Features {
         let post_copy = checkpoint::postcopy::is_supported();
-        Features { page_batches: true, takes_packets: true, post_copy, exec: true, sleepers: true, baseline: true }
+        Features {
+            page_batches: true,
+            takes_packets: true,
+            post_copy,
+            exec: true,
+            sleepers: true,
+            baseline: true,
+            signal_actions: true,
+        }
     }
 
     /// Reads the features from the payload of a `Hello`.

@@ -243,6 +243,7 @@ impl Receiving<'_> {
             Message::Section { kind: SectionKind::EarlyFiles, data } => tree.take_early_files(data)?,
             Message::Pages { process: extension::SLEEPERS, data, .. } => tree.take_sleepers(data)?,
             Message::Pages { process: extension::BASELINE, data, .. } => tree.take_baseline(data)?,
+            Message::Pages { process: extension::SIGNAL_ACTIONS, data, .. } => tree.take_signal_actions(data)?,
             Message::Section { kind: SectionKind::NetPreview, data } => {
                 let preview = NetPreview::from_bytes(data).map_err(undecodable("a preview of the sockets"))?;
                 self.parts.arrival.add_preview(preview).context("can't restore the idle connections")?;

@@ -15,8 +15,8 @@ use crate::memory::shared_objects::Objects;
 use crate::memory::{MemorySink, pte_markers};
 
 /// The pages that a scan has found.
-#[derive(Default)]
-struct Found {
+#[derive(Debug, Default)]
+pub(super) struct Found {
     /// All private pages.
     populated: SpanSet,
     /// The private pages that aren't write-protected.
@@ -36,9 +36,9 @@ impl AddressSpace {
         parent: Option<&Parent>,
         sink: &mut dyn MemorySink,
     ) -> io::Result<u64> {
-        let known = self.sent.union(&self.zeros).difference(&std::mem::take(&mut self.unread));
-        let Found { populated, dirty, guards, .. } = self.scan_frozen(&known)?;
-        let wanted = not_inherited(dirty.union(&populated.difference(&known)), &self.pagemap, parent)?;
+        let Found { populated, dirty, guards, .. } = self.scanned.take().map_or_else(|| self.scan_frozen(), Ok)?;
+        self.unread = SpanSet::new();
+        let wanted = not_inherited(dirty, &self.pagemap, parent)?;
         let mut reading = reader.start(sink, self.process.process, self.process.pid, &self.memory, true);
         let mut postponed = SpanSet::new();
         // A chunk must not span several areas.
@@ -59,8 +59,14 @@ impl AddressSpace {
         Ok(sent.length())
     }
 
-    /// Scans all mappings that can have private pages. The target has the `known` pages, unless they are dirty.
-    fn scan_frozen(&mut self, known: &SpanSet) -> io::Result<Found> {
+    /// Scans the page tables for the next [`AddressSpace::copy_rest`], which repeats a scan that fails.
+    pub fn scan_ahead(&mut self) {
+        self.scanned = self.scan_frozen().ok();
+    }
+
+    /// Scans all mappings that can have private pages. Those that the target lacks count as dirty.
+    fn scan_frozen(&mut self) -> io::Result<Found> {
+        let known = &self.sent.union(&self.zeros).difference(&self.unread);
         let guard = if self.knows_guards { Category::GUARD } else { Category::empty() };
         let is_write_tracked = self.is_write_tracked();
         let mut all = Found::default();
@@ -108,6 +114,7 @@ impl AddressSpace {
             all.dirty.append(&found.dirty.union(&swapped));
             all.guards.append(&found.guards);
         }
+        all.dirty = all.dirty.union(&all.populated.difference(known));
         Ok(all)
     }
 

@@ -92,6 +92,8 @@ pub(super) struct AddressSpace {
     /// Whether the final pass skips private anonymous pages, and lists them in `postponed`.
     pub postpones: bool,
     postponed: SpanSet,
+    /// The result of [`AddressSpace::scan_ahead`].
+    scanned: Option<final_pass::Found>,
 }
 
 /// The mappings of a process as the kernel lists them.
@@ -143,6 +145,7 @@ impl AddressSpace {
             holes: SpanSet::new(),
             postpones: false,
             postponed: SpanSet::new(),
+            scanned: None,
         })
     }
 
@@ -258,8 +261,16 @@ impl AddressSpace {
 
     /// Whether the final layout misses a change of a mapping's protection. This reads smaps.
     pub fn has_missed_protection(&self) -> bool {
-        let differs =
-            |new: &DetailedMapping| self.details.get(&new.mapping).is_some_and(|old| !has_same_protection(old, new));
+        self.differs_from_cache(has_same_protection)
+    }
+
+    /// Whether a mapping has other flags than the cached ones. This reads smaps.
+    pub fn has_stale_flags(&self) -> bool {
+        self.differs_from_cache(has_same_details)
+    }
+
+    fn differs_from_cache(&self, is_same: fn(&DetailedMapping, &DetailedMapping) -> bool) -> bool {
+        let differs = |new: &DetailedMapping| self.details.get(&new.mapping).is_some_and(|old| !is_same(old, new));
         vm::detailed_maps(self.process.pid).is_ok_and(|all| all.iter().any(differs))
     }
 

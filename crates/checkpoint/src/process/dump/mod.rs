@@ -1,8 +1,9 @@
 //! Dumps a frozen process.
 //!
 //! State that /proc and ptrace expose is read from outside. The rest is queried with one batch of injected syscalls per
-//! thread.
+//! thread; for `idle` processes, before the pause.
 
+mod idle;
 mod query;
 mod reader;
 mod status_files;
@@ -33,6 +34,7 @@ pub(crate) use crate::process::state::posix_timers::SIGNAL_SET_BYTES;
 use crate::process::state::seccomp::Filters;
 use crate::sandbox::{INIT, SandboxView};
 use crate::terminals;
+pub(crate) use idle::{IdleProcesses, Unchanged};
 pub(crate) use query::{PendingQuery, QueryResults};
 pub(crate) use reader::Reader;
 pub(crate) use status_files::StatusFiles;
@@ -86,18 +88,17 @@ pub(crate) struct ProcessInfo {
     living: u32,
     stat: Stat,
     status: Status,
-    timers: Vec<Timer>,
+    private: PrivateInfo,
     directory: PathBuf,
     program: PathBuf,
     root: PathBuf,
     limits: Vec<(u64, u64)>,
-    auxv: Vec<u8>,
     oom_score_adjust: i64,
     coredump_filter: i64,
-    personality: i64,
+    /// Read only for an [`idle`] process.
+    timer_slack_ns: Option<i64>,
     /// The host TID of `living`.
     pid: sys::Pid,
-    namespaces: unshared::Inodes,
     /// See [`is_in_job_namespace`] and [`lacks_path`].
     program_is_the_jobs: bool,
     program_lacks_path: bool,
@@ -105,12 +106,22 @@ pub(crate) struct ProcessInfo {
     threads: mpsc::Receiver<io::Result<ThreadInfo>>,
 }
 
+/// The part of [`ProcessInfo`] that only the process itself can change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct PrivateInfo {
+    timers: Vec<Timer>,
+    auxv: Vec<u8>,
+    namespaces: unshared::Inodes,
+}
+
 impl ProcessInfo {
-    /// Reads the state through the thread `living`. Items may arrive on `threads` later.
-    pub fn read(
+    /// Reads the state through the thread `living`. Items may arrive on `threads` later. `known` is set for an [`idle`]
+    /// process.
+    fn read(
         inside: &SandboxView,
         number: u32,
         living: u32,
+        known: Option<&PrivateInfo>,
         threads: mpsc::Receiver<io::Result<ThreadInfo>>,
     ) -> Result<ProcessInfo> {
         let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
@@ -124,33 +135,39 @@ impl ProcessInfo {
         let pid = inside.pids.outside(living).map_err(failed("translating its PID"))?;
         let program = link("exe")?;
         let program_is_the_jobs = is_in_job_namespace(inside, task, &program);
+        let private = match known {
+            Some(known) => known.clone(),
+            None => PrivateInfo {
+                timers: inside.proc.timers(living).map_err(failed("reading its timers"))?,
+                auxv: inside.proc.read(task, "auxv").map_err(failed("reading its auxiliary vector"))?,
+                namespaces: unshared::inodes(pid).map_err(failed("reading its namespaces"))?,
+            },
+        };
         Ok(ProcessInfo {
             living,
             pid,
-            namespaces: unshared::inodes(pid).map_err(failed("reading its namespaces"))?,
+            private,
             program_is_the_jobs,
             program_lacks_path: !program_is_the_jobs && lacks_path(inside, task, &program),
             stat: inside.proc.stat(task).map_err(failed("reading its stat"))?,
             status: inside.proc.status(task).map_err(failed("reading its status"))?,
-            timers: inside.proc.timers(living).map_err(failed("reading its timers"))?,
             directory: link("cwd")?,
             program,
             root: link("root")?,
             limits: inside.proc.limits(living).map_err(failed("reading its limits"))?,
-            auxv: inside.proc.read(task, "auxv").map_err(failed("reading its auxiliary vector"))?,
             oom_score_adjust: number_in("oom_score_adj", 10)?,
             coredump_filter: number_in("coredump_filter", 16)?,
-            personality: number_in("personality", 16)?,
+            timer_slack_ns: known.and_then(|_| number_in("timerslack_ns", 10).ok()),
             threads,
         })
     }
 }
 
-/// Dumps a frozen process that has an injection region.
+/// Dumps a frozen process. Only an [`idle`] one may lack an injection region.
 pub(crate) fn process(
     context: &mut Context<'_>,
     frozen: &mut Frozen,
-    region: Region,
+    region: Option<Region>,
     queried: QueryResults,
 ) -> Result<ProcessImage> {
     let inside = context.inside;
@@ -162,13 +179,15 @@ pub(crate) fn process(
     let first_thread_ended = living != number && !frozen.threads.contains_key(&number);
     let text = |path: &Path| path.to_string_lossy().into_owned();
 
+    let personality = leader.settings.personality;
     let Context { filters, deadline, .. } = context;
     let mut threads =
         ThreadDump::new(inside, (number, region), filters, *deadline).frozen(frozen, leader, &facts.threads)?;
     // The main thread comes first.
     threads.sort_by_key(|thread| (thread.thread != number, thread.thread));
 
-    let segments = if injected.has_segments { ldt::read(frozen.leader()?, region) } else { Ok(Vec::new()) };
+    let segments =
+        if injected.has_segments { ldt::read(frozen.leader()?, region.ok_or(Error::Gone)?) } else { Ok(Vec::new()) };
     let segments = segments.map_err(|error| Error::process(number, "reading its LDT", error))?;
     let working_directory =
         working_directory(context, task, &facts.directory).map_err(failed("opening its working directory"))?;
@@ -187,7 +206,7 @@ pub(crate) fn process(
             arg_end: stat.arg_end,
             env_start: stat.env_start,
             env_end: stat.env_end,
-            auxv: ByteBuf::from(facts.auxv),
+            auxv: ByteBuf::from(facts.private.auxv),
         },
         program: program(&text(&facts.program)).to_owned(),
         directory: text(&facts.directory),
@@ -208,7 +227,7 @@ pub(crate) fn process(
         memory_barriers: injected.memory_barriers,
         oom_score_adjust: i32::try_from(facts.oom_score_adjust).unwrap_or_default(),
         coredump_filter: u32::try_from(facts.coredump_filter).unwrap_or_default(),
-        personality: u32::try_from(facts.personality).unwrap_or_default(),
+        personality,
         threads,
         first_thread_ended,
         segments,
@@ -218,7 +237,7 @@ pub(crate) fn process(
         locks_memory_to_come: future_mlock_flags(pid, &status, region).map_err(failed("reading its memory"))?,
         settings: injected.settings,
         protection_keys: injected.protection_keys,
-        namespaces: unshared::dump(pid, facts.namespaces, &mut context.namespaces)?,
+        namespaces: unshared::dump(pid, facts.private.namespaces, &mut context.namespaces)?,
     };
     let mut image = place(number, &stat, ProcessState::Alive(Box::new(live)));
     if first_thread_ended {
@@ -288,10 +307,8 @@ fn program_content(context: &mut Context<'_>, task: Task, exe: &Path) -> io::Res
 
 /// The mlockall(2) flags for future mappings. The kernel doesn't expose them, but they apply to the newly mapped
 /// injection region.
-fn future_mlock_flags(pid: sys::Pid, status: &Status, region: Region) -> io::Result<i32> {
-    if status.locked == 0 {
-        return Ok(0);
-    }
+fn future_mlock_flags(pid: sys::Pid, status: &Status, region: Option<Region>) -> io::Result<i32> {
+    let Some(region) = region.filter(|_| status.locked > 0) else { return Ok(0) };
     let mappings = sys::memory::vm::detailed_maps(pid)?;
     let has = |flag: &[u8; 2]| mappings.iter().any(|own| own.mapping.end == region.end() && own.has(flag));
     Ok(match (has(b"lo"), has(b"lf")) {

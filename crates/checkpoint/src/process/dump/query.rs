@@ -35,7 +35,7 @@ pub(crate) struct QueryResults {
     pub(super) pending: Vec<ByteBuf>,
     pub(super) stopped_by: Option<i32>,
     pub(super) process: InjectedState,
-    pub(super) leader: (thread::Query, Results),
+    pub(super) leader: thread::Queried,
 }
 
 impl PendingQuery {
@@ -44,15 +44,14 @@ impl PendingQuery {
         let number = frozen.process;
         let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
         let leader = frozen.leader()?;
-        let pending = leader.pending_signals(true).map_err(failed("reading its pending signals"))?;
-        let mut pending: Vec<ByteBuf> = pending.into_iter().map(|info| ByteBuf::from(info.to_vec())).collect();
+        let mut pending = pending_signals(number, leader)?;
         // An expired one-shot timer needs no special handling: its pending signal is its whole state.
-        let periodic = periodic_timers(leader, region, &facts.timers, &pending)
+        let periodic = periodic_timers(leader, region, &facts.private.timers, &pending)
             .map_err(|error| Error::process(number, "querying its timers", error))?;
         let expired = posix_timers::take_expired(leader, region, &mut pending, |timer| periodic.contains(&timer))
             .map_err(|error| Error::process(number, "dequeuing its timer signals", error))?;
         let mut batch = SyscallBatch::new();
-        let process = Query::append(&mut batch, &facts.timers);
+        let process = Query::append(&mut batch, &facts.private.timers);
         let xstate = (!process.free_keys.is_empty()).then(|| leader.xstate());
         let xstate = xstate.transpose().map_err(failed("reading its registers"))?;
         let pending_query =
@@ -68,28 +67,38 @@ impl PendingQuery {
         if let Some(xstate) = xstate {
             thread.set_xstate(&xstate).map_err(|error| Error::process(number, "setting its registers", error))?;
         }
-        let stopped_by = match thread.cause() {
-            Cause::Group(signal) => Some(signal),
-            Cause::Interrupted => None,
-        };
-        let mut process = process.parse(&results, &facts.timers);
-        process.settings.extend(leader.settings(&results).changed);
+        let (stopped_by, leader) = (stopped_by(thread), leader.parse(&results));
+        let mut process = process.parse(&results, &facts.private.timers);
+        process.settings.extend(&leader.settings.changed);
         for (id, times) in expired {
             process.posix_timers.iter_mut().filter(|timer| timer.id == id).for_each(|timer| timer.expired = times);
         }
-        Ok(QueryResults { facts, pending, stopped_by, process, leader: (leader, results) })
+        Ok(QueryResults { facts, pending, stopped_by, process, leader })
     }
 }
 
 impl QueryResults {
     /// The settings of the main thread.
     pub fn settings(&self) -> ThreadSettings {
-        self.leader.0.settings(&self.leader.1)
+        self.leader.settings.clone()
     }
 
     /// The timers whose signals were dequeued. They have to be rearmed if the migration is aborted.
     pub fn expired_timers(&self) -> Vec<PosixTimer> {
         self.process.posix_timers.iter().filter(|timer| timer.expired > 0).copied().collect()
+    }
+}
+
+pub(super) fn pending_signals(process: u32, leader: &Stopped) -> Result<Vec<ByteBuf>> {
+    let pending =
+        leader.pending_signals(true).map_err(|error| Error::process(process, "reading its pending signals", error))?;
+    Ok(pending.into_iter().map(|info| ByteBuf::from(info.to_vec())).collect())
+}
+
+pub(super) fn stopped_by(leader: &Stopped) -> Option<i32> {
+    match leader.cause() {
+        Cause::Group(signal) => Some(signal),
+        Cause::Interrupted => None,
     }
 }
 
@@ -135,6 +144,7 @@ struct Query {
     free_keys: Vec<Slot>,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct InjectedState {
     pub actions: Vec<SignalAction>,
     pub interval_timers: [IntervalTimer; 3],

@@ -7,9 +7,9 @@ use std::sync::mpsc::{self, Receiver};
 use sys::helper_thread::Spare;
 use sys::proc::Task;
 
-use super::ProcessInfo;
 use super::status_files::StatusFiles;
 use super::thread::ThreadInfo;
+use super::{ProcessInfo, Unchanged};
 use crate::error::{Error, Result};
 use crate::namespaces::unshared::ThreadNamespaces;
 use crate::process::freeze::Frozen;
@@ -64,11 +64,12 @@ impl Reader {
 
     /// Starts reading process state, in order. The injection regions must be mapped by now: their flags reveal
     /// `MCL_FUTURE`.
-    pub fn facts(self, thread: Spare) -> Result<Receiver<(u32, Result<ProcessInfo>)>> {
+    pub fn facts(self, unchanged: Unchanged, thread: Spare) -> Result<Receiver<(u32, Result<ProcessInfo>)>> {
         let (sender, receiver) = mpsc::channel();
         let started = thread.run(move || {
             for (process, living, threads) in self.processes {
-                if sender.send((process, ProcessInfo::read(&self.inside, process, living, threads))).is_err() {
+                let facts = ProcessInfo::read(&self.inside, process, living, unchanged.private_info(process), threads);
+                if sender.send((process, facts)).is_err() {
                     return;
                 }
             }

@@ -35,7 +35,8 @@ type ReadInfo<'a> = &'a dyn Fn(u32, Pid) -> io::Result<ThreadInfo>;
 pub(crate) struct ThreadDump<'a> {
     pub inside: &'a SandboxView,
     pub process: u32,
-    region: Region,
+    /// `None` for an [idle](super::idle) process.
+    region: Option<Region>,
     filters: &'a mut Filters,
     deadline: Deadline,
     now_ns: i64,
@@ -45,7 +46,7 @@ pub(crate) struct ThreadDump<'a> {
 impl<'a> ThreadDump<'a> {
     pub fn new(
         inside: &'a SandboxView,
-        (process, region): (u32, Region),
+        (process, region): (u32, Option<Region>),
         filters: &'a mut Filters,
         deadline: Deadline,
     ) -> ThreadDump<'a> {
@@ -58,14 +59,14 @@ impl<'a> ThreadDump<'a> {
     pub(super) fn frozen(
         mut self,
         frozen: &mut Frozen,
-        leader: (Query, Results),
+        leader: Queried,
         info: &mpsc::Receiver<io::Result<ThreadInfo>>,
     ) -> Result<Vec<ThreadImage>> {
         let info = |_, _| info.recv().map_err(io::Error::other)?;
         let mut threads = frozen.threads.iter_mut().map(|(number, thread)| (*number, thread));
         let (number, first) = threads.next().ok_or(Error::Gone)?;
-        let first = self.image(number, first, (&leader.0, &leader.1), &info)?;
-        let (common, mut images) = (leader.0.settings(&leader.1), self.query(threads.collect(), &info)?);
+        let (common, first) = (leader.settings.clone(), self.image(number, first, leader, &info)?);
+        let mut images = self.query(threads.collect(), &info)?;
         images.insert(0, first);
         images.iter_mut().for_each(|image| drop(image.settings.take_if(|own| *own == common)));
         Ok(images)
@@ -78,10 +79,10 @@ impl<'a> ThreadDump<'a> {
         let mut images = Vec::with_capacity(threads.len() + 1);
         for some in threads.chunks_mut(inject::THREADS_AT_ONCE) {
             let mut runs: Vec<_> = some.iter_mut().map(|(_, stopped)| (&mut **stopped, batch.clone())).collect();
-            let results = inject::run_in_threads(&mut runs, self.region);
+            let results = inject::run_in_threads(&mut runs, self.region.ok_or(Error::Gone)?);
             let results = results.map_err(|error| Error::process(self.process, "querying its threads", error))?;
             for ((number, stopped), results) in some.iter_mut().zip(&results) {
-                images.push(self.image(*number, stopped, (&query, results), info)?);
+                images.push(self.image(*number, stopped, query.parse(results), info)?);
             }
         }
         Ok(images)
@@ -91,7 +92,7 @@ impl<'a> ThreadDump<'a> {
         &mut self,
         number: u32,
         stopped: &mut Stopped,
-        result: (&Query, &Results),
+        queried: Queried,
         info: ReadInfo<'_>,
     ) -> Result<ThreadImage> {
         self.deadline.check()?;
@@ -100,7 +101,7 @@ impl<'a> ThreadDump<'a> {
         if let Some(cause) = info.obstacle.clone() {
             return Err(Error::Blocked(vec![Blocker::process(self.process, cause)]));
         }
-        thread(self.inside, number, stopped, result, (info, self.filters), (self.now_ns, &self.cpus)).map_err(failed)
+        thread(self.inside, number, stopped, queried, (info, self.filters), (self.now_ns, &self.cpus)).map_err(failed)
     }
 }
 
@@ -138,9 +139,31 @@ impl Query {
         }
     }
 
-    pub fn settings(&self, results: &Results) -> ThreadSettings {
-        self.settings.parse(results)
+    pub fn parse(&self, results: &Results) -> Queried {
+        let low = |word: u64| u32::try_from(word & 0xffff_ffff).unwrap_or_default();
+        let stack = |at| results.word(self.stack.plus(at));
+        Queried {
+            alternate_stack: (stack(0), low(stack(8)), stack(16)),
+            clear_child_tid: results.word(self.tid_address),
+            parent_death_signal: low(results.word(self.death_signal)).cast_signed(),
+            timer_slack_ns: results.get(self.slack).unwrap_or_default(),
+            secure_bits: low(results.get(self.secure_bits).unwrap_or_default()),
+            name: results.data(self.name, NAME_BYTES).split(|byte| *byte == 0).next().unwrap_or_default().to_vec(),
+            settings: self.settings.parse(results),
+        }
     }
+}
+
+/// The result of a [`Query`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Queried {
+    pub alternate_stack: (u64, u32, u64),
+    clear_child_tid: u64,
+    parent_death_signal: i32,
+    pub timer_slack_ns: u64,
+    secure_bits: u32,
+    pub name: Vec<u8>,
+    pub settings: ThreadSettings,
 }
 
 /// Thread state that can be read without ptrace.
@@ -184,13 +207,12 @@ fn thread(
     inside: &SandboxView,
     number: u32,
     stopped: &mut Stopped,
-    (query, results): (&Query, &Results),
+    queried: Queried,
     (info, filters): (ThreadInfo, &mut Filters),
     (now_ns, own_cpus): (i64, &[u32]),
 ) -> io::Result<ThreadImage> {
-    let low = |word: u64| u32::try_from(word & 0xffff_ffff).unwrap_or_default();
-    let name = results.data(query.name, NAME_BYTES).split(|byte| *byte == 0).next().unwrap_or_default();
-    let Query { stack, .. } = *query;
+    let Queried { alternate_stack, clear_child_tid, parent_death_signal, timer_slack_ns, secure_bits, name, settings } =
+        queried;
     let ThreadInfo { status, attributes, affinity, io_priority, robust_list, places, obstacle: _ } = info;
     let registers = stopped.registers()?;
     Ok(ThreadImage {
@@ -201,15 +223,15 @@ fn thread(
         interrupted: inside.calls.interrupted(number, &registers, now_ns),
         blocked: stopped.signal_mask()?,
         pending: stopped.pending_signals(false)?.iter().map(|info| ByteBuf::from(info.to_vec())).collect(),
-        alternate_stack: (results.word(stack), low(results.word(stack.plus(8))), results.word(stack.plus(16))),
+        alternate_stack,
         rseq: stopped.saved_rseq()?.map(|rseq| Rseq {
             address: rseq.address,
             size: rseq.size,
             signature: rseq.signature,
         }),
         robust_list,
-        clear_child_tid: results.word(query.tid_address),
-        credentials: Credentials::new(&status, low(results.get(query.secure_bits).unwrap_or_default())),
+        clear_child_tid,
+        credentials: Credentials::new(&status, secure_bits),
         scheduling: Scheduling {
             policy: attributes.policy,
             flags: attributes.flags,
@@ -218,11 +240,11 @@ fn thread(
             io_priority,
             affinity: (affinity != own_cpus).then_some(affinity),
         },
-        parent_death_signal: low(results.word(query.death_signal)).cast_signed(),
-        timer_slack_ns: results.get(query.slack).unwrap_or_default(),
+        parent_death_signal,
+        timer_slack_ns,
         filters: filters.of(stopped, status.seccomp_filters)?,
         places,
-        settings: Some(query.settings(results)),
+        settings: Some(settings),
         dispatch: stopped.dispatch()?,
         numbers: status.numbers.get(1..).unwrap_or_default().to_vec(),
     })

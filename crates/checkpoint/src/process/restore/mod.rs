@@ -23,8 +23,7 @@ use crate::descriptors::namespace::enter_kinds;
 use crate::descriptors::{self, SyscallInjector};
 use crate::error::{Error, Result};
 use crate::image::{
-    LiveProcess, MemoryFields, PosixTimer, ProcessImage, ProcessState, SignalAction, ThreadImage, TreeImage,
-    WorkingDirectory,
+    LiveProcess, MemoryFields, PosixTimer, ProcessImage, ProcessState, ThreadImage, TreeImage, WorkingDirectory,
 };
 use crate::memory::KEYS;
 use crate::namespaces::nested::restore::CreatedNamespaces;
@@ -350,8 +349,7 @@ fn mm_map(memory: &MemoryFields, program: u32) -> Vec<u8> {
 fn settings(stub: &Stub, live: &LiveProcess) -> SyscallBatch {
     let mut batch = SyscallBatch::new();
     batch.require(libc::SYS_umask, &[live.umask.into()]);
-    let differs = |action: &SignalAction| !stub.has_default_actions || *action != SignalAction::default();
-    signal_actions::set(&mut batch, &live.actions, differs);
+    signal_actions::set(&mut batch, &live.actions, &stub.actions);
     let prctl = |batch: &mut SyscallBatch, what: i32, value: u64| {
         batch.require(libc::SYS_prctl, &[what.into(), value.into(), 0.into(), 0.into(), 0.into()]);
     };
@@ -528,7 +526,9 @@ pub(crate) fn start_clocks(stubs: &mut Stubs, processes: &[(u32, &LiveProcess)],
         for thread in std::iter::once(&mut stub.leader).chain(stub.threads.values_mut()) {
             thread.keep_pending(&waiting).map_err(|error| Error::process(process, "queueing its signals", error))?;
         }
-        batches.push((process, signals_and_timers(stub.innermost_pid(), live, frozen_at, now)));
+        let mut batch = discard_signals(stub);
+        batch.append(&signals_and_timers(stub.innermost_pid(), live, frozen_at, now));
+        batches.extend((!batch.is_empty()).then_some((process, batch)));
     }
     stubs.run_each(&batches, "starting its timers")?;
     for &(process, live) in processes {
@@ -543,11 +543,14 @@ pub(crate) fn start_clocks(stubs: &mut Stubs, processes: &[(u32, &LiveProcess)],
     Ok(())
 }
 
-/// The process-wide syscalls of [`start_clocks`]. `number` is the process's PID in its own namespace.
-fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: Clocks) -> SyscallBatch {
+/// The syscalls that discard the signals which the restore itself has caused: SIGCHLD from temporary children, and the
+/// others from terminal setup and exiting session leaders.
+fn discard_signals(stub: &Stub) -> SyscallBatch {
     let mut batch = SyscallBatch::new();
-    // Discard the signals that the restore itself caused: SIGCHLD from temporary children, and the others from
-    // terminal setup and exiting session leaders.
+    // The kernel sends them to the process, and always queues their `siginfo_t`.
+    if stub.leader.pending_signals(true).is_ok_and(|all| all.is_empty()) {
+        return batch;
+    }
     let left = [libc::SIGCHLD, libc::SIGHUP, libc::SIGCONT, libc::SIGWINCH];
     let set = left.iter().fold(0u64, |set, signal| set | 1 << (signal - 1));
     let set = batch.data(&set.to_ne_bytes());
@@ -555,6 +558,12 @@ fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: C
     for _ in left {
         batch.syscall(libc::SYS_rt_sigtimedwait, &[set.into(), 0.into(), no_timeout.into(), SIGNAL_SET_BYTES.into()]);
     }
+    batch
+}
+
+/// The process-wide syscalls of [`start_clocks`]. `number` is the process's PID in its own namespace.
+fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: Clocks) -> SyscallBatch {
+    let mut batch = SyscallBatch::new();
     queue(&mut batch, number, None, &live.pending);
 
     let passed_us = u64::try_from(now.monotonic_ns - frozen_at.monotonic_ns).unwrap_or_default() / 1000;

@@ -107,7 +107,7 @@ impl Tracer {
         let filters = &mut Filters::new(inside.proc.status(Task::Process(INIT)).map_err(failed)?.seccomp_filters);
         // One thread maps and unmaps the region. An execve(2) kills it, so it can't unmap the next program's memory.
         let region = Region::install(first, REGION_AT, true).map_err(failed)?;
-        let dump = ThreadDump::new(inside, (process, region), filters, Deadline::default());
+        let dump = ThreadDump::new(inside, (process, Some(region)), filters, Deadline::default());
         let images = dump_all(dump, pid, threads.iter_mut().map(|(number, thread)| (*number, thread)).collect());
         region.remove(&mut threads[0].1).map_err(failed)?;
         for (((number, thread), (attributes, files)), image) in threads.into_iter().zip(baselines).zip(images?) {
@@ -202,7 +202,7 @@ impl Tracer {
         self.hold(deviating, false);
         self.failure.take().map_or(Ok(()), Err)?;
         let mut held = Vec::from_iter(self.held.values_mut().filter(|held| held.process == process));
-        let dump = ThreadDump::new(&self.inside, (process, region), filters, deadline);
+        let dump = ThreadDump::new(&self.inside, (process, Some(region)), filters, deadline);
         let images = dump_all(dump, first, held.iter_mut().map(|held| (held.number, &mut held.thread)).collect())?;
         let asleep = self.asleep.values().filter(|sleeper| sleeper.process == process);
         let mut dumped = Dumped { changed: Vec::new(), unchanged: asleep.map(|own| own.image.thread).collect() };

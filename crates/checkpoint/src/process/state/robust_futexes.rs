@@ -16,16 +16,20 @@ const HEAD_BYTES: usize = 24;
 /// Clears the robust list of a thread that is about to be killed, unless the list is empty.
 ///
 /// # Errors
-/// `ESRCH` if the thread has exited, or an error from injecting syscalls.
+/// An error from injecting syscalls.
 pub(crate) fn forget(thread: &mut Stopped, region: Region) -> io::Result<()> {
-    let (head, _) = sys::process::robust_list(thread.thread())?;
-    if head == 0 || is_empty(thread, head) {
+    if !holds_any(thread) {
         return Ok(());
     }
     let mut batch = SyscallBatch::new();
     batch.require(libc::SYS_set_robust_list, &[0.into(), HEAD_BYTES.into()]);
     batch.run(thread, region)?;
     Ok(())
+}
+
+/// Whether a thread holds a robust futex, or is about to.
+pub(crate) fn holds_any(thread: &Stopped) -> bool {
+    sys::process::robust_list(thread.thread()).is_ok_and(|(head, _)| head != 0 && !is_empty(thread, head))
 }
 
 /// Whether the list is empty. An unreadable list counts as empty, since the kernel ignores it too.

@@ -23,7 +23,7 @@ use sys::ptrace::{Seized, Stopped};
 
 use crate::descriptors::SyscallInjector;
 use crate::error::{Error, Result};
-use crate::image::{Credentials, Rseq};
+use crate::image::{Credentials, Rseq, SignalAction};
 use crate::memory::REGION_AT;
 use crate::memory::{self, Area, Argument, Backing, Batch, KernelArea, ProcessLayout};
 use crate::namespaces::nested::restore::Mounts;
@@ -47,8 +47,8 @@ pub(crate) struct Stub {
     pub session: u32,
     /// It inherited its parent's memory.
     pub is_copy: bool,
-    /// The signal handlers that it inherited have been reset.
-    pub has_default_actions: bool,
+    /// Its signal actions; empty while it has inherited ones.
+    pub actions: Vec<SignalAction>,
     pub leader: Stopped,
     pub region: Region,
     /// Whether `region` is still mapped.
@@ -257,7 +257,7 @@ impl Stubs {
             pid: child.thread(),
             session,
             is_copy: keeps_memory,
-            has_default_actions: false,
+            actions: Vec::new(),
             leader: child,
             region: self.region_of(creator)?,
             has_region: true,

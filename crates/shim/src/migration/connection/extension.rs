@@ -16,5 +16,7 @@ pub const ON_LANE: u32 = u32::MAX - 3;
 pub const SLEEPERS: u32 = u32::MAX - 4;
 /// The descriptors of sockets: see [`checkpoint::Source::baseline`].
 pub const BASELINE: u32 = u32::MAX - 5;
+/// See [`checkpoint::Source::signal_actions`].
+pub const SIGNAL_ACTIONS: u32 = u32::MAX - 6;
 /// A notice about the pages that [post-copy](crate::migration::postcopy) leaves on the source.
 pub const POST_COPY: u32 = u32::MAX - 16;

@@ -101,6 +101,7 @@ impl Driver {
                 tree.verify_idle_state();
                 self.job.plane.verify_idle_state();
             }
+            tree.track_idle_processes().map_err(|error| blocked(&error))?;
             // Post-copy selects the pages of the pause by the registers of all threads.
             if self.peer.features().sleepers && !self.limits.post_copy {
                 tree.dump_sleepers().map_err(|error| blocked(&error))?;
@@ -248,16 +249,20 @@ impl Driver {
             self.peer.send(&message).map_err(Done::Broken)?;
         }
         if self.peer.features().baseline {
-            for data in &tree.baseline(&parts).map_err(|error| blocked(&error))? {
-                self.peer
-                    .send(&Message::Pages { process: extension::BASELINE, address: 0, data })
-                    .map_err(Done::Broken)?;
-            }
+            self.send_idle_state(extension::BASELINE, tree.baseline(&parts))?;
         }
-        for data in &tree.sleeper_images().map_err(|error| blocked(&error))? {
-            self.peer.send(&Message::Pages { process: extension::SLEEPERS, address: 0, data }).map_err(Done::Broken)?;
+        if self.peer.features().signal_actions {
+            self.send_idle_state(extension::SIGNAL_ACTIONS, tree.signal_actions())?;
         }
+        self.send_idle_state(extension::SLEEPERS, tree.sleeper_images())?;
         self.peer.flush().map_err(Done::Broken)
+    }
+
+    fn send_idle_state(&mut self, kind: u32, messages: checkpoint::Result<Vec<Vec<u8>>>) -> Result<(), Done> {
+        for data in &messages.map_err(|error| blocked(&error))? {
+            self.peer.send(&Message::Pages { process: kind, address: 0, data }).map_err(Done::Broken)?;
+        }
+        Ok(())
     }
 
     fn send_early_files(&mut self, tree: &mut checkpoint::Source) -> Result<(), Done> {
