@@ -8,6 +8,7 @@
 //! | [`socket`] | socket calls and options, Unix sockets, sock_diag |
 //! | [`proc`] | parsers for /proc |
 //! | [`process`] | starting processes, signals, scheduling, credentials, seccomp |
+//! | [`syscall_counter`] | counting the system calls of other processes with eBPF |
 //! | [`memory`] | mappings, dirty page tracking, memfds, zero-copy sends |
 //! | [`ptrace`] | stopping threads and accessing their state |
 //! | [`inject`] | injecting system calls into a stopped thread |
@@ -31,6 +32,7 @@ pub mod proc;
 pub mod process;
 pub mod ptrace;
 pub mod socket;
+pub mod syscall_counter;
 
 mod btf;
 #[doc(hidden)]

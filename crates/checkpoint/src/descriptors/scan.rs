@@ -18,7 +18,7 @@ use sys::fd_tables::Id;
 use sys::{Pid, libc, socket};
 
 use super::image::SocketOption;
-use super::kinds::sockets;
+use super::kinds::socket_options;
 use super::{Job, Process};
 use crate::external::{External, ExternalKey, FdKind};
 use crate::parallel;
@@ -127,7 +127,7 @@ impl ScannedFile {
     /// The options of a Unix socket.
     pub fn unix_options(&self) -> io::Result<Vec<SocketOption>> {
         let file = self.file()?.as_fd();
-        Ok(self.unix_options.take().unwrap_or_else(|| sockets::options(file, libc::AF_UNIX)))
+        Ok(self.unix_options.take().unwrap_or_else(|| socket_options::options(file, libc::AF_UNIX)))
     }
 
     /// A local duplicate of the fd; cached.
@@ -224,7 +224,8 @@ impl Scan {
         };
         let read = parallel::map(&places, |&(pid, number, needs_info)| {
             let file = sys::process::fetch_descriptor(pid, number).ok();
-            let options = file.as_ref().filter(is_unix).map(|file| sockets::options(file.as_fd(), libc::AF_UNIX));
+            let options =
+                file.as_ref().filter(is_unix).map(|file| socket_options::options(file.as_fd(), libc::AF_UNIX));
             (file, options, needs_info.then(|| FdInfo::read(pid, number).ok()).flatten())
         });
         for (seen, (file, options, info)) in wanted.into_iter().zip(read) {

@@ -1,13 +1,11 @@
 //! Process operations other than tracing: pidfds, signals, waiting, clocks, scheduling, limits and CPU features.
 //!
-//! [`clone`] starts processes, [`identity`] sets their credentials, [`seccomp`] filters their system calls, and
-//! [`syscall_counter`] counts them.
+//! [`clone`] starts processes, [`identity`] sets their credentials, and [`seccomp`] filters their system calls.
 
 pub mod activation;
 pub mod clone;
 pub mod identity;
 pub mod seccomp;
-pub mod syscall_counter;
 
 mod pid_translation;
 

@@ -21,7 +21,7 @@ pub(super) mod paths;
 pub(super) mod pidfd;
 pub(super) mod pipes;
 mod raw_peer;
-mod socket_options;
+pub(super) mod socket_options;
 pub(super) mod sockets;
 mod stale_proc;
 pub(super) mod terminals;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
 
 use sys::inject::Region;
-use sys::process::syscall_counter::SyscallCounter;
+use sys::syscall_counter::SyscallCounter;
 use sys::{Pid, libc};
 
 use super::query::{self, InjectedState};
