@@ -122,21 +122,6 @@ impl Connection {
         }
     }
 
-    /// The half-open connection that this host's SYN-ACK describes. The packet lacks the peer's MSS and window scale.
-    #[must_use]
-    pub fn from_syn_ack(packet: &[u8]) -> Option<Connection> {
-        let (tuple, segment) = parse_outgoing(packet).filter(|(_, segment)| segment.has(Flags::SYN))?;
-        Some(Connection {
-            snd_una: segment.seq.wrapping_add(1),
-            rcv_nxt: segment.ack,
-            rcv_wnd: segment.window.into(),
-            scales: segment.options.window_scale.map(|own| (0, own)),
-            sack: segment.options.sack_permitted,
-            timestamps: segment.options.timestamps.map(|(own, recent)| (recent, own)),
-            ..Connection::new(tuple.local_address(), tuple.remote_address(), State::SynReceived)
-        })
-    }
-
     /// Whether this host has queued its FIN.
     #[must_use]
     pub const fn is_write_shut(&self) -> bool {

@@ -112,11 +112,18 @@ def syn_queue_with_connected_peer(job, peer):
 
 
 def syn_cookies(job, peer):
-    job("l.listen(1); only_syns(l)"), peer("all = [connect(to) for _ in range(4)]"), job("hear(l); l.listen(8)")
+    # Both engines keep no state for a cookie whose ACK they ignore. The later handshakes stand for a flood.
+    job("l.listen(1);" + ("only_syns(l)" if ENGINE == "kernel" else "l.setsockopt(SOL_TCP, TCP_DEFER_ACCEPT, 100)"))
+    peer("all = [connect(to) for _ in range(4)]\nfor _ in range(3000): reset(connect(to))")
+    job("l.listen(8);" + "hear(l)" * (ENGINE == "kernel"))
     yield
     peer("for s in all: s.send(b'x')")
     job("all = {address[1]: s for s, address in (l.accept() for _ in range(4))}; assert {s.recv(1) for s in all.values()} == {b'x'}")
-    job(f"s = all[{peer('result = s.getsockname()[1]')}]"), exchange(job, peer)
+    job(f"s = all[{peer('result = s.getsockname()[1]')}]; assert s.getsockopt(SOL_TCP, TCP_MAXSEG) > 1300")
+    # Each end knows the other's window scale.
+    scales = [end("result = divmod(s.getsockopt(SOL_TCP, TCP_INFO, 7)[6], 16)") for end in (job, peer)]
+    assert scales[0] == scales[1][::-1] != (0, 0), scales
+    exchange(job, peer)
 
 
 def blocked_in_connect(job, peer):
@@ -216,7 +223,7 @@ CASES = [idle_with_options, full_in_both_directions, accept_queue, syn_queue_wit
          in_a_unix_message] + [with_data(*steps) for steps in CLOSES]
 # These lose packets with a socket filter.
 LOSSY = [with_data("lost", size, *steps) for size in ("short", "long") for steps in CLOSES]
-LOSSY += [syn_cookies] * (ENGINE == "kernel") + [blocked_in_connect, time_wait_with_lost_ack]
+LOSSY += [syn_cookies, blocked_in_connect, time_wait_with_lost_ack]
 REMOTE = [(ADDRESS, "AF_INET"), (ADDRESS6, "AF_INET6"), (ADDRESS, "AF_INET6")]
 LOCAL = [("127.0.0.1", "AF_INET"), ("::1", "AF_INET6")]
 

@@ -1,12 +1,12 @@
 //! Lets a driver respond to SYNs with the stack's cookies, without passing them to the stack.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::Stack;
 use super::receive::offer;
 use super::socket::{Kind, Socket};
-use crate::Instant;
 use crate::tcp::{Env, Tuple, cookie, default_mss, timestamp};
+use crate::{Instant, TcpOptions};
 
 /// The parameters of a listener's stateless SYN-ACKs. They contain secrets of the stack.
 ///
@@ -64,6 +64,14 @@ impl Stack {
         Some(offer)
     }
 
+    /// The parameters for a listener with the default options, with which a [foreign TCP](Stack::set_foreign_tcp) can send
+    /// and check this stack's cookies. The `tick` counts units of 64 s on the [stack's own clock](Stack::own_time).
+    #[must_use]
+    pub fn foreign_cookies(&self, local: IpAddr) -> CookieOffer {
+        let tuple = Tuple { local, local_port: 0, remote: local, remote_port: 0 };
+        self.offer_with(self.clock.latest(), &TcpOptions::default(), &tuple)
+    }
+
     /// The `tick` and the `clock_ms` of a [`CookieOffer`].
     #[must_use]
     pub fn cookie_clocks(&self, now: Instant) -> (u32, u32) {
@@ -81,18 +89,22 @@ impl Stack {
         if !queue.expects_cookies(now) || queue.accept_queue_is_full() {
             return None;
         }
+        Some(self.offer_with(now, options, tuple))
+    }
+
+    fn offer_with(&self, now: Instant, options: &TcpOptions, tuple: &Tuple) -> CookieOffer {
         let offer = offer(&Env { now, config: &self.config, options }, &self.keys, tuple, false, 0);
         let [cookie_key, timestamp_key] = self.keys.of_cookies();
-        Some(CookieOffer {
+        CookieOffer {
             cookie_key,
             timestamp_key,
             sizes: cookie::sizes(tuple.local),
             default_mss: default_mss(tuple.local),
             mss: offer.mss,
-            window: u16::try_from(offer.window).ok()?,
+            window: u16::try_from(offer.window).unwrap_or(u16::MAX),
             scale: offer.scale,
             ttl: options.ttl,
             tos: options.tos,
-        })
+        }
     }
 }

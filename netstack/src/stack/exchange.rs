@@ -117,6 +117,14 @@ impl Stack {
         }
     }
 
+    /// Makes all listeners accept this stack's SYN cookies, of which the last was sent at [this time](Stack::own_time).
+    pub fn expect_cookies(&mut self, sent_at: Instant) {
+        let listeners = self.sockets.iter().filter(|(_, socket)| matches!(socket.kind, Kind::Listener(_)));
+        for slot in Vec::from_iter(listeners.map(|(slot, _)| slot)) {
+            self.with_listener(slot, |listener| listener.cookie_sent_at = Some(sent_at));
+        }
+    }
+
     /// Removes a socket without notifying its peer.
     pub fn discard(&mut self, id: SocketId) {
         if self.socket(id).is_some() {
@@ -207,11 +215,10 @@ impl StackImage {
             .filter_map(|socket| socket.export(self.frozen_at))
     }
 
-    /// Whether a peer may hold a SYN cookie, which only this stack can validate.
+    /// When a listener last sent a SYN cookie, on the [stack's own clock](Stack::own_time).
     #[must_use]
-    pub fn expects_cookies(&self) -> bool {
-        let expects =
-            |socket: &Socket| matches!(&socket.kind, Kind::Listener(it) if it.expects_cookies(self.frozen_at));
-        self.sockets.iter().any(|(_, socket)| expects(socket))
+    pub fn last_cookie(&self) -> Option<Instant> {
+        let sent_at = |socket: &Socket| if let Kind::Listener(it) = &socket.kind { it.cookie_sent_at } else { None };
+        self.sockets.iter().filter_map(|(_, socket)| sent_at(socket)).max()
     }
 }

@@ -200,7 +200,7 @@ impl Stack {
         listeners.map(|(slot, _)| slot).collect()
     }
 
-    fn with_listener<T>(&mut self, slot: u32, act: impl FnOnce(&mut Listener) -> T) -> Option<T> {
+    pub(super) fn with_listener<T>(&mut self, slot: u32, act: impl FnOnce(&mut Listener) -> T) -> Option<T> {
         self.sockets.get_mut(slot).and_then(Socket::listener_mut).map(act)
     }
 }

@@ -114,10 +114,8 @@ impl KernelTcp {
         outdated.filter_map(|(_, (_, sent))| *sent).for_each(|id| mirror.discard(id));
         bridge
             .set_sockets(held.into_iter().map(|socket| SocketImage::import(socket, mirror, now)).collect(), unchanged);
-        unowned
-            .into_iter()
-            .chain(self.path.cookies.handshakes(now_ms))
-            .for_each(|connection| mirror.import_unowned(now, &connection));
+        unowned.iter().for_each(|connection| mirror.import_unowned(now, connection));
+        self.cookies.last_sent().into_iter().for_each(|sent_at| mirror.expect_cookies(sent_at));
         mirror.copy_unowned(stack);
         let image = if changed_only { mirror.freeze_changed(now) } else { mirror.freeze(now) };
         // Freeing thousands of sockets can wait for the end of the pause.

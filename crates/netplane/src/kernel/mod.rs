@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `path` | carries the packets, past the pump |
+//! | `cookies` | makes SYN cookies independent of the node |
 //! | `descriptors`, `decode`, `describe` | find and read the sockets |
 //! | `dump`, `restore` | the two conversions |
 //! | `takeover` | passes the listeners' ports to a new version of the job |
@@ -10,6 +11,7 @@
 //! The pump still has a bridge and a stack, both without sockets. They serve the remaining trapped calls, ICMP and fragments, and
 //! finish the handshakes and TIME-WAIT entries that have migrated here.
 
+mod cookies;
 mod decode;
 mod describe;
 mod descriptors;
@@ -31,6 +33,7 @@ use rustc_hash::FxHashSet;
 use sys::namespaces::netns::NetNamespace;
 use sys::net::kernel_tcp::{Inspector, Loopback};
 
+use self::cookies::Cookies;
 use self::descriptors::Descriptors;
 use self::path::{Mode, Path, Selector};
 use crate::bridge::Scan;
@@ -40,6 +43,7 @@ use crate::eth0::namespace;
 /// The engine's state. Only threads in the job's network namespace may use it.
 pub(crate) struct KernelTcp {
     pub(crate) path: Path,
+    pub(crate) cookies: Cookies,
     inspector: Inspector,
     loopback: Loopback,
     /// The PID of the job's init.
@@ -84,12 +88,15 @@ impl KernelTcp {
             namespace::configure(networks, mtu).map_err(io::Error::other)?;
             // A repaired socket would ignore the congestion marks that it has promised to echo.
             std::fs::write("/proc/sys/net/ipv4/tcp_ecn", "0")?;
-            Ok((Inspector::new()?, Loopback::attach()?, File::create("/proc/sys/net/ipv4/tcp_orphan_retries")?))
+            let orphan_retries = File::create("/proc/sys/net/ipv4/tcp_orphan_retries")?;
+            Ok((Inspector::new()?, Loopback::attach()?, Cookies::attach()?, orphan_retries))
         });
-        let (inspector, loopback, orphan_retries) = inside.map_err(NetError::io("start the kernel TCP engine"))?;
+        let (inspector, loopback, cookies, orphan_retries) =
+            inside.map_err(NetError::io("start the kernel TCP engine"))?;
         loopback.set_blocked(true);
         let engine = KernelTcp {
             path,
+            cookies,
             inspector,
             loopback,
             init: None,

@@ -224,6 +224,7 @@ impl Pump {
         programs_ends.append(&mut kernel_ends);
         if let (Some(kernel), Some(stack)) = (&mut kernel, bridge.stack.as_here()) {
             stack.set_foreign_tcp();
+            kernel.cookies.adopt(stack, clock.now());
             kernel.init = config.init_pid;
             kernel.unpark();
         }

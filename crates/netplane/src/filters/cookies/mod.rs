@@ -5,7 +5,6 @@
 //! net thread. Packets that it leaves alone go on to the flood filter. Before Linux 6.6, all do.
 
 mod program;
-mod siphash;
 #[cfg(test)]
 mod tests;
 

@@ -26,8 +26,8 @@ use sys::net::ebpf::Condition::{AtLeast, Equal, Greater, NotEqual};
 use sys::net::ebpf::Register::{R0, R1, R2, R3, R4, R5, R6, R8, R9, R10};
 use sys::net::ebpf::{Assembler, Condition, Helper, Jump, Operand, Register, SharedWords, Size, SkbField, Width};
 
-use super::siphash::{self, Word};
 use crate::filters::flood::KnownFlows;
+use crate::filters::siphash::{self, Word};
 
 // The words that the net thread keeps current.
 pub(super) const RESPONDS: usize = 0;
@@ -347,16 +347,9 @@ impl Emitter<'_> {
     }
 
     /// The function `H` of [`CookieOffer`].
-    fn hash(&mut self, key: [u64; 2], [local_port, remote_port, extra]: [Word; 3]) {
-        let end = |at: i16, port| match self.program.local {
-            SocketAddr::V4(_) => vec![Word::Constant(0), Word::Stack(Width::Word, at), port],
-            SocketAddr::V6(_) => {
-                vec![Word::Constant(1), Word::Stack(Width::Double, at), Word::Stack(Width::Double, at + 8), port]
-            }
-        };
-        let (source, length) = self.source;
-        let words = [end(IP + source + length, local_port), end(IP + source, remote_port), vec![extra]];
-        siphash::hash(&mut self.code, key, &words.concat());
+    fn hash(&mut self, key: [u64; 2], rest: [Word; 3]) {
+        let ((source, length), is_v6) = (self.source, self.program.local.is_ipv6());
+        siphash::hash_flow(&mut self.code, key.map(Word::Constant), is_v6, [IP + source + length, IP + source], rest);
     }
 
     fn jump_if_from(&mut self, networks: &[IpNet]) -> Vec<Jump> {

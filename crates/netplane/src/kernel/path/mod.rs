@@ -7,7 +7,6 @@
 //!
 //! To the node it looks as if the pump had read and written every packet, so routes, tunnel and gateways are the same for both engines.
 
-mod cookies;
 mod programs;
 
 use std::io;
@@ -20,8 +19,6 @@ use rustc_hash::FxHashMap;
 use sys::net::ebpf::{Link, Map, SharedWords};
 use sys::net::netlink::Netlink;
 use sys::net::tun::Tap;
-
-use self::cookies::SentCookies;
 
 /// The TAP device holds the first packets of all connections until the commit.
 const QUEUE_PACKETS: u32 = 16_384;
@@ -93,7 +90,6 @@ pub(crate) struct Path {
     exceptions: FxHashMap<Selector, Option<GatewayId>>,
     /// The map lacks an exception, so the shortcut is unusable until they are replaced.
     has_overflowed: bool,
-    pub(super) cookies: SentCookies,
     links: Vec<Link>,
 }
 
@@ -105,7 +101,7 @@ impl Path {
         (addresses, hardware_address): (&[IpAddr], [u8; 6]),
         mtu: u32,
     ) -> io::Result<(Path, OwnedFd)> {
-        let (shared, map, cookies) = (SharedWords::new(WORDS)?, Map::hash(EXCEPTIONS_MAX)?, SentCookies::new()?);
+        let (shared, map) = (SharedWords::new(WORDS)?, Map::hash(EXCEPTIONS_MAX)?);
         let mut netlink = Netlink::open()?;
         let names = ["v", "t"].map(|suffix| format!("{tun_name}{suffix}"));
         for stale in netlink.find_links(&names)? {
@@ -118,8 +114,7 @@ impl Path {
         let [tun, veth, tap] =
             [netlink.link(tun_name)?, netlink.link(&names[0])?, netlink.link(&names[1])?].map(|link| link.index);
         let exceptions = FxHashMap::default();
-        let mut path =
-            Path { netlink, veth, shared, map, exceptions, has_overflowed: false, cookies, links: Vec::new() };
+        let mut path = Path { netlink, veth, shared, map, exceptions, has_overflowed: false, links: Vec::new() };
         path.links = vec![
             programs::outgoing(&path, addresses, tun, tap).load_classifier()?.attach_to_ingress(veth)?,
             programs::incoming(&path, hardware_address).load_classifier()?.attach_to_egress(tun)?,

@@ -13,7 +13,7 @@ use crate::resolver::RESOLVER;
 const TCX_NEXT: i32 = -1;
 const TCX_DROP: i32 = 2;
 const BPF_F_INGRESS: i32 = 1;
-pub(super) const ETHERNET_LEN: i32 = 14;
+const ETHERNET_LEN: i32 = 14;
 const SYN: i32 = 0x02;
 const RST: i32 = 0x04;
 const ACK: i32 = 0x10;
@@ -66,9 +66,6 @@ pub(super) fn outgoing(path: &Path, addresses: &[IpAddr], tun: u32, tap: u32) ->
     let is_up = unless_word(&mut code, MODE, Mode::Drop as i32);
     code.finish(TCX_DROP);
     code.patch_jumps([is_up]);
-    let not_syn_ack = code.jump_if(NotEqual, R8, SYN | ACK);
-    path.cookies.record(&mut code);
-    code.patch_jumps([not_syn_ack]);
     to_pump.push(unless_word(&mut code, MODE, Mode::Shortcut as i32));
     // The pump's stack may know a connection that the kernel doesn't.
     to_pump.push(code.jump_if(Equal, R8, RST));

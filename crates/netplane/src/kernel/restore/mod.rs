@@ -48,6 +48,7 @@ impl KernelTcp {
     ) -> io::Result<(Stack, BTreeMap<SocketKey, OwnedFd>)> {
         let mut ends = BTreeMap::new();
         let (sockets, unchanged) = self.export(&image, bridge)?;
+        self.cookies.set_last_sent(image.last_cookie());
         image.remove_sockets();
         let mut stack = thaw(image)?;
         self.early.values().try_for_each(|outdated| connection::disconnect(outdated.fd.as_fd()))?;
@@ -103,11 +104,6 @@ impl KernelTcp {
         image: &StackImage,
         bridge: &mut BridgeImage,
     ) -> io::Result<(Vec<ProgramSocket>, Vec<early::Early>)> {
-        if image.expects_cookies() {
-            return Err(io::Error::other(
-                "clients may hold SYN cookies of the user-space engine; try again in two minutes",
-            ));
-        }
         let is_restored = |key: &&SocketKey| self.early.get(key).is_some_and(|early| early.socket.is_some());
         let current: FxHashSet<SocketKey> = self.unchanged.iter().filter(is_restored).copied().collect();
         // In the order of their creation, the descriptors close faster.

@@ -16,8 +16,8 @@ use super::layout::Layout;
 use super::record::{TCP_CLOSE, TCP_LISTEN};
 use crate::net::ebpf::Arithmetic::Set;
 use crate::net::ebpf::Condition::{Equal, Greater, NotEqual};
-use crate::net::ebpf::Register::{R0, R1, R2, R3, R4, R5, R6, R7, R8, R9};
-use crate::net::ebpf::{Assembler, Helper, Link, MARK, SharedWords, Size, SkbField, Width};
+use crate::net::ebpf::Register::{R0, R1, R2, R3, R4, R6, R7, R8, R9};
+use crate::net::ebpf::{Assembler, Helper, Jump, Link, MARK, Register, SharedWords, Size, SkbField, Width};
 use crate::socket;
 
 /// The index of the loopback interface in every namespace.
@@ -25,7 +25,6 @@ pub(super) const INDEX: u32 = 1;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 // linux/bpf.h
-const SKC_LOOKUP_TCP: i32 = 99;
 const SKC_TO_TCP_SOCK: i32 = 137;
 const BPF_PSEUDO_KFUNC_CALL: u8 = 2;
 const SOCK_STATE: i16 = 72;
@@ -70,7 +69,7 @@ impl Loopback {
             return Err(io::Error::other("the kernel lacks CONFIG_SYN_COOKIES"));
         }
         let shared = SharedWords::new(WORDS)?;
-        let program = program(&shared, Layout::of_kernel()?).load_classifier()?;
+        let program = program(&shared)?.load_classifier()?;
         Ok(Loopback { _link: program.attach_to_ingress(INDEX)?, shared })
     }
 
@@ -166,7 +165,7 @@ impl Injector<'_> {
 }
 
 /// `R7` points to the shared words, `R8` to the packet's socket, and `R9` is the verdict.
-fn program(shared: &SharedWords, layout: &Layout) -> Assembler {
+fn program(shared: &SharedWords) -> io::Result<Assembler> {
     let mut code = Assembler::new();
     let load = |code: &mut Assembler, to, word: usize| code.load(to, R7, word as i16);
     code.address(R7, shared, 0);
@@ -190,30 +189,16 @@ fn program(shared: &SharedWords, layout: &Layout) -> Assembler {
     let mut done = vec![code.jump_if(Equal, R0, Action::Deliver as i32)];
     code.apply(Set, R9, TCX_DROP);
     code.store_memory(Width::Double, R7, 8 * STATE as i16, i32::from(TCP_CLOSE));
-    code.apply(Set, R1, R6);
     code.address(R2, shared, TUPLE);
     load(&mut code, R3, TUPLE_LEN);
     done.extend([code.jump_if(Greater, R3, 36), code.jump_if(Equal, R3, 0)]);
-    code.apply(Set, R4, -1);
-    code.apply(Set, R5, 0);
-    code.call_by_id(SKC_LOOKUP_TCP);
-    done.push(code.jump_if(Equal, R0, 0));
+    done.push(code.look_up_tcp());
     code.apply(Set, R8, R0);
     code.load_memory(Width::Word, R0, R8, SOCK_STATE);
     code.store(R7, STATE as i16, R0);
     load(&mut code, R0, ACTION);
     let mut release = vec![code.jump_if(NotEqual, R0, Action::Accept as i32)];
-    code.apply(Set, R1, R8);
-    code.call_by_id(SKC_TO_TCP_SOCK);
-    release.push(code.jump_if(Equal, R0, 0));
-    code.apply(Set, R1, R6);
-    code.apply(Set, R2, R0);
-    code.address(R3, shared, ATTRIBUTES);
-    code.apply(Set, R4, 20);
-    code.push(0x85, 0, BPF_PSEUDO_KFUNC_CALL, 0, layout.functions.assign_request.cast_signed());
-    // The result has 32 bits.
-    code.swap_word(R0);
-    release.push(code.jump_if(NotEqual, R0, 0));
+    release.extend(complete_handshake(&mut code, R8, |code| code.address(R3, shared, ATTRIBUTES))?);
     code.apply(Set, R9, TCX_NEXT);
     code.patch_jumps(release);
     code.apply(Set, R1, R8);
@@ -222,5 +207,28 @@ fn program(shared: &SharedWords, layout: &Layout) -> Assembler {
     code.store_memory(Width::Double, R7, 8 * ACTION as i16, 0);
     code.apply(Set, R0, R9);
     code.finish_with_result();
-    code
+    Ok(code)
+}
+
+/// Emits code for a tc ingress hook that makes the listener in `socket` take the packet as the final ACK of a handshake.
+/// `attributes` must point `R3` to a `struct bpf_tcp_req_attrs`. The jumps are taken if the socket doesn't listen.
+///
+/// # Errors
+/// As [`check`](super::check).
+pub fn complete_handshake(
+    code: &mut Assembler,
+    socket: Register,
+    attributes: impl FnOnce(&mut Assembler),
+) -> io::Result<[Jump; 2]> {
+    code.apply(Set, R1, socket);
+    code.call_by_id(SKC_TO_TCP_SOCK);
+    let is_remnant = code.jump_if(Equal, R0, 0);
+    code.apply(Set, R1, R6);
+    code.apply(Set, R2, R0);
+    attributes(code);
+    code.apply(Set, R4, 20);
+    code.push(0x85, 0, BPF_PSEUDO_KFUNC_CALL, 0, Layout::of_kernel()?.functions.assign_request.cast_signed());
+    // The result has 32 bits.
+    code.swap_word(R0);
+    Ok([is_remnant, code.jump_if(NotEqual, R0, 0)])
 }

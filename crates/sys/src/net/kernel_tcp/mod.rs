@@ -24,7 +24,7 @@ use std::io;
 use self::iterators::Iterators;
 pub use self::iterators::SocketDescriptor;
 use self::layout::Layout;
-pub use self::loopback::{Handshake, Injector, Loopback};
+pub use self::loopback::{Handshake, Injector, Loopback, complete_handshake};
 use self::memory::Memory;
 pub use self::record::{Record, Role, SocketAddress, Variables};
 use crate::Pid;
