@@ -133,8 +133,11 @@ impl WriteTracker {
     /// `ENOENT` for a mapping that isn't registered, `EAGAIN` while an event is pending, `ESRCH` when the address space
     /// is gone.
     pub fn protect(&self, start: u64, end: u64) -> io::Result<()> {
-        let mut argument =
-            WriteProtectArgument { range: Range { start, len: end - start }, mode: WRITEPROTECT_MODE_WP };
+        self.set_protection(start, end, WRITEPROTECT_MODE_WP)
+    }
+
+    fn set_protection(&self, start: u64, end: u64, mode: u64) -> io::Result<()> {
+        let mut argument = WriteProtectArgument { range: Range { start, len: end - start }, mode };
         // SAFETY: UFFDIO_WRITEPROTECT reads one `struct uffdio_writeprotect`, which `WriteProtectArgument` mirrors; it
         // changes no content of memory.
         check(unsafe { libc::ioctl(self.fd.as_raw_fd(), UFFDIO_WRITEPROTECT, &raw mut argument) }).map(drop)
@@ -172,13 +175,12 @@ impl WriteTracker {
     /// # Errors
     /// Any other error of the ioctl.
     pub fn is_alive(&self) -> io::Result<bool> {
-        // The kernel looks for the address space before it looks for mappings, and nothing is mapped in the last page
-        // of user space (if something is, it loses its tracking, which the next scan notices).
-        match self.unregister(LAST_PAGE, LAST_PAGE + 4096) {
-            Ok(()) => Ok(true),
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(true),
-            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM | libc::ESRCH)) => Ok(false),
-            Err(error) => Err(error),
+        // The kernel looks for the address space before it looks for mappings. The last page of user space is rarely
+        // mapped, and then merely counts as written.
+        match self.set_protection(LAST_PAGE, LAST_PAGE + 4096, 0) {
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(false),
+            Err(error) if !matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EAGAIN)) => Err(error),
+            _ => Ok(true),
         }
     }
 
