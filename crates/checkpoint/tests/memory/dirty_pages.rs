@@ -3,8 +3,9 @@
 use std::io;
 
 use checkpoint::memory::{Layout, MemoryChunk, MemorySink};
-use sys::libc::MAP_PRIVATE;
+use sys::libc::{self, MAP_PRIVATE};
 
+use crate::HugePages;
 use crate::puppet::{Migration, PAGE};
 use crate::support::Scratch;
 
@@ -48,7 +49,7 @@ fn scattered_pages_are_sent_in_full_batches() {
     let scratch = Scratch::new();
     let (puppet, Migration { mut source, mut tracker, .. }) = Migration::start(&scratch);
     let address = puppet.allocate(300 * 64, MAP_PRIVATE);
-    puppet.call(sys::libc::SYS_madvise, &[address, 300 * 64 * PAGE, sys::libc::MADV_NOHUGEPAGE as u64]);
+    puppet.call(libc::SYS_madvise, &[address, 300 * 64 * PAGE, libc::MADV_NOHUGEPAGE as u64]);
     (0..300).for_each(|page| puppet.fill(address + page * 64 * PAGE, 1, 1));
     let mut bytes = Vec::new();
     let count = |chunks: &[MemoryChunk<'_>]| bytes.push(chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>());
@@ -75,4 +76,45 @@ fn a_sample_sends_nothing_and_loses_nothing() {
         }
         migration.finish();
     }
+}
+
+#[test]
+fn clean_pages_are_not_sent_again() {
+    let scratch = Scratch::new();
+    let (puppet, mut migration) = Migration::start(&scratch);
+    puppet.fill(puppet.allocate(1024, MAP_PRIVATE), 1024, 1);
+    assert!(migration.round().pages >= 1024);
+    let stats = migration.finish();
+    assert!(stats.pages < 64, "{stats:?}");
+}
+
+#[test]
+fn a_page_that_is_dropped_and_then_read_becomes_zero() {
+    let scratch = Scratch::new();
+    for advice in [libc::MADV_NOHUGEPAGE, libc::MADV_HUGEPAGE] {
+        let (puppet, mut migration) = Migration::start(&scratch);
+        let address = puppet.allocate(2048, MAP_PRIVATE);
+        let advise = |advice: i32| puppet.call(libc::SYS_madvise, &[address, 2048 * PAGE, advice as u64]);
+        advise(advice);
+        puppet.fill(address, 2048, 1);
+        migration.round();
+        advise(libc::MADV_DONTNEED);
+        advise(libc::MADV_POPULATE_READ);
+        migration.finish();
+    }
+}
+
+#[test]
+fn a_write_to_a_hugetlb_page_is_sent() {
+    let scratch = Scratch::new();
+    let _pages = HugePages::reserve(8);
+    if std::fs::read_to_string(HugePages::FILE).unwrap_or_default().trim() != "8" {
+        return eprintln!("no huge pages: not tested");
+    }
+    let (puppet, mut migration) = Migration::start(&scratch);
+    let address = puppet.allocate(512, MAP_PRIVATE | libc::MAP_HUGETLB);
+    puppet.fill(address, 512, 1);
+    migration.round();
+    puppet.fill(address, 1, 2);
+    migration.finish();
 }

@@ -14,9 +14,10 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use checkpoint::memory::{
-    Budget, Layout, MemoryChunk, MemorySink, Next, ObjectKind, Policy, Stubs, TrackedProcess, Tracker, obstacles,
+    Budget, Layout, MemoryChunk, MemorySink, Next, ObjectKind, Policy, StopProcess, Stubs, TrackedProcess, Tracker,
+    obstacles,
 };
-use support::{Group, Scratch, Target, difference, inject};
+use support::{Group, Scratch, Target, difference, inject, new_tracker};
 
 fn processes(group: &Group) -> Vec<TrackedProcess> {
     let members = group.members();
@@ -41,7 +42,7 @@ fn churn(seed: u64, rounds: u32) {
     let arguments = [seed_text.as_ref(), file.as_os_str(), "3".as_ref()];
     let group = Group::start(&program, &arguments, Stdio::from(OwnedFd::from(theirs)));
     let mut target = Target::new(&scratch);
-    let mut tracker = Tracker::default();
+    let mut tracker = new_tracker();
     for round in 0..rounds {
         std::thread::sleep(Duration::from_millis(20 + u64::from(round) * 7 % 30));
         let stats =
@@ -85,7 +86,7 @@ fn an_execve_just_before_tracking_starts_is_followed() {
     let mut child = shell.stdin(Stdio::piped()).stdout(OwnedFd::from(theirs)).spawn().unwrap();
     let pid = support::pid_of(&child);
     let process = [TrackedProcess { process: 2, parent: 1, session: 2, terminal: None, pid }];
-    let mut tracker = Tracker::default();
+    let mut tracker = Tracker::default().stopping_with(StopProcess::new(move |_| support::stop(pid)));
     let mut exec_and_inject = |_| {
         // End of file lets the shell continue.
         child.stdin = None;
@@ -222,7 +223,7 @@ fn bench_tracking_and_copying() {
     let scratch = Scratch::new();
     for megabytes in ["1024"] {
         let mut hoard = Source::start(&scratch, "hoard", &[megabytes, "64", "100000"]);
-        let mut tracker = Tracker::default();
+        let mut tracker = new_tracker();
         let started = Instant::now();
         let stats = hoard.round(&mut tracker, &mut NullSink);
         println!("source, first round of {megabytes} MiB: {:.0} MB/s", rate(stats.bytes, started.elapsed()));
@@ -248,7 +249,7 @@ fn bench_tracking_and_copying() {
         println!("end of tracking: {:?}", started.elapsed());
 
         let mut target = Target::new(&scratch);
-        let mut tracker = Tracker::default();
+        let mut tracker = new_tracker();
         let started = Instant::now();
         let (_, stats) = tracker.finish(&processes(&hoard.group), &mut target).unwrap();
         println!("source and target, {} bytes: {:.0} MB/s", stats.bytes, rate(stats.bytes, started.elapsed()));
@@ -275,7 +276,7 @@ fn largest_area(target: &Target) -> (u64, u64, u32) {
 fn a_bursty_writer_is_frozen_between_bursts() {
     let scratch = Scratch::new();
     let mut hoard = Source::start(&scratch, "hoard", &["128", "32", "150"]);
-    let mut tracker = Tracker::default();
+    let mut tracker = new_tracker();
     let mut policy = Policy::new(Budget::default());
     let started = Instant::now();
     let left = loop {
@@ -305,7 +306,7 @@ fn special_mappings_are_restored() {
     let mut source = Source::start(&scratch, "special", &[scratch.path().to_str().unwrap()]);
     // Without pre-copy, and with one round.
     for rounds in 0..2 {
-        let (mut target, mut tracker) = (Target::new(&scratch), Tracker::default());
+        let (mut target, mut tracker) = (Target::new(&scratch), new_tracker());
         for _ in 0..rounds {
             source.round(&mut tracker, &mut target);
         }
@@ -337,7 +338,7 @@ fn tracking_leaves_no_trace() {
         (lines, descriptors)
     };
     let before = state();
-    let mut tracker = Tracker::default();
+    let mut tracker = new_tracker();
     for _ in 0..3 {
         source.round(&mut tracker, &mut NullSink);
     }
@@ -374,16 +375,20 @@ fn unsupported_memory_is_reported_as_an_obstacle() {
 /// Reserves huge pages for the duration of a test.
 struct HugePages {
     before: String,
+    /// The pool is machine-wide, so tests take turns.
+    _lock: fs::File,
 }
 
 impl HugePages {
     const FILE: &str = "/proc/sys/vm/nr_hugepages";
 
     fn reserve(pages: u32) -> HugePages {
+        let lock = fs::File::create(std::env::temp_dir().join("migd-huge-pages.lock")).unwrap();
+        lock.lock().unwrap();
         let before = fs::read_to_string(HugePages::FILE).unwrap_or_default();
         // If this fails, the program skips its hugetlb mapping.
         let _ = fs::write(HugePages::FILE, pages.to_string());
-        HugePages { before }
+        HugePages { before, _lock: lock }
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use checkpoint::memory::{Layout, MemoryChunk, MemorySink, RoundStats, Sample, TrackedProcess, Tracker};
 use sys::libc;
 
-use crate::support::{Scratch, Target, inject};
+use crate::support::{Scratch, Target, inject, new_tracker};
 use crate::{Source, assert_same, processes};
 
 pub const PAGE: u64 = 4096;
@@ -87,7 +87,7 @@ pub struct Migration {
 impl Migration {
     pub fn start(scratch: &Scratch) -> (Puppet, Migration) {
         let (puppet, source) = Puppet::start(scratch);
-        (puppet, Migration { source, tracker: Tracker::default(), target: Target::new(scratch) })
+        (puppet, Migration { source, tracker: new_tracker(), target: Target::new(scratch) })
     }
 
     pub fn round(&mut self) -> RoundStats {

@@ -1,5 +1,6 @@
 //! Programs compiled for the tests, stubs, and the comparison of two processes' memory.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use checkpoint::memory::{Argument, Batch, Filler, Layout, MemoryChunk, MemorySink, Stubs};
+use checkpoint::memory::{Argument, Batch, Filler, Layout, MemoryChunk, MemorySink, StopProcess, Stubs, Tracker};
 use sys::Pid;
 use sys::memory::vm::{self, DetailedMapping, Memory, Remote};
 
@@ -316,6 +317,25 @@ pub fn inject(pid: Pid, mailbox: &mut UnixStream) -> io::Result<OwnedFd> {
     wait_stopped(pid, deadline)?;
     sys::process::pidfd_send_signal(process.as_fd(), sys::libc::SIGCONT)?;
     Ok(fetched)
+}
+
+/// A tracker for processes whose job PID is their PID.
+pub fn new_tracker() -> Tracker {
+    Tracker::default().stopping_with(StopProcess::new(|process| stop(Pid::from_raw(process.cast_signed()))))
+}
+
+/// Stops a process until the result is dropped, which a round needs before Linux 6.7.
+pub fn stop(pid: Pid) -> io::Result<Box<dyn Any>> {
+    struct Stopped(Pid);
+    impl Drop for Stopped {
+        fn drop(&mut self) {
+            let _ = sys::process::kill(self.0, sys::libc::SIGCONT);
+        }
+    }
+    sys::process::kill(pid, sys::libc::SIGSTOP)?;
+    let stopped = Stopped(pid);
+    wait_stopped(pid, Instant::now() + TIMEOUT)?;
+    Ok(Box::new(stopped))
 }
 
 pub fn wait_stopped(pid: Pid, deadline: Instant) -> io::Result<()> {

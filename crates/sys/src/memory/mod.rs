@@ -8,3 +8,4 @@ pub mod pagemap;
 pub mod uffd;
 pub mod vm;
 pub mod zero_copy;
+mod zero_pages;

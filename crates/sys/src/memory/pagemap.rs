@@ -15,6 +15,7 @@ use crate::Pid;
 use crate::errno::check;
 use crate::memory::uffd::{self, WriteTracker};
 use crate::memory::zero_copy::{PAGE, Pages};
+use crate::memory::zero_pages::{PFN_MASK, ZeroPages};
 
 bitflags::bitflags! {
     /// The categories of pages (`PAGE_IS_*` of `linux/fs.h`) that are used here.
@@ -232,12 +233,16 @@ impl Pagemap {
         let mut buffer = vec![0; BATCH];
         let mut at = start;
         let mut run: Option<Region> = None;
+        let mut zero_pages = used.contains(Category::ZERO).then(ZeroPages::new).flatten();
         while at < end {
             let wanted =
                 usize::try_from((end - at) / PAGE as u64).unwrap_or(usize::MAX).saturating_mul(Entry::BYTES).min(BATCH);
             let before = at;
             for entry in self.entries(at, &mut buffer[..wanted])? {
-                let categories = entry.categories();
+                let mut categories = entry.categories();
+                if let (Some(zero_pages), Some(pfn)) = (&mut zero_pages, entry.shared_pfn()) {
+                    categories.set(Category::ZERO, zero_pages.contains(pfn, at)?);
+                }
                 let effective = categories ^ query.inverted;
                 let matches =
                     effective.contains(query.all_of) && (query.any_of.is_empty() || effective.intersects(query.any_of));
@@ -280,16 +285,20 @@ impl Entry {
     /// file-backed or not present, or if the caller may not see PFNs.
     #[must_use]
     pub fn private_pfn(self) -> Option<u64> {
-        const NUMBER: u64 = (1 << 55) - 1;
         let is_own = self.categories() & (Category::PRESENT | Category::FILE) == Category::PRESENT;
-        Some(self.0 & NUMBER).filter(|number| is_own && *number != 0)
+        Some(self.0 & PFN_MASK).filter(|number| is_own && *number != 0)
     }
 
     /// Whether this is a private page that may still be shared copy-on-write after a fork.
     #[must_use]
     pub fn is_shared(self) -> bool {
+        self.private_pfn().is_some() && self.shared_pfn().is_some()
+    }
+
+    /// The PFN of a present page of any kind that isn't mapped exclusively.
+    fn shared_pfn(self) -> Option<u64> {
         let is_exclusive = self.0 >> 56 & 1 == 1;
-        self.private_pfn().is_some() && !is_exclusive
+        (!is_exclusive && self.is_present()).then_some(self.0 & PFN_MASK)
     }
 
     /// Whether the page is dirty: written since it was write-protected or, on a kernel without `PAGEMAP_SCAN`, since
@@ -319,6 +328,9 @@ fn has_scan() -> bool {
 }
 
 /// Whether the kernel tracks soft-dirty pages. Some distribution and cloud kernels are built without this.
+///
+/// Also false if the caller can't recognize zero pages, which replace dropped pages without becoming soft-dirty. That
+/// needs `CAP_SYS_ADMIN` and `/proc/kpageflags`.
 pub fn has_soft_dirty() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();
     *KNOWN.get_or_init(|| {
@@ -327,7 +339,9 @@ pub fn has_soft_dirty() -> bool {
         let mut entry = [0; 8];
         let read = File::open("/proc/self/pagemap")
             .and_then(|file| file.read_exact_at(&mut entry, (address / PAGE * 8) as u64));
-        read.is_ok() && Entry(u64::from_ne_bytes(entry)).categories().contains(Category::WRITTEN)
+        read.is_ok()
+            && Entry(u64::from_ne_bytes(entry)).categories().contains(Category::WRITTEN)
+            && ZeroPages::new().is_some()
     })
 }
 

@@ -66,7 +66,8 @@ impl AddressSpace {
 
     /// Scans all mappings that can have private pages. Those that the target lacks count as dirty.
     fn scan_frozen(&mut self) -> io::Result<Found> {
-        let known = &self.sent.union(&self.zeros).difference(&self.unread);
+        let missed: SpanSet = self.mappings.iter().filter(|area| self.misses_writes(area)).map(Area::span).collect();
+        let known = &self.sent.union(&self.zeros).difference(&self.unread.union(&missed));
         let guard = if self.knows_guards { Category::GUARD } else { Category::empty() };
         let is_write_tracked = self.is_write_tracked();
         let mut all = Found::default();

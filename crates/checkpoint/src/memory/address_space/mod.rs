@@ -26,7 +26,7 @@ use super::areas::{NotAnArea, classify, describe, push_merged};
 use super::cow::{self, Parent};
 use super::files::{Files, KnownFiles};
 use super::flags::{MAPPING_COST_BYTES, SMAPS_MAX_BYTES, has_same_protection, is_protected, resident_bytes};
-use super::layout::{Area, Backing, ProcessLayout};
+use super::layout::{Area, AreaFlags, Backing, ProcessLayout};
 use super::ranges::{Span, SpanSet};
 use super::shared_objects::{Mapper, Objects};
 use super::{PAGE, TrackedProcess};
@@ -408,6 +408,13 @@ impl AddressSpace {
     /// for each scan.
     pub fn uses_soft_dirty(&self) -> bool {
         self.is_write_tracked() && self.tracker.as_ref().is_some_and(|tracker| !tracker.protects())
+    }
+
+    /// Whether soft-dirty tracking is used and can miss a write to an area: hugetlb pages have no soft-dirty bit, and a
+    /// page loses it when KSM merges it.
+    fn misses_writes(&self, area: &Area) -> bool {
+        self.uses_soft_dirty()
+            && (matches!(area.backing, Backing::HugePages { .. }) || area.flags.contains(AreaFlags::MERGEABLE))
     }
 
     /// Records that the target has dropped these pages.

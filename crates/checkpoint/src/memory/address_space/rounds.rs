@@ -153,7 +153,20 @@ impl AddressSpace {
 
     /// The number of bytes that only the final pass can send.
     pub fn untracked(&mut self) -> io::Result<u64> {
-        if self.is_write_tracked() { Ok(0) } else { self.populated() }
+        if !self.is_write_tracked() {
+            return self.populated();
+        }
+        let missed: Vec<&Area> =
+            self.mappings.iter().filter(|area| area.has_own_pages() && self.misses_writes(area)).collect();
+        let mut bytes = 0;
+        for area in missed {
+            let query = content_query(area, self.knows_guards);
+            match self.pagemap.scan(area.start, area.end, &query, |run| bytes += span_of(run).length()) {
+                Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => break,
+                other => other?,
+            }
+        }
+        Ok(bytes)
     }
 
     /// The size of all private pages in bytes.
