@@ -216,7 +216,9 @@ impl Tracker {
         let mut exited = Vec::new();
         for (number, space) in &mut self.spaces {
             let process = space.process();
-            if unless_exited(process, "list its mappings", space.survey(&mut self.objects))?.is_none() {
+            let surveyed = unless_exited(process, "list its mappings", space.survey(&mut self.objects))?;
+            // Older kernels report no error for a zombie, only an empty list.
+            if surveyed.is_none() || (space.layout().areas.is_empty() && has_exited(process.pid)) {
                 exited.push(*number);
             }
         }
