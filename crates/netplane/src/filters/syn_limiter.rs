@@ -7,7 +7,7 @@
 //! clients may connect at any rate.
 //!
 //! The first drop also signals the flood. [`super::flood`] then drops most of it in the kernel, and admits fewer SYNs
-//! than this limiter does.
+//! than this limiter does. By then the device's queue has overflowed, so [`super::cookies`] start at an earlier sign.
 //!
 //! This state doesn't migrate: the target detects a flood itself.
 
@@ -24,6 +24,9 @@ const FLOOD_PER_S: u64 = 8_000;
 const BURST: u64 = 12_000;
 /// The part of [`BURST`] that is reserved for retransmitted SYNs.
 const RESERVED: u64 = 500;
+/// A flood is suspected at this many SYNs without a handshake. One of them is forgiven after each interval.
+const SUSPECT: u32 = 512;
+const FORGIVEN_AFTER: Duration = Duration::from_millis(1);
 /// A dropped SYN is remembered for at least this long, and at most twice as long. A client sends its second SYN after a
 /// second.
 const MEMORY: Duration = Duration::from_secs(2);
@@ -41,12 +44,14 @@ pub(crate) struct SynLimiter {
     tokens: u64,
     filled_at: Instant,
     dropped: u64,
+    /// The time at which the SYNs without a handshake are forgiven.
+    forgiven_at: Instant,
     memory: Option<DroppedSyns>,
 }
 
 impl SynLimiter {
     pub(crate) fn new(now: Instant) -> SynLimiter {
-        SynLimiter { tokens: BURST, filled_at: now, dropped: 0, memory: None }
+        SynLimiter { tokens: BURST, filled_at: now, dropped: 0, forgiven_at: now, memory: None }
     }
 
     /// Whether a packet may go to the stack. `now` is called for SYNs only.
@@ -54,6 +59,7 @@ impl SynLimiter {
         let Some(hash) = syn_hash(packet) else { return true };
         let now = now();
         self.fill(now);
+        self.forgiven_at = (self.forgiven_at.max(now) + FORGIVEN_AFTER).min(now + 2 * SUSPECT * FORGIVEN_AFTER);
         let is_retransmitted =
             self.tokens <= RESERVED && self.memory.as_mut().is_some_and(|memory| memory.contains(now, hash));
         if self.tokens > if is_retransmitted { 0 } else { RESERVED } {
@@ -71,6 +77,13 @@ impl SynLimiter {
     /// Returns the token of a SYN whose handshake has completed.
     pub(crate) fn refund(&mut self) {
         self.tokens = BURST.min(self.tokens + 1);
+        self.forgiven_at =
+            Instant::from_nanos(self.forgiven_at.as_nanos().saturating_sub(FORGIVEN_AFTER.as_nanos() as u64));
+    }
+
+    /// Whether many recent SYNs lack a handshake. That may also be a burst of real clients.
+    pub(crate) fn suspects_flood(&self, now: Instant) -> bool {
+        self.forgiven_at > now + SUSPECT * FORGIVEN_AFTER
     }
 
     fn fill(&mut self, now: Instant) {
@@ -222,6 +235,20 @@ mod tests {
                 syn_limiter.refund();
             }
         }
+    }
+
+    #[test]
+    fn a_flood_is_suspected_before_any_syn_is_dropped() {
+        let start = Instant::from_millis(1000);
+        let (mut flooded, mut busy) = (SynLimiter::new(start), SynLimiter::new(start));
+        // 5,000 a second, which is below the limit.
+        let at = |count: u32| start + Duration::from_micros(200) * count;
+        for count in 0..1000 {
+            assert!([&mut flooded, &mut busy].iter_mut().all(|it| it.admits(&segment(count, SYN), || at(count))));
+            busy.refund();
+        }
+        assert_eq!([&flooded, &busy].map(|it| it.suspects_flood(at(1000))), [true, false]);
+        assert!(!flooded.suspects_flood(at(10_000)));
     }
 
     #[test]

@@ -171,6 +171,13 @@ impl Pump {
 
     /// Lets eBPF programs respond to SYNs during a flood, unless a capture or a packet socket would miss those packets.
     pub(super) fn update_cookies(&mut self, now: Instant, is_observed: bool) {
+        if let Some(stack) = self.bridge.stack.as_here()
+            && !is_observed
+            && self.syn_limiter.suspects_flood(now)
+            && self.cookies.has_candidate(now, stack)
+        {
+            self.flood_filter.track(now, stack.flows());
+        }
         match (self.flood_filter.known_flows(), self.bridge.stack.as_here()) {
             (Some(_), _) if is_observed => self.cookies.suspend(),
             (Some(flows), Some(stack)) => self.cookies.update(now, stack, &self.tun, flows, &self.edge.rules),

@@ -1,8 +1,8 @@
 //! Responds to a SYN flood with the stack's cookies, ahead of the TUN queue.
 //!
-//! While the [flood filter](super::flood) is attached, each flooded listener gets an eBPF `program` at the device's egress
+//! Once a flood is suspected, each flooded listener gets an eBPF `program` at the device's egress
 //! hook. It turns SYNs into SYN-ACKs, so real clients connect at their first attempt, and only their final ACKs reach the
-//! net thread. Packets that it leaves alone go on to the flood filter. Before Linux 6.6, all do.
+//! net thread. Packets that it leaves alone go on to the [flood filter](super::flood). Before Linux 6.6, all do.
 
 mod program;
 #[cfg(test)]
@@ -48,6 +48,11 @@ struct Responder {
 impl CookieResponders {
     pub fn note_syn(&mut self, packet: &[u8]) {
         self.candidate = segment(packet).map(|(_, local, _)| local);
+    }
+
+    /// Whether the latest SYN was for a listener that sends cookies, and that a program could serve.
+    pub fn has_candidate(&self, now: Instant, stack: &mut Stack) -> bool {
+        !self.is_unsupported && self.candidate.is_some_and(|local| stack.offload_cookies(now, local).is_some())
     }
 
     /// Adapts the programs to the stack's listeners and clock. Call it after each round of a flood.

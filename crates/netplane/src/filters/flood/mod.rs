@@ -94,17 +94,19 @@ const EVERYTHING: i32 = i32::MAX;
 pub(crate) struct FloodFilter {
     limits: Limits,
     seed: u64,
-    attached: Option<AttachedFilter>,
+    tracking: Option<Tracking>,
     /// The start of the present [`RESET_WINDOW`], and the resets sent since.
     resets: (Instant, u64),
     /// Attaching the filter failed, so it isn't tried again.
     refused: bool,
 }
 
-/// The state of the attached filter.
+/// The state during a flood.
 #[derive(Debug)]
-struct AttachedFilter {
+struct Tracking {
     shared: SharedWords,
+    /// Whether the filter runs. It isn't needed while [cookies](super::cookies) absorb the flood.
+    is_attached: bool,
     rotate_at: Instant,
     rotations: u64,
     dropped: u64,
@@ -116,49 +118,52 @@ impl FloodFilter {
     pub(crate) fn new(seed: u64, now: Instant, tun: &Tun) -> FloodFilter {
         // This fails on a kernel without such filters, where there is none to remove.
         let _ = tun.set_filter(None);
-        FloodFilter { limits: LIMITS, seed, attached: None, resets: (now, 0), refused: false }
+        FloodFilter { limits: LIMITS, seed, tracking: None, resets: (now, 0), refused: false }
     }
 
     /// Attaches the filter. `flows` lists the existing connections as (local, remote).
     pub(crate) fn begin(&mut self, now: Instant, tun: &Tun, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
-        if self.attached.is_some() || self.refused {
+        self.track(now, flows);
+        let Some(tracking) = self.tracking.as_mut().filter(|tracking| !tracking.is_attached && !self.refused) else {
             return;
-        }
-        match self.attach(now, tun, flows) {
+        };
+        let filter = program(&tracking.shared, self.seed, &self.limits).load_filter();
+        match filter.and_then(|filter| tun.set_filter(Some(&filter))) {
             Ok(()) => {
+                tracking.is_attached = true;
                 tracing::warn!("packet flood detected; attached an eBPF filter that rate-limits unknown connections")
             }
-            Err(error) => {
-                self.refused = true;
-                tracing::warn!(%error, "can't attach the eBPF filter against a flood (needs Linux 5.8 and CAP_BPF); \
-                     the net thread drops the packets itself, which slows running connections down");
-            }
+            Err(error) => self.refuse(&error),
         }
     }
 
-    fn attach(
-        &mut self,
-        now: Instant,
-        tun: &Tun,
-        flows: impl Iterator<Item = (SocketAddr, SocketAddr)>,
-    ) -> std::io::Result<()> {
-        let shared = SharedWords::new(WORDS)?;
-        let attached =
-            AttachedFilter { shared, rotate_at: now + SYN_MEMORY, rotations: 0, dropped: 0, quiet_rotations: 0 };
-        for (local, remote) in flows {
-            attached.note_flow(flow_hash(self.seed, remote, local));
+    /// Starts to record the [known flows](FloodFilter::known_flows), without dropping anything.
+    pub(crate) fn track(&mut self, now: Instant, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
+        if self.tracking.is_some() || self.refused {
+            return;
         }
-        tun.set_filter(Some(&program(&attached.shared, self.seed, &self.limits).load_filter()?))?;
-        self.attached = Some(attached);
-        Ok(())
+        let shared = match SharedWords::new(WORDS) {
+            Ok(shared) => shared,
+            Err(error) => return self.refuse(&error),
+        };
+        let rotate_at = now + SYN_MEMORY;
+        let tracking = Tracking { shared, is_attached: false, rotate_at, rotations: 0, dropped: 0, quiet_rotations: 0 };
+        flows.for_each(|(local, remote)| tracking.note_flow(flow_hash(self.seed, remote, local)));
+        self.tracking = Some(tracking);
+    }
+
+    fn refuse(&mut self, error: &std::io::Error) {
+        (self.refused, self.tracking) = (true, None);
+        tracing::warn!(%error, "can't attach the eBPF filter against a flood (needs Linux 5.8 and CAP_BPF); \
+             the net thread drops the packets itself, which slows running connections down");
     }
 
     /// Records the headers of a sent packet. Returns `true` if the rate of resets indicates a flood.
     pub(crate) fn note_sent(&mut self, now: Instant, headers: &[u8]) -> bool {
         let Some((local, remote, flags)) = segment(headers) else { return false };
         if i32::from(flags) & RST == 0 {
-            if let Some(attached) = &self.attached {
-                attached.note_flow(flow_hash(self.seed, remote, local));
+            if let Some(tracking) = &self.tracking {
+                tracking.note_flow(flow_hash(self.seed, remote, local));
             }
             return false;
         }
@@ -166,58 +171,60 @@ impl FloodFilter {
             self.resets = (now, 0);
         }
         self.resets.1 += 1;
-        self.resets.1 > RESETS_MAX && self.attached.is_none() && !self.refused
+        self.resets.1 > RESETS_MAX
+            && !self.tracking.as_ref().is_some_and(|tracking| tracking.is_attached)
+            && !self.refused
     }
 
     /// Admits one more SYN, because a handshake has completed. Otherwise real clients could keep the filter attached.
     pub(crate) fn refund(&self) {
-        if let Some(attached) = &self.attached {
-            let due = &attached.shared.words()[LIMITERS + LIMITER_WORDS * NEW];
+        if let Some(tracking) = &self.tracking {
+            let due = &tracking.shared.words()[LIMITERS + LIMITER_WORDS * NEW];
             due.store(due.load(Ordering::Relaxed).saturating_sub(self.limits.new), Ordering::Relaxed);
         }
     }
 
-    /// The known flows, while the filter is attached.
+    /// The known flows, during a flood.
     pub(crate) fn known_flows(&self) -> Option<KnownFlows<'_>> {
-        Some(KnownFlows { shared: &self.attached.as_ref()?.shared, seed: self.seed })
+        Some(KnownFlows { shared: &self.tracking.as_ref()?.shared, seed: self.seed })
     }
 
     /// When [`FloodFilter::rotate`] is due.
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.attached.as_ref().map(|attached| attached.rotate_at)
+        self.tracking.as_ref().map(|tracking| tracking.rotate_at)
     }
 
     /// Clears the older bitmaps, or detaches the filter if the flood is over.
     pub(crate) fn rotate(&mut self, now: Instant, tun: &Tun, flows: impl Iterator<Item = (SocketAddr, SocketAddr)>) {
-        let Some(attached) = &mut self.attached else { return };
-        let dropped = attached.dropped();
-        attached.quiet_rotations = if dropped == attached.dropped { attached.quiet_rotations + 1 } else { 0 };
-        attached.dropped = dropped;
-        if attached.quiet_rotations >= QUIET_ROTATIONS {
+        let Some(tracking) = &mut self.tracking else { return };
+        let dropped = tracking.dropped();
+        tracking.quiet_rotations = if dropped == tracking.dropped { tracking.quiet_rotations + 1 } else { 0 };
+        tracking.dropped = dropped;
+        if tracking.quiet_rotations >= QUIET_ROTATIONS {
             match tun.set_filter(None) {
                 Ok(()) => {
-                    tracing::info!(dropped, "the packet flood is over; detached the eBPF filter");
-                    self.attached = None;
+                    tracing::info!(dropped, "the packet flood is over");
+                    self.tracking = None;
                     return;
                 }
                 Err(error) => tracing::warn!(%error, "can't remove the filter from the TUN device; trying again"),
             }
         }
-        attached.rotate_at = now + SYN_MEMORY;
-        attached.rotations += 1;
-        let words = attached.shared.words();
-        clear(&words[SYNS..WORDS], attached.rotations % 2);
-        words[SYN_GENERATION].store(attached.rotations % 2, Ordering::Relaxed);
-        if attached.rotations.is_multiple_of(ROTATIONS_PER_FLOW_MAP) {
-            clear(&words[FLOWS..SYNS], attached.flow_generation());
+        tracking.rotate_at = now + SYN_MEMORY;
+        tracking.rotations += 1;
+        let words = tracking.shared.words();
+        clear(&words[SYNS..WORDS], tracking.rotations % 2);
+        words[SYN_GENERATION].store(tracking.rotations % 2, Ordering::Relaxed);
+        if tracking.rotations.is_multiple_of(ROTATIONS_PER_FLOW_MAP) {
+            clear(&words[FLOWS..SYNS], tracking.flow_generation());
             for (local, remote) in flows {
-                attached.note_flow(flow_hash(self.seed, remote, local));
+                tracking.note_flow(flow_hash(self.seed, remote, local));
             }
         }
     }
 }
 
-impl AttachedFilter {
+impl Tracking {
     fn flow_generation(&self) -> u64 {
         self.rotations / ROTATIONS_PER_FLOW_MAP % 2
     }

@@ -11,7 +11,7 @@ const SYN_FLAG: u8 = 0x02;
 
 impl FloodFilter {
     pub(crate) fn drop_all_strays(&self) {
-        let words = self.attached.as_ref().expect("it is attached").shared.words();
+        let words = self.tracking.as_ref().expect("it is attached").shared.words();
         words[LIMITERS + LIMITER_WORDS * STRAY].store(u64::MAX, Ordering::Relaxed);
     }
 }
@@ -115,7 +115,7 @@ fn known_flows_pass_and_unknown_ones_are_limited() {
         );
 
         flood_filter.begin(start, &device.tun, [(own(v6), peer(1, v6))].into_iter());
-        assert!(flood_filter.attached.is_some());
+        assert!(flood_filter.tracking.is_some());
         for _ in 0..10 {
             assert!(device.passes(&packet(peer(1, v6), own(v6), ACK)), "it has a socket");
         }
@@ -228,14 +228,14 @@ fn map_entries_expire() {
     for _ in 0..ROTATIONS_PER_FLOW_MAP {
         assert!(known(5));
         assert!(
-            !syn(7 + u32::try_from(flood_filter.attached.as_ref().unwrap().rotations).unwrap()),
+            !syn(7 + u32::try_from(flood_filter.tracking.as_ref().unwrap().rotations).unwrap()),
             "a drop keeps the filter attached"
         );
         rotate(&mut flood_filter, &mut now);
     }
     for _ in 0..ROTATIONS_PER_FLOW_MAP {
         assert!(
-            !syn(100 + u32::try_from(flood_filter.attached.as_ref().unwrap().rotations).unwrap()),
+            !syn(100 + u32::try_from(flood_filter.tracking.as_ref().unwrap().rotations).unwrap()),
             "a drop keeps the filter attached"
         );
         rotate(&mut flood_filter, &mut now);
