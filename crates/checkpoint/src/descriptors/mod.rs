@@ -13,6 +13,7 @@
 //! | `preview` | predicting the external sockets before the freeze |
 //! | `baseline`, `incremental` | omitting the unchanged external sockets from the image |
 //! | `namespace` | running code in the job's namespaces |
+//! | `stub_pair` | the socket pair over which a stub receives its fds |
 //! | `restore` | recreating the files and installing them in the stubs |
 //!
 //! An *external* fd is one whose other end the caller holds, such as a TCP socket or a standard stream; the caller
@@ -40,6 +41,7 @@ pub(crate) mod pending_accept;
 mod preview;
 mod restore;
 mod scan;
+mod stub_pair;
 pub(crate) mod unaccepted;
 
 use std::io;
@@ -73,8 +75,8 @@ pub(crate) use preview::Early;
 pub use preview::{EpollPreview, Preview, preview};
 pub use restore::Restorer;
 pub(crate) use restore::hand_over;
+pub(crate) use restore::{create_early_pair, place_early, take_baseline};
 pub(crate) use restore::{make_programs, make_removed};
-pub(crate) use restore::{place_early, take_baseline};
 pub(crate) use scan::sharing;
 
 #[doc(hidden)]

@@ -9,13 +9,14 @@ use std::os::fd::RawFd;
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use sys::libc;
+use sys::{Pid, libc};
 
 use super::Job;
 use super::baseline::{Difference, Entry, is_edge_triggered};
 use super::epoll_info::{self, EpollInfo};
 use super::kinds::{ScanContext, epoll};
 use super::scan;
+use super::stub_pair::StubPair;
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey};
 
@@ -62,6 +63,8 @@ pub(crate) struct Early {
     /// The source's [baseline](super::baseline), and how the final image relates to it.
     pub(super) baseline: Vec<(Entry, Standing)>,
     pub difference: Option<Difference>,
+    /// The socket pairs for the remaining fds, by job PID.
+    pub(super) pairs: FxHashMap<u32, StubPair>,
 }
 
 /// The state of a baseline's socket on the target.
@@ -80,6 +83,16 @@ impl Early {
     pub fn taken(&self, process: u32) -> FxHashSet<RawFd> {
         let places = self.slots.keys().chain(self.epolls.keys());
         places.filter(|place| place.0 == process).map(|place| place.1).chain(self.settled(process)).collect()
+    }
+
+    /// An fd of a stub that the caller may replace and close, once.
+    pub fn disposable_fd(&self, process: u32, pid: Pid) -> Option<RawFd> {
+        self.pairs.get(&process).filter(|pair| pair.pid == pid).map(|pair| pair.sending)
+    }
+
+    /// Takes the socket pair of a stub.
+    pub(super) fn take_pair(&mut self, process: u32, pid: Pid) -> Option<StubPair> {
+        self.pairs.remove(&process).filter(|pair| pair.pid == pid)
     }
 
     /// The fds of a process's settled sockets, in ascending order.
@@ -117,6 +130,7 @@ impl Early {
     pub fn forget(&mut self, process: u32) {
         self.slots.retain(|place, _| place.0 != process);
         self.epolls.retain(|place, _| place.0 != process);
+        self.pairs.remove(&process);
         let own = self.baseline.iter_mut().filter(|(entry, _)| entry.process == process);
         own.for_each(|(_, standing)| *standing = Standing::Unsettled);
     }

@@ -319,6 +319,12 @@ impl Target {
         if let Err(error) = self.actions.restore(&mut self.stubs) {
             tracing::debug!(%error, "can't set signal handlers during pre-copy");
         }
+        for process in self.filler.current_layout().processes.iter().map(|next| next.process) {
+            let Some(stub) = self.host_pid(process).map(|pid| descriptors::Process { process, pid }) else { continue };
+            if let Err(error) = descriptors::create_early_pair(&mut self.early, stub, &mut self.stubs) {
+                tracing::debug!(process, %error, "can't create a socket pair during pre-copy");
+            }
+        }
         if !self.spare.is_started() {
             self.spare = Spare::start("in the job");
             let (processes, sockets) = (self.stubs.numbers().len(), self.early.keys().count());
@@ -422,7 +428,7 @@ impl Target {
         let loggers = descriptors::reconnect_loggers(&descriptors, &job, &mut self.stubs)?;
         let removed = descriptors::make_removed(&descriptors, self.stubs.inside.init)?;
         let namespaces = unshared::restore(&mut self.stubs, &image, &self.nested)?;
-        restore::programs_and_directories(&mut self.stubs, &image, &removed)?;
+        restore::programs_and_directories(&mut self.stubs, &image, &removed, &self.early)?;
         let mut opened = match self.terminals.take() {
             Some(terminals) => terminals.restore(&image.processes, &descriptors, &mut self.stubs)?,
             None => return Err(Error::Image("it was already restored".into())),

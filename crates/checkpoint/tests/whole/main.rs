@@ -3,6 +3,7 @@
 mod copied_files;
 mod credentials;
 mod disks;
+mod early_pairs;
 mod exits;
 mod files;
 mod forks;
@@ -49,6 +50,7 @@ fn main() -> ExitCode {
         processes::trials(),
         servers::trials(),
         shared::trials(),
+        early_pairs::trials(),
         exits::trials(),
         files::trials(),
         inventory::trials(),

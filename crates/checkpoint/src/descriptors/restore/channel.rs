@@ -9,6 +9,7 @@ use sys::libc;
 use sys::socket;
 
 use super::super::SyscallInjector;
+use super::super::stub_pair::{StubPair, pair, pair_numbers};
 
 /// A socket for passing fds to a stub.
 #[derive(Debug)]
@@ -40,19 +41,6 @@ pub(crate) fn hand_over(
     handed
 }
 
-/// Appends a socketpair(2) call to a batch. Returns the address of its result.
-pub(super) fn pair(batch: &mut SyscallBatch, kind: i32) -> Address {
-    let ends = batch.reserve(8);
-    let kind = kind | libc::SOCK_CLOEXEC;
-    batch.require(libc::SYS_socketpair, &[libc::AF_UNIX.into(), kind.into(), 0.into(), ends.into()]);
-    ends
-}
-
-pub(super) fn pair_numbers(results: &Results, ends: Address) -> [RawFd; 2] {
-    let both = results.word(ends);
-    [both & 0xffff_ffff, both >> 32].map(|number| RawFd::try_from(number).unwrap_or(-1))
-}
-
 /// A sent message that a syscall batch is to receive.
 pub(super) struct Message {
     at: Address,
@@ -61,20 +49,17 @@ pub(super) struct Message {
 }
 
 impl Channel {
-    /// Sets up a channel from a socket pair that the stub has created. `hard` is its hard RLIMIT_NOFILE. The stub's end
-    /// moves to an fd that the image doesn't use, and all its other fds except `kept` are closed. These syscalls are
-    /// appended to `batch`, which must run before the channel is used.
+    /// Sets up a channel from a socket pair that the stub has created. The stub's end moves to an fd that the image
+    /// doesn't use, and all its other fds except `kept` are closed. These syscalls are appended to `batch`, which must
+    /// run before the channel is used.
     pub(super) fn open(
         process: u32,
-        pid: sys::Pid,
         occupied: &[RawFd],
         kept: &FxHashSet<RawFd>,
         batch: &mut SyscallBatch,
-        ([local, remote], hard): ([RawFd; 2], u64),
+        pair: StubPair,
     ) -> io::Result<Channel> {
-        let own = sys::process::fetch_descriptor(pid, local)?;
-        socket::set_int_option(own.as_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, 64i32 << 20)?;
-
+        let StubPair { own, sending: local, receiving: remote, hard_limit: hard, pid: _ } = pair;
         let most = RawFd::try_from(hard).unwrap_or(RawFd::MAX);
         let last = occupied.last().copied().unwrap_or(-1);
         // Use an fd above all others if the limit allows, otherwise the highest free one.

@@ -1,4 +1,5 @@
-//! Installs external sockets and their epoll instances in the stubs while the job still runs on the source.
+//! Installs external sockets, their epoll instances and a socket pair for the other fds in the stubs, while the job
+//! still runs on the source.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -10,13 +11,35 @@ use sys::{Pid, libc};
 
 use super::super::image::{EpollWatch, Kind, OpenFile, Slot};
 use super::super::preview::{EpollPreview, Preview};
-use super::super::{Early, SyscallInjector};
+use super::super::stub_pair::PendingPair;
+use super::super::{Early, Process, SyscallInjector};
 use super::{Restorer, open_files};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
 
 /// Number of watches per syscall batch, well within a batch's capacity.
 const WATCHES_PER_BATCH: usize = 4096;
+/// A stub with fewer free fds gets its socket pair in the pause, because the steps before that need fds too.
+const FREE_FDS_MIN: u64 = 64;
+
+/// Creates the socket pair over which a stub will receive its fds, unless it has one.
+pub(crate) fn create_pair(
+    early: &mut Early,
+    Process { process, pid }: Process,
+    injector: &mut dyn SyscallInjector,
+) -> io::Result<()> {
+    if early.pairs.get(&process).is_some_and(|pair| pair.pid == pid) {
+        return Ok(());
+    }
+    let (soft_limit, _) = sys::process::limit(pid, libc::RLIMIT_NOFILE)?;
+    if early.taken(process).len() as u64 + FREE_FDS_MIN > soft_limit {
+        return Ok(());
+    }
+    let mut batch = SyscallBatch::new();
+    let pending = PendingPair::new(&mut batch);
+    early.pairs.insert(process, pending.finish(pid, &injector.run(process, &batch)?)?);
+    Ok(())
+}
 
 /// Installs `descriptors` at the fds of the preview's slots, in order, and creates the preview's epoll instances. Fds
 /// that are unavailable are skipped. `owner` is the stub's pidfd for this process.
@@ -33,6 +56,10 @@ pub(crate) fn place(
     sys::process::set_limit(pid, libc::RLIMIT_NOFILE, most, most)?;
     let most = RawFd::try_from(most).unwrap_or(RawFd::MAX);
     let mut batch = SyscallBatch::new();
+    // The pair may occupy fds of the preview.
+    for number in early.take_pair(process, pid).into_iter().flat_map(|pair| [pair.sending, pair.receiving]) {
+        batch.require(libc::SYS_close, &[number.into()]);
+    }
     let mut fetches = Vec::with_capacity(descriptors.len());
     let mut taken = early.taken(process);
     taken.insert(owner);

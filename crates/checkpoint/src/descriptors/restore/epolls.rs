@@ -42,7 +42,7 @@ fn slot_of(slots: &[Slot], number: RawFd) -> Option<&Slot> {
 
 /// Watches by the process that adds them.
 #[derive(Default)]
-struct Assignment {
+pub(super) struct Assignment {
     /// Watches whose fd still refers to the watched file, by table index.
     straight: BTreeMap<usize, Vec<Addition>>,
     /// Watches whose fd has been closed or reused, each with its table index.
@@ -51,8 +51,24 @@ struct Assignment {
     in_flight: Vec<(usize, EpollWatch)>,
 }
 
+impl Assignment {
+    /// Whether each table's watches fit into one batch, and needn't wait for any other. [`Assignment::complete_table`]
+    /// then replaces [`fill`].
+    pub(super) fn is_plain(&self) -> bool {
+        let is_plain =
+            |all: &Vec<Addition>| all.len() <= WATCHES_PER_BATCH && !all.iter().any(|it| it.watch.has_fired());
+        self.displaced.is_empty() && self.in_flight.is_empty() && self.straight.values().all(is_plain)
+    }
+
+    /// Appends the syscalls that add a filled table's watches and close its channel.
+    pub(super) fn complete_table(&self, table: usize, channel: &Channel, batch: &mut SyscallBatch) {
+        batch.append(&add(self.straight.get(&table).map_or(&[], Vec::as_slice)));
+        channel.close(batch);
+    }
+}
+
 /// Assigns all watches except those in `watched`, which are identified by epoll file index and fd.
-fn assign(image: &TreeDescriptors, watched: &FxHashSet<(u32, RawFd)>) -> Assignment {
+pub(super) fn assign(image: &TreeDescriptors, watched: &FxHashSet<(u32, RawFd)>) -> Assignment {
     let Assignment { mut straight, mut displaced, mut in_flight } = Assignment::default();
     for (index, file) in image.files.iter().enumerate() {
         let Kind::Epoll { watches } = &file.kind else { continue };
@@ -83,11 +99,10 @@ pub(super) fn displaced(image: &TreeDescriptors) -> Vec<EpollWatch> {
 pub(super) fn fill(
     restorer: &mut Restorer,
     channels: &[Channel],
-    watched: &FxHashSet<(u32, RawFd)>,
+    Assignment { straight, displaced, in_flight }: Assignment,
     injector: &mut dyn SyscallInjector,
     externals: &mut Externals<'_>,
 ) -> Result<()> {
-    let Assignment { straight, displaced, in_flight } = assign(&restorer.image, watched);
     let mut live: Vec<Vec<Addition>> = vec![Vec::new(); channels.len()];
     for (table, additions) in straight {
         let process = channels[table].process;

@@ -24,7 +24,7 @@ use sys::inject::SyscallBatch;
 use sys::{fd, libc};
 
 pub(crate) use self::channel::hand_over;
-pub(crate) use self::early::place as place_early;
+pub(crate) use self::early::{create_pair as create_early_pair, place as place_early};
 pub(crate) use self::settled::take_baseline;
 use super::image::{ContentImage, Kind, Origin, Slot, TreeDescriptors};
 use super::kinds::unix::loggers::Reconnected;
@@ -165,8 +165,14 @@ impl Restorer {
         in_flight::finish_sockets(self, externals)?;
         self.scratches.check(&self.image.socket_files)?;
         let (watched, removals) = early::reconcile_watches(self);
-        let channels = tables::place(self, removals, &mut uses, injector, externals)?;
-        epolls::fill(self, &channels, &watched, injector, externals)?;
+        let watches = epolls::assign(&self.image, &watched);
+        if watches.is_plain() {
+            let complete = |table, channel: &_, batch: &mut _| watches.complete_table(table, channel, batch);
+            tables::place(self, removals, &complete, &mut uses, injector, externals)?;
+        } else {
+            let channels = tables::place(self, removals, &|_, _, _| (), &mut uses, injector, externals)?;
+            epolls::fill(self, &channels, watches, injector, externals)?;
+        }
         self.streams.clear();
         let watched = watched_files(&self.image);
         for (index, file) in self.files.iter_mut().enumerate() {

@@ -12,8 +12,8 @@ use super::super::image::{ContentImage, Kind, OpenFile, SignalTarget, TargetKind
 use super::super::kinds::{
     events, inotify, message_queues, namespaces, packet_ring, paths, pipes, sockets, unix, unlinked, unnamed_files,
 };
-use super::super::{SyscallInjector, namespace};
-use super::{Objects, Restorer, channel};
+use super::super::{SyscallInjector, namespace, stub_pair};
+use super::{Objects, Restorer};
 use crate::error::{Error, Result};
 
 /// The objects that are created inside the job's namespaces.
@@ -200,7 +200,7 @@ fn make_pairs(restorer: &Restorer, injector: &mut dyn SyscallInjector) -> Result
             let stub = sys::process::pidfd_open(pid).map_err(failed)?;
             let mut batch = SyscallBatch::new();
             for (index, ends) in ends {
-                let [own, other] = channel::pair_numbers(&results, ends).map(|number| {
+                let [own, other] = stub_pair::pair_numbers(&results, ends).map(|number| {
                     batch.require(libc::SYS_close, &[number.into()]);
                     sys::process::pidfd_getfd(stub.as_fd(), number).map_err(failed)
                 });
@@ -225,7 +225,7 @@ fn pair_as(batch: &mut SyscallBatch, kind: i32, uid: u32, gid: u32) -> Address {
     };
     set(batch, libc::SYS_setresgid, gid);
     set(batch, libc::SYS_setresuid, uid);
-    let ends = channel::pair(batch, kind);
+    let ends = stub_pair::pair(batch, kind);
     set(batch, libc::SYS_setresuid, 0);
     set(batch, libc::SYS_setresgid, 0);
     ends

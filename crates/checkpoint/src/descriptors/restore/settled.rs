@@ -103,7 +103,8 @@ fn consume_events(
 
 /// Leaves only the sockets settled that can stay as they are, and adds the other omitted ones to the image.
 pub(super) fn reconcile(restorer: &mut Restorer, injector: &mut dyn SyscallInjector) -> Result<()> {
-    let Restorer { early: Early { slots, epolls, baseline, difference }, image, kept_epolls, files, .. } = restorer;
+    let Restorer { early: Early { slots, epolls, baseline, difference, pairs: _ }, image, kept_epolls, files, .. } =
+        restorer;
     if baseline.is_empty() {
         return difference.take().map_or(Ok(()), |_| Err(Error::Image("the pre-copied sockets are missing".into())));
     }

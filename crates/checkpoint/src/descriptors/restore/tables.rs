@@ -4,13 +4,14 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
 use rustc_hash::FxHashMap;
-use sys::inject::SyscallBatch;
+use sys::inject::{Results, SyscallBatch};
 use sys::socket::SCM_MAX_FD;
 use sys::{fd, libc};
 
 use super::super::SyscallInjector;
 use super::super::image::Kind;
-use super::channel::{Channel, Message, pair, pair_numbers};
+use super::super::stub_pair::{PendingPair, StubPair};
+use super::channel::{Channel, Message};
 use super::{Externals, Restorer, early, open_files};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
@@ -56,30 +57,22 @@ impl Filling<'_> {
     }
 }
 
-/// Fills all fd tables in parallel, after running each process's batch in `first`. `uses` counts the remaining
-/// references to each file, whose local fd is closed at zero.
+/// Fills all fd tables in parallel, once all batches in `first` have run. `uses` counts the remaining references to each
+/// file, whose local fd is closed at zero. `then` may append syscalls to the batch that fills the table with this index.
 pub(super) fn place(
     restorer: &mut Restorer,
-    mut first: FxHashMap<u32, SyscallBatch>,
+    first: FxHashMap<u32, SyscallBatch>,
+    then: &dyn Fn(usize, &Channel, &mut SyscallBatch),
     uses: &mut [u32],
     injector: &mut dyn SyscallInjector,
     externals: &mut Externals<'_>,
 ) -> Result<Vec<Channel>> {
-    let (mut openings, mut places) = (Vec::new(), Vec::new());
-    for table in &restorer.image.tables {
-        let process = table.processes.first().copied().unwrap_or_default();
-        let mut batch = first.remove(&process).unwrap_or_default();
-        let limits = batch.reserve(16);
-        batch.require(libc::SYS_prlimit64, &[0.into(), u64::from(libc::RLIMIT_NOFILE).into(), 0.into(), limits.into()]);
-        places.push((pair(&mut batch, libc::SOCK_SEQPACKET), limits));
-        openings.push((process, batch));
-    }
-    let opened = injector.run_each(&openings, PLACING)?;
+    let pairs = socket_pairs(restorer, first, injector)?;
     let filler = fd::events::eventfd(0, false).map_err(|error| Error::system("creating an eventfd", error))?;
     let (mut channels, mut receipts, mut messages) = (Vec::new(), Vec::new(), Vec::new());
-    for (index, ((ends, limits), results)) in places.into_iter().zip(opened).enumerate() {
-        let opening = (pair_numbers(&results, ends), results.word(limits.plus(8)));
-        let (channel, batch, sent) = send(restorer, index, opening, &filler, uses, externals)?;
+    for (index, pair) in pairs.into_iter().enumerate() {
+        let (channel, mut batch, sent) = send(restorer, index, pair, &filler, uses, externals)?;
+        then(index, &channel, &mut batch);
         receipts.push((channel.process, batch));
         channels.push(channel);
         messages.push(sent);
@@ -97,19 +90,48 @@ pub(super) fn place(
     Ok(channels)
 }
 
+/// Runs the batches in `first`, and returns the socket pair of each table. A stub that has an early pair and no such
+/// batch doesn't run.
+fn socket_pairs(
+    restorer: &mut Restorer,
+    mut first: FxHashMap<u32, SyscallBatch>,
+    injector: &mut dyn SyscallInjector,
+) -> Result<Vec<StubPair>> {
+    enum Pair {
+        Early(StubPair),
+        Pending(sys::Pid, PendingPair),
+    }
+    let (mut batches, mut pairs) = (Vec::new(), Vec::new());
+    for table in &restorer.image.tables {
+        let process = table.processes.first().copied().unwrap_or_default();
+        let pid = open_files::pid_of(restorer, process);
+        let pid = pid.ok_or_else(|| Error::Image(format!("process {process} has no stub")))?;
+        let mut batch = first.remove(&process).unwrap_or_default();
+        pairs.push(match restorer.early.take_pair(process, pid) {
+            Some(pair) => Pair::Early(pair),
+            None => Pair::Pending(pid, PendingPair::new(&mut batch)),
+        });
+        batches.push((process, batch));
+    }
+    let results = injector.run_each(&batches, PLACING)?;
+    let finish = |((pair, (process, _)), results): ((Pair, &(u32, _)), Results)| match pair {
+        Pair::Early(pair) => Ok(pair),
+        Pair::Pending(pid, pending) => pending.finish(pid, &results).map_err(|error| failed(*process, error)),
+    };
+    pairs.into_iter().zip(&batches).zip(results).map(finish).collect()
+}
+
 /// Sends the fds of one table, and returns the batch that receives them. `filler` is the placeholder for gaps.
 fn send(
     restorer: &mut Restorer,
     index: usize,
-    opening: ([RawFd; 2], u64),
+    pair: StubPair,
     filler: &OwnedFd,
     uses: &mut [u32],
     externals: &mut Externals<'_>,
 ) -> Result<(Channel, SyscallBatch, Messages)> {
     let slots = restorer.image.tables[index].slots.clone();
     let process = restorer.image.tables[index].processes.first().copied().unwrap_or_default();
-    let pid = restorer.processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid);
-    let pid = pid.ok_or_else(|| Error::Image(format!("process {process} has no stub")))?;
     let failed = |error| failed(process, error);
     let mut occupied = Vec::from_iter(restorer.early.settled(process));
     let mut batch = SyscallBatch::new();
@@ -117,7 +139,7 @@ fn send(
     kept.extend(&occupied);
     occupied.extend(slots.iter().map(|slot| slot.number));
     occupied.sort();
-    let channel = Channel::open(process, pid, &occupied, &kept, &mut batch, opening).map_err(failed)?;
+    let channel = Channel::open(process, &occupied, &kept, &mut batch, pair).map_err(failed)?;
 
     let mut filling = Filling { channel: &channel, batch, messages: Vec::new(), gathered: Vec::new() };
     let mut to_close: Vec<(RawFd, RawFd)> = Vec::new();

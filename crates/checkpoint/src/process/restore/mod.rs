@@ -14,13 +14,13 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 
 use serde_bytes::ByteBuf;
-use sys::inject::{Address, SyscallBatch};
+use sys::inject::{Address, Slot, SyscallBatch};
 use sys::proc::Task;
 use sys::process::XstateComponent;
 use sys::{fd, libc};
 
 use crate::descriptors::namespace::enter_kinds;
-use crate::descriptors::{self, SyscallInjector};
+use crate::descriptors::{self, Early, SyscallInjector};
 use crate::error::{Error, Result};
 use crate::image::{
     LiveProcess, MemoryFields, PosixTimer, ProcessImage, ProcessState, ThreadImage, TreeImage, WorkingDirectory,
@@ -219,7 +219,12 @@ fn set_limits(batch: &mut SyscallBatch, limits: &[(u64, u64)]) {
 
 /// Sets each process's executable, root and working directory, while the stubs may still open anything. `removed` holds
 /// the recreated deleted files and directories.
-pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, removed: &[OwnedFd]) -> Result<()> {
+pub(crate) fn programs_and_directories(
+    stubs: &mut Stubs,
+    image: &TreeImage,
+    removed: &[OwnedFd],
+    early: &Early,
+) -> Result<()> {
     let programs = if image.programs.is_empty() {
         Vec::new()
     } else {
@@ -248,24 +253,38 @@ pub(crate) fn programs_and_directories(stubs: &mut Stubs, image: &TreeImage, rem
             }
             other => other,
         };
-        openings.push((process.process, if program.is_none() { open_program(live) } else { SyscallBatch::new() }));
-        places.push((program, directory));
+        // PR_SET_MM_MAP reads the fd from memory, so a batch can open the program itself only at a known fd.
+        let (mut opening, mut setting) = (SyscallBatch::new(), SyscallBatch::new());
+        let program = match (program, early.disposable_fd(process.process, stubs.get(process.process)?.pid)) {
+            (Some(imported), _) => Some(imported),
+            (None, Some(known)) => {
+                let opened = open_program(&mut setting, live);
+                setting.require(libc::SYS_dup3, &[opened.into(), known.into(), libc::O_CLOEXEC.into()]);
+                setting.require(libc::SYS_close, &[opened.into()]);
+                Some(known)
+            }
+            (None, None) => {
+                open_program(&mut opening, live);
+                None
+            }
+        };
+        openings.push((process.process, opening));
+        places.push((program, directory, setting));
     }
     let opened = stubs.run_each(&openings, "opening its program")?;
     let mut batches = Vec::new();
-    for (((process, live), (imported, directory)), opened) in alive(image).zip(places).zip(opened) {
-        let program = imported.or_else(|| RawFd::try_from(*opened.values().first()?).ok()).ok_or(Error::Gone)?;
-        batches.push((process.process, set_program(live, program, directory)));
+    for (((process, live), (known, directory, mut batch)), opened) in alive(image).zip(places).zip(opened) {
+        let program = known.or_else(|| RawFd::try_from(*opened.values().first()?).ok()).ok_or(Error::Gone)?;
+        batch.append(&set_program(live, program, directory));
+        batches.push((process.process, batch));
     }
     stubs.run_each(&batches, "setting its program and directories").map(drop)
 }
 
-fn open_program(live: &LiveProcess) -> SyscallBatch {
-    let mut batch = SyscallBatch::new();
+fn open_program(batch: &mut SyscallBatch, live: &LiveProcess) -> Slot {
     let path = batch.string(live.program.as_bytes());
     let flags = libc::O_RDONLY | libc::O_CLOEXEC;
-    batch.require(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()]);
-    batch
+    batch.require(libc::SYS_openat, &[libc::AT_FDCWD.into(), path.into(), flags.into()])
 }
 
 /// The syscalls that set a process's executable and directories, and then close the given descriptors.
