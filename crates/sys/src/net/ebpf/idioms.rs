@@ -21,11 +21,6 @@ impl Assembler {
         self.jump_if(Condition::Equal, Register::R0, MARK)
     }
 
-    /// As [`Assembler::add_to`], and `from` gets the former value.
-    pub fn fetch_add(&mut self, base: Register, index: i16, from: Register) {
-        self.push(0xdb, base as u8, from as u8, index * 8, 0x01);
-    }
-
     /// Sets `to` to the frame pointer plus `offset`.
     pub fn stack_address(&mut self, to: Register, offset: i16) {
         self.apply(Arithmetic::Set, to, Register::R10);
