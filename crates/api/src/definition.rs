@@ -11,7 +11,8 @@ use crate::health::HealthCheck;
 use crate::lifecycle::{Lifecycle, RestartPolicy};
 use crate::network::NetworkRules;
 use crate::run_request::RunRequest;
-use crate::storage::{JobStorage, StorageRequest};
+use crate::standby::{Failover, Standby};
+use crate::storage::{JobStorage, RequestedSource, StorageRequest};
 use crate::tcp_engine::TcpEngine;
 
 /// Maximum number of jobs that one job has an anti-affinity to.
@@ -50,6 +51,12 @@ pub struct JobDefinition {
     /// The TCP engine. If a new job has none, its node fills in its default; see [`JobDefinition::tcp_engine`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tcp: Option<TcpEngine>,
+    /// The second copy of its volumes and image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Standby>,
+    /// What restarts the job when its node is down.
+    #[serde(default, skip_serializing_if = "Failover::is_manual")]
+    pub failover: Failover,
     /// The user's settings for a job that runs from [an image](StorageRequest::image).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Box<crate::ContainerOptions>>,
@@ -81,6 +88,8 @@ impl JobDefinition {
             constraints,
             net_threads,
             tcp: None,
+            standby: None,
+            failover: Failover::Manual,
             container,
             own_volumes: Vec::new(),
             replaces: None,
@@ -129,6 +138,8 @@ impl JobDefinition {
             constraints,
             net_threads: _,
             tcp,
+            standby,
+            failover,
             container: _,
             own_volumes: _,
             replaces: _,
@@ -136,6 +147,8 @@ impl JobDefinition {
         let options = [
             (storage.image.is_some(), "--image"),
             (*tcp == Some(TcpEngine::Kernel), "--tcp kernel"),
+            (standby.is_some(), "--standby"),
+            (!failover.is_manual(), "--failover"),
             (lifecycle.restart != RestartPolicy::No, "restart policies"),
             (health.is_some(), "health checks"),
             (*terminal, "--tty"),
@@ -144,6 +157,11 @@ impl JobDefinition {
             (!constraints.is_empty(), "--require, --anti-affinity or --pin"),
         ];
         options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
+    }
+
+    /// Whether the job has a standby copy or automatic failover, which an older node would drop.
+    pub fn needs_standby_support(&self) -> bool {
+        self.standby.is_some() || !self.failover.is_manual()
     }
 
     /// Checks that the options are valid and compatible.
@@ -159,6 +177,14 @@ impl JobDefinition {
         }
         if self.storage.image.is_some() != self.storage.mounts.iter().any(crate::Mount::is_root) {
             return Err("/ can't be a volume or a private directory".to_owned());
+        }
+        if let Some(standby) = &self.standby {
+            if self.storage.mounts.iter().all(|mount| mount.source == RequestedSource::Tmpfs) {
+                return Err("--standby needs a volume or an image".to_owned());
+            }
+            if standby.interval() < Standby::INTERVAL_MIN {
+                return Err(format!("--standby-interval must be at least {:?}", Standby::INTERVAL_MIN));
+            }
         }
         let Constraints { require, anti_affinity, .. } = &self.constraints;
         require.check()?;

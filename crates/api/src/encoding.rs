@@ -13,6 +13,7 @@ use crate::frame;
 use crate::health::HealthRequest;
 use crate::job::JobFile;
 use crate::migration::DepartureRequest;
+use crate::pause::PauseRequest;
 use crate::port_forward::ForwardRequest;
 use crate::shim::ShimRequest;
 use crate::upgrade::UpgradeRequest;
@@ -60,6 +61,8 @@ pub enum AnyShimRequest {
     Exec(ShimExecRequest),
     /// A request about a new version of the job.
     Upgrade(UpgradeRequest),
+    /// A request to pause the job.
+    Pause(PauseRequest),
 }
 
 impl AnyShimRequest {
@@ -74,6 +77,7 @@ impl AnyShimRequest {
             .or_else(|_| frame::decode(body).map(Self::Forward))
             .or_else(|_| frame::decode(body).map(Self::Exec))
             .or_else(|_| frame::decode(body).map(Self::Upgrade))
+            .or_else(|_| frame::decode(body).map(Self::Pause))
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "unknown or malformed request"))
     }
 }

@@ -15,7 +15,7 @@
 //! | --- | --- |
 //! | [`frame`], `encoding`, `connection`, `client` | framing, file descriptor passing, [`Client`] |
 //! | [`request`], `daemon`, `shim`, `reply` | requests, their wire format, and the reply |
-//! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads`, `tcp_engine` | the description of a job |
+//! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads`, `tcp_engine`, `standby` | the description of a job |
 //! | `container` | the image of a job, and requests about images |
 //! | `definition`, `lifecycle`, `signal`, `health`, [`readiness`] | how a job is started, stopped, restarted and checked |
 //! | `status`, [`stats`], [`sockets`], `streams`, `doctor` | status reports and event streams |
@@ -61,6 +61,7 @@ mod migration_limits;
 mod move_summary;
 mod net_threads;
 mod network;
+mod pause;
 mod placement;
 pub mod port_forward;
 pub mod readiness;
@@ -70,6 +71,7 @@ mod run_request;
 mod shim;
 mod signal;
 pub mod sockets;
+mod standby;
 pub mod stats;
 mod status;
 mod storage;
@@ -129,12 +131,14 @@ pub use network::{
     AllowRule, ConnectionCounts, GatewayConnections, GatewayRequest, GatewayView, JobNetwork, NetworkRules,
     PublishedPort, Transport,
 };
+pub use pause::PauseRequest;
 pub use placement::{BEST_NODE, DisplacedJob, PlacementRequest};
 pub use reply::{ApiError, ErrorKind, Reply};
 pub use request::Request;
 pub use run_request::RunRequest;
 pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener};
 pub use signal::parse_signal;
+pub use standby::{Failover, Standby, StandbyChoice, StandbyStatus, StandbyUpdate};
 pub use status::{
     DaemonStatus, JobEntry, JobInspection, JobListing, JobState, JobView, LifecycleReport, NodeList, NodeRoute,
     NodeView, ServiceStatus, SocketListing, StorageHealth, StoreHealth,

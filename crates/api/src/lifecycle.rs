@@ -141,6 +141,8 @@ pub enum LifecycleRequest {
     /// Copies a directory of the job into a new managed volume, which the job then has in its place. A running job is
     /// stopped meanwhile.
     Convert(crate::VolumeConversion),
+    /// Changes the job's standby copy or failover.
+    UpdateStandby(crate::StandbyUpdate),
 }
 
 /// The substitutes that one start may use for the volumes whose current copies are unavailable.

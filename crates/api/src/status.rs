@@ -157,6 +157,12 @@ pub struct ServiceStatus {
     /// The job's TCP engine; `None` if its node is of an earlier release or doesn't respond, or the job is checkpointed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tcp: Option<crate::TcpEngine>,
+    /// The state of the job's standby copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby: Option<crate::StandbyStatus>,
+    /// What restarts the job when its node is down.
+    #[serde(skip_serializing_if = "crate::Failover::is_manual")]
+    pub failover: crate::Failover,
 }
 
 /// The problems of a running job's storage.

@@ -64,6 +64,17 @@ pub struct UpgradeStart {
     pub reply: oneshot::Sender<Result<api::upgrade::UpgradeStatus, ApiError>>,
 }
 
+/// A pause of the job.
+#[derive(Debug)]
+pub struct Pause {
+    /// The longest pause.
+    pub timeout: std::time::Duration,
+    /// Receives the two replies of [`api::PauseRequest::Pause`].
+    pub replies: mpsc::UnboundedSender<Result<(), ApiError>>,
+    /// Ends the pause.
+    pub resumed: Receiver<()>,
+}
+
 /// A request to abort a migration, which the control thread sets and the migration polls.
 #[derive(Debug, Clone, Default)]
 pub struct CancelFlag(Arc<AtomicBool>);
@@ -129,6 +140,8 @@ pub enum Command {
         /// Receives the prediction.
         reply: oneshot::Sender<Result<Prediction, ApiError>>,
     },
+    /// Pause the job.
+    Pause(Pause),
     /// Start an additional command in the job.
     Exec(Box<ExecStart>),
     /// Replace the job's processes.

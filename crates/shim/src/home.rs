@@ -161,7 +161,11 @@ impl Home {
                         return Ok(None);
                     }
                     // The process isn't on this node. Dropping the command gives its client an error.
-                    Command::Query { .. } | Command::Capture { .. } | Command::Signal { .. } | Command::Cancel => {}
+                    Command::Query { .. }
+                    | Command::Capture { .. }
+                    | Command::Signal { .. }
+                    | Command::Pause(_)
+                    | Command::Cancel => {}
                 }
             }
             wait_for(&[queue.as_fd(), self.home_state.changed()], wake_at)?;

@@ -37,6 +37,7 @@ mod home;
 mod job;
 mod migration;
 mod obstacles;
+mod pause;
 mod peers;
 mod queries;
 mod serve;

@@ -88,6 +88,7 @@ impl Job {
                         // The client may have disconnected.
                         let _ = reply.send(migration::predict(&self, link, limits).map_err(api::ApiError::internal));
                     }
+                    Command::Pause(pause) => super::pause::hold(&self.sandbox, pause),
                     Command::Exec(start) => self.start_exec(*start),
                     Command::Upgrade(start) if kill_at.is_none() => {
                         upgrade = Upgrade::begin(&mut self, *start).or(upgrade);

@@ -83,7 +83,7 @@ pub enum Command {
     Stop(lifecycle::StopArgs),
     /// Start stopped or exited jobs again
     Start(lifecycle::StartArgs),
-    /// Change the limits, restart policy or constraints of jobs
+    /// Change the limits, restart policy, constraints or standby copy of jobs
     Update(lifecycle::UpdateArgs),
     /// Wait for jobs to exit, and print their exit statuses
     Wait(super::run::wait::WaitArgs),
@@ -240,6 +240,8 @@ pub struct RunArgs {
     pub storage: StorageArgs,
     #[command(flatten)]
     pub(super) constraints: super::run::placement::ConstraintArgs,
+    #[command(flatten)]
+    pub(super) standby: super::run::standby::StandbyArgs,
     /// The health check.
     #[command(flatten)]
     pub health: super::run::health::HealthArgs,

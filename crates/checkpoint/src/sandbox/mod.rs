@@ -5,6 +5,7 @@ mod container;
 pub(crate) mod exit_status;
 pub(crate) mod mount;
 pub(crate) mod name_server;
+mod pause;
 pub(crate) mod versions;
 
 use std::fs::File;

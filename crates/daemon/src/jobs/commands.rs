@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::{
     ApiError, ConstraintUpdate, ErrorKind, JobDefinition, JobUpdate, Lifecycle, LifecycleReport, LifecycleRequest,
-    Limits, Recovery, StopOptions,
+    Limits, Recovery, StandbyUpdate, StopOptions,
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
@@ -75,6 +75,7 @@ pub async fn handle_here(
             LifecycleRequest::UpdateWithConstraints(changes, constraints) => {
                 update(node, &job, changes, constraints).await
             }
+            LifecycleRequest::UpdateStandby(changes) => update_standby(node, &job, changes).await,
             LifecycleRequest::Convert(wanted) => convert::convert(node, &job, wanted).await,
             LifecycleRequest::Describe => {
                 let (description, report) = (job.handle.description(), report(&job).await?);
@@ -148,6 +149,7 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
             "doesn't support this option"
         }
         LifecycleRequest::Convert(_) if !features.has(Feature::FileIdentity) => "can't convert directories",
+        LifecycleRequest::UpdateStandby(_) if !features.has(Feature::Standby) => obstacles::NO_STANDBY,
         LifecycleRequest::Stop(options) if !features.has(Feature::Services) => {
             return stop_on_older_node(node, &job, options).await;
         }
@@ -389,6 +391,20 @@ async fn update(
             .push(format!("job {name} stays where it is, although {cause}; to move it: migd move {name} best"));
     }
     Ok(report)
+}
+
+async fn update_standby(node: &Node, job: &LocalJob, changes: StandbyUpdate) -> Result<LifecycleReport, ApiError> {
+    let _reservation = job.handle.request(Request::Begin(Operation::Update), "updated").await?;
+    let mut definition = job.handle.description().require_definition("given a standby copy")?;
+    changes.apply_to(&mut definition).and_then(|()| definition.check()).map_err(|problem| {
+        ApiError::new(ErrorKind::Invalid, format!("can't update job {} on node {}: {problem}", job.label(), node.name))
+    })?;
+    launch::check_standby(node, &definition).await?;
+    restart_record::encode(&definition)?;
+    // The changes have just been checked.
+    let edit = move |definition: &mut JobDefinition| drop(changes.apply_to(definition));
+    job.handle.redefine(Durability::Store, move |description| description.change(edit)).await?;
+    report(job).await
 }
 
 /// Applies limits to the processes of a job, if it has any.

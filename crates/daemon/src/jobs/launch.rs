@@ -15,7 +15,7 @@ use crate::ids;
 use crate::node::description::{Description, StartOptions};
 use crate::node::registry::{Phase, Registry};
 use crate::node::{Node, locate};
-use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, NO_KERNEL_TCP, too_old};
+use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, NO_KERNEL_TCP, NO_STANDBY, too_old};
 use crate::peer::request;
 use crate::peer::{Feature, Features};
 use crate::placement::admission;
@@ -70,6 +70,7 @@ fn needs(definition: &JobDefinition) -> Vec<(Feature, String)> {
     let all = [
         (definition.storage.image.is_some(), Feature::Images, NO_CONTAINERS),
         (definition.tcp_engine() == TcpEngine::Kernel, Feature::KernelTcp, NO_KERNEL_TCP),
+        (definition.needs_standby_support(), Feature::Standby, NO_STANDBY),
         (request.is_restricted(), Feature::Isolation, "can't restrict jobs"),
         (request.restart, Feature::Restart, "doesn't support --restart"),
         (!definition.network.is_empty(), Feature::Network, "doesn't support --publish or --allow"),
@@ -119,6 +120,9 @@ pub async fn run_here(
 ) -> Result<JobView, ApiError> {
     let invalid = |problem: String| ApiError::new(ErrorKind::Invalid, problem);
     definition.check().map_err(invalid)?;
+    if definition.replaces.is_none() && options.former.is_none() {
+        check_standby(node, &definition).await?;
+    }
     let id = ids::new_job().map_err(|error| ApiError::internal(format!("no entropy: {error}")))?;
     let request = &mut definition.request;
     if let Some(lost) = request.in_place_of.take() {
@@ -161,6 +165,15 @@ pub async fn run_here(
         tracing::warn!(job = job.id, %error, "can't record yet that the job replaces a lost one");
     }
     Ok(job)
+}
+
+/// Refuses a standby node that doesn't exist.
+///
+/// # Errors
+/// As [`Members::find`](crate::node::members::Members::find).
+pub async fn check_standby(node: &Node, definition: &JobDefinition) -> Result<(), ApiError> {
+    let Some(name) = definition.standby.as_ref().and_then(|standby| standby.node.as_ref()) else { return Ok(()) };
+    node.members.find(name).await.map(drop)
 }
 
 /// Waits for the reply to a request that starts a job, and returns the new run.

@@ -8,7 +8,7 @@
 //! | [`handle`] | the queue and the status of a job's driver |
 //! | [`description`], [`files`] | a job's definition, and the files in its directory |
 //! | [`locate`] | finds and lists jobs on any node |
-//! | [`shim_client`] | the requests to a shim |
+//! | [`shim_client`], [`pause`] | the requests to a shim; a pause of its job |
 //! | [`shim_link`] | hands a connection between nodes to a shim |
 //! | [`events`] | this node's latest events |
 //! | [`truncate`] | shortens texts for records and listings |
@@ -21,6 +21,7 @@ pub mod files;
 pub mod handle;
 pub mod locate;
 pub mod members;
+mod pause;
 pub mod ping;
 pub mod registry;
 pub mod shim_client;

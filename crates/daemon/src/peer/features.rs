@@ -36,6 +36,8 @@ pub enum Feature {
     FileIdentity = 15,
     /// [`api::TcpEngine::Kernel`].
     KernelTcp = 16,
+    /// Standby copies, automatic failover, pauses, and backups of volumes and of the store.
+    Standby = 17,
 }
 
 /// The features that a peer has. Release 0.1.0 has none.
@@ -45,7 +47,7 @@ pub struct Features(u32);
 
 impl Features {
     /// Those of this release.
-    pub const OWN: Features = Features::up_to(Feature::KernelTcp);
+    pub const OWN: Features = Features::up_to(Feature::Standby);
 
     pub const fn up_to(last: Feature) -> Features {
         Features(last as u32)

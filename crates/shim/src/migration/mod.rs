@@ -75,6 +75,7 @@ pub fn receive(shared: &std::sync::Arc<Shared>, queue: &mut Commands) -> anyhow:
                 | Command::Signal { .. }
                 | Command::Survey { .. }
                 | Command::Predict { .. }
+                | Command::Pause(_)
                 | Command::Exec(_)
                 | Command::Upgrade(_)
                 | Command::MoveOut(_) => {}

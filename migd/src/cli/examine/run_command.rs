@@ -50,6 +50,9 @@ impl Line {
         line.option("require", job.constraints.require.iter());
         line.option("anti-affinity", &job.constraints.anti_affinity);
         line.flag("pin", job.constraints.pin);
+        line.option("standby", job.standby.as_ref().map(|standby| standby.node.as_deref().unwrap_or("auto")));
+        line.duration("standby-interval", job.standby.as_ref().map(|standby| standby.interval_ms));
+        line.option("failover", Some(job.failover).filter(|failover| !failover.is_manual()));
         line.isolation(job);
         line.storage(job, volumes);
         line.program(job);

@@ -91,7 +91,7 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
     let mut options = args.files.to_options(&args.volume)?;
     (options.sockets, options.tcp, options.limits) = (args.sockets, args.tcp, args.limits.to_limits());
     if args.tcp.is_some() {
-        crate::cli::shared::tcp_engine::require_support(&client).await?;
+        crate::cli::shared::new_options::require_support(&client, "--tcp").await?;
     }
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut first_failure = None;

@@ -63,9 +63,15 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let network = api::NetworkRules::new(args.publish, args.allow);
     let mut definition = api::JobDefinition::with(request, storage, network);
     args.constraints.to_update().apply_to(&mut definition.constraints);
+    args.standby
+        .to_update()
+        .apply_to(&mut definition)
+        .map_err(|problem| api::ApiError::new(api::ErrorKind::Invalid, problem))?;
     (definition.net_threads, definition.tcp) = (args.net_threads, args.tcp);
-    if args.tcp.is_some() {
-        crate::cli::shared::tcp_engine::require_support(&client).await?;
+    if let Some(option) =
+        args.tcp.map(|_| "--tcp").or(definition.needs_standby_support().then_some("--standby or --failover"))
+    {
+        crate::cli::shared::new_options::require_support(&client, option).await?;
     }
     args.terminal.apply(&mut definition, args.detach)?;
     args.lifecycle.apply(&mut definition, args.detach, args.ready.wait);

@@ -6,6 +6,7 @@ use clap::{ArgMatches, Command};
 
 use super::placement::ConstraintChanges;
 use super::ready::{self, ReadyArgs};
+use super::standby::StandbyArgs;
 use crate::cli::Target;
 use crate::cli::shared::resources::{or_none, parse_cpus, parse_memory, parse_pids};
 use crate::cli::shared::storage::{self, StaleArgs};
@@ -161,7 +162,7 @@ pub struct StartArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     override_usage = "migd update <OPTIONS> <JOB>...",
-    group = clap::ArgGroup::new("changes").args(ConstraintChanges::IDS).required(true).multiple(true),
+    group = clap::ArgGroup::new("changes").args(ConstraintChanges::IDS).args(StandbyArgs::IDS).arg("allow_stale").required(true).multiple(true),
     after_help = "The changes apply at once, without a restart, and are kept by migrations and restarts. The value \
 `none` removes a limit. A new constraint doesn't move the job.
 
@@ -185,6 +186,10 @@ pub struct UpdateArgs {
     pids: Option<u64>,
     #[command(flatten)]
     constraints: ConstraintChanges,
+    #[command(flatten)]
+    standby: StandbyArgs,
+    #[command(flatten)]
+    stale: StaleArgs,
     /// Job names, IDs or unique ID prefixes
     #[arg(required = true, value_name = "JOB")]
     jobs: Vec<String>,
@@ -231,13 +236,22 @@ pub async fn update(target: &Target, args: UpdateArgs) -> anyhow::Result<ExitCod
     let (client, mut changes) = (target.client()?, JobUpdate::default());
     (changes.memory_bytes, changes.milli_cpus, changes.pids) = (args.memory, args.cpus, args.pids);
     changes.restart = args.restart;
+    let mut standby = args.standby.to_update();
+    standby.allow_stale_ms = args.stale.allowed_ms();
     let request = match args.constraints.to_update() {
-        constraints if constraints.is_empty() => LifecycleRequest::Update(changes),
-        constraints => LifecycleRequest::UpdateWithConstraints(changes, constraints),
+        constraints if !constraints.is_empty() => Some(LifecycleRequest::UpdateWithConstraints(changes, constraints)),
+        _ => (changes != JobUpdate::default()).then_some(LifecycleRequest::Update(changes)),
     };
+    let standby = (!standby.is_empty()).then_some(LifecycleRequest::UpdateStandby(standby));
     let mut code = ExitCode::SUCCESS;
     for job in &args.jobs {
-        show(job, send(&client, job, &request).await, &mut code)?;
+        let mut outcome = None;
+        for request in request.iter().chain(&standby) {
+            if outcome.as_ref().is_none_or(Result::is_ok) {
+                outcome = Some(send(&client, job, request).await);
+            }
+        }
+        outcome.map_or(Ok(()), |outcome| show(job, outcome, &mut code))?;
     }
     Ok(code)
 }

@@ -7,5 +7,6 @@ pub mod kill;
 pub mod lifecycle;
 pub mod placement;
 pub mod ready;
+pub mod standby;
 pub mod upgrade;
 pub mod wait;

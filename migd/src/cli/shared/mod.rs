@@ -3,6 +3,7 @@
 pub mod duration;
 pub mod env_file;
 pub mod failure;
+pub mod new_options;
 pub mod output;
 pub mod progress;
 pub mod resources;
@@ -10,5 +11,4 @@ pub mod storage;
 pub mod streams;
 pub mod table;
 pub mod target;
-pub mod tcp_engine;
 pub mod terminal;
