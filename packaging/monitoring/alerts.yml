@@ -110,6 +110,15 @@ groups:
           summary: "Job {{ $labels.name }} is unhealthy"
           description: "See: migd inspect {{ $labels.name }}"
 
+      - alert: MigdStandbyOutdated
+        expr: migd_job_standby_age_seconds > 3 * migd_job_standby_interval_seconds + 30
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby copy of job {{ $labels.name }} is outdated or missing"
+          description: "See: migd doctor {{ $labels.node }}"
+
       - alert: MigdJobRestarting
         expr: sum by (job, name) (increase(migd_job_restarts_total[15m])) > 3
         labels:

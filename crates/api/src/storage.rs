@@ -325,12 +325,15 @@ pub struct CopyView {
     pub path: String,
     /// When it was last known to be current, in milliseconds since the Unix epoch.
     pub since_ms: Option<u64>,
+    /// Whether a running job keeps it as its standby copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
 }
 
 impl CopyView {
     /// Describes the copy at `path` on `node`.
     pub fn new(node: String, state: CopyStatus, path: String, since_ms: Option<u64>) -> Self {
-        Self { node, state, path, since_ms }
+        Self { node, state, path, since_ms, standby: false }
     }
 }
 

@@ -14,6 +14,7 @@
 //! | [`configuration`] | command-line options and the configuration file |
 //! | [`balancer`] | automatic balancing, and the eviction of guests from lent nodes |
 //! | [`migration`] | live migration, checkpoints and drain |
+//! | [`standby`] | keeps second copies of the jobs' volumes |
 //! | [`jobs`] | starting, supervising and attaching to jobs |
 //! | [`monitor`] | the history of migrations, events and Prometheus metrics |
 //! | [`storage`] | volumes, images, and the files that a migrating job uses |
@@ -57,6 +58,7 @@ mod placement;
 mod replication;
 mod server;
 mod shutdown;
+mod standby;
 mod startup;
 mod state_dir;
 mod storage;

@@ -352,6 +352,7 @@ fn start_cluster_tasks(node: &Arc<Daemon>) {
     tasks.spawn("balancer records", balancer::records::watch(Arc::clone(&node.balancer)));
     tasks.spawn("balancer", balancer::driver::run(Arc::clone(&node.balancer)));
     tasks.spawn("replicas", replicas::reconcile(Arc::clone(node)));
+    tasks.spawn("standby copies", crate::standby::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("sweep", sweep::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("failover", failover::run(Arc::clone(&node.lifecycle)));
 }

@@ -30,6 +30,9 @@ pub struct Mark {
     /// Entries that changed at or after this time were changed on this node. `None` while a transfer writes to the
     /// copy.
     pub since: Option<Time>,
+    /// The point in time of a standby copy, which is earlier than `since`. It isn't sent to other nodes.
+    #[serde(skip)]
+    as_of: Option<Time>,
 }
 
 /// The state of a copy.
@@ -53,20 +56,32 @@ impl Mark {
         Ok(folder.attribute(path, MARK)?.map(|value| Mark::parse(&String::from_utf8_lossy(&value))))
     }
 
-    /// Parses `OWNER NODE STATE [NANOSECONDS]`. Release 0.2 wrote `JOB`, or `JOB NANOSECONDS` once the job had left.
+    /// Parses `OWNER NODE STATE [NANOSECONDS [as-of=NANOSECONDS]]`. Release 0.2 wrote `JOB`, or `JOB NANOSECONDS` once the job had left.
     fn parse(text: &str) -> Mark {
         let time = |word: Option<&&str>| word.and_then(|word| word.parse().ok()).map(Time::from_ns);
         let words: Vec<&str> = text.split(' ').collect();
         let owner = words[0].to_owned();
         match STATES.iter().find(|(_, name)| words.get(2) == Some(name)) {
             Some((state, _)) => {
-                Mark { owner, node: Some(words[1].to_owned()), state: *state, since: time(words.get(3)) }
+                let as_of = time(words.get(4).and_then(|word| word.strip_prefix("as-of=")).as_ref());
+                Mark { owner, node: Some(words[1].to_owned()), state: *state, since: time(words.get(3)), as_of }
             }
             None => {
                 let since = time(words.get(1));
-                Mark { owner, node: None, state: since.map_or(CopyState::Complete, |_| CopyState::Stale), since }
+                Mark {
+                    owner,
+                    node: None,
+                    state: since.map_or(CopyState::Complete, |_| CopyState::Stale),
+                    since,
+                    as_of: None,
+                }
             }
         }
+    }
+
+    /// When the copy was last equal to the current one.
+    pub fn current_at(&self) -> Option<Time> {
+        self.as_of.or(self.since)
     }
 
     /// Whether a single file was modified after it was marked. Uses the mtime, because marking changes the ctime.
@@ -105,10 +120,19 @@ impl Marker<'_> {
     /// Marks a file or directory. [`Mark::since`] is taken from the file system's clock, and is later than all previous
     /// changes.
     pub fn set(&self, file: &File, state: CopyState) -> io::Result<()> {
+        self.set_with(file, state, "")
+    }
+
+    /// Marks a standby copy of this point in time.
+    pub fn set_stale(&self, file: &File, as_of: Time) -> io::Result<()> {
+        self.set_with(file, CopyState::Stale, &format!(" as-of={}", as_of.as_ns()))
+    }
+
+    fn set_with(&self, file: &File, state: CopyState, suffix: &str) -> io::Result<()> {
         let (_, name) = STATES.iter().find(|(known, _)| *known == state).expect("every state has a name");
         // Only a new value changes the ctime.
         let touch = |count: u32| {
-            self.write(file, &format!("{name} {} {count}", Time::now().as_ns()))?;
+            self.write(file, &format!("{name} {}{suffix} {count}", Time::now().as_ns()))?;
             Ok::<_, io::Error>(Status::of(file)?.changed)
         };
         let before = touch(0)?;
@@ -124,7 +148,7 @@ impl Marker<'_> {
                 _ => std::thread::sleep(Duration::from_millis(1)),
             }
         }
-        self.write(file, &format!("{name} {}", since.as_ns()))
+        self.write(file, &format!("{name} {}{suffix}", since.as_ns()))
     }
 
     /// Marks a copy as stale since an earlier time.
@@ -157,7 +181,7 @@ mod tests {
 
     #[test]
     fn marks_of_release_0_2_are_understood() {
-        let mark = |state, since| Mark { owner: "job".into(), node: None, state, since };
+        let mark = |state, since| Mark { owner: "job".into(), node: None, state, since, as_of: None };
         assert_eq!(Mark::parse("job"), mark(CopyState::Complete, None));
         assert_eq!(Mark::parse("job leaves"), mark(CopyState::Complete, None));
         assert_eq!(Mark::parse("job 5000000007"), mark(CopyState::Stale, Some(Time(5, 7))));

@@ -47,6 +47,11 @@ pub trait Surroundings {
     /// # Errors
     /// The reason why they don't.
     fn permits(&self, job: &str, node: &str) -> Result<(), String>;
+
+    /// The node with a job's standby copy. It is the first choice among those that the policy accepts.
+    fn standby(&self, _job: &str) -> Option<String> {
+        None
+    }
 }
 
 /// What a plan is for.

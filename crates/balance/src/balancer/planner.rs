@@ -225,7 +225,7 @@ impl<'a, S: Surroundings> Planner<'a, S> {
     ) -> Result<(usize, Move), Stay> {
         let name = self.rules.policy.unwrap_or_default();
         let policy = name.policy();
-        let mut offers = Vec::new();
+        let (mut offers, standby) = (Vec::new(), self.surroundings.standby(candidate.id));
         for (index, target) in targets.iter().enumerate() {
             let proposal = Proposal {
                 job: candidate.demand,
@@ -238,7 +238,8 @@ impl<'a, S: Surroundings> Planner<'a, S> {
             if motive.is_urgent() || policy.improves(&proposal, motive) {
                 // As in Sprite, an evicted job goes home if it can.
                 let is_home = motive == Motive::Eviction && candidate.job.trail.origin() == Some(target.name);
-                offers.push((if is_home { f64::NEG_INFINITY } else { policy.price(&proposal) }, index, proposal));
+                let is_first = standby.as_deref().map_or(is_home, |standby| standby == target.name);
+                offers.push((if is_first { f64::NEG_INFINITY } else { policy.price(&proposal) }, index, proposal));
             }
         }
         offers.sort_by(|one, other| one.0.total_cmp(&other.0));

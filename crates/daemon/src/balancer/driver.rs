@@ -147,6 +147,10 @@ impl Surroundings for Cluster<'_> {
         after.iter().chain(before).map(|KnownLoad { name, age, load }| Peer { name, age: *age, load })
     }
 
+    fn standby(&self, job: &str) -> Option<String> {
+        self.node.jobs.get(job)?.standby().as_ref()?.node.clone()
+    }
+
     fn permits(&self, job: &str, node: &str) -> Result<(), String> {
         let job = self.node.jobs.get(job).ok_or("it has left")?;
         if job.is_busy() {

@@ -74,8 +74,16 @@ pub async fn examine(node: &Arc<NetworkContext>) -> Vec<Finding> {
 
 /// Checks of this node that need its daemon and no other node. They may block.
 fn local(node: &NetworkContext) -> Vec<Finding> {
-    [uplinks(node), dns::check(node), firewall(node), reverse_paths(node), volumes::check(node), jobs::check(node)]
-        .concat()
+    [
+        uplinks(node),
+        dns::check(node),
+        firewall(node),
+        reverse_paths(node),
+        volumes::check(node),
+        super::standby::check(node),
+        jobs::check(node),
+    ]
+    .concat()
 }
 
 /// Reports a configured TCP engine that the node can't run.

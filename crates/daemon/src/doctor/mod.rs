@@ -7,6 +7,7 @@ mod jobs;
 mod paths;
 mod reachability;
 mod replicas;
+mod standby;
 mod volumes;
 
 pub use crate::machine::checks::{Abilities, CHECKS, Check, Machine, Unit, examine, refusal, sort};

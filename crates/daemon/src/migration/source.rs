@@ -281,7 +281,7 @@ impl Migration<'_> {
             obstacle
         };
         let obstacles = tokio::select! {
-            obstacles = self.copy_files(&departure, offer.storage.image.as_ref()) => obstacles?,
+            obstacles = self.copy_files(&mut departure, offer.storage.image.as_ref()) => obstacles?,
             // Dropping the transfer closes its connection, after which the target rolls back.
             obstacle = is_stuck => return Ok(MigrationOutcome::aborted("files", vec![obstacle])),
         };
@@ -323,12 +323,16 @@ impl Migration<'_> {
     }
 
     /// Copies a container's image and the files while the job runs.
-    async fn copy_files(&self, departure: &Departure, image: Option<&ImageRef>) -> Result<Vec<Obstacle>, ApiError> {
+    async fn copy_files(&self, departure: &mut Departure, image: Option<&ImageRef>) -> Result<Vec<Obstacle>, ApiError> {
         if let Some(image) = image {
             match self.copy_image(image).await {
                 Ok(bytes) => departure.with(move |planner| planner.sent[0] += bytes).await?,
                 Err(error) => return Ok(vec![Obstacle::new("image_not_copied", error.message).remedy(error.hint)]),
             }
+        }
+        if let Err(error) = departure.take_standby(self.job).await {
+            // The next attempt compares the copies itself.
+            return Ok(vec![Obstacle::new("files_not_copied", error.message).transient(true)]);
         }
         let (events, pacer) = (self.events.clone(), self.allowance.pacer());
         let copied = departure.with(|planner| {

@@ -23,6 +23,7 @@ pub fn applicant(inspection: &JobEntry<JobInspection>) -> Applicant {
         constraints: inspection.service.constraints.clone(),
         demand: Demand::new(cpu, detail["memory_bytes"].as_u64().unwrap_or(0)),
         tcp: inspection.service.tcp.unwrap_or_default(),
+        standby: inspection.service.standby.as_ref().and_then(|standby| standby.node.clone()),
     }
 }
 

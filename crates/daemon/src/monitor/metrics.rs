@@ -123,6 +123,12 @@ fn add_service(metrics: &mut Metrics, job: &JobEntry) {
         let labels = [name[0], ("state", state)];
         metrics.add("job_volumes", "The job's volumes that are full or have failed.", &labels, volumes.len() as f64);
     }
+    if let Some(standby) = &service.standby {
+        let age = standby.since_ms.map_or(f64::INFINITY, |ms| api::unix_ms().saturating_sub(ms) as f64 / 1e3);
+        metrics.add("job_standby_age_seconds", "The age of the job's standby copy.", &name, age);
+        let interval = standby.interval_ms as f64 / 1e3;
+        metrics.add("job_standby_interval_seconds", "The time between its refreshes.", &name, interval);
+    }
     if let Some(health) = &service.health {
         for state in [HealthState::Starting, HealthState::Healthy, HealthState::Unhealthy] {
             let labels = [name[0], ("state", &state.to_string())];

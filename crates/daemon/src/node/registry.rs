@@ -86,6 +86,8 @@ pub struct LocalJob {
     pub report: Mutex<Option<ShimReport>>,
     /// The state of the job's storage when it was last examined.
     pub storage_health: Mutex<api::StorageHealth>,
+    /// The state of the job's standby copy, while a task keeps one.
+    standby: Mutex<Option<api::StandbyStatus>>,
     status: watch::Sender<JobStatus>,
     /// The target of the migration in progress. A shim performs only one migration at a time.
     migration_target: Mutex<Option<String>>,
@@ -122,6 +124,7 @@ impl LocalJob {
             handle,
             report: Mutex::default(),
             storage_health: Mutex::default(),
+            standby: Mutex::default(),
             migration_target: Mutex::default(),
             departure_state: watch::Sender::default(),
             decision: Mutex::default(),
@@ -167,6 +170,11 @@ impl LocalJob {
     /// The state of the job's files when it was last paused for a checkpoint.
     pub fn snapshot(&self) -> MutexGuard<'_, Option<StorageSnapshot>> {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The state of the job's standby copy, while a task keeps one.
+    pub fn standby(&self) -> MutexGuard<'_, Option<api::StandbyStatus>> {
+        self.standby.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn migration_target(&self) -> MutexGuard<'_, Option<String>> {

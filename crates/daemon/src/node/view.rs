@@ -45,7 +45,7 @@ impl LocalJob {
         let JobStatus { phase, epoch } = self.status();
         let mut service = ServiceStatus::default();
         (service.constraints, service.tcp) = (self.constraints(), Some(self.tcp_engine()));
-        service.storage_health = self.storage_health();
+        (service.storage_health, service.standby) = (self.storage_health(), self.standby().clone());
         let Status { state: job, description, restart_at_ms, start_error, has_exited, .. } =
             self.handle.status().clone();
         (service.restart_policy, service.stopped) = (description.policy(), job.version.intent == Intent::Stop);

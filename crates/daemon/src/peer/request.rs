@@ -169,6 +169,8 @@ requests!(enum PeerRequest in std::convert::identity {
     Relay as "line" { id: String, from: NodeAddress, epoch: u64 } -> (),
     /// A `volumes::transfer`.
     Storage(arriving: Arriving) -> (),
+    /// A `volumes::transfer` that keeps a standby copy of the volumes with these IDs.
+    Standby { id: String, from: String, volumes: Vec<String> } -> (),
     /// A job's files in the protocol of release 0.2.
     Files -> (),
     /// An `images::send`.

@@ -23,6 +23,7 @@ pub fn applicant(definition: &JobDefinition) -> Applicant {
         constraints: definition.constraints.clone(),
         demand: limit.map_or(Demand::UNKNOWN, limited),
         tcp: definition.tcp_engine(),
+        standby: None,
     }
 }
 

@@ -218,7 +218,7 @@ impl Search {
         }
         let mut loads = gossiped(&node);
         let mut known: Vec<_> = eligible.iter().filter_map(|(name, _)| loads.remove(*name)).collect();
-        let mut nominees = Vec::new();
+        let mut nominees = Vec::from_iter(self.job.standby.clone());
         while let Some(best) = placement::choose(&known, self.job.demand).filter(|_| nominees.len() < NOMINEES) {
             let best = best.name.clone();
             known.retain(|candidate| candidate.name != best);
@@ -282,7 +282,10 @@ impl Search {
     }
 
     fn take_best(&mut self, planned: &Planned) -> Option<Candidate> {
-        let best = placement::choose(&self.candidates(planned), self.job.demand)?.clone();
+        let candidates = self.candidates(planned);
+        let mut standby = candidates.iter().filter(|candidate| Some(&candidate.name) == self.job.standby.as_ref());
+        let standby = standby.find_map(|it| placement::choose(std::slice::from_ref(it), self.job.demand));
+        let best = standby.or_else(|| placement::choose(&candidates, self.job.demand))?.clone();
         self.open.retain(|candidate| candidate.name != best.name);
         Some(best)
     }

@@ -242,6 +242,9 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
             }
             PeerRequest::Files => return receive::take_from_earlier_release(stream).await,
             PeerRequest::Storage(arriving) => return receive::take(&node.storage, stream, arriving).await,
+            PeerRequest::Standby { id, from, volumes } => {
+                return crate::storage::standby::receiver::serve(&node.storage, stream, (id, from), volumes).await;
+            }
             PeerRequest::Image => return distribution::take(&node.storage, stream).await,
             PeerRequest::File { ticket } => return checkpoint_link::take(&node.migrations, stream, ticket).await,
             PeerRequest::Offer(offer) => return target::take(&node.migrations, stream, *offer).await,
@@ -267,7 +270,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         | PeerRequest::SendImage { to: from, .. }
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
-        PeerRequest::Channel { from, .. } => from,
+        PeerRequest::Channel { from, .. } | PeerRequest::Standby { from, .. } => from,
         PeerRequest::Job(JobRequest::Receive(offer)) => &offer.job.owner.node,
         PeerRequest::Monitor(MonitorRequest::KeepRecord(record)) => &record.source,
         PeerRequest::Path(request) => request.sender(),

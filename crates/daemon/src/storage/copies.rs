@@ -51,10 +51,10 @@ pub fn describe(storage: &Storage, node: &str, volume: &VolumeRecord) -> Result<
         // This is another node's copy, visible through shared storage.
         Some(mark) if mark.state == CopyState::Complete && mark.node.as_deref() != Some(node) => Ok(None),
         Some(mark) if mark.first_change(&[], &root.scan(&Selection::all())?).is_some() => {
-            view(CopyStatus::Diverged, mark.since.filter(|_| mark.state != CopyState::Partial))
+            view(CopyStatus::Diverged, mark.current_at().filter(|_| mark.state != CopyState::Partial))
         }
         Some(mark) if mark.state == CopyState::Partial => view(CopyStatus::Partial, None),
-        Some(mark) => view(CopyStatus::Stale, mark.since),
+        Some(mark) => view(CopyStatus::Stale, mark.current_at()),
     }
 }
 

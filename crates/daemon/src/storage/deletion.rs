@@ -170,6 +170,11 @@ async fn delete(
     deletion: Deletion,
     options: Options,
 ) -> Result<Verdict, ApiError> {
+    if deletion == Deletion::Removed && !options.is_dry_run {
+        super::standby::receiver::end(node, &volume.id).await;
+    } else if super::standby::receiver::state(node, &volume.id).is_some() {
+        return Ok(Verdict::Kept);
+    }
     let id = volume.id.clone();
     let lock = blocking(node, move |node| node.volumes.lock(&id)).await?;
     // With the lock, no transfer to this node is under way, so a record that is read now says whether the copy is

@@ -51,8 +51,12 @@ impl Leaving {
     }
 }
 
-/// Marks the copies whose interrupted transfers have committed. Call it before a copy's state matters.
+/// Marks the copies whose interrupted transfers have committed, and completes interrupted refreshes of standby copies.
+/// Call it before a copy's state matters.
 pub async fn settle(node: &Arc<StorageContext>) {
+    let storage = Arc::clone(&node.volumes);
+    // A panic has already been logged.
+    let _ = tokio::task::spawn_blocking(move || volumes::transfer::recover(&storage)).await;
     for id in inventory::ids(&node.volumes, LEAVING) {
         if let Err(error) = settle_one(node, id).await {
             tracing::warn!(%error, "can't conclude the interrupted transfer of a volume");

@@ -17,6 +17,7 @@
 //! | [`dependents`], [`job_root`] | the files whose identity a job depends on, found through its root |
 //! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
 //! | [`send`], [`receive`] | the two sides of a file transfer; [`transfers`] lists those in progress |
+//! | [`standby`] | the two sides of the transfer that keeps a standby copy |
 //! | [`snapshot`] | the state of a job's files in a checkpoint |
 //! | [`containers`] | images and writable layers |
 //!
@@ -48,6 +49,7 @@ pub mod records;
 pub mod registration;
 pub mod send;
 pub mod snapshot;
+pub mod standby;
 pub mod survey;
 pub mod transfers;
 mod unclaimed;

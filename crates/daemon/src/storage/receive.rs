@@ -9,6 +9,7 @@ use std::time::Duration;
 use api::Reply;
 use identity::LinkEnd;
 use tokio::time::Instant;
+use volumes::transfer::Undecided;
 
 use super::context::StorageContext;
 use crate::node::Node;
@@ -29,6 +30,14 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(600);
 /// # Errors
 /// If the stream fails before the transfer begins.
 pub async fn take(node: &Arc<StorageContext>, stream: PeerStream, arriving: Arriving) -> io::Result<()> {
+    await_leftovers(node, &arriving).await;
+    let (link, storage) = (accept(stream).await?, Arc::clone(&node.volumes));
+    let served = tokio::task::spawn_blocking(move || volumes::transfer::serve(link, &storage)).await;
+    conclude(node, served.map_err(io::Error::other)?, &arriving).await
+}
+
+/// Waits until nothing that earlier transfers have left stands in the way of a job's files.
+pub async fn await_leftovers(node: &Arc<StorageContext>, arriving: &Arriving) {
     if let Some(job) = arriving.job.as_deref().filter(|_| arriving.needs_files_closed) {
         let deadline = Instant::now() + REMAINS_TIMEOUT;
         let is_leaving = || {
@@ -40,12 +49,15 @@ pub async fn take(node: &Arc<StorageContext>, stream: PeerStream, arriving: Arri
     }
     super::leaving::settle(node).await;
     super::unclaimed::settle(node).await;
-    let (link, storage) = (accept(stream).await?, Arc::clone(&node.volumes));
-    let served = tokio::task::spawn_blocking(move || volumes::transfer::serve(link, &storage))
-        .await
-        .map_err(io::Error::other)?;
-    if let Some(copies) = served
-        && has_stayed_at_source(node, &arriving).await
+}
+
+/// Keeps or rolls back the copies of a transfer that has ended without a decision.
+///
+/// # Errors
+/// If the rollback panics.
+pub async fn conclude(node: &Node, undecided: Option<Undecided>, arriving: &Arriving) -> io::Result<()> {
+    if let Some(copies) = undecided
+        && has_stayed_at_source(node, arriving).await
     {
         tokio::task::spawn_blocking(move || copies.roll_back()).await.map_err(io::Error::other)?;
     }

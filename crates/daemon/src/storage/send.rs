@@ -16,7 +16,9 @@ use volumes::transfer::Transfer;
 
 use super::context::StorageContext;
 use super::plan::{Planner, Subject};
+use super::standby::link::{StandbyLink, Turn};
 use super::transfers::{Shared, Transfers};
+use crate::node::registry::LocalJob;
 use crate::node::shim_link::Link;
 use crate::peer::client::wait_until_dead;
 use crate::peer::protocol::Arriving;
@@ -33,6 +35,8 @@ pub struct Departure {
     socket: TcpStream,
     /// Closes the connection when the target's machine goes silent; TCP would wait for minutes.
     watchdog: JoinHandle<()>,
+    /// The link to the target, if that has the job's standby copy, and the turn that [`Departure::take_standby`] has taken.
+    standby: Option<(Arc<StandbyLink>, Option<Turn>)>,
 }
 
 impl Departure {
@@ -58,14 +62,29 @@ impl Departure {
         if !is_current {
             transfer.assume_earlier_target();
         }
-        let planner = Planner::new(transfer, &node.volumes, job, storage);
+        let standby = StandbyLink::find(node, &job.id, &target.name);
+        let standby = standby.filter(|standby| storage.volumes().any(|volume| standby.has(volume)));
+        let mut planner = Planner::new(transfer, &node.volumes, job, storage);
+        planner.standby.clone_from(&standby);
         Ok(Departure {
             node: Arc::clone(node),
             planner: Arc::new(Mutex::new(Some(planner))),
             registered: None,
             socket,
             watchdog,
+            standby: standby.map(|standby| (standby, None)),
         })
+    }
+
+    /// Refreshes the job's standby copy on the target, if there is one, and suspends its other refreshes. The later rounds
+    /// go to its journal, so it stays consistent if the migration fails.
+    ///
+    /// # Errors
+    /// If its link has failed.
+    pub async fn take_standby(&mut self, job: &LocalJob) -> Result<(), ApiError> {
+        let Some((standby, turn)) = &mut self.standby else { return Ok(()) };
+        // Without the pause, the last round merely has more to apply.
+        standby.refresh(job, turn.insert(standby.turn().await)).await.map(drop)
     }
 
     /// Runs a step of the planner on a thread that may block.
@@ -91,8 +110,9 @@ impl Departure {
     }
 
     /// This node's copies stay the current ones. Returns when the target has rolled back.
-    pub async fn abort(self) {
+    pub async fn abort(mut self) {
         self.end(Planner::abort).await;
+        self.standby = None;
     }
 
     async fn end(&self, end: fn(Planner)) {
@@ -109,6 +129,10 @@ impl Drop for Departure {
         self.watchdog.abort();
         // This also ends a step that is still running.
         let _ = self.socket.shutdown(Shutdown::Both);
+        // Without a decision, the job may run on the standby copy.
+        if let Some((standby, Some(_))) = &self.standby {
+            standby.close();
+        }
         if let Some(job) = &self.registered {
             self.node.transfers.planners().remove(job);
         }

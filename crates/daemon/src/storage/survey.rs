@@ -7,6 +7,7 @@ use cluster_addr::{NodeRecord, VolumeRecord};
 use tokio::task::JoinSet;
 
 use super::context::StorageContext;
+use super::standby::receiver;
 use super::{blocking, copies, leaving};
 use crate::peer::Feature;
 use crate::peer::request;
@@ -68,7 +69,21 @@ pub async fn here(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec
     leaving::settle(node).await;
     let mut copies = Vec::new();
     for volume in volumes {
-        copies.push(blocking(node, move |node| copies::describe(&node.volumes, &node.name, &volume)).await.into());
+        let standby = receiver::state(node, &volume.id).filter(|_| !volume.is_current_on(&node.name));
+        let described = blocking(node, move |node| {
+            let location = copies::location(&volume);
+            let mut copy = match standby.flatten() {
+                // Its mark says "partial" while a committed refresh is applied.
+                since_ms @ Some(_) if node.volumes.path(&location)?.exists() => {
+                    let path = node.volumes.path(&location)?.display().to_string();
+                    Some(CopyView::new(node.name.clone(), CopyStatus::Stale, path, since_ms))
+                }
+                _ => copies::describe(&node.volumes, &node.name, &volume)?,
+            };
+            copy.iter_mut().for_each(|copy| copy.standby = standby.is_some());
+            Ok(copy)
+        });
+        copies.push(described.await.into());
     }
     copies
 }

@@ -13,6 +13,8 @@ use crate::v1::protocol::{receive, send};
 pub(super) const BUFFER_BYTES: usize = 256 << 10;
 /// Changes aren't acknowledged, so the source pings the target after this many bytes to detect failures.
 const PING_BYTES: u64 = 64 << 20;
+/// The most that [`Connection::hold_back`] keeps in memory.
+const HELD_BYTES_MAX: usize = 32 << 20;
 /// Time between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -34,17 +36,21 @@ pub(super) struct Connection {
     pub pacer: Pacer,
     /// Whether the pacer applies. It doesn't while the job is paused.
     pub is_paced: bool,
+    /// The number of changes that were queued.
+    pub changes: u64,
 }
 
 /// Counts the bytes in both directions.
 struct Counted {
     stream: Box<dyn Stream>,
     bytes: u64,
+    /// See [`Connection::hold_back`].
+    held: Option<Vec<u8>>,
 }
 
 impl Connection {
     pub fn new(stream: Box<dyn Stream>) -> Connection {
-        let stream = BufWriter::with_capacity(BUFFER_BYTES, Counted { stream, bytes: 0 });
+        let stream = BufWriter::with_capacity(BUFFER_BYTES, Counted { stream, bytes: 0, held: None });
         Connection {
             stream,
             pinged_at: 0,
@@ -52,6 +58,7 @@ impl Connection {
             reported: Instant::now(),
             pacer: Box::new(|_| Ok(())),
             is_paced: true,
+            changes: 0,
         }
     }
 
@@ -65,7 +72,13 @@ impl Connection {
         send(&mut self.stream, request).map_err(StorageError::Connection)
     }
 
+    /// Keeps the queued requests in memory until one needs a response.
+    pub fn hold_back(&mut self) {
+        self.stream.get_mut().held.get_or_insert_default();
+    }
+
     pub fn change(&mut self, change: Change) -> Result<()> {
+        self.changes += 1;
         self.queue(&Request::Change(change))
     }
 
@@ -88,7 +101,7 @@ impl Connection {
         self.pace(data.len() as u64)?;
         self.change(Change::Write { at, length: data.len() as u64 })?;
         self.stream.write_all(data).map_err(StorageError::Connection)?;
-        if self.bytes() - self.pinged_at >= PING_BYTES {
+        if self.bytes() - self.pinged_at >= PING_BYTES && self.stream.get_ref().held.is_none() {
             self.confirm(&Request::Ping)?;
             self.pinged_at = self.bytes();
         }
@@ -129,10 +142,18 @@ impl Connection {
 
 impl Write for Counted {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.stream.write(data).inspect(|count| self.bytes += *count as u64)
+        if self.held.as_ref().is_some_and(|held| held.len() + data.len() > HELD_BYTES_MAX) {
+            self.flush()?;
+        }
+        let written = match &mut self.held {
+            Some(held) => held.write(data),
+            None => self.stream.write(data),
+        };
+        written.inspect(|count| self.bytes += *count as u64)
     }
 
     fn flush(&mut self) -> io::Result<()> {
+        self.stream.write_all(&self.held.take().unwrap_or_default())?;
         self.stream.flush()
     }
 }

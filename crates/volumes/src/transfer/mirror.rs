@@ -55,6 +55,8 @@ pub(super) struct Mirror {
     tracker: Option<Tracker>,
     write_tracking: HashMap<u64, WriteTracking>,
     blocks: Blocks,
+    /// Whether the target journals the changes, so that the birth times can't precede the content.
+    pub is_journaled: bool,
     /// Whether at least one round has run.
     pub has_begun: bool,
     /// Whether the most recent round was a final round.
@@ -128,6 +130,7 @@ impl Mirror {
             mount_roots: ours.iter().filter(|item| is_marked(item)).cloned().collect(),
             tracker: None,
             write_tracking: HashMap::new(),
+            is_journaled: false,
             has_begun: false,
             is_complete: false,
         }
@@ -136,7 +139,7 @@ impl Mirror {
     /// Creates an image's entries with their birth times. The target unmounts it for that, which empties its page
     /// cache, so the content follows in the first round.
     pub fn send_birth_times(&mut self, connection: &mut Connection, round: &mut Round) -> Result<()> {
-        if self.root.image.is_none() {
+        if self.root.image.is_none() || self.is_journaled {
             return Ok(());
         }
         let (scanned, mut items, touched) = (Time::now(), self.root.scan(&self.spec.selection)?, BTreeSet::new());
@@ -156,6 +159,17 @@ impl Mirror {
         self.send_names(&mut pass, &items, difference)?;
         let times = items.iter().filter_map(|item| Some((item.status.inode, item.status.born?)));
         pass.connection.confirm(&Request::BirthTimes(times.collect()))
+    }
+
+    /// The inode numbers and birth times of these files.
+    pub fn birth_times(&self, paths: &[&[u8]]) -> Result<Vec<(u64, Time)>> {
+        let found = paths.iter().map(|path| self.root.status(path)).collect::<Result<Vec<_>>>()?;
+        Ok(found.into_iter().flatten().filter_map(|status| Some((status.inode, status.born?))).collect())
+    }
+
+    /// Whether a round finds every change, although the job runs.
+    pub fn is_tracked(&self) -> bool {
+        self.tracker.is_some()
     }
 
     /// Starts tracking changes, if that is possible for the tree. See [`Tracker::start`] for `spare`.

@@ -10,6 +10,7 @@
 //! | `mirror`, `scope`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
 //! | `identity` | the device number and birth times that an image has on the target |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
+//! | `standby`, `journal` | the two sides of a transfer that keeps a standby copy |
 //!
 //! # Invariants
 //!
@@ -23,12 +24,14 @@ mod conflict;
 mod connection;
 mod delta;
 mod identity;
+mod journal;
 mod mirror;
 mod model;
 mod protocol;
 mod receiver;
 mod replica;
 mod scope;
+mod standby;
 mod stash;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -41,7 +44,8 @@ use serde_bytes::ByteBuf;
 
 pub use conflict::Conflict;
 pub use identity::TargetIdentity;
-pub use receiver::{Undecided, serve};
+pub use journal::recover;
+pub use receiver::{Undecided, serve, serve_standby};
 
 use crate::content::{BlockSize, Digest};
 use crate::error::{At, Result, StorageError};
@@ -91,6 +95,10 @@ pub struct Transfer {
     tracks_changes: bool,
     has_earlier_target: bool,
     flagged: Option<PathBuf>,
+    is_standby: bool,
+    /// The numbers of changes and bytes that were sent up to the last point of a standby copy.
+    point_changes: Option<u64>,
+    point_bytes: u64,
 }
 
 /// Inspecting the target. These methods fail if a file can't be read on either node, or the connection breaks.
@@ -109,6 +117,9 @@ impl Transfer {
             tracks_changes: true,
             has_earlier_target: false,
             flagged: None,
+            is_standby: false,
+            point_changes: None,
+            point_bytes: 0,
         }
     }
 
@@ -290,7 +301,9 @@ impl Transfer {
         if conflict.is_none() {
             self.needs.add(&root, to, &ours, &theirs);
             self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
-            self.mirrors.push(Mirror::new(id, spec, from, root, &ours, &theirs.items));
+            let mut mirror = Mirror::new(id, spec, from, root, &ours, &theirs.items);
+            mirror.is_journaled = self.is_standby && theirs.is_consistent();
+            self.mirrors.push(mirror);
         }
         Ok(conflict)
     }

@@ -10,6 +10,9 @@
 //!  each round:
 //!    Select, Change..., Hashes      ----->   applies the changes
 //!    Sync                           ----->   makes them durable; after the last round, marks the trees as complete
+//!  each refresh of a standby copy:
+//!    rounds, PreparePoint, a last
+//!    round without Sync, Point      ----->   journals the changes, and applies them at the point
 //!  at the end:
 //!    Commit or Abort                ----->   keeps the copies, or rolls them back
 //! ```
@@ -25,7 +28,7 @@ use serde_bytes::ByteBuf;
 use super::identity::TargetIdentity;
 use crate::content::{BlockSize, Digest, Hashes};
 use crate::lookup::{Lookup, Space};
-use crate::mark::Mark;
+use crate::mark::{CopyState, Mark};
 use crate::metadata::Metadata;
 use crate::scan::{Item, Selection};
 use crate::status::{FileKind, Time};
@@ -75,6 +78,10 @@ pub(super) enum Request {
     Identify(TreeId, Vec<ByteBuf>, Option<u64>),
     /// Creates a symbolic link with this target, unless its name exists.
     EnsureLink(ByteBuf, ByteBuf, Metadata),
+    /// [`Response::Done`]. The next point of a standby copy has all that was written before this response.
+    PreparePoint,
+    /// The changes so far lead to a consistent point. [`Response::Done`], once the standby copy has reached it.
+    Point,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -142,6 +149,14 @@ pub(super) struct Examined {
     pub spaces: Vec<(ByteBuf, Space)>,
     /// The marks of its directories.
     pub marks: Vec<(ByteBuf, Mark)>,
+}
+
+impl Examined {
+    /// Whether it is a whole copy of some point in time.
+    pub fn is_consistent(&self) -> bool {
+        self.marks.first().is_some_and(|(path, _)| path.is_empty())
+            && self.marks.iter().all(|(_, mark)| mark.state != CopyState::Partial)
+    }
 }
 
 /// The size, hashes and preallocated ranges of a regular file on the target.

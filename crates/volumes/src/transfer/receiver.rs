@@ -8,14 +8,16 @@ use std::sync::Arc;
 
 use super::connection::BUFFER_BYTES;
 use super::identity::TargetIdentity;
+use super::journal::{Journal, Replicas};
 use super::protocol::{Change, Failure, Request, Response, TreeId};
 use super::replica::{self, ExaminedTree, Replica};
 use crate::baseline::Baseline;
 use crate::content::BlockSize;
 use crate::error::{At, Result, StorageError};
+use crate::mark::CopyState;
 use crate::metadata::{self, Metadata};
 use crate::sharing;
-use crate::status::FileKind;
+use crate::status::{FileKind, Time};
 use crate::storage::{Storage, relative};
 use crate::tree::parent;
 use crate::v1::protocol::{receive, send};
@@ -26,23 +28,18 @@ use crate::{mark, users};
 /// If the connection closes after the last round but before a commit or abort, the job may already be running on the
 /// target. The copies are then returned for the caller to keep or roll back. Otherwise the result is `None`.
 pub fn serve(mut stream: impl Read + Write, storage: &Arc<Storage>) -> Option<Undecided> {
-    let mut receiver = Receiver {
-        storage: Arc::clone(storage),
-        trees: Vec::new(),
-        selected: 0,
-        ensured: Vec::new(),
-        synced: 0,
-        failure: None,
-        may_be_in_use: false,
-    };
-    if let Err(error) = receiver.serve(&mut stream) {
-        tracing::warn!(%error, "the transfer of a job's files was interrupted");
-    }
-    if receiver.may_be_in_use {
-        return Some(Undecided(receiver));
-    }
-    receiver.roll_back();
-    None
+    Receiver::run(&mut stream, storage, None)
+}
+
+/// As [`serve`], for a [standby copy](super::Transfer::set_standby). `on_point` gets the time of each point once that is
+/// certain to be reached. Rolling back keeps the copy.
+pub fn serve_standby(
+    mut stream: impl Read + Write,
+    storage: &Arc<Storage>,
+    on_point: impl FnMut(Time) + Send + 'static,
+) -> Option<Undecided> {
+    let standby = Standby { journal: None, prepared: None, as_of: None, on_point: Box::new(on_point) };
+    Receiver::run(&mut stream, storage, Some(standby))
 }
 
 /// Complete copies of a transfer whose outcome is unknown. Dropping this keeps them.
@@ -77,9 +74,42 @@ struct Receiver {
     failure: Option<Failure>,
     /// Whether a last round was confirmed, and no commit, abort or further round has followed.
     may_be_in_use: bool,
+    standby: Option<Standby>,
+}
+
+struct Standby {
+    /// It exists once a tree is accepted.
+    journal: Option<Journal>,
+    /// The times of the next point and of the last.
+    prepared: Option<Time>,
+    as_of: Option<Time>,
+    on_point: Box<dyn FnMut(Time) + Send>,
 }
 
 impl Receiver {
+    fn run(stream: &mut dyn Stream, storage: &Arc<Storage>, standby: Option<Standby>) -> Option<Undecided> {
+        let mut receiver = Receiver {
+            storage: Arc::clone(storage),
+            trees: Vec::new(),
+            selected: 0,
+            ensured: Vec::new(),
+            synced: 0,
+            failure: None,
+            may_be_in_use: false,
+            standby,
+        };
+        if let Err(error) = receiver.serve(stream) {
+            tracing::warn!(%error, "the transfer of a job's files was interrupted");
+        }
+        // The journal goes while the trees are locked.
+        receiver.close_journal();
+        if receiver.may_be_in_use {
+            return Some(Undecided(receiver));
+        }
+        receiver.roll_back();
+        None
+    }
+
     fn serve(&mut self, stream: &mut dyn Stream) -> io::Result<()> {
         let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
         let mut data = Vec::new();
@@ -98,11 +128,12 @@ impl Receiver {
                 | Request::Select(_)
                 | Request::Change(_) => {
                     if self.failure.is_none() {
-                        self.failure = self.change(request, &data).err().map(failure);
+                        self.failure = self.change(request, &data).err().as_ref().map(failure);
                     }
                     continue;
                 }
                 Request::Commit | Request::Abort => {
+                    self.close_journal();
                     if matches!(request, Request::Abort) {
                         self.roll_back();
                     }
@@ -111,7 +142,7 @@ impl Receiver {
                 }
                 request => match self.failure.clone() {
                     Some(failure) => Response::Failed(failure),
-                    None => self.respond(request).unwrap_or_else(|error| Response::Failed(failure(error))),
+                    None => self.respond(request).unwrap_or_else(|error| Response::Failed(failure(&error))),
                 },
             };
             send(stream.get_mut(), &response)?;
@@ -131,13 +162,22 @@ impl Receiver {
                 };
                 let owner = offered.owner().to_owned();
                 *tree = Tree::Accepted(Box::new(offered.accept(&self.storage)?));
+                if let Some(Standby { journal: journal @ None, .. }) = &mut self.standby {
+                    *journal = Some(Journal::create(&self.storage, &owner)?);
+                }
                 self.storage.set_baseline(&owner, &Baseline::from_bytes(&baseline))
             }
             Request::Select(id) => {
                 (self.selected, self.may_be_in_use) = (id, false);
-                self.replica()?.begin()
+                match self.selection()? {
+                    (replica, None) => replica.begin(),
+                    (_, Some(_)) => Ok(()),
+                }
             }
-            Request::Change(change) => self.replica()?.apply(change, data),
+            Request::Change(change) => match (self.selected, self.selection()?) {
+                (_, (replica, None)) => replica.apply(change, data),
+                (id, (replica, Some(journal))) => journal.append((id, replica), change, data),
+            },
             _ => Err(StorageError::unexpected()),
         }
     }
@@ -171,10 +211,11 @@ impl Receiver {
                 Response::Examined(examined)
             }
             Request::Hashes(paths) => {
-                let replica = self.replica()?;
-                Response::Hashes(paths.iter().map(|path| replica.summary(path)).collect::<Result<_>>()?)
+                let (id, (replica, journal)) = (self.selected, self.selection()?);
+                let origin = |path| journal.as_ref().map(|journal| journal.origin(id, &path)).unwrap_or(path);
+                Response::Hashes(paths.into_iter().map(|path| replica.summary(&origin(path))).collect::<Result<_>>()?)
             }
-            Request::BirthTimes(times) => self.replica()?.set_birth_times(times).map(|()| Response::Done)?,
+            Request::BirthTimes(times) => self.selection()?.0.set_birth_times(times).map(|()| Response::Done)?,
             Request::Identify(id, paths, overlay) => {
                 let (spec, root) = match self.trees.get(id) {
                     Some(Tree::Examined(tree)) => (&tree.spec, tree.root.as_ref()),
@@ -185,6 +226,14 @@ impl Receiver {
                 Response::Identities(paths.iter().map(read).collect::<Result<_>>()?)
             }
             Request::Ping => Response::Done,
+            Request::PreparePoint => {
+                self.standby.as_mut().ok_or_else(StorageError::unexpected)?.prepared = Some(Time::now());
+                Response::Done
+            }
+            Request::Point => {
+                self.may_be_in_use = false;
+                self.reach_point(CopyState::Stale).map(|()| Response::Done)?
+            }
             Request::Sync { is_last } => {
                 self.sync(is_last)?;
                 self.may_be_in_use = is_last;
@@ -194,11 +243,28 @@ impl Receiver {
         })
     }
 
-    fn replica(&mut self) -> Result<&mut Replica> {
-        match self.trees.get_mut(self.selected) {
-            Some(Tree::Accepted(replica)) => Ok(replica),
-            _ => Err(StorageError::unexpected()),
-        }
+    /// The selected tree, and the journal if its changes go there.
+    fn selection(&mut self) -> Result<(&mut Replica, Option<&mut Journal>)> {
+        let Some(Tree::Accepted(replica)) = self.trees.get_mut(self.selected) else {
+            return Err(StorageError::unexpected());
+        };
+        let journal = self.standby.as_mut().and_then(|it| it.journal.as_mut()).filter(|_| replica.is_consistent);
+        Ok((replica, journal))
+    }
+
+    fn reach_point(&mut self, state: CopyState) -> Result<()> {
+        self.sync_ensured()?;
+        let Some(Standby { journal: Some(journal), prepared: Some(prepared), as_of, on_point }) = &mut self.standby
+        else {
+            return Err(StorageError::unexpected());
+        };
+        let reached = journal.commit(&mut replicas(&mut self.trees), (state, *prepared), on_point);
+        *as_of = Some(*prepared);
+        reached.inspect_err(|error| self.failure = Some(failure(error)))
+    }
+
+    fn close_journal(&mut self) {
+        self.standby.iter_mut().for_each(|standby| standby.journal = None);
     }
 
     fn ensure(&mut self, path: &Path, kind: FileKind, symlink: &[u8], metadata: &Metadata) -> Result<()> {
@@ -212,21 +278,37 @@ impl Receiver {
     }
 
     fn sync(&mut self, is_last: bool) -> Result<()> {
-        for path in &self.ensured[self.synced..] {
-            let top = self.storage.top()?;
-            mark::open(&top, parent(path)).and_then(|directory| directory.sync_all()).at(|| top.shown(path))?;
+        self.sync_ensured()?;
+        match self.standby.as_mut().and_then(|standby| standby.journal.as_mut()) {
+            Some(_) if is_last => return self.reach_point(CopyState::Complete),
+            Some(journal) => {
+                journal.sync()?;
+                replicas(&mut self.trees).into_values().try_for_each(Replica::use_spare_inodes)?;
+            }
+            None => {}
         }
-        self.synced = self.ensured.len();
         self.trees.iter_mut().try_for_each(|tree| match tree {
             Tree::Accepted(replica) => replica.sync(is_last),
             Tree::Examined(_) | Tree::Failed => Ok(()),
         })
     }
 
+    fn sync_ensured(&mut self) -> Result<()> {
+        for path in &self.ensured[self.synced..] {
+            let top = self.storage.top()?;
+            mark::open(&top, parent(path)).and_then(|directory| directory.sync_all()).at(|| top.shown(path))?;
+        }
+        self.synced = self.ensured.len();
+        Ok(())
+    }
+
     fn roll_back(&mut self) {
         for tree in self.trees.drain(..).rev() {
             if let Tree::Accepted(replica) = tree
-                && let Err(error) = replica.roll_back()
+                && let Err(error) = match &self.standby {
+                    Some(standby) => replica.keep(standby.as_of),
+                    None => replica.roll_back(),
+                }
             {
                 tracing::warn!(%error, "can't roll back a copy of a job's files");
             }
@@ -244,11 +326,19 @@ impl Receiver {
     }
 }
 
+fn replicas(trees: &mut [Tree]) -> Replicas<'_> {
+    let accepted = trees.iter_mut().enumerate().filter_map(|(id, tree)| match tree {
+        Tree::Accepted(replica) => Some((id, &mut **replica)),
+        Tree::Examined(_) | Tree::Failed => None,
+    });
+    accepted.collect()
+}
+
 fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-fn failure(error: StorageError) -> Failure {
+fn failure(error: &StorageError) -> Failure {
     let is_transient = error.is_transient();
     match error {
         StorageError::File { path, source, .. } => {

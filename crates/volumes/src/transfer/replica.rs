@@ -23,7 +23,7 @@ use crate::root::{Root, is_marked};
 use crate::scan::{Item, Selection};
 use crate::status::{FileKind, Status, Time};
 use crate::storage::{Location, Lock, Storage};
-use crate::tree::{DirHandle, parent};
+use crate::tree::{DirHandle, is_within, parent};
 
 /// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
 const MANY_CHANGES: usize = 128;
@@ -38,6 +38,7 @@ pub(super) struct ExaminedTree {
     marked: Vec<Vec<u8>>,
     /// Whether the tree contains only its root and mount points.
     is_empty: bool,
+    is_consistent: bool,
     /// `None` for single files, because one job may transfer several sets of them at once.
     lock: Option<Lock>,
 }
@@ -46,6 +47,11 @@ impl ExaminedTree {
     pub fn examine(storage: &Arc<Storage>, spec: TreeSpec) -> Result<(ExaminedTree, Examined)> {
         let is_single = matches!(spec.selection, Selection::Files(_));
         let lock = (!is_single).then(|| storage.lock(&spec.owner)).transpose()?;
+        ExaminedTree::examine_locked(storage, spec, lock)
+    }
+
+    pub fn examine_locked(storage: &Storage, spec: TreeSpec, lock: Option<Lock>) -> Result<(ExaminedTree, Examined)> {
+        let is_single = matches!(spec.selection, Selection::Files(_));
         let root = storage.open(&spec.location)?;
         let items = root.as_ref().map_or(Ok(Vec::new()), |root| root.scan(&spec.selection))?;
         let outer = match &spec.location {
@@ -68,7 +74,12 @@ impl ExaminedTree {
         }
         let marked = items.iter().filter(|item| is_single || is_marked(item)).map(|item| item.path.clone()).collect();
         let is_empty = !is_single && items.iter().all(is_marked);
-        Ok((ExaminedTree { spec, root, marked, is_empty, lock }, Examined { items, spaces, marks }))
+        let examined = Examined { items, spaces, marks };
+        Ok((ExaminedTree { spec, root, marked, is_empty, is_consistent: examined.is_consistent(), lock }, examined))
+    }
+
+    pub fn mark(&self) -> Result<Option<Mark>> {
+        self.root.as_ref().map_or(Ok(None), Root::mark)
     }
 
     pub fn digest(&self, path: &[u8]) -> Result<Option<Digest>> {
@@ -83,7 +94,7 @@ impl ExaminedTree {
 
     /// Creates the tree if it is missing. It stays marked as partial until its last round is durable.
     pub fn accept(self, storage: &Arc<Storage>) -> Result<Replica> {
-        let ExaminedTree { spec, root, mut marked, is_empty, lock } = self;
+        let ExaminedTree { spec, root, mut marked, is_empty, is_consistent, lock } = self;
         let before = match &root {
             None => Before::Absent,
             Some(Root { folder, .. }) if is_empty => {
@@ -115,6 +126,7 @@ impl ExaminedTree {
             before,
             marked,
             state: None,
+            is_consistent,
             goal: None,
             created: BTreeSet::new(),
             unsynced,
@@ -149,6 +161,8 @@ pub(super) struct Replica {
     marked: Vec<Vec<u8>>,
     /// The state that this transfer last wrote to the marks.
     state: Option<CopyState>,
+    /// Whether the tree is a whole copy of some point in time.
+    pub is_consistent: bool,
     /// Entries that the transfer added to a non-empty tree, excluding their descendants.
     created: BTreeSet<Vec<u8>>,
     unsynced: Unsynced,
@@ -169,8 +183,19 @@ impl Replica {
     pub fn begin(&mut self) -> Result<()> {
         if self.state != Some(CopyState::Partial) {
             self.mark_each(|marker, file| marker.begin(file))?;
-            self.state = Some(CopyState::Partial);
+            (self.state, self.is_consistent) = (Some(CopyState::Partial), false);
         }
+        self.choose_inodes()
+    }
+
+    /// Keeps new files from taking inode numbers that the source uses. A restore may recreate unlinked files in the
+    /// volume between two rounds.
+    pub fn use_spare_inodes(&mut self) -> Result<()> {
+        self.choose_inodes()?;
+        self.goal.as_ref().map_or(Ok(()), InodeGoal::use_spare_inodes).at(|| self.root.shown(&[]))
+    }
+
+    fn choose_inodes(&mut self) -> Result<()> {
         if let (None, Some(image)) = (&self.goal, &self.root.image) {
             self.goal = Some(image.inode_goal().at(|| self.root.shown(&[]))?);
         }
@@ -197,6 +222,42 @@ impl Replica {
             }
         };
         result.at(|| self.root.shown(&path))
+    }
+
+    /// The part of a change that is left to do, if an earlier attempt may have made it.
+    pub fn remainder(&self, change: Change) -> Result<Option<Change>> {
+        let exists = |path: &[u8]| self.root.folder.status(path).map(|it| it.is_some()).at(|| self.root.shown(path));
+        Ok(match change {
+            Change::Remove { path } if !exists(&path)? => None,
+            Change::Create { path, .. } | Change::Link { path, .. } if exists(&path)? => None,
+            Change::Open { path, size, .. } if exists(&path)? => Some(Change::Open { path, create: None, size }),
+            change => Some(change),
+        })
+    }
+
+    /// The root of the file system that contains an entry.
+    pub fn mount_root_of(&self, path: &[u8]) -> &[u8] {
+        self.marked.iter().filter(|root| is_within(path, root)).max_by_key(|root| root.len()).map_or(&[], |root| root)
+    }
+
+    /// Marks a synced tree as the volume's state at a time, as a standby copy or as the one that a job is about to use.
+    pub fn reach_point(&mut self, state: CopyState, as_of: Time) -> Result<()> {
+        self.goal = None;
+        match state {
+            CopyState::Stale => self.mark_each(|marker, file| marker.set_stale(file, as_of))?,
+            _ => self.mark_each(|marker, file| marker.set(file, state))?,
+        }
+        (self.state, self.is_consistent) = (Some(state), true);
+        self.created.clear();
+        Ok(())
+    }
+
+    /// Ends the transfer of a standby copy. A partial one is kept too, because it speeds up the next transfer.
+    pub fn keep(mut self, as_of: Option<Time>) -> Result<()> {
+        (self.file, self.goal) = (None, None);
+        self.stash.clear(&self.root.folder).at(|| self.root.shown(&[]))?;
+        let unused = as_of.filter(|_| self.state == Some(CopyState::Complete));
+        unused.map_or(Ok(()), |as_of| self.reach_point(CopyState::Stale, as_of))
     }
 
     /// Call [`Replica::begin`] again afterwards.
@@ -248,9 +309,7 @@ impl Replica {
             }
         }
         if !is_last {
-            // The restore may recreate unlinked files in the volume before the next round. Keep them from taking inode
-            // numbers that the source uses.
-            return self.goal.as_ref().map_or(Ok(()), InodeGoal::use_spare_inodes).at(|| self.root.shown(&[]));
+            return self.use_spare_inodes();
         }
         self.goal = None;
         self.mark_each(|marker, file| marker.set(file, CopyState::Complete))?;

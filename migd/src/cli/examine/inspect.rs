@@ -86,6 +86,12 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
         line("tcp", &engine.to_string());
     }
     line("state", &state(job, service, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
+    if let Some(standby) = &service.standby {
+        let copy =
+            standby.since_ms.map_or("no copy yet".to_owned(), |at| format!("{} old", age(now.saturating_sub(at))));
+        let parts = [standby.node.as_ref().map(|node| format!("node {node}")), Some(copy), standby.error.clone()];
+        line("standby", &Vec::from_iter(parts.into_iter().flatten()).join(", "));
+    }
     if let Some(health) = &service.health {
         let checked = health.checked_ms.map(|at| format!(", checked {} ago", age(now.saturating_sub(at))));
         let failures = (health.failures > 0).then(|| format!(", {} failed in a row", health.failures));

@@ -256,7 +256,13 @@ fn kind(volume: &VolumeView) -> &'static str {
 
 fn state(copy: &CopyView) -> String {
     match (copy.state, copy.since_ms) {
-        (CopyStatus::Stale, Some(since_ms)) => format!("stale, {} old", age(unix_ms().saturating_sub(since_ms))),
+        (CopyStatus::Stale, Some(since_ms)) => {
+            format!(
+                "{}, {} old",
+                if copy.standby { "standby" } else { "stale" },
+                age(unix_ms().saturating_sub(since_ms))
+            )
+        }
         (state, _) => state.to_string(),
     }
 }

@@ -16,6 +16,9 @@ pub struct Applicant {
     pub demand: Demand,
     /// The TCP engine that the node must be able to run.
     pub tcp: api::TcpEngine,
+    /// The node with its standby copy, which comes first if it has room.
+    #[serde(skip)]
+    pub standby: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,10 +17,11 @@ use crate::peer::Feature;
 use crate::peer::protocol::Arriving;
 use crate::peer::request;
 use crate::storage::context::StorageContext;
-use crate::storage::leaving::{self, Leaving};
+use crate::storage::leaving::Leaving;
 use crate::storage::plan::{Planner, Subject};
 use crate::storage::records::{self, list, put, user_of};
 use crate::storage::send::{self, Departure};
+use crate::storage::standby::receiver;
 use crate::storage::{blocking, copies, inventory};
 
 /// The result of [`fetch`].
@@ -37,7 +38,7 @@ pub struct Fetched {
 /// If it is available but can't be copied, or the store doesn't respond.
 pub async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume) -> Result<Fetched, ApiError> {
     let (name, holder) = (stored.record.name().to_owned(), stored.record.node.clone());
-    leaving::settle(node).await;
+    receiver::end(node, &stored.record.id).await;
     let (mut situation, mut is_lost) = (
         format!("the cluster store has the current copy of volume {name} on node {holder}, which doesn't have it"),
         true,

@@ -153,6 +153,7 @@ pub fn volumes_mut(storage: &mut JobStorage) -> impl Iterator<Item = &mut Volume
 
 /// Marks this node's copy as the current one.
 async fn adopt(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Result<(), ApiError> {
+    super::standby::receiver::end(node, &volume.id).await;
     let volume = volume.clone();
     blocking(node, move |node| {
         let root = node.volumes.open(&copies::location(&volume))?;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use api::{HeldFile, Mount, Source, Usage};
 use cluster_addr::VolumeRecord;
 use volumes::Time;
+use volumes::transfer::Transfer;
 
 use super::{Planner, Result, Stage};
 use crate::obstacles::{IdentityLoss, Reason};
@@ -84,7 +85,13 @@ impl Planner {
     ) -> Result<()> {
         let reserved = devices::reserved(volume, mount.is_root());
         let paths: Vec<PathBuf> = group.iter().map(|it| dependents::in_volume(mount, &it.identity)).collect();
-        let theirs = self.transfer.identify(&volume.id, &paths, reserved.filter(|_| mount.is_root()))?;
+        let identify =
+            |transfer: &mut Transfer| transfer.identify(&volume.id, &paths, reserved.filter(|_| mount.is_root()));
+        let standby = self.standby.clone().filter(|standby| standby.has(volume));
+        let theirs = match &standby {
+            Some(standby) => standby.with(identify)?,
+            None => identify(&mut self.transfer)?,
+        };
         for (index, dependent @ Dependent { file, identity, .. }) in group.iter().enumerate() {
             if dependent.is_from_image && identity.inode.is_some() {
                 let parent = file.path.parent().filter(|parent| parent.parent().is_some());
@@ -112,14 +119,25 @@ impl Planner {
                 };
                 self.note_loss(dependent, DEVICE, loss);
             }
-            if stage == Stage::Paused
-                && identity.born_ms.is_some()
-                && identity.born_ms != theirs.born.map(Time::unix_ms)
-            {
-                self.note_loss(dependent, BIRTH, IdentityLoss::CreatedLate);
+            if identity.born_ms.is_some() && identity.born_ms != theirs.born.map(Time::unix_ms) {
+                match stage {
+                    Stage::Paused => self.note_loss(dependent, BIRTH, IdentityLoss::CreatedLate),
+                    Stage::Running => {
+                        self.unborn.extend(standby.as_ref().map(|_| (volume.id.clone(), paths[index].clone())))
+                    }
+                }
             }
         }
         Ok(())
+    }
+
+    /// Gives the standby copy the birth times that the job depends on.
+    pub(super) fn send_birth_times(&mut self) -> Result<()> {
+        let Some(standby) = &self.standby else { return Ok(()) };
+        std::mem::take(&mut self.unborn).chunk_by(|one, other| one.0 == other.0).try_for_each(|files| {
+            let paths = Vec::from_iter(files.iter().map(|(_, path)| path.as_os_str().as_encoded_bytes()));
+            standby.with(|transfer| transfer.set_birth_times(&files[0].0, &paths))
+        })
     }
 
     /// Records one obstacle for each cause, or one warning for each kind of file.

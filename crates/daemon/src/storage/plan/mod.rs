@@ -28,6 +28,7 @@ use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 
 use super::copies;
 use super::job_root::JobRoot;
+use super::standby::link::StandbyLink;
 use crate::ids;
 use crate::obstacles::{Participants, Reason};
 
@@ -74,6 +75,10 @@ pub struct Subject {
 /// The plan and the transfer of one migration.
 pub struct Planner {
     transfer: Transfer,
+    /// The link to the target, if that has the job's standby copy. It copies its volumes in place of `transfer`.
+    pub standby: Option<Arc<StandbyLink>>,
+    /// The files of those volumes whose birth times the job depends on, and that lack them, by the volume's ID.
+    unborn: Vec<(String, PathBuf)>,
     node: Arc<Storage>,
     job: Subject,
     /// The job's storage as the target is to have it.
@@ -116,6 +121,8 @@ impl Planner {
         plan.checks_identity = !job.ignores_identity;
         Planner {
             transfer,
+            standby: None,
+            unborn: Vec::new(),
             node: Arc::clone(node),
             job,
             storage,
@@ -169,7 +176,7 @@ impl Planner {
     pub fn file_plan(&self) -> FilePlan {
         let mut plan = self.plan.clone();
         plan.settled = self.settled.iter().cloned().collect();
-        plan.has_last_round = self.transfer.copies_anything() || !self.verified.is_empty() || !self.shared.is_empty();
+        plan.has_last_round = self.copies_anything() || !self.verified.is_empty() || !self.shared.is_empty();
         plan
     }
 
@@ -197,6 +204,9 @@ impl Planner {
 
     /// Copies in rounds while the job runs, until little is left. `progress` gets the round and the bytes sent.
     pub fn copy(&mut self, progress: impl Fn(u32, u64) + Clone + Send + 'static) -> Vec<Obstacle> {
+        if let Err(error) = self.send_birth_times() {
+            return self.conclude(Err(error));
+        }
         let mut is_converged = false;
         let (mut before, mut took) = (u64::MAX, Duration::ZERO);
         for number in 1..=ROUNDS_MAX {
@@ -207,7 +217,7 @@ impl Planner {
                 Err(error) => return self.conclude(Err(error)),
             };
             took = begun.elapsed();
-            if !self.transfer.copies_anything() {
+            if !self.copies_anything() {
                 break;
             }
             tracing::info!(job = self.job.id, number, ?round, ?took, "a round of files is at the target");
@@ -250,12 +260,33 @@ impl Planner {
     }
 
     fn round(&mut self) -> Result<Round> {
-        self.transfer.round().inspect(|round| self.sent[0] += round.sent_bytes)
+        self.each_transfer(Transfer::round).inspect(|round| self.sent[0] += round.sent_bytes)
+    }
+
+    /// Runs a round of the transfer and of the standby link, and adds up their figures.
+    fn each_transfer(&mut self, run: fn(&mut Transfer) -> Result<Round>) -> Result<Round> {
+        let mut sum = run(&mut self.transfer)?;
+        if let Some(standby) = &self.standby {
+            let Round { scanned, files, read_bytes, sent_bytes, .. } = standby.with(run)?;
+            (sum.scanned, sum.files) = (sum.scanned + scanned, sum.files + files);
+            (sum.read_bytes, sum.sent_bytes) = (sum.read_bytes + read_bytes, sum.sent_bytes + sent_bytes);
+        }
+        Ok(sum)
+    }
+
+    fn copies_anything(&self) -> bool {
+        self.transfer.copies_anything() || self.standby.is_some()
     }
 
     /// As [`Planner::finish`], at the start of a pause. The job may have run since an earlier one that was aborted.
     pub fn last_round(&mut self) -> Vec<Obstacle> {
-        self.transfer.resume();
+        let resumed = self.each_transfer(|transfer| {
+            transfer.resume();
+            Ok(Round::default())
+        });
+        if let Err(error) = resumed {
+            return self.conclude(Err(error));
+        }
         self.finish(Vec::new())
     }
 
@@ -292,7 +323,7 @@ impl Planner {
             return obstacles;
         }
         let begun = Instant::now();
-        let finished = self.flush_shared().and_then(|()| self.transfer.last_round()).map(|round| {
+        let finished = self.flush_shared().and_then(|()| self.each_transfer(Transfer::last_round)).map(|round| {
             tracing::info!(job = self.job.id, ?round, took = ?begun.elapsed(), "the target has all files");
             self.sent[1] += round.sent_bytes;
         });
@@ -309,6 +340,7 @@ impl Planner {
             }
         }
         self.transfer.commit();
+        self.standby.inspect(|standby| standby.commit());
         for error in self.scratch.iter().filter_map(|scratch| self.node.delete(scratch, &Selection::all()).err()) {
             tracing::warn!(job = self.job.id, %error, "can't delete a scratch directory");
         }
@@ -349,6 +381,10 @@ impl Planner {
 
     /// Plans a volume, and returns whether it is copied.
     fn plan_volume(&mut self, volume: &mut VolumeRecord) -> Result<bool> {
+        if self.standby.as_ref().is_some_and(|standby| standby.has(volume)) {
+            volume.set_shared(&self.job.participants.target, false);
+            return Ok(true);
+        }
         let is_shared = match volume.directory().map(Path::new) {
             Some(path) => {
                 let (ours, theirs) = (self.node.look_up(path)?, self.transfer.look_up_one(path)?);

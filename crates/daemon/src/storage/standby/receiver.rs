@@ -1,0 +1,108 @@
+//! The standby node's side of a link.
+//!
+//! # Invariants
+//!
+//! No link writes to a copy that a job of this node uses. A link registers and then checks that the store names its
+//! sender for each volume. A start changes those records and then ends the registered links. One always sees the other.
+
+use std::io;
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use api::{ApiError, ErrorKind};
+use tokio::sync::watch;
+
+use crate::peer::PeerStream;
+use crate::peer::client::wait_until_dead;
+use crate::peer::protocol::Arriving;
+use crate::storage::context::StorageContext;
+use crate::storage::{leaving, receive, records};
+
+/// A link to this node.
+pub struct Incoming {
+    volumes: Vec<String>,
+    socket: TcpStream,
+    /// The time of the copy's point, once this link has brought one.
+    since_ms: Arc<Mutex<Option<u64>>>,
+    /// Its sender is dropped when the link no longer touches the copy.
+    ended: watch::Receiver<()>,
+}
+
+/// Serves a link from node `from` until it ends.
+///
+/// # Errors
+/// If the stream fails before the transfer begins.
+pub async fn serve(
+    node: &Arc<StorageContext>,
+    mut stream: PeerStream,
+    (job, from): (String, String),
+    volumes: Vec<String>,
+) -> io::Result<()> {
+    let arriving = Arriving { job: Some(job), needs_files_closed: true };
+    receive::await_leftovers(node, &arriving).await;
+    for id in &volumes {
+        end(node, id).await;
+    }
+    let socket = TcpStream::from(crate::node::shim_link::Link::of(&stream)?.into_parts().0);
+    let watched: OwnedFd = socket.as_fd().try_clone_to_owned()?;
+    let ((_running, ended), since_ms) = (watch::channel(()), Arc::<Mutex<Option<u64>>>::default());
+    let incoming = Arc::new(Incoming { volumes, socket, since_ms: Arc::clone(&since_ms), ended });
+    node.transfers.incoming().push(Arc::downgrade(&incoming));
+    if let Err(error) = check_sender(node, &from, &incoming.volumes).await {
+        return stream.refuse(error).await;
+    }
+    let (link, storage) = (receive::accept(stream).await?, Arc::clone(&node.volumes));
+    let on_point =
+        move |time: volumes::Time| *since_ms.lock().unwrap_or_else(PoisonError::into_inner) = Some(time.unix_ms());
+    let mut serving = tokio::task::spawn_blocking(move || volumes::transfer::serve_standby(link, &storage, on_point));
+    let served = tokio::select! {
+        served = &mut serving => served,
+        () = wait_until_dead(&watched) => {
+            incoming.close();
+            serving.await
+        }
+    };
+    // Deciding a migration's outcome may take long, and leaves the copy consistent.
+    drop((incoming, _running));
+    receive::conclude(node, served.map_err(io::Error::other)?, &arriving).await
+}
+
+/// Ends the link that writes to this node's copy of a volume, and completes its last refresh.
+pub async fn end(node: &Arc<StorageContext>, id: &str) {
+    while let Some(incoming) = find(node, id) {
+        let mut ended = incoming.ended.clone();
+        incoming.close();
+        drop(incoming);
+        // Nothing is ever sent.
+        let _ = ended.changed().await;
+    }
+    leaving::settle(node).await;
+}
+
+/// Whether a link writes to this node's copy of a volume, and the time of the last point that it has brought.
+pub fn state(node: &StorageContext, id: &str) -> Option<Option<u64>> {
+    find(node, id).map(|incoming| *incoming.since_ms.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+fn find(node: &StorageContext, id: &str) -> Option<Arc<Incoming>> {
+    let mut all = node.transfers.incoming();
+    all.retain(|incoming| incoming.upgrade().is_some_and(|it| it.ended.has_changed().is_ok()));
+    all.iter().filter_map(std::sync::Weak::upgrade).find(|incoming| incoming.volumes.iter().any(|it| it == id))
+}
+
+async fn check_sender(node: &StorageContext, from: &str, ids: &[String]) -> Result<(), ApiError> {
+    let all = records::list(&node.store).await?;
+    let is_senders = |id: &&String| all.iter().any(|it| it.record.id == **id && it.record.node == from);
+    let Some(id) = ids.iter().find(|id| !is_senders(id)) else { return Ok(()) };
+    let message =
+        format!("according to the cluster store, node {from} doesn't have the current copy of volume {id:.12}");
+    Err(ApiError::new(ErrorKind::Conflict, message))
+}
+
+impl Incoming {
+    fn close(&self) {
+        // The peer may have closed it already.
+        let _ = self.socket.shutdown(Shutdown::Both);
+    }
+}

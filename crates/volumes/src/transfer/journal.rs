@@ -1,0 +1,255 @@
+//! A redo log that takes a standby's trees from one consistent point to the next, also across a power failure.
+//!
+//! Changes are appended to `ID.journal` while the trees stay as they are. Writing `ID.commit` commits them. Only then are
+//! the trees marked as partial, changed, synced and marked again, and both files are deleted.
+//!
+//! # Invariants
+//!
+//! * A run of removals can be repeated from its start, and so can a run of other changes, but not a mixture. So the trees
+//!   are synced between two runs, and the commit file records where the next one starts.
+//! * A commit file is durably gone before anything else changes its trees.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use super::connection::BUFFER_BYTES;
+use super::protocol::{Change, LinkTo, TreeId, TreeSpec};
+use super::replica::{ExaminedTree, Replica};
+use crate::content::BlockSize;
+use crate::disk::DiskUsage;
+use crate::error::{At, Result, StorageError};
+use crate::mark::CopyState;
+use crate::status::{FileKind, Time};
+use crate::storage::{Storage, create_private_dir};
+use crate::tree::join;
+use crate::v1::protocol::{receive, send};
+
+const COMMIT: &str = "commit";
+const JOURNAL: &str = "journal";
+/// After this many bytes, the journal's writeback starts and the disk's free space is checked.
+const STEP_BYTES: u64 = 8 << 20;
+
+/// The trees of a transfer, by their IDs.
+pub(super) type Replicas<'a> = HashMap<TreeId, &'a mut Replica>;
+
+/// The changes since the last point.
+pub(super) struct Journal {
+    path: PathBuf,
+    file: BufWriter<File>,
+    unchecked_bytes: u64,
+    is_empty: bool,
+    /// For each name that the changes link, the name that its file has in the unchanged tree.
+    origins: HashMap<(TreeId, ByteBuf), ByteBuf>,
+    /// The temporary names of renamed files, by slot.
+    stashed: HashMap<u64, ByteBuf>,
+}
+
+/// The content of a commit file.
+#[derive(Serialize, Deserialize)]
+struct Commit {
+    trees: Vec<(TreeId, TreeSpec)>,
+    /// A time at which the source had no later state than the one that the changes lead to.
+    as_of: Time,
+    /// The offset in the journal up to which the changes are durable in the trees.
+    applied: u64,
+}
+
+impl Journal {
+    /// Starts the journal of a transfer that holds the lock of the volume `owner`.
+    pub fn create(storage: &Storage, owner: &str) -> Result<Journal> {
+        let path = storage.own_file(owner, JOURNAL)?;
+        let create = || {
+            create_private_dir(storage.directory())?;
+            remove_commit(&path)?;
+            let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+            host::durable::sync_entry(&path).map(|()| BufWriter::with_capacity(BUFFER_BYTES, file))
+        };
+        let (file, (origins, stashed)) = (create().at(|| path.clone())?, Default::default());
+        Ok(Journal { path, file, unchecked_bytes: 0, is_empty: true, origins, stashed })
+    }
+
+    /// Appends a change of a tree. A stashed file becomes an ordinary link, which outlasts a power failure.
+    pub fn append(&mut self, (id, replica): (TreeId, &Replica), change: Change, data: &[u8]) -> Result<()> {
+        let change = match change {
+            Change::Stash { path, slot } => {
+                let name = format!(".migd-stash-{slot}-{}", replica.spec.owner);
+                let name = ByteBuf::from(join(replica.mount_root_of(&path), name.as_bytes()));
+                self.stashed.insert(slot, name.clone());
+                Change::Link { path: name, to: LinkTo::Path(path) }
+            }
+            Change::Link { path, to: LinkTo::Stashed(slot) } => {
+                let name = self.stashed.get(&slot).ok_or_else(StorageError::unexpected)?;
+                Change::Link { path, to: LinkTo::Path(name.clone()) }
+            }
+            // Directories come last in a round, and a round with stashed files has at least the root.
+            change @ Change::SetMetadata { kind: FileKind::Directory, .. } => {
+                for path in std::mem::take(&mut self.stashed).into_values() {
+                    self.write(id, &Change::Remove { path }, &[]).at(|| self.path.clone())?;
+                }
+                change
+            }
+            change => change,
+        };
+        if let Change::Link { path, to: LinkTo::Path(from) } = &change {
+            self.origins.insert((id, path.clone()), self.origin(id, from));
+        }
+        self.write(id, &change, data).at(|| self.path.clone())
+    }
+
+    /// The name in the unchanged tree of a file whose content has no changes yet.
+    pub fn origin(&self, id: TreeId, path: &ByteBuf) -> ByteBuf {
+        self.origins.get(&(id, path.clone())).unwrap_or(path).clone()
+    }
+
+    /// Makes the changes so far durable, so that little is left for the commit.
+    pub fn sync(&mut self) -> Result<()> {
+        self.file.flush().and_then(|()| self.file.get_ref().sync_data()).at(|| self.path.clone())
+    }
+
+    /// Commits the changes, calls `on_commit`, applies them, and gives all trees this state.
+    pub fn commit(
+        &mut self,
+        replicas: &mut Replicas<'_>,
+        (state, as_of): (CopyState, Time),
+        on_commit: &mut dyn FnMut(Time),
+    ) -> Result<()> {
+        if self.is_empty && replicas.values().all(|replica| replica.is_consistent) {
+            replicas.values_mut().try_for_each(|replica| replica.reach_point(state, as_of))?;
+            on_commit(as_of);
+            return Ok(());
+        }
+        // Changes may fill holes of a sparse image.
+        let bytes = self.file.stream_position().at(|| self.path.clone())?;
+        require_space(&self.path, bytes).at(|| self.path.clone())?;
+        self.sync()?;
+        // The trees without an earlier point have been changed directly.
+        replicas.values_mut().try_for_each(|replica| replica.sync(false))?;
+        let trees = replicas.iter().map(|(id, replica)| (*id, replica.spec.clone())).collect();
+        let commit = Commit { trees, as_of, applied: 0 };
+        commit.write(&self.path)?;
+        on_commit(as_of);
+        commit.apply(&self.path, replicas, state, false)?;
+        (self.is_empty, self.origins) = (true, HashMap::new());
+        self.file.rewind().and_then(|()| self.file.get_ref().set_len(0)).at(|| self.path.clone())
+    }
+
+    fn write(&mut self, id: TreeId, change: &Change, data: &[u8]) -> io::Result<()> {
+        self.is_empty = false;
+        send(&mut self.file, &(id, change))?;
+        if let Change::Write { length, .. } = change {
+            self.file.write_all(data)?;
+            self.unchecked_bytes += length;
+        }
+        if self.unchecked_bytes >= STEP_BYTES {
+            self.unchecked_bytes = 0;
+            sys::fs::extents::start_writeback(std::os::fd::AsFd::as_fd(self.file.get_ref()))?;
+            require_space(&self.path, STEP_BYTES)?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Journal {
+    fn drop(&mut self) {
+        if self.path.with_extension(COMMIT).try_exists().is_ok_and(|exists| !exists) {
+            // Otherwise `recover` removes it.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+impl Commit {
+    fn write(&self, journal: &Path) -> Result<()> {
+        let (path, mut bytes) = (journal.with_extension(COMMIT), Vec::new());
+        send(&mut bytes, self).and_then(|()| host::durable::replace(&path, &bytes)).at(|| path)
+    }
+
+    /// With `is_repeated`, some of the changes may have been made already.
+    fn apply(mut self, journal: &Path, replicas: &mut Replicas<'_>, state: CopyState, is_repeated: bool) -> Result<()> {
+        let failed = || journal.to_owned();
+        let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(journal).at(failed)?);
+        file.seek(SeekFrom::Start(self.applied)).at(failed)?;
+        replicas.values_mut().try_for_each(|replica| replica.begin())?;
+        let (mut data, mut was_removal) = (Vec::new(), None);
+        loop {
+            let offset = file.stream_position().at(failed)?;
+            let Some((id, change)) = receive::<(TreeId, Change)>(&mut file).at(failed)? else { break };
+            if let Change::Write { length, .. } = change {
+                data.resize(length.min(BlockSize::MAX.bytes()) as usize, 0);
+                file.read_exact(&mut data).at(failed)?;
+            }
+            let is_removal = matches!(change, Change::Remove { .. });
+            if was_removal.replace(is_removal).is_some_and(|was| was != is_removal) {
+                replicas.values_mut().try_for_each(|replica| replica.sync(false))?;
+                self.applied = offset;
+                self.write(journal)?;
+            }
+            let replica = replicas.get_mut(&id).ok_or_else(StorageError::unexpected)?;
+            if let Some(change) = if is_repeated { replica.remainder(change)? } else { Some(change) } {
+                replica.apply(change, &data)?;
+            }
+        }
+        replicas.values_mut().try_for_each(|replica| replica.sync(false))?;
+        replicas.values_mut().try_for_each(|replica| replica.reach_point(state, self.as_of))?;
+        remove_commit(journal).at(failed)
+    }
+}
+
+/// Completes the committed refreshes of standby copies that were interrupted, and discards the others. Call it before a
+/// copy's state matters. The copies of a refresh that can't be completed stay partial.
+pub fn recover(storage: &Arc<Storage>) {
+    static RECOVERING: Mutex<()> = Mutex::new(());
+    let _alone = RECOVERING.lock().unwrap_or_else(PoisonError::into_inner);
+    let paths = fs::read_dir(storage.directory()).into_iter().flatten().flatten().map(|entry| entry.path());
+    for journal in paths.filter(|path| path.extension().is_some_and(|extension| extension == JOURNAL)) {
+        let owner = journal.file_stem().unwrap_or_default().to_string_lossy();
+        // A transfer in progress holds the lock.
+        let Some(lock) = storage.try_lock(&owner) else { continue };
+        if let Err(error) = complete(storage, &journal, &owner) {
+            tracing::error!(%error, "can't complete the interrupted refresh of a standby copy");
+        }
+        if let Err(error) = remove_commit(&journal).and_then(|()| fs::remove_file(&journal)) {
+            tracing::error!(?journal, %error, "can't remove a standby copy's journal");
+        }
+        drop(lock);
+    }
+}
+
+fn complete(storage: &Arc<Storage>, journal: &Path, locked: &str) -> Result<()> {
+    let path = journal.with_extension(COMMIT);
+    let commit = match File::open(&path).and_then(|mut file| receive::<Commit>(&mut file)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read.and_then(|commit| commit.ok_or(io::ErrorKind::UnexpectedEof.into())).at(|| path.clone())?,
+    };
+    let mut opened = Vec::new();
+    for (id, spec) in &commit.trees {
+        let lock = (spec.owner != locked).then(|| storage.lock(&spec.owner)).transpose()?;
+        let (tree, _) = ExaminedTree::examine_locked(storage, spec.clone(), lock)?;
+        // An unmounted disk shows as an empty directory.
+        if tree.mark()?.is_none_or(|mark| mark.owner != spec.owner) {
+            return Err(io::ErrorKind::NotFound).at(|| storage.path(&spec.location).unwrap_or_default());
+        }
+        opened.push((*id, tree.accept(storage)?));
+    }
+    commit.apply(journal, &mut opened.iter_mut().map(|(id, replica)| (*id, replica)).collect(), CopyState::Stale, true)
+}
+
+fn remove_commit(journal: &Path) -> io::Result<()> {
+    let path = journal.with_extension(COMMIT);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| host::durable::sync_entry(&path)),
+    }
+}
+
+fn require_space(path: &Path, bytes: u64) -> io::Result<()> {
+    let disk = DiskUsage::of(path)?;
+    if disk.lacks(bytes.saturating_add(disk.margin_bytes())) { Err(rustix::io::Errno::NOSPC.into()) } else { Ok(()) }
+}
