@@ -36,7 +36,7 @@ soak: quick test-packages ## Run the simulations and property tests at length, w
 	CUTS=$(or $(SOAK_CUTS),100000) $(CARGO) test --release --package netstack --test stack -- --nocapture cuts::
 	PROPTEST_CASES=$(or $(SOAK_CASES),20000) $(CARGO) test --workspace --exclude tests
 	$(TEST) --test whole -- --ignored post_copy
-	$(SOAK_FILES) $(TEST) --test transfer -- --nocapture random::
+	$(SOAK_FILES) $(TEST) --test transfer -- --nocapture random_operations
 	$(SOAK_FILES) $(TEST) --test file_operations -- --include-ignored --nocapture
 
 histories: ## Simulate a million histories of commands and failures on three nodes (HISTORIES=N; HISTORY=SEED prints one)
@@ -167,6 +167,9 @@ measure-allocation: test-packages ## Measure address allocation, from a leased b
 bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync (needs root, five minutes; ROUNDS=N)
 	@.ci/packages rsync python3 e2fsprogs
 	MIGD_BINARY=$(MIGD) $(TEST) --test volume_speed -- --ignored --nocapture
+
+bench-standby: build ## Refresh the standby copy of 10 GB in 100,000 files, and drain to it (needs root, ten minutes; FILES=N)
+	MIGD_BINARY=$(MIGD) $(TEST) --test standby -- --ignored --nocapture bench_
 
 bench-memory: ## Measure how fast memory is tracked and copied (needs root)
 	$(CARGO) test --release --package checkpoint --test memory -- --ignored --nocapture bench_

@@ -92,7 +92,7 @@ part-simulations:
 		FULL_LENGTH=1 SIM_SEEDS=$(or $(SEEDS),18) PROPTEST_CASES=$(or $(SOAK_CASES),512) \
 		FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(or $(SOAK_FILES_SECONDS),20) $(NEXTEST) --profile slow --run-ignored all \
 		-E 'package(/^(netstack|handoff|codec)$$/) | (kind(lib) - package(daemon))' \
-		-E 'binary(/^(simulation|file_operations)$$/) | (package(volumes) & test(random::))'
+		-E 'binary(/^(simulation|file_operations)$$/) | (package(volumes) & test(random_operations))'
 
 part-histories: histories
 

@@ -63,8 +63,9 @@ fn prometheus_has_data_for_the_dashboard_and_the_alerts() {
     let mut fixture = Fixture::new();
     fixture.lab.serve_metrics().expect("the daemons restart");
     let _prometheus = start(&fixture);
-    let health = ["run", "-d", "--wait", "--name", "redis", "--health-tcp", "6379", "--"];
-    expect(&fixture, "A", &[&health[..], &REDIS].concat(), 0);
+    let health = ["run", "-d", "--wait", "--name", "redis", "--health-tcp", "6379"];
+    let standby = ["-v", "data:/srv/data", "--standby", "auto", "--"];
+    expect(&fixture, "A", &[&health[..], &standby, &REDIS].concat(), 0);
     let server = (fixture.lab.jobs("A").expect("the jobs")[0].address, REDIS_PORT).into();
     let load = Load::start(|| fixture.client(), 2, move |number, shared: &_| redis(server, number + 1, shared));
     eventually(|| query(&fixture, "sum(up) == 2"));
@@ -83,7 +84,7 @@ fn prometheus_has_data_for_the_dashboard_and_the_alerts() {
         println!("{} series: {expression}", eventually(|| query(&fixture, expression)).len());
     }
     assert_eq!(query(&fixture, "min_over_time(up[1h]) == 1").map(|series| series.len()), Ok(2), "a scrape failed");
-    let scraped = scrape(&fixture, "A", &["migd_job_memory_bytes"]);
+    let scraped = scrape(&fixture, "A", &["migd_job_memory_bytes", "migd_job_standby_age_seconds"]);
     load.stop().unwrap_or_else(|errors| panic!("{errors}"));
 
     fixture.lab.kill_daemon("B").expect("it runs");

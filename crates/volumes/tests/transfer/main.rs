@@ -6,5 +6,6 @@ mod corruption;
 mod random;
 mod refusals;
 mod snapshot;
+mod standby;
 mod support;
 mod tracking;

@@ -42,14 +42,14 @@ impl Random {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+pub enum Kind {
     Directory,
     Image,
     Files,
 }
 
 /// One operation. Many fail, since their paths are random.
-fn operate(root: &Path, kind: Kind, random: &mut Random) -> io::Result<()> {
+pub fn operate(root: &Path, kind: Kind, random: &mut Random) -> io::Result<()> {
     let is_tree = kind != Kind::Files;
     let depth = if is_tree { random.below(3) } else { 0 };
     let is_directory = is_tree && random.below(4) == 0;
@@ -242,9 +242,13 @@ impl World {
     }
 }
 
-fn run(kind: Kind) {
+pub fn seed_and_time() -> (u64, Duration) {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let (first, time) = (number("FILES_SEED", 1), Duration::from_secs(number("FILES_SECONDS", 2)));
+    (number("FILES_SEED", 1), Duration::from_secs(number("FILES_SECONDS", 2)))
+}
+
+fn run(kind: Kind) {
+    let (first, time) = seed_and_time();
     std::thread::scope(|scope| {
         if kind != Kind::Files {
             scope.spawn(move || {
