@@ -115,6 +115,12 @@ impl JobDefinition {
         self.lifecycle.restart = if policy.is_local() { policy } else { RestartPolicy::No };
     }
 
+    /// Gives a job with automatic failover the policy `on-node-loss`, if it has none. Only with a policy does the
+    /// cluster store have its whole definition.
+    pub fn imply_restart_policy(&mut self) {
+        self.request.restart |= !self.failover.is_manual();
+    }
+
     /// Replaces the requested storage with the storage that the job has now.
     pub fn set_storage(&mut self, storage: &JobStorage) {
         self.storage = StorageRequest { allow_stale_ms: self.storage.allow_stale_ms, ..storage.to_request() };
@@ -171,6 +177,9 @@ impl JobDefinition {
     pub fn check(&self) -> Result<(), String> {
         if self.lifecycle.remove_after_ms.is_some() && self.restart_policy().is_local() {
             return Err(format!("a job with --rm can't have the restart policy {}", self.restart_policy()));
+        }
+        if !self.failover.is_manual() && self.restart_policy() == RestartPolicy::No {
+            return Err("--failover auto needs a restart policy; first set --failover manual".to_owned());
         }
         if !(1..=nix::libc::SIGRTMAX()).contains(&self.lifecycle.stop_signal) {
             return Err(format!("{} is not a valid stop signal", self.lifecycle.stop_signal));

@@ -12,6 +12,7 @@ use crate::exec::ShimExecRequest;
 use crate::frame;
 use crate::health::HealthRequest;
 use crate::job::JobFile;
+use crate::lease::LeaseRequest;
 use crate::migration::DepartureRequest;
 use crate::pause::PauseRequest;
 use crate::port_forward::ForwardRequest;
@@ -61,6 +62,8 @@ pub enum AnyShimRequest {
     Exec(ShimExecRequest),
     /// A request about a new version of the job.
     Upgrade(UpgradeRequest),
+    /// A request about the job's lease.
+    Lease(LeaseRequest),
     /// A request to pause the job.
     Pause(PauseRequest),
 }
@@ -77,6 +80,7 @@ impl AnyShimRequest {
             .or_else(|_| frame::decode(body).map(Self::Forward))
             .or_else(|_| frame::decode(body).map(Self::Exec))
             .or_else(|_| frame::decode(body).map(Self::Upgrade))
+            .or_else(|_| frame::decode(body).map(Self::Lease))
             .or_else(|_| frame::decode(body).map(Self::Pause))
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "unknown or malformed request"))
     }

@@ -18,6 +18,7 @@
 //! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads`, `tcp_engine`, `standby` | the description of a job |
 //! | `container` | the image of a job, and requests about images |
 //! | `definition`, `lifecycle`, `signal`, `health`, [`readiness`] | how a job is started, stopped, restarted and checked |
+//! | `lease` | the deadline of a job with automatic failover |
 //! | `status`, [`stats`], [`sockets`], `streams`, `doctor` | status reports and event streams |
 //! | `migration`, `move_summary`, `checkpoint`, `drain` | live migration and the operations built on it |
 //! | `migration_limits`, `migration_figures` | the limits of a migration; its prediction, rates and summary |
@@ -52,6 +53,7 @@ mod health;
 mod history;
 mod isolation;
 mod job;
+mod lease;
 mod lifecycle;
 mod membership;
 mod micros;
@@ -117,6 +119,7 @@ pub use health::{HealthCheck, HealthOptions, HealthReport, HealthRequest, Health
 pub use history::{HistoryQuery, Initiator, MigrationHistory, MigrationRecord, RecordedOutcome};
 pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
+pub use lease::{Lease, LeaseRequest};
 pub use lifecycle::{ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, Recovery, RestartPolicy, StopOptions};
 pub use membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
 pub use migration::{

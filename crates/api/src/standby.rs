@@ -136,6 +136,7 @@ impl StandbyUpdate {
             definition.standby.as_mut().ok_or("--standby-interval needs --standby")?.interval_ms = interval_ms;
         }
         definition.failover = self.failover.unwrap_or(definition.failover);
+        definition.imply_restart_policy();
         definition.storage.allow_stale_ms = self.allow_stale_ms.or(definition.storage.allow_stale_ms);
         Ok(())
     }

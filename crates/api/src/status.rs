@@ -163,6 +163,9 @@ pub struct ServiceStatus {
     /// What restarts the job when its node is down.
     #[serde(skip_serializing_if = "crate::Failover::is_manual")]
     pub failover: crate::Failover,
+    /// The node that would declare the job lost. Without one, the job doesn't fail over automatically.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub witness: Option<String>,
 }
 
 /// The problems of a running job's storage.

@@ -354,6 +354,7 @@ fn start_cluster_tasks(node: &Arc<Daemon>) {
     tasks.spawn("replicas", replicas::reconcile(Arc::clone(node)));
     tasks.spawn("standby copies", crate::standby::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("sweep", sweep::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn("witness", crate::jobs::witness::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("failover", failover::run(Arc::clone(&node.lifecycle)));
 }
 

@@ -131,6 +131,9 @@ impl Server {
                 return super::exec::serve::handle(&self.shared, &self.commands, connection, request).await;
             }
             AnyShimRequest::Health(request) => return super::health::activity::serve(connection, request).await,
+            AnyShimRequest::Lease(request) => {
+                return connection.send(&Reply::from(self.shared.lease.handle(request))).await;
+            }
             AnyShimRequest::Pause(request) => {
                 return super::pause::serve(&self.shared, &self.commands, connection, request).await;
             }

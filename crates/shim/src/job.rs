@@ -134,6 +134,7 @@ impl JobEnvironment {
             None => Sandbox::create_with_name_server(spec(filter), &mounts, super::services::name_server()),
         })?;
         let mut sandbox = sandbox.context("can't create the job's namespaces")?;
+        shared.lease.set_init(sandbox.init_pid()).context("can't open the job's init")?;
         if let Some(group) = shared.group.get() {
             group.admit(sandbox.init_pid()).context("can't move the job into its cgroup")?;
         }
@@ -296,6 +297,7 @@ impl Job {
 
     /// Handles the job's exit: reports its status, lets its connections drain, and removes its resources.
     pub(super) fn end(mut self, status: Option<ExitStatus>) -> anyhow::Result<()> {
+        self.shared.lease.halt_if_expired();
         let out_of_memory = self.shared.group.get().is_some_and(JobCgroup::ran_out_of_memory);
         self.sandbox.destroy();
         self.shared.upgrades.abandon(&self.shared.file.spec.name);

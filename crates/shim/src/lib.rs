@@ -8,6 +8,7 @@
 //! | control | a tokio runtime that serves `shim.sock` ([`control`]) and the job's DNS ([`services`]), checks its [`health`], and sends [`commands`] to the main thread |
 //! | stdio | copies the job's standard input and output ([`stdio`]) |
 //! | exec | one for each additional command in the job; copies its streams ([`exec`]) |
+//! | lease | kills a job with automatic failover when its [`lease`] expires |
 //! | net | the packet pump and the bridge ([`netplane`]) |
 //! | pager, page fetcher, page server | transfer missing pages during post-copy |
 //!
@@ -35,6 +36,7 @@ mod exec;
 mod health;
 mod home;
 mod job;
+mod lease;
 mod migration;
 mod obstacles;
 mod pause;
@@ -124,6 +126,7 @@ struct Shared {
     /// The job's health check and its results.
     health: health::Health,
     upgrades: upgrade::state::Upgrades,
+    lease: lease::Enforcer,
 }
 
 #[derive(Debug, Clone)]
@@ -162,6 +165,7 @@ impl Shared {
             paging: migration::Paging::default(),
             services: services::Services::default(),
             upgrades: upgrade::state::Upgrades::default(),
+            lease: lease::Enforcer::default(),
         }
     }
 
@@ -280,6 +284,7 @@ impl Shared {
     }
 
     fn publish(&self, event: ShimEvent) {
+        self.lease.set_left(matches!(event, ShimEvent::Moved { .. } | ShimEvent::Home { .. }));
         self.event.send_replace(Some(event));
     }
 

@@ -63,6 +63,7 @@ pub async fn examine(node: &Arc<NetworkContext>) -> Vec<Finding> {
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
     findings.extend(directory);
+    findings.extend(super::failover::examine(node).await);
     findings.extend(default_tcp_engine(node).await);
     findings.extend(super::replicas::examine(node).await);
     findings.extend(others);

@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 mod dns;
 mod echo;
+mod failover;
 mod jobs;
 mod paths;
 mod reachability;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
-use super::{convert, failover, launch, query, relocate, signals, tombstones};
+use super::{convert, failover, failover_options, launch, query, relocate, signals, tombstones};
 use crate::node::Node;
 use crate::node::description::StartOptions;
 use crate::node::locate::{self, Located};
@@ -400,6 +400,7 @@ async fn update_standby(node: &Node, job: &LocalJob, changes: StandbyUpdate) -> 
         ApiError::new(ErrorKind::Invalid, format!("can't update job {} on node {}: {problem}", job.label(), node.name))
     })?;
     launch::check_standby(node, &definition).await?;
+    failover_options::check(&job.file.spec.name, &node.name, &definition, &job.storage())?;
     restart_record::encode(&definition)?;
     // The changes have just been checked.
     let edit = move |definition: &mut JobDefinition| drop(changes.apply_to(definition));

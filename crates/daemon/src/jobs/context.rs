@@ -1,6 +1,8 @@
 //! The node with the subsystems that start and run jobs.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+
+use lifecycle::lease::Witness;
 
 use crate::load::context::LoadContext;
 use crate::network::context::NetworkContext;
@@ -14,6 +16,8 @@ pub struct JobContext {
     pub load: Arc<LoadContext>,
     pub placement: Arc<PlacementContext>,
     pub storage: Arc<StorageContext>,
+    /// This node's promises about the jobs of other nodes.
+    pub witness: Mutex<Witness<String>>,
 }
 
 extends_node!(JobContext);

@@ -1,7 +1,8 @@
 //! Jobs that were lost with their nodes, and other records that no node looks after.
 //!
 //! A lost job is replaced by a new one with its name, addresses and definition. The new ID tells the two apart if the
-//! node was only cut off. `migd node forget` starts the replacements, and one node retries those that fail.
+//! node was only cut off. `migd node forget` or the job's [witness](super::witness) starts the replacement, and one node
+//! retries those that fail.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use crate::peer::request;
 use crate::placement::search;
 use crate::store::census::{self, Census};
 use crate::store::handle::Store;
+use crate::store::leases;
 use crate::store::manifests::Records;
 
 /// Interval between checks for lost jobs.
@@ -87,6 +89,19 @@ pub async fn start(
         let message = format!("job {name} was lost with node {former}, and can't be restarted yet: {}", error.message);
         ApiError { message, ..error }
     })
+}
+
+/// Replaces a lost job if its policy still says so. Several may be replaced at once; of two attempts for one job, only
+/// one gets its name.
+///
+/// # Errors
+/// Why no node has started it.
+pub async fn retry(node: &Arc<JobContext>, job: &JobRecord) -> Result<(), ApiError> {
+    let restart = node.store.cluster()?.restart_of(&job.id).await.map_err(|error| node.store.report_error(error))?;
+    if restart.is_none() || Records::read(&node.store, &job.id).await?.lost().is_none() {
+        return Ok(());
+    }
+    replace(node, job, None, Recovery::default()).await.map(drop)
 }
 
 /// Retries the lost jobs that failed to start. Only the first live node by name does this. Never returns.
@@ -186,10 +201,10 @@ async fn replace(
     (definition.replaces, definition.request.name) = (Some(job.id.clone()), Some(job.name.clone()));
     let only = only.filter(|only| !search::means_best(&node.placement, only));
     let best = crate::storage::attach::fallback::best_nodes(&node.storage, &definition, recovery).await?;
-    let mut failures = Vec::new();
-    for is_best in [true, false].into_iter().skip(best.is_empty().into()) {
-        let is_allowed =
-            |name: &str| only.is_none_or(|only| name == only) && best.iter().any(|it| it == name) == is_best;
+    let (mut failures, is_automatic) = (Vec::new(), !definition.failover.is_manual());
+    for rank in 0..=best.len() {
+        let rank_of = |name: &str| best.iter().take_while(|it| it.nodes.iter().all(|other| other != name)).count();
+        let is_allowed = |name: &str| only.is_none_or(|only| name == only) && rank_of(name) == rank;
         let mut search = launch::search(node, &definition, is_allowed).await.needing(Feature::Manifests);
         while let Some(choice) = search.reserve_next().await {
             let (target, definition) = (&choice.name, definition.clone());
@@ -204,6 +219,9 @@ async fn replace(
             match Box::pin(started).await {
                 Ok(new) => {
                     tracing::warn!(job = new.id, name = new.name, on = target, "restarted a lost job");
+                    if is_automatic {
+                        node.events.emit(failover_event(job, &new, best.get(rank).and_then(|it| it.since_ms)));
+                    }
                     return Ok(new);
                 }
                 Err(error) => failures.push(format!("node {target}: {}", error.full_message())),
@@ -216,5 +234,16 @@ async fn replace(
         Some(only) => format!("node {only} is unknown, drained or down"),
         None => "no node takes jobs".to_owned(),
     };
-    Err(ApiError::new(ErrorKind::Conflict, message))
+    let error = ApiError::new(ErrorKind::Conflict, message);
+    if is_automatic && let Err(error) = leases::set_reason(&node.store, &job.id, &error).await {
+        tracing::debug!(job = %job.id, %error, "can't record why the job waits");
+    }
+    Err(error)
+}
+
+/// `since_ms` is the time of the stale copies on which the job has started.
+fn failover_event(lost: &JobRecord, new: &JobView, since_ms: Option<u64>) -> api::Event {
+    let event = api::Event::of_job("failover", &new.node, &new.name, &new.id);
+    let age_ms = since_ms.map(|since_ms| event.time_ms.saturating_sub(since_ms));
+    event.with("source", &lost.owner.node).with("replaces", lost.id.short()).with_some("data_age_ms", age_ms)
 }

@@ -33,6 +33,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// # Errors
 /// Why the job did not start. Nothing is left behind.
 pub async fn run(node: &Arc<JobContext>, mut definition: JobDefinition) -> Result<JobView, ApiError> {
+    definition.imply_restart_policy();
     definition.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
     (definition.own_volumes, definition.replaces) = (Vec::new(), None);
     match definition.request.node.take() {

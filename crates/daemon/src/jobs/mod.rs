@@ -21,6 +21,7 @@
 //! | [`capture`] | a job's packets, across migrations |
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`failover`] | replaces jobs whose node was lost |
+//! | [`lease`], [`witness`], [`failover_options`] | automatic failover: its two sides, and the options that it needs |
 //! | [`tombstones`] | ends jobs that no node holds |
 //! | [`reassigned_addresses`] | handles jobs whose addresses the cluster has reassigned |
 //! | [`upgrade`] | `migd upgrade` and `migd restart` |
@@ -40,8 +41,10 @@ mod convert;
 pub mod driver;
 pub mod exec;
 pub mod failover;
+mod failover_options;
 pub mod held_addresses;
 pub mod launch;
+pub mod lease;
 pub mod log_times;
 pub mod lost_records;
 pub mod port_forward;
@@ -58,3 +61,4 @@ pub mod sweep;
 pub mod tombstones;
 pub mod upgrade;
 pub mod users;
+pub mod witness;

@@ -12,13 +12,14 @@ use api::{ApiError, Connection, ErrorKind, Exit, ExitFile, ShimEvent, ShimReques
 use lifecycle::{Cause, Durability, End, Event};
 
 use super::context::JobContext;
+use super::lease::Keeper;
 use super::{retention, rollback};
 use crate::machine::ShimExit;
 use crate::node::files::{self, read_exit};
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{locate, view};
-use crate::storage::mounts;
-use crate::task::Backoff;
+use crate::storage::{mounts, superseded};
+use crate::task::{self, Backoff};
 
 /// Delay before a connection to a shim is retried.
 const RETRY: Duration = Duration::from_millis(100);
@@ -61,8 +62,10 @@ struct Watcher {
 impl Watcher {
     async fn run(self, shim: Option<ShimExit>) {
         let Watcher { node, job, origin } = &self;
+        let lease = Keeper::new(node, job);
         let last = tokio::select! {
             last = self.watch() => last,
+            never = lease.keep(matches!(origin, Origin::Found { .. })) => match never {},
             never = view::follow_reports(job, &node.events, matches!(origin, Origin::Launched(..))) => match never {},
         };
         let has_moved = matches!(last, Some(ShimEvent::Moved { .. }));
@@ -78,10 +81,14 @@ impl Watcher {
         if has_moved {
             node.storage.transfers.remove_leftover(job.id());
         } else {
+            task::spawn(lease.outlast());
             self.clean_up();
             self.conclude(last).await;
         }
         node.machine.remove_cgroup(job.id()).await;
+        if !has_moved && job.handle.description().has_failover() {
+            task::spawn(superseded::set_aside(Arc::clone(&node.storage), Arc::clone(job)));
+        }
         if job.ended().is_some() {
             let (files, storage) = (Arc::clone(&node.storage.volumes), job.storage());
             // A panic has already been logged.

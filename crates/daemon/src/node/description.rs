@@ -74,6 +74,11 @@ impl Description {
         self.definition.as_ref().map(|definition| definition.restart_policy()).unwrap_or_default()
     }
 
+    /// Whether the job has `--failover auto`.
+    pub fn has_failover(&self) -> bool {
+        self.definition.as_ref().is_some_and(|definition| !definition.failover.is_manual())
+    }
+
     /// The definition of a job that is to be `done`, such as "started".
     ///
     /// # Errors
@@ -167,7 +172,9 @@ impl lifecycle::Definition for Description {
     type Edit = Edit;
 
     fn restarts_after(&self, end: &End<ExitFile>, restarts: u32) -> bool {
-        restarts_after(self.policy(), end.exit.exit, end.is_shutdown, restarts)
+        // Whatever would restart the job on another node also does so on its own. That includes an expired lease.
+        self.has_failover() && (end.is_shutdown || end.exit.exit == Exit::Lost)
+            || restarts_after(self.policy(), end.exit.exit, end.is_shutdown, restarts)
     }
 
     fn remove_after_ms(&self) -> Option<u64> {

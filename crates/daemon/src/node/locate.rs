@@ -17,6 +17,7 @@ use crate::peer::request;
 use crate::store::census::Census;
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
+use crate::store::leases;
 use crate::store::manifests::Records;
 use crate::task::Backoff;
 
@@ -337,6 +338,11 @@ pub async fn list(node: &Arc<Node>, all: bool) -> JobListing {
     let mut jobs = views;
     let silent = records.iter().filter(|record| listed.insert(record.id.to_string()));
     jobs.extend(silent.map(|record| JobEntry::from(from_record_only(record))));
+    for job in lost.iter().filter(|job| !listed.contains(&job.id)) {
+        if let Some(reason) = &job.service.start_error {
+            warnings.push(format!("job {} was lost with node {}, and can't fail over: {reason}", job.name, job.node));
+        }
+    }
     jobs.extend(lost.into_iter().filter(|view| listed.insert(view.id.clone())));
     jobs.sort_by(|a, b| (a.created_ms, &a.id).cmp(&(b.created_ms, &b.id)));
     let latest: HashMap<_, _> = jobs.iter().map(|job| (&job.name, &job.id)).collect();
@@ -377,7 +383,13 @@ async fn lost_views(store: &Store) -> Vec<JobEntry> {
         Ok(cluster) => cluster.lost_jobs().await.unwrap_or_default(),
         Err(_) => Vec::new(),
     };
-    lost.iter().map(|lost| lost_view(lost).into()).collect()
+    let reasons = if lost.is_empty() { Vec::new() } else { leases::reasons(store).await };
+    let entry = |lost: &LostJob| {
+        let mut entry = JobEntry::from(lost_view(lost));
+        entry.service.start_error = reasons.iter().find(|(id, _)| *id == lost.job.id).map(|(_, it)| it.message.clone());
+        entry
+    };
+    lost.iter().map(entry).collect()
 }
 
 /// The listing entry of a job that was lost with its node.

@@ -94,6 +94,7 @@ pub struct LocalJob {
     departure_state: watch::Sender<DepartureState>,
     /// The outcome of the migration that began at this epoch, if it was decided while the store was unreachable.
     decision: Mutex<Option<(u64, TransferReply)>>,
+    witness: Mutex<Option<String>>,
     /// Whether the cluster has reassigned the job's addresses.
     cut_off: AtomicBool,
     /// The state of the job's files when it was last paused for a checkpoint.
@@ -128,6 +129,7 @@ impl LocalJob {
             migration_target: Mutex::default(),
             departure_state: watch::Sender::default(),
             decision: Mutex::default(),
+            witness: Mutex::default(),
             cut_off: AtomicBool::new(false),
             snapshot: Mutex::default(),
         }))
@@ -221,6 +223,16 @@ impl LocalJob {
     pub fn decision(&self, epoch: u64) -> Option<TransferReply> {
         let decision = self.decision.lock().unwrap_or_else(PoisonError::into_inner);
         decision.as_ref().filter(|(decided, _)| *decided == epoch).map(|(_, decision)| decision.clone())
+    }
+
+    /// The node that may declare this run lost.
+    pub fn witness(&self) -> Option<String> {
+        self.witness.lock().unwrap_or_else(PoisonError::into_inner).clone().filter(|_| self.ended().is_none())
+    }
+
+    /// Returns the former witness.
+    pub fn set_witness(&self, witness: Option<String>) -> Option<String> {
+        std::mem::replace(&mut self.witness.lock().unwrap_or_else(PoisonError::into_inner), witness)
     }
 
     /// Records that the job's addresses were reassigned. Returns `false` if that was already known.

@@ -9,8 +9,8 @@ use std::time::Duration;
 use api::sockets::SocketDescription;
 use api::upgrade::{UpgradeOptions, UpgradeRequest, UpgradeStatus};
 use api::{
-    ApiError, DepartureRequest, ErrorKind, FilePlan, JobNetwork, Limits, LinkQuality, MigrationLimits, OpenFile,
-    Prediction, Reply, ShimReport, ShimRequest, ShimStatus, Survey, frame,
+    ApiError, DepartureRequest, ErrorKind, FilePlan, JobNetwork, Lease, LeaseRequest, Limits, LinkQuality,
+    MigrationLimits, OpenFile, Prediction, Reply, ShimReport, ShimRequest, ShimStatus, Survey, frame,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -66,6 +66,10 @@ impl ShimClient<'_> {
 
     pub async fn give_up_addresses(self) -> Response<()> {
         self.request(&ShimRequest::GiveUpAddresses).await
+    }
+
+    pub async fn lease(self, request: LeaseRequest) -> Response<Lease> {
+        self.request(&request).await
     }
 
     pub async fn set_limits(self, limits: Limits) -> IfSupported<()> {

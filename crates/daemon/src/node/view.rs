@@ -51,6 +51,7 @@ impl LocalJob {
         (service.restart_policy, service.stopped) = (description.policy(), job.version.intent == Intent::Stop);
         (service.restarts, service.last_exit) = (job.restarts, description.last_exit);
         service.failover = description.definition.as_ref().map(|it| it.failover).unwrap_or_default();
+        service.witness = self.witness();
         service.start_error = start_error.map(|error| error.message);
         let epoch = if has_exited { epoch.max(job.version.epoch) } else { epoch };
         let (state, moving_to, ended) = match phase {

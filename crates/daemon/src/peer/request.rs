@@ -18,6 +18,7 @@ use cluster_addr::store::Revision;
 use cluster_addr::{JobId, JobRecord, VolumeRecord};
 use host::job_log::{Cursor, Times};
 use identity::request::CertificateRequest;
+use lifecycle::lease::Term;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -234,6 +235,10 @@ requests!(enum JobRequest in PeerRequest::Job {
     ReadLog(id: String) -> Vec<ByteBuf>,
     /// Starts the job that replaces a lost one.
     Replace(definition: Box<JobDefinition>, recovery: Recovery) -> JobView,
+    /// That node begins a term as the witness of a job on the requesting node.
+    Enlist { from: String } -> Term,
+    /// Whether that node extends its promise not to declare the job lost.
+    Renew { from: String, term: Term } -> bool,
 });
 
 requests!(enum MonitorRequest in PeerRequest::Monitor {

@@ -53,6 +53,7 @@ impl Daemon {
             load: load.clone(),
             placement: placement.clone(),
             storage: storage.clone(),
+            witness: lifecycle::lease::Witness::new(crate::ids::number(), crate::jobs::lease::now_ms()).into(),
         });
         let migrations = Arc::new(MigrationContext::new(lifecycle.clone(), monitor.clone(), limits));
         let balancer = Arc::new(BalancerContext {

@@ -272,6 +272,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
         PeerRequest::Channel { from, .. } | PeerRequest::Standby { from, .. } => from,
         PeerRequest::Job(JobRequest::Receive(offer)) => &offer.job.owner.node,
+        PeerRequest::Job(JobRequest::Enlist { from } | JobRequest::Renew { from, .. }) => from,
         PeerRequest::Monitor(MonitorRequest::KeepRecord(record)) => &record.source,
         PeerRequest::Path(request) => request.sender(),
         _ => return Ok(()),
@@ -350,6 +351,12 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         PeerRequest::Job(JobRequest::Replace(definition, recovery)) => {
             let options = StartOptions { recovery, ..StartOptions::default() };
             stream.reply::<request::Replace>(launch::run_here(&node.lifecycle, *definition, options).await).await
+        }
+        PeerRequest::Job(JobRequest::Enlist { from }) => {
+            stream.reply::<request::Enlist>(Ok(jobs::witness::enlist(&node.lifecycle, from))).await
+        }
+        PeerRequest::Job(JobRequest::Renew { from, term }) => {
+            stream.reply::<request::Renew>(Ok(jobs::witness::renew(&node.lifecycle, from, term))).await
         }
         PeerRequest::Job(JobRequest::Relocate { id, to }) => {
             stream.reply::<request::Relocate>(relocate::between(node, &id, &node.name, &to).await).await

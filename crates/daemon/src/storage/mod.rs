@@ -11,6 +11,7 @@
 //! | [`commands`] | `migd volume` |
 //! | [`survey`], [`deletion`] | finds and deletes copies on all nodes |
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
+//! | [`superseded`] | sets aside the newer copies of a job that has failed over |
 //! | [`unclaimed`] | unmarks a directory after an interrupted start |
 //! | [`health`] | full disks, and full or failed volumes |
 //! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
@@ -50,6 +51,7 @@ pub mod registration;
 pub mod send;
 pub mod snapshot;
 pub mod standby;
+pub mod superseded;
 pub mod survey;
 pub mod transfers;
 mod unclaimed;

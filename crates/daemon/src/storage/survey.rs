@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, CopyStatus, CopyView, Reply};
+use api::{ApiError, CopyStatus, CopyView, ErrorKind, Reply};
 use cluster_addr::{NodeRecord, VolumeRecord};
 use tokio::task::JoinSet;
 
@@ -40,6 +40,15 @@ impl Found {
 /// The copies of these volumes, in the same order.
 pub async fn all(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec<Found> {
     gather(node, volumes, |node, member, volumes| async move { on(&node, &member, volumes).await }).await
+}
+
+/// As [`all`], without waiting for the nodes that are down.
+pub async fn of_live_nodes(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec<Found> {
+    let ask = |node: Arc<StorageContext>, member: NodeRecord, volumes| async move {
+        let is_up = member.name == node.name || node.members.member(&member.name).is_some_and(|it| it.is_alive());
+        if is_up { on(&node, &member, volumes).await } else { Err(ApiError::new(ErrorKind::Unavailable, "it is down")) }
+    };
+    gather(node, volumes, ask).await
 }
 
 pub async fn one(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Found {

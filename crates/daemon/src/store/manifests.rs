@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use api::{ApiError, ExitFile, ImageRef, RestartPolicy, unix_ms};
+use api::{ApiError, ExitFile, Failover, ImageRef, RestartPolicy, unix_ms};
 use cluster_addr::cluster::JobChange;
 use cluster_addr::records::{JOBS, LOST, LostJob, decode, encode, job_key, lost_key, restart_key};
 use cluster_addr::store::{ClusterStore, Expect, Outcome, Transaction};
@@ -24,6 +24,9 @@ use serde::{Deserialize, Serialize};
 use super::handle::Store;
 
 const MANIFESTS: &str = "manifest/";
+/// The prefixes of the records of automatic failover.
+pub const LEASES: &str = "lease/";
+pub const REASONS: &str = "lost-reason/";
 
 /// The lasting record of a job. While the job's node has the job, no other node writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +41,8 @@ pub struct Manifest {
     pub own_volumes: Vec<String>,
     pub image: Option<ImageRef>,
     pub restart_policy: RestartPolicy,
+    #[serde(default, skip_serializing_if = "Failover::is_manual")]
+    pub failover: Failover,
     /// How its last run ended, unless it runs.
     pub exit: Option<ExitFile>,
     /// When this was written, by the writer's clock.
@@ -164,6 +169,11 @@ impl Records {
         self.claim().map(|_| Custody::Held).or_else(|| Some(self.holder()?.1))
     }
 
+    /// Whether the store knows the job to have automatic failover. Only then can it have a lease.
+    pub fn has_failover(&self) -> bool {
+        self.manifest().is_some_and(|manifest| !manifest.failover.is_manual())
+    }
+
     /// Whether the job exists in any state, and mounts or owns the volume with this ID.
     pub fn has_volume(&self, id: &str) -> bool {
         let manifest = self.job().and(self.manifest());
@@ -210,7 +220,7 @@ impl Records {
 
     /// The transaction that deletes all records but the claim.
     pub fn erase(&self) -> Transaction {
-        let keys = [manifest_key, definition_key, lost_key, restart_key];
+        let keys = [manifest_key, definition_key, lost_key, restart_key, lease_key, reason_key];
         keys.iter().fold(self.unchanged(), |transaction, key| transaction.delete(key(&self.id)))
     }
 
@@ -253,7 +263,7 @@ impl Records {
     pub async fn stop_lost(&self, store: &Store) -> Result<(), ApiError> {
         let stopped = self.mark(Status::Idle, |manifest| manifest.version.raise(Intent::Stop));
         if self.lost().is_some() {
-            self.release_with(store, &stopped.delete(restart_key(&self.id))).await
+            self.release_with(store, &stopped.delete(restart_key(&self.id)).delete(reason_key(&self.id))).await
         } else {
             Ok(())
         }
@@ -278,8 +288,19 @@ impl Records {
 impl Manifest {
     /// The manifest of a job of which only its claim is known.
     pub fn new(job: JobRecord, status: Status) -> Manifest {
-        let (version, volumes, own_volumes, image, restart_policy, exit) = Default::default();
-        Manifest { job, version, status, volumes, own_volumes, image, restart_policy, exit, updated_ms: unix_ms() }
+        let (version, volumes, own_volumes, image, restart_policy, failover, exit) = Default::default();
+        Manifest {
+            job,
+            version,
+            status,
+            volumes,
+            own_volumes,
+            image,
+            restart_policy,
+            failover,
+            exit,
+            updated_ms: unix_ms(),
+        }
     }
 }
 
@@ -296,6 +317,14 @@ pub async fn commit(store: &Store, transaction: &Transaction) -> Result<(), Clus
 
 pub fn manifest_key(id: &JobId) -> String {
     format!("{MANIFESTS}{id}")
+}
+
+pub fn lease_key(id: &JobId) -> String {
+    format!("{LEASES}{id}")
+}
+
+pub fn reason_key(id: &JobId) -> String {
+    format!("{REASONS}{id}")
 }
 
 pub fn definition_key(id: &JobId) -> String {

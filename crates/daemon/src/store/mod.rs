@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`handle`] | this daemon's handle: the store's location and health |
 //! | [`manifests`], [`census`] | the records of jobs; which nodes have registered theirs since a restore |
+//! | [`leases`] | the records of automatic failover |
 //! | [`client`] | sends requests to the current backend, and serves those of other nodes |
 //! | [`job_cache`] | the job records as last read |
 //! | [`access`], [`membership_access`] | authorizes other nodes' writes |
@@ -19,6 +20,7 @@ pub mod etcd_member;
 pub mod handle;
 pub mod job_cache;
 pub mod keys;
+pub mod leases;
 pub mod manifests;
 pub mod membership_access;
 pub mod restart_record;

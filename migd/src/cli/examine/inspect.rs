@@ -92,6 +92,9 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
         let parts = [standby.node.as_ref().map(|node| format!("node {node}")), Some(copy), standby.error.clone()];
         line("standby", &Vec::from_iter(parts.into_iter().flatten()).join(", "));
     }
+    if !service.failover.is_manual() {
+        line("failover", &format!("{}, witness: {}", service.failover, service.witness.as_deref().unwrap_or("none")));
+    }
     if let Some(health) = &service.health {
         let checked = health.checked_ms.map(|at| format!(", checked {} ago", age(now.saturating_sub(at))));
         let failures = (health.failures > 0).then(|| format!(", {} failed in a row", health.failures));

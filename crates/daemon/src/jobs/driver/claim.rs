@@ -13,7 +13,7 @@ use lifecycle::Version;
 use super::records::{Change, Writer};
 use super::{Failure, Step, shim};
 use crate::jobs::context::JobContext;
-use crate::jobs::held_addresses;
+use crate::jobs::{failover_options, held_addresses};
 use crate::network::{gateway, lan_prefixes};
 use crate::node::description::Description;
 use crate::node::{Node, locate, truncate};
@@ -21,7 +21,7 @@ use crate::placement::admission;
 use crate::placement::ledger::Claim;
 use crate::storage::attach::{self, Resolved, Start};
 use crate::storage::mounts::{self, Prepared};
-use crate::store::manifests::{Read, Records};
+use crate::store::manifests::{Read, Records, lease_key};
 
 /// How many addresses a new job tries, if other hosts on the network have them.
 const ADDRESS_ATTEMPTS_MAX: usize = 16;
@@ -57,6 +57,9 @@ pub async fn claim(
     let mut resolved = Resolved::default();
     let claimed = async {
         resolved.resolve(&start, &mut definition).await.map_err(refused)?;
+        if step.is_new && !start.is_replacement {
+            failover_options::check(start.name, &node.name, &definition, &resolved.storage).map_err(Failure::Other)?;
+        }
         let stale = attach::directory::stale_copies(&node.storage, &definition.request, &resolved.storage)
             .await
             .map_err(refused)?;
@@ -89,8 +92,9 @@ pub async fn reuse(node: &Arc<JobContext>, writer: &Writer, step: &Step) -> Resu
     let definition = description.require_definition("restarted")?;
     let mut storage = last.storage.clone();
     storage.mounts.retain(|mount| !matches!(mount.source, api::Source::Scratch(_)));
-    // A replacement on another node would write to the same files.
+    // A replacement on another node would write to the same files, or a witness may have started one.
     let is_safe = storage.volumes().all(|volume| volume.shared_with.is_empty())
+        && !(description.has_failover() || writer.records.has_failover())
         && storage.to_request().mounts == definition.storage.mounts;
     let claim = writer.own_claim(&node.name).filter(|it| is_safe && it.home.is_none() && it.name == description.name);
     let claim = claim.ok_or_else(|| {
@@ -162,6 +166,10 @@ async fn take_addresses(
 ) -> Result<JobRecord, Failure> {
     let JobDefinition { request, replaces, .. } = description.require_definition("started").map_err(Failure::Other)?;
     let command = truncate::command(&request.argv, truncate::COMMAND_BYTES);
+    if writer.records.has_failover() {
+        // The next shim has no deadline, so no witness may declare it lost.
+        volumes = volumes.delete(lease_key(&description.id));
+    }
     if let Some(mut own) = writer.own_claim(&node.name).cloned() {
         // The new epoch tells the home node that the job's sockets are no longer there.
         version.epoch += u64::from(own.home.take().is_some());

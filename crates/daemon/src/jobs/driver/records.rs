@@ -21,7 +21,7 @@ use crate::storage::attach;
 use crate::store::census::Census;
 use crate::store::handle::Store;
 use crate::store::keys::RESTORED;
-use crate::store::manifests::{self, Manifest, Read, Records, Status, definition_key, manifest_key};
+use crate::store::manifests::{self, Manifest, Read, Records, Status, definition_key, lease_key, manifest_key};
 use crate::store::restart_record;
 
 /// A job's records as its driver last read or wrote them.
@@ -160,11 +160,14 @@ impl Writer {
             },
             image: description.requested_storage().image,
             restart_policy: description.policy(),
+            failover: description.definition.as_ref().map(|it| it.failover).unwrap_or_default(),
             exit: exit.clone(),
             updated_ms,
         };
         let common = self.records.unchanged().expect(RESTORED, Read::unchanged(self.restore.as_ref()));
         let restarts = is_claimed && version.intent == Intent::Run;
+        let ends_lease = self.records.has_failover() && !(is_claimed && description.has_failover());
+        let common = if ends_lease { common.delete(lease_key(id)) } else { common };
         let common = common.delete(lost_key(id)).and(&definition_writes(description, restarts)).and(also);
         let companion = |job: &JobRecord| common.clone().put(manifest_key(id), encode(&manifest(job)));
         let written = match change {

@@ -69,7 +69,9 @@ impl Start<'_> {
             Err(blank) => return Ok(Some(Choice::New(blank))),
         };
         self.refuse_if_taken(&stored).await?;
-        let Fetched { stored, current } = fetch::fetch(node, stored).await?;
+        // A failover doesn't wait for the lost node. If that sent only some volumes, they would be of different times.
+        let may_copy = !self.is_replacement || definition.failover.is_manual();
+        let Fetched { stored, current } = fetch::fetch_if(node, stored, may_copy).await?;
         self.refuse_if_taken(&stored).await?;
         let volume = stored.record.clone();
         let absence = match current.or_else(|it| it.use_stale(&node.name, &volume, allowed_ms).ok_or(it)) {

@@ -1,8 +1,9 @@
 //! The choices of a job whose volume has no available current copy.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, JobDefinition, Recovery, RequestedSource, unix_ms};
+use api::{ApiError, CopyStatus, ErrorKind, JobDefinition, Recovery, RequestedSource, unix_ms};
 use cluster_addr::VolumeRecord;
 
 use crate::storage::context::StorageContext;
@@ -89,7 +90,16 @@ pub fn age(since_ms: u64) -> (String, String) {
     }
 }
 
-/// The nodes with the newest allowed stale copies of a lost job's volumes.
+/// Nodes that are equally good for a lost job.
+#[derive(Debug)]
+pub struct Rank {
+    pub nodes: Vec<String>,
+    /// When the oldest of their stale copies was current; `None` if they need none.
+    pub since_ms: Option<u64>,
+}
+
+/// The nodes with allowed copies of the volumes that a lost job can't fetch. Those with copies of the most volumes come
+/// first, and among them those with the newest data.
 ///
 /// # Errors
 /// If the store doesn't respond.
@@ -97,7 +107,7 @@ pub async fn best_nodes(
     node: &Arc<StorageContext>,
     definition: &JobDefinition,
     recovery: Recovery,
-) -> Result<Vec<String>, ApiError> {
+) -> Result<Vec<Rank>, ApiError> {
     let allowed_ms @ Some(_) = recovery.allow_stale_ms.or(definition.storage.allow_stale_ms) else {
         return Ok(Vec::new());
     };
@@ -105,7 +115,20 @@ pub async fn best_nodes(
     volumes.retain(|it| {
         definition.storage.mounts.iter().any(|mount| mount.source == RequestedSource::Volume(it.id.clone()))
     });
-    let found = survey::all(node, volumes).await;
-    let copies = found.iter().filter(|found| !found.has_current()).filter_map(survey::Found::newest_stale);
-    Ok(copies.filter(|copy| is_allowed(copy.since_ms, allowed_ms)).map(|copy| copy.node.clone()).collect())
+    let may_fetch = definition.failover.is_manual();
+    let found = if may_fetch { survey::all(node, volumes).await } else { survey::of_live_nodes(node, volumes).await };
+    // For each node: the number of its copies, and the time of the oldest. A current copy is later than any other.
+    let mut sets = BTreeMap::<&str, (usize, u64)>::new();
+    for copy in found.iter().filter(|found| !(may_fetch && found.has_current())).flat_map(|found| &found.copies) {
+        if copy.state == CopyStatus::Current || is_allowed(copy.since_ms, allowed_ms) {
+            let (count, oldest_ms) = sets.entry(&copy.node).or_insert((0, u64::MAX));
+            (*count, *oldest_ms) = (*count + 1, copy.since_ms.unwrap_or(u64::MAX).min(*oldest_ms));
+        }
+    }
+    let mut ranks = BTreeMap::<_, Vec<String>>::new();
+    for (name, set) in sets {
+        ranks.entry(set).or_default().push(name.to_owned());
+    }
+    let rank = |((_, oldest_ms), nodes)| Rank { nodes, since_ms: (oldest_ms < u64::MAX).then_some(oldest_ms) };
+    Ok(ranks.into_iter().rev().map(rank).collect())
 }

@@ -37,6 +37,14 @@ pub struct Fetched {
 /// # Errors
 /// If it is available but can't be copied, or the store doesn't respond.
 pub async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume) -> Result<Fetched, ApiError> {
+    fetch_if(node, stored, true).await
+}
+
+/// As [`fetch`]. Unless `may_copy`, a current copy that this node doesn't see counts as unavailable.
+///
+/// # Errors
+/// As [`fetch`].
+pub async fn fetch_if(node: &Arc<StorageContext>, stored: StoredVolume, may_copy: bool) -> Result<Fetched, ApiError> {
     let (name, holder) = (stored.record.name().to_owned(), stored.record.node.clone());
     receiver::end(node, &stored.record.id).await;
     let (mut situation, mut is_lost) = (
@@ -46,6 +54,7 @@ pub async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume) -> Result<F
     if holder != node.name {
         let nodes = node.store.cluster()?.nodes().await.map_err(|error| node.store.report_error(error))?;
         let sent = match nodes.iter().find(|member| member.name == holder) {
+            Some(_) if !may_copy => Err(ApiError::new(ErrorKind::Unavailable, "the job was lost with that node")),
             Some(member) => request(node, member.peer, &stored.record).await,
             None => Err(ApiError::new(ErrorKind::NotFound, "that node has left the cluster")),
         };

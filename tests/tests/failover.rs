@@ -1,0 +1,406 @@
+//! Jobs with `--failover auto` restart on another node, and never run twice.
+//!
+//! Node A serves the embedded store, so a job on node B has node C as its witness.
+
+use std::collections::HashSet;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use api::{Event, JobEntry, JobState, request, unix_ms};
+use lab::{Spec, call, unique_name};
+use serde_json::Value;
+use tests::Fixture;
+use tests::fixture::{REDIS_PORT, text};
+use tests::nodes::nft;
+use tests::processes;
+use tests::wait::{eventually, wait_until};
+
+const JOB: &str = "db";
+/// The longest time from a power cut until the job serves again.
+const RECOVERY: Duration = Duration::from_secs(30);
+/// Long enough for a lease to expire, and for a witness to act on that.
+const EXPIRY: Duration = Duration::from_secs(20);
+const REDIS: &str = "redis-server --protected-mode no --appendonly yes --appendfsync always";
+
+fn migd(fixture: &Fixture, node: &str, line: &str) -> String {
+    fixture.migd_output(node, &Vec::from_iter(line.split_whitespace()))
+}
+
+/// Both output streams of a command that may fail.
+fn said(fixture: &Fixture, node: &str, line: &str) -> String {
+    let output = fixture.migd(node, &Vec::from_iter(line.split_whitespace())).output().expect("migd starts");
+    text(&output.stdout) + &text(&output.stderr)
+}
+
+/// Waits until node `via` lists the job as running, and the condition holds.
+fn await_job(fixture: &Fixture, via: &str, holds: impl Fn(&JobEntry) -> bool) -> JobEntry {
+    eventually(|| {
+        let listing = call(&fixture.lab.control(via), &request::Jobs::new(false)).map_err(|error| error.to_string())?;
+        let found = listing.jobs.iter().find(|job| job.name == JOB && job.state == JobState::Running && holds(job));
+        found.cloned().ok_or_else(|| format!("{listing:?}\n{}", fixture.state_logs()))
+    })
+}
+
+fn await_witness(fixture: &Fixture, node: &str) -> JobEntry {
+    await_job(fixture, "A", |job| job.node == node && job.service.witness.is_some())
+}
+
+/// Waits for `count` events with this action of the job with this ID.
+fn await_events(fixture: &Fixture, via: &str, action: &str, id: &str, count: usize) -> Vec<Event> {
+    eventually(|| {
+        let lines = said(fixture, via, &format!("events --since 1h --json --filter event={action}"));
+        let all = lines.lines().filter_map(|line| serde_json::from_str::<Event>(line).ok());
+        let events = Vec::from_iter(all.filter(|event| event.job_id.as_deref() == Some(id)));
+        if events.len() >= count { Ok(events) } else { Err(format!("no {action}: {lines}\n{}", fixture.state_logs())) }
+    })
+}
+
+/// Sends a command to redis until it responds with a number.
+fn redis(fixture: &Fixture, address: Ipv4Addr, command: &str) -> u64 {
+    eventually(|| {
+        let exchange = || {
+            let mut stream = fixture.connect(SocketAddr::new(address.into(), REDIS_PORT))?;
+            stream.write_all(format!("{command}\r\n").as_bytes())?;
+            BufReader::new(stream).lines().next().transpose()
+        };
+        let line = exchange().map_err(|error| format!("{error}\n{}", fixture.state_logs()))?.unwrap_or_default();
+        line.strip_prefix(':').and_then(|number| number.parse().ok()).ok_or(line.clone())
+    })
+}
+
+/// Starts a redis that has the key `early` in a stale copy on node C, and runs on node B.
+fn start_redis(fixture: &Fixture, options: &str, directory: &str) -> JobEntry {
+    let options = format!("{options} --failover auto -p {REDIS_PORT}");
+    migd(fixture, "C", &format!("run -d --name {JOB} -w / {options} -- {REDIS} --dir {directory}"));
+    redis(fixture, await_job(fixture, "A", |_| true).address, "INCR early");
+    fixture.move_job(JOB, "C", "B");
+    await_witness(fixture, "B")
+}
+
+/// Returns the name under which node B has kept its copy.
+fn fail_over_and_return(fixture: &mut Fixture, volume: &str, directory: &str) -> String {
+    let old =
+        start_redis(fixture, &format!("-v {volume} --standby C --standby-interval 2m --allow-stale 5m"), directory);
+    redis(fixture, old.address, "INCR late");
+    let cut = Instant::now();
+    fixture.lab.cut_power("B").unwrap();
+    let new = await_job(fixture, "A", |job| job.id != old.id);
+    assert_eq!((&*new.node, new.address), ("C", old.address));
+    assert_eq!(redis(fixture, new.address, "EXISTS early"), 1);
+    assert_eq!(redis(fixture, fixture.lab.layout().member("A").unwrap().address, "EXISTS early"), 1);
+    println!("served again after {:?}", cut.elapsed());
+    let event = await_events(fixture, "A", "failover", &new.id, 1).remove(0);
+    assert!(event.attributes["data_age_ms"].parse::<u64>().unwrap() > 15_000, "{event:?}");
+
+    fixture.reboot("B");
+    let event = await_events(fixture, "A", "set_aside", &old.id, 1).remove(0);
+    assert_eq!(fixture.shims("B"), [0; 0]);
+    assert_eq!(await_witness(fixture, "C").id, new.id);
+    fixture.move_job(JOB, "C", "B");
+    assert_eq!(redis(fixture, new.address, "EXISTS early"), 1);
+    event.attributes["kept_as"].clone()
+}
+
+#[test]
+fn a_job_fails_over_and_its_node_keeps_the_newer_data() {
+    let mut fixture = Fixture::with_nodes(3);
+    for (options, remedy) in [
+        ("", "--standby auto"),
+        ("--standby C", "--allow-stale 2m"),
+        ("--standby C --allow-stale 30s", "may be 50 s old"),
+    ] {
+        let refusal = said(&fixture, "B", &format!("run -d -v data:/mnt --failover auto {options} -- sleep 1000"));
+        assert!(refusal.contains(remedy), "{refusal}");
+    }
+    let kept = fail_over_and_return(&mut fixture, "data:/mnt", "/mnt");
+    migd(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
+    migd(&fixture, "A", &format!("volume rm {kept}"));
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_superseded_directory_is_renamed() {
+    let mut fixture = Fixture::with_nodes(3);
+    let kept = fail_over_and_return(&mut fixture, "/srv/redis", "/srv/redis");
+    fixture.sh("B", &format!("grep -r late {kept}"));
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_job_waits_if_its_copies_are_too_old() {
+    let mut fixture = Fixture::with_nodes(4);
+    fixture.lab.kill_daemon("D").unwrap();
+    let old = start_redis(&fixture, "-v data:/mnt --standby D --standby-interval 1s --allow-stale 21s", "/mnt");
+    sleep(Duration::from_secs(6));
+    fixture.lab.cut_power("B").unwrap();
+    for command in ["ps", "doctor"] {
+        eventually(|| {
+            let output = said(&fixture, "A", command);
+            (output.contains("can't fail over") && output.contains("--allow-stale")).then_some(()).ok_or(output)
+        });
+    }
+    migd(&fixture, "A", &format!("start {JOB} --allow-stale 5m"));
+    assert_eq!(redis(&fixture, old.address, "EXISTS early"), 1);
+}
+
+/// A job that keeps appending a word of its own to a file on shared storage, which no partition prevents.
+struct Writer(String);
+
+impl Writer {
+    fn start(fixture: &Fixture, node: &str, name: &str, options: &str) -> Writer {
+        let file = fixture.path(name);
+        let script = format!("read word </proc/sys/kernel/random/uuid; while sleep 0.1; do echo $word >>{file}; done");
+        let line = format!("run -d --name {name} -w / {options} -- sh -c");
+        let _ = fixture.migd_output(node, &Vec::from_iter(line.split_whitespace().chain([&*script])));
+        let writer = Writer(file);
+        writer.await_write();
+        writer
+    }
+
+    fn read(&self) -> String {
+        std::fs::read_to_string(&self.0).unwrap_or_default()
+    }
+
+    fn await_write(&self) {
+        let before = self.read().len();
+        wait_until("the job writes", || self.read().len() > before);
+    }
+
+    /// Checks that the job runs, and has had this many instances, one after the other.
+    fn assert_instances(&self, count: usize) {
+        (0..10).for_each(|_| self.await_write());
+        let content = self.read();
+        let mut words = Vec::from_iter(content.lines());
+        words.dedup();
+        assert_eq!((words.len(), HashSet::<&&str>::from_iter(&words).len()), (count, count));
+    }
+}
+
+fn drop_packets(fixture: &Fixture, hooks: &[&str]) {
+    let chain = |hook| format!("chain {hook} {{ type filter hook {hook} priority -400; policy drop; }}\n");
+    nft(fixture, "B", &format!("table inet partition {{\n{}}}\n", String::from_iter(hooks.iter().map(chain))));
+}
+
+fn pass_packets(fixture: &mut Fixture) {
+    nft(fixture, "B", "delete table inet partition\n");
+}
+
+/// Isolates node B after `prepare` has brought the job there.
+fn never_runs_twice(prepare: fn(&mut Fixture) -> Writer, begin: fn(&mut Fixture), end: fn(&mut Fixture)) {
+    let mut fixture = Fixture::with_nodes(3);
+    let writer = prepare(&mut fixture);
+    let (old, began) = (await_witness(&fixture, "B"), Instant::now());
+    begin(&mut fixture);
+    let new = await_job(&fixture, "A", |job| job.id != old.id);
+    println!("ran again after {:?}", began.elapsed());
+    writer.assert_instances(2);
+    end(&mut fixture);
+    wait_until("node B has given the job up", || {
+        let refusal = said(&fixture, "B", &format!("start {}", old.id));
+        // Nothing is left of a job that was migrating.
+        refusal.contains("replaced") || refusal.contains("there is no job")
+    });
+    writer.assert_instances(2);
+    assert_eq!(await_job(&fixture, "B", |_| true).id, new.id);
+}
+
+fn on_b(fixture: &mut Fixture) -> Writer {
+    Writer::start(fixture, "B", JOB, "--failover auto")
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_node_that_receives_nothing_stops_its_job() {
+    never_runs_twice(on_b, |fixture| drop_packets(fixture, &["input"]), pass_packets);
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_node_that_sends_nothing_stops_a_job_that_has_migrated_to_it() {
+    let migrated = |fixture: &mut Fixture| {
+        let writer = Writer::start(fixture, "C", JOB, "--failover auto --restart=always");
+        await_witness(fixture, "C");
+        fixture.move_job(JOB, "C", "B");
+        writer
+    };
+    never_runs_twice(migrated, |fixture| drop_packets(fixture, &["output"]), pass_packets);
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_stopped_daemon_loses_a_job_that_got_the_option_later() {
+    let updated = |fixture: &mut Fixture| {
+        let writer = Writer::start(fixture, "B", JOB, "");
+        migd(fixture, "A", &format!("update --failover auto {JOB}"));
+        writer
+    };
+    never_runs_twice(updated, |it| processes::stop(it.daemon("B")), |it| processes::go_on(it.daemon("B")));
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_killed_daemon_loses_its_job() {
+    never_runs_twice(on_b, |fixture| fixture.lab.kill_daemon("B").unwrap(), |fixture| fixture.rejoin("B"));
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_job_is_killed_during_a_migration_that_is_stuck() {
+    let stuck = |fixture: &mut Fixture| {
+        let mut command = fixture.migd("B", &["move", JOB, "A", "--bandwidth", "10kB"]);
+        let mut moving = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        wait_until("the job migrates", || said(fixture, "B", "ps").contains("moving"));
+        processes::stop(fixture.daemon("B"));
+        moving.kill().and_then(|()| moving.wait()).unwrap();
+    };
+    never_runs_twice(on_b, stuck, |fixture| processes::go_on(fixture.daemon("B")));
+}
+
+#[test]
+#[ignore = "slow: outlasts three leases"]
+fn a_job_survives_the_loss_of_the_store_or_its_witness_and_a_restart_of_its_daemon() {
+    let mut fixture = Fixture::with_nodes(3);
+    let (writer, beside_store) = (on_b(&mut fixture), Writer::start(&fixture, "A", "other", "--failover auto"));
+    assert_eq!(await_witness(&fixture, "B").service.witness.as_deref(), Some("C"));
+    assert!(said(&fixture, "A", "doctor").contains("no witness"));
+    fixture.lab.kill_daemon("A").unwrap();
+    fixture.lab.kill_daemon("B").unwrap();
+    fixture.lab.restart_daemon("B").unwrap();
+    sleep(EXPIRY);
+    fixture.rejoin("A");
+    [&writer, &beside_store].into_iter().for_each(|writer| writer.assert_instances(1));
+
+    fixture.lab.cut_power("C").unwrap();
+    sleep(EXPIRY);
+    writer.assert_instances(1);
+    fixture.reboot("C");
+    await_witness(&fixture, "B");
+
+    migd(&fixture, "A", &format!("update --failover manual {JOB}"));
+    await_job(&fixture, "A", |job| job.service.witness.is_none());
+    fixture.lab.kill_daemon("B").unwrap();
+    sleep(EXPIRY);
+    writer.assert_instances(1);
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_job_that_was_not_replaced_restarts_on_its_node() {
+    let mut fixture = Fixture::with_nodes(3);
+    migd(&fixture, "A", "node label B disk=fast");
+    let writer = Writer::start(&fixture, "B", JOB, "--failover auto --require disk=fast");
+    let old = await_witness(&fixture, "B");
+    drop_packets(&fixture, &["input", "output"]);
+    wait_until("the job waits", || said(&fixture, "A", "ps").contains("can't fail over"));
+    assert_eq!(fixture.shims("B"), [0; 0]);
+    pass_packets(&mut fixture);
+    await_witness(&fixture, "B");
+    await_events(&fixture, "A", "fence", &old.id, 1);
+    writer.assert_instances(2);
+}
+
+/// A PostgreSQL client in the client's namespace.
+fn postgres_client(fixture: &Fixture, address: Ipv4Addr, argv: &[&str]) -> Child {
+    let mut command = Command::new(argv[0]);
+    command.args(&argv[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    command.env("PGHOST", address.to_string()).env("PGUSER", "postgres").env("PGCONNECT_TIMEOUT", "2");
+    fixture.client().run(|| command.spawn()).expect("postgresql is installed")
+}
+
+/// Repeats a query until the server responds.
+fn query(fixture: &Fixture, address: Ipv4Addr, sql: &str) -> String {
+    eventually(|| {
+        let output = postgres_client(fixture, address, &["psql", "-XqAtc", sql]).wait_with_output().unwrap();
+        let failure = || format!("{sql}: {}\n{}", fixture.logs("A", JOB), fixture.state_logs());
+        output.status.success().then(|| text(&output.stdout)).ok_or_else(failure)
+    })
+}
+
+/// Inserts numbers through `psql` until that is killed. Returns when each was acknowledged.
+fn insert_marks(psql: &mut Child, round: u64) -> std::thread::JoinHandle<Vec<(u64, u64)>> {
+    let (mut input, mut lines) = (psql.stdin.take().unwrap(), BufReader::new(psql.stdout.take().unwrap()).lines());
+    let insert = move |number: u64| {
+        sleep(Duration::from_millis(20));
+        writeln!(input, "insert into marks values ({number}); select 1;").ok()?;
+        lines.next()?.ok().map(|_| (number, unix_ms()))
+    };
+    std::thread::spawn(move || (round << 32..).map_while(insert).collect())
+}
+
+/// Whether another node has a copy of both volumes that is newer than `since_ms`.
+fn has_standby(fixture: &Fixture, since_ms: u64) -> bool {
+    let volumes: Value = serde_json::from_str(&said(fixture, "A", "volume ls --json")).unwrap_or_default();
+    let is_fresh = |copy: &Value| copy["state"] == "stale" && copy["since_ms"].as_u64() > Some(since_ms);
+    let has_copy = |volume: &&Value| volume["copies"].as_array().is_some_and(|copies| copies.iter().any(is_fresh));
+    volumes.as_array().into_iter().flatten().filter(has_copy).count() == 2
+}
+
+#[test]
+#[ignore = "slow: cuts the power ROUNDS (30) times"]
+fn postgresql_survives_power_cuts_under_pgbench() {
+    let rounds: u64 = std::env::var("ROUNDS").map_or(30, |count| count.parse().expect("ROUNDS is a number"));
+    let mut fixture =
+        Fixture::of_with(Spec { nodes: 3, ..Spec::new(unique_name("failover")).unwrap() }, "--replicas 3");
+    let line = format!(
+        "run -d --name {JOB} -w / -v data:/mnt:nocopy -v wal:/media:nocopy --standby auto --standby-interval 5s \
+         --allow-stale 2m --failover auto -- sh -ec"
+    );
+    let script = include_str!("../programs/postgresql_two_volumes.sh");
+    let _ = fixture.migd_output("B", &Vec::from_iter(line.split_whitespace().chain([script])));
+    let address = await_job(&fixture, "A", |_| true).address;
+    query(&fixture, address, "create table marks (number bigint primary key)");
+    assert!(postgres_client(&fixture, address, &["pgbench", "-iq"]).wait().unwrap().success());
+    let mut durable = HashSet::new();
+    for round in 0..rounds {
+        // A cut must leave the store its quorum.
+        for node in ["A", "B", "C"] {
+            wait_until("the store is on three nodes", || {
+                let nodes: Value = serde_json::from_str(&said(&fixture, node, "nodes --json")).unwrap_or_default();
+                nodes.as_array().into_iter().flatten().filter(|node| node["directory"] == true).count() == 3
+            });
+        }
+        let began_ms = unix_ms();
+        let pgbench = postgres_client(&fixture, address, &["pgbench", "-n", "-c2", "-R200", "-T600"]);
+        let mut psql = postgres_client(&fixture, address, &["psql", "-XqAt", "-v", "ON_ERROR_STOP=1"]);
+        let marks = insert_marks(&mut psql, round);
+        eventually(|| has_standby(&fixture, began_ms).then_some(()).ok_or_else(|| fixture.state_logs()));
+        let old = await_job(&fixture, "A", |job| job.service.witness.is_some());
+        sleep(Duration::from_millis(fastrand::u64(..10_000)));
+
+        let cut = Instant::now();
+        fixture.lab.cut_power(&old.node).unwrap();
+        for mut client in [pgbench, psql] {
+            client.kill().and_then(|()| client.wait()).unwrap();
+        }
+        let via = if old.node == "A" { "B" } else { "A" };
+        let new = await_job(&fixture, via, |job| job.id != old.id);
+        let present = query(&fixture, address, "select number from marks");
+        let recovery = cut.elapsed();
+        let sums = "select count(distinct sum) from (select sum(abalance) from pgbench_accounts \
+            union all select sum(tbalance) from pgbench_tellers union all select sum(bbalance) from pgbench_branches \
+            union all select coalesce(sum(delta), 0) from pgbench_history) sums";
+        assert_eq!(query(&fixture, address, sums).trim(), "1", "the balances differ");
+        let event = await_events(&fixture, via, "failover", &new.id, 1).remove(0);
+        let age_ms: u64 = event.attributes["data_age_ms"].parse().unwrap();
+        let marks = marks.join().unwrap();
+        durable.extend(marks.iter().filter(|(_, at_ms)| at_ms + age_ms < event.time_ms).map(|(number, _)| *number));
+        let present = HashSet::from_iter(present.lines().map(|line| line.parse::<u64>().unwrap()));
+        assert_eq!(Vec::from_iter(durable.difference(&present)), [&0; 0], "older than the reported age");
+        let lost = marks.iter().filter(|(number, _)| !present.contains(number)).count();
+        println!(
+            "round {round}: {} to {} in {recovery:.1?}; data {age_ms} ms old; {lost} of {} marks lost",
+            old.node,
+            new.node,
+            marks.len()
+        );
+        assert!(recovery < RECOVERY, "{}", fixture.state_logs());
+
+        fixture.reboot(&old.node);
+        for event in await_events(&fixture, via, "set_aside", &old.id, 2) {
+            migd(&fixture, via, &format!("volume rm {}", event.attributes["kept_as"]));
+        }
+    }
+}
