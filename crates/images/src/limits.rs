@@ -16,7 +16,7 @@ impl Limits {
     /// The size of an image's config or manifest.
     pub const CONFIG_BYTES: usize = 4 << 20;
     /// The total size of the PAX and GNU extension headers of one tar entry.
-    pub const EXTENSION_BYTES: u64 = 1 << 20;
+    pub const EXTENSION_BYTES: u64 = tar_reader::EXTENSION_BYTES;
     /// The length of a path in a layer.
     pub const PATH_BYTES: usize = 4095;
     /// The number of components of a path in a layer.

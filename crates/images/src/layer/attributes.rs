@@ -23,6 +23,11 @@ pub(super) struct Attributes {
 }
 
 impl Attributes {
+    pub(super) fn of(entry: &tar_reader::Entry) -> Attributes {
+        let &tar_reader::Entry { uid, gid, mode, mtime, .. } = entry;
+        Attributes { uid, gid, mode, mtime, xattrs: entry.xattrs.clone() }
+    }
+
     /// The attributes of a root directory for which no layer has an entry.
     pub(super) fn of_new_root() -> Attributes {
         Attributes { uid: 0, gid: 0, mode: 0o755, mtime: Timespec { tv_sec: 0, tv_nsec: 0 }, xattrs: Xattrs::new() }

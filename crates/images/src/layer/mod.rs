@@ -7,13 +7,11 @@
 //! | module | contents |
 //! | --- | --- |
 //! | `pipe` | a bounded byte stream between threads |
-//! | `entries` | the tar format |
 //! | `paths` | path resolution that can't leave the root |
 //! | `attributes` | owners, modes, times and extended attributes |
 //! | `unpack` | the effect of each entry on the tree |
 
 mod attributes;
-mod entries;
 mod paths;
 mod pipe;
 mod unpack;

@@ -13,9 +13,9 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use rustix::fs::{self, AtFlags, Dir, FileType, Mode, OFlags, Timespec};
 use rustix::io::Errno;
+use tar_reader::{Entries, Entry, Kind};
 
-use super::attributes;
-use super::entries::{Entries, Entry, Kind};
+use super::attributes::{self, Attributes};
 use super::paths::{self, Directory};
 use crate::error::{Context, Result, invalid_data};
 use crate::limits::Limits;
@@ -25,10 +25,10 @@ const OPAQUE: &[u8] = b".wh..wh..opq";
 
 /// Applies the tar stream `archive` to the tree at `root`.
 pub(super) fn apply(archive: impl BufRead, root: BorrowedFd<'_>, limits: Limits) -> Result<()> {
-    let mut entries = Entries::new(archive);
+    let mut entries = Entries::of_layer(archive);
     let budget = Budget { used: 0, limit: limits.layer_entries };
     let mut unpacker = Unpacker { root, parent: None, added: PathSet::default(), budget };
-    while let Some(entry) = entries.next().context("invalid tar archive")? {
+    while let Some(entry) = entries.next_entry().context("invalid tar archive")? {
         if let Err(error) = unpacker.apply(&entry, &mut entries) {
             return Err(blame(error)).context(paths::display(&entry.path));
         }
@@ -64,12 +64,12 @@ impl Unpacker<'_> {
                 return Err(invalid_data("the root must be a directory"));
             }
             self.leave_parent()?;
-            return entry.attributes.apply_to_open(self.root, true);
+            return Attributes::of(entry).apply_to_open(self.root, true);
         }
         if name.starts_with(WHITEOUT) {
             return self.whiteout(parent_path, name);
         }
-        let parent = self.enter_parent(parent_path, entry.attributes.mtime)?;
+        let parent = self.enter_parent(parent_path, entry.mtime)?;
         self.create(&parent, name, entry, entries)?;
         self.added.insert(&paths::join(&parent.directory.path, name));
         self.parent = Some(parent);
@@ -83,7 +83,8 @@ impl Unpacker<'_> {
         entry: &Entry,
         entries: &mut Entries<impl BufRead>,
     ) -> io::Result<()> {
-        let (directory, attributes, clear) = (parent.directory.fd.as_fd(), &entry.attributes, parent.has_default_acl);
+        let (directory, attributes, clear) =
+            (parent.directory.fd.as_fd(), Attributes::of(entry), parent.has_default_acl);
         match &entry.kind {
             Kind::File => {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -109,6 +110,7 @@ impl Unpacker<'_> {
                 attributes.apply(directory, name, false, clear)
             }
             Kind::HardLink(target) => self.link(&parent.directory, name, &paths::clean(target)?),
+            _ => Err(invalid_data("unsupported entry type")),
         }
     }
 
