@@ -8,6 +8,7 @@
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
 //! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
+//! | [`archive`] | trees as tar streams |
 //! | `tracking`, `ranges` | which files and byte ranges change during a transfer |
 //! | `provenance` | which directories migd has created |
 //! | `sharing` | detection of shared storage |
@@ -19,6 +20,7 @@
 //! This crate doesn't depend on jobs, the cluster store or migrations. The caller decides which copy of a volume is
 //! current.
 
+pub mod archive;
 mod backing;
 mod baseline;
 mod birth_times;

@@ -15,7 +15,7 @@ use crate::status::{FileKind, Status, Time};
 use crate::tree::{ATTRIBUTE_MAX, DirHandle, MARK, proc_path};
 
 /// Not copied: SELinux labels files according to each node's own policy.
-const LABEL: &[u8] = b"security.selinux";
+pub(crate) const LABEL: &[u8] = b"security.selinux";
 /// Enough for most lists and values of extended attributes.
 const USUAL_BYTES: usize = 256;
 
@@ -93,7 +93,7 @@ impl Metadata {
 }
 
 impl Handle<'_> {
-    fn attributes(&self) -> io::Result<Attributes> {
+    pub fn attributes(&self) -> io::Result<Attributes> {
         let list = match read_sized(|buffer| match self {
             Handle::Open(file) => rustix::fs::flistxattr(file.as_fd(), buffer),
             Handle::Path(path) => rustix::fs::listxattr(path, buffer),

@@ -1,0 +1,27 @@
+//! Trees as tar streams in the PAX format.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `writer` | the tar format |
+//! | `pack` | reads trees into a stream |
+//! | `unpack` | creates a stream's entries beneath a directory |
+//! | `volume` | an archive of one volume or several |
+//! | `copy` | the rules of `docker cp` for sources and destinations |
+//!
+//! # Invariants
+//!
+//! * Nothing outside the given directory is read or written, even if other programs change it meanwhile.
+//! * Each write to a stream, except the last, ends inside an entry. So tar(1) reports an unfinished stream.
+//! * Copy marks and SELinux labels are neither written to an archive nor taken from one. Sockets are left out.
+
+mod copy;
+mod error;
+mod pack;
+mod unpack;
+mod volume;
+mod writer;
+
+pub use copy::{Destination, pack_path};
+pub use error::ArchiveError;
+pub use pack::Packer;
+pub use volume::{pack_volumes, unpack_volume};
