@@ -276,6 +276,8 @@ pub enum DaemonRequest {
     },
     /// A request about volumes.
     Volumes(super::VolumeRequest),
+    /// Sends or receives a tar stream, on any node. Reply: `()`, with the socket that carries it.
+    Archive(Box<crate::archive::ArchiveRequest>),
     /// A request about the node's images.
     Images(super::ImageRequest),
     /// Sent by a shim to open an additional connection to the other shim of its migration. Reply: `(Option<LinkKey>,

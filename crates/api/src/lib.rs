@@ -16,6 +16,7 @@
 //! | [`frame`], `encoding`, `connection`, `client` | framing, file descriptor passing, [`Client`] |
 //! | [`request`], `daemon`, `shim`, `reply` | requests, their wire format, and the reply |
 //! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads`, `tcp_engine`, `standby` | the description of a job |
+//! | [`archive`] | tar streams of volumes and of a job's files |
 //! | `container` | the image of a job, and requests about images |
 //! | `definition`, `lifecycle`, `signal`, `health`, [`readiness`] | how a job is started, stopped, restarted and checked |
 //! | `lease` | the deadline of a job with automatic failover |
@@ -31,6 +32,7 @@
 //! | `addresses`, `membership`, `backup` | cluster administration |
 
 mod addresses;
+pub mod archive;
 mod backup;
 mod balancing;
 pub mod base64_bytes;

@@ -153,6 +153,8 @@ requests! {
 
     /// Lists, creates or deletes volumes.
     Volumes(request: VolumeRequest) -> VolumeList = DaemonRequest::Volumes(request);
+    /// Begins to send or receive a tar stream.
+    Archive(request: archive::ArchiveRequest) -> () = DaemonRequest::Archive(Box::new(request));
     /// Lists the node's images.
     ListImages() -> Vec<ImageInfo> = DaemonRequest::Images(ImageRequest::List);
     /// Looks up an image.

@@ -327,6 +327,7 @@ fn start_servers(node: &Arc<Daemon>, control: UnixListener, peers: TcpListener) 
     let (tasks, options) = (&node.tasks, node.network.options());
     tasks.spawn("watchdog", systemd::feed_watchdog());
     crate::storage::health::start(node);
+    crate::storage::archives::leftovers::start(&node.storage);
     tasks.spawn("load sampler", crate::load::sampler::run(Arc::clone(&node.load)));
     tasks.spawn("control server", control::serve(Arc::clone(node), control));
     tasks.spawn("peer server", peer_port::serve(Arc::clone(node), peers));

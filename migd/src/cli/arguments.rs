@@ -65,6 +65,9 @@ pub enum Command {
     Restart(super::run::upgrade::RestartArgs),
     /// Run a command in a running job
     Exec(super::examine::exec::ExecArgs),
+    /// Copy files between a job and this machine
+    #[command(after_help = super::examine::cp::CP_HELP)]
+    Cp(super::examine::cp::CpArgs),
     /// Connect to the standard streams of a running job
     Attach(super::examine::attach::AttachArgs),
     /// Capture a job's network packets

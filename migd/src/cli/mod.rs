@@ -108,6 +108,7 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Upgrade(args) => block_on(run::upgrade::upgrade(&target, args)),
         Command::Restart(args) => block_on(run::upgrade::restart(&target, args)),
         Command::Exec(args) => block_on(examine::exec::exec(&target, args)),
+        Command::Cp(args) => block_on(examine::cp::cp(&target, args)),
         Command::PortForward(args) => block_on(examine::port_forward::forward(&target, args)),
         Command::Pcap(args) => block_on(examine::pcap::capture(&target, args)),
         Command::Inspect(args) => block_on(examine::inspect::inspect(&target, args)),

@@ -55,6 +55,11 @@ const PREPARATIONS: &[(&str, &str)] = &[
     ),
     ("migd node forget B", "until migd nodes | grep '^B .* down'; do sleep 0.2; done"),
     ("migd volume inspect data", "migd volume create data"),
+    ("migd volume export data -o", "migd volume create data; migd volume create wal"),
+    (
+        "migd volume import copy data.tar",
+        "[ -e data.tar ] || { tar -cf data.tar -C /etc hosts; gzip <data.tar >both.tar.gz; }",
+    ),
     ("migd volume rm data", "migd volume create data"),
     ("migd addr release web", "migd addr reserve web || true"),
     ("migd addr rm 10.78.0.0/16", "migd addr add 10.78.0.0/16 || true"),

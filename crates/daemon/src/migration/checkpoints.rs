@@ -229,6 +229,7 @@ async fn prepare_files(
 /// If a file can't be read.
 pub async fn take_snapshot(node: &Arc<MigrationContext>, job: &LocalJob, files: Vec<HeldFile>) -> Result<(), ApiError> {
     let (storage, root) = (job.storage(), JobRoot::of(job).await?);
+    node.storage.checkpoint_pauses.announce(job.id(), &storage, &files).await?;
     let taken = attach::blocking(&node.storage, |node| snapshot::take(&node.volumes, storage, root, files)).await?;
     *job.snapshot() = Some(taken);
     Ok(())

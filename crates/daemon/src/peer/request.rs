@@ -174,6 +174,8 @@ requests!(enum PeerRequest in std::convert::identity {
     Standby { id: String, from: String, volumes: Vec<String> } -> (),
     /// A job's files in the protocol of release 0.2.
     Files -> (),
+    /// The frames of [`api::archive`].
+    Archive(request: Box<api::archive::ArchiveRequest>) -> (),
     /// An `images::send`.
     Image -> (),
     /// A measurement of the link.

@@ -43,6 +43,7 @@ impl Daemon {
             node: node.clone(),
             volumes: volumes::Storage::new(&node.name, Path::new("/"), &node.paths.volumes()),
             images: Default::default(),
+            checkpoint_pauses: Default::default(),
             transfers: Default::default(),
         });
         let (history, counters) = (History::open(node.paths.root()), Default::default());

@@ -178,6 +178,9 @@ async fn handle(
         DaemonRequest::Volumes(request) => {
             reply::<request::Volumes>(&mut connection, commands::handle(&node.storage, request).await).await
         }
+        DaemonRequest::Archive(request) => {
+            crate::storage::archives::serve_client(&node.storage, connection, *request).await
+        }
         DaemonRequest::Placement(PlacementRequest::Idle(request)) => {
             reply::<request::Idle>(
                 &mut connection,

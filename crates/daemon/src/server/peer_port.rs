@@ -245,6 +245,9 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
             PeerRequest::Standby { id, from, volumes } => {
                 return crate::storage::standby::receiver::serve(&node.storage, stream, (id, from), volumes).await;
             }
+            PeerRequest::Archive(request) => {
+                return crate::storage::archives::serve_peer(&node.storage, stream, *request).await;
+            }
             PeerRequest::Image => return distribution::take(&node.storage, stream).await,
             PeerRequest::File { ticket } => return checkpoint_link::take(&node.migrations, stream, ticket).await,
             PeerRequest::Offer(offer) => return target::take(&node.migrations, stream, *offer).await,

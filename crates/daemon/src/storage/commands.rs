@@ -108,15 +108,7 @@ async fn prune(
 
 async fn remove(node: &Arc<StorageContext>, selector: &str, flags: Flags) -> Result<VolumeList, ApiError> {
     registration::require_complete(node).await?;
-    let volumes = select(&node.store, Some(selector)).await?;
-    let [volume] = volumes.as_slice() else {
-        let ids: Vec<_> = volumes
-            .iter()
-            .map(|stored| format!("{} on node {}", &stored.record.id[..12], stored.record.node))
-            .collect();
-        let message = format!("{selector:?} names several volumes: {}", ids.join(", "));
-        return Err(ApiError::new(ErrorKind::Ambiguous, message).hint("give one of their ids"));
-    };
+    let volume = &select_one(&node.store, selector).await?;
     records::refuse_if_used(&node.store, &volume.record).await?;
     let mut report = Report::new(node).await?;
     if !flags.force {
@@ -151,6 +143,21 @@ fn refuse_if_needed(found: &Found, users: &Users) -> Result<(), ApiError> {
         _ => return Ok(()),
     };
     Err(ApiError::new(ErrorKind::Conflict, message).hint(hint))
+}
+
+/// The one volume with this name, path or ID prefix.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`], [`ErrorKind::Ambiguous`]; if the store doesn't respond.
+pub async fn select_one(store: &Store, selector: &str) -> Result<StoredVolume, ApiError> {
+    <[_; 1]>::try_from(select(store, Some(selector)).await?).map(|[volume]| volume).map_err(|volumes| {
+        let ids: Vec<_> = volumes
+            .iter()
+            .map(|stored| format!("{} on node {}", &stored.record.id[..12], stored.record.node))
+            .collect();
+        let message = format!("{selector:?} names several volumes: {}", ids.join(", "));
+        ApiError::new(ErrorKind::Ambiguous, message).hint("give one of their ids")
+    })
 }
 
 /// The volumes that match a name, a path or an ID prefix; all volumes without a selector.

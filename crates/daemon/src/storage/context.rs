@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::checkpoint_pauses::CheckpointPauses;
 use super::transfers::Transfers;
 use crate::node::{Node, extends_node};
 
@@ -11,6 +12,8 @@ pub struct StorageContext {
     pub volumes: Arc<volumes::Storage>,
     /// The node's container images, opened on first use.
     pub images: tokio::sync::OnceCell<Arc<images::Store>>,
+    /// The exports that wait for a checkpoint.
+    pub checkpoint_pauses: CheckpointPauses,
     /// The outgoing file transfers.
     pub transfers: Transfers,
 }

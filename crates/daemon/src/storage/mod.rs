@@ -20,6 +20,8 @@
 //! | [`send`], [`receive`] | the two sides of a file transfer; [`transfers`] lists those in progress |
 //! | [`standby`] | the two sides of the transfer that keeps a standby copy |
 //! | [`snapshot`] | the state of a job's files in a checkpoint |
+//! | [`archives`] | exports and imports of volumes, and `migd cp` |
+//! | [`checkpoint_pauses`] | lets an export use the pause of a checkpoint |
 //! | [`containers`] | images and writable layers |
 //!
 //! # Invariants
@@ -30,7 +32,9 @@
 //! * No job starts on a copy that isn't current, unless `--allow-stale` is given.
 //! * Only `--force` deletes a job's volume, a directory's last copy, or files in a directory that migd didn't create.
 
+pub mod archives;
 pub mod attach;
+pub mod checkpoint_pauses;
 pub mod commands;
 pub mod containers;
 pub mod context;

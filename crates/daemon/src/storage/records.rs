@@ -77,6 +77,11 @@ pub async fn bury(store: &Store, stored: &StoredVolume) -> Result<(), ApiError> 
     commit(store, volume, &unchanged.delete(volume.key()).put(tombstone_key(volume), encode(volume))).await
 }
 
+/// Adds the tombstone of a volume to the transaction that replaces its record.
+pub fn with_tombstone(transaction: Transaction, volume: &VolumeRecord) -> Transaction {
+    transaction.put(tombstone_key(volume), encode(volume))
+}
+
 /// The last records of the removed volumes.
 ///
 /// # Errors

@@ -137,7 +137,8 @@ fn open(node: &Storage, mount: &Mount<Source>) -> Result<Option<Root>> {
     }
 }
 
-fn of_mount(node: &Storage, mount: &Mount<Source>) -> Result<Option<String>> {
+/// The fingerprint of a mount's files.
+pub fn of_mount(node: &Storage, mount: &Mount<Source>) -> Result<Option<String>> {
     // Each mount of a container's root changes the work directory in its layer, so a failed restore would too.
     let selection = Selection::AllExcept(mount.is_root().then(|| b"work".to_vec().into()).into_iter().collect());
     open(node, mount)?.map(|root| Ok(root.fingerprint(&selection)?.to_string())).transpose()

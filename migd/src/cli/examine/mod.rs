@@ -1,6 +1,7 @@
-//! Commands that examine jobs: `ps`, `inspect`, `logs`, `exec`, `attach`, `port-forward` and `pcap`.
+//! Commands that examine jobs: `ps`, `inspect`, `logs`, `exec`, `cp`, `attach`, `port-forward` and `pcap`.
 
 pub mod attach;
+pub mod cp;
 pub mod exec;
 mod filter;
 pub mod inspect;

@@ -142,6 +142,22 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("migd volume ls", "migd volume ls"),
     ("migd volume create", "migd volume create data --size 20g"),
     ("migd volume convert", "migd volume convert db /srv/db"),
+    (
+        "migd volume export",
+        "migd volume export data -o data.tar
+         migd volume export data wal | gzip > both.tar.gz",
+    ),
+    (
+        "migd volume import",
+        "migd volume import copy data.tar
+         gzip -dc both.tar.gz | migd volume import wal --replace",
+    ),
+    (
+        "migd cp",
+        "migd cp web:/etc/hosts hosts
+         migd cp hosts web:/tmp/
+         migd cp web:/etc/hosts - | tar -tv",
+    ),
     ("migd volume inspect", "migd volume inspect data"),
     ("migd volume rm", "migd volume rm data"),
     ("migd volume prune", "migd volume prune"),

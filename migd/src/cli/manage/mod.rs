@@ -6,4 +6,5 @@ pub mod doctor;
 pub mod images;
 pub mod node;
 pub mod status;
+mod volume_archives;
 pub mod volumes;

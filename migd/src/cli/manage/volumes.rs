@@ -8,6 +8,7 @@ use api::{
 };
 use host::stdout::{print, print_json};
 
+use super::volume_archives::{self, ExportArgs, ImportArgs};
 use crate::cli::Target;
 use crate::cli::shared::duration::age;
 use crate::cli::shared::failure;
@@ -66,6 +67,12 @@ enum VolumeCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Write a tar archive of volumes as of one point in time, while their job runs
+    #[command(after_help = volume_archives::EXPORT_HELP)]
+    Export(ExportArgs),
+    /// Create a volume from a tar archive, or replace its content
+    #[command(after_help = volume_archives::IMPORT_HELP)]
+    Import(ImportArgs),
     /// Show detailed information about a volume and its copies
     Inspect {
         /// Volume name, path or ID prefix
@@ -148,6 +155,8 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
                 if json { print_json(&volume)? } else { print(&format!("{}\n", volume.name))? }
             }
         }
+        VolumeCommand::Export(args) => volume_archives::export(&client, args).await?,
+        VolumeCommand::Import(args) => volume_archives::import(&client, args).await?,
         VolumeCommand::Inspect { volume, json } => {
             for volume in send(&client, VolumeRequest::List { volume: Some(volume) }).await? {
                 if json { print_json(&volume)? } else { print(&describe(&volume))? }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use shim::job_file::{self, FileError, Reader, RestoreOutcome, SaveOptions, SavedCheckpoint, Writer};
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::checkpoint_volumes::{self, Saving};
 use super::move_job::{report_refusal, time};
 use crate::cli::Target;
 use crate::cli::shared::failure;
@@ -33,6 +34,9 @@ pub struct CheckpointArgs {
     /// Keep the job running after the checkpoint
     #[arg(long)]
     pub leave_running: bool,
+    /// Include the data of the job's volumes, so that the file can be restored after they have changed or are lost
+    #[arg(long)]
+    pub volumes: bool,
     /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
@@ -74,7 +78,8 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
     let start = Instant::now();
     let client = target.client()?;
     let in_file = || format!("can't write {}", args.output.display());
-    let file = Writer::create(&args.output).with_context(in_file)?;
+    let volumes = if args.volumes { Saving::begin(&client, &args.job, &args.output).await? } else { None };
+    let file = Writer::create(volumes.as_ref().map_or(&*args.output, Saving::plain)).with_context(in_file)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let (begun, mut connection) = client.stream(&request::Checkpoint::new(args.job)).await?;
@@ -104,6 +109,16 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
     let outcome = outcome(&mut connection).await;
     match (saved, outcome) {
         (Ok(SavedCheckpoint { path, bytes, stood_still }), _) => {
+            let interrupted = async {
+                tokio::select! {
+                    _ = interrupt.recv() => {}
+                    _ = terminate.recv() => {}
+                }
+            };
+            let (path, bytes) = match volumes {
+                Some(volumes) => volumes.finish(&job, args.leave_running, interrupted).await?,
+                None => (path, bytes),
+            };
             let summary = CheckpointSummary {
                 id: job.id,
                 name: job.name,
@@ -206,10 +221,15 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     if args.ignore_file_identity {
         storage.identities.clear();
     }
-    let request = request::Restore::new(request, storage, args.stale.allowed_ms());
-    let (begun, mut connection) = match client.stream(&request).await {
-        Err(ClientError::Api(error)) if error.kind == ErrorKind::Conflict => {
-            failure::show(&error.into());
+    let begin = async {
+        if let Some(archive) = file.volumes() {
+            checkpoint_volumes::restore(&client, &request, &mut storage, &args.file, archive).await?;
+        }
+        anyhow::Ok(client.stream(&request::Restore::new(request, storage, args.stale.allowed_ms())).await?)
+    };
+    let (begun, mut connection) = match begin.await {
+        Err(error) if failure::api_error(&error).is_some_and(|error| error.kind == ErrorKind::Conflict) => {
+            failure::show(&error);
             return Ok(ExitCode::from(failure::REFUSED));
         }
         begun => begun?,

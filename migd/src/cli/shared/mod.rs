@@ -1,5 +1,6 @@
 //! Options, input and output that commands of several groups use.
 
+pub mod archive;
 pub mod duration;
 pub mod env_file;
 pub mod failure;

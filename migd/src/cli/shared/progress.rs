@@ -32,6 +32,13 @@ impl Progress {
         }
     }
 
+    /// Removes a line that another thread may have shown.
+    pub fn erase() {
+        let mut any = Progress::new();
+        any.shown = any.terminal;
+        any.clear();
+    }
+
     fn line(&self, text: &str) {
         let mut out = std::io::stderr().lock();
         // Line wrapping is off, so that the next line replaces all of this one. Progress is optional, so write errors are

@@ -30,7 +30,7 @@ use cluster_addr::{JobId, VolumeRecord};
 pub use self::choice::Start;
 pub use self::conversion::Conversion;
 use self::fetch::Fetched;
-pub use self::managed::{Size, create, create_for, own_name};
+pub use self::managed::{Size, create, create_for, format, own_name};
 use self::request::normalize;
 pub use self::resolved::Resolved;
 pub use super::blocking;
@@ -152,7 +152,7 @@ pub fn volumes_mut(storage: &mut JobStorage) -> impl Iterator<Item = &mut Volume
 }
 
 /// Marks this node's copy as the current one.
-async fn adopt(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Result<(), ApiError> {
+pub async fn adopt(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Result<(), ApiError> {
     super::standby::receiver::end(node, &volume.id).await;
     let volume = volume.clone();
     blocking(node, move |node| {

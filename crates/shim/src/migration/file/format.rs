@@ -8,6 +8,14 @@
 //!
 //! Numbers are big-endian. The header is written last, so an unfinished file has none. The length field detects
 //! truncation without reading the file. Each frame has its own checksum ([`handoff::frame`]).
+//!
+//! In version 3 the job's volumes follow, beyond the header's length:
+//!
+//! ```text
+//! 0         8         12
+//! | archive | CRC-32  | tar archive ... |
+//! | length  |         |
+//! ```
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -26,6 +34,9 @@ use super::atomic_rename::AtomicRename;
 const MAGIC: [u8; 8] = *b"migd job";
 /// Raised when an older release could misread the file. Version 2 records the job's volumes.
 const VERSION: u32 = 2;
+/// The version of a file with the volumes' data. Other files keep [`VERSION`], which earlier releases read.
+const VERSION_WITH_VOLUMES: u32 = 3;
+const ARCHIVE_HEADER_BYTES: u64 = 12;
 const HEADER_BYTES: u64 = 32;
 /// Maximum size of the description, which holds little more than the job's command line.
 const DESCRIPTION_MAX: u32 = 16 << 20;
@@ -64,7 +75,9 @@ pub enum FileError {
     #[error("it is not a job checkpoint")]
     Foreign,
     /// A later release wrote the file, in this format version.
-    #[error("it has version {0} of the format, and this migd reads versions up to {VERSION}: upgrade migd")]
+    #[error(
+        "it has version {0} of the format, and this migd reads versions up to {VERSION_WITH_VOLUMES}: upgrade migd"
+    )]
     Newer(u32),
     /// The file is shorter than its header says.
     #[error("it is incomplete: {found} of {expected} bytes are present; copy it again")]
@@ -177,6 +190,93 @@ pub struct Complete {
     pub bytes: u64,
 }
 
+/// Writes a checkpoint file with volumes: a copy of one without them, and the tar archive that is written to this.
+#[derive(Debug)]
+pub struct VolumeWriter {
+    file: File,
+    naming: AtomicRename,
+    header: FileHeader,
+    archive_bytes: u64,
+    crc: crc32fast::Hasher,
+}
+
+impl VolumeWriter {
+    /// Copies the checkpoint file `plain` to a file that [`AtomicRename::begin`] has created.
+    ///
+    /// # Errors
+    /// See [`FileError`].
+    pub fn new((naming, mut file): (AtomicRename, File), plain: &Path) -> Result<VolumeWriter, FileError> {
+        let (plain, mut header) = (File::open(plain)?, [0; HEADER_BYTES as usize]);
+        plain.read_exact_at(&mut header, 0)?;
+        let header = FileHeader { version: VERSION_WITH_VOLUMES, ..FileHeader::decode(&header)? };
+        io::copy(&mut plain.take(header.length), &mut file)?;
+        file.seek(SeekFrom::Start(header.length + ARCHIVE_HEADER_BYTES))?;
+        Ok(VolumeWriter { file, naming, header, archive_bytes: 0, crc: crc32fast::Hasher::new() })
+    }
+
+    /// Syncs the file and gives it its name. Returns its path and its size in bytes.
+    ///
+    /// # Errors
+    /// As write(2), fsync(2) and rename(2).
+    pub fn complete(mut self) -> io::Result<(std::path::PathBuf, u64)> {
+        let archive_header = [&self.archive_bytes.to_be_bytes()[..], &self.crc.finalize().to_be_bytes()].concat();
+        self.file.write_all_at(&archive_header, self.header.length)?;
+        self.file.write_all_at(&self.header.encode(), 0)?;
+        self.file.sync_all()?;
+        self.naming.name(&self.file)?;
+        let path = self.naming.path().to_owned();
+        self.naming.keep()?;
+        Ok((path, self.header.length + ARCHIVE_HEADER_BYTES + self.archive_bytes))
+    }
+}
+
+impl Write for VolumeWriter {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let length = self.file.write(data)?;
+        self.crc.update(&data[..length]);
+        self.archive_bytes += length as u64;
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The place and the checksum of a file's tar archive.
+#[derive(Debug, Clone, Copy)]
+struct Archive {
+    at: u64,
+    bytes: u64,
+    crc: u32,
+}
+
+impl Archive {
+    /// Reads its header at `at`, in a file of `found` bytes.
+    fn locate(file: &File, at: u64, found: u64) -> Result<Archive, FileError> {
+        let (mut bytes, mut crc, start) = ([0; 8], [0; 4], at.saturating_add(ARCHIVE_HEADER_BYTES));
+        if found < start {
+            return Err(FileError::Truncated { found, expected: start });
+        }
+        file.read_exact_at(&mut bytes, at)?;
+        file.read_exact_at(&mut crc, at + 8)?;
+        Ok(Archive { at: start, bytes: u64::from_be_bytes(bytes), crc: u32::from_be_bytes(crc) })
+    }
+
+    fn verify(self, file: &File) -> Result<(), FileError> {
+        let (mut crc, mut buffer) = (crc32fast::Hasher::new(), vec![0; GATHER_BYTES]);
+        for offset in (0..self.bytes).step_by(GATHER_BYTES) {
+            let part = &mut buffer[..(self.bytes - offset).min(GATHER_BYTES as u64) as usize];
+            file.read_exact_at(part, self.at + offset)?;
+            crc.update(part);
+        }
+        match crc.finalize() == self.crc {
+            true => Ok(()),
+            false => Err(FileError::Damaged { at: self.at, what: "the job's volumes".into() }),
+        }
+    }
+}
+
 /// Syncs the file in a separate thread, because the migration times out unless its connection is read continuously.
 #[derive(Debug)]
 struct DiskSync {
@@ -218,6 +318,7 @@ impl DiskSync {
     }
 }
 
+#[derive(Debug)]
 struct FileHeader {
     version: u32,
     description_bytes: u32,
@@ -245,7 +346,7 @@ impl FileHeader {
         }
         // Check the version before the checksum, which a later version may store elsewhere.
         let version = number(8);
-        if version > VERSION {
+        if version > VERSION_WITH_VOLUMES {
             return Err(FileError::Newer(version));
         }
         if version == 0 || crc32fast::hash(&bytes[..28]) != number(28) {
@@ -266,6 +367,7 @@ pub struct Reader {
     /// Where the last frame ends.
     end: u64,
     frame: Vec<u8>,
+    archive: Option<Archive>,
 }
 
 impl Reader {
@@ -285,14 +387,16 @@ impl Reader {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(FileError::Foreign),
             read => read?,
         }
-        let FileHeader { description_bytes, length: expected, description_crc, .. } = FileHeader::decode(&header)?;
+        let FileHeader { version, description_bytes, length, description_crc } = FileHeader::decode(&header)?;
+        let archive = (version == VERSION_WITH_VOLUMES).then(|| Archive::locate(&file, length, found)).transpose()?;
+        let expected = archive.map_or(length, |archive| archive.at.saturating_add(archive.bytes));
         match found.cmp(&expected) {
             std::cmp::Ordering::Less => return Err(FileError::Truncated { found, expected }),
             std::cmp::Ordering::Greater => return Err(FileError::TooLong { found, expected }),
             std::cmp::Ordering::Equal => {}
         }
         let damaged = |at| FileError::Damaged { at, what: "the description of the job".into() };
-        let end = expected.checked_sub(u64::from(description_bytes)).filter(|end| *end >= HEADER_BYTES);
+        let end = length.checked_sub(u64::from(description_bytes)).filter(|end| *end >= HEADER_BYTES);
         let end = end.filter(|_| description_bytes <= DESCRIPTION_MAX).ok_or_else(|| damaged(0))?;
         let mut description = vec![0; description_bytes as usize];
         file.read_exact_at(&mut description, end)?;
@@ -300,8 +404,14 @@ impl Reader {
             return Err(damaged(end));
         }
         let description = rmp_serde::from_slice(&description).map_err(|_| damaged(end))?;
-        let mut reader =
-            Reader { file: BufReader::with_capacity(GATHER_BYTES, file), description, at: 0, end, frame: Vec::new() };
+        let mut reader = Reader {
+            file: BufReader::with_capacity(GATHER_BYTES, file),
+            description,
+            at: 0,
+            end,
+            frame: Vec::new(),
+            archive,
+        };
         reader.rewind()?;
         Ok(reader)
     }
@@ -309,6 +419,11 @@ impl Reader {
     /// The checkpoint's metadata.
     pub fn description(&self) -> &Description {
         &self.description
+    }
+
+    /// Where the file has the tar archive of the job's volumes, if it has one.
+    pub fn volumes(&self) -> Option<std::ops::Range<u64>> {
+        self.archive.map(|archive| archive.at..archive.at + archive.bytes)
     }
 
     /// The job's specification, as JSON.
@@ -347,6 +462,7 @@ impl Reader {
         if !is_whole {
             return Err(FileError::Damaged { at: self.end, what: "the end of the job is missing".into() });
         }
+        self.archive.map_or(Ok(()), |archive| archive.verify(self.file.get_ref()))?;
         Ok(self.rewind()?)
     }
 

@@ -9,7 +9,8 @@ mod format;
 mod restore;
 mod save;
 
-pub use format::{Description, FileError, Reader, Writer};
+pub use atomic_rename::AtomicRename;
+pub use format::{Description, FileError, Reader, VolumeWriter, Writer};
 pub use restore::{RestoreOutcome, restore};
 pub use save::{SaveOptions, SavedCheckpoint, save, save_amended};
 
