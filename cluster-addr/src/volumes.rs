@@ -29,6 +29,10 @@ pub struct VolumeRecord {
     /// Whether each copy of a managed volume takes its whole size on the disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preallocated: bool,
+    /// The number of inodes in each block group of a managed volume that has been resized. It depends on the original
+    /// size, and all copies need the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group_inodes: Option<u32>,
 }
 
 /// The kind of a volume.
@@ -64,7 +68,16 @@ pub struct StoredVolume {
 impl VolumeRecord {
     /// A volume on `node` that no job has used yet.
     pub fn new(id: String, kind: VolumeKind, node: String, created_ms: u64) -> VolumeRecord {
-        VolumeRecord { id, kind, node, shared_with: Vec::new(), job: None, created_ms, preallocated: false }
+        VolumeRecord {
+            id,
+            kind,
+            node,
+            shared_with: Vec::new(),
+            job: None,
+            created_ms,
+            preallocated: false,
+            group_inodes: None,
+        }
     }
 
     /// Its name or path.
@@ -94,6 +107,22 @@ impl VolumeRecord {
         let sharing =
             self.shared_with.iter().chain([&self.node]).filter(|other| *other != node && self.is_current_on(node));
         VolumeRecord { node: node.to_owned(), shared_with: sharing.cloned().collect(), ..self.clone() }
+    }
+
+    /// Records that a managed volume has been resized. Its size never decreases.
+    pub fn grow(&mut self, bytes: u64, group_inodes: u32) {
+        if let VolumeKind::Managed { size_bytes, .. } = &mut self.kind {
+            (*size_bytes, self.group_inodes) = (bytes.max(*size_bytes), Some(group_inodes));
+        }
+    }
+
+    /// Adopts a resize that another record of the same volume shows.
+    pub fn grow_like(&mut self, other: &VolumeRecord) {
+        if let (VolumeKind::Managed { size_bytes, .. }, Some(group_inodes)) = (&other.kind, other.group_inodes)
+            && other.id == self.id
+        {
+            self.grow(*size_bytes, group_inodes);
+        }
     }
 
     /// Records whether `node` was found to see the current copy.

@@ -236,3 +236,90 @@ fn a_restore_gets_the_volume_and_requires_it_unchanged() {
     }
     assert_eq!(fixture.sh("B", "cat /srv/db/file"), "1\n1\n");
 }
+
+/// Whether the kernel lets the daemons grow a mounted file system.
+fn has_cap_sys_resource() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").expect("procfs");
+    let set = status.lines().find_map(|line| line.strip_prefix("CapEff:")).expect("capabilities");
+    u64::from_str_radix(set.trim(), 16).expect("a number") & (1 << 24) != 0
+}
+
+/// Resizes the volume `data` of the running job `db` from node C. A machine that can't do so has to restart the job.
+fn resize(fixture: &Fixture, job: Python, size: &str) -> Python {
+    let command = ["volume", "resize", "data", "--size", size];
+    if has_cap_sys_resource() {
+        expect(fixture, "C", &command, 0);
+        return job;
+    }
+    assert_says(&expect(fixture, "C", &command, 1), &["can't resize volume data on node", "CAP_SYS_RESOURCE"]);
+    expect(fixture, "C", &["stop", "db"], 0);
+    expect(fixture, "C", &command, 0);
+    expect(fixture, "C", &["start", "db"], 0);
+    Python::connect(fixture, "C", "db")
+}
+
+/// The inodes of the volume at /mnt, its size in units of 100 MiB, and a digest of its inode numbers.
+const GEOMETRY: &str = "import os, zlib
+top, entries = os.statvfs('/mnt'), sorted((it.name, it.inode()) for it in os.scandir('/mnt'))
+top.f_files, top.f_blocks // 25600, zlib.crc32(repr(entries).encode())";
+
+#[test]
+fn a_resized_volume_migrates_with_its_inode_numbers() {
+    let fixture = Fixture::with_nodes(3);
+    expect(&fixture, "A", &["volume", "create", "data", "--size", "16M"], 0);
+    let mut job = Python::start(&fixture, "A", "db", &["-v", "data:/mnt"]);
+    job.run("open('/mnt/old', 'w').write('kept')");
+    expect(&fixture, "A", &["move", "db", "B"], 0);
+    // The descriptors of more than 64 groups need a second block.
+    let mut job = resize(&fixture, job, "9000M");
+    assert_says(&expect(&fixture, "A", &["volume", "resize", "data", "--size", "1G"], 1), &["9088M", "can't shrink"]);
+    expect(&fixture, "A", &["volume", "resize", "data", "--size", "9000M"], 0);
+    // Directories are spread over the groups.
+    job.run(
+        "import os\nfor name in range(200): os.mkdir(f'/mnt/{name}')\nopen('/mnt/new', 'wb').write(b'x' * (20 << 20))",
+    );
+    assert_eq!(job.run("max(it.inode() for it in os.scandir('/mnt')) > 1024"), "True");
+    let before = job.run(GEOMETRY);
+    assert!(before.starts_with("(72704, 90, "), "{before}");
+    // Node A has a small stale copy, and node C has none.
+    for target in ["A", "C", "B"] {
+        expect(&fixture, "A", &["move", "db", target], 0);
+        assert_eq!(job.run(GEOMETRY), before, "on node {target}");
+        assert_eq!(volume(&fixture, "data")["size_bytes"], 9088_u64 << 20);
+    }
+    assert_eq!(job.run("open('/mnt/old').read()"), "kept");
+}
+
+#[test]
+#[ignore = "slow: reboots a node"]
+fn a_preallocated_volume_is_resized_across_a_power_failure() {
+    let mut fixture = Fixture::with_nodes(3);
+    expect(&fixture, "B", &["volume", "create", "data", "--size", "32M", "--preallocate"], 0);
+    expect(
+        &fixture,
+        "B",
+        &["run", "-v", "data:/mnt", "--", "sh", "-c", "echo kept > /mnt/file; sync /mnt/file /mnt"],
+        0,
+    );
+    let image = volume(&fixture, "data")["copies"][0]["path"].as_str().expect("a path").to_owned();
+    assert_says(
+        &expect(&fixture, "A", &["volume", "resize", "data", "--size", "8T"], 1),
+        &["free some space on node B"],
+    );
+    assert_eq!(fixture.sh("B", &format!("stat -c %s {image}")), format!("{}\n", 32 << 20));
+    // The first step of a resize, and a leftover of the second.
+    fixture
+        .sh("B", &format!("image={image}; truncate -s 256M $image; echo torn > ${{image%img}}grown; sync -f $image"));
+    fixture.reboot("B");
+    assert_eq!(cat(&fixture, "B", &["-v", "data:/mnt"], "/mnt/file", 0), "kept\n");
+    expect(&fixture, "A", &["volume", "resize", "data", "--size", "256M"], 0);
+    fixture.reboot("B");
+    fixture.sh(
+        "B",
+        &format!("image={image}; test $(stat -c %b $image) -ge $((256 * 2048)); test ! -e ${{image%img}}grown"),
+    );
+    for node in ["B", "C"] {
+        let script = "cat /mnt/file; stat -f -c %c /mnt";
+        assert_eq!(expect(&fixture, node, &["run", "-v", "data:/mnt", "--", "sh", "-c", script], 0), "kept\n4096\n");
+    }
+}

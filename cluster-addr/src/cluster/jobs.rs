@@ -556,9 +556,11 @@ impl Cluster {
             let mut swap =
                 Transaction::default().expect(&key, before.clone()).put(&key, encode_over(&record, &former)?);
             for (volume, stored) in volumes.iter().zip(&stored) {
-                let (key, moved) = (volume.key(), volume.moved_to(to));
+                let (key, mut moved) = (volume.key(), volume.moved_to(to));
                 swap = match stored {
                     Some(stored) => {
+                        // The volume may have been resized since the job got its record.
+                        moved.grow_like(&decode(&key, stored)?);
                         swap.expect(&key, Expect::value(stored.clone())).put(&key, encode_over(&moved, stored)?)
                     }
                     None => swap.expect(&key, Expect::Absent).put(&key, encode(&moved)),

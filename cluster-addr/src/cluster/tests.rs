@@ -628,6 +628,7 @@ async fn updates_preserve_unknown_fields() {
         job: None,
         created_ms: 1,
         preallocated: false,
+        group_inodes: None,
     };
     store.transact(&Transaction::default().put(volume.key(), crate::records::encode(&volume))).await.expect("written");
     let keys = [job_key(&record.id), node_key("a"), CLUSTER_KEY.to_owned(), volume.key()];

@@ -253,6 +253,13 @@ pub enum VolumeRequest {
         /// The size of its file system; defaults to the size of the node's disk.
         size_bytes: Option<u64>,
     },
+    /// Grows a managed volume. Reply: [`VolumeList`] with the volume, without its copies.
+    Resize {
+        /// As in [`VolumeRequest::List`].
+        volume: String,
+        /// The least size of its file system.
+        size_bytes: u64,
+    },
     /// Removes a volume. Reply: [`VolumeList`] with the volume and the deleted copies.
     Remove {
         /// As in [`VolumeRequest::List`].

@@ -14,8 +14,9 @@ use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::Errno;
 
 pub(crate) const BLOCK_BYTES: u64 = 4096;
-const GROUP_BLOCKS: u64 = 8 * BLOCK_BYTES;
+pub(crate) const GROUP_BLOCKS: u64 = 8 * BLOCK_BYTES;
 const DESCRIPTOR_BYTES: usize = 64;
+const DESCRIPTORS_PER_BLOCK: usize = 64;
 const INODES_PER_BLOCK: u64 = 16;
 /// How many of the lowest free inodes are backed.
 const NEXT_INODES: u64 = 2048;
@@ -26,10 +27,34 @@ pub(crate) struct Backing {
     /// The size of the file system.
     pub blocks: u64,
     group_inodes: u64,
+    /// How many blocks of descriptors follow the superblock. Each further one is in the first group that it describes.
+    leading_blocks: usize,
     /// The groups' descriptors as they were when each group was last backed. They contain its bitmaps' checksums.
     backed: Vec<[u8; DESCRIPTOR_BYTES]>,
     /// The bitmaps and inode tables, merged and in order. They count as used, but most are never written.
     tables: Vec<Range<u64>>,
+}
+
+/// The members of `struct ext4_super_block` that determine the layout.
+pub(crate) struct Superblock {
+    pub blocks: u64,
+    pub group_inodes: u64,
+    /// `s_first_meta_bg`. The kernel enables `meta_bg` when it grows a file system that needs more descriptor blocks.
+    first_meta_group: Option<u64>,
+}
+
+impl Superblock {
+    pub fn read(source: &File) -> io::Result<Superblock> {
+        const INCOMPAT_META_BG: u64 = 0x10;
+        let mut bytes = [0; 1024];
+        source.read_exact_at(&mut bytes, 1024)?;
+        let has_meta_groups = number(&bytes[0x60..0x64]) & INCOMPAT_META_BG != 0;
+        Ok(Superblock {
+            blocks: number(&bytes[0x4..0x8]),
+            group_inodes: number(&bytes[0x28..0x2c]),
+            first_meta_group: has_meta_groups.then(|| number(&bytes[0x104..0x108])),
+        })
+    }
 }
 
 /// `struct ext4_group_desc`. The high halves of its fields are zero below 16 TiB.
@@ -62,11 +87,10 @@ impl Group {
 impl Backing {
     /// Reads the layout from an image, or from its device if it is mounted.
     pub fn read(source: &File) -> io::Result<Backing> {
-        let mut superblock = [0; 1024];
-        source.read_exact_at(&mut superblock, 1024)?;
-        let (blocks, group_inodes) = (number(&superblock[0x4..0x8]), number(&superblock[0x28..0x2c]));
+        let Superblock { blocks, group_inodes, first_meta_group } = Superblock::read(source)?;
+        let leading_blocks = first_meta_group.and_then(|first| first.try_into().ok()).unwrap_or(usize::MAX);
         let backed = (0..blocks.div_ceil(GROUP_BLOCKS)).map(|_| [0; DESCRIPTOR_BYTES]).collect();
-        let mut backing = Backing { blocks, group_inodes, backed, tables: Vec::new() };
+        let mut backing = Backing { blocks, group_inodes, leading_blocks, backed, tables: Vec::new() };
         let mut tables = Vec::new();
         for group in backing.descriptors(source)?.iter().map(Group::parse) {
             let inodes = group.inode_table..group.inode_table + group_inodes / INODES_PER_BLOCK;
@@ -80,6 +104,11 @@ impl Backing {
     /// Backs the groups that have changed. Skips used blocks that might leave the disk less than `keep_bytes`.
     pub fn update(&mut self, source: &File, image: &File, keep_bytes: u64) -> io::Result<()> {
         rustix::fs::fadvise(source, 0, None, Advice::Random)?;
+        if Superblock::read(source)?.blocks > self.blocks {
+            let mut grown = Backing::read(source)?;
+            grown.backed.iter_mut().zip(&self.backed).for_each(|(new, old)| *new = *old);
+            *self = grown;
+        }
         let mut next_inodes = NEXT_INODES;
         for (index, descriptor) in self.descriptors(source)?.into_iter().enumerate() {
             let has_changed = self.backed[index] != descriptor;
@@ -132,7 +161,14 @@ impl Backing {
 
     fn descriptors(&self, source: &File) -> io::Result<Vec<[u8; DESCRIPTOR_BYTES]>> {
         let mut descriptors = self.backed.clone();
-        source.read_exact_at(descriptors.as_flattened_mut(), BLOCK_BYTES)?;
+        let count = self.leading_blocks.saturating_mul(DESCRIPTORS_PER_BLOCK).min(descriptors.len());
+        let (leading, scattered) = descriptors.split_at_mut(count);
+        source.read_exact_at(leading.as_flattened_mut(), BLOCK_BYTES)?;
+        // No group whose number is a multiple of 64 has a backup of the superblock.
+        let groups = (count as u64..).step_by(DESCRIPTORS_PER_BLOCK);
+        for (group, block) in groups.zip(scattered.chunks_mut(DESCRIPTORS_PER_BLOCK)) {
+            source.read_exact_at(block.as_flattened_mut(), group * GROUP_BLOCKS * BLOCK_BYTES)?;
+        }
         Ok(descriptors)
     }
 

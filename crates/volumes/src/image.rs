@@ -4,6 +4,9 @@
 //! offsets, and ext4's `inode_goal` lets a transfer choose each inode number. The loop device keeps its number if that
 //! is free on the node, which preserves `st_dev`.
 //!
+//! A file system that grows keeps its number of inodes per block group. So the copies of a resized volume are formatted
+//! with that number, and consist of whole groups: all then have the same inode numbers.
+//!
 //! The daemon's mount is detached and the loop device is set to autoclear, so both disappear with their last user.
 
 use std::collections::BTreeSet;
@@ -19,11 +22,13 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, Mode, OFlags};
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serialize, Serializer};
 use sys::fs::loop_device::{self, LoopDevice};
 
-use crate::backing::Backing;
+use crate::backing::{self, Backing, Superblock};
 use crate::disk::DiskUsage;
+use crate::growth;
 use crate::tree::DirHandle;
 
 const BLOCK_BYTES: u32 = 4096;
@@ -44,7 +49,7 @@ static ATTACHING: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 static MOUNT_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// The parameters of a managed volume's file system.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct ImageSpec {
     /// The volume's id: 32 hexadecimal digits, which are also the UUID and the hash seed.
@@ -54,14 +59,40 @@ pub struct ImageSpec {
     /// The preferred loop device number.
     pub device: u32,
     /// Whether the image takes its whole size on the disk, and never returns any.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub preallocated: bool,
+    /// The number of inodes in each block group, if the volume has been resized. Its size is then a multiple of
+    /// [`ImageSpec::GROUP_BYTES`], and a smaller image grows when it is opened.
+    #[serde(default)]
+    pub group_inodes: Option<u32>,
+}
+
+/// Transfers encode fields by position, so only trailing ones can be omitted for earlier releases.
+impl Serialize for ImageSpec {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let ImageSpec { id, size_bytes, device, preallocated, group_inodes } = self;
+        let optional = if group_inodes.is_some() { 2 } else { usize::from(*preallocated) };
+        let mut fields = serializer.serialize_struct("ImageSpec", 3 + optional)?;
+        fields.serialize_field("id", id)?;
+        fields.serialize_field("size_bytes", size_bytes)?;
+        fields.serialize_field("device", device)?;
+        if optional > 0 {
+            fields.serialize_field("preallocated", preallocated)?;
+        }
+        if optional > 1 {
+            fields.serialize_field("group_inodes", group_inodes)?;
+        }
+        fields.end()
+    }
 }
 
 impl ImageSpec {
+    /// The size of a block group.
+    pub const GROUP_BYTES: u64 = backing::GROUP_BLOCKS * backing::BLOCK_BYTES;
+
     /// Specifies a sparse image.
     pub fn new(id: String, size_bytes: u64, device: u32) -> ImageSpec {
-        ImageSpec { id, size_bytes, device, preallocated: false }
+        ImageSpec { id, size_bytes, device, preallocated: false, group_inodes: None }
     }
 }
 
@@ -72,6 +103,8 @@ pub struct Image {
     /// Keeps the detached mount alive.
     mount: OwnedFd,
     is_preallocated: bool,
+    /// Why the file system is smaller than specified, if it is.
+    shortfall: Option<io::Error>,
 }
 
 impl Image {
@@ -92,8 +125,80 @@ impl Image {
         made
     }
 
-    /// Mounts the image at `path`, or shares the mount of the job that uses it.
+    /// Mounts the image at `path`, or shares the mount of the job that uses it. An old copy of a resized volume grows.
+    /// If that fails, it can still be used and deleted, but takes no transfer.
     pub(crate) fn open(path: &Path, spec: &ImageSpec) -> io::Result<Image> {
+        let _lock = growth::lock(path)?;
+        let image = Image::attach(path, spec)?;
+        if spec.group_inodes.is_none() || image.size_bytes()? >= spec.size_bytes {
+            return Ok(image);
+        }
+        let shortfall = image.extend(path, spec).err().map(|error| {
+            tracing::warn!(volume = spec.id, %error, "can't grow the copy of a resized volume");
+            io::Error::new(error.kind(), format!("can't grow it to the volume's new size: {error}"))
+        });
+        Ok(Image { shortfall, ..Image::attach(path, spec)? })
+    }
+
+    /// Durably grows the image at `path` to the size in `spec`, also while a job uses it. Repeating the call completes
+    /// an interrupted one.
+    ///
+    /// # Errors
+    /// `StorageFull`; `ResourceBusy` if it is in use and this process lacks `CAP_SYS_RESOURCE`; if resize2fs(8) fails.
+    pub fn grow(path: &Path, spec: &ImageSpec) -> io::Result<()> {
+        let _lock = growth::lock(path)?;
+        Image::attach(path, spec)?.extend(path, spec)
+    }
+
+    /// The length of the image at `path`, which its file system has or is about to get, and its number of inodes in
+    /// each block group.
+    ///
+    /// # Errors
+    /// As read(2).
+    pub fn measure(path: &Path) -> io::Result<(u64, u32)> {
+        let file = File::open(path)?;
+        Ok((file.metadata()?.len(), Superblock::read(&file)?.group_inodes.try_into().map_err(io::Error::other)?))
+    }
+
+    fn size_bytes(&self) -> io::Result<u64> {
+        Ok(Superblock::read(&File::open(self.device.path())?)?.blocks * backing::BLOCK_BYTES)
+    }
+
+    /// Extends the file, and then its file system.
+    fn extend(self, path: &Path, spec: &ImageSpec) -> io::Result<()> {
+        let file = File::options().write(true).open(path)?;
+        let (former_length, former_size) = (file.metadata()?.len(), self.size_bytes()?);
+        let length = former_length.max(spec.size_bytes);
+        // ext4 aborts its journal if it can't write the bitmaps of the new groups.
+        let (disk, groups) = (DiskUsage::of(path)?, length.saturating_sub(former_size) / ImageSpec::GROUP_BYTES);
+        if former_size < length && disk.lacks(disk.margin_bytes() + groups * 2 * backing::BLOCK_BYTES) {
+            return Err(rustix::io::Errno::NOSPC.into());
+        }
+        let fill = |file: &File| {
+            if spec.preallocated {
+                preallocate(file, path, length)?;
+            }
+            file.sync_all()
+        };
+        // The former length is restored only while the file system is certain to fit.
+        let undo = |_: &io::Error| drop(file.set_len(former_length).and_then(|()| file.sync_all()));
+        file.set_len(length).and_then(|()| fill(&file)).inspect_err(undo)?;
+        if former_size >= length {
+            return Ok(());
+        }
+        if growth::may_grow_mounted() {
+            growth::grow_mounted(self.device.path(), path)?;
+        } else {
+            drop(self);
+            growth::grow_copy(path).inspect_err(undo)?;
+        }
+        drop(file);
+        MOUNT_COUNT.fetch_add(1, Ordering::Release);
+        // Zeroing the new inode tables has punched holes.
+        fill(&File::options().write(true).open(path)?)
+    }
+
+    fn attach(path: &Path, spec: &ImageSpec) -> io::Result<Image> {
         let backing = File::options().read(true).write(true).open(path)?;
         let inode = backing.metadata()?;
         let mut used = ATTACHING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -105,7 +210,7 @@ impl Image {
         used.extend(device.path().ends_with(format!("loop{}", spec.device)).then_some(spec.device));
         let mount = mount(device.path(), spec.preallocated)?;
         MOUNT_COUNT.fetch_add(1, Ordering::Release);
-        Ok(Image { device, mount, is_preallocated: spec.preallocated })
+        Ok(Image { device, mount, is_preallocated: spec.preallocated, shortfall: None })
     }
 
     /// Removes the preferred loop devices that this process has used and that are idle now. Otherwise the kernel gives
@@ -168,6 +273,9 @@ impl Image {
     }
 
     pub(crate) fn inode_goal(&self) -> io::Result<InodeGoal> {
+        if let Some(error) = &self.shortfall {
+            return Err(io::Error::new(error.kind(), error.to_string()));
+        }
         let name = self.device.path().file_name().unwrap_or_default();
         let file = File::options().write(true).open(Path::new("/sys/fs/ext4").join(name).join("inode_goal"))?;
         // The lock keeps the `SpaceGuard` from changing the goal.
@@ -204,7 +312,7 @@ impl Drop for InodeGoal {
     }
 }
 
-/// How often this process has opened an image. No job mounts an image before that.
+/// How often this process has opened or grown an image. No job mounts an image before that.
 pub(crate) fn mount_count() -> u64 {
     MOUNT_COUNT.load(Ordering::Acquire)
 }
@@ -231,8 +339,10 @@ fn format(path: &Path, spec: &ImageSpec) -> io::Result<()> {
     file.set_len(spec.size_bytes)?;
     // The journal takes its space from the start, and a node may have hundreds of images.
     let journal_mb = (spec.size_bytes >> 26).clamp(4, 32);
+    let inodes = spec.group_inodes.map(|each| spec.size_bytes / ImageSpec::GROUP_BYTES * u64::from(each));
     let output = Command::new("mkfs.ext4")
-        .env("PATH", "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin")
+        .env("PATH", growth::PATH)
+        .args(inodes.map(|count| format!("-N{count}")))
         .args(["-q", "-F", "-T", "default", "-m", "0", "-I", "256", "-i", "16384", "-O", FEATURES, "-U", &uuid])
         .args(["-b", &BLOCK_BYTES.to_string(), "-J", &format!("size={journal_mb}")])
         .args(["-E", &format!("hash_seed={uuid},lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0")])
@@ -258,7 +368,7 @@ fn preallocate(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
     }
     // A failing fallocate(2) would first fill the disk for all other programs.
     let disk = DiskUsage::of(path)?;
-    if disk.lacks(bytes.saturating_add(disk.margin_bytes())) {
+    if disk.lacks(bytes.saturating_sub(file.metadata()?.blocks() * 512).saturating_add(disk.margin_bytes())) {
         return Err(rustix::io::Errno::NOSPC.into());
     }
     Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes)?)

@@ -3,7 +3,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | [`Storage`], [`Root`] | a node's directories, ext4 images and scratch directories, with a lock per volume |
-//! | [`Image`], `birth_times` | the file system of a managed volume, which keeps file identity and directory order |
+//! | [`Image`], `birth_times`, `growth` | the file system of a managed volume, which keeps file identity and directory order |
 //! | [`SpaceGuard`], [`DiskUsage`], `backing` | limits managed volumes to their disk's free space, and allocates the blocks that they use |
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
@@ -29,6 +29,7 @@ mod compat;
 mod content;
 mod disk;
 mod error;
+mod growth;
 mod image;
 mod leases;
 mod lookup;

@@ -54,6 +54,7 @@ const PREPARATIONS: &[(&str, &str)] = &[
         "migd move --if-needed db A; migd move db B --bandwidth 100kB & until migd ps db | grep moving; do sleep 0.1; done",
     ),
     ("migd node forget B", "until migd nodes | grep '^B .* down'; do sleep 0.2; done"),
+    ("migd volume resize data", "migd volume create data --size 20g"),
     ("migd volume inspect data", "migd volume create data"),
     ("migd volume export data -o", "migd volume create data; migd volume create wal"),
     (

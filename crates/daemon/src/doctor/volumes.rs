@@ -37,7 +37,9 @@ pub fn check(node: &Node) -> Vec<Finding> {
                 "the job's writes to it fail with ENOSPC",
                 match health.disk_full {
                     true => format!("free some space on node {here}, or move the job: migd move {name} NODE"),
-                    false => format!("delete files in it; to see its size: migd exec {name} df -h"),
+                    false => format!(
+                        "delete files in it, or grow it if it is managed: migd volume resize {volume} --size SIZE"
+                    ),
                 },
             )
         }));

@@ -226,6 +226,8 @@ requests!(enum CopyRequest in PeerRequest::Copy {
     IsUnused(layer: VolumeRecord) -> bool,
     /// That node fetches the current copy of the volume with this ID.
     FetchVolume(id: String) -> (),
+    /// Grows that node's current copy of the volume with this ID.
+    ResizeVolume { id: String, size_bytes: u64 } -> VolumeRecord,
 });
 
 requests!(enum JobRequest in PeerRequest::Job {

@@ -442,6 +442,10 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         PeerRequest::Copy(CopyRequest::FetchVolume(id)) => {
             stream.reply::<request::FetchVolume>(fetch::take_over(&node.storage, &id).await).await
         }
+        PeerRequest::Copy(CopyRequest::ResizeVolume { id, size_bytes }) => {
+            let resized = Box::pin(crate::storage::resize::here(&node.storage, &id, size_bytes)).await;
+            stream.reply::<request::ResizeVolume>(resized).await
+        }
         PeerRequest::CheckpointStorage { id } => {
             stream.reply::<request::CheckpointStorage>(checkpoints::snapshot_here(&node.jobs, &node.name, &id)).await
         }

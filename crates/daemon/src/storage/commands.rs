@@ -9,7 +9,7 @@ use super::containers::own_volumes;
 use super::context::StorageContext;
 use super::survey::{self, Found};
 use super::users::{User, Users};
-use super::{attach, deletion, records, registration};
+use super::{attach, deletion, records, registration, resize};
 use crate::node::Node;
 use crate::peer::protocol::storage::{Deletion, Options, Verdict};
 use crate::store::handle::Store;
@@ -42,6 +42,13 @@ pub async fn handle(node: &Arc<StorageContext>, mut request: VolumeRequest) -> R
                 registration::require_complete(node).await?;
                 let size = attach::Size { bytes: size_bytes, is_preallocated: flags.preallocate };
                 break vec![attach::create(node, &name, size, None).await?];
+            }
+            VolumeRequest::Resize { volume, size_bytes } if !flags.dry_run => {
+                let volume = select_one(&node.store, &volume).await?.record;
+                let record = Box::pin(resize::resize(node, &volume, size_bytes)).await?;
+                let mut report = Report::new(node).await?;
+                report.add(Found { record, copies: Vec::new(), unknown: Vec::new() });
+                return Ok(report.list);
             }
             VolumeRequest::Prune { volume, diverged } => {
                 let deletion = if diverged { Deletion::Diverged } else { Deletion::Stale };
@@ -108,14 +115,14 @@ async fn prune(
 
 async fn remove(node: &Arc<StorageContext>, selector: &str, flags: Flags) -> Result<VolumeList, ApiError> {
     registration::require_complete(node).await?;
-    let volume = &select_one(&node.store, selector).await?;
+    let volume = select_one(&node.store, selector).await?;
     records::refuse_if_used(&node.store, &volume.record).await?;
     let mut report = Report::new(node).await?;
     if !flags.force {
         refuse_if_needed(&survey::one(node, &volume.record).await, &report.users)?;
     }
     let is_named = !report.users.of(&volume.record).is_empty();
-    report.add_deleted(deletion::remove(node, volume.clone(), is_named, flags.dry_run).await?, Deletion::Removed);
+    report.add_deleted(deletion::remove(node, volume, is_named, flags.dry_run).await?, Deletion::Removed);
     Ok(report.list)
 }
 

@@ -17,7 +17,7 @@ pub fn location(volume: &VolumeRecord) -> Location {
     match &volume.kind {
         VolumeKind::Managed { size_bytes, device, .. } => {
             let mut spec = ImageSpec::new(volume.id.clone(), *size_bytes, *device);
-            spec.preallocated = volume.preallocated;
+            (spec.preallocated, spec.group_inodes) = (volume.preallocated, volume.group_inodes);
             Location::Image(spec)
         }
         _ => Location::directory(Path::new(volume.name())),

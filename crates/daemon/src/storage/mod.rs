@@ -9,6 +9,7 @@
 //! | [`records`], [`users`] | the volumes in the store, and the jobs that have them |
 //! | [`inventory`], [`registration`] | this node's own list of its volumes, which corrects a restored store |
 //! | [`commands`] | `migd volume` |
+//! | [`resize`] | grows a managed volume |
 //! | [`survey`], [`deletion`] | finds and deletes copies on all nodes |
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
 //! | [`superseded`] | sets aside the newer copies of a job that has failed over |
@@ -52,6 +53,7 @@ pub mod plan;
 pub mod receive;
 pub mod records;
 pub mod registration;
+pub mod resize;
 pub mod send;
 pub mod snapshot;
 pub mod standby;

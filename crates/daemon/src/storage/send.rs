@@ -51,6 +51,7 @@ impl Departure {
         job: Subject,
         storage: JobStorage,
     ) -> Result<Departure, ApiError> {
+        let storage = super::resize::for_transfer(node, target, storage).await?;
         let is_current = node.peers.supports(target.peer, Feature::FileIdentity).await?;
         let (link, socket) = open(&node.peers, target, request::Storage(arriving)).await?;
         let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;

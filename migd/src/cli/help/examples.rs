@@ -141,6 +141,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("migd image prune", "migd image prune --all"),
     ("migd volume ls", "migd volume ls"),
     ("migd volume create", "migd volume create data --size 20g"),
+    ("migd volume resize", "migd volume resize data --size 40g"),
     ("migd volume convert", "migd volume convert db /srv/db"),
     (
         "migd volume export",

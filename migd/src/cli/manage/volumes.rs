@@ -48,6 +48,16 @@ enum VolumeCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Grow a managed volume, also while a job uses it
+    #[command(after_help = "A volume can't shrink. Its copies on other nodes grow when they are next used.")]
+    Resize {
+        /// Volume name or ID prefix
+        #[arg(value_name = "VOLUME")]
+        volume: String,
+        /// New file system size, such as 40g; it is rounded up to a multiple of 128m
+        #[arg(long, value_name = "SIZE", value_parser = host::units::parse_size)]
+        size: u64,
+    },
     /// Turn a job's directory into a managed volume; a running job is restarted
     #[command(after_help = "The job is stopped while its files are copied. The directory is not deleted.")]
     Convert {
@@ -144,6 +154,12 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
             let request = if preallocate { VolumeRequest::Preallocate(Box::new(create)) } else { create };
             for volume in send(&client, request).await? {
                 if json { print_json(&volume)? } else { print(&format!("{}\n", volume.name))? }
+            }
+        }
+        VolumeCommand::Resize { volume, size: size_bytes } => {
+            for volume in send(&client, VolumeRequest::Resize { volume, size_bytes }).await? {
+                let size = size(volume.size_bytes.unwrap_or(size_bytes));
+                output::result(&volume, &format!("volume {} on node {} has {size}\n", volume.name, volume.node))?;
             }
         }
         VolumeCommand::Convert { job, directory, name, size, json } => {

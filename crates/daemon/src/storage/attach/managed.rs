@@ -18,10 +18,10 @@ use crate::storage::containers::distribution;
 use crate::storage::containers::image_files::ImageFiles;
 use crate::storage::context::StorageContext;
 use crate::storage::records::{list, put};
-use crate::storage::{blocking, copies, devices};
+use crate::storage::{blocking, copies, devices, resize};
 
 /// The smallest and the largest file system of a managed volume.
-const SIZE_BYTES: std::ops::RangeInclusive<u64> = (16 << 20)..=(8 << 40);
+const SIZE_BYTES: std::ops::RangeInclusive<u64> = (16 << 20)..=resize::SIZE_MAX_BYTES;
 /// The largest size that a managed volume gets by default.
 const DEFAULT_SIZE_MAX: u64 = 1 << 40;
 

@@ -22,7 +22,7 @@ use crate::obstacles::{self, NO_STANDBY, Participants, Reason};
 use crate::peer::client::wait_until_dead;
 use crate::peer::{Feature, request};
 use crate::storage::context::StorageContext;
-use crate::storage::{copies, send};
+use crate::storage::{copies, resize, send};
 use crate::task;
 
 /// Maximum number of rounds before the pause of a refresh.
@@ -66,7 +66,7 @@ impl StandbyLink {
         if !node.peers.supports(target.peer, Feature::Standby).await? {
             return Err(obstacles::too_old(&target.name, NO_STANDBY));
         }
-        let volumes = Vec::from_iter(job.storage().volumes().cloned());
+        let volumes = Vec::from_iter(resize::for_transfer(node, target, job.storage()).await?.volumes().cloned());
         let ids = volumes.iter().map(|volume| volume.id.clone()).collect();
         let request = request::Standby { id: job.id().to_owned(), from: node.name.clone(), volumes: ids };
         let (stream, socket) = send::open(&node.peers, target, request).await?;
@@ -102,6 +102,11 @@ impl StandbyLink {
         let link = node.transfers.standby_links().get(job)?.upgrade()?;
         let is_ready = link.has_point.load(Ordering::Relaxed) && link.require_open().is_ok();
         (is_ready && link.participants.target == target).then_some(link)
+    }
+
+    /// Ends the job's link, if it has one. The next link plans its volumes again.
+    pub fn end(node: &StorageContext, job: &str) {
+        node.transfers.standby_links().get(job).and_then(std::sync::Weak::upgrade).inspect(|link| link.close());
     }
 
     /// Whether it copies this volume.
