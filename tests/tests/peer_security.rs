@@ -204,6 +204,10 @@ fn a_node_cannot_impersonate_another() {
     assert!(peer.greet("C").is_some_and(|response| response.get("ok").is_some()));
     let line = json!({"line": {"id": "", "from": {"name": "B", "peer": "10.99.0.2:7700", "hops": []}, "epoch": 1}});
     assert!(refusal(peer.ask(&line)).contains("act as node B"));
+    // The store's backup has the CA key. A certificate alone doesn't get it.
+    let backup = |from| json!({"store_backup": {"from": from, "is_willing": true, "held": null, "problem": null}});
+    assert!(refusal(peer.ask(&backup("B"))).contains("act as node B"));
+    assert!(refusal(peer.ask(&backup("C"))).contains("there is no node C"));
 }
 
 #[test]

@@ -1,8 +1,10 @@
 //! Cluster store failures during migrations: its daemon or an etcd member restarts, its backend changes, or it is full.
+//! Also the takeover of an embedded store whose node is lost.
 
 use std::fs::File;
 use std::io::Write;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -13,7 +15,10 @@ use lab::Spec;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
 use tests::Fixture;
 use tests::counter::Counter;
-use tests::fixture::{REDIS, REDIS_PORT, text};
+use tests::fixture::{REDIS, REDIS_PORT, binary, text};
+use tests::processes::kill_all_in;
+use tests::python::{assert_says, expect};
+use tests::wait::{eventually, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 fn lab(nodes: usize, etcd: usize) -> Fixture {
@@ -351,4 +356,152 @@ fn an_etcd_without_space_leaves_jobs_running() {
         .expect("it is filled");
     attempt_migration(&fixture, &mut counter, "A", "B");
     counter.steps(50);
+}
+
+/// Cuts a node's link, and kills its daemon and its jobs.
+fn destroy(fixture: &mut Fixture, node: &str) {
+    fixture.sh(node, "ip link set eth0 down");
+    fixture.lab.kill_daemon(node).expect("it was running");
+    kill_all_in(&fixture.lab.namespace(node).expect("the node"));
+}
+
+/// Waits until a command prints these words, whatever its exit status, and returns its output.
+fn await_words(fixture: &Fixture, node: &str, arguments: &[&str], words: &str) -> String {
+    eventually(|| {
+        let output = fixture.migd(node, arguments).output().expect("migd starts");
+        let said = text(&output.stdout) + &text(&output.stderr);
+        if said.contains(words) { Ok(said) } else { Err(format!("no {words:?} in: {said}\n{}", fixture.state_logs())) }
+    })
+}
+
+fn backup_file(fixture: &Fixture, node: &str) -> PathBuf {
+    fixture.lab.names().state(node).join("store-backup.json")
+}
+
+/// Waits until a node's backup has the record of a job's name.
+fn await_backup_of(fixture: &Fixture, node: &str, job: &str) {
+    let key = format!("/{job}\"");
+    wait_until("the backup has the job", || {
+        std::fs::read_to_string(backup_file(fixture, node)).is_ok_and(|backup| backup.contains(&key))
+    });
+}
+
+#[test]
+fn the_second_of_two_nodes_takes_over_with_the_command_that_doctor_prints() {
+    let mut fixture = lab(2, 0);
+    let mut counter = Counter::new(&fixture, serve(&fixture, "B"));
+    expect(&fixture, "B", &["run", "-d", "--name", "db", "-v", "data:/mnt", "--", "sleep", "1000"], 0);
+    expect(&fixture, "A", &["run", "-d", "--name", "web", "--restart=always", "--", "sleep", "1000"], 0);
+    await_backup_of(&fixture, "B", "web");
+    let status = await_words(&fixture, "A", &["status"], "only on node A; node B has a backup that is");
+    assert_says(&status, &["volume data of job db is current only on node B", "migd update --standby auto db"]);
+    assert!(!status.contains("CA key"), "{status}");
+    assert_eq!(backup_file(&fixture, "B").metadata().expect("it exists").mode() & 0o777, 0o600);
+    assert_says(&expect(&fixture, "B", &["cluster", "takeover"], 1), &["node A serves it and still responds"]);
+
+    destroy(&mut fixture, "A");
+    let report = expect(&fixture, "B", &["doctor"], 3);
+    assert!(!report.contains("migd node forget"), "{report}");
+    let command = report.lines().find_map(|line| line.split_once("run on node B: migd ")).expect(&report).1;
+    let said = expect(&fixture, "B", &Vec::from_iter(command.split(' ')), 0);
+    assert_says(&said, &["node B serves the cluster store now", "removed node A", "restarted on B"]);
+    counter.steps(50);
+    assert_says(&expect(&fixture, "B", &["status"], 0), &["nodes      1 up", "3 running", "CA key is only on node B"]);
+    expect(&fixture, "B", &["volume", "create", "more", "--size", "16M"], 0);
+
+    // A new machine joins, and keeps the next backup.
+    let token = fixture.migd_output("B", &["cluster", "token"]);
+    let ["migd", "cluster", "join", host, "--token", token] = Vec::from_iter(token.split_whitespace())[..] else {
+        panic!("{token}")
+    };
+    let (binary, own, state) =
+        (binary().display().to_string(), fixture.client_address().to_string(), fixture.path("C"));
+    let line =
+        [&*binary, "daemon", "--name", "C", "--listen", &own, "--state", &state, "--join", host, "--token", token];
+    let _joined = fixture.start_in_client(&line);
+    await_words(&fixture, "B", &["status"], "node C has a backup");
+    counter.steps(50);
+}
+
+#[test]
+#[ignore = "slow: waits for several failures"]
+fn a_daemon_that_cannot_join_takes_over_and_the_former_store_node_returns() {
+    let mut fixture = lab(3, 0);
+    let mut counter = Counter::new(&fixture, serve(&fixture, "C"));
+    let status = await_words(&fixture, "C", &["status"], "has a backup");
+    let (keeper, other) = if status.contains("node B has a backup") { ("B", "C") } else { ("C", "B") };
+    await_backup_of(&fixture, keeper, "server");
+    await_words(&fixture, other, &["status"], "has a backup");
+    assert!(!backup_file(&fixture, other).exists());
+    assert_says(&expect(&fixture, keeper, &["cluster", "token"], 1), &["run the command on node A"]);
+
+    // Only the keeper is cut off from the store.
+    let address = fixture.lab.layout().member(keeper).expect("the node").address;
+    fixture.sh("A", &format!("ip route add blackhole {address}"));
+    assert_says(&expect(&fixture, keeper, &["cluster", "takeover"], 1), &[&format!("node {other} still reaches it")]);
+    fixture.lab.kill_daemon("A").expect("it was running");
+    fixture.sh("A", &format!("ip route del blackhole {address}"));
+
+    fixture.lab.kill_daemon(keeper).expect("it was running");
+    fixture.lab.restart_daemon(keeper).expect("it starts");
+    let advice = format!("run on node {keeper}: migd cluster takeover --forget A");
+    for node in [keeper, other] {
+        await_words(&fixture, node, &["status"], &advice);
+        await_words(&fixture, node, &["volume", "ls"], &advice);
+    }
+    assert_says(&expect(&fixture, other, &["cluster", "takeover"], 1), &[&format!("run the command on node {keeper}")]);
+    assert_says(&expect(&fixture, keeper, &["cluster", "takeover", "--forget", other], 1), &["it was on node A"]);
+    expect(&fixture, keeper, &["cluster", "takeover"], 0);
+    await_words(&fixture, keeper, &["status"], &format!("node {other} has a backup"));
+    assert!(!backup_file(&fixture, keeper).exists());
+
+    // The keeper's command line still says to join node A.
+    fixture.lab.kill_daemon(keeper).expect("it was running");
+    fixture.lab.restart_daemon(keeper).expect("it starts");
+    wait_until_it_takes_jobs(&fixture, keeper);
+    fixture.rejoin("A");
+    move_until_done(&fixture, "C", "A");
+    counter.steps(50);
+    assert_records_are_sound(&fixture, "A");
+}
+
+#[test]
+#[ignore = "slow: waits for the heartbeats of a node that was cut off"]
+fn a_forgotten_store_node_retires_its_store() {
+    for is_rebooted in [true, false] {
+        let mut fixture = lab(2, 0);
+        let _ = fixture.run("A", "web", &["sleep", "1000"]);
+        await_backup_of(&fixture, "B", "web");
+        fixture.sh("A", "ip link set eth0 down");
+        expect(&fixture, "B", &["cluster", "takeover", "--forget", "A"], 0);
+        if is_rebooted {
+            fixture.lab.kill_daemon("A").expect("it was running");
+        }
+        fixture.sh("A", "ip link set eth0 up");
+        if is_rebooted {
+            fixture.lab.restart_daemon("A").expect("it starts");
+        }
+        let state = fixture.lab.names().state("A");
+        wait_until("node A has retired its store", || state.join("directory.former").exists());
+        await_words(&fixture, "A", &["ps"], "cut off");
+        expect(&fixture, "A", &["run", "--", "true"], 125);
+    }
+}
+
+#[test]
+#[ignore = "slow: starts two labs"]
+fn no_node_keeps_a_backup_that_is_forbidden_or_needless() {
+    let fixture = Fixture::with_daemon_arguments("--no-store-backup");
+    for node in ["A", "B"] {
+        assert_says(&await_words(&fixture, node, &["status"], "remove no-store-backup"), &["CA key is only on node A"]);
+    }
+    assert!(!backup_file(&fixture, "B").exists());
+
+    let fixture = lab(2, 0);
+    await_words(&fixture, "A", &["status"], "node B has a backup");
+    let _etcd = Etcd::start(&fixture);
+    await_words(&fixture, "A", &["cluster", "migrate-store", &format!("etcd:{}", Etcd::ENDPOINT)], "migrated the");
+    await_words(&fixture, "A", &["status"], "CA key is only on node A");
+    assert!(!backup_file(&fixture, "B").exists());
+    assert_says(&expect(&fixture, "B", &["cluster", "takeover"], 1), &["the store is in etcd"]);
 }

@@ -45,6 +45,20 @@ impl Cluster {
         Ok(())
     }
 
+    /// Records that another node is about to get the CA key. Returns `false`, and records nothing, unless `key` is the
+    /// node's registered key. An expulsion at the same time either comes first or sees the record.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn add_ca_holder(&self, node: &str, key: &str) -> Result<bool, ClusterError> {
+        let (record, value) = (public_key_key(node), encode(&key));
+        let add = Transaction::default()
+            .expect(&record, Expect::value(value.clone()))
+            .put(&record, value)
+            .put(ca_holder_key(node), encode(&()));
+        Ok(matches!(self.store.transact(&add).await?, Outcome::Done(_)))
+    }
+
     /// Records whether this node has the CA key, and so can admit other nodes.
     ///
     /// # Errors

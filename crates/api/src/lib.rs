@@ -29,7 +29,7 @@
 //! | [`exec`] | additional commands in a job, and terminals |
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`upgrade`] | replacing a running job's processes |
-//! | `addresses`, `membership`, `backup` | cluster administration |
+//! | `addresses`, `membership`, `backup`, `redundancy` | cluster administration |
 
 mod addresses;
 pub mod archive;
@@ -69,6 +69,7 @@ mod pause;
 mod placement;
 pub mod port_forward;
 pub mod readiness;
+mod redundancy;
 mod reply;
 pub mod request;
 mod run_request;
@@ -138,6 +139,7 @@ pub use network::{
 };
 pub use pause::PauseRequest;
 pub use placement::{BEST_NODE, DisplacedJob, PlacementRequest};
+pub use redundancy::{SinglePoint, StoreTakeover};
 pub use reply::{ApiError, ErrorKind, Reply};
 pub use request::Request;
 pub use run_request::RunRequest;

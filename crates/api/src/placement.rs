@@ -8,7 +8,7 @@ use crate::definition::JobDefinition;
 /// As the name of a target node, selects the best one, unless a node has this name.
 pub const BEST_NODE: &str = "best";
 
-/// A request about the placement of jobs.
+/// A request about the placement of jobs, or of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -34,6 +34,13 @@ pub enum PlacementRequest {
     Displaced {
         /// The node.
         node: String,
+    },
+    /// Lists the cluster's single points of failure. Reply: `Vec<SinglePoint>`.
+    SinglePoints,
+    /// Serves the embedded store from the node's backup of it. Reply: [`StoreTakeover`](crate::StoreTakeover).
+    TakeOverStore {
+        /// The request is refused if another node than this one has served the store.
+        from: Option<String>,
     },
     /// Asks why a node can't run jobs with `--tcp kernel`. Reply: `Option<Obstacle>`.
     CheckKernelTcp {

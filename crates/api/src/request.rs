@@ -208,6 +208,11 @@ requests! {
     MigrateStore(to: String) -> StoreMigrationReport = DaemonRequest::MigrateDirectory { to };
     /// Backs up the cluster store.
     BackUp() -> Backup = DaemonRequest::Backup;
+    /// Serves the embedded store from the node's backup of it.
+    TakeOverStore(from: Option<String>) -> StoreTakeover =
+        DaemonRequest::Placement(PlacementRequest::TakeOverStore { from });
+    /// Lists the cluster's single points of failure.
+    SinglePoints() -> Vec<SinglePoint> = DaemonRequest::Placement(PlacementRequest::SinglePoints);
 
     /// For a shim: reads its job's owner.
     Owner(job: String) -> Option<JobOwner> = DaemonRequest::Owner { job };

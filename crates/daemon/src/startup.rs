@@ -21,6 +21,7 @@ use crate::configuration::{errors, legacy_state};
 use crate::jobs::{adopt, failover, sweep};
 use crate::machine::kernel_setup::NodeNetwork;
 use crate::machine::{self, Linux, Machine, checks};
+use crate::membership::backup_keeper::Keeper;
 use crate::membership::join::{self, JoinMode};
 use crate::membership::{heartbeat, key_sync};
 use crate::monitor::{node_events, recorder};
@@ -306,9 +307,11 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     let restore = saved.and_then(|saved| saved.restored).map_or(0, |restore| restore.at_ms);
     adopt::all(&node.lifecycle, restore).await.context("can't read the jobs in the state directory")?;
     recorder::resume(&node.monitor);
+    let keeper = Keeper::load(Arc::clone(&node), !node.network.options().no_store_backup);
     start_servers(&node, control, peer_listener);
     let join = async {
         join::join(&node.membership, mode, etcd).await?;
+        node.tasks.spawn("store backup", keeper.run());
         topology_watch::record_entry(&node.network, entry, is_first_or_old).await;
         topology_watch::update(&node.network).await;
         node.store.notify_systemd(None);

@@ -17,6 +17,7 @@ const NOT_RUN: &[(&str, &str)] = &[
     ("migd cluster init", "sets up this machine's service; tests/tutorial runs it on VMs"),
     ("migd cluster join", "sets up this machine's service; tests/tutorial runs it on VMs"),
     ("migd cluster restore", "replaces the store of this machine's service"),
+    ("migd cluster takeover", "needs the loss of the node on which the examples run; tests/store.rs runs it"),
     ("migd daemon", "takes over this machine's network"),
     ("192.168.1.65", "needs the network of the tutorial"),
     ("--image", "needs a registry; `make containers` has one"),

@@ -4,7 +4,7 @@
 //! To add a check of this node, write a function that returns findings and list it in [`local`]. Checks that need no
 //! daemon are in [`crate::doctor`].
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ pub async fn report(node: &Arc<NetworkContext>, name: Option<String>) -> Result<
             let message = format!("node {name} runs an older release of migd, which can't examine itself");
             return Err(ApiError::new(api::ErrorKind::Unavailable, message).hint("update migd on that node"));
         }
-        Err(error) => vec![unresponsive(&name, &member.peer.to_string(), &error).preventing(Prevented::Run)],
+        Err(error) => vec![unresponsive(&node.store, &name, member.peer, &error).preventing(Prevented::Run)],
     };
     Ok(DoctorReport { node: Some(name), findings })
 }
@@ -174,7 +174,7 @@ async fn others(node: &Arc<NetworkContext>) -> Vec<Finding> {
         asked.spawn(async move {
             let peer = record.peer;
             if let Err(error) = node.peers.request_within(peer, request::Ping, RESPONSE_TIMEOUT).await {
-                return vec![unresponsive(&record.name, &peer.to_string(), &error)];
+                return vec![unresponsive(&node.store, &record.name, peer, &error)];
             }
             let mut findings = Vec::from_iter(super::paths::between(&node, &record).await);
             if !node.peers.supports(peer, Feature::Doctor).await.unwrap_or(false) {
@@ -202,13 +202,13 @@ async fn others(node: &Arc<NetworkContext>) -> Vec<Finding> {
     findings
 }
 
-fn unresponsive(name: &str, peer: &str, error: &PeerError) -> Finding {
+fn unresponsive(store: &Store, name: &str, peer: SocketAddr, error: &PeerError) -> Finding {
+    // Forgetting a node needs the store.
+    let if_gone = store.recovery_hint().filter(|_| store.server_address() == Some(peer));
+    let if_gone = if_gone.unwrap_or_else(|| format!("if the node is permanently gone: migd node forget {name}"));
     let remedy = match error {
         PeerError::NotListening { .. } => format!("on node {name}: systemctl restart migd"),
-        _ => format!(
-            "check that the machine is up, and that no firewall drops TCP to {peer}; if the node is \
-             permanently gone: migd node forget {name}"
-        ),
+        _ => format!("check that the machine is up, and that no firewall drops TCP to {peer}; {if_gone}"),
     };
     Finding::new(format!("node {name} does not respond: {error}"), "jobs can't move to or from that node", remedy)
 }

@@ -8,6 +8,7 @@ mod jobs;
 mod paths;
 mod reachability;
 mod replicas;
+pub(crate) mod single_points;
 mod standby;
 mod volumes;
 

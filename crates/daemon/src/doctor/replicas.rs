@@ -49,7 +49,7 @@ fn embedded(own: &str, nodes: &[Candidate], wanted: usize, is_secured: bool) -> 
     }
     causes.extend(own.complaint().map(|problem| (problem, restart(&own.name))));
     let what = format!("the cluster store is only on node {}", own.name);
-    let why = "if this machine fails, no job can be started or moved, and the cluster is lost with its disk";
+    let why = "if this machine fails, no job can be started or moved until another node takes over the store";
     Some(finding(&what, why, causes, "wait a minute; the store is about to be replicated"))
 }
 

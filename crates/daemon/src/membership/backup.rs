@@ -4,7 +4,7 @@
 //! there and reconcile it with their running jobs ([`crate::replication::restore`]).
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use api::{ApiError, BACKUP_FORMAT, Backup, BackupRecord, ErrorKind, unix_ms};
@@ -83,6 +83,31 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
     if let Some(there) = ClusterFile::read(state)?.filter(|there| there.cluster != backup.cluster) {
         bail!("this node belongs to cluster {}, but the backup is of cluster {}", there.cluster, backup.cluster);
     }
+    let new = prepare(state, backup).await?;
+    let mut choice = vec!["create = true".to_owned()];
+    if CertificateAuthority::load(&state.join(IDENTITY_DIR))?.is_some() {
+        choice.push("secured = true".into());
+    }
+    configuration::write_bootstrap_file(state, &choice)?;
+    activate(&paths, &new)?;
+    program::kill_leftover(&paths.replica());
+    for left in [state.join(cluster_file::FILE), paths.replica()] {
+        let removed = if left.is_dir() { fs::remove_dir_all(&left) } else { fs::remove_file(&left) };
+        match removed {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(error).with_context(|| format!("can't remove {}", left.display()));
+            }
+            _ => {}
+        }
+    }
+    Ok(host::durable::sync_entry(&paths.replica())?)
+}
+
+/// Writes a backup's store to a new file in the state directory, and installs its CA key and tokens. Returns the file.
+///
+/// # Errors
+/// If a file can't be written.
+pub(super) async fn prepare(state: &Path, backup: &Backup) -> anyhow::Result<PathBuf> {
     let new = state.join("directory.new");
     let _ = fs::remove_file(&new);
     let directory = Embedded::open(&new)?;
@@ -106,29 +131,22 @@ pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
     if let Some(tokens) = tokens.and_then(|record| IssuedTokens::from_text(&record.value).ok()) {
         write_private(&dir, issued_tokens::FILE, &tokens.to_text())?;
     }
-    let mut choice = vec!["create = true".to_owned()];
-    if CertificateAuthority::load(&dir)?.is_some() {
-        choice.push("secured = true".into());
-    }
-    configuration::write_bootstrap_file(state, &choice)?;
+    Ok(new)
+}
+
+/// Makes the file from [`prepare`] the node's store, and sets the previous one aside.
+///
+/// # Errors
+/// As rename(2).
+pub(super) fn activate(paths: &StatePaths, new: &Path) -> anyhow::Result<()> {
     if paths.store_file().exists() {
-        let former = restore::former(&paths);
+        let former = restore::former(paths);
         let _ = fs::remove_file(&former);
         fs::hard_link(paths.store_file(), former)?;
     }
-    fs::rename(&new, paths.store_file())?;
+    fs::rename(new, paths.store_file())?;
     host::durable::sync_entry(&paths.store_file())?;
-    program::kill_leftover(&paths.replica());
-    for left in [state.join(cluster_file::FILE), paths.replica()] {
-        let removed = if left.is_dir() { fs::remove_dir_all(&left) } else { fs::remove_file(&left) };
-        match removed {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("can't remove {}", left.display()));
-            }
-            _ => {}
-        }
-    }
-    Ok(host::durable::sync_entry(&paths.replica())?)
+    Ok(())
 }
 
 /// Leaves the jobs that a backup lists as lost to `migd start`. They may have been replaced or removed since, which no

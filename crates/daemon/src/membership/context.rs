@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::backup_source::BackupSource;
 use crate::jobs::context::JobContext;
 use crate::load::context::LoadContext;
 use crate::network::context::NetworkContext;
@@ -12,6 +13,7 @@ pub struct MembershipContext {
     pub network: Arc<NetworkContext>,
     pub load: Arc<LoadContext>,
     pub lifecycle: Arc<JobContext>,
+    pub backup_source: BackupSource,
 }
 
 extends_node!(MembershipContext);

@@ -36,10 +36,12 @@ pub async fn expel(node: &Node, name: &str) -> Result<Expelled, ApiError> {
         let message = format!("node {name} serves the cluster store, without which no job can be started or moved");
         return refuse(message, "migrate the store first: migd cluster migrate-store etcd:http://HOST:2379".into());
     }
-    let has_ca_key = membership.authorities.contains(name);
-    if has_ca_key && !membership.authorities.contains(&node.name) {
+    // The keeper of the store's backup has no tokens and can't register keys, so its expulsion record suffices.
+    let issuers = tokens::issuers(&node.store, &membership).await;
+    let has_ca_key = issuers.iter().any(|issuer| issuer == name);
+    if has_ca_key && !issuers.contains(&node.name) {
         let message = format!("node {name} has the CA key, and node {} doesn't", node.name);
-        return match membership.authorities.iter().find(|other| *other != name) {
+        return match issuers.iter().find(|other| *other != name) {
             Some(other) => refuse(message, format!("run the command on node {other}, which has it too")),
             None => refuse(
                 message,

@@ -83,6 +83,7 @@ pub async fn run(node: Arc<MembershipContext>) {
                 is_large && node.members.any(|member| member.record.name != node.name && member.is_alive());
             // If no node responds, this node may have been expelled.
             if !is_vouched && silent.into_iter().all(|is_silent| is_silent) {
+                restore::follow_if_expelled(&node, &others).await;
                 reassigned_addresses::query_peers(&node, others).await;
             }
         }

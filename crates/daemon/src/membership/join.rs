@@ -66,6 +66,12 @@ pub async fn join(node: &Arc<MembershipContext>, mode: JoinMode, etcd: Option<Et
     }
     node.tasks.spawn("etcd member", replicas::supervise(Arc::clone(node)));
     let replicated = saved.as_ref().and_then(|saved| saved.etcd.as_ref()?.nodes());
+    let has_taken_over = saved.as_ref().is_some_and(|saved| saved.directory == node.peer && saved.etcd.is_none())
+        && node.paths.store_file().exists();
+    let mode = match mode {
+        JoinMode::Join(_) if has_taken_over => JoinMode::Create { prefixes: Vec::new() },
+        mode => mode,
+    };
     let cluster = match mode {
         // All replicas may be starting at once, and the store is unavailable until they have a quorum.
         JoinMode::Create { .. } if replicated.is_some() => {
@@ -281,7 +287,20 @@ fn local_prefix(random: [u8; 8]) -> IpNet {
     IpNet::V6(Ipv6Net::new_assert(octets.into(), 64))
 }
 
+/// Joins through another node, unless this one takes over the store first.
 async fn join_until(
+    node: &Arc<MembershipContext>,
+    through: SocketAddr,
+    saved: Option<&ClusterFile>,
+    etcd: Option<&EtcdLocation>,
+) -> anyhow::Result<Cluster> {
+    tokio::select! {
+        joined = retry_join(node, through, saved, etcd) => joined,
+        () = node.store.location().wait_until_local() => create(node, &[], saved).await,
+    }
+}
+
+async fn retry_join(
     node: &Arc<Node>,
     mut through: SocketAddr,
     saved: Option<&ClusterFile>,
@@ -357,7 +376,7 @@ async fn join_once(
         },
         (Err(error), None) => return Err(Failure::Transient(error.into())),
     };
-    node.store.location().set(match (server, etcd) {
+    node.store.location().set_unless_local(match (server, etcd) {
         (_, Some(etcd)) => {
             let etcd = node.store.connect_etcd(etcd).await.map_err(|error| Failure::Final(error.into()))?;
             Backend::Etcd(Arc::new(etcd))

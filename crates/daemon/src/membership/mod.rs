@@ -11,9 +11,13 @@
 //! | [`foreign_jobs`] | reserves addresses that another cluster's jobs use |
 //! | [`addresses`] | `migd addr` and `migd node forget` |
 //! | [`backup`] | backs up the store, and restores a cluster from it |
+//! | [`backup_source`], [`backup_keeper`] | the two sides of the embedded store's automatic backup |
+//! | [`takeover`] | serves the store from that backup |
 
 pub mod addresses;
 pub mod backup;
+pub mod backup_keeper;
+pub mod backup_source;
 pub mod commands;
 pub mod context;
 pub mod expel;
@@ -23,3 +27,4 @@ pub mod join;
 pub mod key_sync;
 pub mod node_list;
 pub mod schedule;
+pub mod takeover;

@@ -1,4 +1,5 @@
-//! The daemon's options for DNS, for metrics, for the entry node's role and for the jobs' TCP engine.
+//! The daemon's options for DNS, for metrics, for the entry node's role, for the jobs' TCP engine and for the store's
+//! backup.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -26,6 +27,10 @@ pub struct NetworkArgs {
     /// engine when it migrates
     #[arg(long, value_name = "ENGINE", default_value_t)]
     pub tcp: api::TcpEngine,
+    /// Don't keep the automatic backup of the embedded cluster store, which contains the CA key, on this node. On the
+    /// node that serves the store: give it to no other node [default: off]
+    #[arg(long)]
+    pub no_store_backup: bool,
 }
 
 impl NetworkArgs {

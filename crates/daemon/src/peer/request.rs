@@ -24,13 +24,14 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use serde_json::Value;
 
+use super::protocol::backup::{BackupQuery, BackupResponse, StoreProbe};
 use super::protocol::monitor::{Page, Position};
 use super::protocol::paths::{Nonce, ProbeKind};
 use super::protocol::placement::{self, PlacementQuery};
 use super::protocol::storage::{Deletion, Options, Verdict};
 use super::protocol::{
     Admission, Arriving, Begun, EchoProbe, EtcdEndpoint, GatewayHealth, MoveOffer, NodeProperties, OfferResponse, Pong,
-    StoreRequest, jobs,
+    RestoreRecord, StoreRequest, jobs,
 };
 use crate::topology::NodeLinks;
 
@@ -98,6 +99,12 @@ requests!(enum PeerRequest in std::convert::identity {
     CaKey as "authority" -> String,
     /// Starts the first etcd member of a replicated store. Only for the node that serves the embedded store.
     FoundStore -> (),
+    /// Which node keeps the backup of that node's embedded store. Only that node gets the backup and the CA key.
+    StoreBackup(query: BackupQuery) -> BackupResponse,
+    /// Whether that node reaches the store.
+    ProbeStore -> StoreProbe,
+    /// The store's latest restore. Sent by an expelled node, as [`Released`] is.
+    LastRestore { key: String } -> Option<RestoreRecord>,
     /// Migrates that node's embedded store to an etcd URL.
     MigrateStore as "migrate_directory" { to: String } -> StoreMigrationReport,
 

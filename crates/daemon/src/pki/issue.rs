@@ -93,8 +93,10 @@ pub async fn how_to_join(store: &Store) -> String {
         Ok(cluster) => cluster.membership().await.map(|(membership, _)| membership).unwrap_or_default(),
         Err(_) => Membership::default(),
     };
-    let place =
-        membership.authorities.first().map_or_else(|| "the cluster's first node".into(), |name| format!("node {name}"));
+    let place = tokens::issuers(store, &membership)
+        .await
+        .first()
+        .map_or_else(|| "the cluster's first node".into(), |name| format!("node {name}"));
     format!("run `migd cluster token` on {place}, and paste the command that it prints on the new machine")
 }
 
@@ -111,7 +113,7 @@ fn taken(node: &Node, name: &str) -> ApiError {
 /// Redirects the requester to the nodes that hold the CA key.
 async fn redirect(node: &Node, membership: &Membership) -> Result<Admission, ApiError> {
     let mut peers = Vec::new();
-    for name in membership.authorities.iter().filter(|name| **name != node.name) {
+    for name in tokens::issuers(&node.store, membership).await.iter().filter(|name| **name != node.name) {
         // Skip nodes that were removed from the cluster but are still listed as holders of the key.
         peers.extend(node.members.find(name).await.map(|other| other.peer));
     }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, NewToken, TokenView, unix_ms};
+use cluster_addr::membership::{Membership, Security};
 use cluster_addr::store::{ClusterStore, Expect, Outcome, Transaction};
 use identity::ca::CertificateAuthority;
 use identity::issued_tokens::{IssuedToken, IssuedTokens};
@@ -137,10 +138,14 @@ async fn require_ca(node: &Node) -> Result<CertificateAuthority, ApiError> {
         return Ok(ca);
     }
     let (membership, _) = node.store.cluster()?.membership().await.map_err(|error| node.store.report_error(error))?;
-    let message = format!("node {} doesn't have the CA key, so it can't manage join tokens", node.name);
-    Err(match membership.authorities.first() {
+    let lack = match membership.authorities.contains(&node.name) {
+        true => "doesn't have the CA key in use, only in its backup of the store",
+        false => "doesn't have the CA key",
+    };
+    let message = format!("node {} {lack}, so it can't manage join tokens", node.name);
+    Err(match issuers(&node.store, &membership).await.first() {
         Some(other) => ApiError::new(ErrorKind::Conflict, message).hint(format!("run the command on node {other}")),
-        None if membership.security == cluster_addr::membership::Security::Open => {
+        None if membership.security == Security::Open => {
             let message = "this cluster is unsecured and admits any machine without a token";
             ApiError::new(ErrorKind::Conflict, message).hint(format!(
                 "on the new machine: migd cluster join {}; to admit only known ones: migd cluster secure",
@@ -160,6 +165,17 @@ pub fn usable_ca(store: &Store, peers: &Peers) -> Result<Option<CertificateAutho
         return Ok(None);
     }
     CertificateAuthority::load(peers.trust.dir()).map_err(ApiError::internal)
+}
+
+/// The nodes that can admit machines. With the embedded store, another node has the CA key only in its backup.
+pub async fn issuers(store: &Store, membership: &Membership) -> Vec<String> {
+    let mut names = Vec::from_iter(membership.authorities.iter().cloned());
+    if let (Some(server), Ok(cluster)) = (store.server_address(), store.cluster())
+        && let Ok(nodes) = cluster.nodes().await
+    {
+        names.retain(|name| nodes.iter().any(|node| node.name == *name && node.peer == server));
+    }
+    names
 }
 
 /// The remedy for a cluster that has lost its CA key.

@@ -2,6 +2,7 @@
 //!
 //! The restored store may be on a different node, so nodes report the latest restore in their heartbeat responses. A
 //! report is trusted if the cluster's CA has signed it. A node that serves the previous store then retires it.
+//! It may have been expelled since, so it also asks without its certificate.
 //!
 //! The backup is out of date, so each node then [sweeps](crate::jobs::sweep). No job starts until the nodes have had
 //! time for that, because its address might be in use.
@@ -12,12 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use api::{ApiError, ErrorKind};
 use cluster_addr::records::{decode, encode};
 use cluster_addr::store::{ClusterStore, Transaction};
 use host::paths::StatePaths;
 use identity::ca::{self, CertificateAuthority};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::node::Node;
 use crate::node::cluster_file::{ClusterFile, save_cluster_file};
@@ -25,6 +27,7 @@ use crate::node::members::Member;
 use crate::peer::protocol::{Pong, RestoreRecord};
 use crate::peer::request;
 use crate::peer::{PeerError, Peers};
+use crate::pki::enroll;
 use crate::store::client::Backend;
 use crate::store::handle::Store;
 use crate::store::keys::RESTORED;
@@ -43,7 +46,14 @@ pub fn former(paths: &StatePaths) -> PathBuf {
 /// # Errors
 /// If the store is unreachable, or the CA key is missing.
 pub async fn read_record(node: &Arc<Node>) -> anyhow::Result<bool> {
-    let directory = node.store.client();
+    read_record_in(node, &*node.store.client()).await
+}
+
+/// As [`read_record`], in a store that this node is about to serve.
+///
+/// # Errors
+/// As [`read_record`].
+pub async fn read_record_in(node: &Arc<Node>, directory: &dyn ClusterStore) -> anyhow::Result<bool> {
     let Some(found) = directory.get(RESTORED).await? else { return Ok(false) };
     let mut restore: RestoreRecord = decode(RESTORED, &found.value)?;
     let is_new = restore.directory.is_none();
@@ -74,11 +84,9 @@ fn is_genuine(peers: &Peers, restore: &RestoreRecord) -> bool {
     })
 }
 
-/// The store's new location, if one of these responses reports a newer restore on another node.
-fn elsewhere<'a>(node: &Node, responses: impl Iterator<Item = &'a Pong>) -> Option<(SocketAddr, RestoreRecord)> {
-    let newer = responses
-        .filter_map(|pong| pong.restored.clone())
-        .filter(|other| other.at_ms > node.store.last_restore().at_ms());
+/// The store's new location, if one of these is a newer restore on another node.
+fn elsewhere(node: &Node, reported: impl Iterator<Item = RestoreRecord>) -> Option<(SocketAddr, RestoreRecord)> {
+    let newer = reported.filter(|other| other.at_ms > node.store.last_restore().at_ms());
     let newest = newer.filter(|other| is_genuine(&node.peers, other)).max_by_key(|other| other.at_ms)?;
     Some((newest.directory.filter(|directory| *directory != node.peer)?, newest))
 }
@@ -99,23 +107,54 @@ fn retire_local_store(store: &Store, paths: &StatePaths, at: SocketAddr) -> anyh
 /// # Errors
 /// If the previous store can't be moved aside.
 pub async fn find_restored_store(node: &Arc<Node>, saved: &ClusterFile) -> anyhow::Result<Option<SocketAddr>> {
-    let mut asked = JoinSet::new();
-    for peer in saved.nodes.iter().copied().filter(|peer| *peer != node.peer) {
-        let node = Arc::clone(node);
-        asked.spawn(async move { tokio::time::timeout(QUERY_TIMEOUT, node.peers.request(peer, request::Ping)).await });
-    }
-    let responses: Vec<Pong> = asked.join_all().await.into_iter().flatten().flatten().collect();
-    let Some((at, _)) = elsewhere(node, responses.iter()) else { return Ok(None) };
+    let Some((at, _)) = elsewhere(node, query(node, &saved.nodes).await.into_iter()) else { return Ok(None) };
     retire_local_store(&node.store, &node.paths, at)?;
     Ok(Some(at))
 }
 
 /// Switches to a store that was restored elsewhere, if one of these heartbeat responses reports one.
 pub async fn follow(node: &Arc<Node>, responses: &[(Member, Result<Pong, PeerError>)]) {
-    let Some((at, restore)) = elsewhere(node, responses.iter().filter_map(|(_, response)| response.as_ref().ok()))
-    else {
-        return;
-    };
+    switch(node, elsewhere(node, responses.iter().filter_map(|(_, pong)| pong.as_ref().ok()?.restored.clone())));
+}
+
+/// As [`follow`], if this node serves the embedded store and none of these peers accepts its heartbeats.
+pub async fn follow_if_expelled(node: &Arc<Node>, peers: &[SocketAddr]) {
+    if matches!(node.store.backend(), Some(Backend::Local(_))) {
+        switch(node, elsewhere(node, query(node, peers).await.into_iter()));
+    }
+}
+
+/// The latest restore, for the holder of an expelled key.
+///
+/// # Errors
+/// If the key was not expelled.
+pub fn report_to_expelled(node: &Node, key: &str) -> Result<Option<RestoreRecord>, ApiError> {
+    match key.parse().is_ok_and(|key| node.peers.trust.expelled().contains(&key)) {
+        true => Ok(node.store.last_restore().get()),
+        false => Err(ApiError::new(ErrorKind::Conflict, "that node was not expelled")),
+    }
+}
+
+/// The restores that these nodes report.
+async fn query(node: &Arc<Node>, peers: &[SocketAddr]) -> Vec<RestoreRecord> {
+    let mut asked = JoinSet::new();
+    for peer in peers.iter().copied().filter(|peer| *peer != node.peer) {
+        let node = Arc::clone(node);
+        asked.spawn(async move {
+            if let Ok(pong) = timeout(QUERY_TIMEOUT, node.peers.request(peer, request::Ping)).await.ok()? {
+                return pong.restored;
+            }
+            let credentials = node.peers.trust.credentials()?;
+            let request = request::LastRestore { key: credentials.key().to_string() };
+            let response = enroll::request_anonymously(peer, credentials.ca_fingerprint(), &node.name, &request);
+            timeout(QUERY_TIMEOUT, response).await.ok()?.ok()?
+        });
+    }
+    asked.join_all().await.into_iter().flatten().collect()
+}
+
+fn switch(node: &Arc<Node>, restored: Option<(SocketAddr, RestoreRecord)>) {
+    let Some((at, restore)) = restored else { return };
     if let Err(error) = retire_local_store(&node.store, &node.paths, at) {
         tracing::error!(error = format!("{error:#}"), "can't retire the previous store");
         return;

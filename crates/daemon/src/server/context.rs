@@ -9,6 +9,7 @@ use crate::balancer::context::BalancerContext;
 use crate::balancer::state::BalancerState;
 use crate::jobs::context::JobContext;
 use crate::load::context::LoadContext;
+use crate::membership::backup_source::BackupSource;
 use crate::membership::context::MembershipContext;
 use crate::migration::context::MigrationContext;
 use crate::monitor::context::MonitorContext;
@@ -69,6 +70,7 @@ impl Daemon {
             network: network.clone(),
             load: load.clone(),
             lifecycle: lifecycle.clone(),
+            backup_source: BackupSource::new(network.options().no_store_backup),
         });
         Daemon { node, network, load, placement, storage, monitor, lifecycle, migrations, balancer, membership }
     }

@@ -335,6 +335,15 @@ async fn handle(
         DaemonRequest::MigrateDirectory { to } => {
             reply::<request::MigrateStore>(&mut connection, migrate::migrate(node, &to).await).await
         }
+        DaemonRequest::Placement(PlacementRequest::TakeOverStore { from }) => {
+            let taken = Box::pin(membership::takeover::take_over(node, from)).await;
+            reply::<request::TakeOverStore>(&mut connection, taken).await
+        }
+        DaemonRequest::Placement(PlacementRequest::SinglePoints) => {
+            let forbids_backup = node.membership.backup_source.is_disabled();
+            let points = Box::pin(crate::doctor::single_points::list(node, forbids_backup)).await;
+            reply::<request::SinglePoints>(&mut connection, Ok(points)).await
+        }
         DaemonRequest::Backup => {
             reply::<request::BackUp>(&mut connection, backup::create(&node.store, &node.peers).await).await
         }

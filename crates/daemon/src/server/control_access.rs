@@ -48,6 +48,7 @@ fn is_read_only(request: &DaemonRequest) -> bool {
         | DaemonRequest::Stats
         | DaemonRequest::Placement(
             api::PlacementRequest::Labels
+            | api::PlacementRequest::SinglePoints
             | api::PlacementRequest::Displaced { .. }
             | api::PlacementRequest::CheckKernelTcp { .. },
         )

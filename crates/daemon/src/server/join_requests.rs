@@ -1,5 +1,5 @@
 //! Serves machines that connect to a secured cluster without a certificate. They may only request a certificate or, if
-//! they were expelled, ask which of their jobs have lost their addresses.
+//! they were expelled, ask which of their jobs have lost their addresses, and whether the store was restored.
 
 use std::io;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use crate::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, Welcome};
 use crate::peer::request::PeerRequest;
 use crate::peer::{Features, PeerStream};
 use crate::pki::issue;
+use crate::replication::restore;
 use crate::store::handle::Store;
 
 /// Serves a TLS connection without a client certificate. Returns the reason if the machine was refused.
@@ -38,6 +39,10 @@ pub async fn serve(node: &Arc<Node>, mut stream: PeerStream) -> io::Result<Optio
                 &Reply::from(reassigned_addresses::released_jobs(&node.store, &key, jobs).await),
             )
             .await?;
+            Ok(None)
+        }
+        Some(PeerRequest::LastRestore { key }) => {
+            protocol::write(&mut stream, &Reply::from(restore::report_to_expelled(node, &key))).await?;
             Ok(None)
         }
         Some(_) => refuse(&node.store, &mut stream, &hello).await.map(Some),

@@ -273,6 +273,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         | PeerRequest::SendImage { to: from, .. }
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
+        PeerRequest::StoreBackup(query) => &query.from,
         PeerRequest::Channel { from, .. } | PeerRequest::Standby { from, .. } => from,
         PeerRequest::Job(JobRequest::Receive(offer)) => &offer.job.owner.node,
         PeerRequest::Job(JobRequest::Enlist { from } | JobRequest::Renew { from, .. }) => from,
@@ -482,6 +483,16 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         PeerRequest::FoundStore => {
             let requester = stream.subject();
             stream.reply::<request::FoundStore>(founding::found(node, requester).await).await
+        }
+        PeerRequest::StoreBackup(query) => {
+            let response = Box::pin(node.membership.backup_source.respond(node, stream.subject(), query)).await;
+            stream.reply::<request::StoreBackup>(response).await
+        }
+        PeerRequest::ProbeStore => {
+            stream.reply::<request::ProbeStore>(Ok(crate::membership::takeover::probe(node).await)).await
+        }
+        PeerRequest::LastRestore { key } => {
+            stream.reply::<request::LastRestore>(crate::replication::restore::report_to_expelled(node, &key)).await
         }
         PeerRequest::CaKey => {
             let requester = stream.subject();

@@ -62,6 +62,20 @@ impl Location {
         *self.place.write().unwrap_or_else(PoisonError::into_inner) = Some(place);
     }
 
+    /// As [`Location::set`], unless this node has taken over the store meanwhile.
+    pub fn set_unless_local(&self, place: Backend) {
+        let mut current = self.place.write().unwrap_or_else(PoisonError::into_inner);
+        if !matches!(*current, Some(Backend::Local(_))) {
+            *current = Some(place);
+        }
+    }
+
+    /// Waits until this node has taken over the store.
+    pub async fn wait_until_local(&self) {
+        // `self` has the sender.
+        let _ = self.changes().wait_for(|_| matches!(self.get(), Some(Backend::Local(_)))).await;
+    }
+
     /// Sets the backend to which the store was migrated, and signals the change.
     pub fn change(&self, place: Backend) {
         self.set(place);

@@ -9,6 +9,7 @@ use cluster_addr::store::ClusterStore;
 use cluster_addr::store::etcd::EtcdLocation;
 use cluster_addr::{Cluster, ClusterError, Etcd, StoreError};
 
+use super::backup_state::{BackupState, LastBackupState};
 use super::client::{Backend, Location, StoreClient};
 use super::etcd_member::EtcdMember;
 use super::restore_record::LastRestore;
@@ -25,6 +26,7 @@ pub struct Store {
     location: Arc<Location>,
     etcd_member: Arc<EtcdMember>,
     last_restore: LastRestore,
+    backup_state: LastBackupState,
     cluster: OnceLock<Cluster>,
     /// Why the latest request to the store failed; `None` if it succeeded.
     failure: Mutex<Option<String>>,
@@ -47,6 +49,7 @@ impl Store {
             location: Arc::default(),
             etcd_member: Arc::new(EtcdMember::new(node_name, peer, replica_dir, Arc::clone(peers))),
             last_restore: LastRestore::default(),
+            backup_state: LastBackupState::default(),
             cluster: OnceLock::new(),
             failure: Mutex::default(),
         }
@@ -85,6 +88,29 @@ impl Store {
     /// The latest restore of the store from a backup that this node knows of.
     pub fn last_restore(&self) -> &LastRestore {
         &self.last_restore
+    }
+
+    /// The state of the embedded store's automatic backup, unless the store has moved since this node learned it.
+    pub fn backup_state(&self) -> Option<BackupState> {
+        self.backup_state
+            .get()
+            .filter(|state| self.backend().is_none() || self.server_address() == Some(state.server.0))
+    }
+
+    pub fn set_backup_state(&self, state: BackupState) {
+        self.backup_state.set(state);
+    }
+
+    /// How to recover from the loss of the other node that serves the embedded store, if there is one.
+    pub fn recovery_hint(&self) -> Option<String> {
+        match (self.backend(), self.backup_state()) {
+            (Some(Backend::Remote(_)) | None, Some(state)) => Some(state.recovery()),
+            (Some(Backend::Remote(_)), None) => Some(
+                "if that node is permanently gone, run on the node that keeps the store's backup: migd cluster takeover"
+                    .to_owned(),
+            ),
+            _ => None,
+        }
     }
 
     /// A client that sends each request to the store's current backend.
@@ -235,6 +261,9 @@ impl Store {
         }
         let server = self.server_address();
         let server = server.map_or_else(|| "the node".into(), |server| format!("the node at {server}"));
-        format!("check `migd daemon` on {server} that serves the cluster store; running jobs are not affected")
+        let recovery = self.recovery_hint().map(|hint| format!("; {hint}")).unwrap_or_default();
+        format!(
+            "check `migd daemon` on {server} that serves the cluster store; running jobs are not affected{recovery}"
+        )
     }
 }

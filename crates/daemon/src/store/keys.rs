@@ -9,6 +9,8 @@ pub const TOKENS: &str = "tokens";
 pub const MIGRATING: &str = "migrating";
 /// Records that the store was restored from a backup ([`crate::replication::restore`]).
 pub const RESTORED: &str = "restored";
+/// The node that keeps a backup of the embedded store ([`crate::membership::backup_source`]).
+pub const BACKUP_KEEPER: &str = "backup-keeper";
 
 /// All of these keys.
-pub const ALL: [&str; 4] = [REPLICAS, TOKENS, MIGRATING, RESTORED];
+pub const ALL: [&str; 5] = [REPLICAS, TOKENS, MIGRATING, RESTORED, BACKUP_KEEPER];

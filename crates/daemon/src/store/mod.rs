@@ -11,9 +11,11 @@
 //! | [`keys`] | the keys of records about the store itself |
 //! | [`etcd_member`] | runs this node's replica |
 //! | [`restore_record`] | the latest restore from a backup |
+//! | [`backup_state`] | which node keeps a backup of the embedded store |
 //! | [`restart_record`] | the record from which earlier releases restart a lost job |
 
 pub mod access;
+pub mod backup_state;
 pub mod census;
 pub mod client;
 pub mod etcd_member;

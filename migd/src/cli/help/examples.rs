@@ -179,6 +179,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("migd cluster secure", "migd cluster secure"),
     ("migd cluster backup", "migd cluster backup /root/cluster.json"),
     ("migd cluster restore", "migd cluster restore /root/cluster.json"),
+    ("migd cluster takeover", "migd cluster takeover --forget a"),
     ("migd cluster nat", "migd cluster nat off"),
     ("migd cluster migrate-store", "migd cluster migrate-store etcd:http://192.168.1.20:2379"),
     ("migd lab up", "migd lab up --nodes 3 --disks separate"),

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use crate::cli::Target;
-use crate::cli::shared::failure;
-use api::{ClientError, DoctorReport, Finding, Prevented, request};
+use crate::cli::shared::{failure, single_points};
+use api::{ClientError, DoctorReport, Finding, Prevented, SinglePoint, request};
 use daemon::doctor::{self, Machine};
 use host::stdout::{print, print_json};
 
@@ -27,6 +27,8 @@ struct Annotated<'a> {
     /// The optional features that the node lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    single_points_of_failure: Vec<SinglePoint>,
 }
 
 /// `migd doctor`.
@@ -34,7 +36,8 @@ pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCod
     let client = target.client()?;
     let node = args.patient.map(|name| crate::cli::shared::target::node_name(&client, name));
     let requests = (request::Doctor::new(node.clone()), request::CheckKernelTcp::new(node));
-    let (report, kernel_tcp) = tokio::join!(client.call(&requests.0), client.call(&requests.1));
+    let (report, kernel_tcp, points) =
+        tokio::join!(client.call(&requests.0), client.call(&requests.1), single_points::fetch(&client));
     // An older daemon doesn't know that request, and the report covers a node that doesn't respond.
     let notes = Vec::from_iter(kernel_tcp.ok().flatten().map(|obstacle| obstacle.message));
     let report = match report {
@@ -45,10 +48,11 @@ pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCod
         Err(error) => return Err(error.into()),
     };
     if args.json {
-        print_json(&Annotated { report: &report, notes })?;
+        print_json(&Annotated { report: &report, notes, single_points_of_failure: points })?;
     } else {
         print(&describe(&report))?;
         notes.iter().try_for_each(|note| print(&format!("note: {note}\n")))?;
+        print(&single_points::describe(&points))?;
     }
     Ok(if report.findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(failure::FAULTY) })
 }

@@ -75,6 +75,11 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
     };
     let client = target.client()?;
     let name = node_name(&client, name);
+    forget(&client, name, dry_run, json).await
+}
+
+/// `migd node forget`.
+pub async fn forget(client: &api::Client, name: String, dry_run: bool, json: bool) -> anyhow::Result<ExitCode> {
     let NodeList { nodes, .. } = client.call(&request::Nodes::new()).await?;
     if nodes.iter().any(|node| node.name == name && node.alive) {
         let remedy = format!("to migrate its jobs: migd drain {name}; to disconnect it: migd cluster expel {name}");
@@ -85,7 +90,7 @@ pub async fn node(target: &Target, args: NodeArgs) -> anyhow::Result<ExitCode> {
         .hint(remedy)
         .into());
     }
-    let Losses { mut jobs, idle, volumes } = Losses::of(&client, &name).await?;
+    let Losses { mut jobs, idle, volumes } = Losses::of(client, &name).await?;
     if dry_run {
         if nodes.iter().all(|node| node.name != name) {
             let error = ApiError::new(ErrorKind::NotFound, format!("there is no node {name}"));

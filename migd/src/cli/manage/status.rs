@@ -11,6 +11,7 @@ use crate::cli::Target;
 use crate::cli::examine::inspect::{self, InspectArgs};
 use crate::cli::examine::listing::{print_nodes, state_name};
 use crate::cli::shared::output::{self, warn};
+use crate::cli::shared::single_points;
 use api::{DaemonStatus, HealthState, JobEntry, JobListing, NodeList, StoreHealth, request};
 use host::stdout::{print, print_json};
 
@@ -39,8 +40,9 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
     }
     let client = target.client()?;
     let requests = (request::Status::new(), request::Nodes::new(), request::Jobs::new(true));
-    let (daemon, NodeList { nodes, mut warnings }, jobs): (DaemonStatus, _, JobListing) =
-        tokio::try_join!(client.call(&requests.0), client.call(&requests.1), client.call(&requests.2))?;
+    let points = async { Ok(single_points::fetch(&client).await) };
+    let (daemon, NodeList { nodes, mut warnings }, jobs, points): (DaemonStatus, _, JobListing, _) =
+        tokio::try_join!(client.call(&requests.0), client.call(&requests.1), client.call(&requests.2), points)?;
     let nodes = crate::cli::run::placement::with_labels(&client, nodes).await;
     warnings.extend(jobs.warnings);
     warnings.dedup();
@@ -50,9 +52,10 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
         |job: &&JobEntry| job.service.health.as_ref().is_some_and(|it| it.state == HealthState::Unhealthy);
     let unhealthy: Vec<_> = jobs.jobs.iter().filter(is_unhealthy).map(|job| job.name.as_str()).collect();
     if output::is_json() {
-        print_json(
-            &json!({ "daemon": daemon, "nodes": nodes, "jobs": job_counts, "unhealthy": unhealthy, "warnings": warnings }),
-        )?;
+        print_json(&json!({
+            "daemon": daemon, "nodes": nodes, "jobs": job_counts, "unhealthy": unhealthy, "warnings": warnings,
+            "single_points_of_failure": points
+        }))?;
         return Ok(ExitCode::SUCCESS);
     }
     let node_counts = count(nodes.iter().map(|node| match (node.view.alive, node.view.drained) {
@@ -76,6 +79,7 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
     }
     print(&(text + "\n"))?;
     print_nodes(&nodes)?;
+    print(&single_points::describe(&points))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -8,6 +8,7 @@ pub mod new_options;
 pub mod output;
 pub mod progress;
 pub mod resources;
+pub mod single_points;
 pub mod storage;
 pub mod streams;
 pub mod table;

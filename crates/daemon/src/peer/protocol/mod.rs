@@ -1,5 +1,6 @@
 //! Messages between daemons: a 32-bit big-endian length, then MessagePack with field names.
 
+pub mod backup;
 pub mod etcd;
 pub mod jobs;
 pub mod monitor;

@@ -4,6 +4,7 @@ mod backup;
 mod membership;
 mod service;
 mod setup;
+mod takeover;
 
 use std::process::ExitCode;
 
@@ -13,6 +14,7 @@ use cluster_addr::store::etcd::EtcdLocation;
 use self::backup::{BackupArgs, RestoreArgs};
 use self::membership::{ExpelArgs, SecureArgs, TokenArgs};
 use self::setup::{InitArgs, JoinArgs, RetireArgs};
+use self::takeover::TakeoverArgs;
 use super::status;
 use crate::cli::Target;
 use crate::cli::shared::output;
@@ -62,6 +64,13 @@ enum ClusterCommand {
         must be down; if they return, they discard their store."
     )]
     Restore(RestoreArgs),
+    /// Serve the embedded cluster store from this node's automatic backup, after the store's node was lost
+    #[command(
+        after_help = "Run it on the node that `migd status` names. Jobs and their connections are not affected. It is \
+        refused while the store's node responds. Without --forget, that node stays in the cluster, and discards its \
+        store when it returns."
+    )]
+    Takeover(TakeoverArgs),
     /// Show or set whether jobs' outgoing connections are translated to their node's address
     #[command(
         after_help = "Turn translation off if the network routes the cluster's prefixes; connections then don't depend on \
@@ -106,6 +115,7 @@ pub async fn cluster(target: &Target, args: ClusterArgs) -> anyhow::Result<ExitC
         ClusterCommand::Secure(args) => membership::secure(target, args).await,
         ClusterCommand::Backup(args) => backup::backup(target, args).await,
         ClusterCommand::Restore(args) => backup::restore(args).await,
+        ClusterCommand::Takeover(args) => takeover::takeover(target, args).await,
         ClusterCommand::Nat { state } => nat(target, state.map(|state| state == "on")).await,
         ClusterCommand::Retire(args) => setup::retire(args),
         ClusterCommand::StopJobs => {
