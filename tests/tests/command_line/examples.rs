@@ -57,6 +57,7 @@ const PREPARATIONS: &[(&str, &str)] = &[
     ("migd node forget B", "until migd nodes | grep '^B .* down'; do sleep 0.2; done"),
     ("migd volume resize data", "migd volume create data --size 20g"),
     ("migd volume inspect data", "migd volume create data"),
+    ("migd cp web:/etc/hosts hosts", "migd run -d --name web -- sleep 1000"),
     ("migd volume export data -o", "migd volume create data; migd volume create wal"),
     (
         "migd volume import copy data.tar",
