@@ -125,6 +125,7 @@ fn a_standby_copy_is_one_point_after_any_power_cut() {
 #[ignore = "slow: waits for failures"]
 fn a_failing_standby_is_reported_and_recovers() {
     let mut fixture = Fixture::new();
+    migd(&fixture, "volume create data --size 32m", 0);
     let options = ["-v", "data:/srv/data", "--standby", "auto", "--standby-interval", "1s"];
     let mut job = Python::start(&fixture, "A", "job", &options);
     await_refresh(&fixture, "B");
@@ -143,6 +144,16 @@ fn a_failing_standby_is_reported_and_recovers() {
     let before = born(&mut job);
     migd(&fixture, "move job B", 0);
     assert_eq!(born(&mut job), before);
+    await_refresh(&fixture, "A");
+
+    // The copy grows with its volume.
+    migd(&fixture, "rm -f job", 0);
+    migd(&fixture, "volume resize data --size 128m", 0);
+    let mut job = Python::start(&fixture, "B", "job", &options);
+    job.run("open('/srv/data/large', 'wb').write(os.urandom(50_000_000))");
+    await_refresh(&fixture, "A");
+    migd(&fixture, "move job A", 0);
+    assert_eq!(job.run("os.path.getsize('/srv/data/large')"), "50000000");
 }
 
 /// `FILES` files of 100 kB, of which 100 change before each refresh.

@@ -11,7 +11,7 @@ use crate::health::HealthCheck;
 use crate::lifecycle::{Lifecycle, RestartPolicy};
 use crate::network::NetworkRules;
 use crate::run_request::RunRequest;
-use crate::standby::{Failover, Standby};
+use crate::standby::{Failover, Standby, StandbyChoice, StandbyUpdate};
 use crate::storage::{JobStorage, RequestedSource, StorageRequest};
 use crate::tcp_engine::TcpEngine;
 
@@ -119,6 +119,26 @@ impl JobDefinition {
     /// cluster store have its whole definition.
     pub fn imply_restart_policy(&mut self) {
         self.request.restart |= !self.failover.is_manual();
+    }
+
+    /// Changes the standby copy and the failover.
+    ///
+    /// # Errors
+    /// If an interval is given for a job without a standby copy.
+    pub fn update_standby(&mut self, changes: &StandbyUpdate) -> Result<(), String> {
+        match &changes.node {
+            Some(StandbyChoice::None) => self.standby = None,
+            Some(StandbyChoice::Auto) => self.standby.get_or_insert_default().node = None,
+            Some(StandbyChoice::Node(name)) => self.standby.get_or_insert_default().node = Some(name.clone()),
+            None => {}
+        }
+        if let Some(interval_ms) = changes.interval_ms {
+            self.standby.as_mut().ok_or("--standby-interval needs --standby")?.interval_ms = interval_ms;
+        }
+        self.failover = changes.failover.unwrap_or(self.failover);
+        self.imply_restart_policy();
+        self.storage.allow_stale_ms = changes.allow_stale_ms.or(self.storage.allow_stale_ms);
+        Ok(())
     }
 
     /// Replaces the requested storage with the storage that the job has now.

@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::definition::JobDefinition;
-
 /// A second copy of a job's volumes and image, on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -109,7 +107,7 @@ pub struct StandbyUpdate {
     pub node: Option<StandbyChoice>,
     /// See [`Standby::interval_ms`].
     pub interval_ms: Option<u64>,
-    /// See [`JobDefinition::failover`].
+    /// See [`JobDefinition::failover`](crate::JobDefinition::failover).
     pub failover: Option<Failover>,
     /// See [`StorageRequest::allow_stale_ms`](crate::StorageRequest::allow_stale_ms).
     pub allow_stale_ms: Option<u64>,
@@ -119,26 +117,6 @@ impl StandbyUpdate {
     /// Whether it changes nothing.
     pub fn is_empty(&self) -> bool {
         *self == StandbyUpdate::default()
-    }
-
-    /// Makes the changes.
-    ///
-    /// # Errors
-    /// If it sets the interval of a job without a standby copy.
-    pub fn apply_to(&self, definition: &mut JobDefinition) -> Result<(), String> {
-        match &self.node {
-            Some(StandbyChoice::None) => definition.standby = None,
-            Some(StandbyChoice::Auto) => definition.standby.get_or_insert_default().node = None,
-            Some(StandbyChoice::Node(name)) => definition.standby.get_or_insert_default().node = Some(name.clone()),
-            None => {}
-        }
-        if let Some(interval_ms) = self.interval_ms {
-            definition.standby.as_mut().ok_or("--standby-interval needs --standby")?.interval_ms = interval_ms;
-        }
-        definition.failover = self.failover.unwrap_or(definition.failover);
-        definition.imply_restart_policy();
-        definition.storage.allow_stale_ms = self.allow_stale_ms.or(definition.storage.allow_stale_ms);
-        Ok(())
     }
 }
 

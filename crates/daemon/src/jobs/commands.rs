@@ -396,14 +396,14 @@ async fn update(
 async fn update_standby(node: &Node, job: &LocalJob, changes: StandbyUpdate) -> Result<LifecycleReport, ApiError> {
     let _reservation = job.handle.request(Request::Begin(Operation::Update), "updated").await?;
     let mut definition = job.handle.description().require_definition("given a standby copy")?;
-    changes.apply_to(&mut definition).and_then(|()| definition.check()).map_err(|problem| {
+    definition.update_standby(&changes).and_then(|()| definition.check()).map_err(|problem| {
         ApiError::new(ErrorKind::Invalid, format!("can't update job {} on node {}: {problem}", job.label(), node.name))
     })?;
     launch::check_standby(node, &definition).await?;
     failover_options::check(&job.file.spec.name, &node.name, &definition, &job.storage())?;
     restart_record::encode(&definition)?;
     // The changes have just been checked.
-    let edit = move |definition: &mut JobDefinition| drop(changes.apply_to(definition));
+    let edit = move |definition: &mut JobDefinition| drop(definition.update_standby(&changes));
     job.handle.redefine(Durability::Store, move |description| description.change(edit)).await?;
     report(job).await
 }

@@ -125,6 +125,7 @@ impl Journal {
             on_commit(as_of);
             return Ok(());
         }
+        replicas.values_mut().try_for_each(|replica| replica.choose_inodes())?;
         // Changes may fill holes of a sparse image.
         let bytes = self.file.stream_position().at(|| self.path.clone())?;
         require_space(&self.path, bytes).at(|| self.path.clone())?;

@@ -181,11 +181,12 @@ struct OpenFile {
 impl Replica {
     /// Prepares for a round.
     pub fn begin(&mut self) -> Result<()> {
+        self.choose_inodes()?;
         if self.state != Some(CopyState::Partial) {
             self.mark_each(|marker, file| marker.begin(file))?;
             (self.state, self.is_consistent) = (Some(CopyState::Partial), false);
         }
-        self.choose_inodes()
+        Ok(())
     }
 
     /// Keeps new files from taking inode numbers that the source uses. A restore may recreate unlinked files in the
@@ -195,7 +196,8 @@ impl Replica {
         self.goal.as_ref().map_or(Ok(()), InodeGoal::use_spare_inodes).at(|| self.root.shown(&[]))
     }
 
-    fn choose_inodes(&mut self) -> Result<()> {
+    /// It fails for an image that could not grow with its volume, and leaves that usable.
+    pub fn choose_inodes(&mut self) -> Result<()> {
         if let (None, Some(image)) = (&self.goal, &self.root.image) {
             self.goal = Some(image.inode_goal().at(|| self.root.shown(&[]))?);
         }

@@ -63,9 +63,8 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let network = api::NetworkRules::new(args.publish, args.allow);
     let mut definition = api::JobDefinition::with(request, storage, network);
     args.constraints.to_update().apply_to(&mut definition.constraints);
-    args.standby
-        .to_update()
-        .apply_to(&mut definition)
+    definition
+        .update_standby(&args.standby.to_update())
         .map_err(|problem| api::ApiError::new(api::ErrorKind::Invalid, problem))?;
     (definition.net_threads, definition.tcp) = (args.net_threads, args.tcp);
     if let Some(option) =

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use api::{ApiError, ErrorKind};
 use tokio::sync::watch;
 
+use crate::node::shim_link::Link;
 use crate::peer::PeerStream;
 use crate::peer::client::wait_until_dead;
 use crate::peer::protocol::Arriving;
@@ -44,7 +45,7 @@ pub async fn serve(
     for id in &volumes {
         end(node, id).await;
     }
-    let socket = TcpStream::from(crate::node::shim_link::Link::of(&stream)?.into_parts().0);
+    let socket = Link::of(&stream)?.into_parts().0;
     let watched: OwnedFd = socket.as_fd().try_clone_to_owned()?;
     let ((_running, ended), since_ms) = (watch::channel(()), Arc::<Mutex<Option<u64>>>::default());
     let incoming = Arc::new(Incoming { volumes, socket, since_ms: Arc::clone(&since_ms), ended });
