@@ -130,6 +130,31 @@ fn a_superseded_directory_is_renamed() {
 
 #[test]
 #[ignore = "slow: waits for a lease"]
+fn a_container_fails_over_with_its_writable_layer() {
+    let mut fixture = Fixture::with_nodes(3);
+    let script = "echo ran >>/runs; /busybox sync /runs /; exec /busybox sleep 1000";
+    fixture.sh("B", &format!("mkdir /srv/root; cp /bin/busybox /srv/root; echo '{script}' >/srv/root/start"));
+    let options = "--standby C --standby-interval 1s --allow-stale 5m --failover auto";
+    let (binary, control) = (tests::fixture::binary(), fixture.lab.control("B"));
+    let client = format!("{} --socket {}", binary.display(), control.display());
+    fixture.sh("B", &format!("{client} run -d --name {JOB} {options} --rootfs /srv/root -- /busybox sh /start"));
+    let await_runs = |fixture: &Fixture, count| {
+        let runs = || said(fixture, "A", &format!("exec {JOB} /busybox cat /runs"));
+        eventually(|| Some(runs()).filter(|runs| *runs != "ran\n".repeat(count)).map_or(Ok(()), Err));
+    };
+    await_runs(&fixture, 1);
+    let written_ms = Some(unix_ms());
+    await_job(&fixture, "A", |job| job.service.standby.as_ref().is_some_and(|it| it.since_ms > written_ms));
+    let old = await_witness(&fixture, "B");
+    fixture.lab.cut_power("B").unwrap();
+    await_job(&fixture, "A", |job| job.id != old.id);
+    await_runs(&fixture, 2);
+    fixture.reboot("B");
+    await_events(&fixture, "A", "set_aside", &old.id, 1);
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
 fn a_job_waits_if_its_copies_are_too_old() {
     let mut fixture = Fixture::with_nodes(4);
     fixture.lab.kill_daemon("D").unwrap();
@@ -152,7 +177,9 @@ struct Writer(String);
 impl Writer {
     fn start(fixture: &Fixture, node: &str, name: &str, options: &str) -> Writer {
         let file = fixture.path(name);
-        let script = format!("read word </proc/sys/kernel/random/uuid; while sleep 0.1; do echo $word >>{file}; done");
+        let script = format!(
+            "memory=$(seq 500000); read word </proc/sys/kernel/random/uuid; while sleep 0.1; do echo $word >>{file}; done"
+        );
         let line = format!("run -d --name {name} -w / {options} -- sh -c");
         let _ = fixture.migd_output(node, &Vec::from_iter(line.split_whitespace().chain([&*script])));
         let writer = Writer(file);
@@ -250,8 +277,8 @@ fn a_killed_daemon_loses_its_job() {
 #[ignore = "slow: waits for a lease"]
 fn a_job_is_killed_during_a_migration_that_is_stuck() {
     let stuck = |fixture: &mut Fixture| {
-        let mut command = fixture.migd("B", &["move", JOB, "A", "--bandwidth", "10kB"]);
-        let mut moving = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let mut command = fixture.migd("B", &["move", JOB, "A", "--bandwidth", "100kB"]);
+        let mut moving = command.spawn().unwrap();
         wait_until("the job migrates", || said(fixture, "B", "ps").contains("moving"));
         processes::stop(fixture.daemon("B"));
         moving.kill().and_then(|()| moving.wait()).unwrap();
@@ -330,6 +357,15 @@ fn insert_marks(psql: &mut Child, round: u64) -> std::thread::JoinHandle<Vec<(u6
     std::thread::spawn(move || (round << 32..).map_while(insert).collect())
 }
 
+fn await_replicas(fixture: &Fixture) {
+    for node in ["A", "B", "C"] {
+        wait_until("the store is on three nodes", || {
+            let nodes: Value = serde_json::from_str(&said(fixture, node, "nodes --json")).unwrap_or_default();
+            nodes.as_array().into_iter().flatten().filter(|node| node["directory"] == true).count() == 3
+        });
+    }
+}
+
 /// Whether another node has a copy of both volumes that is newer than `since_ms`.
 fn has_standby(fixture: &Fixture, since_ms: u64) -> bool {
     let volumes: Value = serde_json::from_str(&said(fixture, "A", "volume ls --json")).unwrap_or_default();
@@ -344,6 +380,7 @@ fn postgresql_survives_power_cuts_under_pgbench() {
     let rounds: u64 = std::env::var("ROUNDS").map_or(30, |count| count.parse().expect("ROUNDS is a number"));
     let mut fixture =
         Fixture::of_with(Spec { nodes: 3, ..Spec::new(unique_name("failover")).unwrap() }, "--replicas 3");
+    await_replicas(&fixture);
     let line = format!(
         "run -d --name {JOB} -w / -v data:/mnt:nocopy -v wal:/media:nocopy --standby auto --standby-interval 5s \
          --allow-stale 2m --failover auto -- sh -ec"
@@ -356,12 +393,7 @@ fn postgresql_survives_power_cuts_under_pgbench() {
     let mut durable = HashSet::new();
     for round in 0..rounds {
         // A cut must leave the store its quorum.
-        for node in ["A", "B", "C"] {
-            wait_until("the store is on three nodes", || {
-                let nodes: Value = serde_json::from_str(&said(&fixture, node, "nodes --json")).unwrap_or_default();
-                nodes.as_array().into_iter().flatten().filter(|node| node["directory"] == true).count() == 3
-            });
-        }
+        await_replicas(&fixture);
         let began_ms = unix_ms();
         let pgbench = postgres_client(&fixture, address, &["pgbench", "-n", "-c2", "-R200", "-T600"]);
         let mut psql = postgres_client(&fixture, address, &["psql", "-XqAt", "-v", "ON_ERROR_STOP=1"]);

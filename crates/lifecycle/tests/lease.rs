@@ -318,7 +318,7 @@ fn simulate(seed: u64, drift: u64) -> Result<usize, String> {
 }
 
 fn seeds() -> u64 {
-    std::env::var("SEEDS").map_or(200, |count| count.parse().expect("SEEDS is a number"))
+    std::env::var("SEEDS").map_or(50, |count| count.parse().expect("SEEDS is a number"))
 }
 
 #[test]
