@@ -81,12 +81,20 @@ fn start_redis(fixture: &Fixture, options: &str, directory: &str) -> JobEntry {
 }
 
 /// Returns the name under which node B has kept its copy.
-fn fail_over_and_return(fixture: &mut Fixture, volume: &str, directory: &str) -> String {
+fn fail_over_and_return(fixture: &mut Fixture, volume: &str, directory: &str, is_migrating: bool) -> String {
     let old =
         start_redis(fixture, &format!("-v {volume} --standby C --standby-interval 2m --allow-stale 5m"), directory);
     redis(fixture, old.address, "INCR late");
+    let migration =
+        is_migrating.then(|| fixture.migd("A", &["move", JOB, "A", "--bandwidth", "100k"]).spawn().unwrap());
+    let volumes = fixture.file_on("B", fixture.lab.control("B").with_file_name("volumes"));
+    let is_leaving = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "leaving");
+    wait_until("the copy begins", || !is_migrating || std::fs::read_dir(&volumes).unwrap().flatten().any(is_leaving));
     let cut = Instant::now();
     fixture.lab.cut_power("B").unwrap();
+    if let Some(mut client) = migration {
+        client.kill().and_then(|()| client.wait()).unwrap();
+    }
     let new = await_job(fixture, "A", |job| job.id != old.id);
     assert_eq!((&*new.node, new.address), ("C", old.address));
     assert_eq!(redis(fixture, new.address, "EXISTS early"), 1);
@@ -115,16 +123,24 @@ fn a_job_fails_over_and_its_node_keeps_the_newer_data() {
         let refusal = said(&fixture, "B", &format!("run -d -v data:/mnt --failover auto {options} -- sleep 1000"));
         assert!(refusal.contains(remedy), "{refusal}");
     }
-    let kept = fail_over_and_return(&mut fixture, "data:/mnt", "/mnt");
+    let kept = fail_over_and_return(&mut fixture, "data:/mnt", "/mnt", false);
     migd(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
     migd(&fixture, "A", &format!("volume rm {kept}"));
 }
 
 #[test]
 #[ignore = "slow: waits for a lease"]
+fn a_node_that_fails_during_a_migration_keeps_the_newer_data() {
+    let mut fixture = Fixture::with_nodes(3);
+    let kept = fail_over_and_return(&mut fixture, "data:/mnt", "/mnt", true);
+    migd(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
 fn a_superseded_directory_is_renamed() {
     let mut fixture = Fixture::with_nodes(3);
-    let kept = fail_over_and_return(&mut fixture, "/srv/redis", "/srv/redis");
+    let kept = fail_over_and_return(&mut fixture, "/srv/redis", "/srv/redis", false);
     fixture.sh("B", &format!("grep -r late {kept}"));
 }
 

@@ -33,7 +33,8 @@
 //!
 //! # Invariants
 //!
-//! * Jobs never depend on the daemon, which may be stopped, killed or upgraded while they run.
+//! * Jobs never depend on the daemon, which may be stopped, killed or upgraded while they run. Only a job with
+//!   automatic failover needs it to renew its lease.
 //! * The daemon can rebuild all of its state from the state directory and the cluster store.
 //! * A job's owner changes only by a compare-and-swap in the cluster store.
 

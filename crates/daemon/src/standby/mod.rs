@@ -19,7 +19,7 @@ use crate::jobs::context::JobContext;
 use crate::node::registry::{LocalJob, Phase};
 use crate::storage::containers::distribution;
 use crate::storage::copies;
-use crate::storage::standby::link::StandbyLink;
+use crate::storage::standby::sender;
 
 /// Interval between checks for new jobs, and for changes of a job.
 const TICK: Duration = Duration::from_millis(250);
@@ -96,7 +96,7 @@ impl Keeper {
         if let Some(image) = &job.storage().image {
             distribution::send(&node.storage, image, &target, |_| Ok(())).await?;
         }
-        let link = StandbyLink::open(&node.storage, &job, &target).await?;
+        let link = sender::open(&node.storage, &job, &target).await?;
         let mut is_pausable = true;
         loop {
             let (begun, was_running) = (Instant::now(), job.ended().is_none());

@@ -14,7 +14,6 @@ use cluster_addr::{StoredVolume, VolumeRecord};
 use volumes::{Image, ImageSpec, Location, Storage};
 
 use super::context::StorageContext;
-use super::standby::link::StandbyLink;
 use super::{blocking, copies, inventory, records};
 use crate::obstacles::too_old;
 use crate::peer::{Feature, request};
@@ -63,7 +62,10 @@ pub async fn here(node: &Arc<StorageContext>, id: &str, size_bytes: u64) -> Resu
         return Err(ApiError::new(ErrorKind::Conflict, "its job is migrating").hint(REPEAT));
     }
     let grown = blocking(node, move |node| Ok(grow(node, volume, size_bytes))).await??;
-    grown.job.as_ref().inspect(|job| StandbyLink::end(node, job.as_str()));
+    // The next link to the standby copy has the new size.
+    if let Some(link) = grown.job.as_ref().and_then(|job| node.transfers.standby_link(job.as_str())) {
+        link.close();
+    }
     // A job may have taken the volume meanwhile.
     let stored = current(node, id).await?;
     let mut volume = stored.record.clone();

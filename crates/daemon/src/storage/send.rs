@@ -63,7 +63,7 @@ impl Departure {
         if !is_current {
             transfer.assume_earlier_target();
         }
-        let standby = StandbyLink::find(node, &job.id, &target.name);
+        let standby = node.transfers.standby_link(&job.id).filter(|link| link.leads_to(&target.name));
         let standby = standby.filter(|standby| storage.volumes().any(|volume| standby.has(volume)));
         let mut planner = Planner::new(transfer, &node.volumes, job, storage);
         planner.standby.clone_from(&standby);

@@ -1,14 +1,33 @@
-//! The transfers of files that are under way from this node, by their jobs' IDs.
+//! The transfers of files that are under way from this node, by their jobs' IDs, and those to its standby copies.
 
 use std::collections::HashMap;
+use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use tokio::sync::watch;
 
 use super::plan::Planner;
 use super::standby::link::StandbyLink;
-use super::standby::receiver::Incoming;
 
 /// A planner that the migration and the shim's requests share; `None` once the migration has ended.
 pub type Shared = Arc<Mutex<Option<Planner>>>;
+
+/// A link to a standby copy on this node.
+pub struct Incoming {
+    pub volumes: Vec<String>,
+    pub socket: TcpStream,
+    /// The time of the copy's point, once this link has brought one.
+    pub since_ms: Arc<Mutex<Option<u64>>>,
+    /// Its sender is dropped when the link no longer touches the copy.
+    pub ended: watch::Receiver<()>,
+}
+
+impl Incoming {
+    pub fn close(&self) {
+        // The peer may have closed it already.
+        let _ = self.socket.shutdown(Shutdown::Both);
+    }
+}
 
 /// The transfers from this node.
 #[derive(Default)]
@@ -26,9 +45,16 @@ impl Transfers {
         self.planners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The links to the jobs' standby copies.
-    pub fn standby_links(&self) -> MutexGuard<'_, HashMap<String, Weak<StandbyLink>>> {
-        self.standby_links.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The link to a job's standby copy.
+    pub fn standby_link(&self, job: &str) -> Option<Arc<StandbyLink>> {
+        self.standby_links.lock().unwrap_or_else(PoisonError::into_inner).get(job)?.upgrade()
+    }
+
+    /// Registers a job's link for as long as it exists.
+    pub fn add_standby_link(&self, job: &str, link: &Arc<StandbyLink>) {
+        let mut links = self.standby_links.lock().unwrap_or_else(PoisonError::into_inner);
+        links.retain(|_, link| link.strong_count() > 0);
+        links.insert(job.to_owned(), Arc::downgrade(link));
     }
 
     /// The links to the standby copies on this node.

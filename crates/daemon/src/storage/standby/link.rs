@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use api::{ApiError, ErrorKind, NodeAddress, unix_ms};
+use api::{ApiError, ErrorKind, unix_ms};
 use cluster_addr::VolumeRecord;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinHandle;
@@ -18,11 +18,9 @@ use volumes::transfer::Transfer;
 use volumes::{Location, Storage, StorageError};
 
 use crate::node::registry::LocalJob;
-use crate::obstacles::{self, NO_STANDBY, Participants, Reason};
+use crate::obstacles::{Participants, Reason};
 use crate::peer::client::wait_until_dead;
-use crate::peer::{Feature, request};
-use crate::storage::context::StorageContext;
-use crate::storage::{copies, resize, send};
+use crate::storage::copies;
 use crate::task;
 
 /// Maximum number of rounds before the pause of a refresh.
@@ -54,23 +52,17 @@ struct Channel {
 }
 
 impl StandbyLink {
-    /// Connects to the standby node, and plans the job's volumes.
+    /// Plans the volumes over a connection that the standby node has accepted.
     ///
     /// # Errors
-    /// If that node doesn't respond, or can't take the copy.
-    pub async fn open(
-        node: &Arc<StorageContext>,
-        job: &LocalJob,
-        target: &NodeAddress,
-    ) -> Result<Arc<StandbyLink>, ApiError> {
-        if !node.peers.supports(target.peer, Feature::Standby).await? {
-            return Err(obstacles::too_old(&target.name, NO_STANDBY));
-        }
-        let volumes = Vec::from_iter(resize::for_transfer(node, target, job.storage()).await?.volumes().cloned());
-        let ids = volumes.iter().map(|volume| volume.id.clone()).collect();
-        let request = request::Standby { id: job.id().to_owned(), from: node.name.clone(), volumes: ids };
-        let (stream, socket) = send::open(&node.peers, target, request).await?;
-        let (mut transfer, is_closed) = (Transfer::new(stream, &node.volumes), Arc::<AtomicBool>::default());
+    /// If that node can't take the copy.
+    pub async fn new(
+        (stream, socket): (identity::Link<TcpStream>, TcpStream),
+        storage: Arc<Storage>,
+        participants: Participants,
+        volumes: Vec<VolumeRecord>,
+    ) -> Result<StandbyLink, ApiError> {
+        let (mut transfer, is_closed) = (Transfer::new(stream, &storage), Arc::<AtomicBool>::default());
         let closed = Arc::clone(&is_closed);
         transfer.set_standby();
         transfer.set_pacer(move |_| {
@@ -83,30 +75,16 @@ impl StandbyLink {
             wait_until_dead(&watched).await;
             guarded.close();
         });
-        let participants =
-            Participants { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
         let (turn, has_point) = Default::default();
         let mut link = StandbyLink { participants, volumes: Vec::new(), channel, turn, has_point, watchdog };
-        let storage = Arc::clone(&node.volumes);
         let planned = link.spawn(move |transfer| plan(transfer, &storage, &volumes)).await?;
         link.volumes = planned.map_err(|reason| link.explain(reason))?;
-        let link = Arc::new(link);
-        let mut links = node.transfers.standby_links();
-        links.retain(|_, link| link.strong_count() > 0);
-        links.insert(job.id().to_owned(), Arc::downgrade(&link));
         Ok(link)
     }
 
-    /// The link through which a job can migrate to node `target`.
-    pub fn find(node: &StorageContext, job: &str, target: &str) -> Option<Arc<StandbyLink>> {
-        let link = node.transfers.standby_links().get(job)?.upgrade()?;
-        let is_ready = link.has_point.load(Ordering::Relaxed) && link.require_open().is_ok();
-        (is_ready && link.participants.target == target).then_some(link)
-    }
-
-    /// Ends the job's link, if it has one. The next link plans its volumes again.
-    pub fn end(node: &StorageContext, job: &str) {
-        node.transfers.standby_links().get(job).and_then(std::sync::Weak::upgrade).inspect(|link| link.close());
+    /// Whether its job can migrate through it to node `target`.
+    pub fn leads_to(&self, target: &str) -> bool {
+        self.has_point.load(Ordering::Relaxed) && self.require_open().is_ok() && self.participants.target == target
     }
 
     /// Whether it copies this volume.

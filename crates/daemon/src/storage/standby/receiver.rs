@@ -6,7 +6,6 @@
 //! sender for each volume. A start changes those records and then ends the registered links. One always sees the other.
 
 use std::io;
-use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -18,17 +17,8 @@ use crate::peer::PeerStream;
 use crate::peer::client::wait_until_dead;
 use crate::peer::protocol::Arriving;
 use crate::storage::context::StorageContext;
+use crate::storage::transfers::Incoming;
 use crate::storage::{leaving, receive, records};
-
-/// A link to this node.
-pub struct Incoming {
-    volumes: Vec<String>,
-    socket: TcpStream,
-    /// The time of the copy's point, once this link has brought one.
-    since_ms: Arc<Mutex<Option<u64>>>,
-    /// Its sender is dropped when the link no longer touches the copy.
-    ended: watch::Receiver<()>,
-}
 
 /// Serves a link from node `from` until it ends.
 ///
@@ -99,11 +89,4 @@ async fn check_sender(node: &StorageContext, from: &str, ids: &[String]) -> Resu
     let message =
         format!("according to the cluster store, node {from} doesn't have the current copy of volume {id:.12}");
     Err(ApiError::new(ErrorKind::Conflict, message))
-}
-
-impl Incoming {
-    fn close(&self) {
-        // The peer may have closed it already.
-        let _ = self.socket.shutdown(Shutdown::Both);
-    }
 }

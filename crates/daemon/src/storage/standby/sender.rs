@@ -1,0 +1,35 @@
+//! Opens a link on the job's node.
+
+use std::sync::Arc;
+
+use api::{ApiError, NodeAddress};
+
+use super::link::StandbyLink;
+use crate::node::registry::LocalJob;
+use crate::obstacles::{self, NO_STANDBY, Participants};
+use crate::peer::{Feature, request};
+use crate::storage::context::StorageContext;
+use crate::storage::{resize, send};
+
+/// Connects to the standby node, and registers the link for the job's migrations.
+///
+/// # Errors
+/// If that node doesn't respond, or can't take the copy.
+pub async fn open(
+    node: &Arc<StorageContext>,
+    job: &LocalJob,
+    target: &NodeAddress,
+) -> Result<Arc<StandbyLink>, ApiError> {
+    if !node.peers.supports(target.peer, Feature::Standby).await? {
+        return Err(obstacles::too_old(&target.name, NO_STANDBY));
+    }
+    let volumes = Vec::from_iter(resize::for_transfer(node, target, job.storage()).await?.volumes().cloned());
+    let ids = volumes.iter().map(|volume| volume.id.clone()).collect();
+    let request = request::Standby { id: job.id().to_owned(), from: node.name.clone(), volumes: ids };
+    let connection = send::open(&node.peers, target, request).await?;
+    let participants =
+        Participants { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
+    let link = Arc::new(StandbyLink::new(connection, Arc::clone(&node.volumes), participants, volumes).await?);
+    node.transfers.add_standby_link(job.id(), &link);
+    Ok(link)
+}
