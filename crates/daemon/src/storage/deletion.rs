@@ -172,7 +172,7 @@ async fn delete(
 ) -> Result<Verdict, ApiError> {
     if deletion == Deletion::Removed && !options.is_dry_run {
         super::standby::receiver::end(node, &volume.id).await;
-    } else if super::standby::receiver::state(node, &volume.id).is_some() {
+    } else if node.transfers.incoming(&volume.id).is_some() {
         return Ok(Verdict::Kept);
     }
     let id = volume.id.clone();

@@ -7,7 +7,6 @@ use cluster_addr::{NodeRecord, VolumeRecord};
 use tokio::task::JoinSet;
 
 use super::context::StorageContext;
-use super::standby::receiver;
 use super::{blocking, copies, leaving};
 use crate::peer::Feature;
 use crate::peer::request;
@@ -78,7 +77,11 @@ pub async fn here(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec
     leaving::settle(node).await;
     let mut copies = Vec::new();
     for volume in volumes {
-        let standby = receiver::state(node, &volume.id).filter(|_| !volume.is_current_on(&node.name));
+        let standby = node
+            .transfers
+            .incoming(&volume.id)
+            .map(|link| link.since_ms())
+            .filter(|_| !volume.is_current_on(&node.name));
         let described = blocking(node, move |node| {
             let location = copies::location(&volume);
             let mut copy = match standby.flatten() {

@@ -23,6 +23,12 @@ pub struct Incoming {
 }
 
 impl Incoming {
+    /// The time of the last point that it has brought.
+    pub fn since_ms(&self) -> Option<u64> {
+        *self.since_ms.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Closes its connection.
     pub fn close(&self) {
         // The peer may have closed it already.
         let _ = self.socket.shutdown(Shutdown::Both);
@@ -57,9 +63,16 @@ impl Transfers {
         links.insert(job.to_owned(), Arc::downgrade(link));
     }
 
-    /// The links to the standby copies on this node.
-    pub fn incoming(&self) -> MutexGuard<'_, Vec<Weak<Incoming>>> {
-        self.incoming.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The link that writes to this node's copy of a volume.
+    pub fn incoming(&self, volume: &str) -> Option<Arc<Incoming>> {
+        let mut all = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|incoming| incoming.upgrade().is_some_and(|it| it.ended.has_changed().is_ok()));
+        all.iter().filter_map(Weak::upgrade).find(|incoming| incoming.volumes.iter().any(|it| it == volume))
+    }
+
+    /// Registers a link to this node until it ends.
+    pub fn add_incoming(&self, incoming: &Arc<Incoming>) {
+        self.incoming.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(incoming));
     }
 
     /// Records that a job has left, until [`Transfers::remove_leftover`].

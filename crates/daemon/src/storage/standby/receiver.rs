@@ -39,7 +39,7 @@ pub async fn serve(
     let watched: OwnedFd = socket.as_fd().try_clone_to_owned()?;
     let ((_running, ended), since_ms) = (watch::channel(()), Arc::<Mutex<Option<u64>>>::default());
     let incoming = Arc::new(Incoming { volumes, socket, since_ms: Arc::clone(&since_ms), ended });
-    node.transfers.incoming().push(Arc::downgrade(&incoming));
+    node.transfers.add_incoming(&incoming);
     if let Err(error) = check_sender(node, &from, &incoming.volumes).await {
         return stream.refuse(error).await;
     }
@@ -61,7 +61,7 @@ pub async fn serve(
 
 /// Ends the link that writes to this node's copy of a volume, and completes its last refresh.
 pub async fn end(node: &Arc<StorageContext>, id: &str) {
-    while let Some(incoming) = find(node, id) {
+    while let Some(incoming) = node.transfers.incoming(id) {
         let mut ended = incoming.ended.clone();
         incoming.close();
         drop(incoming);
@@ -69,17 +69,6 @@ pub async fn end(node: &Arc<StorageContext>, id: &str) {
         let _ = ended.changed().await;
     }
     leaving::settle(node).await;
-}
-
-/// Whether a link writes to this node's copy of a volume, and the time of the last point that it has brought.
-pub fn state(node: &StorageContext, id: &str) -> Option<Option<u64>> {
-    find(node, id).map(|incoming| *incoming.since_ms.lock().unwrap_or_else(PoisonError::into_inner))
-}
-
-fn find(node: &StorageContext, id: &str) -> Option<Arc<Incoming>> {
-    let mut all = node.transfers.incoming();
-    all.retain(|incoming| incoming.upgrade().is_some_and(|it| it.ended.has_changed().is_ok()));
-    all.iter().filter_map(std::sync::Weak::upgrade).find(|incoming| incoming.volumes.iter().any(|it| it == id))
 }
 
 async fn check_sender(node: &StorageContext, from: &str, ids: &[String]) -> Result<(), ApiError> {
