@@ -64,6 +64,14 @@ fn a_standby_copy_follows_its_job_and_takes_a_drain() {
     migd(&fixture, "move job C", 0);
     await_refresh(&fixture, &other);
 
+    assert!(!migd(&fixture, "events", 0).contains("status=failed"));
+
+    // A migration to a third node, and one that races with the opening of the next link.
+    let third = if other == "A" { "B" } else { "A" };
+    migd(&fixture, &format!("move job {third}"), 0);
+    migd(&fixture, "move job C", 0);
+    await_refresh(&fixture, third);
+
     migd(&fixture, "update --standby none job", 0);
     wait_until("the copy is an ordinary one", || !migd(&fixture, "volume ls", 0).contains("standby"));
     migd(&fixture, "stop -t 0 job", 0);

@@ -72,10 +72,12 @@ impl Keeper {
                 }
             };
             let attempt = async {
-                if let Err(error) = self.keep(&setting).await {
-                    delay = if self.note_failure(&error) { RETRY_MIN } else { RETRY_MAX.min(delay * 2) };
-                    job.wait(delay, |phase| matches!(phase, Phase::Ended(_))).await;
-                }
+                // A migration to the standby's node closes the link.
+                let failure =
+                    self.keep(&setting).await.err().filter(|_| !job.is_departing() && setting_of(&job).is_some());
+                let is_repeated = failure.is_some_and(|error| !self.note_failure(&error));
+                delay = if is_repeated { RETRY_MAX.min(delay * 2) } else { RETRY_MIN };
+                job.wait(delay, |phase| matches!(phase, Phase::Ended(_))).await;
             };
             tokio::select! {
                 () = attempt => {}
@@ -85,7 +87,7 @@ impl Keeper {
         *job.standby() = None;
     }
 
-    /// Opens a link and refreshes the copy, until the job has exited or the copy should be elsewhere.
+    /// Opens a link and refreshes the copy, until the job has exited or left, or the copy should be elsewhere.
     async fn keep(&mut self, setting: &Standby) -> Result<(), ApiError> {
         let (node, job) = (Arc::clone(&self.node), Arc::clone(&self.job));
         if let Some(volume) = job.storage_health().failed_volumes.first() {
@@ -120,8 +122,8 @@ impl Keeper {
                 link.require_open()?;
                 job.wait(left.min(TICK), |phase| matches!(phase, Phase::Ended(_))).await;
             }
-            // The next run has a task of its own.
-            if job.restart_at_ms().is_some() {
+            // The next run has a task of its own, as has the node to which the job has migrated.
+            if job.restart_at_ms().is_some() || setting_of(&job).is_none() {
                 return Ok(());
             }
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle};
 use identity::LinkEnd;
+use tokio::sync::OwnedRwLockReadGuard;
 use tokio::task::JoinHandle;
 use volumes::transfer::Transfer;
 
@@ -37,6 +38,7 @@ pub struct Departure {
     watchdog: JoinHandle<()>,
     /// The link to the target, if that has the job's standby copy, and the turn that [`Departure::take_standby`] has taken.
     standby: Option<(Arc<StandbyLink>, Option<Turn>)>,
+    _gate: OwnedRwLockReadGuard<()>,
 }
 
 impl Departure {
@@ -51,6 +53,7 @@ impl Departure {
         job: Subject,
         storage: JobStorage,
     ) -> Result<Departure, ApiError> {
+        let gate = node.transfers.gate(&job.id, &target.name).read_owned().await;
         let storage = super::resize::for_transfer(node, target, storage).await?;
         let is_current = node.peers.supports(target.peer, Feature::FileIdentity).await?;
         let (link, socket) = open(&node.peers, target, request::Storage(arriving)).await?;
@@ -74,6 +77,7 @@ impl Departure {
             socket,
             watchdog,
             standby: standby.map(|standby| (standby, None)),
+            _gate: gate,
         })
     }
 
@@ -84,8 +88,9 @@ impl Departure {
     /// If its link has failed.
     pub async fn take_standby(&mut self, job: &LocalJob) -> Result<(), ApiError> {
         let Some((standby, turn)) = &mut self.standby else { return Ok(()) };
-        // Without the pause, the last round merely has more to apply.
-        standby.refresh(job, turn.insert(standby.turn().await)).await.map(drop)
+        let refreshed = standby.refresh(job, turn.insert(standby.turn().await)).await?;
+        // After an earlier point, the last round merely has more to apply.
+        if standby.has_point() { Ok(()) } else { refreshed }
     }
 
     /// Runs a step of the planner on a thread that may block.

@@ -4,13 +4,17 @@ use std::collections::HashMap;
 use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 
 use super::plan::Planner;
 use super::standby::link::StandbyLink;
 
 /// A planner that the migration and the shim's requests share; `None` once the migration has ended.
 pub type Shared = Arc<Mutex<Option<Planner>>>;
+
+/// Migrations and dry runs of one job to one node share this, and the opening of a standby link has it alone. Otherwise
+/// each could wait for the locks that the other has taken on that node's copies.
+pub type Gate = RwLock<()>;
 
 /// A link to a standby copy on this node.
 pub struct Incoming {
@@ -42,6 +46,7 @@ pub struct Transfers {
     /// The IDs of jobs that have migrated away but whose stopped processes still hold their files, one entry per shim.
     remains: Mutex<Vec<String>>,
     standby_links: Mutex<HashMap<String, Weak<StandbyLink>>>,
+    gates: Mutex<HashMap<(String, String), Weak<Gate>>>,
     incoming: Mutex<Vec<Weak<Incoming>>>,
 }
 
@@ -49,6 +54,16 @@ impl Transfers {
     /// The planners.
     pub fn planners(&self) -> MutexGuard<'_, HashMap<String, Shared>> {
         self.planners.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The gate for a job's transfers to node `target`.
+    pub fn gate(&self, job: &str, target: &str) -> Arc<Gate> {
+        let mut gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
+        gates.retain(|_, gate| gate.strong_count() > 0);
+        let known = gates.entry((job.to_owned(), target.to_owned())).or_default();
+        let gate = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&gate);
+        gate
     }
 
     /// The link to a job's standby copy.

@@ -38,7 +38,6 @@ pub struct StandbyLink {
     volumes: Vec<Location>,
     channel: Arc<Channel>,
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// Whether the copy has reached a point through this link.
     has_point: AtomicBool,
     watchdog: JoinHandle<()>,
 }
@@ -82,9 +81,14 @@ impl StandbyLink {
         Ok(link)
     }
 
-    /// Whether its job can migrate through it to node `target`.
+    /// Whether it is open, and its copy is on node `target`.
     pub fn leads_to(&self, target: &str) -> bool {
-        self.has_point.load(Ordering::Relaxed) && self.require_open().is_ok() && self.participants.target == target
+        self.require_open().is_ok() && self.participants.target == target
+    }
+
+    /// Whether the copy has reached a point through this link.
+    pub fn has_point(&self) -> bool {
+        self.has_point.load(Ordering::Relaxed)
     }
 
     /// Whether it copies this volume.

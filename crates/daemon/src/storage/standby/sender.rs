@@ -1,6 +1,7 @@
 //! Opens a link on the job's node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::{ApiError, NodeAddress};
 
@@ -10,6 +11,8 @@ use crate::obstacles::{self, NO_STANDBY, Participants};
 use crate::peer::{Feature, request};
 use crate::storage::context::StorageContext;
 use crate::storage::{resize, send};
+
+const GATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Connects to the standby node, and registers the link for the job's migrations.
 ///
@@ -23,6 +26,14 @@ pub async fn open(
     if !node.peers.supports(target.peer, Feature::Standby).await? {
         return Err(obstacles::too_old(&target.name, NO_STANDBY));
     }
+    let gate = node.transfers.gate(job.id(), &target.name);
+    // A waiting writer would block dry runs for as long as a migration lasts.
+    let _alone = loop {
+        match gate.try_write() {
+            Ok(alone) => break alone,
+            Err(_) => tokio::time::sleep(GATE_POLL_INTERVAL).await,
+        }
+    };
     let volumes = Vec::from_iter(resize::for_transfer(node, target, job.storage()).await?.volumes().cloned());
     let ids = volumes.iter().map(|volume| volume.id.clone()).collect();
     let request = request::Standby { id: job.id().to_owned(), from: node.name.clone(), volumes: ids };
