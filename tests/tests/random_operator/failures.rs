@@ -106,7 +106,8 @@ fn replace_node(scene: &mut Scene) {
     for job in jobs {
         let mut known = job.known();
         let names = [job.name, job.volume, known.converted.as_deref().unwrap_or(job.volume)];
-        known.is_lost = there.iter().any(|it| names.iter().any(|name| it["name"] == *name));
+        // An interrupted restore may have fetched only the writable layer.
+        known.is_lost = there.iter().any(|it| it["job"] == job.name || names.iter().any(|name| it["name"] == *name));
     }
     eventually(|| cluster.migd("A", &format!("node forget {node}")));
     let state = cluster.names.state(node).display().to_string();
