@@ -90,7 +90,7 @@ fn kept_as(node: &str, job: &str, volume: &VolumeRecord, all: &[StoredVolume]) -
         _ => VolumeKind::Directory { path: format!("{}.superseded-{job:.12}", volume.name()) },
     };
     let mut kept = VolumeRecord::new(id, kind, node.to_owned(), unix_ms());
-    kept.preallocated = volume.preallocated;
+    (kept.preallocated, kept.group_inodes) = (volume.preallocated, volume.group_inodes);
     kept
 }
 
