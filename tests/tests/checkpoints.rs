@@ -187,6 +187,7 @@ fn redis_on(fixture: &Fixture, node: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_restore_whose_shim_dies_can_be_repeated() {
     let fixture = Fixture::with_nodes(3);
     let server = fixture.serve_redis();

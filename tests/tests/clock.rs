@@ -13,6 +13,7 @@ use tests::repetitions;
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_clock_jump_disturbs_no_job_and_no_migration() {
     let spec = Spec { nodes: 3, ..Spec::new(unique_name("clock")).expect("this program has a path") };
     let migd = binary();

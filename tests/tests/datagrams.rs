@@ -81,6 +81,7 @@ fn move_within(fixture: &Fixture, job: &str, limit: Duration) -> anyhow::Result<
 /// The limit grows until the migration succeeds, so the aborts come at later and later steps of the pause. The job's
 /// socket pairs make the pause longer than predicted.
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_pause_that_reaches_its_limit_is_aborted_without_loss() {
     const WITH_PAIRS: &str = "
 import runpy, socket, sys

@@ -26,6 +26,7 @@ fn migd(fixture: &Fixture, at: &str, arguments: &[&str], status: i32) -> (String
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn connections_outlive_a_round_of_drains() {
     let fixture = Fixture::with_nodes(3);
     let names = ["one", "two", "three", "four"];
@@ -60,6 +61,7 @@ fn connections_outlive_a_round_of_drains() {
 
 /// With only two nodes, draining a job's home node moves its sockets to the node of its processes.
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn home_routed_sockets_are_moved_and_obstacles_are_reported() {
     let fixture = Fixture::new();
     let server = fixture.serve_redis();

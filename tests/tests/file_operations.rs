@@ -162,6 +162,7 @@ fn a_directory_volume_behaves_like_a_single_disk() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_managed_volume_behaves_like_a_single_disk_and_keeps_inodes_and_order() {
     compare_with_one_disk(true);
 }

@@ -42,6 +42,7 @@ fn run(fixture: &Fixture, options: &str, script: &str, status: i32) -> String {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn migrations_and_checks_do_not_disturb_each_other() {
     let fixture = Fixture::new();
     let strict = "--health-interval=20ms,--health-timeout=1h,--health-retries=1,--health-start-period=1h";

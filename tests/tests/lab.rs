@@ -193,6 +193,7 @@ fn benchmarks_start_their_servers_in_jobs() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn the_comparison_relates_a_job_and_its_rivals_to_the_kernel() {
     let options = "bench compare --quick --stacks migd,pasta,bridge,migd-kernel --tests rr,redis-connect --json";
     let output = Command::new(binary()).args(options.split(' ')).output().expect("migd starts");

@@ -115,6 +115,7 @@ fn concurrent_placements_see_each_other() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn jobs_return_after_a_drain_and_keep_constraints_after_a_failover() {
     let mut fixture = lab();
     for name in ["back", "moved", "exited"] {

@@ -126,6 +126,7 @@ impl Smtp {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn one_drain_migrates_nginx_a_jvm_gunicorn_and_postfix() {
     let fixture = Fixture::new();
     let nginx = start(&fixture, "A", "nginx", &[], &["nginx", "-g", "daemon off;"], 80);

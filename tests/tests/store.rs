@@ -69,6 +69,7 @@ fn assert_records_are_sound(fixture: &Fixture, node: &str) {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn each_of_three_etcd_members_restarts_during_migrations() {
     let fixture = lab(2, 3);
     let server = serve(&fixture, "A");

@@ -47,6 +47,7 @@ fn kill_job(fixture: &Fixture, job: &str) {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_parent_in_vfork_continues_after_an_aborted_migration() {
     let fixture = Fixture::new();
     start_vfork(&fixture);

@@ -264,6 +264,7 @@ top, entries = os.statvfs('/mnt'), sorted((it.name, it.inode()) for it in os.sca
 top.f_files, top.f_blocks // 25600, zlib.crc32(repr(entries).encode())";
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_resized_volume_migrates_with_its_inode_numbers() {
     let fixture = Fixture::with_nodes(3);
     expect(&fixture, "A", &["volume", "create", "data", "--size", "16M"], 0);

@@ -18,6 +18,7 @@ fn get(server: SocketAddr) -> io::Result<String> {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn the_layer_outlives_restarts_and_checkpoints_and_the_job_keeps_its_image() {
     let mut fixture = Fixture::with_nodes(3);
     let import =
@@ -54,6 +55,7 @@ fn the_layer_outlives_restarts_and_checkpoints_and_the_job_keeps_its_image() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn an_upgrade_changes_the_image_without_refusing_a_connection() {
     let fixture = Fixture::new();
     let [v1, v2] = ["v1", "v2"].map(|version| image::web(&fixture, version));

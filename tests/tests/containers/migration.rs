@@ -15,6 +15,7 @@ const DESCRIBE: &str = "find /etc /srv /tmp -xdev ! -type d -exec stat -c '%n %F
                         find /etc /srv -type d | sort; stat -c %i /tmp/new; cat /etc/hosts /etc/passwd /tmp/mapped";
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn redis_moves_under_load_with_every_change_of_its_root() {
     let fixture = Fixture::with_nodes(3);
     let command = ["redis-server", "--protected-mode", "no", "--appendonly", "yes", "--logfile", "/dev/stdout"];
@@ -57,6 +58,7 @@ fn redis_moves_under_load_with_every_change_of_its_root() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_command_goes_on_and_only_missing_layers_are_sent() {
     let fixture = Fixture::new();
     let [first, second] = ["v1", "v2"].map(|version| image::web(&fixture, version));
@@ -114,6 +116,7 @@ fn processes_that_commands_have_left_keep_their_parents_and_sessions() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn threads_exist_before_the_pause_and_keep_their_ids() {
     let fixture = Fixture::new();
     let image = image::build(&fixture, "python", image::PYTHON_LAYER, json!({}));

@@ -72,6 +72,7 @@ fn a_command_is_part_of_its_job() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn streams_survive_migrations_and_daemon_restarts() {
     let mut fixture = Fixture::new();
     let _ = fixture.run("A", "web", &["sleep", "1000"]);

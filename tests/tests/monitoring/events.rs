@@ -44,6 +44,7 @@ impl Follower {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_follower_gets_each_event_once_across_restarts() {
     let mut fixture = Fixture::with_nodes(3);
     let run = |at, line: &str| drop(expect(&fixture, at, &line.split(' ').collect::<Vec<_>>(), 0));

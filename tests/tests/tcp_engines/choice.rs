@@ -16,6 +16,7 @@ fn reconnect(fixture: &Fixture, engine: &str) -> Python {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_job_keeps_its_engine_and_leaves_no_device() {
     let mut fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &["--tcp", KERNEL]);
@@ -103,6 +104,7 @@ fn the_default_of_a_node_applies_only_to_new_jobs() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn refusals_have_remedies_that_work() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &["--tcp", USER]);

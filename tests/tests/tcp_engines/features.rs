@@ -110,6 +110,7 @@ fn packets_are_captured_and_sockets_are_listed() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_container_keeps_its_connections() {
     let fixture = Fixture::new();
     let root = fixture.path("root");

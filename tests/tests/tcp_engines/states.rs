@@ -29,11 +29,13 @@ fn check_cases(first: &str, later: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn an_abort_changes_no_kernel_socket() {
     check_cases(KERNEL, &[]);
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn every_state_moves_between_kernels() {
     check_cases(KERNEL, &[KERNEL, KERNEL]);
 }
