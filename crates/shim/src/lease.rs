@@ -1,7 +1,8 @@
 //! Kills the job when its lease expires, because another node may start it soon afterwards.
 //!
 //! This depends on no other thread, and not on the daemon or the disk. The shim dies with the job, so that it sends no
-//! further packet, whether the job runs, is paused, is being upgraded or is migrating.
+//! further packet, whether the job runs, is paused, is being upgraded or is migrating. If the shim is stopped or
+//! traced, a kernel timer kills it, and the job's init gets its parent-death signal.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +12,12 @@ use std::{io, thread};
 use api::{ApiError, ErrorKind, Lease, LeaseRequest};
 use nix::libc::{CLOCK_BOOTTIME, SIGKILL};
 use nix::sys::signal::{Signal, kill};
-use sys::process::{clock_ns, pidfd_open, pidfd_send_signal};
+use sys::process::{KillTimer, clock_ns, pidfd_open, pidfd_send_signal};
 
 /// The longest sleep between two checks. A sleep doesn't count the time for which the machine is suspended.
 const STEP_MS: u64 = 200;
+/// How long the timer waits for the thread, whose kill reaches the job sooner.
+const TIMER_DELAY_MS: u64 = 300;
 
 /// Enforces a job's lease. It has a thread only while there is a deadline.
 #[derive(Debug, Default)]
@@ -25,8 +28,20 @@ struct State {
     lease: Lease,
     /// A pidfd of the job's init. Its parent-death signal would wait for a main thread that is stuck in the kernel.
     init: Option<OwnedFd>,
+    timer: Option<KillTimer>,
     has_thread: bool,
     has_left: bool,
+}
+
+impl State {
+    fn set_timer(&mut self, until_ms: Option<u64>) -> io::Result<()> {
+        let Some(until_ms) = until_ms else {
+            self.timer = None;
+            return Ok(());
+        };
+        let timer = self.timer.take().map_or_else(KillTimer::new, Ok)?;
+        self.timer.insert(timer).set(Duration::from_millis(until_ms.saturating_add(TIMER_DELAY_MS)))
+    }
 }
 
 impl Enforcer {
@@ -41,7 +56,7 @@ impl Enforcer {
         let mut state = lock(&self.0);
         state.has_left = has_left;
         if has_left {
-            state.lease = Lease::default();
+            (state.lease, state.timer) = Default::default();
         }
     }
 
@@ -63,6 +78,7 @@ impl Enforcer {
                     let spawned = thread::Builder::new().name("lease".into()).spawn(move || enforce(&shared));
                     state.has_thread = spawned.map(|_| true).map_err(ApiError::internal)?;
                 }
+                state.set_timer(lease.until_ms).map_err(ApiError::internal)?;
                 state.lease = lease;
             }
             _ => {}

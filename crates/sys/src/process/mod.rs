@@ -7,6 +7,7 @@ pub mod clone;
 pub mod identity;
 pub mod seccomp;
 
+mod kill_timer;
 mod pid_translation;
 
 use std::io;
@@ -16,6 +17,7 @@ use std::sync::OnceLock;
 use crate::Pid;
 use crate::errno::{check, owned};
 
+pub use self::kill_timer::KillTimer;
 #[doc(hidden)]
 pub use crate::compat::in_process::*;
 
