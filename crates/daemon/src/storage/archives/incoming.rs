@@ -84,7 +84,7 @@ impl<'a> Incoming<'a> {
     pub fn commit_directory(self, before: Option<&StoredVolume>, kept: Option<&Path>) -> Result<bool, ApiError> {
         let (session, path) = (self.session, Path::new(self.volume.name()));
         let storage = &session.node.volumes;
-        // These keep new jobs of this node from finding the directory, and other nodes from fetching it. Any start that
+        // These keep this node's jobs from starting on the directory, and other nodes from fetching it. Any start that
         // has read the record already fails once it is rewritten.
         let _reservation = session.wait(Reservation::new(vec![self.volume.name().to_owned()]));
         let _lock = storage.lock(&self.volume.id).map_err(|error| self.failed(error))?;

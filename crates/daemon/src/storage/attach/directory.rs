@@ -41,6 +41,11 @@ impl Reservation {
         }
         Reservation(paths)
     }
+
+    /// Whether it covers this directory or a part of it.
+    pub fn overlaps(&self, path: &str) -> bool {
+        self.0.iter().any(|own| overlap(own, path))
+    }
 }
 
 impl Drop for Reservation {

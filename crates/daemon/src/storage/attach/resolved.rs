@@ -89,6 +89,10 @@ impl Resolved {
         // A stale copy loses its age with its mark, so its record is no longer undone.
         self.writes
             .retain(|(before, now)| now.job.is_none() || before.as_ref().is_none_or(|it| it.record.id != now.id));
+        // An import that has rewritten a record before this start read it may still be replacing the directory.
+        let directories = self.storage.volumes().filter_map(VolumeRecord::directory);
+        let others = directories.filter(|path| !self.reservation.as_ref().is_some_and(|own| own.overlaps(path)));
+        drop(Reservation::new(others.map(str::to_owned).collect()).await);
         for volume in self.storage.volumes() {
             adopt(node, volume).await?;
         }
