@@ -39,6 +39,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use serde_bytes::ByteBuf;
 
@@ -65,6 +66,9 @@ use protocol::{Examined, Request, Response, TreeId, TreeSpec};
 
 /// Files whose digests are compared in one request; the first difference ends the comparison.
 const COMPARE_BATCH: usize = 256;
+/// A round that is shorter than this leaves little for a pause.
+const SHORT_ROUND: Duration = Duration::from_millis(30);
+const CONVERGING_ROUNDS_MAX: usize = 10;
 
 /// Statistics of one round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -443,6 +447,21 @@ impl Transfer {
     /// Sends what has changed, while the job runs.
     pub fn round(&mut self) -> Result<Round> {
         self.run(false)
+    }
+
+    /// Runs rounds until one is short, or another is unlikely to be shorter.
+    pub fn converge(&mut self) -> Result<()> {
+        let mut before = Duration::MAX;
+        for _ in 0..CONVERGING_ROUNDS_MAX {
+            let begun = Instant::now();
+            let (round, took) = (self.round()?, begun.elapsed());
+            tracing::debug!(?round, ?took, "a round of files is at the target");
+            if self.is_at_point() || took < SHORT_ROUND || took > before / 4 * 3 {
+                break;
+            }
+            before = took;
+        }
+        Ok(())
     }
 
     /// Sends the last changes, while nothing writes to the trees. Calling it again sends only what was planned since.

@@ -21,9 +21,6 @@ use crate::ids;
 use crate::storage::copies;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// The pause follows a round that is this short, or that another one is unlikely to shorten.
-const SHORT_ROUND: Duration = Duration::from_millis(30);
-const ROUNDS_MAX: usize = 10;
 /// The space that the copy leaves to the jobs, on a large disk.
 const MARGIN_BYTES: u64 = 256 << 20;
 
@@ -67,16 +64,7 @@ impl Point {
             told = Instant::now();
             archive::send_event(&mut client, &ArchiveEvent::Copying { bytes, total_bytes })
         });
-        let mut before = Duration::MAX;
-        for _ in 0..ROUNDS_MAX {
-            let begun = Instant::now();
-            transfer.round().map_err(failed)?;
-            let took = begun.elapsed();
-            if took < SHORT_ROUND || took > before / 4 * 3 {
-                break;
-            }
-            before = took;
-        }
+        transfer.converge().map_err(failed)?;
         transfer.set_pacer(|_| Ok(()));
         Ok(point)
     }

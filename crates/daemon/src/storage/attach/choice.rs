@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind, JobDefinition, JobStorage, Mount, Recovery, RequestedSource, User};
 use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 
-use super::fetch::{self, Fetched};
+use super::fetch::{self, Fetched, Reach};
 use super::managed::Size;
 use super::{directory, fallback};
 use crate::storage::context::StorageContext;
@@ -70,8 +70,9 @@ impl Start<'_> {
         };
         self.refuse_if_taken(&stored).await?;
         // A failover doesn't wait for the lost node. If that sent only some volumes, they would be of different times.
-        let may_copy = !self.is_replacement || definition.failover.is_manual();
-        let Fetched { stored, current } = fetch::fetch_if(node, stored, may_copy).await?;
+        let reach =
+            if self.is_replacement && !definition.failover.is_manual() { Reach::ThisNode } else { Reach::AnyNode };
+        let Fetched { stored, current } = fetch::fetch(node, stored, reach).await?;
         self.refuse_if_taken(&stored).await?;
         let volume = stored.record.clone();
         let absence = match current.or_else(|it| it.use_stale(&node.name, &volume, allowed_ms).ok_or(it)) {

@@ -89,7 +89,10 @@ impl Conversion {
             let stored = records::find(&node.store, &former.id).await?;
             let stored = stored.ok_or_else(|| invalid(format!("volume {} was removed", former.name())))?;
             records::refuse_if_used(&node.store, &stored.record).await?;
-            fetch::fetch(node, stored).await?.current.map_err(|it| ApiError::new(ErrorKind::Conflict, it.situation))?;
+            fetch::fetch(node, stored, fetch::Reach::AnyNode)
+                .await?
+                .current
+                .map_err(|it| ApiError::new(ErrorKind::Conflict, it.situation))?;
         }
         let image = match storage.image.as_ref().filter(|_| self.directory.is_none()) {
             Some(image) => Some(distribution::ensure(node, image).await?),

@@ -32,19 +32,19 @@ pub struct Fetched {
     pub current: Result<VolumeRecord, Absence>,
 }
 
-/// Brings the current copy of a volume to this node, if it is available.
+/// Where [`fetch`] looks for the current copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    AnyNode,
+    /// Only this node's disks and shared storage.
+    ThisNode,
+}
+
+/// Brings the current copy of a volume to this node, if it is within reach.
 ///
 /// # Errors
 /// If it is available but can't be copied, or the store doesn't respond.
-pub async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume) -> Result<Fetched, ApiError> {
-    fetch_if(node, stored, true).await
-}
-
-/// As [`fetch`]. Unless `may_copy`, a current copy that this node doesn't see counts as unavailable.
-///
-/// # Errors
-/// As [`fetch`].
-pub async fn fetch_if(node: &Arc<StorageContext>, stored: StoredVolume, may_copy: bool) -> Result<Fetched, ApiError> {
+pub async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume, reach: Reach) -> Result<Fetched, ApiError> {
     let (name, holder) = (stored.record.name().to_owned(), stored.record.node.clone());
     receiver::end(node, &stored.record.id).await;
     let (mut situation, mut is_lost) = (
@@ -54,7 +54,9 @@ pub async fn fetch_if(node: &Arc<StorageContext>, stored: StoredVolume, may_copy
     if holder != node.name {
         let nodes = node.store.cluster()?.nodes().await.map_err(|error| node.store.report_error(error))?;
         let sent = match nodes.iter().find(|member| member.name == holder) {
-            Some(_) if !may_copy => Err(ApiError::new(ErrorKind::Unavailable, "the job was lost with that node")),
+            Some(_) if reach == Reach::ThisNode => {
+                Err(ApiError::new(ErrorKind::Unavailable, "the job was lost with that node"))
+            }
             Some(member) => request(node, member.peer, &stored.record).await,
             None => Err(ApiError::new(ErrorKind::NotFound, "that node has left the cluster")),
         };
@@ -118,7 +120,7 @@ pub async fn fetch_if(node: &Arc<StorageContext>, stored: StoredVolume, may_copy
 pub async fn take_over(node: &Arc<StorageContext>, id: &str) -> Result<(), ApiError> {
     node.members.refuse_if_drained().await?;
     let Some(stored) = records::find(&node.store, id).await? else { return Ok(()) };
-    match fetch(node, stored).await?.current {
+    match fetch(node, stored, Reach::AnyNode).await?.current {
         Ok(volume) => adopt(node, &volume).await,
         Err(absence) => Err(ApiError::new(ErrorKind::Conflict, absence.situation)),
     }

@@ -23,11 +23,6 @@ use crate::peer::client::wait_until_dead;
 use crate::storage::copies;
 use crate::task;
 
-/// Maximum number of rounds before the pause of a refresh.
-const ROUNDS_MAX: usize = 8;
-/// A round that is shorter than this leaves little for the pause.
-const SHORT_ROUND: Duration = Duration::from_millis(50);
-
 /// The exclusive right to advance a standby copy.
 pub type Turn = OwnedMutexGuard<()>;
 
@@ -229,19 +224,10 @@ fn plan(
     Ok(Ok(copied))
 }
 
-/// Runs rounds for as long as they get shorter. Returns whether nothing has changed since the last point.
+/// Sends what it can before a pause. Returns whether nothing has changed since the last point.
 fn converge(transfer: &mut Transfer) -> Result<bool, StorageError> {
     transfer.prepare_point()?;
-    let mut before = Duration::MAX;
-    for _ in 0..ROUNDS_MAX {
-        let begun = Instant::now();
-        let (round, took) = (transfer.round()?, begun.elapsed());
-        tracing::debug!(?round, ?took, "a round of files is at the standby");
-        if transfer.is_at_point() || took < SHORT_ROUND || took > before / 4 * 3 {
-            break;
-        }
-        before = took;
-    }
+    transfer.converge()?;
     Ok(transfer.is_at_point())
 }
 
