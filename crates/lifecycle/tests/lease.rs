@@ -2,6 +2,7 @@
 //!
 //! It drives [`Holder`] and [`Witness`] as the daemon does. Messages are delayed, reordered and lost, links fail in one
 //! direction, daemons are stopped and killed, nodes lose power, the job migrates, and each clock has its own rate.
+//! The job's node refreshes a standby copy as the daemon's `storage::standby` does, which must never change a copy in use.
 //! `SEEDS` sets the number of runs.
 
 use fastrand::Rng;
@@ -25,6 +26,8 @@ struct Records {
     /// Changes with each run and migration, as the claim or the manifest does.
     epoch: u64,
     appointment: Option<Appointment>,
+    /// The node with the current copy of the job's volume.
+    volume: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +42,14 @@ enum Purpose {
     Appoint { attempt: u64 },
     Declare,
     Start,
+    Link(Link),
+}
+
+/// A connection to a standby copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Link {
+    sender: usize,
+    id: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +58,8 @@ enum Message {
     Enlisted { attempt: u64, basis: Records, asked_ms: u64, term: Term },
     Renew { term: Term, asked_ms: u64 },
     Renewed { term: Term, asked_ms: u64 },
+    Open(Link),
+    Refresh(Link),
     Read(Purpose),
     Found(Purpose, Records),
     Write { purpose: Purpose, basis: Records, new: Records },
@@ -71,6 +84,10 @@ struct Daemon {
     attempt_until_ms: u64,
     is_settled: bool,
     is_stopped: bool,
+    /// Its link to a standby, and that node.
+    outgoing: Option<(Link, usize)>,
+    /// The link to its own copy, and whether the store has confirmed the sender.
+    incoming: Option<(Link, bool)>,
 }
 
 struct Node {
@@ -91,20 +108,36 @@ struct World {
     is_cut: [[bool; NODES + 1]; NODES + 1],
     is_faulty: bool,
     failovers: usize,
+    /// Whether a standby checks its senders against the store.
+    checks_senders: bool,
+    refreshes: usize,
+    has_overwritten: bool,
 }
 
 impl World {
     /// The rates of the clocks differ by up to `drift` thousandths.
-    fn new(seed: u64, drift: u64) -> World {
+    fn new(seed: u64, drift: u64, checks_senders: bool) -> World {
         let mut rng = Rng::with_seed(seed);
         let mut node = |_| {
             let rate = 1000 + if rng.bool() { drift } else { 0 };
             Node { rate, offset_ms: rng.u64(..1 << 40), daemon: None, shim: None }
         };
         let nodes = (0..NODES).map(&mut node).collect();
-        let (packets, is_cut) = Default::default();
-        let records = Records { owner: None, epoch: 0, appointment: None };
-        let mut world = World { rng, now_ms: 0, nodes, records, packets, is_cut, is_faulty: true, failovers: 0 };
+        let (packets, is_cut, now_ms, failovers, refreshes, has_overwritten) = Default::default();
+        let records = Records { owner: None, epoch: 0, appointment: None, volume: 0 };
+        let mut world = World {
+            rng,
+            now_ms,
+            nodes,
+            records,
+            packets,
+            is_cut,
+            is_faulty: true,
+            failovers,
+            checks_senders,
+            refreshes,
+            has_overwritten,
+        };
         (0..NODES).for_each(|node| world.start_daemon(node));
         world
     }
@@ -120,9 +153,18 @@ impl World {
     fn start_daemon(&mut self, node: usize) {
         let (run, holder) = (self.rng.u64(..), self.nodes[node].shim.clone().unwrap_or_default());
         let witness = Witness::new(run, self.clock_ms(node));
-        let (attempt, attempt_until_ms, is_settled, is_stopped) = Default::default();
-        self.nodes[node].daemon =
-            Some(Daemon { run, witness, holder, attempt, attempt_until_ms, is_settled, is_stopped });
+        let (attempt, attempt_until_ms, is_settled, is_stopped, outgoing, incoming) = Default::default();
+        self.nodes[node].daemon = Some(Daemon {
+            run,
+            witness,
+            holder,
+            attempt,
+            attempt_until_ms,
+            is_settled,
+            is_stopped,
+            outgoing,
+            incoming,
+        });
     }
 
     /// Begins or ends a run. The daemon's keeper lasts for one.
@@ -130,6 +172,8 @@ impl World {
         self.nodes[node].shim = runs.then(Holder::default);
         if let Some(daemon) = &mut self.nodes[node].daemon {
             (daemon.holder, daemon.attempt, daemon.is_settled) = (Holder::default(), daemon.attempt + 1, false);
+            daemon.outgoing = None;
+            daemon.incoming.take_if(|_| runs);
         }
     }
 
@@ -162,6 +206,7 @@ impl World {
             // A migration, or with the same node one that is aborted.
             21..24 if other < NODES && self.records.owner == Some(node) && self.nodes[node].shim.is_some() => {
                 (self.records.owner, self.records.epoch) = (Some(other), self.records.epoch + 1);
+                self.records.volume = other;
                 if other == node {
                     self.nodes[node].daemon.iter_mut().for_each(|daemon| daemon.is_settled = false);
                 } else {
@@ -215,6 +260,18 @@ impl World {
             (daemon.attempt, daemon.attempt_until_ms) = (daemon.attempt + 1, now_ms + 2000);
             messages.push((STORE, Message::Read(Purpose::Appoint { attempt: daemon.attempt })));
         }
+        match daemon.outgoing {
+            _ if !runs => {}
+            Some((link, standby)) if self.rng.u8(..20) > 0 => {
+                messages.push((standby, Message::Refresh(link)));
+            }
+            _ => {
+                let (link, standby) =
+                    (Link { sender: node, id: self.rng.u64(..) }, (node + self.rng.usize(1..NODES)) % NODES);
+                daemon.outgoing = Some((link, standby));
+                messages.push((standby, Message::Open(link)));
+            }
+        }
         let client = daemon.run;
         messages.into_iter().for_each(|(to, message)| self.send(node, to, client, message));
     }
@@ -248,7 +305,21 @@ impl World {
                 .witness
                 .handle_renewal(&from, term, now_ms)
                 .then_some((from, Message::Renewed { term, asked_ms })),
+            Message::Open(link) => {
+                daemon.incoming = Some((link, false));
+                let client = daemon.run;
+                return self.send(node, STORE, client, Message::Read(Purpose::Link(link)));
+            }
+            Message::Refresh(link) if daemon.incoming == Some((link, true)) => {
+                self.refreshes += 1;
+                self.has_overwritten |= shim.is_some();
+                None
+            }
             _ if client != daemon.run => None,
+            Message::Found(Purpose::Link(link), records) if daemon.incoming == Some((link, false)) => {
+                daemon.incoming = (records.volume == link.sender || !self.checks_senders).then_some((link, true));
+                None
+            }
             Message::Renewed { term, asked_ms } => {
                 daemon.holder.handle_renewal(term, asked_ms);
                 None
@@ -280,7 +351,7 @@ impl World {
             Message::Found(purpose @ Purpose::Start, basis)
                 if shim.is_none() && basis.owner.is_none_or(|owner| owner == node) =>
             {
-                let new = Records { owner: Some(node), epoch: basis.epoch + 1, appointment: None };
+                let new = Records { owner: Some(node), epoch: basis.epoch + 1, appointment: None, volume: node };
                 Some((STORE, Message::Write { purpose, basis, new }))
             }
             // A driver has one claim in progress at a time, so it never acts on the response to an earlier one.
@@ -298,9 +369,9 @@ impl World {
     }
 }
 
-/// Returns the number of failovers.
-fn simulate(seed: u64, drift: u64) -> Result<usize, String> {
-    let mut world = World::new(seed, drift);
+/// Returns the world at the end.
+fn simulate(seed: u64, drift: u64, checks_senders: bool) -> Result<World, String> {
+    let mut world = World::new(seed, drift, checks_senders);
     while world.now_ms < FAULTY_MS + CALM_MS {
         if world.now_ms < FAULTY_MS {
             world.strike();
@@ -312,9 +383,12 @@ fn simulate(seed: u64, drift: u64) -> Result<usize, String> {
         if world.instances() > 1 {
             return Err(format!("seed {seed}: two instances at {} ms", world.now_ms));
         }
+        if world.has_overwritten {
+            return Err(format!("seed {seed}: a refresh changes a copy in use at {} ms", world.now_ms));
+        }
     }
     assert_eq!(world.instances(), 1, "seed {seed}: the job doesn't run again");
-    Ok(world.failovers)
+    Ok(world)
 }
 
 fn seeds() -> u64 {
@@ -323,13 +397,19 @@ fn seeds() -> u64 {
 
 #[test]
 fn a_job_never_runs_twice() {
-    let failovers: usize = (0..seeds()).map(|seed| simulate(seed, 50).unwrap()).sum();
-    println!("{failovers} failovers in {} runs", seeds());
-    assert!(failovers > 0);
+    let worlds = (0..seeds()).map(|seed| simulate(seed, 50, true).unwrap());
+    let (failovers, refreshes) = worlds.fold((0, 0), |sums, it| (sums.0 + it.failovers, sums.1 + it.refreshes));
+    println!("{failovers} failovers and {refreshes} refreshes in {} runs", seeds());
+    assert!(failovers > 0 && refreshes > 0);
 }
 
 /// This shows that the simulation reaches the cases that matter.
 #[test]
 fn clocks_that_break_the_assumption_make_it_run_twice() {
-    assert!((0..200).any(|seed| simulate(seed, 300).is_err()));
+    assert!((0..200).any(|seed| simulate(seed, 300, true).is_err_and(|error| error.contains("two instances"))));
+}
+
+#[test]
+fn a_standby_that_trusts_any_sender_overwrites_a_copy_in_use() {
+    assert!((0..200).any(|seed| simulate(seed, 50, false).is_err_and(|error| error.contains("in use"))));
 }

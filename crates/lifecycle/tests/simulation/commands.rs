@@ -50,7 +50,9 @@ impl World {
             let is_temporary = policy == Policy::No && self.chance(40);
             let lender = self.rng.choice(existing).filter(|_| self.chance(50));
             let borrows = lender.map(|job| self.promises[job].definition.volume);
-            let definition = Definition { name, policy, is_temporary, volume, borrows, replaces: None, edits: 0 };
+            let fails_over = policy != Policy::No && self.chance(50);
+            let definition =
+                Definition { name, policy, is_temporary, fails_over, volume, borrows, replaces: None, edits: 0 };
             return self.create(node, definition);
         }
         let (job, verb) = (self.pick(&existing), self.pick(verbs));

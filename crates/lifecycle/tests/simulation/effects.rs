@@ -19,7 +19,8 @@ impl World {
             }
             Effect::Prepare => {
                 let records = self.driver(place).records;
-                refuse_if(!records.is_claimed_by(place.1) || records.name.is_none(), "needs the store")?;
+                let has_claim = records.is_claimed_by(place.1) && records.name.is_some();
+                refuse_if(!has_claim || step.definition.fails_over, "needs the store")?;
                 return Ok(Outcome::Ready(step.definition, None));
             }
             Effect::Save => self.save(place, step)?,

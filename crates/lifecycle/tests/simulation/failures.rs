@@ -1,7 +1,7 @@
 //! Failures of jobs, nodes and the store, and their repair. Those of single effects are in `effects`.
 
-use crate::job::{Exit, NodeId, Shim};
-use crate::store::{NODES, Store};
+use crate::job::{Exit, JobId, NodeId, Phase, Shim};
+use crate::store::{NODES, Owner, Store, Transaction};
 use crate::world::{Node, World};
 
 #[derive(Debug, Clone, Copy)]
@@ -14,6 +14,8 @@ pub enum Mishap {
     StoreOutage,
     /// A power cut, and `migd node forget`.
     NodeLoss,
+    /// A power cut, a partition or a daemon's crash that outlasts the leases of the node's jobs.
+    LongOutage,
     /// `migd cluster backup` or `restore`.
     StoreLoss,
 }
@@ -21,7 +23,7 @@ pub enum Mishap {
 impl World {
     pub fn choose_failures(&mut self) -> Vec<Mishap> {
         use Mishap::*;
-        let all = [DaemonCrash, PowerCut, FullDisk, Partition, StoreOutage, NodeLoss, StoreLoss];
+        let all = [DaemonCrash, PowerCut, FullDisk, Partition, StoreOutage, NodeLoss, LongOutage, StoreLoss];
         all.into_iter().filter(|_| self.chance(45)).chain([JobExit]).collect()
     }
 
@@ -50,6 +52,7 @@ impl World {
                     self.fail_over(other);
                 }
             }
+            Mishap::LongOutage => self.outlast_leases(node),
             Mishap::StoreLoss if self.chance(50) => self.backup = self.store.clone(),
             Mishap::StoreLoss => self.restore(),
         }
@@ -84,6 +87,32 @@ impl World {
         self.kill_daemon(node);
         for slot in self.slots.iter_mut().map(|slots| &mut slots[node]) {
             (slot.shim, slot.directory) = (None, slot.synced);
+        }
+    }
+
+    /// The witnesses' declarations may arrive after the node has returned. `lease.rs` simulates what precedes them.
+    fn outlast_leases(&mut self, node: NodeId) {
+        let is_leased = |job: &JobId| {
+            let (records, shim) = (self.store.jobs[*job], self[(*job, node)].shim);
+            let has_begun = |shim: &Shim| shim.runs() || shim.phase == Phase::Paused;
+            records.manifest.is_some_and(|manifest| manifest.definition.fails_over)
+                && shim.filter(has_begun).is_some_and(|shim| records.claim == Some(Owner { node, epoch: shim.epoch }))
+        };
+        let leased = Vec::from_iter(self.jobs().filter(is_leased));
+        match self.rng.u8(..3) {
+            0 => self.cut_power(node),
+            1 => self.kill_daemon(node),
+            _ => self.nodes[node].is_disconnected = true,
+        }
+        for job in leased {
+            if self[(job, node)].shim.is_some() {
+                self.end_run((job, node), Exit::Lost);
+            }
+            self.excuse_for_loss((job, node));
+            let (restore, before) = (self.store.restore, self.store.jobs[job]);
+            let loss = Transaction { job, restore, before, after: before.given_up(true, self.now_ms), guard: None };
+            let at_ms = self.now_ms + self.pick(&[0, 0, 200, 5000]);
+            self.delayed.push((at_ms, loss));
         }
     }
 

@@ -14,6 +14,8 @@ pub struct Definition {
     pub policy: Policy,
     /// `--rm`.
     pub is_temporary: bool,
+    /// `--failover auto`.
+    pub fails_over: bool,
     /// The volume that the job owns. It has the ID of the first job, and passes to each replacement.
     pub volume: JobId,
     /// Another job's volume.

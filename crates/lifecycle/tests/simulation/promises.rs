@@ -50,7 +50,7 @@ pub struct Promises {
     turn: u32,
     has_started: bool,
     may_be_removed: bool,
-    /// The nodes that were forgotten while they had the job.
+    /// The nodes that were forgotten, or lost its lease, while they had the job.
     lost_on: [bool; NODES],
     /// Whether both the job's node and the store were lost.
     is_void: bool,
@@ -124,7 +124,9 @@ impl World {
     }
 
     pub fn note_success(&mut self, place @ (job, _): Place, verb: Verb, turn: Option<u32>) {
-        let is_noted = self.is_down_in_store(job) || is_down_on_disk(&self[place]) && !self.store.jobs[job].is_lost();
+        let is_declared = self.delayed.iter().any(|(_, it)| it.job == job && it.after.is_lost());
+        let is_lost = is_declared || self.store.jobs[job].is_lost();
+        let is_noted = self.is_down_in_store(job) || is_down_on_disk(&self[place]) && !is_lost;
         let is_migrating = self[place].driver.as_ref().is_some_and(|it| it.machine.state().transit.is_some());
         let promises = &mut self.promises[job];
         promises.has_started |= verb == Verb::Start;
@@ -148,15 +150,19 @@ impl World {
         for job in self.jobs() {
             let is_listed = self.store.jobs[job].owner().is_some_and(|owner| owner.node == node);
             if is_listed || self[(job, node)].directory.is_some() {
-                // A kill needs no store, so only the node may know of it.
-                if !self.is_down_in_store(job) {
-                    self.promises[job].wanted.take_if(|wanted| *wanted == Wanted::Down);
-                }
-                self.promises[job].lost_on[node] = true;
-                if !self.store.is_complete() {
-                    self.excuse_for_double_loss(job);
-                }
+                self.excuse_for_loss((job, node));
             }
+        }
+    }
+
+    pub fn excuse_for_loss(&mut self, (job, node): Place) {
+        // A kill needs no store, so only the node may know of it.
+        if !self.is_down_in_store(job) {
+            self.promises[job].wanted.take_if(|wanted| *wanted == Wanted::Down);
+        }
+        self.promises[job].lost_on[node] = true;
+        if !self.store.is_complete() {
+            self.excuse_for_double_loss(job);
         }
     }
 
