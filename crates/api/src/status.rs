@@ -146,6 +146,9 @@ pub struct ServiceStatus {
     pub start_error: Option<String>,
     /// Whether `migd stop` has stopped the job, or is stopping it.
     pub stopped: bool,
+    /// Whether the job was replaced or removed while its node counted as lost. Only its log is left.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replaced: bool,
     /// The job's health, if it runs and has a check.
     pub health: Option<HealthReport>,
     /// Where the job may run.

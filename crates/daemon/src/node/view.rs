@@ -52,7 +52,8 @@ impl LocalJob {
         (service.restarts, service.last_exit) = (job.restarts, description.last_exit);
         service.failover = description.definition.as_ref().map(|it| it.failover).unwrap_or_default();
         service.witness = self.witness();
-        service.start_error = start_error.map(|error| error.message);
+        service.replaced = job.is_retired;
+        service.start_error = start_error.filter(|_| !job.is_retired).map(|error| error.message);
         let epoch = if has_exited { epoch.max(job.version.epoch) } else { epoch };
         let (state, moving_to, ended) = match phase {
             Phase::Ended(ended) if restart_at_ms.is_some() || !has_exited => {

@@ -230,6 +230,9 @@ pub fn state(job: &JobView, service: &ServiceStatus, pages_at: Option<&str>, now
             if job.out_of_memory {
                 exit += ", out of memory,";
             }
+            if service.replaced {
+                exit = format!("replaced, {exit}");
+            }
             match job.finished_ms {
                 Some(finished) => format!("{exit} {} ago", age(now.saturating_sub(finished))),
                 None => exit,
