@@ -53,7 +53,24 @@ fn state_of(cluster: &Cluster, job: &Job) -> Result<State, String> {
     }
 }
 
+/// Gives up the writes that are newer than the data on which a failover says that it has started the job. A former
+/// instance that went on acknowledging writes would still be noticed.
+fn excuse_failovers(cluster: &Cluster, job: &Job) -> Result<(), String> {
+    for event in cluster.failovers()?.iter().filter(|event| event.job.as_deref() == Some(job.name)) {
+        let known = &mut *job.known();
+        if event.time_ms > known.failover_ms {
+            let age_ms = event.attributes.get("data_age_ms").map_or(0, |age| age.parse().expect("a number"));
+            cluster.log(&format!("job {} has failed over to data that was {age_ms} ms old", job.name));
+            known.acknowledged.retain(|(_, at_ms)| !(event.time_ms - age_ms..event.time_ms).contains(at_ms));
+            known.history.allow_overridden();
+            known.failover_ms = event.time_ms;
+        }
+    }
+    Ok(())
+}
+
 fn check_intent(cluster: &Cluster, job: &Job) -> Result<(), String> {
+    excuse_failovers(cluster, job)?;
     if state_of(cluster, job)? == State::Removed && may_be_only_in_file(job) {
         Turn::new(cluster, "A", job).migd("restore FILE", &[RUNNING])?;
     }
@@ -94,7 +111,8 @@ fn recover(cluster: &Cluster, job: &Job) {
     let (facts, numbers) = eventually(|| observe(cluster, job));
     let mut known = job.known();
     facts.into_iter().for_each(|fact| known.history.allow(fact));
-    (known.acknowledged, known.is_lost) = (numbers, false);
+    known.reset_writes(numbers);
+    known.is_lost = false;
 }
 
 /// `--empty-volumes` keeps a lost volume while a node has a part of it, which only a request may delete.
@@ -123,7 +141,7 @@ fn revert_conversion(cluster: &Cluster, job: &Job, is_lost: bool) {
         })
     });
     let (_, numbers) = eventually(|| observe(cluster, job));
-    job.known().acknowledged = numbers;
+    job.known().reset_writes(numbers);
 }
 
 /// Checks the definition and the data of a job that runs.
@@ -131,8 +149,12 @@ fn check_service(cluster: &Cluster, job: &Job) -> Result<(), String> {
     let (facts, numbers) = observe(cluster, job)?;
     let stored = HashSet::<_>::from_iter(&numbers);
     assert_eq!(stored.len(), numbers.len(), "job {} has repeated a write", job.name);
-    let missing = Vec::from_iter(job.known().acknowledged.iter().copied().filter(|number| !stored.contains(number)));
-    assert!(missing.is_empty(), "job {} has lost the acknowledged writes {missing:?}", job.name);
+    excuse_failovers(cluster, job)?;
+    let missing = Vec::from_iter(job.known().acknowledged.iter().copied().filter(|(it, _)| !stored.contains(it)));
+    // The event of a failover comes a moment after the start.
+    if !missing.is_empty() {
+        return Err(format!("job {} has lost the acknowledged writes {missing:?}", job.name));
+    }
     conclude(job, &facts)?;
     job.write(cluster)
 }

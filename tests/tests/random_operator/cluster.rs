@@ -43,13 +43,22 @@ impl Cluster {
 
     /// Returns a command's result, or its error as JSON text.
     pub fn query(&self, node: &str, line: &str) -> Result<Value, String> {
+        self.output(node, line).map(|output| serde_json::from_str(&output).unwrap_or_default())
+    }
+
+    pub fn failovers(&self) -> Result<Vec<api::Event>, String> {
+        let lines = self.output("A", "events --since 24h --filter event=failover")?;
+        Ok(lines.lines().map(|line| serde_json::from_str(line).expect("an event")).collect())
+    }
+
+    fn output(&self, node: &str, line: &str) -> Result<String, String> {
         let mut command = Command::new("timeout");
         command.args(["--signal=KILL", COMMAND_TIMEOUT]).arg(binary()).arg("--json");
         command.arg("--socket").arg(self.names.state(node).join("control.sock")).args(line.split_whitespace());
         let output = command.current_dir("/").stdin(Stdio::null()).output().expect("migd starts");
         let said = Vec::from_iter((text(&output.stdout) + &text(&output.stderr)).split_whitespace()).join(" ");
         assert!(output.status.code().is_some() && !said.contains("panicked"), "`{line}` hangs or crashes: {said}");
-        if output.status.success() { Ok(serde_json::from_slice(&output.stdout).unwrap_or_default()) } else { Err(said) }
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(said) }
     }
 
     pub fn list(&self, node: &str, line: &str) -> Result<Vec<Value>, String> {

@@ -12,6 +12,8 @@ use crate::jobs::{Job, unique_number};
 pub const RUNNING: Fact = Fact::State(State::Running);
 const DOWN: Fact = Fact::State(State::Down);
 
+const FAILOVER: &str = "--failover auto --standby auto --standby-interval 1s --allow-stale 1h";
+
 type Outcome = Result<(), String>;
 
 enum Command {
@@ -44,6 +46,8 @@ const COMMANDS: &[(usize, Command)] = &[
     (2, Concurrent(|it| it.migd("update --standby auto --standby-interval 1s JOB", &[]))),
     (1, Concurrent(|it| it.migd("update --standby NODE JOB", &[]))),
     (1, Concurrent(|it| it.migd("update --standby none JOB", &[]))),
+    (3, Concurrent(|it| it.migd(&format!("update {FAILOVER} JOB"), &[]))),
+    (1, Concurrent(|it| it.migd("update --failover manual JOB", &[]))),
     (1, Concurrent(|it| it.migd("volume export VOLUME -o FILE.tar", &[]))),
     (1, Concurrent(|it| it.migd("move --cancel JOB", &[]))),
     (1, Concurrent(|it| it.migd("volume prune", &[]))),
@@ -130,8 +134,11 @@ pub fn issue_any(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
 
 pub fn run(cluster: &Cluster, node: &str, job: &Job) -> Outcome {
     let turn = Turn::new(cluster, node, job);
-    let line = "run -d --name JOB --tcp ENGINE --restart=on-failure:NUMBER -v VOLUME:/mnt IMAGE -- PROGRAM";
-    turn.migd(line, &[RUNNING, Fact::Version(turn.number), Fact::Limit(turn.number), Fact::Engine(turn.engine())])?;
+    let failover = if turn.number.is_multiple_of(3) { "" } else { FAILOVER };
+    let line = format!(
+        "run -d --name JOB --tcp ENGINE --restart=on-failure:NUMBER {failover} -v VOLUME:/mnt IMAGE -- PROGRAM"
+    );
+    turn.migd(&line, &[RUNNING, Fact::Version(turn.number), Fact::Limit(turn.number), Fact::Engine(turn.engine())])?;
     job.find(cluster, node).map(drop)
 }
 

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate, syncfs};
 use tests::Fixture;
@@ -33,11 +34,42 @@ pub const FAILURES: &[Failure] = &[
     Failure { name: "power cut", nodes: &NODES, begin: |_| {}, longest_ms: 0, end: reboot },
     Failure { name: "killed daemon", nodes: &NODES, begin: kill_daemon, longest_ms: 3000, end: start_daemon },
     Failure { name: "partition", nodes: &NODES, begin: disconnect, longest_ms: 12_000, end: |it| set_link(it, "up") },
+    Failure {
+        name: "outage by partition",
+        nodes: &NODES,
+        begin: |it| past_lease(it, disconnect),
+        longest_ms: 8000,
+        end: |it| set_link(it, "up"),
+    },
+    Failure {
+        name: "outage of a daemon",
+        nodes: &NODES,
+        begin: |it| past_lease(it, kill_daemon),
+        longest_ms: 8000,
+        end: start_daemon,
+    },
+    Failure {
+        name: "outage of a machine",
+        nodes: &NODES,
+        begin: |it| past_lease(it, cut_power),
+        longest_ms: 8000,
+        end: reboot,
+    },
     Failure { name: "full disk", nodes: &NODES, begin: fill_disk, longest_ms: 8000, end: free_disk },
     Failure { name: "node forget", nodes: &["B", "C"], begin: disconnect, longest_ms: 0, end: replace_node },
     Failure { name: "cluster expel", nodes: &["B", "C"], begin: expel, longest_ms: 2000, end: replace_expelled },
     Failure { name: "cluster restore", nodes: &["A"], begin: stop_store, longest_ms: 1000, end: restore_store },
 ];
+
+/// Lets a failure last until the leases expire, so that its end races with the failovers or follows them.
+fn past_lease(scene: &mut Scene, begin: fn(&mut Scene)) {
+    begin(scene);
+    std::thread::sleep(Duration::from_secs(15));
+}
+
+fn cut_power(scene: &mut Scene) {
+    scene.fixture.lab.cut_power(scene.node).expect("the node is up");
+}
 
 fn reboot(scene: &mut Scene) {
     scene.fixture.reboot(scene.node);
@@ -102,7 +134,7 @@ fn replace_node(scene: &mut Scene) {
     kill_daemon(scene);
     let (rows, volumes) = eventually(|| Ok((cluster.list("A", "ps -a")?, cluster.list("A", "volume ls")?)));
     let mut there = Vec::from_iter(rows.iter().chain(&volumes));
-    there.retain(|it| it["node"] == node);
+    there.retain(|it| it["node"] == node && it["replaced"] != true);
     for job in jobs {
         let mut known = job.known();
         let names = [job.name, job.volume, known.converted.as_deref().unwrap_or(job.volume)];

@@ -22,35 +22,47 @@ pub enum State {
     Removed,
 }
 
-/// The facts that may hold, each with the time after which a command overrides it.
 #[derive(Debug, Default)]
-pub struct History(Vec<(Fact, Option<Instant>)>);
+pub struct History {
+    /// The facts that may hold, each with the time after which a command overrides it.
+    possible: Vec<(Fact, Option<Instant>)>,
+    /// The facts that commands have overridden in this round.
+    overridden: Vec<Fact>,
+}
 
 impl History {
     /// Records a command that has just succeeded. It overrides those that had ended when it began.
     pub fn confirm(&mut self, fact: Fact, began: Instant) {
         let is_alike = |other: &Fact| discriminant(other) == discriminant(&fact);
-        self.0.retain(|(other, ended)| !is_alike(other) || ended.is_none_or(|ended| ended >= began));
-        self.0.push((fact, Some(Instant::now())));
+        let overridden =
+            self.possible.extract_if(.., |(other, ended)| is_alike(other) && ended.is_some_and(|it| it < began));
+        self.overridden.extend(overridden.map(|(other, _)| other));
+        self.possible.push((fact, Some(Instant::now())));
     }
 
     /// Records a fact that may come about at any time in this round.
     pub fn allow(&mut self, fact: Fact) {
-        self.0.push((fact, None));
+        self.possible.push((fact, None));
+    }
+
+    /// A failover knows only the store, so it undoes the commands that a node has acknowledged without that.
+    pub fn allow_overridden(&mut self) {
+        self.possible.extend(self.overridden.drain(..).map(|fact| (fact, None)));
     }
 
     pub fn allows(&self, fact: Fact) -> bool {
-        self.0.iter().any(|(other, _)| *other == fact)
+        self.possible.iter().any(|(other, _)| *other == fact)
     }
 
     /// Checks the facts at the end of a round, and begins the next with them.
     pub fn conclude(&mut self, facts: &[Fact]) -> Result<(), String> {
-        let possible = Vec::from_iter(self.0.iter().map(|(fact, _)| *fact));
+        let possible = Vec::from_iter(self.possible.iter().map(|(fact, _)| *fact));
         if let Some(fact) = facts.iter().find(|fact| !possible.contains(fact)) {
             return Err(format!("{fact:?} is not among {possible:?}"));
         }
-        self.0.retain(|(other, _)| facts.iter().all(|fact| discriminant(fact) != discriminant(other)));
-        self.0.extend(facts.iter().map(|fact| (*fact, Some(Instant::now()))));
+        self.possible.retain(|(other, _)| facts.iter().all(|fact| discriminant(fact) != discriminant(other)));
+        self.possible.extend(facts.iter().map(|fact| (*fact, Some(Instant::now()))));
+        self.overridden.retain(|other| facts.iter().all(|fact| discriminant(fact) != discriminant(other)));
         Ok(())
     }
 }

@@ -40,7 +40,10 @@ pub struct Job {
 #[derive(Default)]
 pub struct Known {
     pub history: History,
-    pub acknowledged: Vec<u64>,
+    /// The numbers that the job must have, each with a Unix time in milliseconds at which it had it.
+    pub acknowledged: Vec<(u64, u64)>,
+    /// The time of the latest failover that was taken into account.
+    pub failover_ms: u64,
     pub address: Option<Ipv4Addr>,
     /// Whether the job or its volume was on a node that was forgotten in this round.
     pub is_lost: bool,
@@ -48,6 +51,13 @@ pub struct Known {
     pub converted: Option<String>,
     /// Whether the store was restored from a backup in this round.
     pub is_store_restored: bool,
+}
+
+impl Known {
+    /// Accepts that the job has just these numbers.
+    pub fn reset_writes(&mut self, numbers: Vec<u64>) {
+        self.acknowledged = numbers.into_iter().map(|number| (number, api::unix_ms())).collect();
+    }
 }
 
 /// A number that no other write, version or limit has.
@@ -91,7 +101,7 @@ impl Job {
     /// The job's row in `migd ps -a`. Its client learns the address from it.
     pub fn find(&self, cluster: &Cluster, node: &str) -> Result<Option<Value>, String> {
         let mut rows = cluster.list(node, "ps -a")?;
-        rows.retain(|row| row["name"] == self.name);
+        rows.retain(|row| row["name"] == self.name && row["replaced"] != true);
         if rows.len() > 1 {
             return Err(format!("job {} is listed more than once: {}", self.name, Value::from(rows)));
         }
@@ -104,7 +114,7 @@ impl Job {
         if self.ask(cluster, number)? != [number] {
             return Err(format!("job {} can't write", self.name));
         }
-        self.known().acknowledged.push(number);
+        self.known().acknowledged.push((number, api::unix_ms()));
         Ok(())
     }
 
