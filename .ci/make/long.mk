@@ -168,8 +168,8 @@ bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync
 	@.ci/packages rsync python3 e2fsprogs
 	MIGD_BINARY=$(MIGD) $(TEST) --test volume_speed -- --ignored --nocapture
 
-bench-standby: build ## Refresh the standby copy of 10 GB in 100,000 files, and drain to it (needs root, ten minutes; FILES=N)
-	MIGD_BINARY=$(MIGD) $(TEST) --test standby -- --ignored --nocapture bench_
+bench-standby: build test-packages ## Measure standby copies of 10 GB in 100,000 files, and of PostgreSQL under pgbench (needs root, 15 minutes; FILES=N)
+	MIGD_BINARY=$(MIGD) $(TEST) --test standby -- --ignored --nocapture --test-threads=1 bench_
 
 bench-memory: ## Measure how fast memory is tracked and copied (needs root)
 	$(CARGO) test --release --package checkpoint --test memory -- --ignored --nocapture bench_

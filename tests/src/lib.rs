@@ -10,6 +10,7 @@ pub mod iperf;
 pub mod load;
 pub mod nodes;
 pub mod pattern;
+pub mod postgresql;
 pub mod processes;
 pub mod programs;
 pub mod python;

@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use serde_json::Value;
 use tests::Fixture;
 use tests::fixture::{REDIS_PORT, text};
 use tests::nodes::nft;
+use tests::postgresql::{self, query};
 use tests::processes;
 use tests::wait::{eventually, wait_until};
 
@@ -106,6 +107,7 @@ fn fail_over_and_return(fixture: &mut Fixture, volume: &str, directory: &str, is
     fixture.reboot("B");
     let event = await_events(fixture, "A", "set_aside", &old.id, 1).remove(0);
     assert_eq!(fixture.shims("B"), [0; 0]);
+    assert!(said(fixture, "A", "ps -a").contains("replaced, lost"));
     assert_eq!(await_witness(fixture, "C").id, new.id);
     fixture.move_job(JOB, "C", "B");
     assert_eq!(redis(fixture, new.address, "EXISTS early"), 1);
@@ -192,11 +194,15 @@ struct Writer(String);
 
 impl Writer {
     fn start(fixture: &Fixture, node: &str, name: &str, options: &str) -> Writer {
+        Writer::with_command(fixture, node, name, &format!("run -d --name {name} -w / {options}"))
+    }
+
+    fn with_command(fixture: &Fixture, node: &str, name: &str, command: &str) -> Writer {
         let file = fixture.path(name);
         let script = format!(
             "memory=$(seq 500000); read word </proc/sys/kernel/random/uuid; while sleep 0.1; do echo $word >>{file}; done"
         );
-        let line = format!("run -d --name {name} -w / {options} -- sh -c");
+        let line = format!("{command} -- sh -c");
         let _ = fixture.migd_output(node, &Vec::from_iter(line.split_whitespace().chain([&*script])));
         let writer = Writer(file);
         writer.await_write();
@@ -291,6 +297,31 @@ fn a_killed_daemon_loses_its_job() {
 
 #[test]
 #[ignore = "slow: waits for a lease"]
+fn a_stopped_shim_loses_a_job_that_runs_without_it() {
+    // The writer needs its shim for nothing, and node B hears nothing that could make it act.
+    let with_kernel_tcp = |fixture: &mut Fixture| Writer::start(fixture, "B", JOB, "--failover auto --tcp kernel");
+    let stop = |fixture: &mut Fixture| {
+        fixture.shims("B").into_iter().for_each(processes::stop);
+        drop_packets(fixture, &["input", "output"]);
+    };
+    never_runs_twice(with_kernel_tcp, stop, pass_packets);
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_job_keeps_a_lease_through_post_copy_and_an_upgrade() {
+    let changed = |fixture: &mut Fixture| {
+        migd(fixture, "C", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
+        await_witness(fixture, "C");
+        migd(fixture, "A", &format!("move {JOB} B --post-copy"));
+        await_witness(fixture, "B");
+        Writer::with_command(fixture, "B", JOB, &format!("upgrade --hold {JOB}"))
+    };
+    never_runs_twice(changed, |fixture| drop_packets(fixture, &["input", "output"]), pass_packets);
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
 fn a_job_is_killed_during_a_migration_that_is_stuck() {
     let stuck = |fixture: &mut Fixture| {
         let mut command = fixture.migd("B", &["move", JOB, "A", "--bandwidth", "100kB"]);
@@ -345,23 +376,6 @@ fn a_job_that_was_not_replaced_restarts_on_its_node() {
     writer.assert_instances(2);
 }
 
-/// A PostgreSQL client in the client's namespace.
-fn postgres_client(fixture: &Fixture, address: Ipv4Addr, argv: &[&str]) -> Child {
-    let mut command = Command::new(argv[0]);
-    command.args(&argv[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    command.env("PGHOST", address.to_string()).env("PGUSER", "postgres").env("PGCONNECT_TIMEOUT", "2");
-    fixture.client().run(|| command.spawn()).expect("postgresql is installed")
-}
-
-/// Repeats a query until the server responds.
-fn query(fixture: &Fixture, address: Ipv4Addr, sql: &str) -> String {
-    eventually(|| {
-        let output = postgres_client(fixture, address, &["psql", "-XqAtc", sql]).wait_with_output().unwrap();
-        let failure = || format!("{sql}: {}\n{}", fixture.logs("A", JOB), fixture.state_logs());
-        output.status.success().then(|| text(&output.stdout)).ok_or_else(failure)
-    })
-}
-
 /// Inserts numbers through `psql` until that is killed. Returns when each was acknowledged.
 fn insert_marks(psql: &mut Child, round: u64) -> std::thread::JoinHandle<Vec<(u64, u64)>> {
     let (mut input, mut lines) = (psql.stdin.take().unwrap(), BufReader::new(psql.stdout.take().unwrap()).lines());
@@ -397,22 +411,17 @@ fn postgresql_survives_power_cuts_under_pgbench() {
     let mut fixture =
         Fixture::of_with(Spec { nodes: 3, ..Spec::new(unique_name("failover")).unwrap() }, "--replicas 3");
     await_replicas(&fixture);
-    let line = format!(
-        "run -d --name {JOB} -w / -v data:/mnt:nocopy -v wal:/media:nocopy --standby auto --standby-interval 5s \
-         --allow-stale 2m --failover auto -- sh -ec"
-    );
-    let script = include_str!("../programs/postgresql_two_volumes.sh");
-    let _ = fixture.migd_output("B", &Vec::from_iter(line.split_whitespace().chain([script])));
+    postgresql::start(&fixture, "B", JOB, "--standby auto --standby-interval 5s --allow-stale 2m --failover auto");
     let address = await_job(&fixture, "A", |_| true).address;
     query(&fixture, address, "create table marks (number bigint primary key)");
-    assert!(postgres_client(&fixture, address, &["pgbench", "-iq"]).wait().unwrap().success());
+    postgresql::run(&fixture, address, &["pgbench", "-iq"]);
     let mut durable = HashSet::new();
     for round in 0..rounds {
         // A cut must leave the store its quorum.
         await_replicas(&fixture);
         let began_ms = unix_ms();
-        let pgbench = postgres_client(&fixture, address, &["pgbench", "-n", "-c2", "-R200", "-T600"]);
-        let mut psql = postgres_client(&fixture, address, &["psql", "-XqAt", "-v", "ON_ERROR_STOP=1"]);
+        let pgbench = postgresql::client(&fixture, address, &["pgbench", "-n", "-c2", "-R200", "-T600"]);
+        let mut psql = postgresql::client(&fixture, address, &["psql", "-XqAt", "-v", "ON_ERROR_STOP=1"]);
         let marks = insert_marks(&mut psql, round);
         eventually(|| has_standby(&fixture, began_ms).then_some(()).ok_or_else(|| fixture.state_logs()));
         let old = await_job(&fixture, "A", |job| job.service.witness.is_some());

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use api::{StandbyStatus, unix_ms};
 use serde_json::Value;
-use tests::Fixture;
 use tests::python::{Python, assert_says, expect};
 use tests::wait::{eventually, wait_until};
+use tests::{Fixture, postgresql};
 
 const PAIRS: &str = include_str!("../programs/pairs.py");
 const VOLUMES: &str = "-v first:/srv/first -v /srv/second";
@@ -164,20 +164,30 @@ fn a_failing_standby_is_reported_and_recovers() {
     assert_eq!(job.run("os.path.getsize('/srv/data/large')"), "50000000");
 }
 
+fn with_separate_disks() -> Fixture {
+    Fixture::of_on(lab::Spec::new(lab::unique_name("test")).unwrap(), lab::Disks::Separate)
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
 /// `FILES` files of 100 kB, of which 100 change before each refresh.
 #[test]
 #[ignore = "benchmark: make bench-standby"]
 fn bench_a_large_volume() {
     let files: u64 = std::env::var("FILES").map_or(100_000, |files| files.parse().expect("FILES is a number"));
-    let fixture = Fixture::of_on(lab::Spec::new(lab::unique_name("test")).unwrap(), lab::Disks::Separate);
-    let drain = |name: &str| {
+    let fixture = with_separate_disks();
+    let drain = |node: &str| {
         let begun = Instant::now();
-        migd(&fixture, "drain A", 0);
-        println!("drain {name}: {:?}", begun.elapsed());
-        migd(&fixture, "undrain A", 0);
+        migd(&fixture, &format!("drain {node}"), 0);
+        let took_ms = begun.elapsed().as_secs_f64() * 1e3;
+        migd(&fixture, &format!("undrain {node}"), 0);
+        took_ms
     };
     let job = Python::start(&fixture, "A", "plain", &[]);
-    drain("without a volume");
+    println!("drains without a volume: {:.0?} ms", ["A", "B", "A", "B", "A"].map(drain));
     job.kill(&fixture);
 
     let mut job = Python::start(&fixture, "A", "job", &["-v", "data:/srv/data"]);
@@ -202,9 +212,44 @@ fn bench_a_large_volume() {
         let StandbyStatus { pause_us, sent_bytes, .. } = await_refresh(&fixture, "B");
         println!("refresh: paused {pause_us} us, sent {sent_bytes} bytes, read {} bytes", read_bytes() - before);
     }
-    drain("to the standby");
+    for (from, to) in [("A", "B"), ("B", "A"), ("A", "B")] {
+        let (took_ms, begun) = (drain(from), Instant::now());
+        // The reverse link first compares both copies.
+        while status(&fixture).node.as_deref() != Some(from) || status(&fixture).sent_bytes == 0 {
+            std::thread::sleep(Duration::from_secs(2));
+        }
+        println!("drain to the standby on {to}: {took_ms:.0} ms; the roles have swapped after {:?}", begun.elapsed());
+    }
     for node in ["A", "B"] {
         let status = std::fs::read_to_string(format!("/proc/{}/status", fixture.daemon(node))).unwrap();
         println!("daemon {node}: {}", status.lines().find(|line| line.starts_with("VmHWM")).unwrap());
     }
+}
+
+/// Runs pgbench at full speed, alternately without and with a standby copy, `ROUNDS` times.
+#[test]
+#[ignore = "benchmark: make bench-standby"]
+fn bench_postgresql() {
+    let rounds = std::env::var("ROUNDS").map_or(5, |rounds| rounds.parse().expect("ROUNDS is a number"));
+    let fixture = with_separate_disks();
+    postgresql::start(&fixture, "A", "job", "");
+    let job: Value = serde_json::from_str(&migd(&fixture, "inspect --json job", 0)).expect("JSON");
+    let address = job["address"].as_str().and_then(|it| it.parse().ok()).expect("an address");
+    postgresql::run(&fixture, address, &["pgbench", "-iq", "-s10"]);
+    let rate = || {
+        let report = postgresql::run(&fixture, address, &["pgbench", "-n", "-c4", "-T20"]);
+        report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse::<f64>().ok()).unwrap()
+    };
+    let ratios = (0..rounds).map(|_| {
+        let without = rate();
+        migd(&fixture, "update --standby B --standby-interval 5s job", 0);
+        await_refresh(&fixture, "B");
+        let (with, StandbyStatus { pause_us, sent_bytes, .. }) = (rate(), status(&fixture));
+        migd(&fixture, "update --standby none job", 0);
+        println!(
+            "{without:.0} tps without, {with:.0} with; a refresh paused {pause_us} us and sent {sent_bytes} bytes"
+        );
+        with / without
+    });
+    println!("median ratio: {:.3}", median(ratios.collect()));
 }
