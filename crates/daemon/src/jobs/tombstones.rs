@@ -14,6 +14,7 @@ use lifecycle::Custody;
 
 use super::held_addresses;
 use crate::node::Node;
+use crate::peer::request;
 use crate::store::census::Census;
 use crate::store::manifests::{Records, Status};
 
@@ -59,17 +60,31 @@ pub async fn release_ended_checkpoint(node: &Node, records: &Records) -> Result<
     records.release_with(&node.store, &transaction).await
 }
 
-/// Buries a job that another has replaced. If its node has returned first, the job stays, because it may run.
+/// Buries a job that another has replaced. If its node has returned first, the job stays, because it may run. One with
+/// automatic failover can't without its claim.
 ///
 /// # Errors
 /// As [`bury`].
 pub async fn bury_replaced(node: &Node, job: &JobId) -> Result<(), ApiError> {
-    let records = Records::read(&node.store, job).await?;
-    let Some(last) = records.job() else { return Ok(()) };
-    if records.custody() != Some(Custody::Held) || Census::read(&node.store).await?.awaits(&last.owner.node) {
-        bury(node, &records).await?;
+    let attempt = || async {
+        let records = Records::read(&node.store, job).await?;
+        let Some(last) = records.job() else { return Ok(()) };
+        let may_run = records.custody() == Some(Custody::Held) && (records.claim.is_some() || !records.has_failover());
+        if !may_run || Census::read(&node.store).await?.awaits(&last.owner.node) {
+            bury(node, &records).await?;
+            let has_returned = records.custody() == Some(Custody::Held) && records.has_failover();
+            if let Some(holder) = node.members.get(&last.owner.node).filter(|_| has_returned) {
+                // Otherwise its next daemon finds out.
+                let _ = node.peers.request(holder.peer, request::Sweep).await;
+            }
+        }
+        Ok::<_, ApiError>(())
+    };
+    match attempt().await {
+        // The job's node has just returned, and registered it.
+        Err(error) if error.kind == api::ErrorKind::Conflict => attempt().await,
+        result => result,
     }
-    Ok(())
 }
 
 /// Whether the records are those of a lost job that this node has buried before.

@@ -117,6 +117,8 @@ requests!(enum PeerRequest in std::convert::identity {
     Ask { id: String, question: Value } -> Value,
     Kill { id: String, signal: i32 } -> (),
     Remove { id: String } -> (),
+    /// Makes the node compare its jobs with the store. It watches only their claims.
+    Sweep -> (),
     Lifecycle { id: String, request: LifecycleRequest } -> LifecycleReport,
     /// Responds with [`api::upgrade::UpgradeBegun::status`].
     Upgrade { id: String, options: Box<UpgradeOptions> } -> Result<UpgradeStatus, api::ApiError>,

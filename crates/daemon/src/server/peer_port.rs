@@ -522,6 +522,10 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::Kill>(result).await
         }
         PeerRequest::Monitor(request) => crate::monitor::peers::serve(&node.monitor, stream, request).await,
+        PeerRequest::Sweep => {
+            node.jobs.request_sweep();
+            stream.reply::<request::Sweep>(Ok(())).await
+        }
         PeerRequest::Remove { id } => {
             stream.reply::<request::Remove>(jobs::commands::remove_here(node, &id).await).await
         }

@@ -130,11 +130,17 @@ impl World {
     /// Buries a job that was replaced, unless its node has returned first.
     pub fn supersede(&mut self, place: Place) -> Result<(), Failure<Error>> {
         let records = self.store.jobs[place.0];
-        if records.custody() == Some(Custody::Held) && records.owner().is_some_and(|it| !self.store.awaits(it.node)) {
+        let is_dead = records.claim.is_none() && records.manifest.is_some_and(|it| it.definition.fails_over);
+        if !is_dead
+            && records.custody() == Some(Custody::Held)
+            && records.owner().is_some_and(|it| !self.store.awaits(it.node))
+        {
             return Ok(());
         }
         self.note_command(place.0, Verb::Remove);
-        self.bury(place)
+        self.bury(place)?;
+        records.owner().iter().for_each(|owner| self.request_sweep(owner.node));
+        Ok(())
     }
 
     pub fn bury(&mut self, place: Place) -> Result<(), Failure<Error>> {
