@@ -128,6 +128,9 @@ fn a_job_fails_over_and_its_node_keeps_the_newer_data() {
     let kept = fail_over_and_return(&mut fixture, "data:/mnt", "/mnt", false);
     migd(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
     migd(&fixture, "A", &format!("volume rm {kept}"));
+    // The name doesn't return to the replaced run.
+    migd(&fixture, "A", &format!("rm -f {JOB}"));
+    assert!(said(&fixture, "A", &format!("stop {JOB}")).contains("there is no job"));
 }
 
 #[test]

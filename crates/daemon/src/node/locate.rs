@@ -106,7 +106,7 @@ pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError>
     }
     match failure {
         // The logs of exited jobs stay readable. Their drivers change nothing without the store.
-        Some(failure) => pick(&exited(query_all_nodes(node).await.0), selector)?.ok_or(failure),
+        Some(failure) => pick(&exited(selectable(query_all_nodes(node).await.0, selector)), selector)?.ok_or(failure),
         None => find_idle(node, selector).await,
     }
 }
@@ -125,7 +125,7 @@ async fn find_idle(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError
     // Nodes of earlier releases publish no manifests, and a node that was lost keeps the jobs that were replaced.
     let (mut views, silent) = query_all_nodes(node).await;
     views.retain(|view| view.state == JobState::Exited && entries.iter().all(|entry| entry.id != view.id));
-    entries.extend(views);
+    entries.extend(selectable(views, selector));
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.created_ms));
     if let Some(found) = pick(&located(&entries), selector)? {
         return Ok(found);
@@ -161,6 +161,12 @@ pub fn entry_of(records: &Records) -> Option<JobEntry> {
         }
     }
     Some(entry)
+}
+
+/// Leaves out the runs that a failover has replaced, unless `selector` is their ID: the name has passed to the new run.
+fn selectable(mut entries: Vec<JobEntry>, selector: &str) -> Vec<JobEntry> {
+    entries.retain(|entry| !entry.service.replaced || entry.id.starts_with(selector));
+    entries
 }
 
 /// The exited jobs, the latest first.
