@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -16,10 +17,26 @@ use crate::name::{normalize_name, repository};
 use crate::origin::{self, Origin};
 use crate::wire::{Blob, Naming};
 
+/// How long to wait before each repetition of a request that the network or the registry has failed.
+const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
+/// Parts of skopeo's messages for such failures. Its protocol classifies them only from version 0.2.8.
+const TRANSIENT: [&str; 10] = [
+    "EOF",
+    "connection reset",
+    "broken pipe",
+    "timeout",
+    "stream error",
+    "toomanyrequests",
+    "too many requests",
+    "Bad Gateway",
+    "Service Unavailable",
+    "Gateway Timeout",
+];
+
 pub(super) struct External {
-    /// Declared before `_skopeo`, so that it is dead before its temporary files are removed.
+    /// Declared before `skopeo`, so that it is dead before its temporary files are removed.
     proxy: Proxy,
-    _skopeo: Skopeo,
+    skopeo: Skopeo,
     origin: Origin,
     manifest_digest: Digest,
     blobs: Vec<Blob>,
@@ -46,7 +63,15 @@ impl From<Descriptor> for Blob {
 impl External {
     pub(super) fn open(origin: &Origin, skopeo: Skopeo) -> Result<(External, Document)> {
         let reference = reference(origin, &skopeo)?;
-        External::read(origin, &reference, skopeo).map_err(|error| explain(error, origin).within(origin))
+        let mut delays = RETRY_DELAYS.iter();
+        loop {
+            match External::read(origin, &reference, &skopeo) {
+                Ok((proxy, manifest_digest, blobs, document)) => {
+                    return Ok((External { proxy, skopeo, origin: origin.clone(), manifest_digest, blobs }, document));
+                }
+                Err(error) => wait_to_retry(error, origin, &mut delays).map_err(|error| error.within(origin))?,
+            }
+        }
     }
 
     pub(super) fn blobs(&self) -> &[Blob] {
@@ -79,13 +104,34 @@ impl External {
 
     pub(super) fn copy_layer(&mut self, position: usize, sink: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {
         let blob = &self.blobs[position];
-        self.proxy.copy_blob(blob, sink)?.map_err(|error| {
-            explain(error, &self.origin).within(format_args!("{}: layer {}", self.origin, blob.digest.short()))
-        })
+        let (mut delays, mut passed) = (RETRY_DELAYS.iter(), 0);
+        let mut copy = |proxy: &mut Proxy| {
+            // The proxy can't request a range, so a repetition skips the bytes that the sink has.
+            let mut skip = passed;
+            proxy.copy_blob(blob, &mut |data| {
+                let (known, new) = data.split_at(data.len().min(skip));
+                (skip, passed) = (skip - known.len(), passed + new.len());
+                if new.is_empty() { Ok(()) } else { sink(new) }
+            })
+        };
+        let mut result = copy(&mut self.proxy)?;
+        while let Err(error) = result {
+            wait_to_retry(error, &self.origin, &mut delays)
+                .map_err(|error| error.within(format_args!("{}: layer {}", self.origin, blob.digest.short())))?;
+            let reference = pinned(&self.origin, &self.manifest_digest).unwrap_or_default();
+            result = match Proxy::open(&self.skopeo, &reference) {
+                Ok(proxy) => {
+                    self.proxy = proxy;
+                    copy(&mut self.proxy)?
+                }
+                Err(error) => Err(error),
+            };
+        }
+        Ok(())
     }
 
-    fn read(origin: &Origin, reference: &str, skopeo: Skopeo) -> Result<(External, Document)> {
-        let mut proxy = Proxy::open(&skopeo, reference)?;
+    fn read(origin: &Origin, reference: &str, skopeo: &Skopeo) -> Result<(Proxy, Digest, Vec<Blob>, Document)> {
+        let mut proxy = Proxy::open(skopeo, reference)?;
         let (manifest_digest, bytes) = proxy.manifest()?;
         let manifest: Manifest = serde_json::from_slice(&bytes)
             .map_err(|error| Error::invalid(format!("the image's manifest is invalid: {error}")))?;
@@ -96,7 +142,7 @@ impl External {
         } else {
             // The proxy has converted a Docker manifest. That refers to a converted config, which has another digest
             // and lacks the health check and the shell.
-            let pinned = origin.name().map(|name| format!("docker://{}@{manifest_digest}", repository(&name)));
+            let pinned = pinned(origin, &manifest_digest);
             let arguments = ["--raw", "--config", pinned.as_deref().unwrap_or(reference)];
             skopeo.output("inspect", &arguments, Limits::CONFIG_BYTES)?
         })?;
@@ -107,8 +153,22 @@ impl External {
             }
             _ => manifest.layers.into_iter().flatten().map(Blob::from).collect(),
         };
-        Ok((External { proxy, _skopeo: skopeo, origin: origin.clone(), manifest_digest, blobs }, document))
+        Ok((proxy, manifest_digest, blobs, document))
     }
+}
+
+/// Waits for the next delay after a transient failure of a registry. Otherwise returns the error, explained.
+fn wait_to_retry<'a>(error: Error, origin: &Origin, delays: &mut impl Iterator<Item = &'a Duration>) -> Result<()> {
+    let (error, is_registry) = (explain(error, origin), matches!(origin, Origin::Registry(_)));
+    let is_transient =
+        error.kind() == ErrorKind::Other && TRANSIENT.iter().any(|part| error.to_string().contains(part));
+    std::thread::sleep(*delays.next().filter(|_| is_registry && is_transient).ok_or(error)?);
+    Ok(())
+}
+
+/// skopeo's argument for an image in a registry, wherever its tag moves.
+fn pinned(origin: &Origin, manifest_digest: &Digest) -> Option<String> {
+    origin.name().map(|name| format!("docker://{}@{manifest_digest}", repository(&name)))
 }
 
 /// The origin as skopeo's argument.

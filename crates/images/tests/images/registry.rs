@@ -1,7 +1,11 @@
 //! Pulls from a docker-registry on the loopback interface, with TLS and a password.
 
 use std::fs::{self, File};
+use std::io::{self, Read};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use images::{ErrorKind, Source, SourceOptions};
@@ -57,6 +61,50 @@ impl Drop for Registry {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// Relays to `server`, and cuts the first `cuts` connections that carry more than `bytes` from it. Returns its address,
+/// and the number of cuts that are left.
+fn faulty_relay(server: String, bytes: u64, cuts: usize) -> (String, Arc<AtomicUsize>) {
+    let (listener, left) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(AtomicUsize::new(cuts)));
+    let result = (listener.local_addr().unwrap().to_string(), Arc::clone(&left));
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let (server, left) = (TcpStream::connect(&server).unwrap(), Arc::clone(&left));
+            let (mut requests, mut to_server) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+            std::thread::spawn(move || io::copy(&mut requests, &mut to_server));
+            std::thread::spawn(move || {
+                let is_long = io::copy(&mut (&server).take(bytes), &mut &client).is_ok_and(|copied| copied == bytes);
+                if is_long && left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_err() {
+                    let _ = io::copy(&mut &server, &mut &client);
+                }
+                client.shutdown(Shutdown::Both)
+            });
+        }
+    });
+    result
+}
+
+#[test]
+fn a_pull_continues_after_dropped_connections() {
+    let fixture = Fixture::new();
+    let (_registry, address) = Registry::start(&fixture);
+    sh(&fixture.path(""), "head -c 3M /dev/urandom > noise");
+    let draft = Draft::new(&[Layer::new().file("noise", fs::read(fixture.path("noise")).unwrap())]);
+    draft.write(&fixture.path("layout"));
+    let push = "skopeo copy --quiet --dest-cert-dir certs --dest-creds user:secret oci:layout";
+    sh(&fixture.path(""), &format!("{push} docker://{address}/app:1"));
+
+    let (relay, cuts_left) = faulty_relay(address, 1 << 20, 2);
+    let logins = json!({ "auths": { &relay: { "auth": "dXNlcjpzZWNyZXQ=" } } });
+    fs::write(fixture.path("auth.json"), logins.to_string()).unwrap();
+    let mut options = SourceOptions::default();
+    options.environment.push(("REGISTRY_AUTH_FILE".into(), fixture.path("auth.json").into()));
+    options.tls_verify = false;
+    let source = Source::open(&format!("{relay}/app:1").parse().unwrap(), &options).unwrap();
+    let (image, bytes) = fixture.copy(source).unwrap();
+    assert_eq!((image.id(), bytes), (&draft.id(), draft.blobs[0].1.len() as u64));
+    assert_eq!(cuts_left.load(Ordering::SeqCst), 0);
 }
 
 #[test]
