@@ -115,7 +115,9 @@ impl StandbyLink {
             }
             bytes = self.spawn(Transfer::commit_point).await?;
         }
-        self.has_point.store(true, Ordering::Relaxed);
+        if !self.has_point.swap(true, Ordering::Relaxed) {
+            super::release_memory().await;
+        }
         tracing::debug!(job = job.label(), ?pause, bytes, "refreshed the standby copy");
         if let Some(status) = &mut *job.standby() {
             (status.since_ms, status.error, status.sent_bytes) = (Some(since_ms), None, bytes);

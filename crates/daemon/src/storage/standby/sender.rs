@@ -40,6 +40,7 @@ pub async fn open(
     let connection = send::open(&node.peers, target, request).await?;
     let participants =
         Participants { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
+    super::release_memory().await;
     let link = Arc::new(StandbyLink::new(connection, Arc::clone(&node.volumes), participants, volumes).await?);
     node.transfers.add_standby_link(job.id(), &link);
     Ok(link)
