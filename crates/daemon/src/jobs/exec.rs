@@ -20,7 +20,7 @@ use super::containers::definition;
 use super::context::JobContext;
 use super::users;
 use crate::node::locate::{self, Located};
-use crate::node::registry::Phase;
+use crate::node::registry::{LocalJob, Phase};
 use crate::peer::request;
 use crate::peer::{Feature, PeerStream, protocol};
 use crate::storage::containers::distribution;
@@ -148,7 +148,7 @@ async fn open_here(
         return Err(ApiError::new(ErrorKind::Unavailable, absent(name)));
     }
     let mut resolved = request.clone();
-    let user = resolve_user(node, job.storage().image, &mut resolved).await?;
+    let user = resolve_user(node, &job, &mut resolved).await?;
     let Ok(mut shim) = Connection::connect(&job.paths.socket()).await else {
         return Err(ApiError::new(ErrorKind::Unavailable, absent(name)));
     };
@@ -186,14 +186,19 @@ fn unanswered(request: &ExecRequest, message: String) -> ApiError {
 /// Looks up the command's user in the job's image or on this node, and adds the variables that describe the account.
 async fn resolve_user(
     node: &Arc<JobContext>,
-    image: Option<api::ImageRef>,
+    job: &LocalJob,
     request: &mut ExecRequest,
 ) -> Result<Option<User>, ApiError> {
     let ExecRequest::Start { command, .. } = request else { return Ok(None) };
     let Some(text) = command.user.clone() else { return Ok(None) };
-    if let Some(image) = image {
-        let (_, user, home) = definition::find_user(distribution::ensure(&node.storage, &image).await?, text).await?;
-        command.env.insert(0, ("HOME".to_owned(), home));
+    if let Some(image) = job.storage().image {
+        let (image, user, home) =
+            definition::find_user(distribution::ensure(&node.storage, &image).await?, text).await?;
+        // As in Docker, the image's ENV and `migd run -e` take precedence.
+        let options = job.definition().and_then(|definition| definition.container).unwrap_or_default();
+        if !image.config().env.iter().chain(&options.env).any(|(name, _)| name == "HOME") {
+            command.env.insert(0, ("HOME".to_owned(), home));
+        }
         return Ok(Some(user));
     }
     let node = node.name.clone();

@@ -178,11 +178,15 @@ impl Resolved {
                 false => invalid(format!("{name} overlaps the volume {other} on node {}", start.node.name)),
             });
         }
-        if volume.directory().is_none() && volume.job.is_none() && !mount.is_root() {
+        // As in Docker, a new container also seeds an empty volume that was used before.
+        let is_new_container =
+            self.storage.image.is_some() && matches!(mount.source, RequestedSource::Managed { no_copy: false, .. });
+        if volume.directory().is_none() && (volume.job.is_none() || is_new_container) && !mount.is_root() {
+            let owner = start.user.filter(|_| volume.job.is_none());
             let no_copy = matches!(mount.source, RequestedSource::Managed { no_copy: true, .. });
             // The files that a named volume covers on the node may be an old version of its data.
             let no_copy = no_copy || self.storage.image.is_none() && matches!(mount.source, RequestedSource::Volume(_));
-            managed::fill(start.node, &volume, &mount.target, no_copy, self.storage.image.as_ref(), start.user).await?;
+            managed::fill(start.node, &volume, &mount.target, no_copy, self.storage.image.as_ref(), owner).await?;
         }
         if definition.request.restart {
             fetch::find_sharing(start.node, &mut volume).await;
