@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::health::HealthOptions;
+use crate::host_names::{ExtraHost, HostName};
 use crate::isolation::names_only;
 
 /// The image of a container.
@@ -57,11 +58,28 @@ pub struct ContainerOptions {
     pub health: HealthOptions,
     /// Files that are written to the root at each start.
     pub files: Vec<ContainerFile>,
+    /// Replaces the job's name as the host name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<HostName>,
+    /// More lines for `/etc/hosts`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub extra_hosts: Vec<ExtraHost>,
 }
 
 impl fmt::Debug for ContainerOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ContainerOptions { entrypoint, command, env, workdir, user, stop_signal, health, files } = self;
+        let ContainerOptions {
+            entrypoint,
+            command,
+            env,
+            workdir,
+            user,
+            stop_signal,
+            health,
+            files,
+            hostname,
+            extra_hosts,
+        } = self;
         f.debug_struct("ContainerOptions")
             .field("entrypoint", entrypoint)
             .field("command", command)
@@ -71,6 +89,8 @@ impl fmt::Debug for ContainerOptions {
             .field("stop_signal", stop_signal)
             .field("health", health)
             .field("files", &files.iter().map(|file| &file.path).collect::<Vec<_>>())
+            .field("hostname", hostname)
+            .field("extra_hosts", extra_hosts)
             .finish()
     }
 }

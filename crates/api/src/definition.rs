@@ -1,5 +1,6 @@
 //! A job's definition: everything that is needed to start it again.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -17,6 +18,9 @@ use crate::tcp_engine::TcpEngine;
 
 /// Maximum number of jobs that one job has an anti-affinity to.
 const ANTI_AFFINITY_MAX: usize = 256;
+
+/// Maximum total size of a job's labels, which are part of each listing.
+const LABEL_BYTES_MAX: usize = 4096;
 
 /// How to start a job. It includes the values of the environment, so only root may read it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +61,15 @@ pub struct JobDefinition {
     /// What restarts the job when its node is down.
     #[serde(default, skip_serializing_if = "Failover::is_manual")]
     pub failover: Failover,
+    /// The user's labels.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// The resource limits with which its processes start. Of several for one resource, the last counts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ulimits: Vec<crate::Ulimit>,
+    /// The sysctls to set in its namespaces, in this order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sysctls: Vec<crate::Sysctl>,
     /// The user's settings for a job that runs from [an image](StorageRequest::image).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Box<crate::ContainerOptions>>,
@@ -90,6 +103,9 @@ impl JobDefinition {
             tcp: None,
             standby: None,
             failover: Failover::Manual,
+            labels: BTreeMap::new(),
+            ulimits: Vec::new(),
+            sysctls: Vec::new(),
             container,
             own_volumes: Vec::new(),
             replaces: None,
@@ -99,6 +115,19 @@ impl JobDefinition {
     /// The TCP engine of a job that has been created.
     pub fn tcp_engine(&self) -> TcpEngine {
         self.tcp.unwrap_or_default()
+    }
+
+    /// The host name, if it isn't the job's name.
+    pub fn hostname(&self) -> Option<&str> {
+        Some(self.container.as_ref()?.hostname.as_ref()?.as_str())
+    }
+
+    /// Whether the job has labels, resource limits, sysctls or host names, which an older node would drop.
+    pub fn has_settings(&self) -> bool {
+        let has_hosts = self.container.as_ref().is_some_and(|options| !options.extra_hosts.is_empty());
+        has_hosts
+            || self.hostname().is_some()
+            || !(self.labels.is_empty() && self.ulimits.is_empty() && self.sysctls.is_empty())
     }
 
     /// When the job is restarted.
@@ -166,6 +195,9 @@ impl JobDefinition {
             tcp,
             standby,
             failover,
+            labels,
+            ulimits,
+            sysctls,
             container: _,
             own_volumes: _,
             replaces: _,
@@ -174,6 +206,9 @@ impl JobDefinition {
             (storage.image.is_some(), "--image"),
             (*tcp == Some(TcpEngine::Kernel), "--tcp kernel"),
             (standby.is_some(), "--standby"),
+            (!labels.is_empty(), "--label"),
+            (!ulimits.is_empty(), "--ulimit"),
+            (!sysctls.is_empty(), "--sysctl"),
             (!failover.is_manual(), "--failover"),
             (lifecycle.restart != RestartPolicy::No, "restart policies"),
             (health.is_some(), "health checks"),
@@ -214,6 +249,12 @@ impl JobDefinition {
             if standby.interval() < Standby::INTERVAL_MIN {
                 return Err(format!("--standby-interval must be at least {:?}", Standby::INTERVAL_MIN));
             }
+        }
+        if self.labels.contains_key("") {
+            return Err("a --label needs a key".to_owned());
+        }
+        if self.labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > LABEL_BYTES_MAX {
+            return Err(format!("a job's labels are limited to {LABEL_BYTES_MAX} bytes together"));
         }
         let Constraints { require, anti_affinity, .. } = &self.constraints;
         require.check()?;

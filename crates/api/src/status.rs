@@ -169,6 +169,9 @@ pub struct ServiceStatus {
     /// The node that would declare the job lost. Without one, the job doesn't fail over automatically.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub witness: Option<String>,
+    /// The job's labels; empty also if its node doesn't respond.
+    #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub labels: std::collections::BTreeMap<String, String>,
 }
 
 /// The problems of a running job's storage.

@@ -417,6 +417,7 @@ pub fn reclaimed(node: &str) -> Obstacle {
 
 /// The feature that a release with only one TCP engine lacks.
 pub const NO_KERNEL_TCP: &str = "doesn't support --tcp kernel";
+pub const NO_SETTINGS: &str = "doesn't support --label, --ulimit, --sysctl, --hostname or --add-host";
 pub const NO_STANDBY: &str = "doesn't support --standby or --failover";
 
 /// The obstacle of a node that can't run the kernel TCP engine.

@@ -28,7 +28,11 @@ pub fn mount_root(
 ) -> checkpoint::Result<Option<ContainerRoot>> {
     let Some(layers) = layers(storage) else { return Ok(None) };
     let directory = Path::new(&definition.request.cwd);
-    let mut files = StartFiles::new(&job.spec.name, &job.addresses(), &services::name_server(), directory);
+    let hostname = definition.hostname().unwrap_or(&job.spec.name);
+    let mut files = StartFiles::new(hostname, &job.addresses(), &services::name_server(), directory);
+    for host in definition.container.iter().flat_map(|options| &options.extra_hosts) {
+        files.add_host(&host.name, host.address);
+    }
     for file in definition.container.iter().flat_map(|options| &options.files) {
         files.add(Path::new(&file.path), file.content.clone(), file.owner, file.mode);
     }

@@ -120,8 +120,9 @@ impl JobEnvironment {
         engine: TcpEngine,
     ) -> anyhow::Result<JobEnvironment> {
         let file = &shared.file;
+        let definition = api::JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
         let spec = |filter| SandboxSpec {
-            hostname: file.spec.name.clone(),
+            hostname: definition.as_ref().and_then(api::JobDefinition::hostname).unwrap_or(&file.spec.name).to_owned(),
             addresses: file.addresses(),
             hidden: hidden(&file.control),
             clock_offsets: clocks,
@@ -147,6 +148,17 @@ impl JobEnvironment {
         };
         let (device, user) = ((links.device(), links.mtu()), identity(&file.spec).uid);
         let (engine, eth0) = Engine::create(engine, sandbox.net_namespace(), &file.networks(), device, user)?;
+        let (job, node) = (&file.spec.name, &file.node.name);
+        for limit in definition.iter().flat_map(|definition| &definition.ulimits) {
+            sandbox.set_limit(limit.resource, limit.soft, limit.hard).with_context(|| {
+                format!("--ulimit {limit} of job {job} exceeds the hard limit that node {node} allows")
+            })?;
+        }
+        for sysctl in definition.iter().flat_map(|definition| &definition.sysctls) {
+            sandbox
+                .set_sysctl(&sysctl.name, &sysctl.value)
+                .with_context(|| format!("can't set --sysctl {sysctl} for job {job} on node {node}"))?;
+        }
         Ok(JobEnvironment { sandbox, links, tun, listener, eth0, engine })
     }
 
@@ -223,6 +235,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
         && let Some(root) = container::mount_root(&shared.file, &sandbox, definition, &storage(shared)?)?
     {
         sandbox.replace_root(root)?;
+        sandbox.create_working_directory(Path::new(&definition.request.cwd))?;
     }
     let net_threads = definition.as_ref().and_then(|definition| definition.net_threads);
     let window = definition.filter(|definition| definition.terminal).map(|definition| definition.window);

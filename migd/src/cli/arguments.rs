@@ -223,7 +223,10 @@ pub struct RunArgs {
     #[arg(long, value_name = "N", value_parser = parse_cpus, help_heading = "Isolation")]
     pub cpus: Option<u64>,
     /// Maximum number of processes and threads
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=PIDS_MAX), help_heading = "Isolation")]
+    #[arg(
+        long, visible_alias = "pids-limit", value_name = "N",
+        value_parser = clap::value_parser!(u64).range(1..=PIDS_MAX), help_heading = "Isolation"
+    )]
     pub pids: Option<u64>,
     /// Number of threads that serve the job's TCP connections: N, a range such as 1-4 within which it follows the load,
     /// or `auto` for up to one thread per two CPUs [default: the setting of the job's node]
@@ -245,6 +248,8 @@ pub struct RunArgs {
     pub(super) constraints: super::run::placement::ConstraintArgs,
     #[command(flatten)]
     pub(super) standby: super::run::standby::StandbyArgs,
+    #[command(flatten)]
+    pub(super) settings: super::run::settings::SettingsArgs,
     /// The health check.
     #[command(flatten)]
     pub health: super::run::health::HealthArgs,

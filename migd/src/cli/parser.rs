@@ -7,6 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches};
 
 use super::arguments::Arguments;
 use super::help::{examples, overview};
+use super::run::docker_options;
 use super::shared::target;
 
 /// The definition of all commands, with their help.
@@ -27,11 +28,16 @@ pub fn definition() -> clap::Command {
 /// A usage error, or the help that was requested.
 pub fn parse(mut line: Vec<OsString>) -> Result<(Arguments, ArgMatches), clap::Error> {
     let mut command = definition();
+    let mut is_run = false;
     if let Some(at) = command_at(&line) {
         match command.find_subcommand(&line[at]).map(clap::Command::get_name) {
             Some("move") => expand_short_volume(&mut line[at..]),
             Some("kill") => expand_signal(&mut line[at..]),
-            Some("run") => join_restart_policy(&mut line, &command),
+            Some("run") => {
+                is_run = true;
+                expand_short_hostname(&mut line, &command);
+                join_restart_policy(&mut line, &command);
+            }
             _ => {}
         }
     }
@@ -46,6 +52,7 @@ pub fn parse(mut line: Vec<OsString>) -> Result<(Arguments, ArgMatches), clap::E
             let message = format!("a command is required\n\n{help}");
             return Err(clap::Error::raw(ErrorKind::MissingSubcommand, message));
         }
+        Err(error) if is_run => return Err(docker_options::explain(error)),
         matches => matches?,
     };
     Ok((Arguments::from_arg_matches(&matches)?, matches))
@@ -72,6 +79,21 @@ fn expand_short_volume(line: &mut [OsString]) {
         if line[at - 1] == "-v" && next.contains(&b'/') && !next.starts_with(b"-") {
             line[at - 1] = "--volume".into();
         }
+    }
+}
+
+/// For `migd run`, `-h` means `--help`, and `--hostname` as in Docker if a name follows.
+fn expand_short_hostname(line: &mut [OsString], command: &clap::Command) {
+    let is_short = |pair: &[OsString]| pair[0] == "-h" && !pair[1].as_encoded_bytes().starts_with(b"-");
+    let Some(at) = line.windows(2).position(is_short) else { return };
+    // Otherwise the words are arguments of the program. Asking for the help also skips the check of required options.
+    let asks_for_help = |words: &[OsString]| {
+        command.clone().try_get_matches_from(words).is_err_and(|error| error.kind() == ErrorKind::DisplayHelp)
+    };
+    let mut joined = line[..=at].to_vec();
+    join_restart_policy(&mut joined, command);
+    if asks_for_help(&joined) {
+        line[at] = "--hostname".into();
     }
 }
 
@@ -150,6 +172,21 @@ mod tests {
             args.lifecycle.apply(&mut definition, false, false);
             assert_eq!((&*definition.restart_policy().to_string(), &*args.argv.join(" ")), (policy, program));
             assert_eq!(args.restart, policy != "no");
+        }
+    }
+
+    #[test]
+    fn a_host_name_is_told_from_the_help() {
+        let given = |options: &str, id: &str| {
+            let (_, matches) = parse(words(&format!("migd run --image x {options}"))).unwrap();
+            let values = matches.subcommand().unwrap().1.get_raw(id).into_iter().flatten();
+            Vec::from_iter(values.map(|value| value.to_str().unwrap())).join(" ")
+        };
+        assert_eq!(given("-h db df -h /", "hostname"), "db");
+        assert_eq!(given("--restart always -h db", "hostname"), "db");
+        assert_eq!(given("df -h /", "argv"), "df -h /");
+        for line in ["migd run -h", "migd run -h -d"] {
+            assert_eq!(parse(words(line)).unwrap_err().kind(), ErrorKind::DisplayHelp);
         }
     }
 

@@ -3,6 +3,7 @@
 mod image;
 mod lifecycle;
 mod migration;
+mod options;
 mod start;
 
 use std::net::SocketAddr;

@@ -42,16 +42,26 @@ impl StartFiles {
     /// `/etc/hostname`, `/etc/hosts`, `/etc/resolv.conf` with the node's search list and options, and the working
     /// directory.
     pub fn new(hostname: &str, addresses: &[IpAddr], server: &NameServer, working_directory: &Path) -> StartFiles {
-        let hosts: String = addresses.iter().map(|address| format!("{address}\t{hostname}\n")).collect();
         let mut files = StartFiles { working_directory: working_directory.to_owned(), files: Vec::new() };
         for (path, text) in [
             ("/etc/hostname", format!("{hostname}\n")),
-            (HOSTS, format!("{LOOPBACK_HOSTS}{hosts}")),
+            (HOSTS, LOOPBACK_HOSTS.to_owned()),
             (RESOLV_CONF, server.resolv_conf(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())),
         ] {
             files.add(Path::new(path), text.into_bytes(), (0, 0), 0o644);
         }
+        // Scripts expect `hostname -i` to print one address.
+        if let Some(address) = addresses.iter().min_by_key(|address| address.is_ipv6()) {
+            files.add_host(hostname, *address);
+        }
         files
+    }
+
+    /// Adds a line to `/etc/hosts`, unless [`StartFiles::add`] replaces that file.
+    pub fn add_host(&mut self, name: &str, address: IpAddr) {
+        if let Some(generated) = self.files.iter_mut().find(|file| file.path == Path::new(HOSTS)) {
+            generated.content.extend(format!("{address}\t{name}\n").bytes());
+        }
     }
 
     /// Adds a file with its user, group and mode.
@@ -68,8 +78,12 @@ impl StartFiles {
                 file.set_permissions(Permissions::from_mode(*mode))
             })?;
         }
-        at(&self.working_directory, || create_directories(&self.working_directory))
+        create_working_directory(&self.working_directory)
     }
+}
+
+pub(crate) fn create_working_directory(path: &Path) -> io::Result<()> {
+    at(path, || create_directories(path))
 }
 
 /// Creates the links in `/dev`, and the mount points that every container has.

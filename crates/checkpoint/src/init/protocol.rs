@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sys::process::clone::Launch;
+use sys::process::clone::{Launch, ResourceLimits};
 use sys::process::identity::Identity;
 
 use crate::container::processes::Placement;
@@ -83,11 +83,18 @@ pub(crate) struct Spawn {
     /// Whether standard input becomes the controlling terminal.
     pub terminal: bool,
     pub placement: Placement,
+    pub limits: ResourceLimits,
 }
 
 impl Spawn {
     /// Describes a program. Its standard streams must stay open until it has started.
-    pub fn new(launch: &Launch, identity: Identity, terminal: bool, placement: Placement) -> Spawn {
+    pub fn new(
+        launch: &Launch,
+        identity: Identity,
+        terminal: bool,
+        placement: Placement,
+        limits: ResourceLimits,
+    ) -> Spawn {
         let bytes = |text: &OsStr| serde_bytes::ByteBuf::from(text.as_bytes());
         Spawn {
             argv: launch.argv.iter().map(|word| bytes(word)).collect(),
@@ -97,6 +104,7 @@ impl Spawn {
             stdio: launch.stdio.each_ref().map(AsRawFd::as_raw_fd),
             terminal,
             placement,
+            limits,
         }
     }
 

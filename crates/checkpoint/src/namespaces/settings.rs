@@ -156,6 +156,21 @@ fn read_all() -> io::Result<BTreeMap<String, Vec<u8>>> {
     Ok(paths.into_iter().filter_map(read).collect())
 }
 
+/// Sets one of the sysctls that migrate. Any other might be the node's.
+pub(crate) fn set(init: Pid, name: &str, value: &str) -> io::Result<()> {
+    let path = name.replace('.', "/");
+    let migrates = path.rsplit_once('/').is_some_and(|(directory, file)| match directory {
+        "kernel" => FILES.contains(&file),
+        _ => DIRECTORIES.contains(&directory) && !EXCLUDED.contains(&file),
+    });
+    if !migrates {
+        let own =
+            "net.core.*, net.ipv4.*, net.ipv6.*, net.unix.*, fs.mqueue.*, kernel.msg*, kernel.sem and kernel.shm*";
+        return Err(io::Error::other(format!("a job has only most of the sysctls {own}; set others on the nodes")));
+    }
+    visit(init, KINDS, || fs::write(Path::new(ROOT).join(&path), value))
+}
+
 /// Gives a job's namespaces the names and settings of an image.
 pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, ByteBuf)]) -> Result<()> {
     if host.is_none() && settings.is_empty() {

@@ -59,6 +59,15 @@ impl Sandbox {
     pub fn replace_root(&self, root: ContainerRoot) -> Result<ContainerRoot> {
         root.replace_in(self.init).map_err(|error| Error::system("switching to the container's root", error))
     }
+
+    /// Creates a container's working directory where a volume or a tmpfs covers the one in its root.
+    ///
+    /// # Errors
+    /// As mkdir(2).
+    pub fn create_working_directory(&self, path: &Path) -> Result<()> {
+        enter_namespace(self.init_pidfd.as_fd(), libc::CLONE_NEWNS, || files::create_working_directory(path))
+            .map_err(|error| Error::system("creating the working directory", error))
+    }
 }
 
 impl Control {

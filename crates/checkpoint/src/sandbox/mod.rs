@@ -6,6 +6,7 @@ pub(crate) mod exit_status;
 pub(crate) mod mount;
 pub(crate) mod name_server;
 mod pause;
+mod settings;
 pub(crate) mod versions;
 
 use std::fs::File;
@@ -82,6 +83,8 @@ pub enum Event {
 /// Dropping it kills every process inside. Drop any [`crate::Source`] or [`crate::Target`] of this sandbox first.
 #[derive(Debug)]
 pub struct Sandbox {
+    /// The limits with which programs start.
+    limits: sys::process::clone::ResourceLimits,
     listener: Option<OwnedFd>,
     net: OwnedFd,
     events: UnixStream,
@@ -237,6 +240,7 @@ impl Sandbox {
             events,
             init,
             init_pidfd,
+            limits: Default::default(),
             control: Arc::new(Control {
                 requests,
                 root: Mutex::new(None),
@@ -410,7 +414,7 @@ impl Sandbox {
         placement: Placement,
         request: impl FnOnce(Spawn) -> Request,
     ) -> Result<i32> {
-        match self.control.request(&request(Spawn::new(&launch, identity, terminal, placement)))? {
+        match self.control.request(&request(Spawn::new(&launch, identity, terminal, placement, self.limits)))? {
             Reply::Spawned { pid } => Ok(pid),
             Reply::Failed { errno: Some(sys::libc::ESRCH), .. } => Err(Error::Gone),
             Reply::Failed { errno: Some(errno), .. } => Err(self.explain(&launch, errno)),

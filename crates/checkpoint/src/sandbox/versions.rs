@@ -107,7 +107,7 @@ impl Versions {
         descriptors: &[BorrowedFd<'_>],
     ) -> Result<()> {
         let descriptors = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
-        let spawn = Spawn::new(launch, identity, terminal, sandbox.control.main_placement());
+        let spawn = Spawn::new(launch, identity, terminal, sandbox.control.main_placement(), sandbox.limits);
         match self.request(&SubreaperRequest::Spawn(spawn, descriptors))? {
             SubreaperReply::Spawned(Ok(pid)) => {
                 sandbox.inside().latest_main.store(pid, Ordering::Relaxed);

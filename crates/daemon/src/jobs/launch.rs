@@ -15,7 +15,7 @@ use crate::ids;
 use crate::node::description::{Description, StartOptions};
 use crate::node::registry::{Phase, Registry};
 use crate::node::{Node, locate};
-use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, NO_KERNEL_TCP, NO_STANDBY, too_old};
+use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, NO_KERNEL_TCP, NO_SETTINGS, NO_STANDBY, too_old};
 use crate::peer::request;
 use crate::peer::{Feature, Features};
 use crate::placement::admission;
@@ -72,6 +72,7 @@ fn needs(definition: &JobDefinition) -> Vec<(Feature, String)> {
         (definition.storage.image.is_some(), Feature::Images, NO_CONTAINERS),
         (definition.tcp_engine() == TcpEngine::Kernel, Feature::KernelTcp, NO_KERNEL_TCP),
         (definition.needs_standby_support(), Feature::Standby, NO_STANDBY),
+        (definition.has_settings(), Feature::Settings, NO_SETTINGS),
         (request.is_restricted(), Feature::Isolation, "can't restrict jobs"),
         (request.restart, Feature::Restart, "doesn't support --restart"),
         (!definition.network.is_empty(), Feature::Network, "doesn't support --publish or --allow"),

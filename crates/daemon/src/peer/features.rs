@@ -38,6 +38,8 @@ pub enum Feature {
     KernelTcp = 16,
     /// Standby copies, automatic failover, pauses, and backups of volumes and of the store.
     Standby = 17,
+    /// [`api::JobDefinition::has_settings`].
+    Settings = 18,
 }
 
 /// The features that a peer has. Release 0.1.0 has none.
@@ -47,7 +49,7 @@ pub struct Features(u32);
 
 impl Features {
     /// Those of this release.
-    pub const OWN: Features = Features::up_to(Feature::Standby);
+    pub const OWN: Features = Features::up_to(Feature::Settings);
 
     pub const fn up_to(last: Feature) -> Features {
         Features(last as u32)

@@ -1,8 +1,8 @@
 //! The store's record of how to restart a job whose node is lost: its definition.
 //!
-//! The record has the oldest of six forms that holds all of the definition. An earlier release fails to read a later
+//! The record has the oldest of seven forms that holds all of the definition. An earlier release fails to read a later
 //! form, and so doesn't start the job without its volumes, its access rules, its restart policy, its constraints,
-//! its TCP engine or its standby copy.
+//! its TCP engine, its standby copy or its settings.
 
 use std::io;
 
@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Record {
+    Settings {
+        settings: JobDefinition,
+    },
     Standby {
         standby: JobDefinition,
     },
@@ -44,6 +47,7 @@ pub fn encode(definition: &JobDefinition) -> Result<Option<Vec<u8>>, ApiError> {
     }
     let JobDefinition { request, storage, network, .. } = definition.clone();
     let record = match definition.service_option() {
+        _ if definition.has_settings() => Record::Settings { settings: definition.clone() },
         _ if definition.needs_standby_support() => Record::Standby { standby: definition.clone() },
         _ if definition.tcp_engine() == TcpEngine::Kernel => Record::KernelTcp { kernel_tcp: definition.clone() },
         _ if !definition.constraints.is_empty() => Record::Constrained { constrained: definition.clone() },
@@ -70,7 +74,8 @@ pub fn encode(definition: &JobDefinition) -> Result<Option<Vec<u8>>, ApiError> {
 /// If it is none of them.
 pub fn decode(bytes: &[u8]) -> io::Result<JobDefinition> {
     Ok(match serde_json::from_slice(bytes)? {
-        Record::Standby { standby: definition }
+        Record::Settings { settings: definition }
+        | Record::Standby { standby: definition }
         | Record::KernelTcp { kernel_tcp: definition }
         | Record::Constrained { constrained: definition }
         | Record::Whole { definition } => definition,

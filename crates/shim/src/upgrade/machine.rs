@@ -324,6 +324,7 @@ impl Upgrade {
                 not_started(&job.shared, error)
             })?;
             self.spare_root = Some((former, other));
+            job.sandbox.create_working_directory(&launch.cwd).map_err(|error| not_started(&job.shared, error))?;
         }
         self.status.output_from.get_or_insert(job.stdio.flush());
         if let Some(notifications) = &mut job.notifications {

@@ -99,6 +99,9 @@ pub struct Launch {
     pub stdio: [OwnedFd; 3],
 }
 
+/// A soft and a hard limit for some resources, indexed by their `RLIMIT_` constants.
+pub type ResourceLimits = [Option<(u64, u64)>; 16];
+
 /// Further settings of a [`Launch`].
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
@@ -107,6 +110,8 @@ pub struct LaunchOptions {
     pub controlling_terminal: bool,
     /// The soft `RLIMIT_LOCKS`. It is capped at the hard limit.
     pub file_locks_max: Option<u64>,
+    /// The resource limits that aren't inherited.
+    pub limits: ResourceLimits,
     /// Runs in the new process, with the caller's privileges. The caller must then be single-threaded, because the
     /// function may allocate.
     pub prepare: Option<fn() -> io::Result<()>>,
@@ -161,6 +166,9 @@ pub(super) fn become_leader(identity: &Identity, options: LaunchOptions) -> io::
         crate::process::set_limit(crate::process::CALLER, libc::RLIMIT_LOCKS, soft.min(hard), hard)?;
     }
     options.prepare.map_or(Ok(()), |prepare| prepare())?;
+    for (resource, (soft, hard)) in (0..).zip(options.limits).filter_map(|(resource, limit)| Some((resource, limit?))) {
+        crate::process::set_limit(crate::process::CALLER, resource, soft, hard)?;
+    }
     // Init blocks SIGCHLD, and the daemon may have inherited ignored signals.
     crate::process::reset_signals()?;
     // SAFETY: umask takes one integer.

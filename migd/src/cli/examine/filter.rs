@@ -24,6 +24,8 @@ pub enum Filter {
     State(&'static str),
     /// The job has this health.
     Health(&'static str),
+    /// The job has a label with this key, and with this value if there is one.
+    Label(String, Option<String>),
 }
 
 impl FromStr for Filter {
@@ -36,7 +38,13 @@ impl FromStr for Filter {
             Some(("node", value)) => Ok(Filter::Node(value.into())),
             Some(("state" | "status", value)) => one_of(&STATES, value).map(Filter::State),
             Some(("health", value)) => one_of(&HEALTH, value).map(Filter::Health),
-            _ => Err("expected name=TEXT, id=PREFIX, node=NODE, state=STATE or health=HEALTH".into()),
+            Some(("label", label)) => Ok(match label.split_once('=') {
+                Some((key, value)) => Filter::Label(key.into(), Some(value.into())),
+                None => Filter::Label(label.into(), None),
+            }),
+            _ => {
+                Err("expected name=TEXT, id=PREFIX, node=NODE, state=STATE, health=HEALTH or label=KEY[=VALUE]".into())
+            }
         }
     }
 }
@@ -46,17 +54,23 @@ fn one_of(states: &[&'static str], value: &str) -> Result<&'static str, String> 
     found.ok_or_else(|| format!("unknown state {value:?}; expected one of {}", states.join(", ")))
 }
 
-/// Whether a job in this state passes the filters. As in Docker, it must match one filter of each key.
+/// Whether a job in this state passes the filters. As in Docker, it must match one filter of each key, and all labels.
 pub fn passes(filters: &[Filter], job: &JobEntry, state: &str) -> bool {
     let matches = |filter: &Filter| match filter {
         Filter::Name(text) => job.name.contains(text),
         Filter::Id(prefix) => job.id.starts_with(prefix),
         Filter::Node(node) => job.node == *node,
         Filter::State(wanted) => state == *wanted,
+        Filter::Label(key, wanted) => {
+            job.service.labels.get(key).is_some_and(|value| wanted.as_ref().is_none_or(|wanted| wanted == value))
+        }
         Filter::Health(wanted) => {
             job.service.health.as_ref().map_or("none".into(), |it| it.state.to_string()) == *wanted
         }
     };
     let key = std::mem::discriminant::<Filter>;
-    filters.iter().all(|filter| filters.iter().any(|other| key(other) == key(filter) && matches(other)))
+    filters.iter().all(|filter| match filter {
+        Filter::Label(..) => matches(filter),
+        _ => filters.iter().any(|other| key(other) == key(filter) && matches(other)),
+    })
 }

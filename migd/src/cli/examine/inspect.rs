@@ -105,6 +105,7 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
         line("restart", &service.restart_policy.to_string());
         line("restarts", &service.restarts.to_string());
     }
+    service.labels.iter().for_each(|(key, value)| line("label", &sanitize(&format!("{key}={value}"))));
     let constraints = &service.constraints;
     constraints.require.iter().for_each(|label| line("requires", &label.to_string()));
     constraints.anti_affinity.iter().for_each(|other| line("avoids", &sanitize(other)));

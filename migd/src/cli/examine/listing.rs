@@ -30,8 +30,8 @@ pub struct PsArgs {
     /// Print only job IDs
     #[arg(short, long, conflicts_with = "json")]
     pub quiet: bool,
-    /// List only jobs that match: name=TEXT, id=PREFIX, node=NODE, state=STATE or health=HEALTH. A job must match
-    /// one filter of each key (repeatable)
+    /// List only jobs that match: name=TEXT, id=PREFIX, node=NODE, state=STATE, health=HEALTH or label=KEY[=VALUE]. A
+    /// job must match one filter of each key, and all labels (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<Filter>,
     /// Don't truncate IDs and commands

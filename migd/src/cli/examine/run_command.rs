@@ -53,6 +53,9 @@ impl Line {
         line.option("standby", job.standby.as_ref().map(|standby| standby.node.as_deref().unwrap_or("auto")));
         line.duration("standby-interval", job.standby.as_ref().map(|standby| standby.interval_ms));
         line.option("failover", Some(job.failover).filter(|failover| !failover.is_manual()));
+        line.option("label", job.labels.iter().map(|(key, value)| format!("{key}={value}")));
+        line.option("ulimit", &job.ulimits);
+        line.option("sysctl", &job.sysctls);
         line.isolation(job);
         line.storage(job, volumes);
         line.program(job);
@@ -100,6 +103,8 @@ impl Line {
     fn program(&mut self, job: &JobDefinition) {
         let options = job.container.as_deref().cloned().unwrap_or_else(|| as_overrides(job));
         self.option("entrypoint", options.entrypoint.map(|words| words.concat()));
+        self.option("hostname", options.hostname);
+        self.option("add-host", options.extra_hosts);
         self.option("user", options.user);
         self.option("workdir", options.workdir);
         self.option("stop-signal", options.stop_signal);

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use api::{
-    ApiError, Client, ContainerFile, ContainerOptions, ErrorKind, ImageRef, JobDefinition, Mount, RequestedSource,
-    request,
+    ApiError, Client, ContainerFile, ContainerOptions, ErrorKind, ExtraHost, HostName, ImageRef, JobDefinition, Mount,
+    RequestedSource, request,
 };
 use clap::ArgGroup;
 use daemon::image_error;
@@ -94,6 +94,12 @@ pub struct ContainerArgs {
     /// Make the container's root file system read-only
     #[arg(long, requires = GROUP, help_heading = HEADING)]
     read_only: bool,
+    /// Host name of the container, also as -h NAME [default: the job's name]
+    #[arg(long, value_name = "NAME", requires = GROUP, help_heading = HEADING)]
+    hostname: Option<HostName>,
+    /// Add a line to the container's /etc/hosts (repeatable)
+    #[arg(long, value_name = "NAME:IP", requires = GROUP, help_heading = HEADING)]
+    add_host: Vec<ExtraHost>,
 }
 
 impl ContainerArgs {
@@ -115,6 +121,7 @@ impl ContainerArgs {
         options.entrypoint = self.entrypoint.map(|program| Vec::from_iter((!program.is_empty()).then_some(program)));
         (options.command, options.env) = (std::mem::take(&mut request.argv), std::mem::take(&mut request.env));
         options.user = request.user.take();
+        (options.hostname, options.extra_hosts) = (self.hostname, self.add_host);
         options.files = take_files(&mut job.storage.mounts)?;
         let mut layer = Mount::new(RequestedSource::Anonymous, "/");
         layer.read_only = self.read_only;

@@ -77,6 +77,11 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     // This depends on the restart policy.
     args.health.apply(&mut definition)?;
     args.container.apply(&client, &mut definition, overrides).await?;
+    args.settings.apply(&mut definition);
+    if definition.has_settings() {
+        let options = "--label, --ulimit, --sysctl, --hostname or --add-host";
+        crate::cli::shared::new_options::require_support(&client, options).await?;
+    }
     let job = client.call(&request::Run::new(definition)).await?;
     if args.detach || args.ready.wait {
         let print_failed =

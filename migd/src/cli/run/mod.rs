@@ -1,12 +1,14 @@
 //! Commands that run jobs: `run`, `start`, `stop`, `restart`, `upgrade`, `update`, `wait`, `kill` and `rm`.
 
 pub mod container;
+pub mod docker_options;
 pub mod foreground;
 pub mod health;
 pub mod kill;
 pub mod lifecycle;
 pub mod placement;
 pub mod ready;
+pub mod settings;
 pub mod standby;
 pub mod upgrade;
 pub mod wait;

@@ -9,6 +9,9 @@ pub const HEADING: &str = "Files";
 /// The directories of `--private-tmp`, as in systemd's `PrivateTmp=`.
 const TMP: [&str; 2] = ["/tmp", "/var/tmp"];
 
+/// Docker's volume options for SELinux labels, macOS and the default propagation.
+const WITHOUT_EFFECT: [&str; 7] = ["z", "Z", "cached", "delegated", "consistent", "private", "rprivate"];
+
 /// Options of `migd run`.
 #[derive(Debug, clap::Args)]
 pub struct StorageArgs {
@@ -17,6 +20,10 @@ pub struct StorageArgs {
     /// volume, and FILE:PATH:ro a copy of a file (repeatable)
     #[arg(short, long, value_name = "DIR|NAME:PATH", value_parser = VolumeArg::parse, help_heading = HEADING)]
     volume: Vec<VolumeArg>,
+    /// Mount as with Docker's --mount: type=volume, bind or tmpfs, with source=, target=, readonly and volume-nocopy
+    /// (repeatable)
+    #[arg(long, value_name = "KEY=VALUE,...", value_parser = parse_mount, help_heading = HEADING)]
+    mount: Vec<Mount<RequestedSource>>,
     /// Mount a private tmpfs that migrates with the job (repeatable)
     #[arg(long, value_name = "DIR", value_parser = parse_target, help_heading = HEADING)]
     tmpfs: Vec<String>,
@@ -78,7 +85,7 @@ impl StorageArgs {
             true => mount.with(RequestedSource::Anonymous),
             false => mount,
         };
-        request.mounts = self.volume.into_iter().map(mount).collect();
+        request.mounts = self.volume.into_iter().map(mount).chain(self.mount).collect();
         request
             .mounts
             .extend(self.tmpfs.into_iter().chain(private).map(|target| Mount::new(RequestedSource::Tmpfs, target)));
@@ -121,7 +128,8 @@ fn parse_volume(text: &str) -> Result<Mount<RequestedSource>, String> {
         _ => return Err("expected DIR, DIR:PATH or NAME:PATH".to_owned()),
     };
     let options: Vec<&str> = options.split(',').filter(|option| !option.is_empty()).collect();
-    if let Some(unknown) = options.iter().find(|option| !["ro", "rw", "nocopy"].contains(option)) {
+    let is_known = |option: &&str| ["ro", "rw", "nocopy"].contains(option) || WITHOUT_EFFECT.contains(option);
+    if let Some(unknown) = options.iter().find(|option| !is_known(option)) {
         return Err(format!("unknown volume option {unknown:?}; expected ro, rw or nocopy"));
     }
     let target = target.map(parse_target).transpose()?;
@@ -137,6 +145,48 @@ fn parse_volume(text: &str) -> Result<Mount<RequestedSource>, String> {
         (false, None) => return Err(format!("use {source}:PATH for a managed volume, or ./{source} for a directory")),
     };
     mount.read_only = options.contains(&"ro");
+    Ok(mount)
+}
+
+/// Parses Docker's long form of a mount.
+fn parse_mount(text: &str) -> Result<Mount<RequestedSource>, String> {
+    let (mut kind, mut source, mut target, mut read_only, mut no_copy) = ("volume", None, None, false, false);
+    for field in text.split(',') {
+        let (key, value) = field.split_once('=').map_or((field, None), |(key, value)| (key, Some(value)));
+        let flag = || match value {
+            None | Some("true" | "1") => Ok(true),
+            Some("false" | "0") => Ok(false),
+            Some(other) => Err(format!("{key} is true or false, not {other:?}")),
+        };
+        match (key, value) {
+            ("type", Some(value)) => kind = value,
+            ("source" | "src", Some(value)) => source = Some(value).filter(|value| !value.is_empty()),
+            ("target" | "destination" | "dst", Some(value)) => target = Some(parse_target(value)?),
+            ("readonly" | "ro", _) => read_only = flag()?,
+            ("volume-nocopy", _) => no_copy = flag()?,
+            ("consistency" | "bind-propagation", Some(value)) if WITHOUT_EFFECT.contains(&value) => {}
+            _ => {
+                return Err(format!(
+                    "can't use {field:?}; expected type=, source=, target=, readonly or volume-nocopy"
+                ));
+            }
+        }
+    }
+    let source = match (kind, source, no_copy) {
+        ("volume", Some(name), _) if !name.starts_with(['/', '.']) => {
+            RequestedSource::Managed { name: name.to_owned(), no_copy }
+        }
+        ("volume", Some(path), _) => return Err(format!("{path:?} is no volume name; for a path, add type=bind")),
+        ("volume", None, false) => RequestedSource::Anonymous,
+        ("bind", Some(path), false) => RequestedSource::Directory(absolute(Path::new(path))?),
+        ("bind", None, _) => return Err("type=bind needs source=PATH".to_owned()),
+        ("tmpfs", None, false) if !read_only => RequestedSource::Tmpfs,
+        ("tmpfs", ..) => return Err("type=tmpfs takes only target=PATH".to_owned()),
+        ("volume" | "bind", _, true) => return Err("volume-nocopy needs a named volume".to_owned()),
+        _ => return Err(format!("unknown type {kind:?}; expected volume, bind or tmpfs")),
+    };
+    let mut mount = Mount::new(source, target.ok_or("target=PATH is missing")?);
+    mount.read_only = read_only;
     Ok(mount)
 }
 
@@ -167,8 +217,34 @@ mod tests {
             parsed("db:/data:ro,nocopy"),
             Ok((RequestedSource::Managed { name: "db".into(), no_copy: true }, "/data".into(), true))
         );
-        for bad in ["", "db", "db:data", "db:/data:z", "db:/a:/b:ro", "/srv/db:"] {
+        assert_eq!(parsed("/srv/db:/data:ro,Z"), Ok((directory(), "/data".into(), true)));
+        for bad in ["", "db", "db:data", "db:/data:rshared", "db:/a:/b:ro", "/srv/db:"] {
             assert!(parse_volume(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn the_long_form_means_the_same() {
+        for (long, short) in [
+            ("source=db,target=/data", "db:/data"),
+            ("dst=/data,type=volume,src=db,ro,volume-nocopy=true", "db:/data:ro,nocopy"),
+            ("type=bind,source=/srv/db,destination=/data,readonly=false,consistency=cached", "/srv/db:/data"),
+        ] {
+            assert_eq!(parse_mount(long), parse_volume(short));
+        }
+        assert_eq!(parse_mount("target=/data"), Ok(Mount::new(RequestedSource::Anonymous, "/data")));
+        assert_eq!(parse_mount("type=tmpfs,target=/run"), Ok(Mount::new(RequestedSource::Tmpfs, "/run")));
+        for bad in [
+            "src=/srv",
+            "type=bind",
+            "type=tmpfs,src=x",
+            "type=image",
+            "ro=maybe",
+            "volume-nocopy",
+            "bind-propagation=shared",
+        ] {
+            assert!(parse_mount(&format!("target=/data,{bad}")).is_err(), "{bad}");
+        }
+        assert!(parse_mount("source=db").is_err());
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, Capabilities, ContainerOptions, ErrorKind, HealthCheck, ImageRef, JobDefinition, Lifecycle, Mount, Probe,
-    RequestedSource, User,
+    ApiError, Capabilities, ContainerOptions, ErrorKind, HealthCheck, HostName, ImageRef, JobDefinition, Lifecycle,
+    Mount, Probe, RequestedSource, User,
 };
 use images::{Config, Healthcheck, Image};
 
@@ -72,7 +72,7 @@ fn apply(
     if request.argv.is_empty() {
         return Err(invalid("it has no command".to_owned()).hint("give one after --"));
     }
-    let name = request.name.as_deref().unwrap_or_default();
+    let name = options.hostname.as_ref().map(HostName::as_str).or(request.name.as_deref()).unwrap_or_default();
     let defaults = [("PATH", DEFAULT_PATH), ("HOSTNAME", name), ("HOME", home)];
     request.env.clear();
     let given = config.env.iter().chain(&options.env).map(|(name, value)| (name.as_str(), value.as_str()));

@@ -1,0 +1,34 @@
+//! The resource limits and sysctls that a user gives a sandbox.
+
+use std::io;
+
+use sys::process;
+
+use super::Sandbox;
+use crate::namespaces::settings;
+
+impl Sandbox {
+    /// Sets a resource limit for the programs that start from now on. Restored processes have their own.
+    ///
+    /// # Errors
+    /// As setrlimit(2), if the hard limit can't be raised that far.
+    pub fn set_limit(&mut self, resource: u32, soft: u64, hard: u64) -> io::Result<()> {
+        let slot = usize::try_from(resource).ok().and_then(|index| self.limits.get_mut(index));
+        let slot = slot.ok_or(io::ErrorKind::InvalidInput)?;
+        // Raising init's limit finds a refusal now, which would otherwise look like one of execve(2).
+        let (own_soft, own_hard) = process::limit(self.init, resource)?;
+        if hard > own_hard {
+            process::set_limit(self.init, resource, own_soft, hard)?;
+        }
+        *slot = Some((soft, hard));
+        Ok(())
+    }
+
+    /// Sets a sysctl, such as `net.core.somaxconn`, in the sandbox's namespaces.
+    ///
+    /// # Errors
+    /// If it is none of those that migrate, or the kernel lacks it or rejects the value.
+    pub fn set_sysctl(&self, name: &str, value: &str) -> io::Result<()> {
+        settings::set(self.init, name, value)
+    }
+}
