@@ -349,7 +349,7 @@ impl Init<'_> {
 
 fn start(owner: BorrowedFd<'_>, spawn: Spawn, is_auxiliary: bool) -> io::Result<Pid> {
     let mut options = LaunchOptions::default();
-    (options.controlling_terminal, options.limits) = (spawn.terminal, spawn.limits);
+    (options.controlling_terminal, options.limits) = (spawn.terminal, *spawn.limits);
     options.file_locks_max = is_auxiliary.then_some(auxiliary::FILE_LOCKS_MAX);
     let placement = spawn.placement;
     let (launch, identity) = spawn.fetch(owner)?;

@@ -83,7 +83,7 @@ pub(crate) struct Spawn {
     /// Whether standard input becomes the controlling terminal.
     pub terminal: bool,
     pub placement: Placement,
-    pub limits: ResourceLimits,
+    pub limits: Box<ResourceLimits>,
 }
 
 impl Spawn {
@@ -104,7 +104,7 @@ impl Spawn {
             stdio: launch.stdio.each_ref().map(AsRawFd::as_raw_fd),
             terminal,
             placement,
-            limits,
+            limits: Box::new(limits),
         }
     }
 

@@ -42,7 +42,7 @@ fn serve(owner: BorrowedFd<'_>, socket: &File) -> io::Result<()> {
 
 fn launch(owner: BorrowedFd<'_>, spawn: Spawn, descriptors: &[i32]) -> io::Result<Pid> {
     let mut options = LaunchOptions::default();
-    (options.controlling_terminal, options.limits) = (spawn.terminal, spawn.limits);
+    (options.controlling_terminal, options.limits) = (spawn.terminal, *spawn.limits);
     let placement = spawn.placement;
     let (launch, identity) = spawn.fetch(owner)?;
     if descriptors.is_empty() {
