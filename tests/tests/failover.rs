@@ -107,7 +107,6 @@ fn fail_over_and_return(fixture: &mut Fixture, volume: &str, directory: &str, is
     fixture.reboot("B");
     let event = await_events(fixture, "A", "set_aside", &old.id, 1).remove(0);
     assert_eq!(fixture.shims("B"), [0; 0]);
-    assert!(said(fixture, "A", "ps -a").contains("replaced, lost"));
     assert_eq!(await_witness(fixture, "C").id, new.id);
     fixture.move_job(JOB, "C", "B");
     assert_eq!(redis(fixture, new.address, "EXISTS early"), 1);
@@ -128,9 +127,21 @@ fn a_job_fails_over_and_its_node_keeps_the_newer_data() {
     let kept = fail_over_and_return(&mut fixture, "data:/mnt", "/mnt", false);
     migd(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
     migd(&fixture, "A", &format!("volume rm {kept}"));
-    // The name doesn't return to the replaced run.
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_replaced_run_is_listed_but_has_lost_its_name() {
+    let mut fixture = Fixture::with_nodes(3);
+    migd(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
+    let old = await_witness(&fixture, "B");
+    fixture.lab.cut_power("B").unwrap();
+    await_job(&fixture, "A", |job| job.id != old.id);
+    fixture.reboot("B");
+    wait_until("the old run is listed", || said(&fixture, "A", "ps -a").contains("replaced, lost"));
     migd(&fixture, "A", &format!("rm -f {JOB}"));
     assert!(said(&fixture, "A", &format!("stop {JOB}")).contains("there is no job"));
+    migd(&fixture, "A", &format!("rm {}", old.id));
 }
 
 #[test]
