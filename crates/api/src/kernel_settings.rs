@@ -90,7 +90,7 @@ impl FromStr for Sysctl {
             Some((name, value)) if !name.is_empty() && !value.is_empty() && !text.contains(char::is_control) => {
                 Ok(Sysctl { name: name.replace('/', "."), value: value.to_owned() })
             }
-            _ => Err("expected NAME=VALUE, such as net.core.somaxconn=1024".to_owned()),
+            _ => Err("expected NAME=VALUE, such as kernel.shmmni=8192".to_owned()),
         }
     }
 }

@@ -191,6 +191,12 @@ mod tests {
     }
 
     #[test]
+    fn the_process_limit_has_dockers_name_too() {
+        let Command::Run(args) = parse(words("migd run --pids-limit 7 sh")).unwrap().0.command else { panic!("a run") };
+        assert_eq!(args.pids, Some(7));
+    }
+
+    #[test]
     fn kill_takes_a_signal_as_an_option() {
         for (options, signal) in [("-9", 9), ("-HUP", 1), ("-SIGUSR1", 10), ("-stop", 19), ("-s9", 9), ("-sHUP", 1)] {
             let Command::Kill(args) = parse(words(&format!("migd kill {options} web"))).unwrap().0.command else {

@@ -7,7 +7,7 @@ use tests::python::assert_says;
 use crate::{RUN_FAILED, exec, image, json, migd, refused};
 
 #[test]
-fn settings_hold_after_a_migration_and_a_restart() {
+fn settings_hold_after_a_migration_a_restart_and_an_upgrade() {
     let fixture = Fixture::new();
     let image = image::build(&fixture, "app", "touch new", json!({ "Cmd": ["sleep", "1000"] }));
     let options = "-h db.test --add-host old:192.0.2.1 --ulimit nofile=100:200 --sysctl kernel.shmmni=77 \
@@ -21,7 +21,9 @@ fn settings_hold_after_a_migration_and_a_restart() {
     let expected = format!(
         "db.test {address} 192.0.2.1 old 100 200 db.test /mnt/made/here\nMax open files 100 200 files\n77 1024\n"
     );
-    for step in ["ps", "move box B", "restart box", "stop box;start --on A box"] {
+    let newer = image::build(&fixture, "newer", "touch newer", json!({ "Cmd": ["sleep", "2000"] }));
+    let upgrade = format!("upgrade box --image {newer}");
+    for step in ["ps", "move box B", "restart box", "stop box;start --on A box", &upgrade] {
         step.split(';').for_each(|command| drop(migd(&fixture, command, &[])));
         assert_eq!(exec(&fixture, "box", script), expected, "after {step}");
         assert_eq!(json(&fixture, "A", "ps -f label=tier=db -f label=backup")[0]["labels"]["tier"], "db");
@@ -40,6 +42,7 @@ fn settings_that_cannot_apply_are_refused() {
         ("--sysctl vm.no_such_setting=1", "set others on the nodes"),
         ("--sysctl kernel.shmmni=many", "kernel.shmmni=many"),
         ("--ulimit nofile=-1", "exceeds the hard limit that node A allows"),
+        ("--mount target=/mnt", "--mount source=NAME,target=/mnt"),
         ("--network host", "share one network"),
         (&oversized, "4096 bytes"),
     ] {

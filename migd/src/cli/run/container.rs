@@ -107,7 +107,7 @@ impl ContainerArgs {
     /// override the image's, as do the other `options`.
     ///
     /// # Errors
-    /// If the image or a file for `-v` can't be had.
+    /// If the image or a file for `-v` can't be had, or a job without an image has an anonymous volume.
     pub async fn apply(
         self,
         client: &Client,
@@ -115,7 +115,10 @@ impl ContainerArgs {
         mut options: ContainerOptions,
     ) -> anyhow::Result<()> {
         if !self.choice.is_given() {
-            return Ok(());
+            let anonymous = job.storage.mounts.iter().find(|mount| mount.source == RequestedSource::Anonymous);
+            let Some(Mount { target, .. }) = anonymous else { return Ok(()) };
+            let error = ApiError::new(ErrorKind::Invalid, "only a container can have an anonymous volume");
+            return Err(error.hint(format!("name the volume: --mount source=NAME,target={target}")).into());
         }
         let request = &mut job.request;
         options.entrypoint = self.entrypoint.map(|program| Vec::from_iter((!program.is_empty()).then_some(program)));
