@@ -107,6 +107,7 @@ fn fail_over_and_return(fixture: &mut Fixture, volume: &str, directory: &str, is
     fixture.reboot("B");
     let event = await_events(fixture, "A", "set_aside", &old.id, 1).remove(0);
     assert_eq!(fixture.shims("B"), [0; 0]);
+    assert!(said(fixture, "A", "ps -a").contains("replaced, lost"));
     assert_eq!(await_witness(fixture, "C").id, new.id);
     fixture.move_job(JOB, "C", "B");
     assert_eq!(redis(fixture, new.address, "EXISTS early"), 1);

@@ -35,7 +35,7 @@ impl Standing {
     pub(crate) fn of_idle(state: &State, stored: &Stored, may_lack_mark: bool) -> Standing {
         let awaits_census = may_lack_mark && stored.restore != state.restore && !stored.is_complete;
         match (state.transit, tombstone(state, stored)) {
-            (None, Some(entry)) if entry.is_own => Standing::Retired,
+            (_, Some(entry)) if entry.is_own => Standing::Retired,
             (_, Some(_)) => Standing::Superseded,
             (None, None) => match at_rest(state, stored) {
                 Standing::Holder if awaits_census => Standing::Candidate,

@@ -83,7 +83,7 @@ impl<D: Definition> Machine<D> {
             Some(Standing::Holder) => self.learn(&stored),
             Some(Standing::Superseded) => self.run = Run::Left,
             Some(Standing::Retired) => {
-                self.state.is_retired = true;
+                (self.state.is_retired, self.state.transit) = (true, None);
                 self.hold_down(Intent::Exit);
             }
             Some(standing @ (Standing::Candidate | Standing::Undecided)) => {
