@@ -115,6 +115,7 @@ async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits, store: S
             bail!("node {name} has no network interface {uplink} (--uplink); `ip link` lists the interfaces");
         }
     }
+    sys::heap::release_large_blocks();
     // A manually started daemon, for example in a container, stays in its cgroup unless that was created for it.
     if let Some(service) = ServiceCgroup::find().filter(|service| args.config.is_some() || service.expects_daemon())
         && let Err(error) = service.enter_daemon(args.memory_max)

@@ -7,6 +7,9 @@ use std::hint::black_box;
 /// glibc always maps blocks of 32 MiB or more separately.
 const PREFAULT_MAX_BYTES: usize = 30 << 20;
 
+/// A transfer's buffers have up to half this size, and are reused.
+const LARGE_BYTES: libc::c_int = 2 << 20;
+
 /// Makes the next `bytes` that the calling thread allocates resident already. This is only a hint to the allocator.
 pub fn prefault(bytes: usize) {
     let bytes = bytes.min(PREFAULT_MAX_BYTES);
@@ -22,6 +25,21 @@ pub fn trim() {
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::malloc_trim(0);
+    }
+}
+
+/// Makes all threads return blocks of 2 MiB or more to the kernel when they are freed. By default, glibc raises that
+/// threshold up to 32 MiB, and then keeps twice as much at the end of each thread's arena, beyond the reach of [`trim`].
+pub fn release_large_blocks() {
+    // SAFETY: mallopt(3) takes two integers, and is thread-safe.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE_BYTES);
+    }
+    // SAFETY: as above.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 4 * LARGE_BYTES);
     }
 }
 
