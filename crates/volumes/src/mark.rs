@@ -30,7 +30,7 @@ pub struct Mark {
     /// Entries that changed at or after this time were changed on this node. `None` while a transfer writes to the
     /// copy.
     pub since: Option<Time>,
-    /// The point in time of a standby copy, which is earlier than `since`. It isn't sent to other nodes.
+    /// The point in time of a stale copy's content, which is earlier than `since`. It isn't sent to other nodes.
     #[serde(skip)]
     as_of: Option<Time>,
 }
@@ -123,7 +123,7 @@ impl Marker<'_> {
         self.set_with(file, state, "")
     }
 
-    /// Marks a standby copy of this point in time.
+    /// Marks a stale copy of this point in time.
     pub fn set_stale(&self, file: &File, as_of: Time) -> io::Result<()> {
         self.set_with(file, CopyState::Stale, &format!(" as-of={}", as_of.as_ns()))
     }

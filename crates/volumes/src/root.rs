@@ -101,7 +101,7 @@ impl Root {
     /// As setxattr(2): `Unsupported` on a file system without trusted attributes.
     pub fn set_mark(&self, owner: &str, state: CopyState, items: &[Item]) -> Result<()> {
         let inner = items.iter().filter(|item| !item.path.is_empty() && is_marked(item)).map(|item| &item.path[..]);
-        inner.chain([&[][..]]).try_for_each(|path| self.set_mark_at(path, owner, state))
+        inner.chain([&[][..]]).try_for_each(|path| self.mark_at(path, owner, |it, file| it.set(file, state)))
     }
 
     /// Durably marks a copy of the volume `owner` as stale since an earlier time, in milliseconds since 1970.
@@ -110,18 +110,14 @@ impl Root {
     /// As [`Root::set_mark`].
     pub fn mark_stale_since(&self, owner: &str, since_ms: u64) -> Result<()> {
         for Item { path, .. } in self.scan(&self.own_selection(owner)?)?.iter().rev().filter(|item| is_marked(item)) {
-            let marked = mark::open(&self.folder, path).and_then(|file| {
-                Marker { owner, node: &self.node }.backdate(&file, since_ms)?;
-                file.sync_all()
-            });
-            marked.at(|| self.shown(path))?;
+            self.mark_at(path, owner, |marker, file| marker.backdate(file, since_ms))?;
         }
         Ok(())
     }
 
-    pub(crate) fn set_mark_at(&self, path: &[u8], owner: &str, state: CopyState) -> Result<()> {
+    pub(crate) fn mark_at(&self, path: &[u8], owner: &str, set: impl FnOnce(Marker<'_>, &fs::File) -> io::Result<()>) -> Result<()> {
         let marked = mark::open(&self.folder, path).and_then(|file| {
-            Marker { owner, node: &self.node }.set(&file, state)?;
+            set(Marker { owner, node: &self.node }, &file)?;
             file.sync_all()
         });
         marked.at(|| self.shown(path))

@@ -22,7 +22,6 @@ use super::{Round, delta};
 use crate::content::{self, Blocks};
 use crate::error::{At, Result, StorageError, busy, is_gone};
 use crate::leases::Leases;
-use crate::mark::CopyState;
 use crate::metadata::{Handle, Metadata};
 use crate::ranges::WHOLE;
 use crate::root::{Root, is_marked};
@@ -59,6 +58,8 @@ pub(super) struct Mirror {
     pub is_journaled: bool,
     /// Whether at least one round has run.
     pub has_begun: bool,
+    /// When the most recent round began.
+    scanned: Time,
     /// Whether the most recent round was a final round.
     pub is_complete: bool,
 }
@@ -132,6 +133,7 @@ impl Mirror {
             write_tracking: HashMap::new(),
             is_journaled: false,
             has_begun: false,
+            scanned: Time::now(),
             is_complete: false,
         }
     }
@@ -225,14 +227,14 @@ impl Mirror {
         if let Some(tracker) = &mut self.tracker {
             tracker.retain(|file| self.model.has(file, FileKind::Regular));
         }
-        (self.has_begun, self.is_complete) = (true, is_last);
+        (self.has_begun, self.scanned, self.is_complete) = (true, scanned, is_last);
         Ok(())
     }
 
-    /// Marks the source's tree as stale.
+    /// Marks the source's tree as stale since its last round. The job may have written on the target by now.
     pub fn leave(&self) -> Result<()> {
         let mut marked = self.marked.iter().rev().filter(|_| self.leaves_copy);
-        marked.try_for_each(|path| self.root.set_mark_at(path, &self.spec.owner, CopyState::Stale))
+        marked.try_for_each(|path| self.root.mark_at(path, &self.spec.owner, |it, file| it.set_stale(file, self.scanned)))
     }
 
     /// Lists the entries that may have changed. Unless these are all, also returns the paths that were looked at.

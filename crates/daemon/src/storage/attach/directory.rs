@@ -229,7 +229,7 @@ fn take_own(node: &Node, volumes: &mut Vec<StoredVolume>, mark: Option<&Mark>) -
 /// Refuses a stale or partial copy whose volume has no record, such as one left by a job of release 0.2.
 fn refuse_orphan(node: &Node, path: &str, mark: Option<&Mark>, allow_stale_ms: Option<u64>) -> Result<(), ApiError> {
     let Some(mark) = mark.filter(|mark| mark.state != CopyState::Complete) else { return Ok(()) };
-    let since_ms = mark.since.filter(|_| mark.state == CopyState::Stale).map(volumes::Time::unix_ms);
+    let since_ms = mark.current_at().filter(|_| mark.state == CopyState::Stale).map(volumes::Time::unix_ms);
     if fallback::is_allowed(since_ms, allow_stale_ms) {
         return Ok(());
     }
