@@ -129,6 +129,14 @@ fn seek(fd: libc::c_int, offset: u64, whence: libc::c_int) -> io::Result<Option<
     }
 }
 
+/// Allocates the pages of a range, without changing the file's size or content.
+///
+/// # Errors
+/// As fallocate(2).
+pub fn allocate(file: impl AsFd, offset: u64, length: u64) -> io::Result<()> {
+    Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, offset, length)?)
+}
+
 /// Turns `start..end` of the file into a hole that reads as zeros.
 ///
 /// # Errors

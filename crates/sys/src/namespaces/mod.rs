@@ -36,6 +36,8 @@ bitflags::bitflags! {
         const PID = libc::CLONE_NEWPID;
         /// Clock offsets; applies to future children.
         const TIME = 0x80;
+        /// The root of the cgroup hierarchy.
+        const CGROUP = libc::CLONE_NEWCGROUP;
     }
 }
 
@@ -136,6 +138,14 @@ pub fn bind_mount(file: &Path, mount_point: &Path) -> io::Result<()> {
 pub fn detach(mount_point: &Path) -> io::Result<()> {
     nix::mount::umount2(mount_point, nix::mount::MntFlags::MNT_DETACH)?;
     Ok(())
+}
+
+/// Unmounts the topmost mount at a path.
+///
+/// # Errors
+/// As umount(2): `EBUSY` while it is in use, or has another mount on it.
+pub fn unmount(mount_point: &Path) -> io::Result<()> {
+    Ok(nix::mount::umount(mount_point)?)
 }
 
 /// A detached mount of this cgroup namespace's cgroup v2 root.

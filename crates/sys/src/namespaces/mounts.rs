@@ -33,6 +33,10 @@ bitflags! {
     }
 }
 
+// linux/mount.h
+const FSCONFIG_SET_FLAG: libc::c_int = 0;
+const FSCONFIG_SET_STRING: libc::c_int = 1;
+
 /// `MOUNT_ATTR__ATIME`: the bits that together select the access time mode.
 const ATIME_BITS: u64 = 0x70;
 
@@ -172,8 +176,6 @@ pub fn make(kind: &str, source: &[u8], options: &[u8]) -> io::Result<OwnedFd> {
 /// Creates a file system without mounting it. It lasts until the descriptor is closed.
 pub(crate) fn make_superblock(kind: &str, source: &[u8], options: &[u8]) -> io::Result<OwnedFd> {
     // linux/mount.h
-    const FSCONFIG_SET_FLAG: libc::c_int = 0;
-    const FSCONFIG_SET_STRING: libc::c_int = 1;
     const FSCONFIG_CMD_CREATE: libc::c_int = 6;
     let kind = path_of(kind.as_bytes())?;
     // SAFETY: the name is NUL-terminated.
@@ -204,15 +206,27 @@ pub(crate) fn make_superblock(kind: &str, source: &[u8], options: &[u8]) -> io::
 /// # Errors
 /// As fspick(2) and fsconfig(2).
 pub fn make_read_only(mount: BorrowedFd<'_>) -> io::Result<()> {
+    reconfigure(mount, c"ro", None)
+}
+
+/// Sets the size of a tmpfs.
+///
+/// # Errors
+/// As fspick(2) and fsconfig(2); `EINVAL` if its files take more.
+pub fn set_size(mount: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
+    reconfigure(mount, c"size", Some(&path_of(bytes.to_string().as_bytes())?))
+}
+
+fn reconfigure(mount: BorrowedFd<'_>, key: &CStr, value: Option<&CStr>) -> io::Result<()> {
     // linux/mount.h: FSPICK_CLOEXEC and FSPICK_EMPTY_PATH
     const FLAGS: libc::c_uint = 0x1 | 0x8;
-    const FSCONFIG_SET_FLAG: libc::c_int = 0;
     const FSCONFIG_CMD_RECONFIGURE: libc::c_int = 7;
     // SAFETY: the path is NUL-terminated.
     let context = owned(unsafe { libc::syscall(libc::SYS_fspick, mount.as_raw_fd(), c"".as_ptr(), FLAGS) })?;
     let (number, none) = (context.as_raw_fd(), std::ptr::null::<libc::c_char>());
-    // SAFETY: the key is NUL-terminated, and a flag has no value.
-    check(unsafe { libc::syscall(libc::SYS_fsconfig, number, FSCONFIG_SET_FLAG, c"ro".as_ptr(), none, 0) })?;
+    let (command, value) = value.map_or((FSCONFIG_SET_FLAG, none), |value| (FSCONFIG_SET_STRING, value.as_ptr()));
+    // SAFETY: the key is NUL-terminated, as is the value unless this is a flag.
+    check(unsafe { libc::syscall(libc::SYS_fsconfig, number, command, key.as_ptr(), value, 0) })?;
     // SAFETY: this command takes neither key nor value.
     check(unsafe { libc::syscall(libc::SYS_fsconfig, number, FSCONFIG_CMD_RECONFIGURE, none, none, 0) }).map(drop)
 }

@@ -11,6 +11,7 @@ use std::process::Command;
 use crate::Pid;
 use crate::errno::check;
 use crate::process::identity::Identity;
+use crate::process::seccomp::Program;
 
 /// `struct clone_args` of clone3(2), in its third version.
 #[repr(C)]
@@ -115,6 +116,8 @@ pub struct LaunchOptions {
     /// Runs in the new process, with the caller's privileges. The caller must then be single-threaded, because the
     /// function may allocate.
     pub prepare: Option<fn() -> io::Result<()>>,
+    /// A seccomp filter. Without no_new_privs it needs the caller's privileges, so it must then allow their change.
+    pub filter: Option<&'static Program>,
 }
 
 impl Launch {
@@ -173,5 +176,9 @@ pub(super) fn become_leader(identity: &Identity, options: LaunchOptions) -> io::
     crate::process::reset_signals()?;
     // SAFETY: umask takes one integer.
     unsafe { libc::umask(0o022) };
-    identity.assume()
+    let enforce = || options.filter.map_or(Ok(()), Program::enforce);
+    match identity.no_new_privileges {
+        true => identity.assume().and_then(|()| enforce()),
+        false => enforce().and_then(|()| identity.assume()),
+    }
 }

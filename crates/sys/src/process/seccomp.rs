@@ -21,6 +21,7 @@ pub const X32_BIT: u32 = 0x4000_0000;
 
 /// One instruction of classic BPF, as the kernel takes it (`struct sock_filter`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[repr(C)]
 pub struct Instruction {
     /// Operation code.
     pub code: u16,
@@ -35,6 +36,36 @@ pub struct Instruction {
 impl Instruction {
     /// Size of an instruction in bytes.
     pub const BYTES: usize = 8;
+
+    /// Loads the word at this offset of `struct seccomp_data`.
+    pub fn load(offset: usize) -> Instruction {
+        Instruction { code: LOAD_WORD, jump_true: 0, jump_false: 0, operand: offset as u32 }
+    }
+
+    /// Masks the loaded word.
+    pub fn and(operand: u32) -> Instruction {
+        Instruction { code: AND, jump_true: 0, jump_false: 0, operand }
+    }
+
+    /// Skips instructions.
+    pub fn skip(operand: u32) -> Instruction {
+        Instruction { code: JUMP, jump_true: 0, jump_false: 0, operand }
+    }
+
+    /// Skips instructions, depending on whether the loaded word equals `operand`.
+    pub fn if_equal(operand: u32, jump_true: u8, jump_false: u8) -> Instruction {
+        Instruction { code: JUMP_EQUAL, jump_true, jump_false, operand }
+    }
+
+    /// Skips instructions, depending on whether the loaded word exceeds `operand`.
+    pub fn if_greater(operand: u32, jump_true: u8, jump_false: u8) -> Instruction {
+        Instruction { code: JUMP_GREATER, jump_true, jump_false, operand }
+    }
+
+    /// Returns a `SECCOMP_RET_*` value.
+    pub fn finish(operand: u32) -> Instruction {
+        Instruction { code: RETURN, jump_true: 0, jump_false: 0, operand }
+    }
 
     /// The instruction as the kernel has it in memory.
     pub fn bytes(&self) -> [u8; Instruction::BYTES] {
@@ -82,6 +113,7 @@ pub struct Assembler {
 const LOAD_WORD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
 const JUMP: u16 = (libc::BPF_JMP | libc::BPF_JA) as u16;
 const JUMP_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+const JUMP_GREATER: u16 = (libc::BPF_JMP | libc::BPF_JGT | libc::BPF_K) as u16;
 const JUMP_ANY_BIT: u16 = (libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16;
 const AND: u16 = (libc::BPF_ALU | libc::BPF_AND | libc::BPF_K) as u16;
 const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
@@ -172,27 +204,28 @@ impl Program {
     /// Sets no_new_privs only if seccomp(2) requires it, because the caller lacks `CAP_SYS_ADMIN`. Otherwise setuid
     /// programs keep working.
     pub fn install(&self) -> io::Result<Listener> {
-        let filter: Vec<libc::sock_filter> = self
-            .0
-            .iter()
-            .map(|instruction| libc::sock_filter {
-                code: instruction.code,
-                jt: instruction.jump_true,
-                jf: instruction.jump_false,
-                k: instruction.operand,
-            })
-            .collect();
-        let program = libc::sock_fprog {
-            len: u16::try_from(filter.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?,
-            filter: filter.as_ptr().cast_mut(),
-        };
-        match install(&program) {
+        let install = || owned(self.load(libc::SECCOMP_FILTER_FLAG_NEW_LISTENER)).map(Listener);
+        match install() {
             Err(error) if error.raw_os_error() == Some(libc::EACCES) => {
                 set_no_new_privs()?;
-                install(&program)
+                install()
             }
             result => result,
         }
+    }
+
+    /// As [`Program::install`], for a filter that notifies no supervisor. It doesn't allocate or lock.
+    pub(crate) fn enforce(&self) -> io::Result<()> {
+        check(self.load(0)).map(drop)
+    }
+
+    fn load(&self, flags: libc::c_ulong) -> libc::c_long {
+        // The kernel refuses a length above 4096.
+        let len = u16::try_from(self.0.len()).unwrap_or(u16::MAX);
+        let program = libc::sock_fprog { len, filter: self.0.as_ptr().cast_mut().cast() };
+        // SAFETY: `program` points to at least `len` instructions, which have the layout of `sock_filter`. The kernel
+        // copies and verifies them.
+        unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) }
     }
 
     /// Evaluates the filter for a call as the kernel would, for tests and explanations. Returns a `SECCOMP_RET_*`
@@ -211,31 +244,19 @@ impl Program {
                     } else if offset == offset_of!(libc::seccomp_data, arch) {
                         arch
                     } else {
-                        args[(offset - offset_of!(libc::seccomp_data, args)) / 8] as u32
+                        (args[(offset - offset_of!(libc::seccomp_data, args)) / 8] >> (offset % 8 * 8)) as u32
                     };
                 }
                 AND => accumulator &= instruction.operand,
                 JUMP => at += instruction.operand as usize,
                 JUMP_EQUAL => at += jump(accumulator == instruction.operand),
+                JUMP_GREATER => at += jump(accumulator > instruction.operand),
                 JUMP_ANY_BIT => at += jump(accumulator & instruction.operand != 0),
                 _ => return instruction.operand,
             }
         }
         libc::SECCOMP_RET_KILL_PROCESS
     }
-}
-
-fn install(program: &libc::sock_fprog) -> io::Result<Listener> {
-    // SAFETY: `program` points to a filter that outlives the call; the kernel copies and verifies it.
-    let listener = unsafe {
-        libc::syscall(
-            libc::SYS_seccomp,
-            libc::SECCOMP_SET_MODE_FILTER,
-            libc::SECCOMP_FILTER_FLAG_NEW_LISTENER,
-            std::ptr::from_ref(program),
-        )
-    };
-    owned(listener).map(Listener)
 }
 
 fn set_no_new_privs() -> io::Result<()> {

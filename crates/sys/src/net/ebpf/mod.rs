@@ -4,6 +4,7 @@
 //! [`SharedWords`]. For programs that redirect packets it also supports the stack and calls of a [`Helper`]. It doesn't
 //! check programs for safety: the kernel's verifier does.
 
+mod device_filter;
 mod idioms;
 mod map;
 mod socket_lookup;
@@ -15,6 +16,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 
+pub use self::device_filter::filter_devices;
 pub(crate) use self::idioms::MARK;
 pub use self::map::Map;
 use crate::errno::owned;
