@@ -9,10 +9,15 @@
 //! `SERVICE` is the cgroup that systemd delegates to the service (`Delegate=yes`), or that the lab delegates to a
 //! daemon. Without delegation, as for a manually started daemon, no cgroups are created, all processes stay in the
 //! daemon's cgroup, and jobs can't have limits.
+//!
+//! systemd before 254 starts the daemon in `SERVICE` itself, which is impossible once that has enabled a controller for
+//! its children. So `jobs` is then in the cgroup of a transient unit beside the service, which is never restarted.
 
 use std::fs;
 use std::io;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use sys::proc::cgroup_directory;
@@ -23,6 +28,11 @@ use crate::limits::Limits;
 const DAEMON: &str = "daemon";
 /// Parent of the jobs' cgroups.
 const JOBS: &str = "jobs";
+/// The transient unit for the jobs, and the cgroup of its own process, which keeps it active.
+const JOBS_UNIT: &str = "migd-cgroup.service";
+const KEEPER: &str = "keeper";
+/// The extended attribute of a `daemon` cgroup that the daemon had to enter itself.
+const SELF_ENTERED: &str = "trusted.migd.self_entered";
 /// The shim's cgroup, within its job's.
 pub const SHIM: &str = "shim";
 /// How often a shim tries to create a cgroup while the daemon is removing it after an earlier shim of the same job.
@@ -36,6 +46,8 @@ pub struct ServiceCgroup {
     group: PathBuf,
     /// Whether this process is in the `daemon` child cgroup, rather than in `group` itself.
     in_subgroup: bool,
+    /// The cgroup of [`JOBS_UNIT`], if it exists.
+    unit: Option<PathBuf>,
 }
 
 impl ServiceCgroup {
@@ -47,11 +59,49 @@ impl ServiceCgroup {
     }
 
     fn around(own: &Path, is_delegated: impl Fn(&Path) -> bool) -> Option<ServiceCgroup> {
-        if is_delegated(own) {
-            return Some(ServiceCgroup { group: own.to_owned(), in_subgroup: false });
+        let in_subgroup = !is_delegated(own);
+        let group =
+            if in_subgroup { own.parent().filter(|it| own.ends_with(DAEMON) && is_delegated(it))? } else { own };
+        let unit = Some(group.with_file_name(JOBS_UNIT)).filter(|unit| unit.join(KEEPER).exists());
+        Some(ServiceCgroup { group: group.to_owned(), in_subgroup, unit })
+    }
+
+    /// The cgroup that contains `jobs`.
+    fn jobs_parent(&self) -> &Path {
+        self.unit.as_ref().unwrap_or(&self.group)
+    }
+
+    /// Whether controllers may be enabled for jobs.
+    fn can_limit(&self) -> bool {
+        let is_self_entered =
+            || rustix::fs::getxattr(self.group.join(DAEMON), SELF_ENTERED, &mut [0_u8; 0][..]).is_ok();
+        self.unit.is_some() || self.in_subgroup && !is_self_entered()
+    }
+
+    /// Starts [`JOBS_UNIT`], unless it runs.
+    fn start_jobs_unit(&self) -> io::Result<PathBuf> {
+        let unit = self.group.with_file_name(JOBS_UNIT);
+        if !unit.exists() {
+            let mut command = Command::new("systemd-run");
+            command.args(["--quiet", "--collect", "--description=cgroups of migd jobs", "--unit", JOBS_UNIT]);
+            command.arg("--slice").arg(unit.parent().and_then(Path::file_name).unwrap_or("-.slice".as_ref()));
+            let properties =
+                ["Type=exec", "Delegate=yes", "KillMode=process", "OOMPolicy=continue", "TasksMax=infinity"];
+            command.args(properties.map(|property| format!("--property={property}"))).args(["sleep", "infinity"]);
+            let output = command.output()?;
+            if !output.status.success() {
+                return Err(io::Error::other(format!(
+                    "systemd-run: {}",
+                    String::from_utf8_lossy(&output.stderr).trim()
+                )));
+            }
         }
-        let parent = own.parent().filter(|parent| own.ends_with(DAEMON) && is_delegated(parent))?;
-        Some(ServiceCgroup { group: parent.to_owned(), in_subgroup: true })
+        create(&unit.join(KEEPER))?;
+        for process in fs::read_to_string(unit.join("cgroup.procs"))?.lines() {
+            fs::write(unit.join(KEEPER).join("cgroup.procs"), process)?;
+        }
+        create(&unit.join(JOBS))?;
+        Ok(unit)
     }
 
     /// The cgroup's directory.
@@ -61,7 +111,9 @@ impl ServiceCgroup {
 
     /// The directory of a job's cgroup, which contains those of its shim and its processes.
     pub fn job_path(&self, id: &str) -> PathBuf {
-        self.group.join(JOBS).join(id)
+        let [own, current] = [&self.group, self.jobs_parent()].map(|parent| parent.join(JOBS).join(id));
+        // A daemon of an earlier release may have started the job.
+        if own.exists() && !current.exists() { own } else { current }
     }
 
     /// Whether this process was started in the `daemon` child cgroup.
@@ -79,8 +131,8 @@ impl ServiceCgroup {
         create(&daemon)?;
         create(&self.group.join(JOBS))?;
         if self.in_subgroup {
-            // Enable controllers only in this case. A cgroup that enables them for its children can't contain
-            // processes, so an older systemd, which starts the daemon in the service's own cgroup, couldn't restart it.
+            // It is absent unless systemd has been upgraded.
+            let _ = rustix::fs::removexattr(&daemon, SELF_ENTERED);
             let limited = enable(&self.group, "memory")
                 .and_then(|()| enable(&self.group.join(JOBS), "memory"))
                 .and_then(|()| fs::write(daemon.join("memory.max"), memory_max.to_string()));
@@ -88,9 +140,15 @@ impl ServiceCgroup {
                 tracing::warn!(%error, "can't limit the daemon's memory");
             }
         } else {
+            rustix::fs::setxattr(&daemon, SELF_ENTERED, b"1", rustix::fs::XattrFlags::empty())?;
             fs::write(daemon.join("cgroup.procs"), "0")?;
+            let enable_memory =
+                |unit: PathBuf| enable(&unit, "memory").and_then(|()| enable(&unit.join(JOBS), "memory"));
+            if let Err(error) = self.start_jobs_unit().and_then(enable_memory) {
+                tracing::warn!(%error, "can't prepare the limits of jobs");
+            }
         }
-        for entry in fs::read_dir(self.group.join(JOBS))? {
+        for entry in self.unit.iter().chain([&self.group]).flat_map(|it| fs::read_dir(it.join(JOBS))).flatten() {
             let entry = entry?;
             if entry.file_type()?.is_dir() {
                 // Fails for running jobs.
@@ -106,9 +164,9 @@ impl ServiceCgroup {
     /// # Errors
     /// If a cgroup operation fails, or a controller that the limits need is unavailable.
     pub fn enter_job(&self, id: &str, limits: &Limits) -> io::Result<JobCgroup> {
-        let jobs = self.group.join(JOBS);
+        let jobs = self.jobs_parent().join(JOBS);
         for controller in limits.controllers() {
-            enable(&self.group, controller)?;
+            enable(self.jobs_parent(), controller)?;
             enable(&jobs, controller)?;
         }
         let group = jobs.join(id);
@@ -171,6 +229,14 @@ impl JobCgroup {
             create(&self.group)?;
             fs::write(self.group.join("cgroup.procs"), process.to_string())
         })
+    }
+
+    /// Lets the job open only these character devices, by major and minor number. Call it after [`JobCgroup::admit`].
+    ///
+    /// # Errors
+    /// If the kernel can't attach eBPF programs to cgroups.
+    pub fn filter_devices(&self, allowed: &[(u16, Option<u16>)]) -> io::Result<()> {
+        sys::net::ebpf::filter_devices(fs::File::open(&self.group)?.as_fd(), allowed)
     }
 
     /// Sets the job's limits.
@@ -294,14 +360,13 @@ pub fn check_limits(limits: &Limits) -> Result<(), UnsupportedLimits> {
              migd daemon ...",
         );
     };
-    if !service.in_subgroup {
+    if !service.can_limit() {
         return refused(
-            "limits for jobs need systemd 254 or later".to_owned(),
-            "run the job without limits, or upgrade systemd; on Debian 12, enable the backports and run: \
-             apt install -t bookworm-backports systemd && systemctl restart migd",
+            format!("before systemd 254, limits for jobs need the unit {JOBS_UNIT}, which the daemon has not started"),
+            "run the daemon with --config, and see its log: systemctl restart migd; journalctl -u migd",
         );
     }
-    let controllers = fs::read_to_string(service.group.join("cgroup.controllers")).unwrap_or_default();
+    let controllers = fs::read_to_string(service.jobs_parent().join("cgroup.controllers")).unwrap_or_default();
     let has = |wanted: &&str| controllers.split_whitespace().any(|controller| controller == *wanted);
     match limits.controllers().find(|wanted| !has(wanted)) {
         None => Ok(()),
@@ -423,8 +488,11 @@ mod tests {
     fn only_a_delegated_group_is_used() {
         let service = |own: &str| ServiceCgroup::around(Path::new(own), |group| group == Path::new("/g/migd.service"));
         let group = PathBuf::from("/g/migd.service");
-        assert_eq!(service("/g/migd.service"), Some(ServiceCgroup { group: group.clone(), in_subgroup: false }));
-        assert_eq!(service("/g/migd.service/daemon"), Some(ServiceCgroup { group, in_subgroup: true }));
+        assert_eq!(
+            service("/g/migd.service"),
+            Some(ServiceCgroup { group: group.clone(), in_subgroup: false, unit: None })
+        );
+        assert_eq!(service("/g/migd.service/daemon"), Some(ServiceCgroup { group, in_subgroup: true, unit: None }));
         assert_eq!(service("/g/migd.service/jobs/1"), None);
         assert_eq!(service("/g/session-1.scope"), None);
         assert_eq!(service("/"), None);
