@@ -69,7 +69,7 @@ pub use preflight::mismatch::Mismatch;
 pub use preflight::offer::Offer;
 pub use process::state::security_labels::distinct_label;
 pub use sandbox::auxiliary::Auxiliary;
-pub use sandbox::mount::{COVER_DIRECTORY, Mount};
+pub use sandbox::mount::{COVER_DIRECTORY, Mount, TmpfsSettings};
 pub use sandbox::name_server::NameServer;
 pub use sandbox::versions::{NewVersion, Version, Versions};
 pub use sandbox::{ClockOffsets, Event, ExitStatus, Sandbox, SandboxSpec};

@@ -69,6 +69,11 @@ impl StartFiles {
         self.files.push(StartFile { path: path.to_owned(), content, owner, mode });
     }
 
+    /// Leaves out a file, because it is a mount point. Replacing it could remove a link that leads to the mount.
+    pub fn omit(&mut self, path: &Path) {
+        self.files.retain(|file| file.path != path);
+    }
+
     pub(crate) fn write(&self) -> io::Result<()> {
         for StartFile { path, content, owner: (uid, gid), mode } in &self.files {
             at(path, || {
@@ -106,10 +111,23 @@ pub(crate) fn create_skeleton() -> io::Result<()> {
     Ok(())
 }
 
-/// Creates the directory on which a volume or a tmpfs is mounted.
-pub(crate) fn create_mount_point(path: &Path) -> io::Result<()> {
+/// Makes `/dev/console` lead to the job's terminal, unless `/dev` is read-only.
+pub(crate) fn link_console(terminal: u32) -> io::Result<()> {
+    let path = Path::new("/dev/console");
+    match remove(path).and_then(|()| symlink(format!("pts/{terminal}"), path)) {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(()),
+        linked => at(path, || linked),
+    }
+}
+
+/// Creates the directory or file that a mount covers.
+pub(crate) fn create_mount_point(path: &Path, is_directory: bool) -> io::Result<()> {
     at(path, || {
-        create_directories(path)?;
+        match is_directory {
+            true => create_directories(path)?,
+            false if path.exists() => {}
+            false => drop(replace(path)?),
+        }
         match path.canonicalize()? == path {
             true => Ok(()),
             false => Err(io::Error::other("the mount point has become a symbolic link")),

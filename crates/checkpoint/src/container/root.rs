@@ -148,7 +148,7 @@ impl ContainerRoot {
     /// Replaces the root of a sandbox in which no program runs, and returns the former one. Keep that until the pause
     /// is over, because its last unmount waits for the kernel.
     pub(crate) fn replace_in(self, init: Pid) -> io::Result<ContainerRoot> {
-        let kept = mount_points(init)?;
+        let kept = mount_points(init, Path::new("/"))?;
         enter_kinds(init, libc::CLONE_NEWNS, || {
             let former = mounts::copy(open(Path::new("/"))?.as_fd(), b"", false)?;
             self.enter(&kept)?;
@@ -157,11 +157,11 @@ impl ContainerRoot {
     }
 }
 
-/// The mount points that lie directly in a sandbox's root.
-pub(crate) fn mount_points(init: Pid) -> io::Result<Vec<PathBuf>> {
+/// The mount points that lie directly in a sandbox's mount at `place`.
+pub(crate) fn mount_points(init: Pid, place: &Path) -> io::Result<Vec<PathBuf>> {
     let table = mountinfo::parse(&fs::read(format!("/proc/{init}/mountinfo"))?);
-    let root = table.iter().find(|line| line.place == b"/").ok_or(io::ErrorKind::NotFound)?;
-    let children = table.iter().filter(|line| line.parent == root.id && line.id != root.id);
+    let outer = table.iter().find(|line| line.place == place.as_os_str().as_bytes()).ok_or(io::ErrorKind::NotFound)?;
+    let children = table.iter().filter(|line| line.parent == outer.id && line.id != outer.id);
     Ok(children.map(|line| OsStr::from_bytes(&line.place).into()).collect())
 }
 

@@ -6,14 +6,15 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use sys::namespaces::mounts::{self, Attributes};
-use sys::namespaces::{self, helper_process};
+use sys::namespaces::{self, Namespaces, helper_process};
 use sys::{Pid, libc};
 
 use super::files::{self, DEVICES};
 use super::root::ContainerRoot;
 
 pub(crate) const PROC: &str = "/proc";
-const CGROUPS: &str = "/sys/fs/cgroup";
+pub(crate) const DEV: &str = "/dev";
+pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";
 const MASKED_IN_SYS: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
 const MASKED_IN_PROC: [&str; 10] = [
     "acpi",
@@ -29,12 +30,14 @@ const MASKED_IN_PROC: [&str; 10] = [
 ];
 const READ_ONLY_IN_PROC: [&str; 5] = ["bus", "fs", "irq", "sys", "sysrq-trigger"];
 
-/// Has init leave the node's file systems for the provisional root. `/proc` is init's own afterwards.
-pub(crate) fn enter(root: ContainerRoot) -> io::Result<()> {
+/// Has init leave the node's file systems for the provisional root. `/proc` is init's own afterwards. `entered`
+/// runs before anything is mounted in that root.
+pub(crate) fn enter(root: ContainerRoot, entered: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     // The binds are read-only, so that the container can use the node's devices but not change their modes.
-    let shown = DEVICES.into_iter().chain([CGROUPS]).filter(|path| Path::new(path).exists());
+    let shown = DEVICES.into_iter().filter(|path| Path::new(path).exists());
     let shown = shown.map(|path| Ok((path, bind_read_only(Path::new(path))?))).collect::<io::Result<Vec<_>>>()?;
     root.enter(&[])?;
+    entered()?;
     files::create_skeleton()?;
     namespaces::mount_virtual("proc", Path::new(PROC), "")?;
     namespaces::mount_virtual("sysfs", Path::new("/sys"), "")?;
@@ -47,6 +50,15 @@ pub(crate) fn enter(root: ContainerRoot) -> io::Result<()> {
         mounts::attach(mount.as_fd(), top.as_fd(), path.as_bytes())?;
     }
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
+}
+
+/// Makes init's present cgroup the root of the hierarchy that the container sees.
+pub(crate) fn mount_cgroup() -> io::Result<()> {
+    namespaces::unshare(Namespaces::CGROUP)?;
+    let mount = mounts::make("cgroup2", b"cgroup", b"")?;
+    let attributes = Attributes::READ_ONLY | Attributes::NO_SUID | Attributes::NO_DEVICES | Attributes::NO_EXEC;
+    mounts::add_attributes(mount.as_fd(), attributes)?;
+    mounts::attach(mount.as_fd(), File::open(CGROUPS)?.as_fd(), b"")
 }
 
 /// Mounts the `/proc` of the caller's PID namespace, in place of that of an earlier version of the container.

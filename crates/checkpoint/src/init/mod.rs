@@ -8,6 +8,7 @@
 //!
 //! Standard input is the socket for requests, standard output the one for events. Init is never part of an image.
 
+pub(crate) mod allocator;
 mod auxiliary;
 mod generated_files;
 mod mounts;
@@ -17,7 +18,7 @@ mod sysfs;
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -25,8 +26,7 @@ use sys::Pid;
 use sys::fd::epoll::{Epoll, Events, Interest};
 use sys::namespaces::{self, Namespaces};
 use sys::process;
-use sys::process::clone::LaunchOptions;
-use sys::process::seccomp::Listener;
+use sys::process::seccomp::{Listener, Program};
 
 use self::auxiliary::Auxiliaries;
 use self::generated_files::GeneratedFiles;
@@ -41,6 +41,9 @@ use crate::terminals;
 /// The entry point for `/proc/self/exe init`. Must be called while the process is single-threaded. Returns when the
 /// sandbox is closed.
 pub fn main() -> ExitCode {
+    if std::env::args().nth(2).as_deref() == Some(allocator::COMMAND) {
+        return if allocator::serve().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    }
     if std::process::id() != 1
         && let Err(error) = process::close_inherited()
     {
@@ -136,8 +139,7 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     let mut job_mounts = mounts::Detached::open(&begin)?;
     match begin.root {
         Some(number) => ContainerRoot::fetch(owner.as_fd(), number)
-            .and_then(system::enter)
-            .and_then(|()| job_mounts.confine(&begin.mounts))
+            .and_then(|root| system::enter(root, || job_mounts.confine(&begin.mounts)))
             .map_err(during("entering the container's root"))?,
         None => cover_node(&begin)?,
     }
@@ -186,8 +188,17 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     let number = listener.as_ref().map(|listener| listener.as_fd().as_raw_fd());
     send(&channels.requests, &Reply::Ready { listener: number, owner: owner.as_raw_fd(), mount_points })
         .map_err(during("reporting ready"))?;
-    Init { channels, owner, child_exits: child_exits.into(), listener, root: None, auxiliaries, generated }
-        .serve(&epoll)
+    Init {
+        channels,
+        owner,
+        child_exits: child_exits.into(),
+        listener,
+        filter: None,
+        root: None,
+        auxiliaries,
+        generated,
+    }
+    .serve(&epoll)
 }
 
 /// Replaces the parts of the node's file systems that a job must not see.
@@ -214,6 +225,8 @@ struct Init<'a> {
     child_exits: File,
     /// Kept until the owner's first request, by which time the owner has fetched it.
     listener: Option<Listener>,
+    /// The filter of the programs, in addition to init's own.
+    filter: Option<&'static Program>,
     /// `None` before a job is started, and after all its processes have exited.
     root: Option<Root>,
     auxiliaries: Auxiliaries,
@@ -249,7 +262,7 @@ impl Init<'_> {
         };
         self.listener = None;
         let reply = match request {
-            Request::Spawn(spawn) => match start(self.owner.as_fd(), spawn, false) {
+            Request::Spawn(spawn) => match self.start(spawn, false) {
                 Ok(pid) => {
                     self.root = Some(Root::Runs(pid.as_raw()));
                     Reply::Spawned { pid: pid.as_raw() }
@@ -262,7 +275,11 @@ impl Init<'_> {
             },
             Request::Subreaper(socket) => {
                 let exited = || io::Error::from_raw_os_error(sys::libc::ESRCH);
-                match self.root.ok_or_else(exited).and_then(|_| subreaper::start(self.owner.as_fd(), socket)) {
+                match self
+                    .root
+                    .ok_or_else(exited)
+                    .and_then(|_| subreaper::start(self.owner.as_fd(), socket, self.filter))
+                {
                     Ok(pid) => Reply::Spawned { pid: pid.as_raw() },
                     Err(source) => Reply::Failed { what: "forking".into(), errno: source.raw_os_error() },
                 }
@@ -287,6 +304,14 @@ impl Init<'_> {
                 self.reap_children()?;
                 Reply::Root(self.root)
             }
+            Request::SetFilter(filter) => {
+                self.filter = Some(Box::leak(Box::new(filter)));
+                Reply::Configured
+            }
+            Request::MountCgroup => match system::mount_cgroup() {
+                Ok(()) => Reply::Configured,
+                Err(source) => Reply::Failed { what: "mounting its cgroup".into(), errno: source.raw_os_error() },
+            },
             Request::Kill => match process::kill(ALL_PROCESSES, sys::libc::SIGKILL) {
                 Ok(()) => Reply::Killed,
                 Err(source) => Reply::Failed { what: "killing the job".into(), errno: source.raw_os_error() },
@@ -302,7 +327,7 @@ impl Init<'_> {
             return Err(io::Error::from_raw_os_error(sys::libc::ESRCH));
         }
         let status = process::pidfd_getfd(self.owner.as_fd(), status)?;
-        let pid = start(self.owner.as_fd(), spawn, true)?;
+        let pid = self.start(spawn, true)?;
         self.auxiliaries.insert(pid, status.into());
         Ok(pid)
     }
@@ -342,16 +367,15 @@ impl Init<'_> {
         }
     }
 
+    fn start(&self, spawn: Spawn, is_auxiliary: bool) -> io::Result<Pid> {
+        let mut options = spawn.options(self.filter);
+        options.file_locks_max = is_auxiliary.then_some(auxiliary::FILE_LOCKS_MAX);
+        let placement = spawn.placement;
+        let (launch, identity) = spawn.fetch(self.owner.as_fd())?;
+        placement.apply(options, |options| launch.start_with(identity, options))
+    }
+
     fn notify(&self, notice: Notice) -> Result<(), Failure> {
         send(&self.channels.events, &notice).map_err(during("reporting an event"))
     }
-}
-
-fn start(owner: BorrowedFd<'_>, spawn: Spawn, is_auxiliary: bool) -> io::Result<Pid> {
-    let mut options = LaunchOptions::default();
-    (options.controlling_terminal, options.limits) = (spawn.terminal, *spawn.limits);
-    options.file_locks_max = is_auxiliary.then_some(auxiliary::FILE_LOCKS_MAX);
-    let placement = spawn.placement;
-    let (launch, identity) = spawn.fetch(owner)?;
-    placement.apply(options, |options| launch.start_with(identity, options))
 }

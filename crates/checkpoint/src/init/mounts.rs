@@ -17,8 +17,9 @@ use sys::{fd, libc, namespaces};
 
 use super::protocol::Begin;
 use super::{Failure, during};
+use crate::container::system::DEV;
 use crate::files::tmpfs;
-use crate::sandbox::mount::{EXT4_OPTIONS, Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE};
+use crate::sandbox::mount::{EXT4_OPTIONS, Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE, TmpfsSettings};
 use crate::sandbox::name_server::RESOLV_CONF;
 
 /// Mounts of the sandbox itself, which a job's mount may not cover.
@@ -46,6 +47,11 @@ impl Access {
         let found = fs::metadata(path).ok().filter(fs::Metadata::is_dir)?;
         let access = Access { owner: (found.uid(), found.gid()), mode: found.mode() & 0o7777 };
         (access != Access::MOUNT_POINT).then_some(access)
+    }
+
+    fn overridden(self, settings: TmpfsSettings) -> Access {
+        let owner = (settings.uid.unwrap_or(self.owner.0), settings.gid.unwrap_or(self.owner.1));
+        Access { owner, mode: settings.mode.unwrap_or(self.mode) }
     }
 
     fn apply(self, path: &Path) -> io::Result<()> {
@@ -91,10 +97,14 @@ impl Detached {
         Ok(Detached { pending, services, covered: covered(mounts), tmpfs: Vec::new() })
     }
 
-    /// Adapts the mounts to a container's root, which init has just entered.
+    /// Adapts the mounts to a container's root, which init has just entered. A tmpfs on `/dev` is attached now, because
+    /// the container's devices go into it.
     pub fn confine(&mut self, mounts: &[Mount]) -> io::Result<()> {
         (self.services, self.covered) = (Vec::new(), covered(mounts));
-        self.pending.iter().try_for_each(|pending| mounts::add_attributes(pending.tree.as_fd(), Attributes::NO_DEVICES))
+        self.pending.iter().try_for_each(|it| mounts::add_attributes(it.tree.as_fd(), Attributes::NO_DEVICES))?;
+        let is_dev = |it: &Pending| it.mount.source == MountSource::Tmpfs && it.mount.target == Path::new(DEV);
+        let dev = self.pending.iter().position(is_dev).map(|index| self.pending.remove(index));
+        dev.map_or(Ok(()), |dev| self.attach_one(&dev, Path::new(DEV)))
     }
 
     /// Attaches the mounts, outer targets first. Returns the mount points with symbolic links resolved.
@@ -107,6 +117,9 @@ impl Detached {
             let other = attached.iter().find(|(taken, _)| *taken == place).map(|(_, source)| source);
             // The job already has a tmpfs at this path; /var/tmp may be a link to /tmp, for example.
             if *source == MountSource::Tmpfs && (other == Some(source) || place == Path::new(tmpfs::PLACE)) {
+                if other.is_none() {
+                    configure_shm(next.mount.tmpfs).map_err(during(&describe(&next.mount)))?;
+                }
                 continue;
             }
             let refused = if other.is_some() {
@@ -149,7 +162,7 @@ impl Detached {
             namespaces::hide(&place.join(hidden))?;
         }
         if pending.mount.source == MountSource::Tmpfs {
-            covered.unwrap_or(Access::TEMPORARY).apply(place)?;
+            covered.unwrap_or(Access::TEMPORARY).overridden(pending.mount.tmpfs).apply(place)?;
             self.tmpfs.push((fs::metadata(place)?.dev(), pending.tree.try_clone()?));
         }
         if pending.mount.is_read_only {
@@ -207,7 +220,7 @@ impl Pending {
         let tree = match &mount.source {
             MountSource::Tmpfs => {
                 let tree = mounts::make("tmpfs", TMPFS_SOURCE.as_bytes(), b"")?;
-                mounts::add_attributes(tree.as_fd(), Attributes::NO_SUID | Attributes::NO_DEVICES)?;
+                mounts::add_attributes(tree.as_fd(), attributes(mount.tmpfs))?;
                 tree
             }
             MountSource::Ext4(device) => mounts::make("ext4", device.as_os_str().as_bytes(), EXT4_OPTIONS)?,
@@ -223,6 +236,18 @@ impl Pending {
         let is_directory = fd::status(tree.as_fd())?.file_type() == libc::S_IFDIR;
         Ok(Pending { mount, tree, is_directory, hidden: hidden_inside })
     }
+}
+
+fn attributes(settings: TmpfsSettings) -> Attributes {
+    let mut attributes = Attributes::NO_DEVICES;
+    attributes.set(Attributes::NO_SUID, !settings.suid);
+    attributes.set(Attributes::NO_EXEC, settings.no_exec);
+    attributes
+}
+
+fn configure_shm(settings: TmpfsSettings) -> io::Result<()> {
+    Access::TEMPORARY.overridden(settings).apply(Path::new(tmpfs::PLACE))?;
+    mounts::set_attributes(File::open(tmpfs::PLACE)?.as_fd(), attributes(settings))
 }
 
 /// The directories at and above the targets.

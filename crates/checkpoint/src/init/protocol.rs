@@ -13,8 +13,9 @@ use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sys::process::clone::{Launch, ResourceLimits};
+use sys::process::clone::{Launch, LaunchOptions, ResourceLimits};
 use sys::process::identity::Identity;
+use sys::process::seccomp::Program;
 
 use crate::container::processes::Placement;
 use crate::preflight::offer::ClockOffsets;
@@ -39,7 +40,7 @@ pub(crate) struct Begin {
     pub hidden: Vec<PathBuf>,
     pub mounts: Vec<Mount>,
     pub name_server: Option<NameServer>,
-    pub filter: Option<sys::process::seccomp::Program>,
+    pub filter: Option<Program>,
     /// The owner's fd of a container's provisional root.
     pub root: Option<i32>,
 }
@@ -61,6 +62,10 @@ pub(crate) enum Request {
     Root,
     /// Kill all processes of the job.
     Kill,
+    /// Give the programs that start from now on this seccomp filter.
+    SetFilter(Program),
+    /// Enter a new cgroup namespace, and mount its root.
+    MountCgroup,
 }
 
 /// The state of the job's main process.
@@ -106,6 +111,12 @@ impl Spawn {
             placement,
             limits: Box::new(limits),
         }
+    }
+
+    pub fn options(&self, filter: Option<&'static Program>) -> LaunchOptions {
+        let mut options = LaunchOptions::default();
+        (options.controlling_terminal, options.limits, options.filter) = (self.terminal, *self.limits, filter);
+        options
     }
 
     /// Fetches the standard streams through the owner's pidfd.
@@ -175,6 +186,7 @@ pub(crate) enum Reply {
     /// The state of the main process; `None` if no job was started or all its processes have exited.
     Root(Option<Root>),
     Killed,
+    Configured,
     /// Something failed.
     Failed {
         what: String,

@@ -24,6 +24,7 @@ use super::mapping::{self, ObjectFiles};
 use super::ranges::{Span, SpanSet};
 use super::stubs::{Script, Stubs};
 use super::{MemoryChunk, PAGE};
+use crate::init::allocator::Allocator;
 
 /// Writes a job's memory into its stubs.
 #[derive(Debug, Default)]
@@ -39,6 +40,7 @@ pub struct Filler {
     stable: Option<HashSet<MappedFile>>,
     /// Processes that aren't in their mount namespace yet, so that all their file mappings are deferred.
     waiting: Vec<u32>,
+    allocator: Allocator,
 }
 
 #[derive(Debug)]
@@ -60,13 +62,19 @@ struct Object {
     read_only: File,
     /// A mapping of the file if it uses huge pages, kept until its content is complete.
     huge: Option<HugeMapping>,
+    /// The offsets that have been written.
+    written: SpanSet,
 }
 
 impl Filler {
     /// Creates a filler that puts System V shared memory and `/dev/shm` files into the namespaces of `init`.
     #[must_use]
     pub fn in_namespace_of(init: Pid) -> Filler {
-        Filler { init: Some(init), ..Filler::default() }
+        Filler { init: Some(init), allocator: Allocator::new(init), ..Filler::default() }
+    }
+
+    pub(crate) fn allocator(&self) -> &Allocator {
+        &self.allocator
     }
 
     /// Defers the mappings of all other files until [`Filler::map_deferred`].
@@ -177,8 +185,10 @@ impl Filler {
         let mut rest = chunks;
         while let Some(first) = rest.first() {
             if first.process >= OBJECT_BASE {
-                self.write_object(*first)?;
-                rest = &rest[1..];
+                let own;
+                (own, rest) = rest.split_at(rest.iter().take_while(|chunk| chunk.process == first.process).count());
+                self.allocate(first.process - OBJECT_BASE, own);
+                own.iter().try_for_each(|chunk| self.write_object(*chunk))?;
                 continue;
             }
             let own = rest.iter().take(MAX_SEGMENTS).take_while(|chunk| chunk.process == first.process).count();
@@ -228,6 +238,7 @@ impl Filler {
                 return Err(io::Error::other(what));
             }
         }
+        self.allocator.stop();
         for object in self.objects.values_mut() {
             // A writable mapping would prevent sealing.
             let huge = object.huge.take();
@@ -292,7 +303,7 @@ impl Filler {
                 None => (self.make(description, layout.unmapped.contains(&description.id))?, None),
             };
             let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-            let object = Object { description: description.clone(), file, read_only, huge };
+            let object = Object { description: description.clone(), file, read_only, huge, written: SpanSet::new() };
             self.objects.insert(description.id, object);
         }
         Ok(())
@@ -345,6 +356,22 @@ impl Filler {
         let file = memfd::create(&object_name(name))?;
         file.set_len(description.size)?;
         Ok(file)
+    }
+
+    /// Charges the pages that an object gets for the first time to the job.
+    fn allocate(&mut self, id: u32, chunks: &[MemoryChunk<'_>]) {
+        let Some(object) = self.objects.get_mut(&id).filter(|object| object.huge.is_none()) else { return };
+        let end = |chunk: &MemoryChunk<'_>| chunk.address.saturating_add(chunk.data.len() as u64);
+        let spans =
+            chunks.iter().map(|chunk| Span { start: chunk.address, end: end(chunk).min(object.description.size) });
+        let new = Vec::from_iter(spans.filter(|span| span.start < span.end && !object.written.covers(*span)));
+        self.allocator.allocate(&object.file, new.iter().map(|span| (span.start, span.length())).collect());
+        match (object.written.spans().last(), new.first()) {
+            (Some(last), Some(first)) if first.start < last.start => {
+                object.written = object.written.union(&new.into_iter().collect());
+            }
+            _ => new.into_iter().for_each(|span| object.written.push(span)),
+        }
     }
 
     fn write_object(&self, chunk: MemoryChunk<'_>) -> io::Result<()> {

@@ -2,11 +2,12 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use sys::Pid;
 
+use crate::container::system::CGROUPS;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 use crate::sandbox::mount::COVER_DIRECTORY;
@@ -20,10 +21,10 @@ const HIDING_OPTION: &str = "size=4k";
 /// The mounts that a sandbox had at creation: the node's at that time, and its own.
 #[derive(Debug, Clone)]
 pub(crate) struct InitialMounts {
-    all: Arc<[Mount]>,
+    all: Arc<Mutex<Vec<Mount>>>,
     /// The mount points of the job's [`crate::Mount`]s.
     given: Arc<[PathBuf]>,
-    /// A container's root and the masks in its /proc are mounted later.
+    /// A container's root, its cgroup and the masks in its /proc are mounted later.
     is_container: bool,
 }
 
@@ -55,7 +56,15 @@ impl Mount {
 impl InitialMounts {
     /// Records the mounts of a sandbox in which no program runs yet.
     pub fn of(init: Pid, given: Vec<PathBuf>, is_container: bool) -> InitialMounts {
-        InitialMounts { all: mounts(&init.to_string()).into(), given: given.into(), is_container }
+        InitialMounts { all: Arc::new(mounts(&init.to_string()).into()), given: given.into(), is_container }
+    }
+
+    /// Records that the sandbox's owner has replaced the mounts at and below `place`.
+    pub fn accept(&self, init: Pid, place: &Path) {
+        let new = mounts(&init.to_string()).into_iter().filter(|mount| mount.path().starts_with(place));
+        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|mount| !mount.path().starts_with(place));
+        all.extend(new);
     }
 
     /// The mount points of the job's [`crate::Mount`]s.
@@ -74,10 +83,12 @@ impl InitialMounts {
         let now = read(&init.to_string());
         // Read after the job's table, so that it includes every mount that has just propagated into the job.
         let node_mounts = read("thread-self");
-        let is_known = |mount: &Mount| self.all.iter().chain(&node_mounts).any(|known| known.is_same(mount));
-        let is_later = |place: &str| self.is_container && (place == "/" || place.starts_with("/proc/"));
+        let all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_known = |mount: &Mount| all.iter().chain(&node_mounts).any(|known| known.is_same(mount));
+        let is_later =
+            |place: &str| self.is_container && (["/", CGROUPS].contains(&place) || place.starts_with("/proc/"));
         // The node may rename or remove the directory under a cover.
-        let covers = || self.all.iter().filter(|mount| mount.is_cover());
+        let covers = || all.iter().filter(|mount| mount.is_cover());
         let is_cover =
             |mount: &Mount| covers().any(|cover| (&cover.device, &cover.root) == (&mount.device, &mount.root));
         let is_ours = |mount: &Mount| {
@@ -143,7 +154,7 @@ mod tests {
             place: place.into(),
             is_hiding: false,
         };
-        let initial = InitialMounts { all: [].into(), given: [].into(), is_container: false };
+        let initial = InitialMounts { all: Arc::default(), given: [].into(), is_container: false };
         let mut tables = [vec![mount("/own"), mount("/run/netns/a")], vec![], vec![mount("/own")]].into_iter();
         let found = initial.obstacles_in(Pid::from_raw(2), |_| tables.next().unwrap());
         assert_eq!(found.iter().map(|blocker| blocker.what.as_str()).collect::<Vec<_>>(), ["mount /own"]);

@@ -1,11 +1,10 @@
 //! The sandbox of a [container](crate::container).
 
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
+use sys::namespaces;
 use sys::process::PidNamespace;
-use sys::{libc, namespaces};
 
 use super::mount::Mount;
 use super::{Control, Sandbox, SandboxSpec, SandboxView};
@@ -13,8 +12,9 @@ use crate::container::files::{self, StartFiles};
 use crate::container::processes::Placement;
 use crate::container::root::{self, ContainerRoot, Layers};
 use crate::container::system::PROC;
-use crate::descriptors::namespace::enter_namespace;
 use crate::error::{Error, Result};
+use crate::init::protocol::Request;
+use crate::terminals::external::ExternalTerminal;
 
 impl Sandbox {
     /// [`Sandbox::create_with_mounts`] for a container. The mounts' targets are resolved in its image.
@@ -30,7 +30,8 @@ impl Sandbox {
         let chooses_timer_ids = sys::process::can_choose_timer_ids();
         let sandbox = Sandbox::create_with(spec, mounts, None, Some(layers), PidNamespace::of, chooses_timer_ids)?;
         // Init's /proc is writable and shows init, so no process of the container may ever reach it.
-        enter_namespace(sandbox.init_pidfd.as_fd(), libc::CLONE_NEWNS, || namespaces::detach(Path::new(PROC)))
+        sandbox
+            .in_mounts(|| namespaces::detach(Path::new(PROC)))
             .map_err(|error| Error::system("unmounting init's /proc", error))?;
         Ok(sandbox)
     }
@@ -41,11 +42,15 @@ impl Sandbox {
     /// If the layers can't be mounted, or the image has a file in the way.
     pub fn mount_root(&self, layers: &Layers, start_files: &StartFiles) -> Result<ContainerRoot> {
         let prepare = |root: &ContainerRoot| {
-            let mut places = root::mount_points(self.init)?;
+            let mut places = root::mount_points(self.init, Path::new("/"))?;
             places.retain(|place| !files::is_in_skeleton(place));
+            let are_directories = self.in_mounts(|| Ok(Vec::from_iter(places.iter().map(|place| place.is_dir()))))?;
             root.visit(|| {
                 files::create_skeleton()?;
-                places.iter().try_for_each(|place| files::create_mount_point(place))?;
+                places
+                    .iter()
+                    .zip(are_directories)
+                    .try_for_each(|(it, is_dir)| files::create_mount_point(it, is_dir))?;
                 start_files.write()
             })
         };
@@ -65,8 +70,26 @@ impl Sandbox {
     /// # Errors
     /// As mkdir(2).
     pub fn create_working_directory(&self, path: &Path) -> Result<()> {
-        enter_namespace(self.init_pidfd.as_fd(), libc::CLONE_NEWNS, || files::create_working_directory(path))
+        self.in_mounts(|| files::create_working_directory(path))
             .map_err(|error| Error::system("creating the working directory", error))
+    }
+
+    /// Makes a container's `/dev/console` lead to this terminal.
+    ///
+    /// # Errors
+    /// As symlink(2).
+    pub fn link_console(&self, terminal: &ExternalTerminal) -> Result<()> {
+        self.in_mounts(|| files::link_console(terminal.number()))
+            .map_err(|error| Error::system("creating the console", error))
+    }
+
+    /// Shows a container the cgroup that its init is in now, as the root of a read-only `/sys/fs/cgroup`. Call it before
+    /// any process starts or is restored.
+    ///
+    /// # Errors
+    /// [`Error::Init`], if the kernel lacks cgroup v2.
+    pub fn mount_cgroup(&self) -> Result<()> {
+        self.control.configure(&Request::MountCgroup)
     }
 }
 

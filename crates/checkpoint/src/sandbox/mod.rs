@@ -6,6 +6,7 @@ pub(crate) mod exit_status;
 pub(crate) mod mount;
 pub(crate) mod name_server;
 mod pause;
+mod remount;
 mod settings;
 pub(crate) mod versions;
 
@@ -401,7 +402,7 @@ impl Sandbox {
 
     /// Creates a pseudo-terminal in the job's `/dev/pts`.
     pub fn open_terminal(&self) -> Result<ExternalTerminal> {
-        enter_namespace(self.init_pidfd.as_fd(), sys::libc::CLONE_NEWNS, || ExternalTerminal::create(terminals::PTMX))
+        self.in_mounts(|| ExternalTerminal::create(terminals::PTMX))
             .map_err(|error| Error::system("creating a terminal", error))
     }
 
@@ -428,9 +429,14 @@ impl Sandbox {
         let error = || io::Error::from_raw_os_error(errno);
         // The paths have to be resolved in the job's mount namespace.
         let explain = || Ok(Obstacle::of(error(), &program, &launch.cwd));
-        let explained = enter_namespace(self.init_pidfd.as_fd(), sys::libc::CLONE_NEWNS, explain);
+        let explained = self.in_mounts(explain);
         let obstacle = explained.unwrap_or_else(|_| Obstacle::Other(error()));
         Error::Program { program: program.display().to_string(), obstacle }
+    }
+
+    /// Runs `work` in the job's mount namespace.
+    fn in_mounts<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        enter_namespace(self.init_pidfd.as_fd(), sys::libc::CLONE_NEWNS, work)
     }
 
     pub(crate) fn inside(&self) -> &SandboxView {
@@ -532,6 +538,13 @@ impl Control {
             Reply::Root(Some(root)) => Ok(root),
             // All processes have exited.
             Reply::Root(None) => Err(Error::Gone),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    fn configure(&self, request: &Request) -> Result<()> {
+        match self.request(request)? {
+            Reply::Configured => Ok(()),
             other => Err(unexpected(&other)),
         }
     }

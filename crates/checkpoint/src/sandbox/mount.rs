@@ -26,6 +26,23 @@ pub struct Mount {
     pub(crate) source: MountSource,
     pub(crate) target: PathBuf,
     pub(crate) is_read_only: bool,
+    pub(crate) tmpfs: TmpfsSettings,
+}
+
+/// The settings of a [`Mount::tmpfs`], apart from its [size](crate::Sandbox::limit_tmpfs).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TmpfsSettings {
+    /// The owner of its root.
+    pub uid: Option<u32>,
+    /// The group of its root.
+    pub gid: Option<u32>,
+    /// The permissions of its root.
+    pub mode: Option<u32>,
+    /// Whether its programs can't be executed.
+    pub no_exec: bool,
+    /// Whether set-user-ID bits take effect.
+    pub suid: bool,
 }
 
 /// The file system behind a [`Mount`].
@@ -40,18 +57,18 @@ impl Mount {
     /// An empty tmpfs, whose content migrates with the job. Its root gets the owner and mode of the directory that it
     /// covers, or root and 1777 if there was none.
     pub fn tmpfs(target: impl Into<PathBuf>) -> Mount {
-        Mount { source: MountSource::Tmpfs, target: target.into(), is_read_only: false }
+        Mount::new(MountSource::Tmpfs, target.into())
     }
 
     /// A directory or file of the node, with everything that is mounted below it when the sandbox is made.
     pub fn bind(source: impl Into<PathBuf>, target: impl Into<PathBuf>) -> Mount {
-        Mount { source: MountSource::Bind(source.into()), target: target.into(), is_read_only: false }
+        Mount::new(MountSource::Bind(source.into()), target.into())
     }
 
     /// The ext4 file system on a block device. If the device is mounted read-write elsewhere, both mounts share its
     /// superblock.
     pub fn ext4(device: impl Into<PathBuf>, target: impl Into<PathBuf>) -> Mount {
-        Mount { source: MountSource::Ext4(device.into()), target: target.into(), is_read_only: false }
+        Mount::new(MountSource::Ext4(device.into()), target.into())
     }
 
     /// Makes the mount read-only, including the submounts of a bind. Other mounts of the file system stay writable.
@@ -60,8 +77,18 @@ impl Mount {
         Mount { is_read_only: true, ..self }
     }
 
+    /// Replaces the settings of a tmpfs.
+    #[must_use]
+    pub fn configure(self, tmpfs: TmpfsSettings) -> Mount {
+        Mount { tmpfs, ..self }
+    }
+
     /// The mount point in the job.
     pub fn target(&self) -> &Path {
         &self.target
+    }
+
+    fn new(source: MountSource, target: PathBuf) -> Mount {
+        Mount { source, target, is_read_only: false, tmpfs: TmpfsSettings::default() }
     }
 }

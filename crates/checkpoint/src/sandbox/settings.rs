@@ -1,10 +1,13 @@
-//! The resource limits and sysctls that a user gives a sandbox.
+//! The resource limits, sysctls and seccomp filter that a user gives a sandbox.
 
 use std::io;
 
 use sys::process;
+use sys::process::seccomp::Program;
 
 use super::Sandbox;
+use crate::error::Result;
+use crate::init::protocol::Request;
 use crate::namespaces::settings;
 
 impl Sandbox {
@@ -22,6 +25,14 @@ impl Sandbox {
         }
         *slot = Some((soft, hard));
         Ok(())
+    }
+
+    /// Gives the programs that start from now on a seccomp filter. It migrates as if they had installed it themselves.
+    ///
+    /// # Errors
+    /// [`crate::Error::Gone`] if init has exited.
+    pub fn set_filter(&self, filter: Program) -> Result<()> {
+        self.control.configure(&Request::SetFilter(filter))
     }
 
     /// Sets a sysctl, such as `net.core.somaxconn`, in the sandbox's namespaces.

@@ -309,7 +309,8 @@ impl Target {
 
     /// Creates the tmpfs files in a message from [`crate::Source::early_files`].
     pub fn take_early_files(&mut self, message: &[u8]) -> Result<()> {
-        self.tmpfs.take_early(message, |(device, inode)| self.filler.object(device, inode).is_some())
+        self.tmpfs
+            .take_early(message, self.filler.allocator(), |(device, inode)| self.filler.object(device, inode).is_some())
     }
 
     /// Does the work of [`Target::restore`] that doesn't depend on the image. Call it after each pre-copy round.

@@ -18,6 +18,7 @@ use super::mounted::OwnTmpfs;
 use super::{Entry, EntryKind, Identity, PLACE, TmpfsImage, provisional};
 use crate::error::{Error, Result};
 use crate::files::sparse;
+use crate::init::allocator::Allocator;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 use crate::preflight::offer::OfferedTmpfs;
@@ -69,11 +70,20 @@ impl TargetTmpfs {
 
     /// Creates the files of a [pre-copy message](super::early), except those that `is_filled` reports as transferred
     /// with the memory.
-    pub fn take_early(&self, message: &[u8], is_filled: impl Fn(Identity) -> bool) -> Result<()> {
+    pub fn take_early(
+        &self,
+        message: &[u8],
+        allocator: &Allocator,
+        is_filled: impl Fn(Identity) -> bool,
+    ) -> Result<()> {
         let files: Vec<EarlyFile> = codec::from_slice(message).map_err(|error| Error::Image(error.to_string()))?;
         for EarlyFile { device, inode, size, content } in files {
             let own = self.of_device(device).or(self.shm.as_ref()).ok_or_else(no_such_tmpfs)?;
-            let write = |file: File| fd::set_size(file.as_fd(), size).and_then(|()| sparse::write(&file, &content));
+            let write = |file: File| {
+                fd::set_size(file.as_fd(), size)?;
+                allocator.allocate(&file, content.iter().map(|(at, piece)| (*at, piece.len() as u64)).collect());
+                sparse::write(&file, &content)
+            };
             if !is_filled((device, inode)) {
                 provisional::open(&own.top, inode, !own.is_shm()).and_then(write).map_err(failed(own))?;
             }
@@ -152,7 +162,13 @@ pub(crate) fn restore_entries(top: &Path, entries: &[Entry]) -> io::Result<()> {
                     fs::create_dir(&full)?;
                 }
             }
-            EntryKind::Link(target) => symlink(OsStr::from_bytes(target), &full)?,
+            EntryKind::Link(target) => {
+                // Init creates the links in a container's /dev.
+                if exists_as(Metadata::is_symlink) {
+                    fs::remove_file(&full)?;
+                }
+                symlink(OsStr::from_bytes(target), &full)?;
+            }
             EntryKind::Fifo => fd::make_fifo(&full)?,
             EntryKind::Socket => inodes::make_node(full.as_os_str(), libc::S_IFSOCK, (0, 0))?,
             EntryKind::Device(is_character, number) => {
