@@ -30,7 +30,7 @@ impl Digest {
     }
 
     /// Hashes a whole file. Holes count as zeros, but aren't read.
-    pub(crate) fn of_file(file: &File) -> io::Result<Digest> {
+    pub fn of_file(file: &File) -> io::Result<Digest> {
         let size = file.metadata()?.len();
         let mut hasher = Xxh3::new();
         hasher.update(&size.to_le_bytes());

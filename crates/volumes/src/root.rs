@@ -115,7 +115,12 @@ impl Root {
         Ok(())
     }
 
-    pub(crate) fn mark_at(&self, path: &[u8], owner: &str, set: impl FnOnce(Marker<'_>, &fs::File) -> io::Result<()>) -> Result<()> {
+    pub(crate) fn mark_at(
+        &self,
+        path: &[u8],
+        owner: &str,
+        set: impl FnOnce(Marker<'_>, &fs::File) -> io::Result<()>,
+    ) -> Result<()> {
         let marked = mark::open(&self.folder, path).and_then(|file| {
             set(Marker { owner, node: &self.node }, &file)?;
             file.sync_all()

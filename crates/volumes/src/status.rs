@@ -114,6 +114,15 @@ pub struct Status {
 }
 
 impl Status {
+    /// Whether one entry may be a copy of the other: type, owner and mode are equal, and so are the size and mtime of a
+    /// regular file or link.
+    pub fn is_alike(&self, other: &Status) -> bool {
+        let version =
+            |it: &Status| matches!(it.kind, FileKind::Regular | FileKind::Symlink).then_some((it.size, it.modified));
+        let parts = |it: &Status| (it.kind, it.uid, it.gid, it.mode, version(it));
+        parts(self) == parts(other)
+    }
+
     /// Reads the status of `name` in `directory`, without following links. An empty name means the fd itself.
     pub(crate) fn at(directory: impl AsFd, name: &[u8]) -> io::Result<Status> {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH | AtFlags::NO_AUTOMOUNT;

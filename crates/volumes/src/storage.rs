@@ -19,7 +19,7 @@ use crate::error::{At, Result, busy, is_gone};
 use crate::image::{Image, ImageSpec};
 use crate::leases::Leases;
 use crate::lookup::{self, Lookup, Space};
-use crate::mark;
+use crate::mark::{self, CopyState};
 use crate::root::Root;
 use crate::scan::{self, Item, Selection};
 use crate::status::{FileKind, Status};
@@ -212,6 +212,19 @@ impl Storage {
             Location::Image(spec) => self.own_file(&spec.id, "img"),
             Location::Scratch(name) => self.own_file(name, "scratch"),
         }
+    }
+
+    /// Durably sets the mark of a single file, or removes it. It does nothing on a file system without marks.
+    ///
+    /// # Errors
+    /// As setxattr(2).
+    pub fn mark_file(&self, file: &File, mark: Option<(&str, CopyState)>) -> io::Result<()> {
+        let marked = match mark {
+            Some((owner, state)) => mark::Marker { owner, node: &self.node }.set(file, state),
+            None => mark::remove(file),
+        };
+        marked.or_else(|error| if error.kind() == io::ErrorKind::Unsupported { Ok(()) } else { Err(error) })?;
+        file.sync_all()
     }
 
     /// The names of all scratch directories.

@@ -43,7 +43,7 @@ pub(super) struct Mirror {
     pub id: TreeId,
     pub spec: TreeSpec,
     /// Whether the source's tree stays behind as a marked copy.
-    leaves_copy: bool,
+    pub leaves_copy: bool,
     root: Root,
     model: Model,
     known: HashMap<Inode, Known>,
@@ -234,7 +234,8 @@ impl Mirror {
     /// Marks the source's tree as stale since its last round. The job may have written on the target by now.
     pub fn leave(&self) -> Result<()> {
         let mut marked = self.marked.iter().rev().filter(|_| self.leaves_copy);
-        marked.try_for_each(|path| self.root.mark_at(path, &self.spec.owner, |it, file| it.set_stale(file, self.scanned)))
+        marked
+            .try_for_each(|path| self.root.mark_at(path, &self.spec.owner, |it, file| it.set_stale(file, self.scanned)))
     }
 
     /// Lists the entries that may have changed. Unless these are all, also returns the paths that were looked at.

@@ -194,6 +194,15 @@ impl Transfer {
         Ok(self.first_unequal(None, &[bytes(path)], |_| storage.digest(path))?.is_none())
     }
 
+    /// Whether the directory `theirs` on the target has the same entries as `ours`, by [`Status::is_alike`]. The target
+    /// keeps the lock of `owner` until the transfer ends.
+    pub fn is_alike(&mut self, owner: &str, ours: &Path, theirs: &Path) -> Result<bool> {
+        let root = self.open(&Location::directory(ours))?;
+        let (.., ours, theirs) = self.examine(owner, &root, &Location::directory(theirs), Selection::all())?;
+        let is_alike = |(one, other): (&Item, &Item)| one.path == other.path && one.status.is_alike(&other.status);
+        Ok(ours.len() == theirs.items.len() && ours.iter().zip(&theirs.items).all(is_alike))
+    }
+
     /// Whether it is proven that a path leads to the same file on both nodes. `ours` and `theirs` are its lookups.
     ///
     /// One probe covers everything beneath the deeper of the two nodes' last mount points on the path.
@@ -315,13 +324,13 @@ impl Transfer {
     /// Plans to copy regular files in `directory` to `to`. The caller must have checked that the target's files may be
     /// replaced.
     pub fn plan_files(&mut self, owner: &str, directory: &Path, names: &[&[u8]], to: &Location) -> Result<()> {
-        let from = Location::directory(directory);
-        let root = self.open(&from)?;
         let selection = Selection::Files(names.iter().map(|name| name.to_vec().into()).collect());
-        let (id, spec, ours, theirs) = self.examine(owner, &root, to, selection)?;
-        self.needs.add(&root, to, &ours, &theirs);
-        self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
-        self.mirrors.push(Mirror::new(id, spec, &from, root, &ours, &theirs.items));
+        self.plan_selection(owner, directory, selection, to).map(drop)
+    }
+
+    /// Plans to copy entries of `directory` to a new scratch directory. The source is not marked.
+    pub fn plan_copy(&mut self, owner: &str, directory: &Path, selection: Selection, scratch: &str) -> Result<()> {
+        self.plan_selection(owner, directory, selection, &Location::Scratch(scratch.to_owned()))?.leaves_copy = false;
         Ok(())
     }
 
@@ -359,6 +368,16 @@ impl Transfer {
     /// Whether anything is planned that has had no round yet.
     pub fn has_unsent(&self) -> bool {
         !self.missing.is_empty() || self.mirrors.iter().any(|mirror| !mirror.has_begun)
+    }
+
+    fn plan_selection(&mut self, owner: &str, from: &Path, selection: Selection, to: &Location) -> Result<&mut Mirror> {
+        let from = Location::directory(from);
+        let root = self.open(&from)?;
+        let (id, spec, ours, theirs) = self.examine(owner, &root, to, selection)?;
+        self.needs.add(&root, to, &ours, &theirs);
+        self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
+        self.mirrors.push(Mirror::new(id, spec, &from, root, &ours, &theirs.items));
+        Ok(self.mirrors.last_mut().expect("it was just added"))
     }
 
     fn open(&self, location: &Location) -> Result<Root> {
