@@ -56,7 +56,7 @@ pub struct ContainerOptions {
     pub stop_signal: Option<i32>,
     /// Changes the health check.
     pub health: HealthOptions,
-    /// Files that are written to the root at each start.
+    /// Copies of the mounted files, for a start without their origin. One that isn't mounted is written to the root.
     pub files: Vec<ContainerFile>,
     /// Replaces the job's name as the host name.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,6 +64,9 @@ pub struct ContainerOptions {
     /// More lines for `/etc/hosts`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub extra_hosts: Vec<ExtraHost>,
+    /// Whether PID 1 is an init that forwards signals and reaps orphans.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub init: bool,
 }
 
 impl fmt::Debug for ContainerOptions {
@@ -79,6 +82,7 @@ impl fmt::Debug for ContainerOptions {
             files,
             hostname,
             extra_hosts,
+            init,
         } = self;
         f.debug_struct("ContainerOptions")
             .field("entrypoint", entrypoint)
@@ -91,6 +95,7 @@ impl fmt::Debug for ContainerOptions {
             .field("files", &files.iter().map(|file| &file.path).collect::<Vec<_>>())
             .field("hostname", hostname)
             .field("extra_hosts", extra_hosts)
+            .field("init", init)
             .finish()
     }
 }

@@ -70,6 +70,9 @@ pub struct JobDefinition {
     /// The sysctls to set in its namespaces, in this order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sysctls: Vec<crate::Sysctl>,
+    /// The seccomp profile. If a new container has none, its node fills in its default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seccomp: Option<crate::Seccomp>,
     /// The user's settings for a job that runs from [an image](StorageRequest::image).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Box<crate::ContainerOptions>>,
@@ -106,6 +109,7 @@ impl JobDefinition {
             labels: BTreeMap::new(),
             ulimits: Vec::new(),
             sysctls: Vec::new(),
+            seccomp: None,
             container,
             own_volumes: Vec::new(),
             replaces: None,
@@ -122,12 +126,23 @@ impl JobDefinition {
         Some(self.container.as_ref()?.hostname.as_ref()?.as_str())
     }
 
-    /// Whether the job has labels, resource limits, sysctls or host names, which an older node would drop.
-    pub fn has_settings(&self) -> bool {
-        let has_hosts = self.container.as_ref().is_some_and(|options| !options.extra_hosts.is_empty());
-        has_hosts
-            || self.hostname().is_some()
-            || !(self.labels.is_empty() && self.ulimits.is_empty() && self.sysctls.is_empty())
+    /// An option of `docker run` that the job has, and that release 0.3 would drop, for use in messages.
+    pub fn docker_option(&self) -> Option<&'static str> {
+        let (container, mounts) = (self.container.as_deref(), &self.storage.mounts);
+        let options = [
+            (!self.labels.is_empty(), "--label"),
+            (!self.ulimits.is_empty(), "--ulimit"),
+            (!self.sysctls.is_empty(), "--sysctl"),
+            (self.seccomp.as_ref().is_some_and(|it| *it != crate::Seccomp::Unconfined), "seccomp profiles"),
+            (self.hostname().is_some(), "--hostname"),
+            (container.is_some_and(|options| !options.extra_hosts.is_empty()), "--add-host"),
+            (container.is_some_and(|options| options.init), "--init"),
+            (mounts.iter().any(|it| matches!(it.source, RequestedSource::Bind(_))), "bind mounts"),
+            (mounts.iter().any(|it| matches!(it.source, RequestedSource::Alias(_))), "two mounts of one volume"),
+            (mounts.iter().any(|it| !it.tmpfs.is_empty()), "tmpfs options, --shm-size or a tmpfs on /dev"),
+            (self.network.publish.iter().any(|port| port.address.is_some()), "--publish with an address"),
+        ];
+        options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
     }
 
     /// When the job is restarted.
@@ -195,9 +210,10 @@ impl JobDefinition {
             tcp,
             standby,
             failover,
-            labels,
-            ulimits,
-            sysctls,
+            labels: _,
+            ulimits: _,
+            sysctls: _,
+            seccomp: _,
             container: _,
             own_volumes: _,
             replaces: _,
@@ -206,9 +222,6 @@ impl JobDefinition {
             (storage.image.is_some(), "--image"),
             (*tcp == Some(TcpEngine::Kernel), "--tcp kernel"),
             (standby.is_some(), "--standby"),
-            (!labels.is_empty(), "--label"),
-            (!ulimits.is_empty(), "--ulimit"),
-            (!sysctls.is_empty(), "--sysctl"),
             (!failover.is_manual(), "--failover"),
             (lifecycle.restart != RestartPolicy::No, "restart policies"),
             (health.is_some(), "health checks"),
@@ -217,7 +230,7 @@ impl JobDefinition {
             (*lifecycle != Lifecycle::default(), "--stop-signal or --stop-timeout"),
             (!constraints.is_empty(), "--require, --anti-affinity or --pin"),
         ];
-        options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
+        options.into_iter().find_map(|(is_set, option)| is_set.then_some(option)).or(self.docker_option())
     }
 
     /// Whether the job has a standby copy or automatic failover, which an older node would drop.
@@ -246,9 +259,16 @@ impl JobDefinition {
             if self.storage.mounts.iter().all(|mount| mount.source == RequestedSource::Tmpfs) {
                 return Err("--standby needs a volume or an image".to_owned());
             }
+            let is_written = |it: &&crate::Mount<_>| matches!(it.source, RequestedSource::Bind(_)) && !it.read_only;
+            if let Some(mount) = self.storage.mounts.iter().find(is_written) {
+                return Err(format!("--standby can't copy the writable file {}; mount its directory", mount.target));
+            }
             if standby.interval() < Standby::INTERVAL_MIN {
                 return Err(format!("--standby-interval must be at least {:?}", Standby::INTERVAL_MIN));
             }
+        }
+        if let Some(Err(problem)) = self.seccomp.as_ref().map(crate::Seccomp::check) {
+            return Err(format!("can't use the seccomp profile: {problem}"));
         }
         if self.labels.contains_key("") {
             return Err("a --label needs a key".to_owned());

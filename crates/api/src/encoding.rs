@@ -14,6 +14,7 @@ use crate::health::HealthRequest;
 use crate::job::JobFile;
 use crate::lease::LeaseRequest;
 use crate::migration::DepartureRequest;
+use crate::mounts::MountRequest;
 use crate::pause::PauseRequest;
 use crate::port_forward::ForwardRequest;
 use crate::shim::ShimRequest;
@@ -66,6 +67,8 @@ pub enum AnyShimRequest {
     Lease(LeaseRequest),
     /// A request to pause the job.
     Pause(PauseRequest),
+    /// A request about the job's mounts.
+    Mount(MountRequest),
 }
 
 impl AnyShimRequest {
@@ -82,6 +85,7 @@ impl AnyShimRequest {
             .or_else(|_| frame::decode(body).map(Self::Upgrade))
             .or_else(|_| frame::decode(body).map(Self::Lease))
             .or_else(|_| frame::decode(body).map(Self::Pause))
+            .or_else(|_| frame::decode(body).map(Self::Mount))
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "unknown or malformed request"))
     }
 }

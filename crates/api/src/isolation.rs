@@ -123,6 +123,11 @@ impl Capabilities {
         OF_CONTAINER.iter().filter_map(|name| name.parse::<Capabilities>().ok()).collect()
     }
 
+    /// Whether the set has the capability with this name.
+    pub fn contains(self, name: &str) -> bool {
+        name.parse().is_ok_and(|Capabilities(wanted)| self.0 & wanted == wanted)
+    }
+
     fn names(self) -> Vec<String> {
         if self == Capabilities::ALL {
             return vec!["ALL".to_owned()];

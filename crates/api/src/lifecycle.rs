@@ -143,6 +143,8 @@ pub enum LifecycleRequest {
     Convert(crate::VolumeConversion),
     /// Changes the job's standby copy or failover.
     UpdateStandby(crate::StandbyUpdate),
+    /// Gives a running job the present content of its read-only [binds](crate::Bind).
+    Refresh,
 }
 
 /// The substitutes that one start may use for the volumes whose current copies are unavailable.

@@ -39,7 +39,8 @@ pub enum Transport {
     Udp = 17,
 }
 
-/// A port of every node that leads to a job's port: `[NODE_PORT:]PORT[/tcp|/udp]`.
+/// A port of every node that leads to a job's port: `[[ADDRESS:]NODE_PORT:]PORT[/tcp|/udp]`. The ports may be
+/// ranges such as `8000-8010`, which [`NetworkRules::new`] expands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PublishedPort {
@@ -49,6 +50,12 @@ pub struct PublishedPort {
     pub node_port: u16,
     /// The job's port.
     pub job_port: u16,
+    /// The only address of the nodes that has the port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
+    /// The number of further ports in a range.
+    #[serde(skip)]
+    further: u16,
 }
 
 /// Clients that may reach a job: `CIDR[:PORT]`.
@@ -171,7 +178,15 @@ impl NetworkRules {
 
     /// Rules with these ports and clients.
     pub fn new(publish: Vec<PublishedPort>, allow: Vec<AllowRule>) -> NetworkRules {
-        NetworkRules { publish, allow }
+        let expand = |range: PublishedPort| {
+            (0..=range.further).map(move |step| PublishedPort {
+                node_port: range.node_port + step,
+                job_port: range.job_port + step,
+                further: 0,
+                ..range
+            })
+        };
+        NetworkRules { publish: publish.into_iter().flat_map(expand).collect(), allow }
     }
 
     /// Whether there are no rules.
@@ -228,6 +243,13 @@ fn parse_port(text: &str) -> Result<u16, String> {
     text.parse().ok().filter(|port| *port != 0).ok_or_else(|| format!("{text:?} is not a port from 1 to 65535"))
 }
 
+/// The first port of `PORT[-PORT]`, and the number of further ones.
+fn parse_range(text: &str) -> Result<(u16, u16), String> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let first = parse_port(first)?;
+    Ok((first, parse_port(last)?.checked_sub(first).ok_or_else(|| format!("the range {text} is empty"))?))
+}
+
 impl FromStr for PublishedPort {
     type Err = String;
 
@@ -239,10 +261,18 @@ impl FromStr for PublishedPort {
             Some((_, other)) => return Err(format!("{other:?} is neither tcp nor udp")),
         };
         let (node_port, job_port) = ports.rsplit_once(':').unwrap_or((ports, ports));
-        if node_port.contains([':', '.']) {
-            return Err("a port is published on all addresses of all nodes; to limit its clients, use --allow".into());
+        let (address, node_port) = node_port.rsplit_once(':').unwrap_or(("0.0.0.0", node_port));
+        if node_port.is_empty() && ports.contains(':') || node_port.contains(['.', ']']) {
+            return Err(format!("name the port of the nodes, as in 127.0.0.1:{job_port}:{job_port}"));
         }
-        Ok(PublishedPort { transport, node_port: parse_port(node_port)?, job_port: parse_port(job_port)? })
+        let address = address.trim_matches(['[', ']']).parse::<IpAddr>();
+        let address = address.map_err(|_| "expected [[ADDRESS:]NODE_PORT:]PORT, such as 127.0.0.1:8080:80")?;
+        let ((node_port, further), (job_port, job_further)) = (parse_range(node_port)?, parse_range(job_port)?);
+        if further != job_further {
+            return Err("the two ranges of ports must have the same length".to_owned());
+        }
+        let address = Some(address.to_canonical()).filter(|address| !address.is_unspecified());
+        Ok(PublishedPort { transport, node_port, job_port, address, further })
     }
 }
 
@@ -276,7 +306,11 @@ impl fmt::Display for Transport {
 
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}/{}", self.node_port, self.job_port, self.transport)
+        match self.address {
+            Some(address) => write!(f, "{}", SocketAddr::new(address, self.node_port))?,
+            None => write!(f, "{}", self.node_port)?,
+        }
+        write!(f, ":{}/{}", self.job_port, self.transport)
     }
 }
 

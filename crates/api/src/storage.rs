@@ -6,6 +6,7 @@ use cluster_addr::VolumeRecord;
 use serde::{Deserialize, Serialize};
 
 use crate::container::ImageRef;
+use crate::mounts::{Alias, Bind, TmpfsOptions};
 
 /// The storage that a job is to start with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +27,9 @@ pub struct StorageRequest {
     /// See [`JobStorage::image`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageRef>,
+    /// The read-only directories that exist on the node that got the command. They are used if the job's node lacks them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub client_directories: Vec<Bind>,
 }
 
 /// A mount in a job's mount namespace.
@@ -38,12 +42,15 @@ pub struct Mount<S> {
     pub target: String,
     /// Whether the job can't write to it.
     pub read_only: bool,
+    /// Its options, if it is a tmpfs.
+    #[serde(default, skip_serializing_if = "TmpfsOptions::is_empty")]
+    pub tmpfs: TmpfsOptions,
 }
 
 impl<S> Mount<S> {
     /// A writable mount.
     pub fn new(source: S, target: impl Into<String>) -> Self {
-        Self { source, target: target.into(), read_only: false }
+        Self { source, target: target.into(), read_only: false, tmpfs: TmpfsOptions::default() }
     }
 
     /// Whether this is a container's writable layer.
@@ -53,7 +60,7 @@ impl<S> Mount<S> {
 
     /// A copy of this mount with a different source.
     pub fn with<T>(&self, source: T) -> Mount<T> {
-        Mount { source, target: self.target.clone(), read_only: self.read_only }
+        Mount { source, target: self.target.clone(), read_only: self.read_only, tmpfs: self.tmpfs }
     }
 }
 
@@ -62,7 +69,7 @@ impl<S> Mount<S> {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RequestedSource {
-    /// A directory of the node, by its absolute path.
+    /// A directory or file of the node, by its absolute path. The daemon decides whether it is a volume or a [`Bind`].
     Directory(String),
     /// A managed volume, which is created if there is none of this name.
     Managed {
@@ -77,6 +84,10 @@ pub enum RequestedSource {
     Tmpfs,
     /// A new managed volume with a random name. Only containers have these.
     Anonymous,
+    /// A file or directory that stays on its node.
+    Bind(Bind),
+    /// Another mount of a volume.
+    Alias(Alias),
 }
 
 /// The storage configuration of a job, which migrates with it.
@@ -106,8 +117,21 @@ impl JobStorage {
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
             Source::Volume(volume) => Some(volume),
-            Source::Tmpfs | Source::Scratch(_) => None,
+            Source::Tmpfs | Source::Scratch(_) | Source::Bind(_) | Source::Alias(_) => None,
         })
+    }
+
+    /// Its binds, each with its mount.
+    pub fn binds(&self) -> impl Iterator<Item = (&Mount<Source>, &Bind)> {
+        self.mounts
+            .iter()
+            .filter_map(|mount| if let Source::Bind(bind) = &mount.source { Some((mount, bind)) } else { None })
+    }
+
+    /// The volume that an alias shows.
+    pub fn volume_of(&self, alias: &Alias) -> Option<&VolumeRecord> {
+        let first = self.mounts.iter().find(|mount| mount.target == alias.of)?;
+        if let Source::Volume(volume) = &first.source { Some(volume) } else { None }
     }
 
     /// The request that starts a job with the same volumes.
@@ -115,12 +139,22 @@ impl JobStorage {
         let wanted = |mount: &Mount<Source>| match &mount.source {
             Source::Volume(volume) => Some(mount.with(RequestedSource::Volume(volume.id.clone()))),
             Source::Tmpfs => Some(mount.with(RequestedSource::Tmpfs)),
+            Source::Bind(bind) => Some(mount.with(RequestedSource::Bind(bind.origin()))),
+            Source::Alias(alias) => Some(mount.with(RequestedSource::Alias(alias.clone()))),
             Source::Scratch(_) => None,
         };
         let mounts = self.mounts.iter().filter_map(wanted).collect();
         let JobStorage { mounts: _, ship, close_sockets, ignore_file_identity, run_directories: _, image } =
             self.clone();
-        StorageRequest { mounts, ship, close_sockets, allow_stale_ms: None, ignore_file_identity, image }
+        StorageRequest {
+            mounts,
+            ship,
+            close_sockets,
+            allow_stale_ms: None,
+            ignore_file_identity,
+            image,
+            client_directories: Vec::new(),
+        }
     }
 }
 
@@ -136,6 +170,10 @@ pub enum Source {
     /// A scratch directory with this name, managed by the daemon. It holds the job's temporary files whose paths are
     /// already used by another program on this node.
     Scratch(String),
+    /// A file or directory that stays on its node, or a copy of it.
+    Bind(Bind),
+    /// Another mount of a volume.
+    Alias(Alias),
 }
 
 /// `storage.json` in a job's directory. A job without one has no storage of its own.
@@ -173,7 +211,7 @@ impl StorageFile {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum NodeSource {
-    /// A directory.
+    /// A directory or file.
     Bind(PathBuf),
     /// A block device.
     Ext4(PathBuf),
@@ -198,6 +236,9 @@ pub struct StorageSnapshot {
     /// The files whose identity the job depends on.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub identities: Vec<FileIdentity>,
+    /// The files in [`Bind`]s that the job uses: the index of the mount, the path in it, and a fingerprint.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub bound_files: Vec<(usize, crate::migration::FilePath, String)>,
 }
 
 /// Those parts of a file's identity that a job depends on.

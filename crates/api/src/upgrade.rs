@@ -215,6 +215,9 @@ pub enum UpgradeStage {
 pub struct UpgradeStatus {
     /// The time at which the upgrade began, in milliseconds since the Unix epoch.
     pub begun_ms: u64,
+    /// Why mounts were not refreshed. Only the daemon's first response has them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// The current stage.
     pub stage: UpgradeStage,
     /// The offset in the job's output at which the new version was started.

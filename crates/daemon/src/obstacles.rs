@@ -26,6 +26,10 @@ pub struct Participants {
 pub enum Reason {
     /// The target runs a release that lacks the described feature.
     OldTarget(&'static str),
+    /// The target runs a release that lacks this option.
+    UnknownOption(&'static str),
+    /// The source of the mount at this path is no longer the file or directory that the job sees.
+    MountReplaced(PathBuf),
     /// The target can't run the kernel TCP engine.
     NoKernelTcp {
         cause: String,
@@ -134,6 +138,16 @@ impl Participants {
                 "old_target",
                 format!("node {target} runs an older release of migd, which {lack}"),
                 format!("update migd on node {target}; its jobs keep running"),
+            ),
+            Reason::UnknownOption(option) => lasting(
+                "old_target",
+                format!("node {target} runs an older release of migd, which doesn't support {option}"),
+                format!("update migd on node {target}; its jobs keep running"),
+            ),
+            Reason::MountReplaced(path) => lasting(
+                "mount_replaced",
+                format!("the source of the job's mount at {} was replaced on node {source}", path.display()),
+                format!("mount the new one: migd stop {job} && migd start {job}"),
             ),
             Reason::NoKernelTcp { cause, can_switch: false } => no_kernel_tcp(target, &cause),
             Reason::NoKernelTcp { cause, can_switch: true } => {
@@ -417,7 +431,6 @@ pub fn reclaimed(node: &str) -> Obstacle {
 
 /// The feature that a release with only one TCP engine lacks.
 pub const NO_KERNEL_TCP: &str = "doesn't support --tcp kernel";
-pub const NO_SETTINGS: &str = "doesn't support --label, --ulimit, --sysctl, --hostname or --add-host";
 pub const NO_STANDBY: &str = "doesn't support --standby or --failover";
 
 /// The obstacle of a node that can't run the kernel TCP engine.

@@ -140,6 +140,8 @@ pub enum Command {
         /// Receives the prediction.
         reply: oneshot::Sender<Result<Prediction, ApiError>>,
     },
+    /// Mount the job's binds again.
+    Rebind(oneshot::Sender<Result<(), ApiError>>),
     /// Pause the job.
     Pause(Pause),
     /// Start an additional command in the job.

@@ -137,6 +137,9 @@ impl Server {
             AnyShimRequest::Pause(request) => {
                 return super::pause::serve(&self.shared, &self.commands, connection, request).await;
             }
+            AnyShimRequest::Mount(api::MountRequest::Rebind) => {
+                return connection.send(&Reply::from(self.request_main(Command::Rebind).await)).await;
+            }
             AnyShimRequest::Upgrade(request) => {
                 let response = super::upgrade::requests::serve(&self.shared, &self.commands, request).await;
                 return connection.send(&Reply::from(response)).await;

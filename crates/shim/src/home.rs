@@ -165,6 +165,7 @@ impl Home {
                     | Command::Capture { .. }
                     | Command::Signal { .. }
                     | Command::Pause(_)
+                    | Command::Rebind(_)
                     | Command::Cancel => {}
                 }
             }

@@ -14,10 +14,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::stdio::{ProgramEnds, Stdio};
 use super::upgrade::notify::Notifications;
-use super::{Shared, container, daemon};
-use api::{
-    EnvironmentFile, Exit, ExitFile, JobSpec, NetworkRules, NodeSource, ShimEvent, StorageFile, TcpEngine, request,
-};
+use super::{Shared, container, daemon, mounts};
+use api::{EnvironmentFile, Exit, ExitFile, JobDefinition, JobSpec, NetworkRules, ShimEvent, TcpEngine, request};
 use host::cgroups::JobCgroup;
 use identity::LinkEnd;
 use netplane::{CaptureSite, Engine, NetConfig, NetPlane, PeerNode, ThreadSetting};
@@ -120,16 +118,16 @@ impl JobEnvironment {
         engine: TcpEngine,
     ) -> anyhow::Result<JobEnvironment> {
         let file = &shared.file;
-        let definition = api::JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
+        let definition = JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
         let spec = |filter| SandboxSpec {
-            hostname: definition.as_ref().and_then(api::JobDefinition::hostname).unwrap_or(&file.spec.name).to_owned(),
+            hostname: definition.as_ref().and_then(JobDefinition::hostname).unwrap_or(&file.spec.name).to_owned(),
             addresses: file.addresses(),
             hidden: hidden(&file.control),
             clock_offsets: clocks,
             filter: Some(filter),
         };
-        let storage = storage(shared)?;
-        let mounts = mounts(&storage)?;
+        let storage = mounts::read(shared)?;
+        let mounts = mounts::list(&storage)?;
         let sandbox = Engine::create_sandbox(engine, |filter| match container::layers(&storage) {
             Some(layers) => Sandbox::create_container(spec(filter), &mounts, layers),
             None => Sandbox::create_with_name_server(spec(filter), &mounts, super::services::name_server()),
@@ -140,6 +138,7 @@ impl JobEnvironment {
             group.admit(sandbox.init_pid()).context("can't move the job into its cgroup")?;
         }
         let listener = sandbox.take_listener().context("the job's system call filter has no listener")?;
+        confine(shared, &sandbox, definition.as_ref(), storage.storage.image.is_some())?;
         let (links, tun) = match shared.firewall {
             Some(firewall) => {
                 Links::create_with_firewall(firewall, &file.addresses(), &file.uplinks, shared.packet_max)?
@@ -176,21 +175,26 @@ impl JobEnvironment {
     }
 }
 
-fn storage(shared: &Shared) -> anyhow::Result<StorageFile> {
-    StorageFile::read(&shared.paths).context("can't read the list of the job's volumes")
-}
-
-fn mounts(file: &StorageFile) -> anyhow::Result<Vec<checkpoint::Mount>> {
-    let convert = |api::Mount { source, target, read_only, .. }: &api::Mount<NodeSource>| {
-        let mount = match source {
-            NodeSource::Bind(directory) => checkpoint::Mount::bind(directory, target),
-            NodeSource::Ext4(device) => checkpoint::Mount::ext4(device, target),
-            NodeSource::Tmpfs => checkpoint::Mount::tmpfs(target),
-            other => anyhow::bail!("can't mount {other:?} on {target}"),
-        };
-        Ok(if *read_only { mount.read_only() } else { mount })
-    };
-    file.mounts.iter().filter(|mount| !mount.is_root()).map(convert).collect()
+/// Applies the restrictions that need the job's cgroup, or that programs get at their start.
+fn confine(
+    shared: &Shared,
+    sandbox: &Sandbox,
+    definition: Option<&JobDefinition>,
+    is_container: bool,
+) -> anyhow::Result<()> {
+    if is_container {
+        // The mounts are `nodev` as well, and most programs don't read their cgroup.
+        if let Some(Err(error)) = shared.group.get().map(|group| group.filter_devices(&container::DEVICES)) {
+            tracing::warn!(%error, "can't restrict the container's devices");
+        }
+        if let Err(error) = sandbox.mount_cgroup() {
+            tracing::warn!(%error, "can't show the container its cgroup");
+        }
+    }
+    let Some(profile) = definition.and_then(|definition| definition.seccomp.as_ref()?.profile()) else { return Ok(()) };
+    let bounding = shared.file.spec.isolation.bounding();
+    let filter = profile.compile(|name| bounding.contains(name)).context("can't use the job's seccomp profile")?;
+    Ok(sandbox.set_filter(filter)?)
 }
 
 /// The directories to hide from a job: the daemon's state, and the directory of its control socket if that is private.
@@ -230,19 +234,22 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     let config = environment.net_config(shared)?;
     let JobEnvironment { mut sandbox, mut links, tun, listener, eth0: _, engine } = environment;
     let user = shared.file.spec.user.as_ref();
-    let definition = api::JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
+    let definition = JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
     if let Some(definition) = &definition
-        && let Some(root) = container::mount_root(&shared.file, &sandbox, definition, &storage(shared)?)?
+        && let Some(root) = container::mount_root(&shared.file, &sandbox, definition, &mounts::read(shared)?)?
     {
         sandbox.replace_root(root)?;
-        sandbox.create_working_directory(Path::new(&definition.request.cwd))?;
     }
     let net_threads = definition.as_ref().and_then(|definition| definition.net_threads);
-    let window = definition.filter(|definition| definition.terminal).map(|definition| definition.window);
+    let window = definition.as_ref().filter(|definition| definition.terminal).map(|definition| definition.window);
     let (stdio, ends) = Stdio::create(&shared.paths.output(), &sandbox, user, window)
         .context("can't create the job's standard streams")?;
     shared.stdio.send_replace(Some(Arc::clone(&stdio)));
-    let launch = command(shared, ends)?;
+    let mut launch = command(shared, ends)?;
+    if let Some(definition) = &definition {
+        container::prepare_launch(&sandbox, &stdio, definition, &mut launch)?;
+    }
+    mounts::limit(shared, &sandbox)?;
     shared.limit()?;
     let plane = engine.start(config, tun, listener).context("can't start the job's network")?;
     shared.services.attach(&plane);

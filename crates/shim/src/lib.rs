@@ -38,6 +38,7 @@ mod home;
 mod job;
 mod lease;
 mod migration;
+mod mounts;
 mod obstacles;
 mod pause;
 mod peers;

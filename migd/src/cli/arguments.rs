@@ -63,6 +63,8 @@ pub enum Command {
     Upgrade(super::run::upgrade::UpgradeArgs),
     /// Restart jobs, and keep new connections waiting meanwhile
     Restart(super::run::upgrade::RestartArgs),
+    /// Update jobs' read-only mounts from their origins
+    Refresh(super::run::refresh::RefreshArgs),
     /// Run a command in a running job
     Exec(super::examine::exec::ExecArgs),
     /// Copy files between a job and this machine
@@ -177,8 +179,8 @@ pub struct RunArgs {
     /// IP address of the job, or the name of a reservation from `migd addr reserve` [default: any free address]
     #[arg(long, value_name = "NAME|IP")]
     pub address: Option<String>,
-    /// Publish a port of the job on every node's addresses, such as 8080:80 or 53/udp (repeatable)
-    #[arg(short, long, value_name = "[NODE_PORT:]PORT[/udp]")]
+    /// Publish a port of the job on every node, such as 8080:80, 53/udp, 8000-8010 or 127.0.0.1:5432:5432 (repeatable)
+    #[arg(short, long, value_name = "[[IP:]NODE_PORT:]PORT[/udp]")]
     pub publish: Vec<api::PublishedPort>,
     /// Admit only these clients, and the cluster's nodes, to this port of the job or to all (repeatable)
     #[arg(long, value_name = "CIDR[:PORT]")]

@@ -106,6 +106,7 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Nodes(args) => block_on(examine::listing::nodes(&target, args)),
         Command::Attach(args) => block_on(run::foreground::attach(&target, args)),
         Command::Upgrade(args) => block_on(run::upgrade::upgrade(&target, args)),
+        Command::Refresh(args) => block_on(run::refresh::refresh(&target, args)),
         Command::Restart(args) => block_on(run::upgrade::restart(&target, args)),
         Command::Exec(args) => block_on(examine::exec::exec(&target, args)),
         Command::Cp(args) => block_on(examine::cp::cp(&target, args)),

@@ -7,11 +7,15 @@
 #[path = "../databases/clients.rs"]
 mod clients;
 mod figures;
+#[path = "../containers/image.rs"]
+#[expect(dead_code, reason = "only the base image is used")]
+mod image;
 mod memory;
 mod migrations;
 mod podman;
 mod process_attributes;
 mod registry;
+mod run_lines;
 mod site;
 mod tree;
 mod webdav;

@@ -19,6 +19,10 @@ lock_type = "file"
 runtime = "runc"
 "#;
 
+/// Like Docker, this adds no entry to /etc/passwd. With a relative parent, podman leaves no cgroup behind.
+pub const PODMAN_RUN: [&str; 7] =
+    ["run", "--quiet", "--rm", "--network=none", "--passwd=false", "--cgroups=no-conmon", "--cgroup-parent=."];
+
 /// The `podman` command, to be run on node A.
 pub fn podman(site: &Site, arguments: &[&str]) -> Command {
     let configuration = site.fixture.path("containers.conf");

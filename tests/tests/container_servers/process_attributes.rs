@@ -6,7 +6,7 @@ use std::process::Output;
 
 use tests::fixture::text;
 
-use crate::podman::podman;
+use crate::podman::{PODMAN_RUN, podman};
 use crate::site::Site;
 
 /// The same report as that of `/store report 7` in the image `static`.
@@ -17,9 +17,6 @@ const REPORT_STATUS: i32 = 7;
 const ATTRIBUTES: [&str; 8] = ["Uid:", "Gid:", "Groups:", "Pid:", "Cap", "Umask:", "Cwd:", "Env:"];
 /// The variables that an engine sets to describe itself. podman 4 sets `TERM` even without a terminal.
 const ENGINE_VARIABLES: [&str; 4] = ["Env: container=", "Env: HOSTNAME=", "Env: TERM=", "Env: MIGD_"];
-/// Like Docker, this adds no entry to /etc/passwd. With a relative parent, podman leaves no cgroup behind.
-const PODMAN_RUN: [&str; 7] =
-    ["run", "--quiet", "--rm", "--network=none", "--passwd=false", "--cgroups=no-conmon", "--cgroup-parent=."];
 
 /// The image's tag, the options that both engines get, and the command.
 type Case<'a> = (&'a str, &'a [&'a str], &'a [&'a str]);

@@ -1,5 +1,7 @@
 //! Jobs that run from images. `make containers` has the tests with a registry and Debian's servers.
 
+mod binds;
+mod confinement;
 mod image;
 mod lifecycle;
 mod migration;

@@ -64,3 +64,55 @@ fn a_used_volume_is_seeded_while_it_is_empty() {
     assert_eq!(run("-v data:/srv/data", "cat /srv/data/seed; mv /srv/data/seed /srv/data/own"), "seed\n");
     assert_eq!(run("-v data:/srv/data", "ls /srv/data"), "own\n");
 }
+
+#[test]
+fn a_tmpfs_keeps_its_options_and_is_empty_after_a_restart() {
+    let fixture = Fixture::new();
+    let (image, file) = (image::build(&fixture, "app", "touch new", json!({})), fixture.path("secret"));
+    std::fs::write(&file, "secret\n").unwrap();
+    let options = format!(
+        "-t --init --read-only --shm-size 2m --tmpfs /run:size=1m,mode=750,uid=7,noexec -v {file}:/var/run/keys/one:ro"
+    );
+    let program = "mkdir /run/lock /dev/shm/lock; syslogd -n -O - & sleep 1000";
+    migd(&fixture, &format!("run -d --name box --image {image} {options} sh -ec"), &[program]);
+    let script = "until [ -S /dev/log -a -d /run/lock ]; do usleep 10000; done; cd /run
+                  echo $(cat /proc/1/comm keys/one; stat -c '%a %u' .; df -k . /dev/shm | awk 'NR > 1 { print $2 }')
+                  echo $(grep ' /run ' /proc/mounts | grep -o noexec; stat -Lc %t:%T /dev/console /dev/null; ls | grep -v pid)";
+    for (step, files) in [("ps", ""), ("move box B", " mark"), ("restart box", "")] {
+        migd(&fixture, step, &[]);
+        let expected = format!(".init secret 750 7 1024 2048\nnoexec 88:0 1:3 keys lock{files}\n");
+        assert_eq!(exec(&fixture, "box", script), expected, "after {step}");
+        exec(&fixture, "box", "touch /run/mark");
+    }
+    // The program isn't PID 1, so a signal without a handler terminates it.
+    migd(&fixture, "stop box", &[]);
+    assert_eq!(migd(&fixture, "wait box", &[]), "143\n");
+    assert_says(&refused(&fixture, &format!("run --init --image {image} /missing"), 127), &["/missing"]);
+}
+
+#[test]
+fn ports_are_published_in_ranges_and_on_one_address() {
+    let fixture = Fixture::new();
+    let (image, node) = (image::web(&fixture, "one"), fixture.lab.layout().member("B").unwrap().address);
+    let ports = format!("-p 8079-8081:79-81 -p 127.0.0.1:9000:80 -p {node}:9001:80");
+    migd(&fixture, &format!("run -d --name web --image {image} {ports}"), &[]);
+    crate::server(&fixture, "web", 80);
+    let other = fixture.lab.layout().member("A").unwrap().address;
+    for step in ["ps", "move web B"] {
+        migd(&fixture, step, &[]);
+        let get = |from, url: String| fixture.try_sh(from, &format!("curl -sm 5 http://{url}/")).stdout == b"one";
+        let reached = [8080, 9000, 9001].map(|port| {
+            [
+                get("B", format!("127.0.0.1:{port}")),
+                get("client1", format!("{node}:{port}")),
+                get("client1", format!("{other}:{port}")),
+            ]
+        });
+        assert_eq!(reached, [[true; 3], [true, false, false], [false, true, false]], "after {step}");
+    }
+    for (ports, words) in
+        [("1000-2000", "at most 60"), ("1-2:1-3", "same length"), ("127.0.0.1::80", "127.0.0.1:80:80")]
+    {
+        assert_says(&refused(&fixture, &format!("run -p {ports} true"), RUN_FAILED), &[words]);
+    }
+}

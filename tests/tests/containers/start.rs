@@ -85,15 +85,14 @@ fn volumes_and_files_are_mounted_as_in_docker() {
     migd(&fixture, "move box B", &[]);
     assert_eq!(exec(&fixture, "box", &format!("test -e /run/ready -a -e /cache/ready; {script}")).lines().count(), 7);
     tests::wait::wait_until("the image's check passes", || migd(&fixture, "ps box", &[]).contains("healthy"));
-    assert_says(&refused(&fixture, &format!("run --image {image} -v {file}:/etc/app.conf"), RUN_FAILED), &[":ro"]);
 
     let id = json(&fixture, "B", "image ls")[0]["id"].as_str().unwrap().to_owned();
     assert_says(&tests::python::expect(&fixture, "B", &["image", "rm", &id], 1), &["box"]);
     for node in ["A", "B"] {
         assert_eq!(json(&fixture, node, "image prune --all")["images"], json!([]));
     }
-    assert_eq!(volumes(&fixture), ["/srv/node", "anonymous", "anonymous", "layer"]);
+    assert_eq!(volumes(&fixture), ["anonymous", "anonymous", "layer"]);
     migd(&fixture, "rm -f box", &[]);
-    assert_eq!(volumes(&fixture), ["/srv/node", "anonymous", "anonymous"]);
+    assert_eq!(volumes(&fixture), ["anonymous", "anonymous"]);
     assert_eq!(json(&fixture, "B", "image prune")["images"], json!([id]));
 }

@@ -98,6 +98,7 @@ fn recover(cluster: &Cluster, job: &Job) {
     let turn = Turn::new(cluster, "A", job);
     // The node may also have had the only copy of the image, which this stores again.
     let _ = turn.migd("run --rm IMAGE -- /nonexistent", &[]);
+    NODES.iter().for_each(|node| cluster.create_origins(node));
     eventually(|| match state_of(cluster, job) {
         Ok(State::InFile | State::Removed) => {
             turn.migd("rm -f JOB", &[])?;
@@ -156,6 +157,7 @@ fn check_service(cluster: &Cluster, job: &Job) -> Result<(), String> {
         return Err(format!("job {} has lost the acknowledged writes {missing:?}", job.name));
     }
     conclude(job, &facts)?;
+    cluster.query("A", &format!("cp {}:/srv/view/file {}.seen", job.name, job.file))?;
     job.write(cluster)
 }
 

@@ -65,6 +65,13 @@ impl Cluster {
         self.query(node, line).map(|list| list.as_array().expect("a list").clone())
     }
 
+    /// Gives a node the files that the jobs mount read-only, unless it is down.
+    pub fn create_origins(&self, node: &str) {
+        let mut command = Command::new(binary());
+        command.args(["lab", "exec", "--lab", self.names.lab(), node, "--", "sh", "-ec"]);
+        let _ = command.arg("mkdir -p /srv/origin; cd /srv/origin; [ -e file ] || touch file; sync -f .").output();
+    }
+
     pub fn back_up(&self) -> Result<(), String> {
         self.migd("A", &format!("cluster backup {}", self.backup))
     }

@@ -32,6 +32,7 @@ const COMMANDS: &[(usize, Command)] = &[
     (3, Concurrent(|it| it.migd("start JOB", &[RUNNING]))),
     (2, Concurrent(|it| it.migd("stop JOB", &[DOWN]).and_then(|()| it.migd("start JOB --on NODE", &[RUNNING])))),
     (1, Concurrent(|it| it.migd("restart JOB", &[RUNNING]))),
+    (1, Concurrent(|it| it.migd("refresh JOB", &[]))),
     (2, Concurrent(|it| it.migd("update --restart=on-failure:NUMBER JOB", &[Fact::Limit(it.number)]))),
     (2, Concurrent(|it| it.migd("upgrade --hold JOB IMAGE -- PROGRAM", &[Fact::Version(it.number)]))),
     (2, Concurrent(|it| it.migd("move JOB NODE", &[]))),
@@ -135,8 +136,10 @@ pub fn issue_any(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
 pub fn run(cluster: &Cluster, node: &str, job: &Job) -> Outcome {
     let turn = Turn::new(cluster, node, job);
     let failover = if turn.number.is_multiple_of(3) { "" } else { FAILOVER };
+    let binds = job.binds();
+    cluster.create_origins(node);
     let line = format!(
-        "run -d --name JOB --tcp ENGINE --restart=on-failure:NUMBER {failover} -v VOLUME:/mnt IMAGE -- PROGRAM"
+        "run -d --name JOB --tcp ENGINE --restart=on-failure:NUMBER {failover} -v VOLUME:/mnt {binds} IMAGE -- PROGRAM"
     );
     turn.migd(&line, &[RUNNING, Fact::Version(turn.number), Fact::Limit(turn.number), Fact::Engine(turn.engine())])?;
     job.find(cluster, node).map(drop)

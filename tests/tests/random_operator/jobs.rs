@@ -88,6 +88,14 @@ impl Job {
         if self.is_container { format!("--rootfs {}", self.root) } else { String::new() }
     }
 
+    /// The options that mount the files of [`Cluster::create_origins`].
+    pub fn binds(&self) -> &'static str {
+        match self.is_container {
+            true => "-v /srv/origin:/srv/view:ro -v /srv/origin/file:/file:ro --security-opt seccomp=builtin",
+            false => "-v /srv/origin:/srv/view:ro",
+        }
+    }
+
     pub fn program(&self, version: u64) -> String {
         let root = if self.is_container { "" } else { &self.root };
         format!("{root}/ledger {} {version} /mnt/numbers {}", self.port, self.file)

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
-use super::{convert, failover, failover_options, launch, query, relocate, signals, tombstones};
+use super::{convert, failover, failover_options, launch, query, refresh, relocate, signals, tombstones};
 use crate::node::Node;
 use crate::node::description::StartOptions;
 use crate::node::locate::{self, Located};
@@ -67,7 +67,7 @@ pub async fn handle_here(
             LifecycleRequest::Restart(options) => {
                 job.handle.description().require_definition("restarted")?;
                 let reply = job.handle.request(Request::Restart(termination(&job, options)), "restarted");
-                Ok(LifecycleReport::new(launch::await_start(&node.jobs, id, reply).await?))
+                Ok(started(node, launch::await_start(&node.jobs, id, reply).await?))
             }
             LifecycleRequest::Start { node: target } => start(node, &job, target, Recovery::default()).await,
             LifecycleRequest::Recover { node: target, recovery } => start(node, &job, target, recovery).await,
@@ -76,6 +76,10 @@ pub async fn handle_here(
                 update(node, &job, changes, constraints).await
             }
             LifecycleRequest::UpdateStandby(changes) => update_standby(node, &job, changes).await,
+            LifecycleRequest::Refresh => {
+                refresh::refresh(node, &job).await?;
+                report(&job).await
+            }
             LifecycleRequest::Convert(wanted) => convert::convert(node, &job, wanted).await,
             LifecycleRequest::Describe => {
                 let (description, report) = (job.handle.description(), report(&job).await?);
@@ -149,6 +153,7 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
             "doesn't support this option"
         }
         LifecycleRequest::Convert(_) if !features.has(Feature::FileIdentity) => "can't convert directories",
+        LifecycleRequest::Refresh if !features.has(Feature::Settings) => "has no mounts to refresh",
         LifecycleRequest::UpdateStandby(_) if !features.has(Feature::Standby) => obstacles::NO_STANDBY,
         LifecycleRequest::Stop(options) if !features.has(Feature::Services) => {
             return stop_on_older_node(node, &job, options).await;
@@ -305,13 +310,20 @@ async fn start(
         }
     }
     let reply = job.handle.request(Request::Start(StartOptions { recovery, ..StartOptions::default() }), "started");
-    let mut report = LifecycleReport::new(launch::await_start(&node.jobs, id, reply).await?);
+    let mut report = started(node, launch::await_start(&node.jobs, id, reply).await?);
     if let (new, old) = (report.job.address, job.file.address)
         && new != old
     {
         report.warnings.push(format!("job {name} has the address {new}, because {old} was given to another job"));
     }
     Ok(report)
+}
+
+/// The report about a run that has just started on this node.
+fn started(node: &Node, entry: api::JobEntry) -> LifecycleReport {
+    let mut report = LifecycleReport::new(entry);
+    report.warnings.extend(node.jobs.get(&report.job.id).iter().flat_map(|job| refresh::outdated(&job.storage())));
+    report
 }
 
 /// Hands a job to another node and starts it there. If that fails, the job returns.

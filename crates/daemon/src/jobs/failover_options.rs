@@ -10,6 +10,11 @@ const DELAY_MS: u64 = LEASE_MS + MARGIN_MS + 3000;
 /// # Errors
 /// [`ErrorKind::Invalid`] if a volume is not on shared storage, and no other node would have an acceptable copy.
 pub fn check(name: &str, node: &str, definition: &JobDefinition, storage: &JobStorage) -> Result<(), ApiError> {
+    let local = storage.binds().find(|(_, bind)| bind.shared_with.is_empty());
+    if let Some((_, bind)) = local.filter(|_| !definition.failover.is_manual() && definition.standby.is_none()) {
+        let message = format!("job {name} can't fail over automatically: no other node has {bind}");
+        return Err(ApiError::new(ErrorKind::Invalid, message).hint("use --standby auto; or --failover manual"));
+    }
     let copied = storage.volumes().find(|volume| volume.shared_with.is_empty());
     let Some(volume) = copied.filter(|_| !definition.failover.is_manual()) else { return Ok(()) };
     let interval_ms = definition.standby.clone().unwrap_or_default().interval_ms;

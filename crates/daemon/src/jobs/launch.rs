@@ -15,11 +15,12 @@ use crate::ids;
 use crate::node::description::{Description, StartOptions};
 use crate::node::registry::{Phase, Registry};
 use crate::node::{Node, locate};
-use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, NO_KERNEL_TCP, NO_SETTINGS, NO_STANDBY, too_old};
+use crate::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, NO_KERNEL_TCP, NO_STANDBY, too_old};
 use crate::peer::request;
 use crate::peer::{Feature, Features};
 use crate::placement::admission;
 use crate::placement::search::{self, Search};
+use crate::storage::binds::classify;
 use crate::store::manifests::Records;
 use crate::store::restart_record;
 
@@ -34,6 +35,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Why the job did not start. Nothing is left behind.
 pub async fn run(node: &Arc<JobContext>, mut definition: JobDefinition) -> Result<JobView, ApiError> {
     definition.imply_restart_policy();
+    let starts_elsewhere = definition.request.node.as_ref().is_some_and(|name| *name != node.name);
+    classify::on_client_node(node, &mut definition.storage, starts_elsewhere);
     definition.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
     (definition.own_volumes, definition.replaces) = (Vec::new(), None);
     match definition.request.node.take() {
@@ -68,11 +71,12 @@ async fn run_on_best(node: &Arc<JobContext>, definition: JobDefinition) -> Resul
 fn needs(definition: &JobDefinition) -> Vec<(Feature, String)> {
     let (request, option) = (&definition.request, definition.service_option());
     let service_option = format!("doesn't support {}", option.unwrap_or_default());
+    let docker_option = format!("doesn't support {}", definition.docker_option().unwrap_or_default());
     let all = [
         (definition.storage.image.is_some(), Feature::Images, NO_CONTAINERS),
         (definition.tcp_engine() == TcpEngine::Kernel, Feature::KernelTcp, NO_KERNEL_TCP),
         (definition.needs_standby_support(), Feature::Standby, NO_STANDBY),
-        (definition.has_settings(), Feature::Settings, NO_SETTINGS),
+        (definition.docker_option().is_some(), Feature::Settings, &docker_option),
         (request.is_restricted(), Feature::Isolation, "can't restrict jobs"),
         (request.restart, Feature::Restart, "doesn't support --restart"),
         (!definition.network.is_empty(), Feature::Network, "doesn't support --publish or --allow"),
@@ -131,8 +135,13 @@ pub async fn run_here(
         definition.replaces = Some(lost.parse().map_err(invalid)?);
     }
     // A job that continues another one keeps its engine.
-    if definition.replaces.is_none() && options.former.is_none() && node.tcp != TcpEngine::default() {
+    let is_new = definition.replaces.is_none() && options.former.is_none();
+    if is_new && node.tcp != TcpEngine::default() {
         definition.tcp.get_or_insert(node.tcp);
+    }
+    if is_new && definition.storage.image.is_some() {
+        definition.seccomp = definition.seccomp.take().or_else(|| node.seccomp.clone());
+        containers::definition::add_dev(&mut definition.storage.mounts);
     }
     let image = definition.storage.image.as_ref().map(containers::definition::short_name);
     let program = image.or(request.argv.first().map(String::as_str)).unwrap_or_default();

@@ -10,6 +10,7 @@
 //! | [`launch`], [`adopt`] | creates a job; resumes those in the state directory |
 //! | [`commands`] | `migd stop`, `start`, `update` and `rm` |
 //! | [`convert`] | `migd volume convert` |
+//! | `refresh` | `migd refresh` |
 //! | [`relocate`] | hands a job that doesn't run to another node |
 //! | [`held_addresses`], [`retention`] | a stopped job's addresses; the limits on exited jobs |
 //! | [`sweep`] | corrects the records of jobs that this node lacks |
@@ -50,6 +51,7 @@ pub mod lost_records;
 pub mod port_forward;
 pub mod query;
 pub mod reassigned_addresses;
+mod refresh;
 pub mod relocate;
 pub mod resolve;
 pub mod retention;

@@ -23,6 +23,7 @@ use crate::peer::Feature;
 use crate::peer::protocol::jobs::Offer;
 use crate::peer::request;
 use crate::placement::admission;
+use crate::storage::binds;
 use crate::storage::containers::distribution;
 
 /// How long a driver may take to learn which node holds its job.
@@ -75,7 +76,8 @@ pub async fn receive(node: &Arc<JobContext>, offer: Offer) -> Result<(), ApiErro
         let _ = tokio::time::timeout(DECISION_TIMEOUT, leftover.closed()).await;
     }
     let mut mounts = StorageFile::default();
-    mounts.storage = storage;
+    // The source may be the origin, and is often shut down next.
+    mounts.storage = binds::transfer::fetch_all(&node.storage, &spec.id, storage, &job.owner.node).await?;
     let description =
         Description { last_exit, ..Description::of(shim::job_file(node, spec, &job)?, definition, mounts)? };
     let handle = Driver::receive(node, Saved { state: state.offered(Transit::Arriving), description }, move |paths| {

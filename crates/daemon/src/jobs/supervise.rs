@@ -18,6 +18,7 @@ use crate::machine::ShimExit;
 use crate::node::files::{self, read_exit};
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{locate, view};
+use crate::storage::binds::write_back;
 use crate::storage::{mounts, superseded};
 use crate::task::{self, Backoff};
 
@@ -53,6 +54,15 @@ pub fn exit_event(job: &LocalJob, ended: &ExitFile) -> api::Event {
     event.with_some("cause", cause)
 }
 
+/// Has the writable files of a run that is over written back to their origins.
+async fn return_files(node: &JobContext, job: &LocalJob, storage: &api::JobStorage) {
+    let mut backoff = Backoff::default();
+    while let Err(error) = write_back::owe(&node.storage, storage).await {
+        tracing::error!(job = job.label(), %error, "can't save that a file of the job is to be written back");
+        backoff.wait().await;
+    }
+}
+
 struct Watcher {
     node: Arc<JobContext>,
     job: Arc<LocalJob>,
@@ -69,6 +79,7 @@ impl Watcher {
             never = view::follow_reports(job, &node.events, matches!(origin, Origin::Launched(..))) => match never {},
         };
         let has_moved = matches!(last, Some(ShimEvent::Moved { .. }));
+        let is_in_file = matches!(&last, Some(ShimEvent::Moved { to, .. }) if to == cluster_addr::records::IN_FILE);
         if has_moved {
             // The shim has removed the job's routes and no longer uses its files. Its process can take a while to exit,
             // and the job may return with a new shim before that.
@@ -88,6 +99,17 @@ impl Watcher {
         node.machine.remove_cgroup(job.id()).await;
         if !has_moved && job.handle.description().has_failover() {
             task::spawn(superseded::set_aside(Arc::clone(&node.storage), Arc::clone(job)));
+        }
+        if is_in_file || job.ended().is_some() && job.handle.state().transit.is_none() {
+            return_files(node, job, &job.storage()).await;
+        } else if job.ended().is_some() {
+            // If the job has never arrived here, its files are incomplete or out of date.
+            let (node, job, storage) = (Arc::clone(node), Arc::clone(job), job.storage());
+            task::spawn(async move {
+                if job.handle.wait(Duration::MAX, |status| status.state.transit.is_none()).await {
+                    return_files(&node, &job, &storage).await;
+                }
+            });
         }
         if job.ended().is_some() {
             let (files, storage) = (Arc::clone(&node.storage.volumes), job.storage());

@@ -7,8 +7,8 @@ use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeStatus, VersionChange};
 use api::{ApiError, ErrorKind};
 use lifecycle::{Durability, Operation, Request};
 
-use super::containers;
 use super::context::JobContext;
+use super::{containers, refresh};
 use crate::node::locate;
 use crate::obstacles::{NO_CONTAINERS, too_old};
 use crate::peer::Feature;
@@ -61,11 +61,18 @@ pub async fn begin_here(
     }
     // From the shim's response on, the shim refuses migrations.
     let _reservation = job.handle.request(Request::Begin(Operation::Update), "upgraded or restarted").await?;
-    let definition = job.handle.description().require_definition("upgraded or restarted")?;
+    job.handle.description().require_definition("upgraded or restarted")?;
+    // Only the end of a run writes such a file back, so that it can be read again.
+    let is_restart = options.hold && options.image.is_none() && options.change.is_empty();
+    if is_restart && job.storage().binds().any(|(mount, bind)| !mount.read_only && bind.copy.is_some()) {
+        return impossible("has the copy of a writable file", format!("migd restart {name}"));
+    }
     if let Some(home) = job.view().await.and_then(|view| view.home) {
         let reason = format!("has its sockets on node {}", home.node);
         return impossible(&reason, format!("return it there first: migd move {name} {}", home.node));
     }
+    let warnings = Box::pin(refresh::before_upgrade(owner, &job, options.hold)).await?;
+    let definition = job.handle.description().require_definition("upgraded or restarted")?;
     let root = Box::pin(containers::upgrade::prepare(owner, &job, definition, &mut options)).await?;
     let begun = job.shim().begin_upgrade(options).await;
     // Without a response, the shim may have begun all the same.
@@ -74,7 +81,10 @@ pub async fn begin_here(
         task::spawn(containers::upgrade::clean_up(Arc::clone(owner), Arc::clone(&job), root, status));
     }
     match begun? {
-        Some(status) => Ok(Ok(status)),
+        Some(mut status) => {
+            status.warnings = warnings;
+            Ok(Ok(status))
+        }
         None => impossible("has a shim of an older release", format!("migrate it once, or run: migd restart {name}")),
     }
 }

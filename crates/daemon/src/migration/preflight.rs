@@ -180,8 +180,12 @@ pub async fn check(
     let definition = tcp_engine::on_target(job, options);
     if !features.has(Feature::Standby) && definition.as_ref().is_some_and(api::JobDefinition::needs_standby_support) {
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_STANDBY)));
-    } else if !features.has(Feature::Settings) && definition.as_ref().is_some_and(api::JobDefinition::has_settings) {
-        checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_SETTINGS)));
+    } else if !features.has(Feature::Settings)
+        && let Some(option) = definition.as_ref().and_then(api::JobDefinition::docker_option)
+    {
+        // That node can't decode some of these.
+        checked.report.obstacles.push(participants.obstacle(Reason::UnknownOption(option)));
+        return Ok(checked);
     } else if !features.has(Feature::Balance) && !constraints.is_empty() {
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_CONSTRAINTS)));
     } else if !features.has(Feature::Services)

@@ -72,6 +72,8 @@ pub struct Node {
     pub cpu_baseline: Option<CpuBaseline>,
     /// The default TCP engine for jobs started on this node.
     pub tcp: api::TcpEngine,
+    /// The default seccomp profile for containers started on this node.
+    pub seccomp: Option<api::Seccomp>,
     /// Starts shims and changes the kernel's network configuration.
     pub machine: Arc<dyn Machine>,
     /// Connections to other daemons, and this node's credentials.

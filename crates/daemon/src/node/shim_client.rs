@@ -72,6 +72,10 @@ impl ShimClient<'_> {
         self.request(&request).await
     }
 
+    pub async fn rebind(self) -> Response<()> {
+        self.request(&api::MountRequest::Rebind).await
+    }
+
     pub async fn set_limits(self, limits: Limits) -> IfSupported<()> {
         self.request_if(Feature::Services, &ShimRequest::SetLimits(limits)).await
     }

@@ -38,7 +38,7 @@ pub enum Feature {
     KernelTcp = 16,
     /// Standby copies, automatic failover, pauses, and backups of volumes and of the store.
     Standby = 17,
-    /// [`api::JobDefinition::has_settings`].
+    /// [`api::JobDefinition::docker_option`].
     Settings = 18,
 }
 

@@ -7,10 +7,10 @@ use api::exec::{ExecReply, ExecRequest};
 use api::stats::ClusterStats;
 use api::upgrade::{UpgradeOptions, UpgradeStatus};
 use api::{
-    BalanceSetting, CopyView, Finding, HistoryQuery, ImageRef, JobDefinition, JobEntry, JobInspection, JobStorage,
-    JobView, LifecycleReport, LifecycleRequest, MigrationCheck, MigrationOptions, MigrationRecord, NetworkRules,
-    NodeAddress, NodeBalance, Obstacle, Recovery, Reply, RunRequest, SocketPlacement, StorageRequest, StorageSnapshot,
-    StoreMigrationReport,
+    BalanceSetting, Bind, CopyView, Finding, HistoryQuery, ImageRef, JobDefinition, JobEntry, JobInspection,
+    JobStorage, JobView, LifecycleReport, LifecycleRequest, MigrationCheck, MigrationOptions, MigrationRecord,
+    NetworkRules, NodeAddress, NodeBalance, Obstacle, Recovery, Reply, RunRequest, SocketPlacement, StorageRequest,
+    StorageSnapshot, StoreMigrationReport,
 };
 use balance::balancer::Claim;
 use balance::gossip::wire::WireMessage;
@@ -28,7 +28,7 @@ use super::protocol::backup::{BackupQuery, BackupResponse, StoreProbe};
 use super::protocol::monitor::{Page, Position};
 use super::protocol::paths::{Nonce, ProbeKind};
 use super::protocol::placement::{self, PlacementQuery};
-use super::protocol::storage::{Deletion, Options, Verdict};
+use super::protocol::storage::{Deletion, Options, SentBind, Verdict};
 use super::protocol::{
     Admission, Arriving, Begun, EchoProbe, EtcdEndpoint, GatewayHealth, MoveOffer, NodeProperties, OfferResponse, Pong,
     RestoreRecord, StoreRequest, jobs,
@@ -193,6 +193,7 @@ requests!(enum PeerRequest in std::convert::identity {
     Replica { #[serde(rename = "door")] endpoint: EtcdEndpoint } -> (),
     ..
     Balancer(BalancerRequest),
+    Bind(BindRequest),
     Copy(CopyRequest),
     Job(JobRequest),
     Monitor(MonitorRequest),
@@ -226,6 +227,22 @@ requests!(enum BalancerRequest in PeerRequest::Balancer {
     BalancerStatus as "status" -> NodeBalance,
     /// Responds once that node has nothing more to move under this setting.
     BalanceOnce as "once" (setting: Box<BalanceSetting>) -> NodeBalance,
+});
+
+requests!(enum BindRequest in PeerRequest::Bind {
+    /// Sends the bind's copy on that node, or else its origin, to a new scratch directory of the requesting node,
+    /// unless it has this fingerprint.
+    SendBind { bind: Box<Bind>, to: NodeAddress, copy: String, fingerprint: Option<u64> } -> SentBind,
+    /// The name of that node's latest copy.
+    FindBind(bind: Box<Bind>) -> Option<String>,
+    /// That node gets copies of a job's read-only binds from the requesting node.
+    KeepBinds { id: String, storage: Box<JobStorage>, from: String } -> (),
+    /// That node, the origin, gets the requesting node's copy of a writable file, and stores it.
+    WriteBack { bind: Box<Bind>, from: String } -> (),
+    /// That node, the origin, gets a writable file back from whichever node has it.
+    ReclaimFile { bind: Box<Bind>, allow_stale_ms: Option<u64> } -> (),
+    /// That node writes back its copies of the bind with this ID that no job uses. `saved` is a checkpoint's.
+    ReturnFile { id: String, saved: Option<Box<Bind>> } -> (),
 });
 
 requests!(enum CopyRequest in PeerRequest::Copy {

@@ -6,10 +6,12 @@
 //! | [`control_access`] | decides which clients of the control socket may send which requests |
 //! | [`control_group`] | opens the control socket's file to the group `migd` |
 //! | [`peer_port`] | the TCP port for other daemons |
+//! | `bind_requests` | its requests about binds |
 //! | [`connection_limits`] | limits the connections on the peer port |
 //! | [`join_requests`] | serves machines that have no certificate yet |
 //! | [`metrics_port`] | the HTTP port for Prometheus |
 
+mod bind_requests;
 pub mod connection_limits;
 pub mod context;
 pub mod control;

@@ -32,7 +32,7 @@ use crate::peer::client::{describe_error, other_cluster, set_options};
 use crate::peer::protocol::{
     self, EtcdEndpoint, HELLO_MAX, Hello, MAGIC, PROTOCOL, REQUEST_MAX, StoreRequest, Welcome,
 };
-use crate::peer::request::{self, CopyRequest, JobRequest, MonitorRequest, PathRequest, PeerRequest};
+use crate::peer::request::{self, BindRequest, CopyRequest, JobRequest, MonitorRequest, PathRequest, PeerRequest};
 use crate::peer::{Features, PeerStream, TlsMode};
 use crate::pki::issue;
 use crate::replication::{founding, migrate, replicas};
@@ -270,11 +270,13 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         PeerRequest::Offer(offer) => &offer.source.name,
         PeerRequest::Relay { from, .. }
         | PeerRequest::SendVolume { to: from, .. }
+        | PeerRequest::Bind(BindRequest::SendBind { to: from, .. })
         | PeerRequest::SendImage { to: from, .. }
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,
         PeerRequest::StoreBackup(query) => &query.from,
         PeerRequest::Channel { from, .. } | PeerRequest::Standby { from, .. } => from,
+        PeerRequest::Bind(BindRequest::KeepBinds { from, .. } | BindRequest::WriteBack { from, .. }) => from,
         PeerRequest::Job(JobRequest::Receive(offer)) => &offer.job.owner.node,
         PeerRequest::Job(JobRequest::Enlist { from } | JobRequest::Renew { from, .. }) => from,
         PeerRequest::Monitor(MonitorRequest::KeepRecord(record)) => &record.source,
@@ -440,6 +442,7 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
                 )))
                 .await
         }
+        PeerRequest::Bind(request) => Box::pin(super::bind_requests::serve(&node.storage, stream, request)).await,
         PeerRequest::Copy(CopyRequest::FetchVolume(id)) => {
             stream.reply::<request::FetchVolume>(fetch::take_over(&node.storage, &id).await).await
         }

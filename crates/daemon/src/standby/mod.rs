@@ -17,6 +17,7 @@ use api::{ApiError, ErrorKind, NodeAddress, Standby, StandbyStatus};
 
 use crate::jobs::context::JobContext;
 use crate::node::registry::{LocalJob, Phase};
+use crate::peer::request;
 use crate::storage::containers::distribution;
 use crate::storage::copies;
 use crate::storage::standby::sender;
@@ -28,6 +29,8 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 /// How long a node that migd has chosen may fail before another gets a copy.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
+/// The least interval between comparisons of a job's binds with their copies, each of which walks both trees.
+const BINDS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts the jobs' tasks. Never returns.
 pub async fn run(node: Arc<JobContext>) {
@@ -99,8 +102,17 @@ impl Keeper {
             distribution::send(&node.storage, image, &target, |_| Ok(())).await?;
         }
         let link = sender::open(&node.storage, &job, &target).await?;
-        let mut is_pausable = true;
+        let (mut is_pausable, mut binds_due) = (true, Instant::now());
         loop {
+            if binds_due <= Instant::now() && job.storage().binds().next().is_some() {
+                let request = request::KeepBinds {
+                    id: job.id().to_owned(),
+                    storage: Box::new(job.storage()),
+                    from: node.name.clone(),
+                };
+                node.peers.request_without_timeout(target.peer, request).await?;
+                binds_due = Instant::now() + BINDS_INTERVAL;
+            }
             let (begun, was_running) = (Instant::now(), job.ended().is_none());
             // Rounds without a point would only fill the journal.
             if is_pausable || job.paused(async {}).await.is_ok() {

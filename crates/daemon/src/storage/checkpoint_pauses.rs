@@ -39,7 +39,9 @@ impl CheckpointPauses {
     pub async fn announce(&self, job: &str, storage: &JobStorage, files: &[HeldFile]) -> Result<(), ApiError> {
         let Some(subscriber) = self.subscribers().get(job).cloned() else { return Ok(()) };
         let is_in_volume = |file: &&HeldFile| {
-            storage.mounts.iter().any(|it| matches!(it.source, Source::Volume(_)) && file.path.starts_with(&it.target))
+            storage.mounts.iter().any(|it| {
+                matches!(it.source, Source::Volume(_) | Source::Alias(_)) && file.path.starts_with(&it.target)
+            })
         };
         if let Some(file) = files.iter().filter(is_in_volume).find(|file| file.usage == Usage::HalfReadDirectory) {
             let message = format!(

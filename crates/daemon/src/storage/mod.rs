@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`attach`] | attaches volumes to a job, and fetches their current copies |
+//! | [`binds`] | the files and read-only directories that stay on their node |
 //! | [`mounts`] | the mounts that a job's shim sets up |
 //! | [`devices`] | the device numbers that are reserved for a volume |
 //! | [`copies`] | the state of this node's copy of a volume |
@@ -35,6 +36,7 @@
 
 pub mod archives;
 pub mod attach;
+pub mod binds;
 pub mod checkpoint_pauses;
 pub mod commands;
 pub mod containers;

@@ -3,11 +3,11 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use api::{ApiError, ErrorKind, JobStorage, Mount, NodeSource, Source, StorageFile};
+use api::{Alias, ApiError, Bind, ErrorKind, JobStorage, Mount, NodeSource, Source, StorageFile};
 use checkpoint::COVER_DIRECTORY;
 use volumes::{Location, Root, Selection, Storage};
 
-use super::{copies, devices, inventory};
+use super::{binds, copies, devices, inventory};
 
 /// The file that a job finds in place of a stale copy.
 const NOTICE: (&str, &str) = (
@@ -42,6 +42,18 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
                 copies::location(volume)
             }
             Source::Scratch(name) => Location::Scratch(name.clone()),
+            Source::Bind(bind) => {
+                prepared.file.mounts.push(mount.with(of_bind(node, bind)?));
+                continue;
+            }
+            Source::Alias(alias) => {
+                let volume = storage.volume_of(alias).ok_or_else(|| ApiError::internal("an alias has no volume"))?;
+                if let Some(directory) = volume.directory() {
+                    prepared.file.mounts.push(mount.with(of_alias(directory, alias)?));
+                    continue;
+                }
+                copies::location(volume)
+            }
             _ => {
                 prepared.file.mounts.push(mount.with(NodeSource::Tmpfs));
                 continue;
@@ -73,6 +85,35 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
     }
     prepared.file.storage = storage;
     Ok(prepared)
+}
+
+/// The source of a bind on this node.
+///
+/// # Errors
+/// If it is missing.
+pub fn of_bind(node: &Storage, bind: &Bind) -> Result<NodeSource, ApiError> {
+    let source = binds::source(node, bind).ok().filter(|source| source.exists());
+    source
+        .map(NodeSource::Bind)
+        .ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("{bind} or its copy is missing")))
+}
+
+/// The source of an alias of a directory volume. A missing one is created as a directory.
+///
+/// # Errors
+/// If it has become a symbolic link, with which the job could mount any path of the node.
+pub fn of_alias(directory: &str, alias: &Alias) -> Result<NodeSource, ApiError> {
+    let path = PathBuf::from_iter(Path::new(directory).join(&alias.path).components());
+    let failed = |cause: &dyn std::fmt::Display| {
+        ApiError::new(ErrorKind::Conflict, format!("can't mount {}: {cause}", path.display()))
+    };
+    if path.ancestors().take_while(|part| *part != Path::new(directory)).any(Path::is_symlink) {
+        return Err(failed(&"it leads through a symbolic link"));
+    }
+    if !path.exists() {
+        std::fs::create_dir_all(&path).map_err(|error| failed(&error))?;
+    }
+    Ok(NodeSource::Bind(path))
 }
 
 /// Hides stale copies from a job, behind a read-only directory in `volumes` with a notice.

@@ -4,16 +4,16 @@
 //! the job writes to, taken in the pause, and a restore requires the same. All functions block.
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use api::{ApiError, ErrorKind, FileIdentity, HeldFile, JobStorage, Mount, Source, StorageSnapshot, Usage};
+use api::{ApiError, ErrorKind, FileIdentity, FilePath, HeldFile, JobStorage, Mount, Source, StorageSnapshot, Usage};
 use sys::fs::anonymous_device;
-use volumes::{Location, Root, Selection, Status, Storage, StorageError};
+use volumes::{FileKind, Location, Root, Selection, Status, Storage, StorageError};
 
 use super::dependents::{self, Sign};
 use super::job_root::JobRoot;
-use super::{copies, devices, paths};
+use super::{binds, copies, devices, paths};
 
 /// How long the processes of a checkpointed job may take to release its device numbers.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,6 +42,7 @@ pub fn take(
     sync(node, &storage)?;
     let mut snapshot = StorageSnapshot::default();
     snapshot.mounts = storage.mounts.iter().map(|mount| of_mount(node, mount)).collect::<Result<_>>()?;
+    snapshot.bound_files = root.as_ref().map(|root| bound_files(root, &storage, &files)).unwrap_or_default();
     if let Some(root) = root.filter(|_| !storage.ignore_file_identity) {
         // A checkpoint's pause is long anyway, so the leases are listed.
         let found = dependents::find(&root, &storage.mounts, &files, false).dependents.into_iter();
@@ -84,6 +85,13 @@ pub fn check(node: &Storage, name: &str, snapshot: &StorageSnapshot) -> std::res
             return Err(changed(path.display().to_string()));
         }
     }
+    for (index, inner, fingerprint) in &snapshot.bound_files {
+        let Some(Mount { source: Source::Bind(bind), .. }) = snapshot.storage.mounts.get(*index) else { continue };
+        let source = binds::source(node, bind).map_err(ApiError::internal)?;
+        if binds::fingerprint(&within(&source, inner)).as_ref() != Some(fingerprint) {
+            return Err(changed(within(Path::new(&bind.path), inner).display().to_string()));
+        }
+    }
     for wanted in &snapshot.identities {
         let mount = wanted.mount.and_then(|index| snapshot.storage.mounts.get(index));
         if let Some(part) = lost_part(node, mount, wanted).map_err(ApiError::internal)? {
@@ -96,6 +104,26 @@ pub fn check(node: &Storage, name: &str, snapshot: &StorageSnapshot) -> std::res
         }
     }
     Ok(())
+}
+
+/// The files in binds that a restore needs unchanged: those that the job holds or may write to.
+fn bound_files(root: &JobRoot, storage: &JobStorage, files: &[HeldFile]) -> Vec<(usize, FilePath, String)> {
+    let targets = Vec::from_iter(storage.mounts.iter().map(|mount| root.resolve(Path::new(&mount.target))));
+    let written =
+        storage.binds().filter(|(mount, _)| !mount.read_only).map(|(it, _)| root.resolve(Path::new(&it.target)));
+    let describe = |path: PathBuf| {
+        let around = targets.iter().enumerate().filter_map(|(index, it)| Some((index, path.strip_prefix(it).ok()?)));
+        let (index, inner) = around.min_by_key(|(_, inner)| inner.as_os_str().len())?;
+        let Source::Bind(_) = storage.mounts[index].source else { return None };
+        let file = root.pin(&path).filter(|file| file.status.kind == FileKind::Regular)?;
+        Some((index, inner.to_owned().into(), binds::fingerprint(&file.link())?))
+    };
+    files.iter().map(|file| file.path.to_path_buf()).chain(written).filter_map(describe).collect()
+}
+
+/// As [`Path::join`], but an empty path adds no slash.
+fn within(top: &Path, inner: &Path) -> PathBuf {
+    top.components().chain(inner.components()).collect()
 }
 
 /// The part of a file's identity that a restore on this node would change.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use tokio::sync::{RwLock, watch};
+use tokio::sync::{Notify, RwLock, watch};
 
 use super::plan::Planner;
 use super::standby::link::StandbyLink;
@@ -48,6 +48,8 @@ pub struct Transfers {
     standby_links: Mutex<HashMap<String, Weak<StandbyLink>>>,
     gates: Mutex<HashMap<(String, String), Weak<Gate>>>,
     incoming: Mutex<Vec<Weak<Incoming>>>,
+    /// Wakes [`super::binds::copies::sweep`].
+    pub job_removed: Notify,
 }
 
 impl Transfers {

@@ -47,7 +47,7 @@ pub fn encode(definition: &JobDefinition) -> Result<Option<Vec<u8>>, ApiError> {
     }
     let JobDefinition { request, storage, network, .. } = definition.clone();
     let record = match definition.service_option() {
-        _ if definition.has_settings() => Record::Settings { settings: definition.clone() },
+        _ if definition.docker_option().is_some() => Record::Settings { settings: definition.clone() },
         _ if definition.needs_standby_support() => Record::Standby { standby: definition.clone() },
         _ if definition.tcp_engine() == TcpEngine::Kernel => Record::KernelTcp { kernel_tcp: definition.clone() },
         _ if !definition.constraints.is_empty() => Record::Constrained { constrained: definition.clone() },

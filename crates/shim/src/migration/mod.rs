@@ -76,6 +76,7 @@ pub fn receive(shared: &std::sync::Arc<Shared>, queue: &mut Commands) -> anyhow:
                 | Command::Survey { .. }
                 | Command::Predict { .. }
                 | Command::Pause(_)
+                | Command::Rebind(_)
                 | Command::Exec(_)
                 | Command::Upgrade(_)
                 | Command::MoveOut(_) => {}

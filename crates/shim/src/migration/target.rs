@@ -436,7 +436,7 @@ impl Running {
             Sockets::Home(node, relay) => Some((node, relay)),
             _ => None,
         };
-        if let Err(error) = shared.limit() {
+        if let Err(error) = shared.limit().and(crate::mounts::limit(&shared, &sandbox)) {
             tracing::error!(error = format!("{error:#}"), "can't set the job's resource limits; it runs without them");
         }
         shared.stdio.send_replace(Some(Arc::clone(&stdio)));

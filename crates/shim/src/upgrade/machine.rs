@@ -17,7 +17,7 @@ use super::readiness::Readiness;
 use crate::commands::{CommandSender, UpgradeStart};
 use crate::health::Suspension;
 use crate::job::{self, Job};
-use crate::{Shared, container};
+use crate::{Shared, container, mounts};
 
 /// The interval between steps. Held connections wait for up to this long at each stage.
 const STEP: Duration = Duration::from_millis(5);
@@ -97,7 +97,10 @@ impl Upgrade {
         let stdio = job.stdio.program_ends().map_err(ApiError::internal)?;
         let new = options.change.container.as_ref().and_then(|new| Some((&new.definition, new.storage.as_ref()?)));
         let mount = |(definition, storage)| container::mount_root(&job.shared.file, &job.sandbox, definition, storage);
-        let spare_root = new.map_or(Ok(None), mount).map_err(failed)?.map(|root| (root, Version::New));
+        let spare_root = new
+            .map_or(Ok(None), mount)
+            .map_err(|error| not_started(&job.shared, error))?
+            .map(|root| (root, Version::New));
         let launch = launch(job, &definition, &options.change, &stdio)?;
         if spare_root.is_none() {
             Versions::check(&job.sandbox, &launch).map_err(failed)?;
@@ -313,7 +316,7 @@ impl Upgrade {
         change.apply_to(&mut definition);
         let mut base = ExecCommand::new(Vec::new());
         if change.container.is_some() {
-            (base.env, base.cwd) = (definition.request.env, Some(definition.request.cwd));
+            (base.env, base.cwd) = (definition.request.env.clone(), Some(definition.request.cwd.clone()));
         }
         let (wanted, other) =
             if self.status.error.is_none() { (Version::New, Version::Old) } else { (Version::Old, Version::New) };
@@ -324,8 +327,14 @@ impl Upgrade {
                 not_started(&job.shared, error)
             })?;
             self.spare_root = Some((former, other));
-            job.sandbox.create_working_directory(&launch.cwd).map_err(|error| not_started(&job.shared, error))?;
         }
+        if self.options.hold {
+            mounts::rebind(job, true)?;
+        }
+        let emptied = definition.storage.image.as_ref().map_or(Ok(()), |_| job.sandbox.empty_tmpfs());
+        emptied
+            .and_then(|()| container::prepare_launch(&job.sandbox, &job.stdio, &definition, &mut launch))
+            .map_err(|error| not_started(&job.shared, error))?;
         self.status.output_from.get_or_insert(job.stdio.flush());
         if let Some(notifications) = &mut job.notifications {
             notifications.expect_ready((!self.options.hold).then(|| self.versions.ancestor()));
@@ -486,9 +495,9 @@ fn extends_timeout(job: &Job, version: Version) -> bool {
     job.notifications.as_ref().is_some_and(|notifications| notifications.extends_timeout(version))
 }
 
-fn not_started(shared: &Shared, error: checkpoint::Error) -> ApiError {
+fn not_started(shared: &Shared, error: impl Into<anyhow::Error>) -> ApiError {
     let (name, node) = (&shared.file.spec.name, &shared.file.node.name);
-    crate::api_error(&anyhow::Error::new(error).context(format!("job {name} on node {node}")))
+    crate::api_error(&error.into().context(format!("job {name} on node {node}")))
 }
 
 /// How a started version has failed, if it has. A main process that exits with status 0 may have daemonized.

@@ -157,10 +157,27 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
                 Source::Volume(volume) if mount.is_root() => ("layer", volume.name().to_owned()),
                 Source::Volume(volume) if volume.name() != target => ("volume", format!("{}:{target}", volume.name())),
                 Source::Volume(_) => ("volume", target.clone()),
-                Source::Tmpfs => ("tmpfs", target.clone()),
+                Source::Alias(alias) => (
+                    "volume",
+                    format!(
+                        "{}:{target}",
+                        super::run_command::aliased(alias, storage.volume_of(alias).map_or("", |it| it.name()))
+                    ),
+                ),
+                Source::Bind(bind) => ("bind", format!("{}:{target}", bind.path)),
+                Source::Tmpfs if mount.tmpfs.is_empty() => ("tmpfs", target.clone()),
+                Source::Tmpfs => ("tmpfs", format!("{target}:{}", mount.tmpfs)),
                 _ => ("private", target.clone()),
             };
-            line(key, &sanitize(&format!("{name}{}", if *read_only { ":ro" } else { "" })));
+            let origin = match source {
+                Source::Bind(api::Bind { node, outdated: Some(cause), .. }) => {
+                    format!(", an earlier copy from node {node}: {cause}")
+                }
+                Source::Bind(bind) if bind.copy.is_some() => format!(", a copy from node {}", bind.node),
+                Source::Bind(bind) => format!(", on node {}", bind.node),
+                _ => String::new(),
+            };
+            line(key, &sanitize(&format!("{name}{}{origin}", if *read_only { ":ro" } else { "" })));
         }
         if storage.ship {
             line("ship", "migrations copy the job's open files");

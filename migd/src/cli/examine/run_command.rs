@@ -24,6 +24,22 @@ pub async fn print(client: &Client, job: String) -> anyhow::Result<()> {
     Ok(output::result(&serde_json::json!({ "job": name, "command": words }), &format!("{}\n", command_line(&words)))?)
 }
 
+/// The source of `-v` for an alias of the volume with this name.
+pub fn aliased(alias: &api::Alias, volume: &str) -> String {
+    format!("{volume}/{}", alias.path).trim_end_matches('/').to_owned()
+}
+
+fn volume_name(source: &RequestedSource, job: &JobDefinition, volumes: &[VolumeView]) -> Option<String> {
+    match source {
+        RequestedSource::Volume(id) => Some(volumes.iter().find(|volume| volume.id == *id)?.name.clone()),
+        RequestedSource::Alias(alias) => {
+            let first = job.storage.mounts.iter().find(|mount| mount.target == alias.of && mount.source != *source)?;
+            Some(aliased(alias, &volume_name(&first.source, job, volumes)?))
+        }
+        _ => None,
+    }
+}
+
 /// A command line, and what it can't express.
 #[derive(Debug, Default)]
 struct Line {
@@ -56,10 +72,20 @@ impl Line {
         line.option("label", job.labels.iter().map(|(key, value)| format!("{key}={value}")));
         line.option("ulimit", &job.ulimits);
         line.option("sysctl", &job.sysctls);
+        line.seccomp(job);
         line.isolation(job);
         line.storage(job, volumes);
         line.program(job);
         line
+    }
+
+    fn seccomp(&mut self, job: &JobDefinition) {
+        match &job.seccomp {
+            Some(api::Seccomp::Builtin) => self.option("security-opt", ["seccomp=builtin"]),
+            Some(api::Seccomp::Unconfined) => self.option("security-opt", ["seccomp=unconfined"]),
+            Some(_) => self.warnings.push("the job has a seccomp profile; add: --security-opt seccomp=FILE".to_owned()),
+            None => {}
+        }
     }
 
     fn isolation(&mut self, job: &JobDefinition) {
@@ -82,14 +108,25 @@ impl Line {
             let (target, mode) = (&mount.target, if mount.read_only { ":ro" } else { "" });
             match &mount.source {
                 _ if mount.is_root() => self.flag("read-only", mount.read_only),
-                RequestedSource::Volume(id) => match volumes.iter().find(|volume| volume.id == *id) {
-                    Some(volume) => self.option("volume", [format!("{}:{target}{mode}", volume.name)]),
+                RequestedSource::Bind(bind) => {
+                    self.option("volume", [format!("{}:{target}{mode}", bind.path)]);
+                    self.warnings.push(format!("{} is a path on node {}", bind.path, bind.node));
+                }
+                // --read-only implies it.
+                RequestedSource::Tmpfs
+                    if target == "/dev" && job.storage.mounts.iter().any(|it| it.is_root() && it.read_only) => {}
+                RequestedSource::Tmpfs => {
+                    let options = [mount.tmpfs.to_string(), mode.trim_start_matches(':').to_owned()].join(",");
+                    self.option("tmpfs", [format!("{target}:{}", options.trim_matches(',')).trim_end_matches(':')]);
+                }
+                source => match volume_name(source, job, volumes) {
+                    Some(name) => self.option("volume", [format!("{name}:{target}{mode}")]),
                     None => self.warnings.push(format!("the volume at {target} was removed, and is left out")),
                 },
-                _ => self.option("tmpfs", [target]),
             }
         }
-        for file in job.container.iter().flat_map(|options| &options.files) {
+        let files = job.container.iter().flat_map(|options| &options.files);
+        for file in files.filter(|file| job.storage.mounts.iter().all(|mount| mount.target != file.path)) {
             self.warnings.push(format!("the origin of a mounted file is not recorded; add: -v FILE:{}:ro", file.path));
         }
         self.duration("allow-stale", job.storage.allow_stale_ms);
@@ -103,6 +140,7 @@ impl Line {
     fn program(&mut self, job: &JobDefinition) {
         let options = job.container.as_deref().cloned().unwrap_or_else(|| as_overrides(job));
         self.option("entrypoint", options.entrypoint.map(|words| words.concat()));
+        self.flag("init", options.init);
         self.option("hostname", options.hostname);
         self.option("add-host", options.extra_hosts);
         self.option("user", options.user);

@@ -68,6 +68,7 @@ const EXAMPLES: &[(&str, &str)] = &[
          migd upgrade db --hold -e TZ=UTC",
     ),
     ("migd restart", "migd restart web cache"),
+    ("migd refresh", "migd refresh web"),
     (
         "migd rm",
         "migd stop web && migd rm web

@@ -6,7 +6,7 @@ use clap::Command;
 
 /// The headings and their commands. Every command that is not hidden is in one group.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Run jobs", &["run", "start", "stop", "restart", "upgrade", "update", "wait", "kill", "rm"]),
+    ("Run jobs", &["run", "start", "stop", "restart", "refresh", "upgrade", "update", "wait", "kill", "rm"]),
     ("Examine jobs", &["ps", "inspect", "logs", "exec", "cp", "attach", "port-forward", "pcap"]),
     ("Migrate jobs", &["move", "drain", "undrain", "balance", "checkpoint", "restore"]),
     ("Monitor", &["top", "stats", "history", "events"]),

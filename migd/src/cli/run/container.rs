@@ -1,11 +1,9 @@
 //! The options of `migd run` and `migd upgrade` that concern a job's image.
 
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::Context;
 use api::{
-    ApiError, Client, ContainerFile, ContainerOptions, ErrorKind, ExtraHost, HostName, ImageRef, JobDefinition, Mount,
+    ApiError, Client, ContainerOptions, ErrorKind, ExtraHost, HostName, ImageRef, JobDefinition, Mount,
     RequestedSource, request,
 };
 use clap::ArgGroup;
@@ -18,8 +16,6 @@ use crate::cli::shared::output;
 pub const HEADING: &str = "Container";
 /// The group of the options that name an image.
 pub const GROUP: &str = "container";
-/// Maximum total size of the files that `-v` copies into a container. They are part of its definition.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The choice of an image.
 #[derive(Debug, clap::Args)]
@@ -100,6 +96,9 @@ pub struct ContainerArgs {
     /// Add a line to the container's /etc/hosts (repeatable)
     #[arg(long, value_name = "NAME:IP", requires = GROUP, help_heading = HEADING)]
     add_host: Vec<ExtraHost>,
+    /// Run an init as PID 1, which forwards signals and reaps orphans
+    #[arg(long, requires = GROUP, help_heading = HEADING)]
+    init: bool,
 }
 
 impl ContainerArgs {
@@ -107,7 +106,7 @@ impl ContainerArgs {
     /// override the image's, as do the other `options`.
     ///
     /// # Errors
-    /// If the image or a file for `-v` can't be had, or a job without an image has an anonymous volume.
+    /// If the image can't be had, or a job without an image has an anonymous volume.
     pub async fn apply(
         self,
         client: &Client,
@@ -125,7 +124,7 @@ impl ContainerArgs {
         (options.command, options.env) = (std::mem::take(&mut request.argv), std::mem::take(&mut request.env));
         options.user = request.user.take();
         (options.hostname, options.extra_hosts) = (self.hostname, self.add_host);
-        options.files = take_files(&mut job.storage.mounts)?;
+        options.init = self.init;
         let mut layer = Mount::new(RequestedSource::Anonymous, "/");
         layer.read_only = self.read_only;
         job.storage.mounts.push(layer);
@@ -133,36 +132,4 @@ impl ContainerArgs {
         job.container = Some(Box::new(options));
         Ok(())
     }
-}
-
-/// Replaces the mounts of single files with copies, which are the same on every node.
-fn take_files(mounts: &mut Vec<Mount<RequestedSource>>) -> anyhow::Result<Vec<ContainerFile>> {
-    let file_of = |mount: &Mount<RequestedSource>| match &mount.source {
-        RequestedSource::Directory(path) if Path::new(path).is_file() => Some(path.clone()),
-        _ => None,
-    };
-    let taken: Vec<_> = mounts.extract_if(.., |mount| file_of(mount).is_some()).collect();
-    let (mut files, mut bytes) = (Vec::new(), 0);
-    for (mount, path) in taken.iter().filter_map(|mount| Some((mount, file_of(mount)?))) {
-        let refuse = |reason: &str, remedy: String| {
-            Err(ApiError::new(ErrorKind::Invalid, format!("can't mount the file {path}: {reason}")).hint(remedy).into())
-        };
-        let found = std::fs::metadata(&path).with_context(|| path.clone())?;
-        bytes += found.len();
-        if !mount.read_only {
-            let remedy = format!("mount its directory, or a copy of the file: -v {path}:{}:ro", mount.target);
-            return refuse("the job's writes would not reach it", remedy);
-        }
-        if bytes > FILE_BYTES_MAX {
-            return refuse("a job's single files are limited to 1 MiB together", "mount its directory".to_owned());
-        }
-        if let Some(outer) = mounts.iter().find(|other| Path::new(&mount.target).starts_with(&other.target)) {
-            return refuse(&format!("the mount at {} would cover it", outer.target), "put it there".to_owned());
-        }
-        let mut file = ContainerFile::default();
-        (file.path, file.content) = (mount.target.clone(), std::fs::read(&path).with_context(|| path.clone())?);
-        (file.owner, file.mode) = ((found.uid(), found.gid()), found.mode() & 0o555);
-        files.push(file);
-    }
-    Ok(files)
 }

@@ -78,9 +78,8 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     args.health.apply(&mut definition)?;
     args.container.apply(&client, &mut definition, overrides).await?;
     args.settings.apply(&mut definition);
-    if definition.has_settings() {
-        let options = "--label, --ulimit, --sysctl, --hostname or --add-host";
-        crate::cli::shared::new_options::require_support(&client, options).await?;
+    if let Some(option) = definition.docker_option() {
+        crate::cli::shared::new_options::require_support(&client, option).await?;
     }
     let job = client.call(&request::Run::new(definition)).await?;
     if args.detach || args.ready.wait {

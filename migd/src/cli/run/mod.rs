@@ -8,6 +8,7 @@ pub mod kill;
 pub mod lifecycle;
 pub mod placement;
 pub mod ready;
+pub mod refresh;
 pub mod settings;
 pub mod standby;
 pub mod upgrade;

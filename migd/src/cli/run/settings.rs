@@ -1,6 +1,6 @@
-//! The options of `migd run` for labels, resource limits and sysctls.
+//! The options of `migd run` for labels, resource limits, sysctls and seccomp profiles.
 
-use api::{JobDefinition, Sysctl, TcpEngine, Ulimit};
+use api::{JobDefinition, Seccomp, Sysctl, TcpEngine, Ulimit};
 
 use crate::cli::shared::output;
 
@@ -19,6 +19,35 @@ pub struct SettingsArgs {
     /// Set a sysctl of the job's network or IPC namespace, such as kernel.shmmni=8192 (repeatable)
     #[arg(long, value_name = "NAME=VALUE", help_heading = "Isolation")]
     sysctl: Vec<Sysctl>,
+    /// Restrict the system calls with seccomp=builtin, which is as strict as Docker's default, or seccomp=FILE for a
+    /// profile in JSON; or lift the node's default with seccomp=unconfined. Also takes no-new-privileges (repeatable)
+    #[arg(long, value_name = "OPTION", value_parser = SecurityOption::parse, help_heading = "Isolation")]
+    security_opt: Vec<SecurityOption>,
+}
+
+/// A value of `--security-opt`.
+#[derive(Debug, Clone)]
+enum SecurityOption {
+    Seccomp(Seccomp),
+    NoNewPrivileges,
+    /// It asks for what every job has.
+    Default,
+}
+
+impl SecurityOption {
+    fn parse(text: &str) -> Result<SecurityOption, String> {
+        match text.split_once(['=', ':']).unwrap_or((text, "true")) {
+            ("seccomp", value) if text != "seccomp" => Seccomp::load(value).map(SecurityOption::Seccomp),
+            ("no-new-privileges", "true") => Ok(SecurityOption::NoNewPrivileges),
+            ("no-new-privileges", "false") | ("apparmor", "unconfined") | ("label", "disable") => {
+                Ok(SecurityOption::Default)
+            }
+            ("apparmor" | "label", _) => {
+                Err("migd sets no security label; let the node's policy confine the program's file".to_owned())
+            }
+            _ => Err("expected seccomp=builtin, seccomp=FILE, seccomp=unconfined or no-new-privileges".to_owned()),
+        }
+    }
 }
 
 impl SettingsArgs {
@@ -33,5 +62,12 @@ impl SettingsArgs {
             |sysctl: &Sysctl| format!("the user-space TCP ignores {}; to apply it, add --tcp kernel", sysctl.name);
         output::warn(&Vec::from_iter(self.sysctl.iter().filter(is_ignored).map(warning)));
         (definition.ulimits, definition.sysctls) = (self.ulimit, self.sysctl);
+        for option in self.security_opt {
+            match option {
+                SecurityOption::Seccomp(seccomp) => definition.seccomp = Some(seccomp),
+                SecurityOption::NoNewPrivileges => definition.request.isolation.no_new_privileges = true,
+                SecurityOption::Default => {}
+            }
+        }
     }
 }

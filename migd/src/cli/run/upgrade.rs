@@ -202,6 +202,7 @@ async fn next_status(client: &Client, report: &Report) -> anyhow::Result<Upgrade
 /// Waits for the end of an upgrade.
 async fn follow(client: &Client, mut report: Report, shows_progress: bool) -> anyhow::Result<Report> {
     let (mut shown, mut heard) = (None, Instant::now());
+    output::warn(&std::mem::take(&mut report.status.warnings));
     while report.status.stage != UpgradeStage::Finished {
         if shows_progress && shown.replace(report.status.stage) != Some(report.status.stage) {
             describe(&report.status).iter().for_each(|text| output::inform(text));

@@ -16,17 +16,22 @@ const WITHOUT_EFFECT: [&str; 7] = ["z", "Z", "cached", "delegated", "consistent"
 #[derive(Debug, clap::Args)]
 pub struct StorageArgs {
     /// Mount a volume that migrates with the job: a node directory (DIR or DIR:PATH) or a managed volume (NAME:PATH).
-    /// Append :ro for read-only, or :nocopy to leave a new managed volume empty. In a container, PATH alone is an anonymous
-    /// volume, and FILE:PATH:ro a copy of a file (repeatable)
+    /// Append :ro for read-only, or :nocopy to leave a new managed volume empty. A read-only directory stays on its node,
+    /// and other nodes get a private copy. In a container, so does FILE:PATH, and PATH alone is an anonymous volume
+    /// (repeatable)
     #[arg(short, long, value_name = "DIR|NAME:PATH", value_parser = VolumeArg::parse, help_heading = HEADING)]
     volume: Vec<VolumeArg>,
-    /// Mount as with Docker's --mount: type=volume, bind or tmpfs, with source=, target=, readonly and volume-nocopy
-    /// (repeatable)
+    /// Mount as with Docker's --mount: type=volume, bind or tmpfs, with source=, target=, readonly, volume-nocopy,
+    /// tmpfs-size= and tmpfs-mode= (repeatable)
     #[arg(long, value_name = "KEY=VALUE,...", value_parser = parse_mount, help_heading = HEADING)]
     mount: Vec<Mount<RequestedSource>>,
-    /// Mount a private tmpfs that migrates with the job (repeatable)
-    #[arg(long, value_name = "DIR", value_parser = parse_target, help_heading = HEADING)]
-    tmpfs: Vec<String>,
+    /// Mount a private tmpfs that migrates with the job. The options are size=, mode=, uid=, gid=, noexec, suid and ro
+    /// (repeatable)
+    #[arg(long, value_name = "DIR[:OPTION,...]", value_parser = parse_tmpfs, help_heading = HEADING)]
+    tmpfs: Vec<Mount<RequestedSource>>,
+    /// Size of /dev/shm, such as 256m [default: half of the node's memory]
+    #[arg(long, value_name = "SIZE", value_parser = host::units::parse_size, help_heading = HEADING)]
+    shm_size: Option<u64>,
     /// Give the job a private /tmp and /var/tmp
     #[arg(long, help_heading = HEADING)]
     private_tmp: bool,
@@ -86,9 +91,12 @@ impl StorageArgs {
             false => mount,
         };
         request.mounts = self.volume.into_iter().map(mount).chain(self.mount).collect();
-        request
-            .mounts
-            .extend(self.tmpfs.into_iter().chain(private).map(|target| Mount::new(RequestedSource::Tmpfs, target)));
+        request.mounts.extend(self.tmpfs.into_iter().chain(private.map(|it| Mount::new(RequestedSource::Tmpfs, it))));
+        if self.shm_size.is_some() {
+            let mut shm = Mount::new(RequestedSource::Tmpfs, "/dev/shm");
+            shm.tmpfs.size_bytes = self.shm_size;
+            request.mounts.push(shm);
+        }
         (request.ship, request.close_sockets) = (self.migration.ship, self.migration.close_socket);
         request.ignore_file_identity = self.migration.ignore_file_identity;
         request.allow_stale_ms = self.stale.allowed_ms();
@@ -151,6 +159,7 @@ fn parse_volume(text: &str) -> Result<Mount<RequestedSource>, String> {
 /// Parses Docker's long form of a mount.
 fn parse_mount(text: &str) -> Result<Mount<RequestedSource>, String> {
     let (mut kind, mut source, mut target, mut read_only, mut no_copy) = ("volume", None, None, false, false);
+    let mut tmpfs = Vec::new();
     for field in text.split(',') {
         let (key, value) = field.split_once('=').map_or((field, None), |(key, value)| (key, Some(value)));
         let flag = || match value {
@@ -164,10 +173,11 @@ fn parse_mount(text: &str) -> Result<Mount<RequestedSource>, String> {
             ("target" | "destination" | "dst", Some(value)) => target = Some(parse_target(value)?),
             ("readonly" | "ro", _) => read_only = flag()?,
             ("volume-nocopy", _) => no_copy = flag()?,
+            ("tmpfs-size" | "tmpfs-mode", Some(_)) => tmpfs.push(field.trim_start_matches("tmpfs-")),
             ("consistency" | "bind-propagation", Some(value)) if WITHOUT_EFFECT.contains(&value) => {}
             _ => {
                 return Err(format!(
-                    "can't use {field:?}; expected type=, source=, target=, readonly or volume-nocopy"
+                    "can't use {field:?}; expected type=, source=, target=, readonly, volume-nocopy or tmpfs-size="
                 ));
             }
         }
@@ -180,13 +190,25 @@ fn parse_mount(text: &str) -> Result<Mount<RequestedSource>, String> {
         ("volume", None, false) => RequestedSource::Anonymous,
         ("bind", Some(path), false) => RequestedSource::Directory(absolute(Path::new(path))?),
         ("bind", None, _) => return Err("type=bind needs source=PATH".to_owned()),
-        ("tmpfs", None, false) if !read_only => RequestedSource::Tmpfs,
-        ("tmpfs", ..) => return Err("type=tmpfs takes only target=PATH".to_owned()),
+        ("tmpfs", None, false) => RequestedSource::Tmpfs,
+        ("tmpfs", ..) => return Err("type=tmpfs takes no source= or volume-nocopy".to_owned()),
         ("volume" | "bind", _, true) => return Err("volume-nocopy needs a named volume".to_owned()),
         _ => return Err(format!("unknown type {kind:?}; expected volume, bind or tmpfs")),
     };
+    if !tmpfs.is_empty() && source != RequestedSource::Tmpfs {
+        return Err("tmpfs-size and tmpfs-mode need type=tmpfs".to_owned());
+    }
     let mut mount = Mount::new(source, target.ok_or("target=PATH is missing")?);
-    mount.read_only = read_only;
+    (mount.read_only, mount.tmpfs) = (read_only, tmpfs.join(",").parse()?);
+    Ok(mount)
+}
+
+/// Parses `DIR[:OPTION,...]`.
+fn parse_tmpfs(text: &str) -> Result<Mount<RequestedSource>, String> {
+    let (target, options) = text.split_once(':').unwrap_or((text, ""));
+    let (read_only, others): (Vec<_>, Vec<_>) = options.split(',').partition(|option| *option == "ro");
+    let mut mount = Mount::new(RequestedSource::Tmpfs, parse_target(target)?);
+    (mount.read_only, mount.tmpfs) = (!read_only.is_empty(), others.join(",").parse()?);
     Ok(mount)
 }
 

@@ -47,6 +47,16 @@ pub async fn derive(node: &Arc<JobContext>, definition: &mut JobDefinition) -> R
     derived.map_err(|error: ApiError| ApiError { message: format!("image {reference}: {}", error.message), ..error })
 }
 
+/// Gives a new container with a read-only root a writable `/dev`, in which a syslog daemon can bind its socket.
+pub fn add_dev(mounts: &mut Vec<Mount<RequestedSource>>) {
+    let mut dev = Mount::new(RequestedSource::Tmpfs, "/dev");
+    dev.tmpfs.mode = Some(0o755);
+    if mounts.iter().any(|mount| mount.is_root() && mount.read_only) && mounts.iter().all(|it| it.target != dev.target)
+    {
+        mounts.push(dev);
+    }
+}
+
 /// Looks up `USER[:GROUP]` in an image. Returns the image, the user and its home directory.
 ///
 /// # Errors

@@ -20,6 +20,8 @@ use crate::node::{Node, locate, truncate};
 use crate::placement::admission;
 use crate::placement::ledger::Claim;
 use crate::storage::attach::{self, Resolved, Start};
+use crate::storage::binds::provide::{self, Need};
+use crate::storage::binds::{spares, write_back};
 use crate::storage::mounts::{self, Prepared};
 use crate::store::manifests::{Read, Records, lease_key};
 
@@ -89,7 +91,7 @@ pub async fn claim(
 /// See [`lifecycle::Effect::Prepare`].
 pub async fn reuse(node: &Arc<JobContext>, writer: &Writer, step: &Step) -> Result<(Description, Ready), ApiError> {
     let (description, last) = (&step.description, &step.description.storage);
-    let definition = description.require_definition("restarted")?;
+    let mut definition = description.require_definition("restarted")?;
     let mut storage = last.storage.clone();
     storage.mounts.retain(|mount| !matches!(mount.source, api::Source::Scratch(_)));
     // A replacement on another node would write to the same files, or a witness may have started one.
@@ -104,8 +106,23 @@ pub async fn reuse(node: &Arc<JobContext>, writer: &Writer, step: &Step) -> Resu
     })?;
     node.refuse_to_run(&description.name, &definition.request.isolation.limits)?;
     tracing::warn!("restarting the job while the cluster store is unreachable");
-    let (description, mounts) = describe_run(node, step, definition, claim, storage, &mounts::hidden(last)).await?;
-    Ok((description, Ready { mounts, admission: None }))
+    let described = async {
+        for mount in &mut storage.mounts {
+            let api::Source::Bind(bind) = &mut mount.source else { continue };
+            let need = Need {
+                job: description.id.as_str(),
+                spare: spares::find(&definition, &mount.target),
+                allow_stale_ms: None,
+            };
+            *bind = Box::pin(provide::for_start(&node.storage, need, &bind.origin())).await?;
+        }
+        definition.set_storage(&storage);
+        describe_run(node, step, definition, claim, storage.clone(), &mounts::hidden(last)).await
+    };
+    match described.await {
+        Ok((description, mounts)) => Ok((description, Ready { mounts, admission: None })),
+        Err(error) => write_back::owe(&node.storage, &storage).await.and(Err(error)),
+    }
 }
 
 /// Makes the checks that change nothing, before any volume is touched.

@@ -260,9 +260,10 @@ impl Effects {
                 Ok(())
             }
             Effect::DeleteVolumes => own_volumes::remove(&node.storage, id, &self.records.own_volumes(step)).await,
-            Effect::DeleteDirectory => {
-                self.on_disk(step, files::delete_directory).await.map(|()| node.jobs.set_run(id.as_str(), None))
-            }
+            Effect::DeleteDirectory => self.on_disk(step, files::delete_directory).await.map(|()| {
+                node.jobs.set_run(id.as_str(), None);
+                node.storage.transfers.job_removed.notify_one();
+            }),
         };
         done.map(|()| Outcome::Done).map_err(Failure::Other)
     }

@@ -116,6 +116,14 @@ pub async fn publish(node: &Arc<NetworkContext>, job: &JobRecord, rules: &Networ
             format!("can't publish port {port}/{transport} of job {}: {cause}", job.name),
         )
     };
+    // An earlier release would publish the port on all addresses.
+    for member in node.members.all().iter().filter(|_| rules.publish.iter().any(|port| port.address.is_some())) {
+        if member.record.name != node.name
+            && node.peers.supports(member.record.peer, Feature::Settings).await.is_ok_and(|has| !has)
+        {
+            return Err(too_old(&member.record.name, "can't publish a port on a single address"));
+        }
+    }
     let claimed = records::claim(&*node.store.client(), job, rules).await;
     if let Some(holder) = claimed.map_err(|error| node.store.report_error(error.into()))? {
         let hint = format!("choose another port, or stop that job: migd kill {}", holder.name);

@@ -44,6 +44,8 @@ pub fn of_gateway(node: &NetworkContext) -> Option<GatewayNeeds> {
     let settings = state.settings.as_ref()?;
     // The gateway must not take the packets of a program that has the port.
     let bound = settings.ports.iter().filter(|(port, _)| !state.unbound.contains_key(port)).map(|(_, record)| record);
+    // It captures a port on all addresses, so only the proxy serves one with a single address.
+    let bound = bound.filter(|record| record.port.address.is_none());
     Some(GatewayNeeds {
         is_used: settings.nat.is_some() || !settings.ports.is_empty(),
         translates: settings.nat == Some(true),

@@ -1,7 +1,7 @@
 //! Binds the published ports, so that no other program on the node can, and relays the clients that reach them.
 //!
 //! The gateway takes packets from other machines before they get here. The proxy serves the rest: clients on the node
-//! itself, IPv6 clients of a job without an IPv6 address, and all clients if the firewall is respected. Its connections
+//! itself, clients of a port on a single address, IPv6 clients of a job without an IPv6 address, and all clients if the firewall is respected. Its connections
 //! survive the job's migration, but not a restart of the daemon.
 
 use std::collections::{BTreeMap, HashMap};
@@ -68,7 +68,12 @@ impl Proxies {
             if !self.bound.contains_key(port) {
                 let forward = Forward { record: record.clone(), nodes: self.nodes.subscribe() };
                 let kind = if record.port.transport == Transport::Udp { libc::SOCK_DGRAM } else { libc::SOCK_STREAM };
-                match bind(kind, record.port.node_port) {
+                let port_number = record.port.node_port;
+                match record
+                    .port
+                    .address
+                    .map_or_else(|| bind(kind, port_number), |it| bind_one(kind, (it, port_number).into()))
+                {
                     Ok(socket) => self.reserved.push((*port, socket, forward)),
                     Err(error) => drop(errors.insert(*port, error.to_string())),
                 }
@@ -125,6 +130,16 @@ fn bind(kind: i32, port: u16) -> io::Result<OwnedFd> {
     // For UDP, this option would let other programs bind the port too.
     sockopt::set_socket_reuseaddr(&socket, kind == libc::SOCK_STREAM)?;
     rustix::net::bind(&socket, &SocketAddr::new(any, port))?;
+    Ok(socket)
+}
+
+/// Binds a port on one address, which the node may lack or get only later.
+fn bind_one(kind: i32, address: SocketAddr) -> io::Result<OwnedFd> {
+    let domain = if address.is_ipv6() { libc::AF_INET6 } else { libc::AF_INET };
+    let socket = sys::socket::socket(domain, kind | libc::SOCK_NONBLOCK, 0)?;
+    sockopt::set_ip_freebind(&socket, true)?;
+    sockopt::set_socket_reuseaddr(&socket, kind == libc::SOCK_STREAM)?;
+    rustix::net::bind(&socket, &address)?;
     Ok(socket)
 }
 

@@ -1,4 +1,4 @@
-//! Deletions of copies of volumes.
+//! Deletions of copies of volumes, and transfers of binds.
 
 use api::{CopyStatus, CopyView};
 use cluster_addr::VolumeRecord;
@@ -45,4 +45,22 @@ pub enum Verdict {
     Deleted(CopyView),
     /// It is in a directory that migd isn't known to have created.
     Protected(CopyView),
+}
+
+/// The response to a request for a copy of a bind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SentBind {
+    /// See [`api::Bind::resolved`].
+    pub resolved: String,
+    pub outcome: BindOutcome,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BindOutcome {
+    Copied,
+    /// The requesting node's copy has the same fingerprint.
+    Unchanged,
+    /// That node has the origin on shared storage.
+    Shared,
 }

@@ -20,7 +20,8 @@ use super::session::Session;
 use crate::node::handle::Reservation;
 use crate::node::registry::LocalJob;
 use crate::storage::containers::distribution;
-use crate::storage::{copies, records};
+use crate::storage::mounts::{of_alias, of_bind};
+use crate::storage::{binds, copies, records};
 
 pub struct IdleRoot {
     tree: OwnedFd,
@@ -44,9 +45,23 @@ impl IdleRoot {
         let (storage, all) = (job.storage(), session.wait(records::list(&node.store))?);
         let (mut volumes, mut sources, mut open) = (Vec::new(), Vec::new(), Vec::new());
         for mount in &storage.mounts {
-            let Source::Volume(last) = &mount.source else {
-                sources.push(mount.with(NodeSource::Tmpfs));
-                continue;
+            let last = match &mount.source {
+                Source::Volume(last) => last,
+                Source::Alias(_) => continue,
+                Source::Bind(bind) => {
+                    // A writable file that was copied has returned to its origin.
+                    let has_it = bind.copy.is_some() && !binds::is_writable(bind)
+                        || bind.copy.is_none() && bind.is_on(&node.name);
+                    let source = of_bind(&node.volumes, bind).ok().filter(|_| has_it);
+                    sources.push(
+                        mount.with(source.ok_or_else(|| failed(&format_args!("that node has no copy of {bind}")))?),
+                    );
+                    continue;
+                }
+                _ => {
+                    sources.push(mount.with(NodeSource::Tmpfs));
+                    continue;
+                }
             };
             // As at a start, a volume that has replaced the job's takes its place.
             let find = |is_it: &dyn Fn(&StoredVolume) -> bool| all.iter().find(|stored| is_it(stored));
@@ -63,6 +78,14 @@ impl IdleRoot {
             volumes.push(stored.clone());
             // This keeps the loop device attached until it is mounted.
             open.push(root);
+        }
+        for mount in &storage.mounts {
+            let Source::Alias(alias) = &mount.source else { continue };
+            let source = match sources.iter().find(|first| first.target == alias.of).map(|first| &first.source) {
+                Some(NodeSource::Bind(directory)) => of_alias(&directory.to_string_lossy(), alias)?,
+                other => other.cloned().unwrap_or(NodeSource::Tmpfs),
+            };
+            sources.push(mount.with(source));
         }
         let image = storage.image.as_ref().map(|image| session.wait(distribution::ensure(node, image))).transpose()?;
         let layers = image.as_ref().map(images::Image::layers).unwrap_or_default();
@@ -108,7 +131,7 @@ fn assemble(sources: &[Mount<NodeSource>], layers: Vec<PathBuf>, spare: &Path) -
     };
     waiting.sort_by_key(|(mount, _)| mount.target.len());
     for (mount, detached) in waiting {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
         rustix::fs::openat2(&root, &mount.target, flags, Mode::empty(), ResolveFlags::IN_ROOT)
             .map_err(io::Error::from)
             .and_then(|place| mounts::attach(detached.as_fd(), place.as_fd(), b""))

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, JobDefinition, JobStorage, Mount, Recovery, RequestedSource, User};
+use api::{ApiError, Bind, ErrorKind, JobDefinition, JobStorage, Mount, Recovery, RequestedSource, User};
 use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 
 use super::fetch::{self, Fetched, Reach};
 use super::managed::Size;
 use super::{directory, fallback};
+use crate::storage::binds::provide::{self, Need};
+use crate::storage::binds::spares;
 use crate::storage::context::StorageContext;
 use crate::storage::copies::Gap;
 use crate::storage::{records, registration, survey};
@@ -44,7 +46,7 @@ pub enum Blank {
 }
 
 impl Start<'_> {
-    /// The volume for a mount; `None` for a tmpfs.
+    /// The volume for a mount; `None` for a mount of another kind.
     pub(super) async fn choose(
         &self,
         mount: &Mount<RequestedSource>,
@@ -88,6 +90,23 @@ impl Start<'_> {
             return Ok(Some(Choice::Existing(stored, volume.moved_to(&node.name))));
         }
         Err(absence.explain(node, &volume, former.map(|_| self.name)).await)
+    }
+
+    /// The origin or copy for a bind.
+    pub(super) async fn provide(
+        &self,
+        mount: &Mount<RequestedSource>,
+        bind: &Bind,
+        definition: &JobDefinition,
+    ) -> Result<Bind, ApiError> {
+        let allow_stale_ms = self.recovery.allow_stale_ms.or(definition.storage.allow_stale_ms);
+        let need = Need { job: self.id.as_str(), spare: spares::find(definition, &mount.target), allow_stale_ms };
+        let mut bind = provide::for_start(self.node, need, bind).await?;
+        if definition.request.restart && bind.copy.is_none() && bind.node == self.node.name {
+            let others = fetch::find_sharing(self.node, Some(&bind.resolved)).await;
+            bind.shared_with = others.into_iter().filter_map(|(name, is_shared)| is_shared.then_some(name)).collect();
+        }
+        Ok(bind)
     }
 
     /// The volume that the job has had, or else the one that has its name now, or else the one to create.

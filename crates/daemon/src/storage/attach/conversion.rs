@@ -41,6 +41,10 @@ impl Conversion {
         let mount = Mount::new(RequestedSource::Anonymous, wanted.directory);
         let target = request::normalize(&node.paths, &[mount], is_container)?.remove(0).target;
         let around = storage.mounts.iter().filter(|mount| Path::new(&target).starts_with(&mount.target));
+        let has_alias = |it: &Mount<Source>| matches!(&it.source, Source::Alias(alias) if alias.of == target && !alias.path.is_empty());
+        if let Some(other) = storage.mounts.iter().find(|mount| has_alias(mount)) {
+            return Err(invalid(format!("a part of {target} is also mounted at {}", other.target)));
+        }
         let (directory, former) = match around.max_by_key(|mount| mount.target.len()) {
             Some(mount @ Mount { source: Source::Volume(volume), .. }) => {
                 match (volume.directory(), mount.target == target) {
@@ -54,6 +58,12 @@ impl Conversion {
                             .hint(format!("convert all of it: migd volume convert {job} {}", mount.target)));
                     }
                 }
+            }
+            Some(Mount { source: Source::Bind(bind), .. }) => {
+                return Err(invalid(format!("{target} is in the bind of {bind}")));
+            }
+            Some(Mount { source: Source::Alias(alias), .. }) => {
+                return Err(invalid(format!("{target} is in a second mount of the volume at {}", alias.of)));
             }
             Some(_) => return Err(invalid(format!("{target} is a private directory, whose files end with the job"))),
             None if paths::is_system(Path::new(&target)) => {

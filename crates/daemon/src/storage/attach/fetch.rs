@@ -126,10 +126,11 @@ pub async fn take_over(node: &Arc<StorageContext>, id: &str) -> Result<(), ApiEr
     }
 }
 
-/// Records which other nodes see a directory volume on shared storage, so that its job can restart there after this
-/// node is lost.
-pub async fn find_sharing(node: &Arc<StorageContext>, volume: &mut VolumeRecord) {
-    let Some(path) = volume.directory().map(std::path::PathBuf::from) else { return };
+/// Finds for each other node whether it sees a path on shared storage, so that a job can restart there after this node
+/// is lost.
+pub async fn find_sharing(node: &Arc<StorageContext>, path: Option<&str>) -> Vec<(String, bool)> {
+    let Some(path) = path.map(std::path::PathBuf::from) else { return Vec::new() };
+    let mut found = Vec::new();
     for member in node.members.all().into_iter().filter(|member| member.is_alive() && member.record.name != node.name) {
         let other = NodeAddress { name: member.record.name, peer: member.record.peer, hops: member.record.hops };
         let (path, storage) = (path.clone(), Arc::clone(&node.volumes));
@@ -145,8 +146,9 @@ pub async fn find_sharing(node: &Arc<StorageContext>, volume: &mut VolumeRecord)
             })
             .await
         };
-        volume.set_shared(&other.name, proof.await.unwrap_or(false));
+        found.push((other.name.clone(), proof.await.unwrap_or(false)));
     }
+    found
 }
 
 async fn request(node: &Node, holder: std::net::SocketAddr, volume: &VolumeRecord) -> Result<Vec<Obstacle>, ApiError> {

@@ -32,7 +32,10 @@ pub use self::conversion::Conversion;
 use self::fetch::Fetched;
 pub use self::managed::{Size, create, create_for, format, own_name};
 use self::request::normalize;
+pub use self::request::source_path;
 pub use self::resolved::Resolved;
+use super::binds::provide::{self, Need};
+use super::binds::{spares, write_back};
 pub use super::blocking;
 use super::containers::distribution;
 use super::context::StorageContext;
@@ -96,7 +99,7 @@ pub async fn record(node: &Arc<StorageContext>, job: &LocalJob, storage: &JobSto
 pub async fn for_restore(
     node: &Arc<StorageContext>,
     job: &JobId,
-    snapshot: StorageSnapshot,
+    mut snapshot: StorageSnapshot,
     allow_stale_ms: Option<u64>,
 ) -> Result<JobStorage, ApiError> {
     if let Some(image) = &snapshot.storage.image {
@@ -122,12 +125,27 @@ pub async fn for_restore(
         volume.job = Some(job.clone());
         before.push(stored);
     }
-    blocking(node, move |node| Ok(snapshot::check(&node.volumes, &node.name, &snapshot))).await??;
-    for (volume, stored) in storage.volumes().zip(&before) {
-        put(&node.store, Some(stored), volume).await?;
-        adopt(node, volume).await?;
+    let mut provided = JobStorage::default();
+    let prepared = async {
+        for (mount, saved) in storage.mounts.iter_mut().zip(&mut snapshot.storage.mounts) {
+            let Source::Bind(bind) = &mut mount.source else { continue };
+            let spare = snapshot.definition.as_ref().and_then(|definition| spares::find(definition, &mount.target));
+            *bind =
+                Box::pin(provide::for_restore(node, Need { job: job.as_str(), spare, allow_stale_ms }, bind)).await?;
+            saved.clone_from(mount);
+            provided.mounts.push(mount.clone());
+        }
+        blocking(node, move |node| Ok(snapshot::check(&node.volumes, &node.name, &snapshot))).await??;
+        for (volume, stored) in storage.volumes().zip(&before) {
+            put(&node.store, Some(stored), volume).await?;
+            adopt(node, volume).await?;
+        }
+        Ok(())
+    };
+    match prepared.await {
+        Ok(()) => Ok(storage),
+        Err(error) => write_back::owe(node, &provided).await.and(Err(error)),
     }
-    Ok(storage)
 }
 
 /// Rewrites the records of a running job's volumes, after the store has lost the job's record.

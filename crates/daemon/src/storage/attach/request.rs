@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use api::{ApiError, Mount, RequestedSource};
+use api::{Alias, ApiError, Mount, RequestedSource};
 use host::paths::StatePaths;
 
 use super::invalid;
@@ -10,8 +10,11 @@ use super::invalid;
 /// Maximum number of mounts of a job, whose volumes must fit into one transaction.
 const MOUNTS_MAX: usize = 64;
 
+/// Every job has a tmpfs here, which takes the options of this mount.
+const SHM: &str = "/dev/shm";
+
 /// Canonicalizes the mounts' paths and sorts outer mounts first. Drops a directory that is nested in another given
-/// directory.
+/// directory, and makes further mounts of a volume its aliases.
 pub fn normalize(
     paths: &StatePaths,
     mounts: &[Mount<RequestedSource>],
@@ -23,19 +26,16 @@ pub fn normalize(
             mounts.len()
         )));
     }
-    let own = [paths.root().to_owned(), paths.volumes()].map(|path| path.canonicalize().unwrap_or(path));
     let mut normal: Vec<Mount<RequestedSource>> = Vec::new();
     for mount in mounts {
         let mut mount = mount.clone();
-        mount.target = if is_container { in_container(&mount.target)? } else { canonical(&mount.target)? };
+        mount.target = match mount.source {
+            _ if is_container => in_container(&mount.target)?,
+            RequestedSource::Tmpfs if mount.target == SHM && !mount.tmpfs.is_empty() => mount.target,
+            _ => require_directory(canonical(&mount.target)?)?,
+        };
         if let RequestedSource::Directory(path) = &mut mount.source {
-            *path = canonical(path)?;
-            if let Some(own) = own.iter().find(|own| own.starts_with(&path) || Path::new(path).starts_with(own)) {
-                return Err(invalid(format!(
-                    "{path} can't be a volume: it overlaps the daemon's directory {}",
-                    own.display()
-                )));
-            }
+            *path = source_path(paths, path)?;
         }
         normal.push(mount);
     }
@@ -47,9 +47,54 @@ pub fn normalize(
     normal.dedup_by(|inner, outer| {
         is_plain(inner) && is_plain(outer) && Path::new(&inner.target).starts_with(&outer.target)
     });
-    match normal.windows(2).find(|pair| pair[0].target == pair[1].target) {
-        Some(pair) => Err(invalid(format!("two mounts have the same target {}", pair[0].target))),
-        None => Ok(normal),
+    if let Some(pair) = normal.windows(2).find(|pair| pair[0].target == pair[1].target) {
+        return Err(invalid(format!("two mounts have the same target {}", pair[0].target)));
+    }
+    let with_alias = |mount: &Mount<RequestedSource>| match (alias(mount, &normal), &mount.source) {
+        (Some(alias), _) => Ok(mount.with(RequestedSource::Alias(alias))),
+        (None, RequestedSource::Directory(path)) => require_directory(path.clone()).map(|_| mount.clone()),
+        (None, _) => Ok(mount.clone()),
+    };
+    normal.iter().map(with_alias).collect()
+}
+
+/// A path of this node that a job is to mount, with its symbolic links resolved.
+///
+/// # Errors
+/// If it belongs to the kernel or the daemon.
+pub fn source_path(paths: &StatePaths, text: &str) -> Result<String, ApiError> {
+    let path = canonical(text)?;
+    let own = [paths.root().to_owned(), paths.volumes()].map(|path| path.canonicalize().unwrap_or(path));
+    match own.iter().find(|own| own.starts_with(&path) || Path::new(&path).starts_with(own)) {
+        Some(own) => {
+            Err(invalid(format!("{path} can't be a volume: it overlaps the daemon's directory {}", own.display())))
+        }
+        None => Ok(path),
+    }
+}
+
+/// How a mount relates to the first one of the outermost volume that contains its source, unless it is that one.
+fn alias(mount: &Mount<RequestedSource>, all: &[Mount<RequestedSource>]) -> Option<Alias> {
+    let inner_path = |outer: &Mount<RequestedSource>| match (&mount.source, &outer.source) {
+        (RequestedSource::Directory(inner), RequestedSource::Directory(outer)) => {
+            Some(Path::new(inner).strip_prefix(outer).ok()?.to_str()?.to_owned())
+        }
+        (RequestedSource::Managed { name, .. }, RequestedSource::Managed { name: other, .. }) => {
+            (name == other).then(String::new)
+        }
+        _ => None,
+    };
+    let around = all.iter().rev().filter_map(|outer| Some(Alias::new(outer.target.clone(), inner_path(outer)?)));
+    around.max_by_key(|alias| alias.path.len()).filter(|alias| alias.of != mount.target)
+}
+
+fn require_directory(path: String) -> Result<String, ApiError> {
+    match Path::new(&path).metadata() {
+        Ok(found) if found.is_file() => {
+            Err(invalid(format!("{path} is not a directory")).hint("only a container can mount a single file"))
+        }
+        Ok(found) if !found.is_dir() => Err(invalid(format!("{path} is not a directory"))),
+        _ => Ok(path),
     }
 }
 
@@ -77,9 +122,6 @@ fn canonical(text: &str) -> Result<String, ApiError> {
     let resolved = resolved.ok_or_else(|| invalid(format!("{text:?} is not an absolute path of a directory")))?;
     if resolved == "/" || ["/proc", "/sys", "/dev"].iter().any(|kernels| Path::new(&resolved).starts_with(kernels)) {
         return Err(invalid(format!("{resolved} can't be a volume or a private directory")));
-    }
-    if Path::new(&resolved).metadata().is_ok_and(|found| !found.is_dir()) {
-        return Err(invalid(format!("{resolved} is not a directory")));
     }
     Ok(resolved)
 }

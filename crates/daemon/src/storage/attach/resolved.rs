@@ -14,6 +14,7 @@ use cluster_addr::{ClusterError, StoredVolume, VolumeRecord};
 use super::choice::{Blank, Choice, Start};
 use super::directory::{self, Reservation};
 use super::{adopt, fetch, invalid, managed, request};
+use crate::storage::binds::{classify, spares, write_back};
 use crate::storage::context::StorageContext;
 use crate::storage::{blocking, copies, records, registration, survey, unclaimed};
 use crate::store::census::Census;
@@ -46,7 +47,9 @@ impl Resolved {
     /// If the request is invalid, a volume is in use, or its current copy can't be had.
     pub async fn resolve(&mut self, start: &Start<'_>, definition: &mut JobDefinition) -> Result<(), ApiError> {
         let (node, wanted) = (start.node, definition.storage.clone());
-        let mounts = request::normalize(&node.paths, &wanted.mounts, wanted.image.is_some())?;
+        write_back::note_owed(node, start.last).await?;
+        let mounts = classify::on_job_node(node, &wanted).await?;
+        let mounts = request::normalize(&node.paths, &mounts, wanted.image.is_some())?;
         (self.storage.ship, self.storage.close_sockets, self.storage.image) =
             (wanted.ship, wanted.close_sockets, wanted.image);
         self.storage.ignore_file_identity = wanted.ignore_file_identity;
@@ -63,13 +66,19 @@ impl Resolved {
             self.census = Some(census);
         }
         for mount in &mounts {
-            let source = match Box::pin(start.choose(mount, definition)).await? {
-                Some(choice) => Source::Volume(Box::pin(self.add(start, mount, choice, definition)).await?),
-                None => Source::Tmpfs,
+            let source = match (Box::pin(start.choose(mount, definition)).await?, &mount.source) {
+                (Some(choice), _) => Source::Volume(Box::pin(self.add(start, mount, choice, definition)).await?),
+                (None, RequestedSource::Bind(bind)) => {
+                    Source::Bind(Box::pin(start.provide(mount, bind, definition)).await?)
+                }
+                (None, RequestedSource::Alias(alias)) => Source::Alias(alias.clone()),
+                (None, _) => Source::Tmpfs,
             };
             self.storage.mounts.push(mount.with(source));
         }
         definition.set_storage(&self.storage);
+        let storage = self.storage.clone();
+        spares::enter(definition, blocking(node, move |node| Ok(spares::read(&node.volumes, &storage))).await?);
         Ok(())
     }
 
@@ -116,6 +125,7 @@ impl Resolved {
     }
 
     async fn undo(mut self, node: &Arc<StorageContext>, may_arrive: bool) -> Result<(), ApiError> {
+        write_back::owe(node, &self.storage).await?;
         self.writes.retain(|(before, volume)| before.as_ref().is_none_or(|before| before.record != *volume));
         if self.is_claimed && !self.writes.is_empty() {
             let reverse = self.writes.iter().fold(Transaction::default(), |all, (before, volume)| {
@@ -189,7 +199,9 @@ impl Resolved {
             managed::fill(start.node, &volume, &mount.target, no_copy, self.storage.image.as_ref(), owner).await?;
         }
         if definition.request.restart {
-            fetch::find_sharing(start.node, &mut volume).await;
+            for (name, is_shared) in fetch::find_sharing(start.node, volume.directory()).await {
+                volume.set_shared(&name, is_shared);
+            }
         }
         if let RequestedSource::Volume(former) = &mount.source {
             definition.own_volumes.retain(|id| id != former || *id == volume.id);

@@ -6,11 +6,13 @@
 //! | module | what |
 //! | --- | --- |
 //! | this one | volumes, rounds, commit and abort |
+//! | [`binds`] | the mounts that stay on their node, and second mounts of volumes |
 //! | [`files`] | files, FIFOs and sockets outside the volumes |
 //! | [`directories`] | directories outside the volumes, and data directories that aren't volumes |
 //! | [`identity`] | files whose inode number, device number or birth time must not change |
 //! | [`run_directories`] | the directories that the job has made in /run |
 
+mod binds;
 mod directories;
 mod files;
 mod identity;
@@ -26,6 +28,7 @@ use cluster_addr::VolumeRecord;
 use volumes::transfer::{Conflict, Round, Transfer};
 use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 
+use super::binds::copies::Temporary;
 use super::copies;
 use super::job_root::JobRoot;
 use super::standby::link::StandbyLink;
@@ -110,6 +113,10 @@ pub struct Planner {
     private: HashMap<PathBuf, Location>,
     /// The job's scratch directories on this node.
     scratch: Vec<Location>,
+    /// The files of binds that the job uses and returns to, by their path on the target.
+    returned: Vec<(PathBuf, Status)>,
+    /// The copies that exist only to be sent.
+    staged: Vec<Temporary>,
     locks: Vec<Lock>,
 }
 
@@ -140,13 +147,15 @@ impl Planner {
             sockets: Vec::new(),
             private: HashMap::new(),
             scratch: Vec::new(),
+            returned: Vec::new(),
+            staged: Vec::new(),
             locks: Vec::new(),
         }
     }
 
     /// Plans the job's volumes and `files`.
     pub fn plan(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
-        let planned = self.plan_mounts().and_then(|()| {
+        let planned = self.plan_mounts(&files).and_then(|()| {
             self.check_identities(&files, Stage::Running)?;
             let of_mounts = self.transfer.planned_count();
             self.plan_run_directories(&files)?;
@@ -176,7 +185,8 @@ impl Planner {
     pub fn file_plan(&self) -> FilePlan {
         let mut plan = self.plan.clone();
         plan.settled = self.settled.iter().cloned().collect();
-        plan.has_last_round = self.copies_anything() || !self.verified.is_empty() || !self.shared.is_empty();
+        plan.has_last_round =
+            self.copies_anything() || !(self.verified.is_empty() && self.shared.is_empty() && self.returned.is_empty());
         plan
     }
 
@@ -314,7 +324,7 @@ impl Planner {
             self.held.remove(&path);
             late.push(HeldFile::new(path, usage));
         }
-        let settled = self.settle_files(late, Stage::Paused);
+        let settled = self.settle_files(late, Stage::Paused).and_then(|()| self.recheck_origins());
         let mut obstacles = self.conclude(settled);
         if !obstacles.is_empty() {
             // These obstacles appeared after planning. If they persist, the next attempt is refused with their
@@ -351,7 +361,7 @@ impl Planner {
         self.transfer.abort();
     }
 
-    fn plan_mounts(&mut self) -> Result<()> {
+    fn plan_mounts(&mut self, files: &[HeldFile]) -> Result<()> {
         let mut mounts = std::mem::take(&mut self.storage.mounts);
         for mount in &mut mounts {
             let is_root = mount.is_root();
@@ -368,15 +378,31 @@ impl Planner {
                     self.scratch.push(from);
                     (true, false)
                 }
+                Source::Bind(bind) => {
+                    let is_copied = self.plan_bind(Path::new(&mount.target), bind, files)?;
+                    (is_copied, !is_copied)
+                }
+                Source::Alias(_) => continue,
                 _ => (false, true),
             };
-            let target = PathBuf::from(&mount.target);
-            self.plan.covered.push(target.clone().into());
-            self.plan.copied.extend(is_copied.then(|| target.clone().into()));
-            self.keeps_offsets.insert(target, keeps_offsets);
+            self.cover(Path::new(&mount.target), is_copied, keeps_offsets);
         }
-        self.storage.mounts = mounts;
+        self.storage.mounts.clone_from(&mounts);
+        for mount in &mounts {
+            let (Source::Alias(alias), target) = (&mount.source, Path::new(&mount.target)) else { continue };
+            let first = Path::new(&alias.of);
+            let is_copied = self.plan.copied.iter().any(|copied| **copied == *first);
+            self.cover(target, is_copied, self.keeps_offsets.get(first) == Some(&true));
+            self.check_alias(target, alias);
+        }
         Ok(())
+    }
+
+    /// Records that the files in a mount need no decisions of their own.
+    fn cover(&mut self, target: &Path, is_copied: bool, keeps_offsets: bool) {
+        self.plan.covered.push(target.to_owned().into());
+        self.plan.copied.extend(is_copied.then(|| target.to_owned().into()));
+        self.keeps_offsets.insert(target.to_owned(), keeps_offsets);
     }
 
     /// Plans a volume, and returns whether it is copied.

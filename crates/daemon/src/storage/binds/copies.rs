@@ -1,0 +1,167 @@
+//! This node's copies of binds. Each is a scratch directory with the name `JOB-BIND-TIME`; that of a file has only it.
+//!
+//! A copy stays while its job doesn't run, for a start without the origin. A migration deletes the source's, and
+//! [`sweep`] deletes those of removed jobs.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, fchown};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use api::{ApiError, Bind, unix_ms};
+use lifecycle::Custody;
+use volumes::{CopyState, FileKind, Item, Location, Selection, Storage, StorageError};
+
+use super::{at, write_back};
+use crate::ids;
+use crate::storage::blocking;
+use crate::storage::context::StorageContext;
+use crate::store::manifests::Records;
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The parts of a copy's name.
+pub struct Name<'a> {
+    pub job: &'a str,
+    pub bind: &'a str,
+    /// A later copy has a greater one.
+    pub time: &'a str,
+}
+
+impl Name<'_> {
+    /// `None` for another kind of scratch directory.
+    pub fn parse(name: &str) -> Option<Name<'_>> {
+        let [job, bind, time] = Vec::from_iter(name.split('-')).try_into().ok()?;
+        Some(Name { job, bind, time })
+    }
+}
+
+/// The name of a new copy for the job with this ID.
+pub fn new_name(job: &str, bind: &Bind) -> String {
+    format!("{job}-{}-{:012x}{:04x}", bind.id, unix_ms(), ids::number() & 0xffff)
+}
+
+/// The names of the copies of the bind with this ID. It blocks, as do all functions but [`sweep`].
+pub fn of(storage: &Storage, id: &str) -> Vec<String> {
+    let mut names = storage.scratch_names();
+    names.retain(|name| Name::parse(name).is_some_and(|name| name.bind == id));
+    names
+}
+
+/// The name of the latest complete copy.
+pub fn latest(storage: &Storage, bind: &Bind) -> Option<String> {
+    let is_complete = |name: &String| {
+        let source = super::source(storage, &bind.copied_to(name));
+        let mark = source.and_then(|source| storage.look_up(&source.canonicalize().map_err(at(&source))?));
+        mark.is_ok_and(|found| found.mark.is_some_and(|(_, it)| it.owner == bind.id && it.state == CopyState::Complete))
+    };
+    newest(of(storage, &bind.id).into_iter().filter(is_complete), String::as_str)
+}
+
+/// The item with the latest copy.
+pub fn newest<T>(items: impl IntoIterator<Item = T>, name: fn(&T) -> &str) -> Option<T> {
+    items.into_iter().max_by_key(|item| Name::parse(name(item)).map(|name| name.time.to_owned()))
+}
+
+/// A hash of the entries' names, owners, modes, sizes and modification times. It may differ between releases.
+pub fn fingerprint(storage: &Storage, bind: &Bind) -> Option<u64> {
+    let source = super::source(storage, bind).ok()?.canonicalize().ok()?;
+    let ((directory, selection), mut hasher) = (super::tree(bind, &source), DefaultHasher::new());
+    for Item { path, status, .. } in storage.open(&Location::directory(directory)).ok()??.scan(&selection).ok()? {
+        let version = (status.kind != FileKind::Directory).then_some((status.size, status.modified));
+        (path, status.uid, status.gid, status.mode, version).hash(&mut hasher);
+    }
+    Some(hasher.finish())
+}
+
+/// Creates a copy with one file, and returns the path of that.
+///
+/// # Errors
+/// As write(2).
+pub fn create(
+    storage: &Storage,
+    name: &str,
+    mut content: impl Read,
+    ((uid, gid), mode, modified): ((u32, u32), u32, SystemTime),
+) -> Result<PathBuf, StorageError> {
+    let directory = storage.path(&Location::Scratch(name.to_owned()))?;
+    let path = directory.join("file");
+    let mut write = || {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        let mut file = File::create_new(&path)?;
+        io::copy(&mut content, &mut file)?;
+        fchown(&file, Some(uid), Some(gid))?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.set_modified(modified)
+    };
+    write().map_err(at(&path))?;
+    Ok(path)
+}
+
+/// Deletes a copy.
+pub fn delete(storage: &Storage, name: &str) {
+    if let Err(error) = storage.delete(&Location::Scratch(name.to_owned()), &Selection::all()) {
+        tracing::warn!(%error, "can't delete the copy of a bind");
+    }
+}
+
+/// Deletes all copies of a bind but the one that it names, and those that await their write-back.
+pub fn delete_others(storage: &Storage, bind: &Bind) {
+    let is_spare = |name: &String| Some(name) != bind.copy.as_ref() && !write_back::is_owed(storage, name);
+    of(storage, &bind.id).into_iter().filter(is_spare).for_each(|name| delete(storage, &name));
+}
+
+/// Repeats the write-backs that have failed, and deletes the copies of removed jobs. Never returns.
+pub async fn sweep(node: Arc<StorageContext>) {
+    loop {
+        for name in node.volumes.scratch_names().iter().filter(|name| Name::parse(name).is_some()) {
+            if let Err(error) = sweep_one(&node, name).await {
+                tracing::debug!(copy = name, %error, "the copy of a bind stays");
+            }
+        }
+        let _ = tokio::time::timeout(SWEEP_INTERVAL, node.transfers.job_removed.notified()).await;
+    }
+}
+
+async fn sweep_one(node: &Arc<StorageContext>, name: &str) -> Result<(), ApiError> {
+    if write_back::is_owed(&node.volumes, name) {
+        return write_back::send(node, name).await;
+    }
+    let Some(job) = Name::parse(name).and_then(|name| name.job.parse().ok()) else { return Ok(()) };
+    let records = Records::read(&node.store, &job).await?;
+    // The job that replaces a lost one uses its copy. It has saved its description before the lost one is removed.
+    let is_removed = records.job().is_none() || records.custody() == Some(Custody::Removed);
+    if !is_removed
+        || node.jobs.get(job.as_str()).is_some()
+        || is_starting(node, job.as_str())
+        || in_use(node).contains(name)
+    {
+        return Ok(());
+    }
+    let Some(_lock) = Name::parse(name).and_then(|name| node.volumes.try_lock(name.bind)) else { return Ok(()) };
+    let name = name.to_owned();
+    blocking(node, move |node| node.volumes.delete(&Location::Scratch(name), &Selection::all())).await
+}
+
+fn is_starting(node: &StorageContext, job: &str) -> bool {
+    node.jobs.handle(job).is_some_and(|handle| !handle.status().has_exited)
+}
+
+/// The names of the copies that this node's jobs have, or had in their last runs.
+pub fn in_use(node: &StorageContext) -> BTreeSet<String> {
+    let all = node.jobs.handles().into_iter().map(|(_, handle)| handle.description().storage);
+    all.flat_map(|file| Vec::from_iter(file.storage.binds().filter_map(|(_, bind)| bind.copy.clone()))).collect()
+}
+
+/// Deletes a copy when it is dropped.
+pub struct Temporary(pub Arc<Storage>, pub String);
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        delete(&self.0, &self.1);
+    }
+}

@@ -1,0 +1,103 @@
+//! Binds: files and directories that stay on their node, the *origin*, while their job migrates.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`classify`] | which requested mounts are binds |
+//! | [`provide`] | finds the origin or a copy, for a start |
+//! | [`transfer`] | copies a bind to another node, outside a migration |
+//! | [`copies`] | this node's copies, and their deletion |
+//! | [`merge`] | updates a copy that a job uses |
+//! | [`write_back`] | returns a writable file to its origin |
+//! | [`spares`] | the copies of small files in a container's definition |
+//!
+//! The store has no record of a bind, so it may have any number of readers. `plan::binds` has its part of a migration.
+//!
+//! # Invariants
+//!
+//! * A read-only origin is never written, marked or deleted.
+//! * A migration doesn't change the content that the job sees.
+//! * The copy of a writable file is deleted only when the origin, or a file beside it, has its content.
+
+pub mod classify;
+pub mod copies;
+pub mod merge;
+pub mod provide;
+pub mod spares;
+pub mod transfer;
+pub mod write_back;
+
+use std::fs::Metadata;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use api::{ApiError, Bind, ErrorKind, NodeAddress};
+use volumes::{Location, Selection, Side, Storage, StorageError};
+
+use super::attach;
+use crate::node::Node;
+
+/// The first letter of a writable bind's ID. The others are hexadecimal digits.
+const WRITABLE: char = 'w';
+
+/// The file or directory that a job mounts for a bind on this node.
+///
+/// # Errors
+/// If the copy of a file is missing.
+pub fn source(storage: &Storage, bind: &Bind) -> Result<PathBuf, StorageError> {
+    let Some(copy) = &bind.copy else { return Ok(PathBuf::from(&bind.resolved)) };
+    let directory = storage.path(&Location::Scratch(copy.clone()))?;
+    if !bind.is_file {
+        return Ok(directory);
+    }
+    let file = std::fs::read_dir(&directory).and_then(|mut all| all.next().ok_or(io::ErrorKind::NotFound)?);
+    file.map(|file| file.path()).map_err(at(&directory))
+}
+
+/// The directory and the entries to copy, for a bind with this source.
+pub fn tree<'a>(bind: &Bind, source: &'a Path) -> (&'a Path, Selection) {
+    match source.parent().zip(source.file_name()).filter(|_| bind.is_file) {
+        Some((directory, name)) => (directory, Selection::Files([name.as_encoded_bytes().to_vec().into()].into())),
+        None => (source, Selection::all()),
+    }
+}
+
+/// Follows the symbolic links to an origin that is on this node.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`] if it is missing or of another type; [`ErrorKind::Invalid`] if it must not be mounted.
+pub fn resolve(node: &Node, bind: &Bind) -> Result<String, ApiError> {
+    let resolved = attach::source_path(&node.paths, &bind.path)?;
+    let is_wanted = |found: Metadata| if bind.is_file { found.is_file() } else { found.is_dir() };
+    if Path::new(&resolved).metadata().is_ok_and(is_wanted) {
+        return Ok(resolved);
+    }
+    let kind = if bind.is_file { "file" } else { "directory" };
+    Err(ApiError::new(ErrorKind::NotFound, format!("node {} has no {kind} {}", node.name, bind.path)))
+}
+
+/// A file's size and modification time, which its copies have too.
+pub fn fingerprint(file: &Path) -> Option<String> {
+    file.metadata().ok().map(|found| format!("{} {}.{:09}", found.len(), found.mtime(), found.mtime_nsec()))
+}
+
+pub fn is_writable(bind: &Bind) -> bool {
+    bind.id.starts_with(WRITABLE)
+}
+
+/// The other nodes that respond.
+fn others(node: &Node) -> Vec<NodeAddress> {
+    node.members.filter_map(|member| {
+        let (name, peer, hops) = (member.record.name.clone(), member.record.peer, member.record.hops.clone());
+        // A daemon that has just started has heard from no node yet.
+        (name != node.name && (member.last_seen.is_none() || member.is_alive())).then_some(NodeAddress {
+            name,
+            peer,
+            hops,
+        })
+    })
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> StorageError + '_ {
+    move |source| StorageError::File { side: Side::Local, path: path.to_owned(), source }
+}

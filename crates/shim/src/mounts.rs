@@ -1,0 +1,68 @@
+//! The mounts of a job, other than a container's root.
+
+use std::io;
+use std::path::Path;
+
+use anyhow::Context;
+use api::{ApiError, ErrorKind, NodeSource, Source, StorageFile};
+use checkpoint::{Mount, Sandbox, TmpfsSettings};
+
+use crate::Shared;
+use crate::job::Job;
+
+/// The job's `storage.json`.
+pub fn read(shared: &Shared) -> anyhow::Result<StorageFile> {
+    StorageFile::read(&shared.paths).context("can't read the list of the job's volumes")
+}
+
+/// The mounts for a new sandbox.
+pub fn list(file: &StorageFile) -> anyhow::Result<Vec<Mount>> {
+    let convert = |api::Mount { source, target, read_only, tmpfs, .. }: &api::Mount<NodeSource>| {
+        let mount = match source {
+            NodeSource::Bind(directory) => Mount::bind(directory, target),
+            NodeSource::Ext4(device) => Mount::ext4(device, target),
+            NodeSource::Tmpfs => {
+                let mut settings = TmpfsSettings::default();
+                (settings.uid, settings.gid, settings.mode) = (tmpfs.uid, tmpfs.gid, tmpfs.mode);
+                (settings.no_exec, settings.suid) = (tmpfs.no_exec, tmpfs.suid);
+                Mount::tmpfs(target).configure(settings)
+            }
+            other => anyhow::bail!("can't mount {other:?} on {target}"),
+        };
+        Ok(if *read_only { mount.read_only() } else { mount })
+    };
+    file.mounts.iter().filter(|mount| !mount.is_root()).map(convert).collect()
+}
+
+/// Sets the size of each tmpfs that has one.
+pub fn limit(shared: &Shared, sandbox: &Sandbox) -> anyhow::Result<()> {
+    for mount in read(shared)?.mounts {
+        mount.tmpfs.size_bytes.map_or(Ok(()), |bytes| sandbox.limit_tmpfs(Path::new(&mount.target), bytes))?;
+    }
+    Ok(())
+}
+
+/// See [`api::MountRequest::Rebind`]. The job `is_idle` if it has no processes.
+pub fn rebind(job: &Job, is_idle: bool) -> Result<(), ApiError> {
+    let file = StorageFile::read(&job.shared.paths).map_err(ApiError::internal)?;
+    let (name, node) = (&job.shared.file.spec.name, &job.shared.file.node.name);
+    let is_bind =
+        |target: &str| file.storage.mounts.iter().any(|it| it.target == target && matches!(it.source, Source::Bind(_)));
+    let mut result = Ok(());
+    for api::Mount { source, target, read_only, .. } in file.mounts.iter().filter(|it| is_bind(&it.target)) {
+        let NodeSource::Bind(source) = source else { continue };
+        let Err(error) = job.sandbox.rebind(source, Path::new(target), *read_only, is_idle) else { continue };
+        // The job keeps what it has if the origin was deleted.
+        if is_idle && !source.exists() {
+            continue;
+        }
+        let failed = |cause| format!("can't mount {target} of job {name} on node {node} again: {cause}");
+        result = result.and(Err(match error.kind() {
+            io::ErrorKind::ResourceBusy => ApiError::new(ErrorKind::Conflict, failed("it is in use".to_owned()))
+                .hint(format!("restart the job: migd restart {name}")),
+            _ => ApiError::new(ErrorKind::Conflict, failed(error.to_string()))
+                .hint(format!("migd stop {name} && migd start {name}")),
+        }));
+    }
+    result
+}
