@@ -190,6 +190,16 @@ fn a_volume_may_be_mounted_twice_or_in_part() {
 }
 
 #[test]
+fn a_file_and_a_directory_do_not_cover_each_other() {
+    let fixture = Fixture::new();
+    let image = image::build(&fixture, "box", "touch new", json!({}));
+    fixture.sh("A", "touch /srv/file");
+    for (mount, cause) in [("/srv/missing:/new:ro", "or was missing"), ("/srv/file:/etc:ro", "the source is a file")] {
+        assert_says(&refused(&fixture, &format!("run --image {image} -v {mount} true"), RUN_FAILED), &[cause]);
+    }
+}
+
+#[test]
 fn a_job_without_an_image_has_the_directory_of_the_commands_node() {
     let fixture = Fixture::new();
     fixture.sh("A", "mkdir /srv/conf; echo 1 >/srv/conf/x");

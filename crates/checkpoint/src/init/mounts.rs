@@ -155,6 +155,14 @@ impl Detached {
         let covered = Access::of(place).or_else(|| self.covered.get(place).copied());
         self.create_mount_point(pending, place)?;
         let point = fd::open_at(None, place.as_os_str(), libc::O_PATH, 0)?;
+        // The kernel's answer is EINVAL.
+        match (pending.is_directory, fd::status(point.as_fd())?.file_type() == libc::S_IFDIR) {
+            (true, false) => {
+                return Err(io::Error::other("the target is a file, but the source is a directory or was missing"));
+            }
+            (false, true) => return Err(io::Error::other("the target is a directory, but the source is a file")),
+            _ => {}
+        }
         mounts::attach(pending.tree.as_fd(), point.as_fd(), b"")?;
         // Otherwise the node's later mounts would propagate into it, and a migration target wouldn't have them.
         mounts::set_propagation(pending.tree.as_fd(), Propagation::Private, true)?;
