@@ -28,7 +28,7 @@ const LINES: [(&str, &str, &str); 36] = [
     ("-v /srv/t/app.conf:/etc/app.conf:ro", "echo edited >app.conf", "cat /etc/app.conf; w /etc/app.conf"),
     ("-v /srv/t/app.conf:/etc/old:ro", "sed -i s/app/new/ app.conf", "cat /etc/old; rm /etc/old 2>&1"),
     ("-v /srv/t/app.conf:/srv/data/seed:ro", "", "cat /srv/data/seed; w /srv/data/other"),
-    ("-v /srv/t/link/key:/new/directory/key:ro", "", "cat /new/directory/key; stat -c %a /new /new/directory/key"),
+    ("-v /srv/t/link/key:/made/directory/key:ro", "", "cat /made/directory/key; stat -c %a /made /made/directory/key"),
     ("-v /srv/t/app.conf:/var/run/secrets/x:ro --tmpfs /run", "", "cat /run/secrets/x"),
     ("-v /srv/t/app.conf:/etc/resolv.conf:ro", "", "cat /etc/resolv.conf"),
     ("-v /srv/t/state:/state", "echo more >>state", "head -n 2 /state; w /state"),
@@ -55,7 +55,7 @@ const LINES: [(&str, &str, &str); 36] = [
     ("-t", "", "stat -Lc %t:%T /dev/console; readlink /proc/1/fd/0"),
     ("--hostname db.test", "", "hostname; cat /etc/hostname | xargs; echo $HOSTNAME"),
     ("--add-host old:192.0.2.1", "", "grep old /etc/hosts | xargs"),
-    ("--ulimit nofile=100:200 --ulimit core=0", "", "grep -E 'open files|core' /proc/1/limits"),
+    ("--ulimit nofile=100:200 --ulimit nproc=900", "", "grep -E 'open files|processes' /proc/1/limits"),
     (
         "--sysctl kernel.shmmni=77 --sysctl net.ipv4.ip_default_ttl=9",
         "",
