@@ -136,13 +136,14 @@ containers: build test-packages ## Migrate five servers from container images, c
 # The directory of the VM image, and the cases to run (default: all).
 MACHINES ?= $(HOME)/.cache/migd/machines
 CASES ?=
-MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server liblucene8-java
+MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server liblucene8-java busybox-static
 
 machines: deb ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, an hour; CASES="alike update")
 	@.ci/packages $(MACHINE_PACKAGES) $(IMAGE_PACKAGES)
 	[ -e $(MACHINES)/disk.img ] || tests/machines/image $(MACHINES) redis-server haproxy nginx-light postgresql python3 nftables \
 		systemd-resolved libnss-resolve apparmor gunicorn python3-sqlalchemy default-jre-headless dovecot-imapd \
 		kernel@trixie-backports kernel@bookworm
+	[ -e $(MACHINES)/bookworm/disk.img ] || SUITE=bookworm tests/machines/image $(MACHINES)/bookworm redis-server python3
 	IMAGES=$(IMAGES) tests/machines/run $(MACHINES) $(PACKAGE_DIR)/migd_$(PACKAGE_VERSION)_amd64.deb $(CASES)
 
 stack: build test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)
