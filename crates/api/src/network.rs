@@ -343,9 +343,12 @@ mod tests {
         for (text, shown) in [("8080:80", "8080:80/tcp"), ("53/udp", "53:53/udp"), ("1:65535/tcp", "1:65535/tcp")] {
             assert_eq!(text.parse::<PublishedPort>().unwrap().to_string(), shown);
         }
-        for invalid in ["", "0:80", "80:", "80/sctp", "65536", "127.0.0.1:80:80", "[::1]:80:80", "80-90"] {
+        for invalid in ["", "0:80", "80:", "80/sctp", "65536", "127.0.0.1:80", "127.0.0.1::80", "90-80", "1-2:1-3"] {
             assert!(invalid.parse::<PublishedPort>().is_err(), "{invalid}");
         }
+        let ports = ["127.0.0.1:1:80", "[::1]:2:80", "3-4:80-81"].map(|text| text.parse().unwrap());
+        let shown = Vec::from_iter(NetworkRules::new(ports.into(), Vec::new()).publish.iter().map(ToString::to_string));
+        assert_eq!(shown, ["127.0.0.1:1:80/tcp", "[::1]:2:80/tcp", "3:80/tcp", "4:81/tcp"]);
         let twice = ["80:1", "80:2/udp", "80:3"].map(|text| text.parse().unwrap());
         assert_eq!(NetworkRules::new(twice[..2].into(), Vec::new()).check(), Ok(()));
         assert!(NetworkRules::new(twice.into(), Vec::new()).check().is_err());
