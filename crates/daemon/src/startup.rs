@@ -359,7 +359,7 @@ fn start_cluster_tasks(node: &Arc<Daemon>) {
     tasks.spawn("balancer", balancer::driver::run(Arc::clone(&node.balancer)));
     tasks.spawn("replicas", replicas::reconcile(Arc::clone(node)));
     tasks.spawn("standby copies", crate::standby::run(Arc::clone(&node.lifecycle)));
-    tasks.spawn("copies of binds", crate::storage::binds::copies::sweep(Arc::clone(&node.storage)));
+    tasks.spawn("copies of binds", crate::storage::binds::sweep::run(Arc::clone(&node.storage)));
     tasks.spawn("sweep", sweep::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("witness", crate::jobs::witness::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("failover", failover::run(Arc::clone(&node.lifecycle)));

@@ -8,7 +8,6 @@ use api::{ApiError, ErrorKind, NodeSource, Source, StorageFile};
 use checkpoint::{Mount, Sandbox, TmpfsSettings};
 
 use crate::Shared;
-use crate::job::Job;
 
 /// The job's `storage.json`.
 pub fn read(shared: &Shared) -> anyhow::Result<StorageFile> {
@@ -43,15 +42,15 @@ pub fn limit(shared: &Shared, sandbox: &Sandbox) -> anyhow::Result<()> {
 }
 
 /// See [`api::MountRequest::Rebind`]. The job `is_idle` if it has no processes.
-pub fn rebind(job: &Job, is_idle: bool) -> Result<(), ApiError> {
-    let file = StorageFile::read(&job.shared.paths).map_err(ApiError::internal)?;
-    let (name, node) = (&job.shared.file.spec.name, &job.shared.file.node.name);
+pub fn rebind(shared: &Shared, sandbox: &Sandbox, is_idle: bool) -> Result<(), ApiError> {
+    let file = StorageFile::read(&shared.paths).map_err(ApiError::internal)?;
+    let (name, node) = (&shared.file.spec.name, &shared.file.node.name);
     let is_bind =
         |target: &str| file.storage.mounts.iter().any(|it| it.target == target && matches!(it.source, Source::Bind(_)));
     let mut result = Ok(());
     for api::Mount { source, target, read_only, .. } in file.mounts.iter().filter(|it| is_bind(&it.target)) {
         let NodeSource::Bind(source) = source else { continue };
-        let Err(error) = job.sandbox.rebind(source, Path::new(target), *read_only, is_idle) else { continue };
+        let Err(error) = sandbox.rebind(source, Path::new(target), *read_only, is_idle) else { continue };
         // The job keeps what it has if the origin was deleted.
         if is_idle && !source.exists() {
             continue;

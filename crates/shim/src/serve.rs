@@ -88,7 +88,9 @@ impl Job {
                         // The client may have disconnected.
                         let _ = reply.send(migration::predict(&self, link, limits).map_err(api::ApiError::internal));
                     }
-                    Command::Rebind(reply) => drop(reply.send(super::mounts::rebind(&self, false))),
+                    Command::Rebind(reply) => {
+                        drop(reply.send(super::mounts::rebind(&self.shared, &self.sandbox, false)))
+                    }
                     Command::Pause(pause) => super::pause::hold(&self.sandbox, pause),
                     Command::Exec(start) => self.start_exec(*start),
                     Command::Upgrade(start) if kill_at.is_none() => {

@@ -20,3 +20,5 @@ pub(crate) mod processes;
 pub(crate) mod root;
 pub(crate) mod system;
 pub(crate) mod work_directory;
+
+pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";

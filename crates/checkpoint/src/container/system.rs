@@ -9,12 +9,12 @@ use sys::namespaces::mounts::{self, Attributes};
 use sys::namespaces::{self, Namespaces, helper_process};
 use sys::{Pid, libc};
 
+use super::CGROUPS;
 use super::files::{self, DEVICES};
 use super::root::ContainerRoot;
 
 pub(crate) const PROC: &str = "/proc";
 pub(crate) const DEV: &str = "/dev";
-pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";
 const MASKED_IN_SYS: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
 const MASKED_IN_PROC: [&str; 10] = [
     "acpi",

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sys::Pid;
 
-use crate::container::system::CGROUPS;
+use crate::container::CGROUPS;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 use crate::sandbox::mount::COVER_DIRECTORY;

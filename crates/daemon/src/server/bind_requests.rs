@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::peer::PeerStream;
 use crate::peer::request::{BindRequest, FindBind, KeepBinds, ReclaimFile, ReturnFile, SendBind, WriteBack};
-use crate::storage::binds::{provide, transfer, write_back};
+use crate::storage::binds::{transfer, write_back};
 use crate::storage::context::StorageContext;
 
 pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request: BindRequest) -> io::Result<()> {
@@ -13,7 +13,7 @@ pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request:
         BindRequest::SendBind { bind, to, copy, fingerprint } => {
             stream.reply::<SendBind>(transfer::send(node, SendBind { bind, to, copy, fingerprint }).await).await
         }
-        BindRequest::FindBind(bind) => stream.reply::<FindBind>(provide::find(node, *bind).await).await,
+        BindRequest::FindBind(bind) => stream.reply::<FindBind>(transfer::find(node, *bind).await).await,
         BindRequest::KeepBinds { id, storage, from } => {
             stream.reply::<KeepBinds>(transfer::fetch_all(node, &id, *storage, &from).await.map(drop)).await
         }

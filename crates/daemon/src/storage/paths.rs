@@ -2,7 +2,10 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
+
+use api::{ApiError, ErrorKind};
+use host::paths::StatePaths;
 
 /// Directories for files that don't outlive their programs.
 const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/run"];
@@ -98,6 +101,41 @@ fn is_text(path: &Path) -> bool {
 /// Whether a file matters only while its program runs.
 pub fn is_runtime_file(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "pid" || extension == "lock")
+}
+
+/// A path of this node that a job is to mount, with its symbolic links resolved.
+///
+/// # Errors
+/// If it belongs to the kernel or the daemon.
+pub fn source_path(paths: &StatePaths, text: &str) -> Result<String, ApiError> {
+    let path = canonical(text)?;
+    let own = [paths.root().to_owned(), paths.volumes()].map(|path| path.canonicalize().unwrap_or(path));
+    match own.iter().find(|own| own.starts_with(&path) || Path::new(&path).starts_with(own)) {
+        Some(own) => {
+            Err(invalid(format!("{path} can't be a volume: it overlaps the daemon's directory {}", own.display())))
+        }
+        None => Ok(path),
+    }
+}
+
+/// An absolute path with the symbolic links of its existing part resolved.
+pub(super) fn canonical(text: &str) -> Result<String, ApiError> {
+    let path = Path::new(text);
+    let existing =
+        path.ancestors().find_map(|above| Some((above.canonicalize().ok()?, path.strip_prefix(above).ok()?)));
+    let resolved = existing
+        .filter(|(_, rest)| path.is_absolute() && rest.components().all(|part| matches!(part, Component::Normal(_))));
+    let resolved: Option<PathBuf> = resolved.map(|(above, rest)| above.components().chain(rest.components()).collect());
+    let resolved = resolved.and_then(|path| path.into_os_string().into_string().ok());
+    let resolved = resolved.ok_or_else(|| invalid(format!("{text:?} is not an absolute path of a directory")))?;
+    if resolved == "/" || ["/proc", "/sys", "/dev"].iter().any(|kernels| Path::new(&resolved).starts_with(kernels)) {
+        return Err(invalid(format!("{resolved} can't be a volume or a private directory")));
+    }
+    Ok(resolved)
+}
+
+fn invalid(message: String) -> ApiError {
+    ApiError::new(ErrorKind::Invalid, message)
 }
 
 #[cfg(test)]

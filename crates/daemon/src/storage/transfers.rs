@@ -48,7 +48,7 @@ pub struct Transfers {
     standby_links: Mutex<HashMap<String, Weak<StandbyLink>>>,
     gates: Mutex<HashMap<(String, String), Weak<Gate>>>,
     incoming: Mutex<Vec<Weak<Incoming>>>,
-    /// Wakes [`super::binds::copies::sweep`].
+    /// Wakes [`super::binds::sweep`].
     pub job_removed: Notify,
 }
 

@@ -329,7 +329,7 @@ impl Upgrade {
             self.spare_root = Some((former, other));
         }
         if self.options.hold {
-            mounts::rebind(job, true)?;
+            mounts::rebind(&job.shared, &job.sandbox, true)?;
         }
         let emptied = definition.storage.image.as_ref().map_or(Ok(()), |_| job.sandbox.empty_tmpfs());
         emptied

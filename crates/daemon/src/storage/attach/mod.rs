@@ -32,7 +32,6 @@ pub use self::conversion::Conversion;
 use self::fetch::Fetched;
 pub use self::managed::{Size, create, create_for, format, own_name};
 use self::request::normalize;
-pub use self::request::source_path;
 pub use self::resolved::Resolved;
 use super::binds::provide::{self, Need};
 use super::binds::{spares, write_back};

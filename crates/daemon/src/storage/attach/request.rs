@@ -6,6 +6,7 @@ use api::{Alias, ApiError, Mount, RequestedSource};
 use host::paths::StatePaths;
 
 use super::invalid;
+use crate::storage::paths::{canonical, source_path};
 
 /// Maximum number of mounts of a job, whose volumes must fit into one transaction.
 const MOUNTS_MAX: usize = 64;
@@ -58,21 +59,6 @@ pub fn normalize(
     normal.iter().map(with_alias).collect()
 }
 
-/// A path of this node that a job is to mount, with its symbolic links resolved.
-///
-/// # Errors
-/// If it belongs to the kernel or the daemon.
-pub fn source_path(paths: &StatePaths, text: &str) -> Result<String, ApiError> {
-    let path = canonical(text)?;
-    let own = [paths.root().to_owned(), paths.volumes()].map(|path| path.canonicalize().unwrap_or(path));
-    match own.iter().find(|own| own.starts_with(&path) || Path::new(&path).starts_with(own)) {
-        Some(own) => {
-            Err(invalid(format!("{path} can't be a volume: it overlaps the daemon's directory {}", own.display())))
-        }
-        None => Ok(path),
-    }
-}
-
 /// How a mount relates to the first one of the outermost volume that contains its source, unless it is that one.
 fn alias(mount: &Mount<RequestedSource>, all: &[Mount<RequestedSource>]) -> Option<Alias> {
     let inner_path = |outer: &Mount<RequestedSource>| match (&mount.source, &outer.source) {
@@ -108,20 +94,4 @@ fn in_container(text: &str) -> Result<String, ApiError> {
         return Err(invalid(format!("{text} can't be a volume or a private directory")));
     }
     Ok(path.display().to_string())
-}
-
-/// An absolute path with the symbolic links of its existing part resolved.
-fn canonical(text: &str) -> Result<String, ApiError> {
-    let path = Path::new(text);
-    let existing =
-        path.ancestors().find_map(|above| Some((above.canonicalize().ok()?, path.strip_prefix(above).ok()?)));
-    let resolved = existing
-        .filter(|(_, rest)| path.is_absolute() && rest.components().all(|part| matches!(part, Component::Normal(_))));
-    let resolved: Option<PathBuf> = resolved.map(|(above, rest)| above.components().chain(rest.components()).collect());
-    let resolved = resolved.and_then(|path| path.into_os_string().into_string().ok());
-    let resolved = resolved.ok_or_else(|| invalid(format!("{text:?} is not an absolute path of a directory")))?;
-    if resolved == "/" || ["/proc", "/sys", "/dev"].iter().any(|kernels| Path::new(&resolved).starts_with(kernels)) {
-        return Err(invalid(format!("{resolved} can't be a volume or a private directory")));
-    }
-    Ok(resolved)
 }

@@ -12,7 +12,7 @@ use super::WRITABLE;
 use crate::ids;
 use crate::node::Node;
 use crate::storage::context::StorageContext;
-use crate::storage::{attach, blocking, records};
+use crate::storage::{blocking, paths, records};
 
 /// The part of the node that gets the command. It is the origin of the files, wherever the job starts.
 pub fn on_client_node(node: &Node, request: &mut StorageRequest, starts_elsewhere: bool) {
@@ -42,7 +42,7 @@ pub async fn on_job_node(
     for mount in &mut mounts {
         match &mount.source {
             RequestedSource::Directory(path) if mount.read_only && !is_in_volume(node, path, &request.mounts) => {
-                let resolved = attach::source_path(&node.paths, path)?;
+                let resolved = paths::source_path(&node.paths, path)?;
                 let found = Path::new(&resolved).metadata();
                 if found.as_ref().is_ok_and(|found| !found.is_dir()) || needs_fetch(node, &resolved).await? {
                     continue;
@@ -74,10 +74,10 @@ pub async fn on_job_node(
 
 /// Whether a path is in one of these mounts' writable directories.
 fn is_in_volume(node: &Node, path: &str, mounts: &[Mount<RequestedSource>]) -> bool {
-    let Ok(path) = attach::source_path(&node.paths, path) else { return false };
+    let Ok(path) = paths::source_path(&node.paths, path) else { return false };
     mounts.iter().filter(|mount| !mount.read_only).any(|mount| {
         let RequestedSource::Directory(outer) = &mount.source else { return false };
-        attach::source_path(&node.paths, outer)
+        paths::source_path(&node.paths, outer)
             .is_ok_and(|it| Path::new(&path).starts_with(&it) && !Path::new(&it).is_file())
     })
 }

@@ -1,28 +1,24 @@
 //! This node's copies of binds. Each is a scratch directory with the name `JOB-BIND-TIME`; that of a file has only it.
 //!
 //! A copy stays while its job doesn't run, for a start without the origin. A migration deletes the source's, and
-//! [`sweep`] deletes those of removed jobs.
+//! [`sweep`](super::sweep) deletes those of removed jobs.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, fchown};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use api::{ApiError, Bind, unix_ms};
-use lifecycle::Custody;
+use api::{Bind, unix_ms};
 use volumes::{CopyState, FileKind, Item, Location, Selection, Storage, StorageError};
 
-use super::{at, write_back};
+use super::at;
 use crate::ids;
-use crate::storage::blocking;
-use crate::storage::context::StorageContext;
-use crate::store::manifests::Records;
 
-const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// The extension of the file that makes a copy owed.
+pub(super) const OWED: &str = "owed";
 
 /// The parts of a copy's name.
 pub struct Name<'a> {
@@ -45,7 +41,7 @@ pub fn new_name(job: &str, bind: &Bind) -> String {
     format!("{job}-{}-{:012x}{:04x}", bind.id, unix_ms(), ids::number() & 0xffff)
 }
 
-/// The names of the copies of the bind with this ID. It blocks, as do all functions but [`sweep`].
+/// The names of the copies of the bind with this ID. It blocks, as do all functions here.
 pub fn of(storage: &Storage, id: &str) -> Vec<String> {
     let mut names = storage.scratch_names();
     names.retain(|name| Name::parse(name).is_some_and(|name| name.bind == id));
@@ -111,50 +107,13 @@ pub fn delete(storage: &Storage, name: &str) {
 
 /// Deletes all copies of a bind but the one that it names, and those that await their write-back.
 pub fn delete_others(storage: &Storage, bind: &Bind) {
-    let is_spare = |name: &String| Some(name) != bind.copy.as_ref() && !write_back::is_owed(storage, name);
+    let is_spare = |name: &String| Some(name) != bind.copy.as_ref() && !is_owed(storage, name);
     of(storage, &bind.id).into_iter().filter(is_spare).for_each(|name| delete(storage, &name));
 }
 
-/// Repeats the write-backs that have failed, and deletes the copies of removed jobs. Never returns.
-pub async fn sweep(node: Arc<StorageContext>) {
-    loop {
-        for name in node.volumes.scratch_names().iter().filter(|name| Name::parse(name).is_some()) {
-            if let Err(error) = sweep_one(&node, name).await {
-                tracing::debug!(copy = name, %error, "the copy of a bind stays");
-            }
-        }
-        let _ = tokio::time::timeout(SWEEP_INTERVAL, node.transfers.job_removed.notified()).await;
-    }
-}
-
-async fn sweep_one(node: &Arc<StorageContext>, name: &str) -> Result<(), ApiError> {
-    if write_back::is_owed(&node.volumes, name) {
-        return write_back::send(node, name).await;
-    }
-    let Some(job) = Name::parse(name).and_then(|name| name.job.parse().ok()) else { return Ok(()) };
-    let records = Records::read(&node.store, &job).await?;
-    // The job that replaces a lost one uses its copy. It has saved its description before the lost one is removed.
-    let is_removed = records.job().is_none() || records.custody() == Some(Custody::Removed);
-    if !is_removed
-        || node.jobs.get(job.as_str()).is_some()
-        || is_starting(node, job.as_str())
-        || in_use(node).contains(name)
-    {
-        return Ok(());
-    }
-    let Some(_lock) = Name::parse(name).and_then(|name| node.volumes.try_lock(name.bind)) else { return Ok(()) };
-    let name = name.to_owned();
-    blocking(node, move |node| node.volumes.delete(&Location::Scratch(name), &Selection::all())).await
-}
-
-fn is_starting(node: &StorageContext, job: &str) -> bool {
-    node.jobs.handle(job).is_some_and(|handle| !handle.status().has_exited)
-}
-
-/// The names of the copies that this node's jobs have, or had in their last runs.
-pub fn in_use(node: &StorageContext) -> BTreeSet<String> {
-    let all = node.jobs.handles().into_iter().map(|(_, handle)| handle.description().storage);
-    all.flat_map(|file| Vec::from_iter(file.storage.binds().filter_map(|(_, bind)| bind.copy.clone()))).collect()
+/// Whether a copy awaits its write-back.
+pub fn is_owed(storage: &Storage, name: &str) -> bool {
+    storage.own_file(name, OWED).is_ok_and(|path| path.exists())
 }
 
 /// Deletes a copy when it is dropped.

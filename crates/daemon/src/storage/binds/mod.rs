@@ -5,7 +5,8 @@
 //! | [`classify`] | which requested mounts are binds |
 //! | [`provide`] | finds the origin or a copy, for a start |
 //! | [`transfer`] | copies a bind to another node, outside a migration |
-//! | [`copies`] | this node's copies, and their deletion |
+//! | [`copies`] | this node's copies |
+//! | [`sweep`] | deletes the copies of removed jobs, and repeats write-backs |
 //! | [`merge`] | updates a copy that a job uses |
 //! | [`write_back`] | returns a writable file to its origin |
 //! | [`spares`] | the copies of small files in a container's definition |
@@ -23,9 +24,11 @@ pub mod copies;
 pub mod merge;
 pub mod provide;
 pub mod spares;
+pub mod sweep;
 pub mod transfer;
 pub mod write_back;
 
+use std::collections::BTreeSet;
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -34,7 +37,8 @@ use std::path::{Path, PathBuf};
 use api::{ApiError, Bind, ErrorKind, NodeAddress};
 use volumes::{Location, Selection, Side, Storage, StorageError};
 
-use super::attach;
+use super::context::StorageContext;
+use super::paths;
 use crate::node::Node;
 
 /// The first letter of a writable bind's ID. The others are hexadecimal digits.
@@ -67,7 +71,7 @@ pub fn tree<'a>(bind: &Bind, source: &'a Path) -> (&'a Path, Selection) {
 /// # Errors
 /// [`ErrorKind::NotFound`] if it is missing or of another type; [`ErrorKind::Invalid`] if it must not be mounted.
 pub fn resolve(node: &Node, bind: &Bind) -> Result<String, ApiError> {
-    let resolved = attach::source_path(&node.paths, &bind.path)?;
+    let resolved = paths::source_path(&node.paths, &bind.path)?;
     let is_wanted = |found: Metadata| if bind.is_file { found.is_file() } else { found.is_dir() };
     if Path::new(&resolved).metadata().is_ok_and(is_wanted) {
         return Ok(resolved);
@@ -83,6 +87,12 @@ pub fn fingerprint(file: &Path) -> Option<String> {
 
 pub fn is_writable(bind: &Bind) -> bool {
     bind.id.starts_with(WRITABLE)
+}
+
+/// The names of the copies that this node's jobs have, or had in their last runs.
+fn copies_in_use(node: &StorageContext) -> BTreeSet<String> {
+    let all = node.jobs.handles().into_iter().map(|(_, handle)| handle.description().storage);
+    all.flat_map(|file| Vec::from_iter(file.storage.binds().filter_map(|(_, bind)| bind.copy.clone()))).collect()
 }
 
 /// The other nodes that respond.

@@ -84,7 +84,7 @@ pub async fn from_origin(
 }
 
 async fn read_only(node: &Arc<StorageContext>, need: Need<'_>, bind: &Bind) -> Result<Bind, ApiError> {
-    let known = find(node, bind.clone()).await?;
+    let known = transfer::find(node, bind.clone()).await?;
     // A failover doesn't wait for the lost node.
     let is_down = !bind.is_on(&node.name) && others(node).iter().all(|other| other.name != bind.node);
     let error = match known {
@@ -128,20 +128,12 @@ async fn latest_copy(node: &Arc<StorageContext>, job: &str, bind: &Bind) -> Resu
             Some((other.name, node.peers.request_within(other.peer, request, QUERY_TIMEOUT).await.ok()??))
         });
     }
-    let own = find(node, bind.clone()).await?.map(|name| (node.name.clone(), name));
+    let own = transfer::find(node, bind.clone()).await?.map(|name| (node.name.clone(), name));
     match copies::newest(asked.join_all().await.into_iter().flatten().chain(own), |(_, name)| name) {
         Some((holder, name)) if holder == node.name => Ok(Some(bind.copied_to(&name))),
         Some((holder, name)) => transfer::fetch(node, job, &bind.copied_to(&name), &holder, None).await.map(Some),
         None => Ok(None),
     }
-}
-
-/// The name of this node's latest copy.
-///
-/// # Errors
-/// If the search panics.
-pub async fn find(node: &Arc<StorageContext>, bind: Bind) -> Result<Option<String>, ApiError> {
-    blocking(node, move |node| Ok(copies::latest(&node.volumes, &bind))).await
 }
 
 async fn writable(node: &Arc<StorageContext>, need: Need<'_>, bind: &Bind) -> Result<Bind, ApiError> {

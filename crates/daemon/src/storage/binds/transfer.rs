@@ -68,7 +68,7 @@ pub async fn fetch_all(
             *bind = bind.origin();
             continue;
         }
-        let known = super::provide::find(node, bind.clone()).await?;
+        let known = find(node, bind.clone()).await?;
         let fetched = match fetch(node, job, bind, from, known).await {
             Err(error) if error.kind == ErrorKind::NotFound => continue,
             fetched => fetched?,
@@ -84,6 +84,14 @@ pub async fn fetch_all(
         }
     }
     Ok(storage)
+}
+
+/// The name of this node's latest copy.
+///
+/// # Errors
+/// If the search panics.
+pub async fn find(node: &Arc<StorageContext>, bind: Bind) -> Result<Option<String>, ApiError> {
+    blocking(node, move |node| Ok(copies::latest(&node.volumes, &bind))).await
 }
 
 /// The sender's side of [`fetch`]. A writable origin is marked as stale.

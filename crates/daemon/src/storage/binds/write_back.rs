@@ -13,16 +13,13 @@ use std::sync::Arc;
 use api::{ApiError, Bind, ErrorKind, JobStorage};
 use volumes::{CopyState, Mark, Storage, StorageError, Time};
 
-use super::copies::{self, Name, Temporary};
+use super::copies::{self, Name, OWED, Temporary, is_owed};
 use super::{at, is_writable, others, transfer};
 use crate::node::registry::{LocalJob, Phase};
 use crate::peer::request;
 use crate::storage::attach::fallback;
 use crate::storage::blocking;
 use crate::storage::context::StorageContext;
-
-/// The extension of the file that makes a copy owed.
-const OWED: &str = "owed";
 
 /// Makes the copies of a run that has ended owed, and tries to write them back.
 ///
@@ -46,10 +43,6 @@ pub async fn owe(node: &Arc<StorageContext>, storage: &JobStorage) -> Result<(),
 pub async fn note_owed(node: &Arc<StorageContext>, storage: &JobStorage) -> Result<(), ApiError> {
     let binds = Vec::from_iter(storage.binds().map(|(_, bind)| bind.clone()).filter(is_writable));
     blocking(node, move |node| binds.iter().try_for_each(|bind| save(&node.volumes, bind))).await
-}
-
-pub fn is_owed(storage: &Storage, name: &str) -> bool {
-    storage.own_file(name, OWED).is_ok_and(|path| path.exists())
 }
 
 /// Gives a new run the copy that the last one has left, if it can't be written back.
@@ -158,7 +151,7 @@ pub async fn reclaim(node: &Arc<StorageContext>, request: request::ReclaimFile) 
 /// # Errors
 /// As [`send`].
 pub async fn give_back(node: &Arc<StorageContext>, request: request::ReturnFile) -> Result<(), ApiError> {
-    let is_left = |bind: &Bind| bind.copy.as_ref().is_some_and(|name| !copies::in_use(node).contains(name));
+    let is_left = |bind: &Bind| bind.copy.as_ref().is_some_and(|name| !super::copies_in_use(node).contains(name));
     if let Some(saved) = request.saved.filter(|bind| bind.id == request.id && is_left(bind)) {
         blocking(node, move |node| save(&node.volumes, &saved)).await?;
     }
