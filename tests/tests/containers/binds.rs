@@ -94,7 +94,8 @@ fn a_start_reads_the_origin_or_else_the_latest_copy() {
 
     fixture.lab.cut_power("B").unwrap();
     migd(&fixture, "stop box", &[]);
-    assert_eq!(migd(&fixture, "cp box:/file -", &[]).matches("2\n").count(), 1);
+    migd(&fixture, "cp box:/file", &[&fixture.path("copied")]);
+    assert_eq!(fixture.sh("A", &format!("cat {}", fixture.path("copied"))), "2\n");
     assert_says(&expect(&fixture, "A", &["start", "box"], 0), &["an earlier copy of /srv/file on node B"]);
     assert_eq!(seen(&fixture), "2 2");
     assert_says(&refused(&fixture, "refresh box", 1), &["can't refresh", "on node B"]);
