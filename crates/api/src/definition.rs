@@ -76,6 +76,9 @@ pub struct JobDefinition {
     /// The user's settings for a job that runs from [an image](StorageRequest::image).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Box<crate::ContainerOptions>>,
+    /// Its further containers, in the order in which they start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub added: Vec<crate::added_containers::AddedContainer>,
     /// The IDs of the volumes that the daemon has created for this job alone: writable layers and anonymous volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub own_volumes: Vec<String>,
@@ -111,6 +114,7 @@ impl JobDefinition {
             sysctls: Vec::new(),
             seccomp: None,
             container,
+            added: Vec::new(),
             own_volumes: Vec::new(),
             replaces: None,
         }
@@ -130,6 +134,7 @@ impl JobDefinition {
     pub fn docker_option(&self) -> Option<&'static str> {
         let (container, mounts) = (self.container.as_deref(), &self.storage.mounts);
         let options = [
+            (!self.added.is_empty(), "several containers in one job"),
             (!self.labels.is_empty(), "--label"),
             (!self.ulimits.is_empty(), "--ulimit"),
             (!self.sysctls.is_empty(), "--sysctl"),
@@ -141,6 +146,35 @@ impl JobDefinition {
             (mounts.iter().any(|it| matches!(it.source, RequestedSource::Alias(_))), "two mounts of one volume"),
             (mounts.iter().any(|it| !it.tmpfs.is_empty()), "tmpfs options, --shm-size or a tmpfs on /dev"),
             (self.network.publish.iter().any(|port| port.address.is_some()), "--publish with an address"),
+        ];
+        options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
+    }
+
+    /// The definition of the added container with this name, or else the job's own.
+    pub fn of_container(&self, name: Option<&str>) -> Option<&JobDefinition> {
+        let Some(name) = name else { return Some(self) };
+        self.added.iter().find(|added| added.name == name).map(|added| &added.definition)
+    }
+
+    /// An option that applies to a whole job, so that an added container can't have it, for use in messages.
+    pub fn job_option(&self) -> Option<&'static str> {
+        let health = self.container.as_ref().map(|options| &options.health);
+        let options = [
+            (self.request.node.is_some(), "--node"),
+            (self.request.address.is_some(), "--address"),
+            (self.request.isolation.multicast, "--multicast"),
+            (!self.network.is_empty(), "--publish or --allow"),
+            (self.hostname().is_some(), "--hostname"),
+            (!self.sysctls.is_empty(), "--sysctl"),
+            (!self.labels.is_empty(), "--label"),
+            (self.tcp.is_some() || self.net_threads.is_some(), "--tcp or --net-threads"),
+            (self.needs_standby_support(), "--standby or --failover"),
+            (!self.constraints.is_empty(), "--require, --anti-affinity or --pin"),
+            (self.lifecycle.remove_after_ms.is_some(), "--rm"),
+            (health.is_some_and(|health| health.probe.is_some()), "a health check"),
+            (self.storage.mounts.iter().any(|mount| mount.target == "/dev/shm"), "--shm-size"),
+            (self.storage.ship || !self.storage.close_sockets.is_empty(), "an option of migrations"),
+            (self.storage.ignore_file_identity, "--ignore-file-identity"),
         ];
         options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
     }
@@ -215,6 +249,7 @@ impl JobDefinition {
             sysctls: _,
             seccomp: _,
             container: _,
+            added: _,
             own_volumes: _,
             replaces: _,
         } = self;
@@ -254,6 +289,11 @@ impl JobDefinition {
         }
         if self.storage.image.is_some() != self.storage.mounts.iter().any(crate::Mount::is_root) {
             return Err("/ can't be a volume or a private directory".to_owned());
+        }
+        if let Some(mount) = self.storage.mounts.iter().find(|mount| {
+            mount.target == crate::added_containers::ROOTS || self.of_container(mount.place().0).is_none()
+        }) {
+            return Err(format!("{} is reserved for a job's further containers", mount.target));
         }
         if let Some(standby) = &self.standby {
             if self.storage.mounts.iter().all(|mount| mount.source == RequestedSource::Tmpfs) {

@@ -69,6 +69,8 @@ pub enum AnyShimRequest {
     Pause(PauseRequest),
     /// A request about the job's mounts.
     Mount(MountRequest),
+    /// A request about one of the job's containers.
+    Container(crate::added_containers::ContainerRequest),
 }
 
 impl AnyShimRequest {
@@ -86,6 +88,7 @@ impl AnyShimRequest {
             .or_else(|_| frame::decode(body).map(Self::Lease))
             .or_else(|_| frame::decode(body).map(Self::Pause))
             .or_else(|_| frame::decode(body).map(Self::Mount))
+            .or_else(|_| frame::decode(body).map(Self::Container))
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "unknown or malformed request"))
     }
 }

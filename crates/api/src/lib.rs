@@ -31,6 +31,7 @@
 //! | [`upgrade`] | replacing a running job's processes |
 //! | `addresses`, `membership`, `backup`, `redundancy` | cluster administration |
 
+pub mod added_containers;
 mod addresses;
 pub mod archive;
 mod backup;

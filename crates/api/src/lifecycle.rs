@@ -65,6 +65,14 @@ impl RestartPolicy {
     pub fn is_local(self) -> bool {
         !matches!(self, RestartPolicy::No | RestartPolicy::OnNodeLoss)
     }
+
+    /// Whether it restarts a program that has exited on its own, after this many restarts.
+    pub fn restarts_after(self, exit: crate::Exit, restarts: u32) -> bool {
+        match self {
+            RestartPolicy::OnFailure(most) => exit != crate::Exit::Code(0) && most.is_none_or(|most| restarts < most),
+            policy => policy.is_local(),
+        }
+    }
 }
 
 impl FromStr for RestartPolicy {
@@ -145,6 +153,10 @@ pub enum LifecycleRequest {
     UpdateStandby(crate::StandbyUpdate),
     /// Gives a running job the present content of its read-only [binds](crate::Bind).
     Refresh,
+    /// Adds a container to a running job, and starts it. The definition has its name and its mounts.
+    AddContainer(Box<crate::JobDefinition>),
+    /// Acts on the job's container with this name.
+    Container(String, crate::added_containers::ContainerAction),
 }
 
 /// The substitutes that one start may use for the volumes whose current copies are unavailable.

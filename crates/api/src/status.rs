@@ -172,6 +172,9 @@ pub struct ServiceStatus {
     /// The job's labels; empty also if its node doesn't respond.
     #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub labels: std::collections::BTreeMap<String, String>,
+    /// Its containers, if it has several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<crate::added_containers::ContainerStatus>,
 }
 
 /// The problems of a running job's storage.

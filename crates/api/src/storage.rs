@@ -1,5 +1,6 @@
 //! A job's volumes and private directories, and requests about volumes.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use cluster_addr::VolumeRecord;
@@ -27,6 +28,9 @@ pub struct StorageRequest {
     /// See [`JobStorage::image`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageRef>,
+    /// See [`JobStorage::added_images`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub added_images: BTreeMap<String, ImageRef>,
     /// The read-only directories that exist on the node that got the command. They are used if the job's node lacks them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub client_directories: Vec<Bind>,
@@ -55,7 +59,12 @@ impl<S> Mount<S> {
 
     /// Whether this is a container's writable layer.
     pub fn is_root(&self) -> bool {
-        self.target == "/"
+        self.place().1 == "/"
+    }
+
+    /// The name of its added container, and its target in that or in the first one.
+    pub fn place(&self) -> (Option<&str>, &str) {
+        crate::added_containers::split_path(&self.target)
     }
 
     /// A copy of this mount with a different source.
@@ -110,9 +119,22 @@ pub struct JobStorage {
     /// The image of a container. The volume that is [mounted at `/`](Mount::is_root) is its writable layer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageRef>,
+    /// The images of the [added containers](crate::added_containers), by their names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub added_images: BTreeMap<String, ImageRef>,
 }
 
 impl JobStorage {
+    /// The images of all its containers.
+    pub fn images(&self) -> impl Iterator<Item = &ImageRef> {
+        self.image.iter().chain(self.added_images.values())
+    }
+
+    /// The image of the added container with this name, or of the first one.
+    pub fn image_of(&self, container: Option<&str>) -> Option<&ImageRef> {
+        container.map_or(self.image.as_ref(), |name| self.added_images.get(name))
+    }
+
     /// Its volumes.
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
@@ -144,8 +166,15 @@ impl JobStorage {
             Source::Scratch(_) => None,
         };
         let mounts = self.mounts.iter().filter_map(wanted).collect();
-        let JobStorage { mounts: _, ship, close_sockets, ignore_file_identity, run_directories: _, image } =
-            self.clone();
+        let JobStorage {
+            mounts: _,
+            ship,
+            close_sockets,
+            ignore_file_identity,
+            run_directories: _,
+            image,
+            added_images,
+        } = self.clone();
         StorageRequest {
             mounts,
             ship,
@@ -153,6 +182,7 @@ impl JobStorage {
             allow_stale_ms: None,
             ignore_file_identity,
             image,
+            added_images,
             client_directories: Vec::new(),
         }
     }
@@ -191,9 +221,19 @@ pub struct StorageFile {
     /// The `st_dev` that is reserved for a container's root.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub root_device: Option<u64>,
+    /// Those two for each added container, by its name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub added_roots: BTreeMap<String, (Vec<PathBuf>, Option<u64>)>,
 }
 
 impl StorageFile {
+    /// The directories of a container's image and the `st_dev` of its root. `None` selects the first container.
+    pub fn root_mut(&mut self, container: Option<&str>) -> (&mut Vec<PathBuf>, &mut Option<u64>) {
+        let Some(name) = container else { return (&mut self.layers, &mut self.root_device) };
+        let (layers, device) = self.added_roots.entry(name.to_owned()).or_default();
+        (layers, device)
+    }
+
     /// Reads a job's `storage.json`; empty if there is none.
     ///
     /// # Errors

@@ -54,6 +54,7 @@ pub mod throttle;
 #[allow(deprecated)]
 pub use compat::*;
 pub use container::files::StartFiles;
+pub use container::hub::DIRECTORY as CONTAINERS_DIRECTORY;
 pub use container::root::{ContainerRoot, Layers};
 pub use descriptors::Preview;
 pub use error::{Error, Obstacle, Result};
@@ -69,6 +70,7 @@ pub use preflight::mismatch::Mismatch;
 pub use preflight::offer::Offer;
 pub use process::state::security_labels::distinct_label;
 pub use sandbox::auxiliary::Auxiliary;
+pub use sandbox::container::Container;
 pub use sandbox::mount::{COVER_DIRECTORY, Mount, TmpfsSettings};
 pub use sandbox::name_server::NameServer;
 pub use sandbox::versions::{NewVersion, Version, Versions};

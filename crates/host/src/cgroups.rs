@@ -5,6 +5,7 @@
 //! | `SERVICE/daemon` | the daemon, with its own memory limit |
 //! | `SERVICE/jobs/ID/shim` | a job's shim, without limits, so that a migration isn't charged to the job |
 //! | `SERVICE/jobs/ID/job-PID` | the job's processes, with the job's limits; PID is the shim's |
+//! | `SERVICE/jobs/ID/job-PID-NAME` | the processes of an added container, with its limits |
 //!
 //! `SERVICE` is the cgroup that systemd delegates to the service (`Delegate=yes`), or that the lab delegates to a
 //! daemon. Without delegation, as for a manually started daemon, no cgroups are created, all processes stay in the
@@ -183,7 +184,8 @@ impl ServiceCgroup {
         };
         retry_if_removed(enter)?;
         // One cgroup per shim: if a job migrates back quickly, its earlier processes may still exist.
-        Ok(JobCgroup { group: group.join(format!("job-{}", std::process::id())), limits: Mutex::new(*limits) })
+        let group = group.join(format!("job-{}", std::process::id()));
+        Ok(JobCgroup { group, limits: Mutex::new(*limits), has_init: true })
     }
 
     /// Removes a job's cgroups. Called by the daemon.
@@ -217,9 +219,42 @@ pub fn v1_memory_group(own: &str, mounts: &str) -> Option<PathBuf> {
 pub struct JobCgroup {
     group: PathBuf,
     limits: Mutex<Limits>,
+    has_init: bool,
 }
 
 impl JobCgroup {
+    /// Creates the cgroup of an added container beside this one. Its limits are not applied yet.
+    ///
+    /// # Errors
+    /// If a cgroup operation fails, or a controller that the limits need is unavailable.
+    pub fn add_container(&self, name: &str, limits: Limits) -> io::Result<JobCgroup> {
+        self.enable_controllers(&limits)?;
+        let mut group = self.group.clone().into_os_string();
+        // A name such as `memory.max` is no interface file with this prefix.
+        group.push(format!("-{name}"));
+        create(Path::new(&group))?;
+        Ok(JobCgroup { group: group.into(), limits: Mutex::new(limits), has_init: false })
+    }
+
+    /// Its directory.
+    pub fn path(&self) -> &Path {
+        &self.group
+    }
+
+    /// Removes the cgroup of a container that has exited.
+    ///
+    /// # Errors
+    /// As rmdir(2).
+    pub fn remove(&self) -> io::Result<()> {
+        remove(&self.group)
+    }
+
+    fn enable_controllers(&self, limits: &Limits) -> io::Result<()> {
+        // The service's cgroup, the parent of all jobs' cgroups, and the parent of this one.
+        let above: Vec<_> = self.group.ancestors().skip(1).take(3).collect();
+        limits.controllers().try_for_each(|controller| above.iter().rev().try_for_each(|it| enable(it, controller)))
+    }
+
     /// Creates the cgroup and moves a process into it. The process's future children inherit it.
     ///
     /// # Errors
@@ -253,11 +288,7 @@ impl JobCgroup {
     /// If the job uses more memory than the new limit, or a cgroup operation fails. The limits are unchanged then.
     pub fn set_limits(&self, new: Limits) -> io::Result<()> {
         let mut limits = self.limits();
-        // The service's cgroup, the parent of all jobs' cgroups, and the parent of this one.
-        let above: Vec<_> = self.group.ancestors().skip(1).take(3).collect();
-        for controller in new.controllers() {
-            above.iter().rev().try_for_each(|group| enable(group, controller))?;
-        }
+        self.enable_controllers(&new)?;
         if let Some(limit) = new.memory_bytes.filter(|_| new.memory_bytes != limits.memory_bytes)
             && let used = self.used_bytes()
             && used > limit
@@ -289,8 +320,11 @@ impl JobCgroup {
             fs::write(self.group.join("cpu.max"), format!("{} {CPU_PERIOD_US}", text(quota_us)))?;
         }
         if new.pids != old.pids {
-            // Add one for the job's init, which is in the same cgroup.
-            fs::write(self.group.join("pids.max"), text(new.pids.map(|pids| pids.saturating_add(1))))?;
+            // The job's init doesn't count.
+            fs::write(
+                self.group.join("pids.max"),
+                text(new.pids.map(|pids| pids.saturating_add(self.has_init.into()))),
+            )?;
         }
         Ok(())
     }
@@ -329,8 +363,12 @@ impl JobCgroup {
 
     /// Whether the OOM killer has killed a process of the job.
     pub fn ran_out_of_memory(&self) -> bool {
-        let events = fs::read_to_string(self.group.join("memory.events")).unwrap_or_default();
-        stat(&events, "oom_kill") > 0
+        self.oom_kills() > 0
+    }
+
+    /// How many of its processes the OOM killer has killed.
+    pub fn oom_kills(&self) -> u64 {
+        stat(&fs::read_to_string(self.group.join("memory.events")).unwrap_or_default(), "oom_kill")
     }
 }
 

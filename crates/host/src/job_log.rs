@@ -78,6 +78,24 @@ impl Frame {
         out
     }
 
+    /// Encodes the frame for a stream that interleaves several logs. Number 0 gives the same bytes as [`Frame::encode`].
+    pub fn encode_for(&self, log: u8) -> Vec<u8> {
+        let mut bytes = self.encode();
+        bytes[LOG_NUMBER_AT] = log;
+        bytes
+    }
+
+    /// Returns the number of [`Frame::encode_for`] in the first frame, and clears it for [`Frame::decode`]. `None` unless
+    /// that frame is complete.
+    pub fn take_log_number(bytes: &mut [u8]) -> Option<u8> {
+        let number = std::mem::take(bytes.get_mut(LOG_NUMBER_AT)?);
+        if matches!(Frame::decode(bytes), Ok(None)) {
+            bytes[LOG_NUMBER_AT] = number;
+            return None;
+        }
+        Some(number)
+    }
+
     /// Decodes the first frame in `bytes`, and returns it with its encoded length; `None` if it is incomplete.
     ///
     /// # Errors
@@ -90,6 +108,9 @@ impl Frame {
         Ok(Some((frame, HEADER + length)))
     }
 }
+
+/// A byte of the header that is 0 in a file.
+const LOG_NUMBER_AT: usize = 1;
 
 fn decode_header(header: &[u8; HEADER]) -> io::Result<(Frame, usize)> {
     let [kind, 0, 0, 0, l0, l1, l2, l3, rest @ ..] = *header else { return Err(corrupt()) };

@@ -130,6 +130,11 @@ impl JobPaths {
         self.root.join("output.log")
     }
 
+    /// The output log of the added container with this name, or else the job's own.
+    pub fn output_of(&self, container: Option<&str>) -> PathBuf {
+        container.map_or_else(|| self.output(), |name| self.root().join(format!("output-{name}.log")))
+    }
+
     /// The shim's own log.
     pub fn shim_log(&self) -> PathBuf {
         self.root.join("shim.log")

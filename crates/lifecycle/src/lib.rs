@@ -12,6 +12,7 @@
 //! | `messages` | the machine's inputs and outputs |
 //! | `machine` | admits requests, chooses effects, and applies their outcomes |
 //! | `orphans` | the rules for records whose node doesn't have the job |
+//! | [`containers`] | the containers of one run, which the job's shim supervises |
 //! | [`lease`] | when a job must be dead, and when another node may declare it lost |
 //!
 //! # Invariants
@@ -23,6 +24,7 @@
 //!   two, so that a job can be stopped on a full disk.
 //! * Volumes are deleted only after the store has accepted [`Intent::Remove`] from the holder.
 
+pub mod containers;
 pub mod lease;
 mod machine;
 mod messages;

@@ -107,9 +107,14 @@ impl State {
 
     /// The delay before the restart that follows a run of `ran_ms`.
     pub(crate) fn next_delay_ms(&self, ran_ms: u64) -> u64 {
-        let last_ms = if ran_ms < STABLE_AFTER_MS { self.delay_ms } else { 0 };
-        last_ms.saturating_mul(2).clamp(DELAY_MIN_MS, DELAY_MAX_MS)
+        next_delay_ms(self.delay_ms, ran_ms)
     }
+}
+
+/// The delay before the restart that follows a run of `ran_ms`, given the delay before that run.
+pub(crate) fn next_delay_ms(delay_ms: u64, ran_ms: u64) -> u64 {
+    let last_ms = if ran_ms < STABLE_AFTER_MS { delay_ms } else { 0 };
+    last_ms.saturating_mul(2).clamp(DELAY_MIN_MS, DELAY_MAX_MS)
 }
 
 #[cfg(test)]

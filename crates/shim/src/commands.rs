@@ -45,7 +45,9 @@ pub struct ExecStart {
     pub id: Option<u64>,
     /// The command.
     pub command: api::exec::ExecCommand,
-    /// Its user, instead of the job's.
+    /// The name of its added container.
+    pub container: Option<String>,
+    /// Its user, instead of the container's.
     pub user: Option<api::User>,
     /// Receives its streams, unless it is detached.
     pub reply: oneshot::Sender<Result<Option<Client>, ApiError>>,
@@ -140,6 +142,12 @@ pub enum Command {
         /// Receives the prediction.
         reply: oneshot::Sender<Result<Prediction, ApiError>>,
     },
+    /// Act on one of the job's containers.
+    Container(
+        lifecycle::containers::Member,
+        api::added_containers::ContainerAction,
+        oneshot::Sender<Result<(), ApiError>>,
+    ),
     /// Mount the job's binds again.
     Rebind(oneshot::Sender<Result<(), ApiError>>),
     /// Pause the job.

@@ -15,6 +15,7 @@ use super::commands::{CancelFlag, Command, CommandSender, Departure};
 use super::migration::liveness;
 use super::stdio::{Hold, Stdio};
 use super::{Shared, has_left, is_final};
+use api::added_containers::ContainerRequest;
 use api::{
     AnyShimRequest, ApiError, AttachEvent, AttachInput, CaptureEvent, Connection, DepartureRequest, ErrorKind,
     FilePlan, MigrationEvent, MigrationLimits, NodeAddress, Output, Receiver, Reply, Sender, ShimEvent, ShimRequest,
@@ -22,6 +23,7 @@ use api::{
 };
 use host::job_log::Reader;
 use identity::{Fingerprint, LinkEnd, LinkKey};
+use lifecycle::containers::Member;
 use netplane::PeerNode;
 
 /// How long clients may take to receive the final event.
@@ -128,7 +130,11 @@ impl Server {
         let (request, keys, nodes) = match AnyShimRequest::decode(&body)? {
             AnyShimRequest::Departure(request) => return self.handle_departure(connection, request).await,
             AnyShimRequest::Exec(request) => {
-                return super::exec::serve::handle(&self.shared, &self.commands, connection, request).await;
+                return super::exec::serve::handle(&self.shared, &self.commands, connection, None, request).await;
+            }
+            AnyShimRequest::Container(ContainerRequest::ExecInContainer(name, request)) => {
+                return super::exec::serve::handle(&self.shared, &self.commands, connection, Some(name), *request)
+                    .await;
             }
             AnyShimRequest::Health(request) => return super::health::activity::serve(connection, request).await,
             AnyShimRequest::Lease(request) => {
@@ -139,6 +145,13 @@ impl Server {
             }
             AnyShimRequest::Mount(api::MountRequest::Rebind) => {
                 return connection.send(&Reply::from(self.request_main(Command::Rebind).await)).await;
+            }
+            AnyShimRequest::Container(ContainerRequest::Container { name, action }) => {
+                let command = |reply| Command::Container(Member::new(name.as_deref()), action, reply);
+                return connection.send(&Reply::from(self.request_main(command).await)).await;
+            }
+            AnyShimRequest::Container(ContainerRequest::AttachContainer { name, from_offset, follow, input }) => {
+                return self.attach(connection, Some(Member::new(name.as_deref())), from_offset, follow, input).await;
             }
             AnyShimRequest::Upgrade(request) => {
                 let response = super::upgrade::requests::serve(&self.shared, &self.commands, request).await;
@@ -176,7 +189,7 @@ impl Server {
                 connection.send(&Reply::from(response)).await
             }
             ShimRequest::Attach { from_offset, follow, input } => {
-                self.attach(connection, from_offset, follow, input).await
+                self.attach(connection, None, from_offset, follow, input).await
             }
             ShimRequest::Watch => self.watch(connection).await,
             ShimRequest::MoveOut { target, epoch, sockets } => {
@@ -555,7 +568,15 @@ impl Server {
         }
     }
 
-    async fn attach(&self, mut connection: Connection, offset: u64, follow: bool, input: bool) -> io::Result<()> {
+    /// Attaches a client to the job, or to one run of a `container`.
+    async fn attach(
+        &self,
+        mut connection: Connection,
+        container: Option<Member>,
+        offset: u64,
+        follow: bool,
+        input: bool,
+    ) -> io::Result<()> {
         let mut event = self.shared.event.subscribe();
         let mut stdio = self.shared.stdio.subscribe();
         let stdio = tokio::select! {
@@ -566,6 +587,14 @@ impl Server {
             let name = &self.shared.file.spec.name;
             let error = ApiError::new(ErrorKind::Unavailable, format!("job {name} does not run on this node"));
             return connection.send(&Reply::<()>::Error(error)).await;
+        };
+        let job = event.borrow().clone();
+        let own = container.map_or(Some((Arc::clone(&stdio), event)), |member| {
+            stdio.of(member.name()).zip(self.shared.containers.subscribe(&member, job))
+        });
+        let Some((stdio, event)) = own else {
+            let message = format!("that container of job {} has not been started", self.shared.file.spec.name);
+            return connection.send(&Reply::<()>::Error(ApiError::new(ErrorKind::Conflict, message))).await;
         };
         connection.send(&Reply::Ok(())).await?;
         let (receiver, sender) = connection.split();

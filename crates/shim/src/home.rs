@@ -166,6 +166,7 @@ impl Home {
                     | Command::Signal { .. }
                     | Command::Pause(_)
                     | Command::Rebind(_)
+                    | Command::Container(..)
                     | Command::Cancel => {}
                 }
             }

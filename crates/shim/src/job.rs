@@ -12,9 +12,11 @@ use checkpoint::{ExitStatus, External, ExternalKey, FdKind, Identity, Launch, Sa
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use super::containers::setup;
+use super::containers::table::{ContainersOffer, exit_of};
 use super::stdio::{ProgramEnds, Stdio};
 use super::upgrade::notify::Notifications;
-use super::{Shared, container, daemon, mounts};
+use super::{Shared, daemon, mounts};
 use api::{EnvironmentFile, Exit, ExitFile, JobDefinition, JobSpec, NetworkRules, ShimEvent, TcpEngine, request};
 use host::cgroups::JobCgroup;
 use identity::LinkEnd;
@@ -127,8 +129,8 @@ impl JobEnvironment {
             filter: Some(filter),
         };
         let storage = mounts::read(shared)?;
-        let mounts = mounts::list(&storage)?;
-        let sandbox = Engine::create_sandbox(engine, |filter| match container::layers(&storage) {
+        let mounts = mounts::list(&storage, None)?;
+        let sandbox = Engine::create_sandbox(engine, |filter| match setup::layers(&storage, None) {
             Some(layers) => Sandbox::create_container(spec(filter), &mounts, layers),
             None => Sandbox::create_with_name_server(spec(filter), &mounts, super::services::name_server()),
         })?;
@@ -138,7 +140,13 @@ impl JobEnvironment {
             group.admit(sandbox.init_pid()).context("can't move the job into its cgroup")?;
         }
         let listener = sandbox.take_listener().context("the job's system call filter has no listener")?;
-        confine(shared, &sandbox, definition.as_ref(), storage.storage.image.is_some())?;
+        if storage.storage.image.is_some() {
+            shared.group.get().into_iter().for_each(setup::filter_devices);
+            // Most programs don't read their cgroup.
+            if let Err(error) = sandbox.mount_cgroup() {
+                tracing::warn!(%error, "can't show the container its cgroup");
+            }
+        }
         let (links, tun) = match shared.firewall {
             Some(firewall) => {
                 Links::create_with_firewall(firewall, &file.addresses(), &file.uplinks, shared.packet_max)?
@@ -148,10 +156,8 @@ impl JobEnvironment {
         let (device, user) = ((links.device(), links.mtu()), identity(&file.spec).uid);
         let (engine, eth0) = Engine::create(engine, sandbox.net_namespace(), &file.networks(), device, user)?;
         let (job, node) = (&file.spec.name, &file.node.name);
-        for limit in definition.iter().flat_map(|definition| &definition.ulimits) {
-            sandbox.set_limit(limit.resource, limit.soft, limit.hard).with_context(|| {
-                format!("--ulimit {limit} of job {job} exceeds the hard limit that node {node} allows")
-            })?;
+        if let Some(definition) = &definition {
+            setup::restrict(shared, &sandbox.container(None), definition, &file.spec.isolation)?;
         }
         for sysctl in definition.iter().flat_map(|definition| &definition.sysctls) {
             sandbox
@@ -159,6 +165,20 @@ impl JobEnvironment {
                 .with_context(|| format!("can't set --sysctl {sysctl} for job {job} on node {node}"))?;
         }
         Ok(JobEnvironment { sandbox, links, tun, listener, eth0, engine })
+    }
+
+    /// Prepares for the added containers of a job that arrives.
+    pub fn expect_containers(&self, shared: &Shared, offer: &ContainersOffer) -> anyhow::Result<()> {
+        if !offer.has_hub {
+            return Ok(());
+        }
+        self.sandbox.open_hub()?;
+        let job = JobDefinition::read(&shared.paths)?.context("a job with several containers needs its definition")?;
+        for (name, main) in &offer.added {
+            setup::add(shared, &self.sandbox, (&job, &mounts::read(shared)?), name)?;
+            self.sandbox.container(Some(name)).set_main(*main);
+        }
+        Ok(())
     }
 
     /// The configuration of the job's net plane.
@@ -173,28 +193,6 @@ impl JobEnvironment {
             site: CaptureSite { node: shared.file.node.name.clone(), device: self.links.device().to_string() },
         })
     }
-}
-
-/// Applies the restrictions that need the job's cgroup, or that programs get at their start.
-fn confine(
-    shared: &Shared,
-    sandbox: &Sandbox,
-    definition: Option<&JobDefinition>,
-    is_container: bool,
-) -> anyhow::Result<()> {
-    if is_container {
-        // The mounts are `nodev` as well, and most programs don't read their cgroup.
-        if let Some(Err(error)) = shared.group.get().map(|group| group.filter_devices(&container::DEVICES)) {
-            tracing::warn!(%error, "can't restrict the container's devices");
-        }
-        if let Err(error) = sandbox.mount_cgroup() {
-            tracing::warn!(%error, "can't show the container its cgroup");
-        }
-    }
-    let Some(profile) = definition.and_then(|definition| definition.seccomp.as_ref()?.profile()) else { return Ok(()) };
-    let bounding = shared.file.spec.isolation.bounding();
-    let filter = profile.compile(|name| bounding.contains(name)).context("can't use the job's seccomp profile")?;
-    Ok(sandbox.set_filter(filter)?)
 }
 
 /// The directories to hide from a job: the daemon's state, and the directory of its control socket if that is private.
@@ -232,13 +230,13 @@ impl Announced {
 pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     let environment = JobEnvironment::create(shared, None, shared.tcp_engine()?)?;
     let config = environment.net_config(shared)?;
-    let JobEnvironment { mut sandbox, mut links, tun, listener, eth0: _, engine } = environment;
+    let JobEnvironment { sandbox, mut links, tun, listener, eth0: _, engine } = environment;
     let user = shared.file.spec.user.as_ref();
     let definition = JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
     if let Some(definition) = &definition
-        && let Some(root) = container::mount_root(&shared.file, &sandbox, definition, &mounts::read(shared)?)?
+        && let Some(root) = setup::mount_root(shared, &sandbox, (definition, &mounts::read(shared)?), None)?
     {
-        sandbox.replace_root(root)?;
+        sandbox.container(None).replace_root(root)?;
     }
     let net_threads = definition.as_ref().and_then(|definition| definition.net_threads);
     let window = definition.as_ref().filter(|definition| definition.terminal).map(|definition| definition.window);
@@ -247,7 +245,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     shared.stdio.send_replace(Some(Arc::clone(&stdio)));
     let mut launch = command(shared, ends)?;
     if let Some(definition) = &definition {
-        container::prepare_launch(&sandbox, &stdio, definition, &mut launch)?;
+        setup::prepare_launch(&sandbox.container(None), &stdio, definition, &mut launch)?;
     }
     mounts::limit(shared, &sandbox)?;
     shared.limit()?;
@@ -263,30 +261,17 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     links.announce();
     let notifications = Notifications::open(shared, sandbox.net_namespace());
     shared.upgrades.has_notified.send_replace(notifications.as_ref().map(|_| false));
+    let (shared, epoch, announced) = (Arc::clone(shared), shared.file.epoch, Announced::now());
+    let mut job =
+        Job { shared, sandbox, links, plane, stdio, epoch, announced, home: None, relays: Vec::new(), notifications };
     let spawn = if window.is_some() { Sandbox::spawn_on_terminal } else { Sandbox::spawn_as };
-    let root = match spawn(&mut sandbox, launch, identity(&shared.file.spec)) {
-        Ok(root) => root,
-        Err(error) => {
-            links.remove_routes();
-            return Err(error.into());
-        }
-    };
-    let epoch = shared.file.epoch;
-    shared.publish_running(epoch, sandbox.root_pid());
-    tracing::info!(root = root.as_raw(), device = links.device(), "the job runs");
-    let shared = Arc::clone(shared);
-    Ok(Job {
-        shared,
-        sandbox,
-        links,
-        plane,
-        stdio,
-        epoch,
-        announced: Announced::now(),
-        home: None,
-        relays: Vec::new(),
-        notifications,
-    })
+    let added = definition.map_or(Ok(()), |definition| job.add_containers(&definition));
+    let root = added.and_then(|()| Ok(spawn(&mut job.sandbox, launch, identity(&job.shared.file.spec))?));
+    let root = root.inspect_err(|_| job.links.remove_routes())?;
+    job.supervise(&mut None);
+    job.shared.publish_running(epoch, job.sandbox.root_pid());
+    tracing::info!(root = root.as_raw(), device = job.links.device(), "the job runs");
+    Ok(job)
 }
 
 fn command(shared: &Shared, stdio: ProgramEnds) -> anyhow::Result<Launch> {
@@ -319,6 +304,7 @@ impl Job {
     pub(super) fn end(mut self, status: Option<ExitStatus>) -> anyhow::Result<()> {
         self.shared.lease.halt_if_expired();
         let out_of_memory = self.shared.group.get().is_some_and(JobCgroup::ran_out_of_memory);
+        let has_hub = self.sandbox.has_hub();
         self.sandbox.destroy();
         self.shared.upgrades.abandon(&self.shared.file.spec.name);
         // Close the stored connections.
@@ -342,11 +328,14 @@ impl Job {
         let terminated = self.shared.health.terminated_with().filter(|_| status == Some(ExitStatus::Code(0)));
         let exit = match terminated.map(ExitStatus::Signal).or(status) {
             _ if lost.is_some() => Exit::Lost,
-            Some(ExitStatus::Code(code)) => Exit::Code(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
-            Some(ExitStatus::Signal(signal)) => Exit::Signal(signal),
+            Some(status) => exit_of(status),
             None => Exit::Signal(nix::libc::SIGKILL),
         };
         tracing::info!(%exit, out_of_memory, "the job has exited");
+        self.shared.containers.end(exit);
+        if has_hub {
+            self.shared.containers.report(&self.shared.paths, &self.shared.file.spec.name);
+        }
         // The report of the exit releases the job's address and ports, and the gateways then stop serving it.
         if self.plane.network().gateways.iter().any(|(_, counts)| counts.outgoing + counts.published > 0) {
             linger(&self.plane, if matches!(exit, Exit::Code(_)) { LINGER } else { LINGER_AFTER_SIGNAL });
@@ -376,7 +365,7 @@ impl Job {
     /// Identifies the job's fds whose other end is in this shim: its sockets and standard streams.
     pub(super) fn externals(&self) -> Externals {
         let netplane::Observations { keys: sockets, landlock_calls, fork_advice_calls, .. } = self.plane.observations();
-        let terminals = self.stdio.terminal().into_iter().chain(self.stdio.execs().terminals()).collect();
+        let terminals = self.stdio.terminals();
         Externals { sockets, stdio: Arc::clone(&self.stdio), terminals, landlock_calls, fork_advice_calls }
     }
 }

@@ -12,7 +12,7 @@
 //! | net | the packet pump and the bridge ([`netplane`]) |
 //! | pager, page fetcher, page server | transfer missing pages during post-copy |
 //!
-//! [`migration`] implements both sides of a migration, and [`job_file`] checkpoint files.
+//! [`containers`] supervises the containers of a job with images. [`migration`] implements both sides of a migration, and [`job_file`] checkpoint files.
 //!
 //! # Invariants
 //!
@@ -28,7 +28,7 @@ mod channels;
 mod commands;
 #[doc(hidden)]
 mod compat;
-mod container;
+mod containers;
 mod control;
 mod daemon;
 mod ends;
@@ -128,6 +128,7 @@ struct Shared {
     health: health::Health,
     upgrades: upgrade::state::Upgrades,
     lease: lease::Enforcer,
+    containers: containers::table::Containers,
 }
 
 #[derive(Debug, Clone)]
@@ -167,6 +168,7 @@ impl Shared {
             services: services::Services::default(),
             upgrades: upgrade::state::Upgrades::default(),
             lease: lease::Enforcer::default(),
+            containers: containers::table::Containers::default(),
         }
     }
 
@@ -200,8 +202,14 @@ impl Shared {
 
     /// Applies the job's resource limits. This is a separate step so that they don't slow down its start or migration.
     fn limit(&self) -> anyhow::Result<()> {
-        let limited = self.group.get().map_or(Ok(()), JobCgroup::limit);
+        let limited = self.each_cgroup(JobCgroup::limit).into_iter().collect::<std::io::Result<()>>();
         limited.with_context(|| format!("can't set the resource limits of job {}", self.file.spec.name))
+    }
+
+    /// Calls `visit` with the job's cgroup, and with that of each added container.
+    fn each_cgroup<T>(&self, visit: impl FnMut(&JobCgroup) -> T) -> Vec<T> {
+        let added = self.containers.cgroups();
+        self.group.get().into_iter().chain(added.iter().map(Arc::as_ref)).map(visit).collect()
     }
 
     /// Replaces the job's resource limits.
@@ -213,7 +221,7 @@ impl Shared {
 
     /// Refuses a restored job that already exceeds its memory limit.
     fn check_memory(&self) -> anyhow::Result<()> {
-        let excess = self.group.get().map_or(0, JobCgroup::excess_bytes);
+        let excess = self.each_cgroup(JobCgroup::excess_bytes).into_iter().sum::<u64>();
         anyhow::ensure!(
             excess == 0,
             "on the target the job would exceed its --memory by {} MB, because its processes lose the copy-on-write sharing \
@@ -286,6 +294,7 @@ impl Shared {
 
     fn publish(&self, event: ShimEvent) {
         self.lease.set_left(matches!(event, ShimEvent::Moved { .. } | ShimEvent::Home { .. }));
+        self.containers.publish(&event);
         self.event.send_replace(Some(event));
     }
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::Context;
 use api::{ApiError, ErrorKind, NodeSource, Source, StorageFile};
 use checkpoint::{Mount, Sandbox, TmpfsSettings};
+use lifecycle::containers::Member;
 
 use crate::Shared;
 
@@ -14,9 +15,10 @@ pub fn read(shared: &Shared) -> anyhow::Result<StorageFile> {
     StorageFile::read(&shared.paths).context("can't read the list of the job's volumes")
 }
 
-/// The mounts for a new sandbox.
-pub fn list(file: &StorageFile) -> anyhow::Result<Vec<Mount>> {
-    let convert = |api::Mount { source, target, read_only, tmpfs, .. }: &api::Mount<NodeSource>| {
+/// The mounts of the added container with this name, or else of a new sandbox.
+pub fn list(file: &StorageFile, container: Option<&str>) -> anyhow::Result<Vec<Mount>> {
+    let convert = |mount @ api::Mount { source, read_only, tmpfs, .. }: &api::Mount<NodeSource>| {
+        let (_, target) = mount.place();
         let mount = match source {
             NodeSource::Bind(directory) => Mount::bind(directory, target),
             NodeSource::Ext4(device) => Mount::ext4(device, target),
@@ -30,27 +32,35 @@ pub fn list(file: &StorageFile) -> anyhow::Result<Vec<Mount>> {
         };
         Ok(if *read_only { mount.read_only() } else { mount })
     };
-    file.mounts.iter().filter(|mount| !mount.is_root()).map(convert).collect()
+    file.mounts.iter().filter(|mount| !mount.is_root() && mount.place().0 == container).map(convert).collect()
 }
 
 /// Sets the size of each tmpfs that has one.
 pub fn limit(shared: &Shared, sandbox: &Sandbox) -> anyhow::Result<()> {
     for mount in read(shared)?.mounts {
-        mount.tmpfs.size_bytes.map_or(Ok(()), |bytes| sandbox.limit_tmpfs(Path::new(&mount.target), bytes))?;
+        let (container, target) = (sandbox.container(mount.place().0), Path::new(mount.place().1));
+        let bytes = mount.tmpfs.size_bytes.filter(|_| container.exists());
+        bytes.map_or(Ok(()), |bytes| container.limit_tmpfs(target, bytes))?;
     }
     Ok(())
 }
 
-/// See [`api::MountRequest::Rebind`]. The job `is_idle` if it has no processes.
-pub fn rebind(shared: &Shared, sandbox: &Sandbox, is_idle: bool) -> Result<(), ApiError> {
+/// See [`api::MountRequest::Rebind`]. With `idle`, it concerns only that container, which has no processes.
+pub fn rebind(shared: &Shared, sandbox: &Sandbox, idle: Option<&Member>) -> Result<(), ApiError> {
     let file = StorageFile::read(&shared.paths).map_err(ApiError::internal)?;
     let (name, node) = (&shared.file.spec.name, &shared.file.node.name);
     let is_bind =
         |target: &str| file.storage.mounts.iter().any(|it| it.target == target && matches!(it.source, Source::Bind(_)));
     let mut result = Ok(());
-    for api::Mount { source, target, read_only, .. } in file.mounts.iter().filter(|it| is_bind(&it.target)) {
+    for mount @ api::Mount { source, read_only, .. } in file.mounts.iter().filter(|it| is_bind(&it.target)) {
         let NodeSource::Bind(source) = source else { continue };
-        let Err(error) = sandbox.rebind(source, Path::new(target), *read_only, is_idle) else { continue };
+        let ((own, target), is_idle) = (mount.place(), idle.is_some());
+        let container = sandbox.container(own);
+        if idle.is_some_and(|idle| idle.name() != own) || !container.exists() {
+            continue;
+        }
+        let name = own.map_or_else(|| name.clone(), |own| format!("{name}/{own}"));
+        let Err(error) = container.rebind(source, Path::new(target), *read_only, is_idle) else { continue };
         // The job keeps what it has if the origin was deleted.
         if is_idle && !source.exists() {
             continue;

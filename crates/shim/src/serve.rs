@@ -28,9 +28,15 @@ impl Job {
         let mut kill_at: Option<Instant> = None;
         let mut upgrade: Option<Upgrade> = None;
         let mut is_shutting_down = false;
+        let is_container = super::mounts::read(&self.shared).is_ok_and(|file| file.storage.image.is_some());
+        self.report_containers();
         loop {
             self.notifications.iter_mut().for_each(Notifications::receive);
-            upgrade = upgrade.and_then(|upgrade| upgrade.step(&mut self));
+            if let Some(current) = upgrade {
+                upgrade = current.step(&mut self);
+                // The status of the version that was replaced isn't the job's.
+                status = status.filter(|_| upgrade.is_some() || self.sandbox.root_pid().is_none());
+            }
             while let Some(event) = self.sandbox.next_event()? {
                 match event {
                     Event::RootExited { status: how } => {
@@ -44,13 +50,15 @@ impl Job {
                         let definition = self.definition();
                         let restarts = definition.as_ref().is_some_and(|it| it.restart_policy().is_local());
                         let is_over = is_shutting_down || (restarts && !matches!(how, ExitStatus::Code(0)));
-                        if is_over && root.is_none() && upgrade.is_none() {
+                        if is_over && root.is_none() && upgrade.is_none() && !is_container {
                             let lifecycle = definition.map(|definition| definition.lifecycle).unwrap_or_default();
                             kill_at = kill_at.or(Instant::now().checked_add(lifecycle.stop_timeout()));
                             // This fails if no process is left.
                             let _ = self.sandbox.signal(lifecycle.stop_signal);
                         }
                     }
+                    // One of its containers may be about to restart.
+                    Event::JobEmpty if is_container && upgrade.is_none() => {}
                     Event::JobEmpty => return self.end(status).map(|()| Left::Gone(None)),
                     // The job's init was killed.
                     Event::Gone => {
@@ -59,7 +67,12 @@ impl Job {
                     }
                 }
             }
-            while let Some(command) = queue.take() {
+            loop {
+                // Before each command, and after the last.
+                if is_container && upgrade.is_none() && self.supervise(&mut status) {
+                    return self.end(status).map(|()| Left::Gone(None));
+                }
+                let Some(command) = queue.take() else { break };
                 match command {
                     Command::Query { query, reply } => {
                         // The client may have disconnected.
@@ -89,7 +102,15 @@ impl Job {
                         let _ = reply.send(migration::predict(&self, link, limits).map_err(api::ApiError::internal));
                     }
                     Command::Rebind(reply) => {
-                        drop(reply.send(super::mounts::rebind(&self.shared, &self.sandbox, false)))
+                        drop(reply.send(super::mounts::rebind(&self.shared, &self.sandbox, None)))
+                    }
+                    Command::Container(member, _, reply) if upgrade.is_some() => {
+                        let message = format!("{} is part of a job that is being upgraded", self.label(&member));
+                        let error = api::ApiError::new(api::ErrorKind::Conflict, message);
+                        drop(reply.send(Err(error.hint("try again when that has finished"))));
+                    }
+                    Command::Container(member, action, reply) => {
+                        drop(reply.send(self.act(&member, &action, &mut status)))
                     }
                     Command::Pause(pause) => super::pause::hold(&self.sandbox, pause),
                     Command::Exec(start) => self.start_exec(*start),
@@ -138,16 +159,22 @@ impl Job {
             let late = sys::ptrace::detach_pending().then(|| Instant::now() + LATE_STEP);
             let announcement = self.announced.next().filter(|_| self.home.is_none());
             let step = upgrade.as_ref().map(Upgrade::next_step);
-            let wake_at = [announcement, kill_at, late, step].into_iter().flatten().min();
+            let wake_at =
+                [announcement, kill_at, late, step, self.shared.containers.next_step()].into_iter().flatten().min();
+            let mains = self.shared.containers.mains();
             let mut watched = vec![self.sandbox.events(), queue.as_fd()];
+            watched.extend(mains.iter().map(AsFd::as_fd));
             watched.extend(self.notifications.as_ref().map(AsFd::as_fd));
             wait_for(&watched, wake_at)?;
         }
     }
 
     fn signal(&self, upgrade: Option<&mut Upgrade>, signal: i32) -> checkpoint::Result<()> {
+        self.note_signal(signal);
         match upgrade {
             Some(upgrade) => upgrade.signal(self, signal),
+            // If the first container is stopped, the others get their own stop signals.
+            None if signal != nix::libc::SIGKILL && !self.runs(&lifecycle::containers::Member::First) => Ok(()),
             None => self.sandbox.signal(signal),
         }
     }

@@ -5,6 +5,8 @@
 //!
 //! The pump stops reading output while log rotation would delete data that a foreground client hasn't read. The pipes
 //! then fill and the job blocks, as it would on a stopped terminal.
+//!
+//! Each added container has streams and a log of its own, which are frozen, resumed and finished with the job's.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -19,12 +21,14 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::containers::table::ContainersImage;
 use crate::ends::{Ends, OUTPUTS, PipesImage};
 use crate::exec::command::{ExecImage, Phase};
 use crate::exec::table::Execs;
 use api::exec::WindowSize;
 use api::{Stream, User, unix_ms};
 use host::job_log::{Log, MAX_PIECE};
+use host::paths::JobPaths;
 
 pub use crate::ends::ProgramEnds;
 
@@ -55,6 +59,12 @@ pub struct StdioImage {
     /// The commands of `migd exec`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     execs: Vec<ExecImage>,
+    /// The streams of the added containers, each with its name and the first key of its pipes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    added: Vec<(String, u8, StdioImage)>,
+    /// The state of the containers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub containers: Option<ContainersImage>,
 }
 
 /// The shim's side of the job's standard streams.
@@ -66,7 +76,11 @@ pub struct Stdio {
     input_accepted: watch::Sender<u64>,
     path: PathBuf,
     execs: Execs,
+    added: Mutex<Added>,
 }
+
+/// The streams of the added containers by name, each with the first key of its pipes.
+type Added = BTreeMap<String, (u8, Arc<Stdio>)>;
 
 #[derive(Debug)]
 struct State {
@@ -98,18 +112,39 @@ impl Stdio {
         Ok((Stdio::with_log(Log::resume(path)?, path, ends, false)?, program))
     }
 
-    /// Creates the streams of an incoming job and its commands, with the pumps parked. `log` holds the received output.
+    /// Creates the streams of an incoming job and its commands, with the pumps parked. `logs` hold the received output.
     /// Returns the program's ends of the pipes by their keys in the image.
     ///
     /// # Errors
     /// As pipe(2).
     pub fn restore(
+        (log, mut logs): (Log, BTreeMap<String, Log>),
+        paths: &JobPaths,
+        user: Option<&User>,
+        image: &StdioImage,
+        tree: &mut checkpoint::Target,
+    ) -> io::Result<(Arc<Stdio>, BTreeMap<u8, OwnedFd>)> {
+        let (stdio, ends) = Stdio::restore_own(log, &paths.output(), user, image, tree)?;
+        let stdio = scopeguard::guard(stdio, |stdio| stdio.finish());
+        let mut program: BTreeMap<_, _> = (0..).zip(ends.into_iter().flatten()).collect();
+        for (name, key, image) in &image.added {
+            let log = logs.remove(name).ok_or_else(|| io::Error::other(format!("container {name} was not offered")))?;
+            // The image has the owners of the pipes.
+            let (own, ends) = Stdio::restore_own(log, &paths.output_of(Some(name)), None, image, tree)?;
+            program.extend((*key..=u8::MAX).zip(ends.into_iter().flatten()));
+            stdio.added().insert(name.clone(), (*key, own));
+        }
+        stdio.execs.restore(&image.execs, tree, &mut program)?;
+        Ok((scopeguard::ScopeGuard::into_inner(stdio), program))
+    }
+
+    fn restore_own(
         mut log: Log,
         path: &Path,
         user: Option<&User>,
         image: &StdioImage,
         tree: &mut checkpoint::Target,
-    ) -> io::Result<(Arc<Stdio>, BTreeMap<u8, OwnedFd>)> {
+    ) -> io::Result<(Arc<Stdio>, Option<ProgramEnds>)> {
         log.skip_to(image.output_offset);
         let (mut ends, program) = Ends::restore(tree, user.map(|user| user.uid), image.terminal)?;
         ends.restore_pipes(&image.pipes)?;
@@ -127,8 +162,6 @@ impl Stdio {
             }
             stdio.input_accepted.send_replace(image.input_accepted);
         }
-        let mut program = (0..).zip(program.into_iter().flatten()).collect();
-        stdio.execs.restore(&image.execs, tree, &mut program).inspect_err(|_| stdio.finish())?;
         Ok((stdio, program))
     }
 
@@ -154,10 +187,61 @@ impl Stdio {
             input_accepted,
             path: path.to_owned(),
             execs: Execs::default(),
+            added: Mutex::default(),
         });
         let pump = Arc::clone(&stdio);
         std::thread::Builder::new().name("stdio".into()).spawn(move || pump.run())?;
         Ok(stdio)
+    }
+
+    /// Creates the streams of an added container, as [`Stdio::create`] does.
+    ///
+    /// # Errors
+    /// Also if the job has too many commands.
+    pub fn add(
+        &self,
+        name: &str,
+        path: &Path,
+        sandbox: &Sandbox,
+        user: &User,
+        window: Option<WindowSize>,
+    ) -> io::Result<()> {
+        let key = self.free_key(true).ok_or_else(|| io::Error::other("the job has too many commands"))?;
+        let (own, _) = Stdio::create(path, sandbox, Some(user), window)?;
+        self.added().insert(name.to_owned(), (key, own));
+        Ok(())
+    }
+
+    /// Closes the streams of an added container.
+    pub fn remove(&self, name: &str) {
+        self.added().remove(name).inspect(|(_, own)| own.finish());
+    }
+
+    /// The streams of the added container with this name, or else these.
+    pub fn of(self: &Arc<Stdio>, name: Option<&str>) -> Option<Arc<Stdio>> {
+        name.map_or(Some(Arc::clone(self)), |name| self.added().get(name).map(|(_, own)| Arc::clone(own)))
+    }
+
+    /// The names of the added containers, in ascending order.
+    pub fn added_names(&self) -> Vec<String> {
+        self.added().keys().cloned().collect()
+    }
+
+    /// See [`Execs::free_key`].
+    pub fn free_key(&self, is_for_client: bool) -> Option<u8> {
+        self.execs.free_key(is_for_client, &Vec::from_iter(self.added().values().map(|(key, _)| *key)))
+    }
+
+    /// The terminals of the job, its containers and its commands.
+    pub fn terminals(&self) -> Vec<Arc<ExternalTerminal>> {
+        let added = Vec::from_iter(self.added().values().filter_map(|(_, own)| own.terminal()));
+        self.terminal().into_iter().chain(added).chain(self.execs.terminals()).collect()
+    }
+
+    /// Copies all output of a container that has exited to the log.
+    pub fn drain(&self) {
+        self.lock().drain_outputs();
+        self.publish();
     }
 
     /// The job's additional commands. They are frozen, resumed and finished with the job's streams.
@@ -168,7 +252,8 @@ impl Stdio {
     /// The image's key of the job's or a command's pipe with this inode.
     pub fn stream_of(&self, inode: u64) -> Option<u8> {
         let own = self.lock().ends.stream_of(inode);
-        own.or_else(|| self.execs.key_of(inode))
+        let of_added = || self.added().values().find_map(|(key, own)| key.checked_add(own.stream_of(inode)?));
+        own.or_else(of_added).or_else(|| self.execs.key_of(inode))
     }
 
     /// The job's terminal, if it has one.
@@ -290,6 +375,8 @@ impl Stdio {
     /// The input pipe can't be read.
     pub fn freeze(&self, sandbox: &Sandbox) -> io::Result<StdioImage> {
         let execs = self.execs.freeze(sandbox)?;
+        let freeze = |(name, (key, own)): (&String, &(u8, Arc<Stdio>))| Ok((name.clone(), *key, own.freeze(sandbox)?));
+        let added = self.added().iter().map(freeze).collect::<io::Result<_>>()?;
         let mut state = self.lock();
         state.parked = true;
         state.drain_outputs();
@@ -304,6 +391,8 @@ impl Stdio {
             pipes: state.ends.save_pipes()?,
             terminal: state.ends.terminal().map(|terminal| terminal.number()),
             execs,
+            added,
+            containers: None,
         };
         drop(state);
         self.publish();
@@ -312,6 +401,7 @@ impl Stdio {
 
     /// Resumes the pump after an aborted migration, or after [`Stdio::restore`].
     pub fn resume(&self) {
+        self.added().values().for_each(|(_, own)| own.resume());
         self.lock().parked = false;
         self.execs.enter(&Phase::Running);
         self.publish();
@@ -329,6 +419,7 @@ impl Stdio {
 
     /// Stops the pump once the job is gone. All output is in the log when this returns.
     pub fn finish(&self) {
+        self.added().values().for_each(|(_, own)| own.finish());
         let mut state = self.lock();
         state.drain_outputs();
         state.finished = true;
@@ -341,6 +432,10 @@ impl Stdio {
     fn lock(&self) -> MutexGuard<'_, State> {
         // Every change under the lock is complete before anything in it could panic.
         self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    fn added(&self) -> MutexGuard<'_, Added> {
+        self.added.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     fn wake(&self) {

@@ -6,7 +6,9 @@ mod image;
 mod lifecycle;
 mod migration;
 mod options;
+mod several;
 mod start;
+mod web_stack;
 
 use std::net::SocketAddr;
 

@@ -10,6 +10,18 @@ pub use descriptors::*;
 #[deprecated(note = "renamed to `MoveObstacle`")]
 pub type StayReason = crate::MoveObstacle;
 
+impl crate::Sandbox {
+    #[deprecated(note = "use `Sandbox::container`")]
+    pub fn mount_root(&self, layers: &crate::Layers, files: &crate::StartFiles) -> crate::Result<crate::ContainerRoot> {
+        self.container(None).mount_root(layers, files)
+    }
+
+    #[deprecated(note = "use `Sandbox::container`")]
+    pub fn replace_root(&self, root: crate::ContainerRoot) -> crate::Result<crate::ContainerRoot> {
+        self.container(None).replace_root(root)
+    }
+}
+
 /// Deprecated names within modules that still exist. Each of those modules re-exports its names from here.
 pub(crate) mod renamed {
     #[deprecated(note = "renamed to `QueuedData`")]

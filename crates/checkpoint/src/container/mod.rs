@@ -13,12 +13,18 @@
 //! | `root`, `work_directory` | mounts a root, and switches a sandbox to it |
 //! | `files` | the files and mount points that a root needs |
 //! | `system` | `/dev`, `/sys` and `/proc`, restricted as in Docker |
-//! | `processes` | starts processes in the container's PID namespace |
+//! | `processes` | starts processes in the container's namespaces |
+//! | `table` | the containers of a sandbox |
+//! | `hub` | the mount namespace that joins several containers' trees |
+//! | `tree` | builds the tree of an added container |
 
 pub(crate) mod files;
+pub(crate) mod hub;
 pub(crate) mod processes;
 pub(crate) mod root;
 pub(crate) mod system;
+pub(crate) mod table;
+pub(crate) mod tree;
 pub(crate) mod work_directory;
 
 pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 
 use sys::namespaces::mounts::{self, Attributes};
 use sys::namespaces::{self, Namespaces};
-use sys::{Pid, fd, helper_thread, libc};
+use sys::{Pid, helper_thread, libc};
 
+use super::hub::{self, pin};
 use super::work_directory::WorkDirectory;
 use crate::descriptors::namespace::enter_kinds;
 use crate::namespaces::nested::mountinfo;
@@ -134,25 +135,32 @@ impl ContainerRoot {
     /// Makes this the root of the calling thread's mount namespace and of all its processes. The mounts at `kept` move
     /// to the same paths in it, and all others are unmounted.
     pub(crate) fn enter(self, kept: &[PathBuf]) -> io::Result<()> {
-        let former = open(Path::new("/"))?;
-        let kept = kept.iter().map(|place| Ok((open(place)?, place))).collect::<io::Result<Vec<_>>>()?;
+        let (former, kept) = (pin("/")?, pin_all(kept)?);
         mounts::attach(self.as_fd(), former.as_fd(), b"")?;
-        for (mount, place) in kept {
-            let relative = place.strip_prefix("/").unwrap_or(place).as_os_str().as_bytes();
-            mounts::attach(mount.as_fd(), self.as_fd(), relative)
-                .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", place.display())))?;
-        }
+        self.adopt(Path::new("/"), &kept)?;
         mounts::pivot_root(self.as_fd(), former.as_fd())
     }
 
-    /// Replaces the root of a sandbox in which no program runs, and returns the former one. Keep that until the pause
-    /// is over, because its last unmount waits for the kernel.
-    pub(crate) fn replace_in(self, init: Pid) -> io::Result<ContainerRoot> {
-        let kept = mount_points(init, Path::new("/"))?;
+    /// Replaces the root at `root`, of a container in which no program runs, and returns the former one. Keep that until
+    /// the pause is over, because its last unmount waits for the kernel.
+    pub(crate) fn replace_in(self, init: Pid, root: &Path) -> io::Result<ContainerRoot> {
+        let kept = mount_points(init, root)?;
         enter_kinds(init, libc::CLONE_NEWNS, || {
-            let former = mounts::copy(open(Path::new("/"))?.as_fd(), b"", false)?;
-            self.enter(&kept)?;
+            let former = mounts::copy(pin(root)?.as_fd(), b"", false)?;
+            match root == Path::new("/") {
+                true => self.enter(&kept)?,
+                false => hub::replace(root, &self.0, || self.adopt(root, &pin_all(&kept)?))?,
+            }
             Ok(ContainerRoot(former))
+        })
+    }
+
+    /// Moves mounts from below `former` to the same paths in this root.
+    fn adopt(&self, former: &Path, kept: &[(OwnedFd, &PathBuf)]) -> io::Result<()> {
+        kept.iter().try_for_each(|(mount, place)| {
+            let relative = place.strip_prefix(former).unwrap_or(place).as_os_str().as_bytes();
+            mounts::attach(mount.as_fd(), self.as_fd(), relative)
+                .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", place.display())))
         })
     }
 }
@@ -165,6 +173,6 @@ pub(crate) fn mount_points(init: Pid, place: &Path) -> io::Result<Vec<PathBuf>> 
     Ok(children.map(|line| OsStr::from_bytes(&line.place).into()).collect())
 }
 
-fn open(path: &Path) -> io::Result<OwnedFd> {
-    fd::open_at(None, path.as_os_str(), libc::O_PATH | libc::O_NOFOLLOW, 0)
+fn pin_all(places: &[PathBuf]) -> io::Result<Vec<(OwnedFd, &PathBuf)>> {
+    places.iter().map(|place| Ok((pin(place)?, place))).collect()
 }

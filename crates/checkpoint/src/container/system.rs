@@ -61,8 +61,10 @@ pub(crate) fn mount_cgroup() -> io::Result<()> {
     mounts::attach(mount.as_fd(), File::open(CGROUPS)?.as_fd(), b"")
 }
 
-/// Mounts the `/proc` of the caller's PID namespace, in place of that of an earlier version of the container.
-pub(crate) fn mount_proc() -> io::Result<()> {
+/// Mounts the `/proc` of the caller's PID namespace in the container at `root`, in place of that of an earlier run.
+/// The caller's root is that container's afterwards.
+pub(crate) fn mount_proc(root: &Path) -> io::Result<()> {
+    namespaces::change_root(File::open(root)?.as_fd())?;
     let proc = Path::new(PROC);
     // This fails if nothing is mounted there.
     let _ = namespaces::detach(proc);
@@ -82,11 +84,11 @@ pub(crate) fn mount_proc() -> io::Result<()> {
 }
 
 /// [`mount_proc`] from outside, for a PID namespace that has its first process.
-pub(crate) fn mount_proc_of(init: Pid, processes: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn mount_proc_of(init: Pid, root: &Path, processes: BorrowedFd<'_>) -> io::Result<()> {
     let init = sys::process::pidfd_open(init)?;
     helper_process::run_in_pid_namespace(processes, || {
         namespaces::enter_namespaces(init.as_fd(), libc::CLONE_NEWNS)?;
-        mount_proc()
+        mount_proc(root)
     })
 }
 

@@ -18,6 +18,7 @@ use super::kinds::hard_linked::{self, Route};
 use super::kinds::{ScanContext, directories, inotify, message_queues, paths, unix};
 use super::scan::{self, DELETED, Scan, ScannedFile, is_gone};
 use super::{Job, in_flight, namespace};
+use crate::container::hub;
 use crate::error::{Error, Result};
 use crate::external::{External, ExternalKey, FdKind};
 use crate::files::hard_links::{Inode, LinkFinder, below_root};
@@ -184,7 +185,7 @@ fn dumped_usage(image: &PathImage, regular: Usage, init: Pid) -> Option<Usage> {
 
 /// Splits a path in a nested mount namespace into the PID of a member process and the path within the namespace.
 pub(crate) fn in_process(path: &[u8]) -> Option<(u32, &[u8])> {
-    let rest = path.strip_prefix(b"/proc/")?;
+    let rest = path.strip_prefix(b"/proc").or_else(|| path.strip_prefix(hub::PROC.as_bytes()))?.strip_prefix(b"/")?;
     let (number, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'/')?);
     let rest = rest.strip_prefix(b"/root").filter(|rest| rest.starts_with(b"/"))?;
     Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))

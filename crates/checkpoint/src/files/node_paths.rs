@@ -7,6 +7,7 @@ use std::path::Path;
 
 use sys::{Pid, libc};
 
+use crate::container::hub;
 use crate::namespaces::nested::mountinfo::{self, Line};
 
 /// Virtual file system types. Mounts below `/proc` and `/sys` are recognized by their path instead.
@@ -41,12 +42,13 @@ impl NodePaths {
     }
 
     pub fn contains(&self, path: &Path) -> bool {
+        let (_, inner) = hub::split(path);
         let path = path.as_os_str().as_bytes();
         let is_below = |directory: &[u8]| mountinfo::below(path, directory).is_some();
         let mount = self.mounts.iter().find(|(place, _)| is_below(place));
         path.starts_with(b"/")
-            && !is_below(b"/proc")
-            && !is_below(b"/sys")
+            && !inner.starts_with("/proc")
+            && !inner.starts_with("/sys")
             && mount.is_none_or(|(_, is_nodes)| *is_nodes)
     }
 }

@@ -3,11 +3,12 @@
 //! Linux charges a page of a tmpfs or memfd to the cgroup of the process that allocates it, and never moves the charge.
 //! The sandbox's owner, which then writes the pages, is in another cgroup.
 
+use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
@@ -21,14 +22,17 @@ pub(super) const COMMAND: &str = "allocator";
 /// Offsets and lengths in a file.
 type Ranges = Vec<(u64, u64)>;
 
-/// The owner's handle of the process. It starts on first use.
+/// The owner's handle of the processes, one for each cgroup. Each starts on first use.
 #[derive(Debug, Default)]
-pub(crate) struct Allocator(Mutex<State>);
+pub(crate) struct Allocator {
+    /// Init's cgroup, if that is a memory cgroup of the job's own.
+    group: Option<PathBuf>,
+    states: Mutex<HashMap<PathBuf, State>>,
+}
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 enum State {
-    /// The job has no memory cgroup of its own, or the process is gone.
-    #[default]
+    /// The process is gone.
     Off,
     /// The process is to run in this cgroup.
     Due(PathBuf),
@@ -47,12 +51,15 @@ impl Allocator {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let (own, jobs) = (read("/proc/self/cgroup"), read(&format!("/proc/{init}/cgroup")));
         let group = (own != jobs).then(|| sys::proc::cgroup_directory(&jobs, &read("/proc/self/mountinfo"))).flatten();
-        Allocator(group.filter(|group| group.join("memory.current").exists()).map_or(State::Off, State::Due).into())
+        Allocator { group: group.filter(|group| group.join("memory.current").exists()), states: Mutex::default() }
     }
 
-    /// Allocates parts of a file that the caller is about to write. After a failure, those writes allocate them.
-    pub fn allocate(&self, file: &fs::File, ranges: Ranges) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Allocates parts of a file that the caller is about to write, in an added container's `cgroup` or else in init's.
+    /// After a failure, those writes allocate them.
+    pub fn allocate(&self, file: &fs::File, ranges: Ranges, cgroup: Option<&Path>) {
+        let Some(group) = self.group.as_deref().map(|own| cgroup.unwrap_or(own)) else { return };
+        let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = states.entry(group.to_owned()).or_insert_with(|| State::Due(group.to_owned()));
         if !ranges.is_empty()
             && let Err(error) = state.allocate(file, ranges)
         {
@@ -61,12 +68,13 @@ impl Allocator {
         }
     }
 
-    /// Ends the process, which counts against the job's limit of processes.
+    /// Ends the processes, which count against the job's limit of processes.
     pub fn stop(&self) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let State::Running(helper) = &mut *state {
-            // It is reaped with this handle, after the pause.
-            let _ = helper.process.kill();
+        for state in self.states.lock().unwrap_or_else(PoisonError::into_inner).values_mut() {
+            if let State::Running(helper) = state {
+                // It is reaped with this handle, after the pause.
+                let _ = helper.process.kill();
+            }
         }
     }
 }

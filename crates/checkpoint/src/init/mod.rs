@@ -10,8 +10,9 @@
 
 pub(crate) mod allocator;
 mod auxiliary;
+mod failure;
 mod generated_files;
-mod mounts;
+pub(crate) mod mounts;
 pub(crate) mod protocol;
 mod subreaper;
 mod sysfs;
@@ -26,13 +27,15 @@ use sys::Pid;
 use sys::fd::epoll::{Epoll, Events, Interest};
 use sys::namespaces::{self, Namespaces};
 use sys::process;
-use sys::process::seccomp::{Listener, Program};
+use sys::process::seccomp::Listener;
 
 use self::auxiliary::Auxiliaries;
+use self::failure::{Failure, during};
 use self::generated_files::GeneratedFiles;
-use self::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, receive, send};
+use self::protocol::{Begin, Filters, Notice, Reply, Request, Root, Setup, Spawn, receive, send};
+use crate::container::processes::Role;
 use crate::container::root::ContainerRoot;
-use crate::container::system;
+use crate::container::{hub, system};
 use crate::files::tmpfs;
 use crate::sandbox::exit_status::ExitStatus;
 use crate::sandbox::name_server::BYPASSES;
@@ -76,15 +79,6 @@ pub fn main() -> ExitCode {
 /// Writes to the shim's log, ignoring errors such as a full disk.
 fn log(text: &str) {
     let _ = writeln!(std::io::stderr(), "init: {text}");
-}
-
-struct Failure {
-    what: String,
-    source: io::Error,
-}
-
-fn during(what: &str) -> impl Fn(io::Error) -> Failure + '_ {
-    move |source| Failure { what: what.to_owned(), source }
 }
 
 struct Channels {
@@ -136,7 +130,7 @@ fn run(channels: &Channels) -> Result<(), Failure> {
     let owner = sys::fd::duplicate_from(owner.as_fd(), OWNER_FD).unwrap_or(owner);
 
     namespaces::make_mounts_slave().map_err(during("detaching mounts"))?;
-    let mut job_mounts = mounts::Detached::open(&begin)?;
+    let mut job_mounts = mounts::Detached::open(&begin.mounts, &begin.hidden, begin.name_server.is_some())?;
     match begin.root {
         Some(number) => ContainerRoot::fetch(owner.as_fd(), number)
             .and_then(|root| system::enter(root, || job_mounts.confine(&begin.mounts)))
@@ -193,8 +187,9 @@ fn run(channels: &Channels) -> Result<(), Failure> {
         owner,
         child_exits: child_exits.into(),
         listener,
-        filter: None,
+        filters: Filters::default(),
         root: None,
+        last_root: None,
         auxiliaries,
         generated,
     }
@@ -225,10 +220,11 @@ struct Init<'a> {
     child_exits: File,
     /// Kept until the owner's first request, by which time the owner has fetched it.
     listener: Option<Listener>,
-    /// The filter of the programs, in addition to init's own.
-    filter: Option<&'static Program>,
+    filters: Filters,
     /// `None` before a job is started, and after all its processes have exited.
     root: Option<Root>,
+    /// Its value before that, which applies again if a container is started then.
+    last_root: Option<Root>,
     auxiliaries: Auxiliaries,
     generated: GeneratedFiles,
 }
@@ -275,11 +271,7 @@ impl Init<'_> {
             },
             Request::Subreaper(socket) => {
                 let exited = || io::Error::from_raw_os_error(sys::libc::ESRCH);
-                match self
-                    .root
-                    .ok_or_else(exited)
-                    .and_then(|_| subreaper::start(self.owner.as_fd(), socket, self.filter))
-                {
+                match self.root.ok_or_else(exited).and_then(|_| subreaper::start(self.owner.as_fd(), socket)) {
                     Ok(pid) => Reply::Spawned { pid: pid.as_raw() },
                     Err(source) => Reply::Failed { what: "forking".into(), errno: source.raw_os_error() },
                 }
@@ -304,10 +296,12 @@ impl Init<'_> {
                 self.reap_children()?;
                 Reply::Root(self.root)
             }
-            Request::SetFilter(filter) => {
-                self.filter = Some(Box::leak(Box::new(filter)));
-                Reply::Configured
-            }
+            Request::OpenHub => match hub::open() {
+                Ok(()) => Reply::Configured,
+                Err(source) => {
+                    Reply::Failed { what: format!("mounting {}", hub::DIRECTORY), errno: source.raw_os_error() }
+                }
+            },
             Request::MountCgroup => match system::mount_cgroup() {
                 Ok(()) => Reply::Configured,
                 Err(source) => Reply::Failed { what: "mounting its cgroup".into(), errno: source.raw_os_error() },
@@ -323,12 +317,14 @@ impl Init<'_> {
 
     /// Fails with `ESRCH` if the job has exited.
     fn start_auxiliary(&mut self, spawn: Spawn, status: i32) -> io::Result<Pid> {
-        if self.root.is_none() {
+        let is_container = matches!(spawn.placement.role, Role::Main(_));
+        if self.root.is_none() && !is_container {
             return Err(io::Error::from_raw_os_error(sys::libc::ESRCH));
         }
         let status = process::pidfd_getfd(self.owner.as_fd(), status)?;
-        let pid = self.start(spawn, true)?;
-        self.auxiliaries.insert(pid, status.into());
+        let pid = self.start(spawn, !is_container)?;
+        self.root = self.root.or(self.last_root);
+        self.auxiliaries.insert(pid, status.into(), is_container);
         Ok(pid)
     }
 
@@ -356,7 +352,8 @@ impl Init<'_> {
                     return Ok(());
                 }
                 Err(error) if error.raw_os_error() == Some(sys::libc::ECHILD) => {
-                    if self.root.take().is_some() {
+                    if let Some(root) = self.root.take() {
+                        self.last_root = Some(root);
                         self.notify(Notice::JobEmpty)?;
                     }
                     return Ok(());
@@ -367,12 +364,12 @@ impl Init<'_> {
         }
     }
 
-    fn start(&self, spawn: Spawn, is_auxiliary: bool) -> io::Result<Pid> {
-        let mut options = spawn.options(self.filter);
+    fn start(&mut self, spawn: Spawn, is_auxiliary: bool) -> io::Result<Pid> {
+        let mut options = spawn.options(&mut self.filters);
         options.file_locks_max = is_auxiliary.then_some(auxiliary::FILE_LOCKS_MAX);
-        let placement = spawn.placement;
+        let placement = spawn.placement.clone();
         let (launch, identity) = spawn.fetch(self.owner.as_fd())?;
-        placement.apply(options, |options| launch.start_with(identity, options))
+        placement.apply(self.owner.as_fd(), (launch, options), |launch, options| launch.start_with(identity, options))
     }
 
     fn notify(&self, notice: Notice) -> Result<(), Failure> {

@@ -15,8 +15,7 @@ use std::path::{Component, Path, PathBuf};
 use sys::namespaces::mounts::{self, Attributes, Propagation};
 use sys::{fd, libc, namespaces};
 
-use super::protocol::Begin;
-use super::{Failure, during};
+use super::failure::{Failure, during};
 use crate::container::system::DEV;
 use crate::files::tmpfs;
 use crate::sandbox::mount::{EXT4_OPTIONS, Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE, TmpfsSettings};
@@ -70,7 +69,7 @@ struct Pending {
 }
 
 /// A job's detached mounts, and the other information needed from the node's view of the file system.
-pub(super) struct Detached {
+pub(crate) struct Detached {
     pending: Vec<Pending>,
     /// Binds that would keep [`NODE_SERVICES`] visible in a tmpfs.
     services: Vec<Pending>,
@@ -82,12 +81,11 @@ pub(super) struct Detached {
 
 impl Detached {
     /// Opens the sources. The hidden directories are hidden from the job even within a bind.
-    pub fn open(begin: &Begin) -> Result<Detached, Failure> {
-        let Begin { mounts, hidden, name_server, .. } = begin;
+    pub fn open(mounts: &[Mount], hidden: &[PathBuf], has_name_server: bool) -> Result<Detached, Failure> {
         let open = |mount: &Mount| Pending::open(mount.clone(), hidden).map_err(during(&describe(mount)));
         let pending = mounts.iter().map(open).collect::<Result<_, _>>()?;
         let has_tmpfs = mounts.iter().any(|mount| mount.source == MountSource::Tmpfs);
-        let is_used = |path: &&&str| has_tmpfs && (**path != RESOLV_CONF || name_server.is_none());
+        let is_used = |path: &&&str| has_tmpfs && (**path != RESOLV_CONF || !has_name_server);
         let names = NODE_SERVICES.iter().filter(is_used).flat_map(|path| link_chain(Path::new(path)));
         let names: Vec<PathBuf> = names.collect();
         // Directories are preferred: they also expose the service's other sockets, and files that it recreates.

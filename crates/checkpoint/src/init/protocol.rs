@@ -18,6 +18,7 @@ use sys::process::identity::Identity;
 use sys::process::seccomp::Program;
 
 use crate::container::processes::Placement;
+use crate::container::table::Entry;
 use crate::preflight::offer::ClockOffsets;
 use crate::sandbox::exit_status::ExitStatus;
 use crate::sandbox::mount::Mount;
@@ -50,7 +51,7 @@ pub(crate) struct Begin {
 pub(crate) enum Request {
     /// Start the job's main process.
     Spawn(Spawn),
-    /// Start an auxiliary process. The number is the owner's fd of a pipe for its wait status.
+    /// Start an auxiliary process, or an added container. The number is the owner's fd of a pipe for its wait status.
     SpawnAuxiliary(Spawn, i32),
     /// Start the subreaper. The number is the owner's fd of a socket for [`SubreaperRequest`]s.
     Subreaper(i32),
@@ -62,8 +63,8 @@ pub(crate) enum Request {
     Root,
     /// Kill all processes of the job.
     Kill,
-    /// Give the programs that start from now on this seccomp filter.
-    SetFilter(Program),
+    /// Prepare init's mount namespace for further containers.
+    OpenHub,
     /// Enter a new cgroup namespace, and mount its root.
     MountCgroup,
 }
@@ -89,6 +90,8 @@ pub(crate) struct Spawn {
     pub terminal: bool,
     pub placement: Placement,
     pub limits: Box<ResourceLimits>,
+    /// A seccomp filter, in addition to init's own.
+    pub filter: Option<Program>,
 }
 
 impl Spawn {
@@ -98,7 +101,7 @@ impl Spawn {
         identity: Identity,
         terminal: bool,
         placement: Placement,
-        limits: ResourceLimits,
+        Entry { limits, filter, .. }: Entry,
     ) -> Spawn {
         let bytes = |text: &OsStr| serde_bytes::ByteBuf::from(text.as_bytes());
         Spawn {
@@ -110,10 +113,12 @@ impl Spawn {
             terminal,
             placement,
             limits: Box::new(limits),
+            filter,
         }
     }
 
-    pub fn options(&self, filter: Option<&'static Program>) -> LaunchOptions {
+    pub fn options(&self, filters: &mut Filters) -> LaunchOptions {
+        let filter = self.filter.as_ref().map(|filter| filters.keep(filter));
         let mut options = LaunchOptions::default();
         (options.controlling_terminal, options.limits, options.filter) = (self.terminal, *self.limits, filter);
         options
@@ -130,6 +135,20 @@ impl Spawn {
             stdio: [input?, output?, error?],
         };
         Ok((launch, self.identity))
+    }
+}
+
+/// The distinct filters with which programs were started. [`LaunchOptions`] needs them to live forever.
+#[derive(Debug, Default)]
+pub(crate) struct Filters(Vec<&'static Program>);
+
+impl Filters {
+    fn keep(&mut self, filter: &Program) -> &'static Program {
+        self.0.iter().copied().find(|known| *known == filter).unwrap_or_else(|| {
+            let kept: &Program = Box::leak(Box::new(filter.clone()));
+            self.0.push(kept);
+            kept
+        })
     }
 }
 
@@ -159,6 +178,8 @@ pub(crate) struct Watch {
     pub pid: i32,
     /// The owner's fd of a pipe for its wait status.
     pub status: i32,
+    /// Whether it is the PID 1 of an added container.
+    pub is_container: bool,
 }
 
 /// Sent by the launcher, by PID 1 after its setup, and in response to each request.

@@ -7,26 +7,25 @@ use std::fs::File;
 use std::io;
 use std::os::fd::BorrowedFd;
 
-use sys::process::seccomp::Program;
 use sys::process::{self, activation};
 use sys::{Pid, libc};
 
-use super::protocol::{Root, Spawn, SubreaperReply, SubreaperRequest, receive, send};
+use super::protocol::{Filters, Root, Spawn, SubreaperReply, SubreaperRequest, receive, send};
 use crate::sandbox::exit_status::ExitStatus;
 
 /// Starts the subreaper, which serves the socket that has this number in the owner.
-pub(super) fn start(owner: BorrowedFd<'_>, socket: i32, filter: Option<&'static Program>) -> io::Result<Pid> {
+pub(super) fn start(owner: BorrowedFd<'_>, socket: i32) -> io::Result<Pid> {
     let socket = File::from(process::pidfd_getfd(owner, socket)?);
-    activation::fork(move || i32::from(serve(owner, &socket, filter).is_err()))
+    activation::fork(move || i32::from(serve(owner, &socket).is_err()))
 }
 
-fn serve(owner: BorrowedFd<'_>, socket: &File, filter: Option<&'static Program>) -> io::Result<()> {
+fn serve(owner: BorrowedFd<'_>, socket: &File) -> io::Result<()> {
     activation::become_subreaper()?;
-    let mut root = None;
+    let (mut root, mut filters) = (None, Filters::default());
     while let Ok(request) = receive(socket) {
         let reply = match request {
             SubreaperRequest::Spawn(spawn, descriptors) => {
-                let started = launch(owner, spawn, filter, &descriptors).map(Pid::as_raw);
+                let started = launch(owner, spawn, &mut filters, &descriptors).map(Pid::as_raw);
                 root = started.as_ref().ok().copied().map(Root::Runs).or(root);
                 SubreaperReply::Spawned(started.map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL)))
             }
@@ -40,20 +39,15 @@ fn serve(owner: BorrowedFd<'_>, socket: &File, filter: Option<&'static Program>)
     Ok(())
 }
 
-fn launch(
-    owner: BorrowedFd<'_>,
-    spawn: Spawn,
-    filter: Option<&'static Program>,
-    descriptors: &[i32],
-) -> io::Result<Pid> {
-    let (options, placement) = (spawn.options(filter), spawn.placement);
+fn launch(owner: BorrowedFd<'_>, spawn: Spawn, filters: &mut Filters, descriptors: &[i32]) -> io::Result<Pid> {
+    let (options, placement) = (spawn.options(filters), spawn.placement.clone());
     let (launch, identity) = spawn.fetch(owner)?;
     if descriptors.is_empty() {
-        return placement.apply(options, |options| launch.start_with(identity, options));
+        return placement.apply(owner, (launch, options), |launch, options| launch.start_with(identity, options));
     }
     let fetched = descriptors.iter().map(|&number| process::pidfd_getfd(owner, number));
     let fetched = fetched.collect::<io::Result<_>>()?;
-    placement.apply(options, |options| launch.start_activated(identity, options, fetched))
+    placement.apply(owner, (launch, options), |launch, options| launch.start_activated(identity, options, fetched))
 }
 
 /// Reaps all exited children, and returns whether there are others.

@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use sys::memory::memfd;
 use sys::memory::vm::{self, MAX_SEGMENTS, Memory};
@@ -41,6 +42,9 @@ pub struct Filler {
     /// Processes that aren't in their mount namespace yet, so that all their file mappings are deferred.
     waiting: Vec<u32>,
     allocator: Allocator,
+    /// The cgroups of added containers, by the objects that their processes map and by the devices of their tmpfs mounts.
+    object_cgroups: HashMap<u32, PathBuf>,
+    device_cgroups: HashMap<(u32, u32), PathBuf>,
 }
 
 #[derive(Debug)]
@@ -80,6 +84,20 @@ impl Filler {
     /// Defers the mappings of all other files until [`Filler::map_deferred`].
     pub(crate) fn defer_all_but(&mut self, stable: HashSet<MappedFile>) {
         self.stable = Some(stable);
+    }
+
+    /// Charges the objects that a process maps to the cgroup of its added container, unless they have one.
+    pub(crate) fn charge_objects(&mut self, process: &ProcessLayout, cgroup: &Path) {
+        for area in &process.areas {
+            if let Backing::Object { id, .. } = area.backing {
+                self.object_cgroups.entry(id).or_insert_with(|| cgroup.to_owned());
+            }
+        }
+    }
+
+    /// Does the same for the files of a tmpfs, by its device on the source.
+    pub(crate) fn charge_device(&mut self, device: (u32, u32), cgroup: PathBuf) {
+        self.device_cgroups.insert(device, cgroup);
     }
 
     /// Defers all new file mappings of these processes until [`Filler::map_deferred`].
@@ -365,7 +383,9 @@ impl Filler {
         let spans =
             chunks.iter().map(|chunk| Span { start: chunk.address, end: end(chunk).min(object.description.size) });
         let new = Vec::from_iter(spans.filter(|span| span.start < span.end && !object.written.covers(*span)));
-        self.allocator.allocate(&object.file, new.iter().map(|span| (span.start, span.length())).collect());
+        let cgroup = self.device_cgroups.get(&object.description.device).or(self.object_cgroups.get(&id));
+        let ranges = new.iter().map(|span| (span.start, span.length())).collect();
+        self.allocator.allocate(&object.file, ranges, cgroup.map(PathBuf::as_path));
         match (object.written.spans().last(), new.first()) {
             (Some(last), Some(first)) if first.start < last.start => {
                 object.written = object.written.union(&new.into_iter().collect());

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sys::Pid;
 
-use crate::container::CGROUPS;
+use crate::container::{CGROUPS, hub};
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 use crate::sandbox::mount::COVER_DIRECTORY;
@@ -24,6 +24,8 @@ pub(crate) struct InitialMounts {
     all: Arc<Mutex<Vec<Mount>>>,
     /// The mount points of the job's [`crate::Mount`]s.
     given: Arc<[PathBuf]>,
+    /// Those of added containers.
+    added: Arc<Mutex<Vec<PathBuf>>>,
     /// A container's root, its cgroup and the masks in its /proc are mounted later.
     is_container: bool,
 }
@@ -56,7 +58,24 @@ impl Mount {
 impl InitialMounts {
     /// Records the mounts of a sandbox in which no program runs yet.
     pub fn of(init: Pid, given: Vec<PathBuf>, is_container: bool) -> InitialMounts {
-        InitialMounts { all: Arc::new(mounts(&init.to_string()).into()), given: given.into(), is_container }
+        let all = Arc::new(mounts(&init.to_string()).into());
+        InitialMounts { all, given: given.into(), added: Arc::default(), is_container }
+    }
+
+    /// Records the mount points of the added container at `root`.
+    pub fn set_added(&self, root: &Path, points: impl IntoIterator<Item = PathBuf>) {
+        let mut added = self.added.lock().unwrap_or_else(PoisonError::into_inner);
+        added.retain(|point| !point.starts_with(root));
+        added.extend(points);
+    }
+
+    /// Whether a container has a [`crate::Mount`] at this path of the job.
+    pub fn is_given(&self, place: &Path) -> bool {
+        self.all_given().iter().any(|point| point == place)
+    }
+
+    fn all_given(&self) -> Vec<PathBuf> {
+        [&self.given[..], &self.added.lock().unwrap_or_else(PoisonError::into_inner)].concat()
     }
 
     /// Records that the sandbox's owner has replaced the mounts at and below `place`.
@@ -85,8 +104,10 @@ impl InitialMounts {
         let node_mounts = read("thread-self");
         let all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         let is_known = |mount: &Mount| all.iter().chain(&node_mounts).any(|known| known.is_same(mount));
-        let is_later =
-            |place: &str| self.is_container && (["/", CGROUPS].contains(&place) || place.starts_with("/proc/"));
+        let is_later = |place: &str| {
+            let is_below = |directory| Path::new(place).starts_with(directory);
+            self.is_container && (["/", CGROUPS].contains(&place) || is_below("/proc") || is_below(hub::DIRECTORY))
+        };
         // The node may rename or remove the directory under a cover.
         let covers = || all.iter().filter(|mount| mount.is_cover());
         let is_cover =
@@ -106,7 +127,7 @@ impl InitialMounts {
         // An init that has exited has no mounts.
         let is_lost =
             |path: &&PathBuf| !now.is_empty() && now.iter().chain(covers()).all(|mount| mount.path() != **path);
-        made.chain(self.given.iter().filter(is_lost).map(|path| blocker(path, Cause::MountLost))).collect()
+        made.chain(self.all_given().iter().filter(is_lost).map(|path| blocker(path, Cause::MountLost))).collect()
     }
 }
 
@@ -154,7 +175,8 @@ mod tests {
             place: place.into(),
             is_hiding: false,
         };
-        let initial = InitialMounts { all: Arc::default(), given: [].into(), is_container: false };
+        let initial =
+            InitialMounts { all: Arc::default(), given: [].into(), added: Arc::default(), is_container: false };
         let mut tables = [vec![mount("/own"), mount("/run/netns/a")], vec![], vec![mount("/own")]].into_iter();
         let found = initial.obstacles_in(Pid::from_raw(2), |_| tables.next().unwrap());
         assert_eq!(found.iter().map(|blocker| blocker.what.as_str()).collect::<Vec<_>>(), ["mount /own"]);

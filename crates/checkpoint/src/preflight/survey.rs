@@ -45,9 +45,25 @@ impl SandboxView {
         let pids: HashMap<u32, Pid> = living.iter().map(|p| (p.process, p.pid)).collect();
         living.retain(|process| pids.get(&process.parent).is_none_or(|parent| !share_memory(*parent, process.pid)));
         // A container's PID namespace is created with its PID 1.
-        living.sort_by_key(|process| Some(process.process) != self.container());
+        let mains = self.container_mains(living.iter().map(|process| (process.process, process.parent)));
+        living.sort_by_key(|process| mains.contains_key(&process.process));
         sort_parents_first(&mut living, |process| (process.process, process.parent));
         Ok(living)
+    }
+
+    /// Of these processes with their parents, the children of init that have entered a container, each with that
+    /// container's PID 1.
+    pub fn container_mains(&self, processes: impl Iterator<Item = (u32, u32)>) -> HashMap<u32, u32> {
+        let children = Vec::from_iter(processes.filter(|(_, parent)| *parent == INIT).map(|(process, _)| process));
+        if children.len() < 2 || !self.containers.have_images() {
+            return HashMap::new();
+        }
+        let namespace = |process: u32| self.proc.namespace(Task::Process(process), "pid").ok();
+        let is_main =
+            |process: &u32| self.proc.status(Task::Process(*process)).is_ok_and(|it| matches!(it.numbers[..], [_, 1]));
+        let (mains, others): (Vec<_>, Vec<_>) = children.into_iter().partition(is_main);
+        let main_of = |process| mains.iter().copied().find(|main| namespace(*main) == namespace(process));
+        others.into_iter().filter_map(|process| Some((process, main_of(process)?))).collect()
     }
 }
 

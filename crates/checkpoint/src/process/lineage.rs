@@ -38,10 +38,10 @@ impl Lineage {
         });
         let exited =
             zombies.iter().map(|&Zombie { process, parent, session, .. }| TreeEntry { process, parent, session });
-        Ok(Lineage {
-            all: alive.chain(exited).map(|entry| entry.below_container(inside.container())).collect(),
-            zombies,
-        })
+        let all = Vec::from_iter(alive.chain(exited));
+        let mains = inside.container_mains(all.iter().map(|entry| (entry.process, entry.parent)));
+        let below = |entry: TreeEntry| entry.below_container(mains.get(&entry.process).copied());
+        Ok(Lineage { all: all.into_iter().map(below).collect(), zombies })
     }
 
     /// The processes whose session the target can't recreate.

@@ -11,7 +11,8 @@ use sys::{Pid, fd, libc};
 use super::exit_status::ExitStatus;
 use crate::error::{Error, Result};
 
-/// A process that [`crate::Sandbox::spawn_auxiliary`] started in a running job. It leads a session and a process group.
+/// A process that [`crate::Sandbox::spawn_auxiliary`] started in a running job, or the main process of an added
+/// container. It leads a session and a process group.
 ///
 /// Any thread may use the handle. Dropping it leaves the process running.
 #[derive(Debug)]
@@ -60,12 +61,24 @@ impl Auxiliary {
     /// # Errors
     /// [`Error::Gone`] if the process has exited.
     pub fn signal_group(&self, signal: i32) -> Result<()> {
+        self.send(signal, |leader| Pid::from_raw(-leader.as_raw()))
+    }
+
+    /// Sends a signal to the process alone.
+    ///
+    /// # Errors
+    /// [`Error::Gone`] if it has exited.
+    pub fn signal(&self, signal: i32) -> Result<()> {
+        self.send(signal, |leader| leader)
+    }
+
+    fn send(&self, signal: i32, recipient: fn(Pid) -> Pid) -> Result<()> {
         let leader = self.pids.outside(self.pid).map_err(|_| Error::Gone)?;
         // Checked after the translation, because the PID of a reaped process may be reused.
         if self.try_wait().is_some() || leader.as_raw() <= 1 {
             return Err(Error::Gone);
         }
-        sys::process::kill(Pid::from_raw(-leader.as_raw()), signal).map_err(|error| match error.raw_os_error() {
+        sys::process::kill(recipient(leader), signal).map_err(|error| match error.raw_os_error() {
             Some(libc::ESRCH) => Error::Gone,
             _ => Error::system("sending a signal", error),
         })

@@ -1,26 +1,36 @@
-//! The sandbox of a [container](crate::container).
+//! The [containers](crate::container) of a sandbox: adding and removing them, their roots and their files.
 
-use std::path::Path;
-use std::sync::atomic::Ordering;
+use std::io;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 
 use sys::namespaces;
 use sys::process::PidNamespace;
 
 use super::mount::Mount;
-use super::{Control, Sandbox, SandboxSpec, SandboxView};
+use super::{Sandbox, SandboxSpec};
 use crate::container::files::{self, StartFiles};
-use crate::container::processes::Placement;
 use crate::container::root::{self, ContainerRoot, Layers};
 use crate::container::system::PROC;
+use crate::container::table::Entry;
+use crate::container::{hub, tree};
 use crate::error::{Error, Result};
 use crate::init::protocol::Request;
 use crate::terminals::external::ExternalTerminal;
 
+/// One container of a sandbox. Paths are those that its programs see. A job without an image counts as one container.
+#[derive(Clone, Debug)]
+pub struct Container<'a> {
+    pub(super) sandbox: &'a Sandbox,
+    /// Its root in the job.
+    pub(super) root: PathBuf,
+}
+
 impl Sandbox {
     /// [`Sandbox::create_with_mounts`] for a container. The mounts' targets are resolved in its image.
     ///
-    /// Before starting its program, call [`Sandbox::mount_root`] and [`Sandbox::replace_root`]. A [`crate::Target`] does
-    /// that itself, once the writable layer is final.
+    /// Before starting its program, call [`Container::mount_root`] and [`Container::replace_root`]. A [`crate::Target`]
+    /// does that itself, once the writable layer is final.
     ///
     /// # Errors
     /// As [`Sandbox::create_with_mounts`], or if the layers can't be mounted.
@@ -36,15 +46,96 @@ impl Sandbox {
         Ok(sandbox)
     }
 
+    /// The added container with this name, or the first one.
+    pub fn container(&self, name: Option<&str>) -> Container<'_> {
+        Container { sandbox: self, root: hub::root_of(name) }
+    }
+
+    /// Whether the sandbox is prepared for added containers. The target of its migration must be so too.
+    pub fn has_hub(&self) -> bool {
+        self.inside().containers.has_hub()
+    }
+
+    /// Prepares the sandbox of a container for further ones. Its programs may run meanwhile.
+    ///
+    /// # Errors
+    /// [`Error::Init`], if the container has a file at [`crate::CONTAINERS_DIRECTORY`].
+    pub fn open_hub(&self) -> Result<()> {
+        if !self.has_hub() {
+            self.control.configure(&Request::OpenHub)?;
+            self.inside().containers.note_hub();
+        }
+        Ok(())
+    }
+
+    /// Adds a container on a provisional root, as [`Sandbox::create_container`] does. Its programs run in the `cgroup`
+    /// with this directory, or else in init's. `name` must be a file name that doesn't begin with a dot.
+    ///
+    /// # Errors
+    /// If a mount fails.
+    pub fn add_container(
+        &self,
+        name: &str,
+        layers: Layers,
+        mounts: &[Mount],
+        cgroup: Option<&Path>,
+    ) -> Result<Container<'_>> {
+        let container = self.container(Some(name));
+        if name.is_empty() || name.starts_with('.') || name.contains('/') || container.exists() {
+            return Err(Error::Refused(format!("{name:?} can't be the name of a further container")));
+        }
+        self.open_hub()?;
+        let (plan, root) = (tree::Plan { layers: &layers, mounts, hidden: &self.hidden, cgroup }, &container.root);
+        let points = tree::build(self.init_pidfd.as_fd(), &plan)
+            .and_then(|(tree, points)| self.in_mounts(|| hub::attach(&tree, root)).map(|()| points))
+            .map_err(|error| Error::system(format!("mounting the files of container {name}"), error))?;
+        self.inside().initial_mounts.set_added(root, points.iter().map(|point| hub::join(root, point)));
+        let entry = Entry { layers: Some(layers), cgroup: cgroup.map(Path::to_owned), ..Entry::default() };
+        self.inside().containers.insert(root.clone(), entry);
+        Ok(container)
+    }
+
+    /// Unmounts the files of an added container that has no processes. It does nothing if there is no such container.
+    ///
+    /// # Errors
+    /// As umount(2).
+    pub fn remove_container(&self, name: &str) -> Result<()> {
+        let container = self.container(Some(name));
+        if container.exists() {
+            self.in_mounts(|| hub::detach(&container.root))
+                .map_err(|error| Error::system(format!("unmounting the files of container {name}"), error))?;
+            self.inside().initial_mounts.set_added(&container.root, []);
+            self.inside().containers.remove(&container.root);
+        }
+        Ok(())
+    }
+
+    /// Shows the first container the cgroup that init is in now, as the root of a read-only `/sys/fs/cgroup`. Call it
+    /// before any process starts or is restored.
+    ///
+    /// # Errors
+    /// [`Error::Init`], if the kernel lacks cgroup v2.
+    pub fn mount_cgroup(&self) -> Result<()> {
+        self.control.configure(&Request::MountCgroup)
+    }
+}
+
+impl Container<'_> {
+    /// Whether the sandbox has this container.
+    pub fn exists(&self) -> bool {
+        self.sandbox.inside().containers.get(&self.root).is_some()
+    }
+
     /// Mounts a root for this container, and writes its files and mount points.
     ///
     /// # Errors
     /// If the layers can't be mounted, or the image has a file in the way.
     pub fn mount_root(&self, layers: &Layers, start_files: &StartFiles) -> Result<ContainerRoot> {
         let prepare = |root: &ContainerRoot| {
-            let mut places = root::mount_points(self.init, Path::new("/"))?;
-            places.retain(|place| !files::is_in_skeleton(place));
-            let are_directories = self.in_mounts(|| Ok(Vec::from_iter(places.iter().map(|place| place.is_dir()))))?;
+            let places = root::mount_points(self.sandbox.init, &self.root)?;
+            let places = places.iter().map(|place| self.inner(place)).filter(|place| !files::is_in_skeleton(place));
+            let places = Vec::from_iter(places);
+            let are_directories = self.visit(|| Ok(Vec::from_iter(places.iter().map(|place| place.is_dir()))))?;
             root.visit(|| {
                 files::create_skeleton()?;
                 places
@@ -60,54 +151,42 @@ impl Sandbox {
     /// Switches a container without processes to `root`, and returns the former one. All other mounts stay.
     ///
     /// # Errors
-    /// As pivot_root(2). The sandbox is unusable then.
+    /// As pivot_root(2). The container is unusable then.
     pub fn replace_root(&self, root: ContainerRoot) -> Result<ContainerRoot> {
-        root.replace_in(self.init).map_err(|error| Error::system("switching to the container's root", error))
+        root.replace_in(self.sandbox.init, &self.root)
+            .map_err(|error| Error::system("switching to the container's root", error))
     }
 
-    /// Creates a container's working directory where a volume or a tmpfs covers the one in its root.
+    /// Creates the working directory where a volume or a tmpfs covers the one in the root.
     ///
     /// # Errors
     /// As mkdir(2).
     pub fn create_working_directory(&self, path: &Path) -> Result<()> {
-        self.in_mounts(|| files::create_working_directory(path))
+        self.visit(|| files::create_working_directory(path))
             .map_err(|error| Error::system("creating the working directory", error))
     }
 
-    /// Makes a container's `/dev/console` lead to this terminal.
+    /// Makes `/dev/console` lead to this terminal.
     ///
     /// # Errors
     /// As symlink(2).
     pub fn link_console(&self, terminal: &ExternalTerminal) -> Result<()> {
-        self.in_mounts(|| files::link_console(terminal.number()))
+        self.visit(|| files::link_console(terminal.number()))
             .map_err(|error| Error::system("creating the console", error))
     }
 
-    /// Shows a container the cgroup that its init is in now, as the root of a read-only `/sys/fs/cgroup`. Call it before
-    /// any process starts or is restored.
-    ///
-    /// # Errors
-    /// [`Error::Init`], if the kernel lacks cgroup v2.
-    pub fn mount_cgroup(&self) -> Result<()> {
-        self.control.configure(&Request::MountCgroup)
-    }
-}
-
-impl Control {
-    /// Where a main process starts.
-    pub(super) fn main_placement(&self) -> Placement {
-        if self.inside.layers.is_some() { Placement::NewContainer } else { Placement::Job }
+    /// Runs `work` in init's mount namespace, with this container's root as its own.
+    pub(super) fn visit<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        let root = &self.root;
+        self.sandbox.in_mounts(|| namespaces::change_root(hub::pin(root)?.as_fd()).and_then(|()| work()))
     }
 
-    /// Where an auxiliary process starts: beside the latest main process.
-    pub(super) fn auxiliary_placement(&self) -> Placement {
-        self.inside.container().map_or(Placement::Job, |first| Placement::Container(first.cast_signed()))
+    /// The container's path for one of the job that lies in it.
+    pub(super) fn inner(&self, path: &Path) -> PathBuf {
+        Path::new("/").join(path.strip_prefix(&self.root).unwrap_or(path))
     }
-}
 
-impl SandboxView {
-    /// The job's PID of the container's PID 1; `None` for another job.
-    pub fn container(&self) -> Option<u32> {
-        self.layers.as_ref().map(|_| self.latest_main.load(Ordering::Relaxed).cast_unsigned())
+    pub(super) fn change(&self, change: impl FnOnce(&mut Entry)) {
+        self.sandbox.inside().containers.change(&self.root, change);
     }
 }

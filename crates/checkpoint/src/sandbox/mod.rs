@@ -1,11 +1,12 @@
 //! The namespaces that a job runs in, and the caller's interface to their [init](crate::init).
 
 pub(crate) mod auxiliary;
-mod container;
+pub(crate) mod container;
 pub(crate) mod exit_status;
 pub(crate) mod mount;
 pub(crate) mod name_server;
 mod pause;
+mod programs;
 mod remount;
 mod settings;
 pub(crate) mod versions;
@@ -15,9 +16,8 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -27,11 +27,11 @@ use sys::process::PidNamespace;
 use sys::process::clone::Launch;
 use sys::process::identity::Identity;
 
-use crate::container::processes::Placement;
 use crate::container::root::{ContainerRoot, Layers};
+use crate::container::table::Containers;
 use crate::descriptors::namespace::enter_namespace;
-use crate::error::{Error, Obstacle, Result};
-use crate::init::protocol::{Begin, Notice, Reply, Request, Root, Setup, Spawn, Watch, receive, send};
+use crate::error::{Error, Result};
+use crate::init::protocol::{Begin, Notice, Reply, Request, Root, Setup, Watch, receive, send};
 use crate::obstacles::mounts::InitialMounts;
 pub use crate::preflight::offer::ClockOffsets;
 use crate::preflight::offer::Clocks;
@@ -84,8 +84,8 @@ pub enum Event {
 /// Dropping it kills every process inside. Drop any [`crate::Source`] or [`crate::Target`] of this sandbox first.
 #[derive(Debug)]
 pub struct Sandbox {
-    /// The limits with which programs start.
-    limits: sys::process::clone::ResourceLimits,
+    /// See [`SandboxSpec::hidden`].
+    hidden: Vec<PathBuf>,
     listener: Option<OwnedFd>,
     net: OwnedFd,
     events: UnixStream,
@@ -127,10 +127,7 @@ pub(crate) struct SandboxView {
     pub chooses_timer_ids: bool,
     /// The mounts that the job didn't create.
     pub initial_mounts: InitialMounts,
-    /// The job's PID of the main process that was started or restored last.
-    latest_main: Arc<AtomicI32>,
-    /// The layers with which a container was created.
-    pub layers: Option<Arc<Layers>>,
+    pub containers: Containers,
     /// The sessions that [`crate::Source::ignore_sessions`] has named.
     pub ignored_sessions: Vec<u32>,
 }
@@ -241,7 +238,7 @@ impl Sandbox {
             events,
             init,
             init_pidfd,
-            limits: Default::default(),
+            hidden: spec.hidden,
             control: Arc::new(Control {
                 requests,
                 root: Mutex::new(None),
@@ -256,8 +253,7 @@ impl Sandbox {
                     clock_offsets: spec.clock_offsets.unwrap_or_default(),
                     chooses_timer_ids,
                     initial_mounts: InitialMounts::of(init, mount_points, layers.is_some()),
-                    latest_main: Arc::default(),
-                    layers: layers.map(Arc::new),
+                    containers: Containers::new(layers),
                     ignored_sessions: Vec::new(),
                 },
             }),
@@ -354,12 +350,12 @@ impl Sandbox {
 
     /// [`Sandbox::spawn`] with the given user and privileges.
     pub fn spawn_as(&mut self, launch: Launch, identity: Identity) -> Result<Pid> {
-        self.control.record_root(self.start(launch, identity, false, self.control.main_placement(), Request::Spawn)?)
+        self.container(None).spawn_root(&launch, identity, false)
     }
 
     /// [`Sandbox::spawn_as`] for a program whose standard input becomes its controlling terminal.
     pub fn spawn_on_terminal(&mut self, launch: Launch, identity: Identity) -> Result<Pid> {
-        self.control.record_root(self.start(launch, identity, true, self.control.main_placement(), Request::Spawn)?)
+        self.container(None).spawn_root(&launch, identity, true)
     }
 
     /// Starts an additional process in the running job. With `terminal`, its standard input becomes its controlling
@@ -371,10 +367,7 @@ impl Sandbox {
     /// # Errors
     /// [`Error::Program`], or [`Error::Gone`] if the job has exited.
     pub fn spawn_auxiliary(&self, launch: Launch, identity: Identity, terminal: bool) -> Result<Auxiliary> {
-        let (status, for_init) = Auxiliary::pipe()?;
-        let request = |spawn| Request::SpawnAuxiliary(spawn, for_init.as_raw_fd());
-        let pid = self.start(launch, identity, terminal, self.control.auxiliary_placement(), request)?;
-        Ok(Auxiliary::new(pid.cast_unsigned(), &self.inside().pids, &self.inside().proc, status))
+        self.container(None).spawn_auxiliary(launch, identity, terminal)
     }
 
     /// The PIDs, in the job, of the auxiliary children of init. When this returns, [`Auxiliary::try_wait`] knows the
@@ -404,34 +397,6 @@ impl Sandbox {
     pub fn open_terminal(&self) -> Result<ExternalTerminal> {
         self.in_mounts(|| ExternalTerminal::create(terminals::PTMX))
             .map_err(|error| Error::system("creating a terminal", error))
-    }
-
-    /// Has init start a program. Returns its PID in the job.
-    fn start(
-        &self,
-        launch: Launch,
-        identity: Identity,
-        terminal: bool,
-        placement: Placement,
-        request: impl FnOnce(Spawn) -> Request,
-    ) -> Result<i32> {
-        match self.control.request(&request(Spawn::new(&launch, identity, terminal, placement, self.limits)))? {
-            Reply::Spawned { pid } => Ok(pid),
-            Reply::Failed { errno: Some(sys::libc::ESRCH), .. } => Err(Error::Gone),
-            Reply::Failed { errno: Some(errno), .. } => Err(self.explain(&launch, errno)),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// The error of a program whose start has failed with `errno`.
-    fn explain(&self, launch: &Launch, errno: i32) -> Error {
-        let program = PathBuf::from(launch.argv.first().cloned().unwrap_or_default());
-        let error = || io::Error::from_raw_os_error(errno);
-        // The paths have to be resolved in the job's mount namespace.
-        let explain = || Ok(Obstacle::of(error(), &program, &launch.cwd));
-        let explained = self.in_mounts(explain);
-        let obstacle = explained.unwrap_or_else(|_| Obstacle::Other(error()));
-        Error::Program { program: program.display().to_string(), obstacle }
     }
 
     /// Runs `work` in the job's mount namespace.
@@ -501,7 +466,11 @@ impl Control {
         if let Root::Runs(root) = root {
             self.record_root(root)?;
         }
-        let watch = |(pid, status): &(u32, OwnedFd)| Watch { pid: pid.cast_signed(), status: status.as_raw_fd() };
+        let watch = |(pid, status): &(u32, OwnedFd)| Watch {
+            pid: pid.cast_signed(),
+            status: status.as_raw_fd(),
+            is_container: self.inside.containers.added_with(*pid).is_some(),
+        };
         let watches = self.watched().iter().map(watch).collect();
         send(&self.requests, &Request::Adopt(root, watches)).map_err(|_| Error::Gone)
     }
@@ -555,7 +524,7 @@ impl Control {
     }
 
     fn record_root(&self, inside: i32) -> Result<Pid> {
-        self.inside.latest_main.store(inside, Ordering::Relaxed);
+        self.inside.containers.change(Path::new("/"), |first| first.main = Some(inside.cast_unsigned()));
         let known = u32::try_from(inside)
             .map_err(io::Error::other)
             .and_then(|inside| self.inside.pids.outside(inside))

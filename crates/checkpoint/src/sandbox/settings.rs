@@ -6,35 +6,33 @@ use sys::process;
 use sys::process::seccomp::Program;
 
 use super::Sandbox;
-use crate::error::Result;
-use crate::init::protocol::Request;
+use super::container::Container;
 use crate::namespaces::settings;
 
-impl Sandbox {
+impl Container<'_> {
     /// Sets a resource limit for the programs that start from now on. Restored processes have their own.
     ///
     /// # Errors
     /// As setrlimit(2), if the hard limit can't be raised that far.
-    pub fn set_limit(&mut self, resource: u32, soft: u64, hard: u64) -> io::Result<()> {
-        let slot = usize::try_from(resource).ok().and_then(|index| self.limits.get_mut(index));
-        let slot = slot.ok_or(io::ErrorKind::InvalidInput)?;
+    pub fn set_limit(&self, resource: u32, soft: u64, hard: u64) -> io::Result<()> {
         // Raising init's limit finds a refusal now, which would otherwise look like one of execve(2).
-        let (own_soft, own_hard) = process::limit(self.init, resource)?;
+        let (own_soft, own_hard) = process::limit(self.sandbox.init, resource)?;
         if hard > own_hard {
-            process::set_limit(self.init, resource, own_soft, hard)?;
+            process::set_limit(self.sandbox.init, resource, own_soft, hard)?;
         }
-        *slot = Some((soft, hard));
+        self.change(|entry| {
+            entry.limits.get_mut(resource as usize).into_iter().for_each(|it| *it = Some((soft, hard)))
+        });
         Ok(())
     }
 
     /// Gives the programs that start from now on a seccomp filter. It migrates as if they had installed it themselves.
-    ///
-    /// # Errors
-    /// [`crate::Error::Gone`] if init has exited.
-    pub fn set_filter(&self, filter: Program) -> Result<()> {
-        self.control.configure(&Request::SetFilter(filter))
+    pub fn set_filter(&self, filter: Program) {
+        self.change(|entry| entry.filter = Some(filter));
     }
+}
 
+impl Sandbox {
     /// Sets a sysctl, such as `net.core.somaxconn`, in the sandbox's namespaces.
     ///
     /// # Errors

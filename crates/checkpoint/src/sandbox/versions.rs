@@ -1,13 +1,7 @@
 //! Two versions of a job in one sandbox, during an upgrade.
 
-use std::ffi::OsString;
-use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sys::proc::Task;
@@ -16,15 +10,13 @@ use sys::process::identity::Identity;
 use sys::{Pid, libc};
 
 use super::exit_status::ExitStatus;
+use super::programs::Program;
 use super::{INIT, Sandbox, unexpected};
-use crate::descriptors::namespace::enter_namespace;
-use crate::error::{Error, Obstacle, Result};
-use crate::init::protocol::{Reply, Request, Root, Spawn, SubreaperReply, SubreaperRequest, receive, send};
+use crate::error::{Error, Result};
+use crate::init::protocol::{Reply, Request, Root, SubreaperReply, SubreaperRequest, receive, send};
 
 /// How long the subreaper may take to respond. Unlike init, it can be stopped from inside the job.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The directories that execvp(3) searches if there is no `PATH`.
-const DEFAULT_PATH: &str = "/bin:/usr/bin";
 
 /// One of the two versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,12 +77,7 @@ impl Versions {
     /// # Errors
     /// [`Error::Program`].
     pub fn check(sandbox: &Sandbox, launch: &Launch) -> Result<()> {
-        let program = PathBuf::from(launch.argv.first().cloned().unwrap_or_default());
-        let path = launch.env.iter().rfind(|(name, _)| name == "PATH").map(|(_, path)| path.clone());
-        let check = || Ok(find(&program, path, &launch.cwd).map_err(|it| Obstacle::of(it, &program, &launch.cwd)));
-        let checked = enter_namespace(sandbox.init_pidfd.as_fd(), libc::CLONE_NEWNS, check);
-        let checked = checked.map_err(|error| Error::system("entering the job's mount namespace", error))?;
-        checked.map_err(|obstacle| Error::Program { program: program.display().to_string(), obstacle })
+        sandbox.container(None).check(launch)
     }
 
     /// Starts the new version, or starts it again after it has exited. It inherits `descriptors` as sd_listen_fds(3)
@@ -107,14 +94,15 @@ impl Versions {
         descriptors: &[BorrowedFd<'_>],
     ) -> Result<()> {
         let descriptors = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
-        let spawn = Spawn::new(launch, identity, terminal, sandbox.control.main_placement(), sandbox.limits);
+        let first = sandbox.container(None);
+        let (spawn, _cgroup) = first.describe(Program { launch, identity, terminal, is_main: true })?;
         match self.request(&SubreaperRequest::Spawn(spawn, descriptors))? {
             SubreaperReply::Spawned(Ok(pid)) => {
-                sandbox.inside().latest_main.store(pid, Ordering::Relaxed);
+                first.set_main(Some(pid.cast_unsigned()));
                 self.root = Some(Root::Runs(pid));
                 Ok(())
             }
-            SubreaperReply::Spawned(Err(errno)) => Err(sandbox.explain(launch, errno)),
+            SubreaperReply::Spawned(Err(errno)) => Err(first.explain(launch, errno)),
             SubreaperReply::Reaped { .. } => Err(Error::Gone),
         }
     }
@@ -192,19 +180,4 @@ impl Versions {
     fn request(&self, request: &SubreaperRequest) -> Result<SubreaperReply> {
         send(&self.socket, request).and_then(|()| receive(&self.socket)).map_err(|_| Error::Gone)
     }
-}
-
-/// Looks for a program as execvp(3) does.
-fn find(program: &Path, path: Option<OsString>, directory: &Path) -> io::Result<()> {
-    let is_path = program.as_os_str().as_bytes().contains(&b'/');
-    let path = if is_path { ".".into() } else { path.unwrap_or_else(|| DEFAULT_PATH.into()) };
-    let mut errno = libc::ENOENT;
-    let places = std::env::split_paths(&path).filter(|_| directory.is_dir());
-    for found in places.filter_map(|place| directory.join(place).join(program).metadata().ok()) {
-        if found.is_file() && found.mode() & 0o111 != 0 {
-            return Ok(());
-        }
-        errno = libc::EACCES;
-    }
-    Err(io::Error::from_raw_os_error(errno))
 }

@@ -1,67 +1,116 @@
-//! Mounts the `/proc` and the root of a [container](crate::container) that is being restored.
+//! Mounts the `/proc` and the root of each [container](crate::container) that is being restored, and fills its cgroup.
 
+use std::collections::HashSet;
 use std::os::fd::AsFd;
+use std::path::PathBuf;
 
 use super::Target;
 use crate::container::root::{ContainerRoot, Layers};
 use crate::container::system;
+use crate::container::table::Containers;
 use crate::container::work_directory::WorkDirectory;
 use crate::error::{Error, Result};
+use crate::memory::Layout;
 use crate::namespaces::nested::{Level, Member, Namespaces};
 use crate::process::stubs::NAMESPACE_INIT;
 
-/// The state of a container's mounts.
+/// The state of the containers' mounts.
 #[derive(Debug, Default)]
 pub(super) struct Mounted {
-    has_proc: bool,
+    /// The PID namespaces whose `/proc` is mounted.
+    with_proc: HashSet<u64>,
     /// Unmounted with the target, after the pause.
-    _provisional_root: Option<ContainerRoot>,
-    /// The real root, until the job is switched to it.
-    root: Option<ContainerRoot>,
-    work: Option<WorkDirectory>,
+    provisional_roots: Vec<ContainerRoot>,
+    /// The real roots with their places, until the containers are switched to them.
+    roots: Vec<(PathBuf, Layers, ContainerRoot)>,
+    work: Vec<WorkDirectory>,
 }
 
 impl Mounted {
-    /// Mounts the real root before the pause, because getting its device number takes long.
-    pub fn new(layers: Option<&Layers>) -> Result<Mounted> {
-        let mounted = layers.map(Layers::mount_unused).transpose();
-        let (root, work) = mounted.map_err(|error| Error::system("mounting the container's root", error))?.unzip();
-        Ok(Mounted { root, work, ..Mounted::default() })
+    /// Mounts the real roots before the pause, because getting their device numbers takes long.
+    pub fn new(containers: &Containers) -> Result<Mounted> {
+        let mut mounted = Mounted::default();
+        for (place, layers) in containers.all().into_iter().filter_map(|(place, entry)| Some((place, entry.layers?))) {
+            let (root, work) =
+                layers.mount_unused().map_err(|error| Error::system("mounting the container's root", error))?;
+            mounted.roots.push((place, layers, root));
+            mounted.work.push(work);
+        }
+        Ok(mounted)
     }
 
-    /// Removes what the source's mount has left in the writable layer, once the job runs.
+    /// Whether a mount namespace that is created now would keep a provisional root.
+    pub fn is_provisional(&self) -> bool {
+        !self.roots.is_empty()
+    }
+
+    /// Removes what the source's mounts have left in the writable layers, once the job runs.
     pub fn clean_up(&self) {
         self.work.iter().for_each(WorkDirectory::remove_others);
     }
 }
 
 impl Target {
-    /// The job's PID of the container's PID 1; `None` for another job.
-    pub(super) fn container_init(&self, namespaces: &Namespaces) -> Option<u32> {
-        let is_first = |member: &&Member| matches!(member.levels[..], [Level { number: NAMESPACE_INIT, .. }]);
-        self.stubs.inside.layers.as_ref().and(namespaces.members.iter().find(is_first)).map(|member| member.process)
+    /// The job's PID of the PID 1 of a process's container; `None` for another job.
+    pub(super) fn container_main(&self, namespaces: &Namespaces, process: u32) -> Option<u32> {
+        let namespace = namespaces.member(process)?.levels.first()?.namespace;
+        self.mains(namespaces).find(|(_, own)| *own == namespace).map(|(main, _)| main)
     }
 
-    /// Mounts `/proc` once the container's PID namespace exists. That is the outermost one of every process.
-    pub(super) fn mount_container_proc(&mut self, namespaces: &Namespaces) -> Result<()> {
-        let level = namespaces.members.iter().find_map(|member| member.levels.first());
-        let Some(level) = level.filter(|_| self.stubs.inside.layers.is_some() && !self.container.has_proc) else {
-            return Ok(());
-        };
-        self.stubs
-            .pid_namespace(level.namespace)
-            .and_then(|processes| system::mount_proc_of(self.stubs.inside.init, processes.as_fd()))
-            .map_err(|error| Error::system("mounting the container's /proc", error))?;
-        self.container.has_proc = true;
+    /// The PID 1 of each container, with its PID namespace. That is the outermost one of all its processes.
+    fn mains<'a>(&self, namespaces: &'a Namespaces) -> impl Iterator<Item = (u32, u64)> + use<'a> {
+        let members = if self.stubs.inside.containers.have_images() { &namespaces.members[..] } else { &[] };
+        members.iter().filter_map(|Member { process, levels, .. }| match levels[..] {
+            [Level { namespace, number: NAMESPACE_INIT }] => Some((*process, namespace)),
+            _ => None,
+        })
+    }
+
+    /// The cgroup of a process's added container.
+    fn container_cgroup(&self, namespaces: &Namespaces, process: u32) -> Option<PathBuf> {
+        let containers = Some(&self.stubs.inside.containers).filter(|containers| containers.has_hub())?;
+        containers.added_with(self.container_main(namespaces, process)?)?.1.cgroup
+    }
+
+    /// Has the shared memory of each added container charged to it.
+    pub(super) fn charge_containers(&mut self, layout: &Layout) {
+        for next in &layout.processes {
+            if let Some(cgroup) = self.container_cgroup(&layout.namespaces, next.process) {
+                self.filler.charge_objects(next, &cgroup);
+            }
+        }
+    }
+
+    /// Moves a new child of init to its container's cgroup, before it gets memory or children.
+    pub(super) fn enter_container_cgroup(&mut self, namespaces: &Namespaces, process: u32) -> Result<()> {
+        let Some(cgroup) = self.container_cgroup(namespaces, process) else { return Ok(()) };
+        std::fs::write(cgroup.join("cgroup.procs"), self.stubs.get(process)?.pid.to_string())
+            .map_err(|error| Error::process(process, "entering its container's cgroup", error))
+    }
+
+    /// Mounts the `/proc` of each container whose PID namespace is new.
+    pub(super) fn mount_container_procs(&mut self, namespaces: &Namespaces) -> Result<()> {
+        for (main, namespace) in self.mains(namespaces) {
+            // A PID 1 that has exited has no stub.
+            if !self.stubs.contains(main) || !self.container.with_proc.insert(namespace) {
+                continue;
+            }
+            let root = self.stubs.inside.containers.added_with(main).map_or_else(|| "/".into(), |(root, _)| root);
+            self.stubs
+                .pid_namespace(namespace)
+                .and_then(|processes| system::mount_proc_of(self.stubs.inside.init, &root, processes.as_fd()))
+                .map_err(|error| Error::system("mounting the container's /proc", error))?;
+        }
         Ok(())
     }
 
-    /// Switches init and the stubs to the real root. The writable layer must be final.
-    pub(super) fn mount_container_root(&mut self) -> Result<()> {
-        let (Some(layers), Some(root)) = (&self.stubs.inside.layers, self.container.root.take()) else { return Ok(()) };
-        let former = layers.finish(root).and_then(|root| root.replace_in(self.stubs.inside.init));
-        let former = former.map_err(|error| Error::system("mounting the container's root", error))?;
-        self.container._provisional_root = Some(former);
+    /// Switches init and the stubs to the real roots. The writable layers must be final.
+    pub(super) fn mount_container_roots(&mut self) -> Result<()> {
+        for (place, layers, root) in std::mem::take(&mut self.container.roots) {
+            let former = layers.finish(root).and_then(|root| root.replace_in(self.stubs.inside.init, &place));
+            let former = former.map_err(|error| Error::system("mounting the container's root", error))?;
+            self.container.provisional_roots.push(former);
+        }
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! The target side of a migration: creates stub processes, fills their memory, restores them and resumes them.
 //!
-//! `tree` recreates the relations between processes, `container` mounts a container's root and `/proc`, `fresh_pages`
+//! `tree` recreates the relations between processes, `container` mounts the containers' roots and `/proc`, `fresh_pages`
 //! speeds up the first round, `postcopy` registers missing pages, and `resume` starts the job.
 
 mod container;
@@ -15,7 +15,7 @@ use std::io;
 use std::marker::PhantomData;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sys::helper_thread::Spare;
@@ -25,6 +25,7 @@ use sys::process::XstateComponent;
 use crate::obstacles::cause::{Cause, ProcessAttribute};
 use crate::preflight::admission::{self, MappedFiles};
 
+use crate::container::hub;
 use crate::descriptors::{self, Early, Preview, Restorer};
 use crate::error::{Error, Result};
 use crate::external::ExternalKey;
@@ -131,6 +132,11 @@ impl Target {
         let mut filler = Filler::in_namespace_of(inside.init);
         let tmpfs = tmpfs::restore::TargetTmpfs::new(inside.init, &offer.tmpfs)?;
         tmpfs.roots()?.into_iter().for_each(|(device, root)| filler.know_memory_system(device, root));
+        for offered in &offer.tmpfs {
+            let (root, _) = hub::split(Path::new(OsStr::from_bytes(&offered.place)));
+            let cgroup = inside.containers.get(&root).and_then(|container| container.cgroup);
+            cgroup.into_iter().for_each(|cgroup| filler.charge_device(offered.device, cgroup));
+        }
         let mut copied: Vec<PathBuf> = tmpfs.given().map(|own| own.place.clone()).collect();
         if let Some(settled) = &offer.file_details.settled {
             filler.defer_all_but(settled.stable.iter().cloned().collect());
@@ -143,7 +149,7 @@ impl Target {
             fresh: Some(FreshPages::default()),
             copied,
             terminals: Some(Terminals::of(inside.init)),
-            container: container::Mounted::new(inside.layers.as_deref())?,
+            container: container::Mounted::new(&inside.containers)?,
             stubs: Stubs::new(inside)?,
             nested: CreatedNamespaces::default(),
             sessions: offer.processes.iter().map(|summary| (summary.process, summary.session)).collect(),
@@ -195,8 +201,10 @@ impl Target {
         }
         self.stubs.expect(&layout.namespaces);
         self.create_processes(&layout)?;
-        self.mount_container_proc(&layout.namespaces)?;
-        let (early, waiting) = nested::paths::without_copied(&layout.namespaces, &self.copied);
+        self.charge_containers(&layout);
+        self.mount_container_procs(&layout.namespaces)?;
+        let (early, waiting) =
+            nested::paths::without_copied(&layout.namespaces, &self.copied, self.container.is_provisional());
         self.create_namespaces(&early)?;
         self.filler.defer_processes(waiting);
         for next in &layout.processes {
@@ -387,7 +395,7 @@ impl Target {
         let first = image.first()?;
         let extension = Extension::take(&mut image.settings)?;
         self.early.difference = extension.sockets;
-        self.mount_container_root()?;
+        self.mount_container_roots()?;
         self.actions.complete(&mut image);
         self.sleepers.complete(&mut image, &extension.unchanged_threads, &mut self.stubs)?;
         early_threads::discard_mismatched(&mut self.stubs, &image)?;

@@ -47,8 +47,9 @@ impl Target {
         let of_zombies = layout.zombies.iter().map(|zombie| (zombie.process, zombie.exit_signal));
         let exit_signals: HashMap<u32, i32> = of_zombies.chain(layout.exit_signals.iter().copied()).collect();
         let parents: HashMap<u32, u32> = wanted.iter().map(|entry| (entry.process, entry.parent)).collect();
-        let container = self.container_init(&layout.namespaces);
-        wanted.iter_mut().for_each(|entry| *entry = entry.below_container(container));
+        for entry in wanted.iter_mut().filter(|entry| entry.parent == INIT) {
+            *entry = entry.below_container(self.container_main(&layout.namespaces, entry.process));
+        }
         let steps = fork_order::plan(&wanted, |process| self.stubs.session_of(process));
         let terminals: BTreeMap<u32, u32> =
             layout.processes.iter().filter_map(|process| Some((process.process, process.terminal?))).collect();
@@ -62,6 +63,9 @@ impl Target {
                         self.stubs.create_copy(process, parent, session, exit_signal)?;
                     } else {
                         self.stubs.create(process, parent, session, exit_signal)?;
+                    }
+                    if parent == INIT {
+                        self.enter_container_cgroup(&layout.namespaces, process)?;
                     }
                     process
                 }

@@ -12,12 +12,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::added_containers::{ContainerRequest, split_selector};
 use api::{ApiError, AttachEvent, AttachInput, Connection, ErrorKind, Output, Reply, ShimRequest};
 use host::job_log::{Frame, Reader, Snapshot};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::signals;
+use crate::node::containers::Part;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
 use crate::peer::request;
@@ -62,7 +64,7 @@ impl Attachment {
 /// The job to attach to, and the part of its output to send.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Full job ID.
+    /// The job's full ID, or `ID/NAME` for one run of a container.
     pub id: String,
     /// Where in the output to begin.
     pub from_offset: u64,
@@ -75,23 +77,24 @@ pub struct Request {
 }
 
 /// Attaches to a job on this node until it exits or migrates.
-pub fn local(job: Arc<LocalJob>, request: Request) -> Attachment {
+pub fn local(part: Part, request: Request) -> Attachment {
     let (attachment, mut pump) = Attachment::new();
     task::spawn(async move {
-        if !request.follow && send_existing_output(&job, &request, &pump).await {
+        let job = &part.job;
+        if !request.follow && send_existing_output(&part, &request, &pump).await {
             return;
         }
         let mut next = request.from_offset;
-        if !matches!(job.status().phase, Phase::Ended(_)) && from_shim(&job, &request, &mut next, &mut pump).await {
+        if !matches!(job.status().phase, Phase::Ended(_)) && from_shim(&part, &request, &mut next, &mut pump).await {
             return;
         }
         // The shim sent no final event; the supervisor finds out how the job exited.
         let over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::MovedAway { .. } | Phase::Failed(_));
         let last = match job.wait(EXIT_STATUS_TIMEOUT, over).await.map(|status| status.phase) {
             Some(Phase::Ended(ended)) => {
-                from_log(&job, &mut next, &pump).await;
+                from_log(&part, &mut next, &pump).await;
                 job.wait_released(RELEASE_TIMEOUT).await;
-                AttachEvent::Exited(ended.exit)
+                AttachEvent::Exited(part.status().and_then(|(own, _)| own.exit).map_or(ended.exit, |own| own.exit))
             }
             Some(Phase::MovedAway { to }) => AttachEvent::Moved { node: to },
             Some(Phase::Failed(error)) => AttachEvent::Failed(error),
@@ -108,8 +111,8 @@ pub fn local(job: Arc<LocalJob>, request: Request) -> Attachment {
 
 /// Sends the current content of a running job's log, without later output. Returns `false` if the job doesn't run on
 /// this node.
-async fn send_existing_output(job: &LocalJob, request: &Request, pump: &Pump) -> bool {
-    let snapshot = Snapshot::take(&job.paths.output());
+async fn send_existing_output(part @ Part { job, .. }: &Part, request: &Request, pump: &Pump) -> bool {
+    let snapshot = Snapshot::take(&part.log());
     // Checked after the log was opened, because the log of a job that moves away is removed.
     if !matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {
         return false;
@@ -136,10 +139,15 @@ async fn send_log(snapshot: io::Result<Snapshot>, request: &Request, pump: &Pump
 }
 
 /// Forwards events and input between a shim and the pump. `true` after a final event, or when the client has detached.
-async fn from_shim(job: &LocalJob, request: &Request, next: &mut u64, pump: &mut Pump) -> bool {
+async fn from_shim(part @ Part { job, container }: &Part, request: &Request, next: &mut u64, pump: &mut Pump) -> bool {
     let Request { from_offset, follow, input, .. } = *request;
     let Ok(mut connection) = Connection::connect(&job.paths.socket()).await else { return false };
-    if connection.send(&ShimRequest::Attach { from_offset, follow, input }).await.is_err() {
+    let name = part.added().map(str::to_owned);
+    let sent = match container {
+        Some(_) => connection.send(&ContainerRequest::AttachContainer { name, from_offset, follow, input }).await,
+        None => connection.send(&ShimRequest::Attach { from_offset, follow, input }).await,
+    };
+    if sent.is_err() {
         return false;
     }
     match connection.receive::<Reply<()>>().await {
@@ -162,7 +170,7 @@ async fn from_shim(job: &LocalJob, request: &Request, next: &mut u64, pump: &mut
                 *next = output.offset + output.bytes.len() as u64;
             }
             let last = is_final(&event);
-            if matches!(event, AttachEvent::Exited(_)) {
+            if matches!(event, AttachEvent::Exited(_)) && container.is_none() {
                 job.wait_released(RELEASE_TIMEOUT).await;
             }
             if pump.events.send(event).await.is_err() || last {
@@ -185,8 +193,8 @@ async fn from_shim(job: &LocalJob, request: &Request, next: &mut u64, pump: &mut
     }
 }
 
-async fn from_log(job: &LocalJob, next: &mut u64, pump: &Pump) {
-    let mut reader = Reader::new(&job.paths.output(), *next);
+async fn from_log(part @ Part { job, .. }: &Part, next: &mut u64, pump: &Pump) {
+    let mut reader = Reader::new(&part.log(), *next);
     loop {
         match reader.next_frame() {
             Ok(Some(frame)) => {
@@ -219,9 +227,7 @@ pub fn is_final(event: &AttachEvent) -> bool {
 /// If that node does not respond or does not have the job.
 async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<Attachment, ApiError> {
     if node_name == node.name {
-        let job = node.jobs.get(&request.id);
-        let job = job.ok_or_else(|| locate::not_found(&request.id))?;
-        return Ok(local(job, request));
+        return Ok(local(locate::local_part(&node.jobs, &request.id)?, request));
     }
     let target = node.members.find(node_name).await?;
     let mut connection = node.peers.connect(target.peer).await?;
@@ -358,7 +364,8 @@ impl Follower {
                         () = tokio::time::sleep(RETRY_DELAY) => {}
                         () = self.pump.events.closed() => return,
                     }
-                    if let Some(node_name) = locate::current_node(&self.node, &self.request.id).await {
+                    if let Some(node_name) = locate::current_node(&self.node, split_selector(&self.request.id).0).await
+                    {
                         self.node_name = node_name;
                     }
                 }
@@ -451,8 +458,8 @@ impl Follower {
 ///
 /// # Errors
 /// If the log can't be read.
-pub fn tail_offset(job: &LocalJob, lines: u64) -> Result<u64, ApiError> {
-    let snapshot = Snapshot::take(&job.paths.output());
+pub fn tail_offset(part @ Part { job, .. }: &Part, lines: u64) -> Result<u64, ApiError> {
+    let snapshot = Snapshot::take(&part.log());
     snapshot.and_then(|snapshot| snapshot.tail_offset(lines)).map_err(|error| unreadable(job, &error))
 }
 
@@ -504,7 +511,7 @@ mod tests {
         let exit = Exit::Code(0);
         // The shim exited before the client attached.
         job.set(Phase::Ended(ExitFile { finished_ms: 0, ..ExitFile::now(exit) }), None);
-        let mut attachment = local(Arc::clone(&job), request);
+        let mut attachment = local(Part { job: Arc::clone(&job), container: None }, request);
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }

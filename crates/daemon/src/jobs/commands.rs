@@ -13,10 +13,12 @@ use lifecycle::{Durability, Intent, Operation, Request, Termination};
 use nix::libc::SIGKILL;
 use tokio::time::Instant;
 
+use super::containers::added;
 use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
 use super::{convert, failover, failover_options, launch, query, refresh, relocate, signals, tombstones};
 use crate::node::Node;
+use crate::node::containers::Part;
 use crate::node::description::StartOptions;
 use crate::node::locate::{self, Located};
 use crate::node::registry::{LocalJob, Phase};
@@ -79,6 +81,19 @@ pub async fn handle_here(
             LifecycleRequest::Refresh => {
                 refresh::refresh(node, &job).await?;
                 report(&job).await
+            }
+            LifecycleRequest::AddContainer(own) => {
+                let name = Box::pin(added::add(node, &job, *own)).await?;
+                let mut report = report(&job).await?;
+                report.job.base.id = format!("{id}/{name}");
+                report.job.base.name = format!("{}/{name}", report.job.name);
+                Ok(report)
+            }
+            LifecycleRequest::Container(name, action) => {
+                let warnings = Box::pin(added::act(node, &Part::new(Arc::clone(&job), Some(&name))?, action)).await?;
+                let mut report = report(&job).await?;
+                report.warnings = warnings;
+                Ok(report)
             }
             LifecycleRequest::Convert(wanted) => convert::convert(node, &job, wanted).await,
             LifecycleRequest::Describe => {
@@ -154,6 +169,9 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
         }
         LifecycleRequest::Convert(_) if !features.has(Feature::FileIdentity) => "can't convert directories",
         LifecycleRequest::Refresh if !features.has(Feature::Settings) => "has no mounts to refresh",
+        LifecycleRequest::AddContainer(_) | LifecycleRequest::Container(..) if !features.has(Feature::Settings) => {
+            "doesn't support several containers in one job"
+        }
         LifecycleRequest::UpdateStandby(_) if !features.has(Feature::Standby) => obstacles::NO_STANDBY,
         LifecycleRequest::Stop(options) if !features.has(Feature::Services) => {
             return stop_on_older_node(node, &job, options).await;

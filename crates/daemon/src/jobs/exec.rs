@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::added_containers::{ContainerRequest, split_selector};
 use api::exec::{ExecInput, ExecReply, ExecRequest, ShimExecRequest};
 use api::{ApiError, Connection, ErrorKind, Reply, User, frame};
 use cluster_addr::records::IN_FILE;
@@ -19,8 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::containers::definition;
 use super::context::JobContext;
 use super::users;
+use crate::node::containers::{Part, qualify};
 use crate::node::locate::{self, Located};
-use crate::node::registry::{LocalJob, Phase};
+use crate::node::registry::Phase;
 use crate::peer::request;
 use crate::peer::{Feature, PeerStream, protocol};
 use crate::storage::containers::distribution;
@@ -93,7 +95,7 @@ pub async fn serve_peer(
 async fn follow(node: &Arc<JobContext>, selector: &str, request: &ExecRequest) -> Result<Opened, ApiError> {
     let (deadline, mut delay) = (Instant::now() + LOCATE_TIMEOUT, RETRY);
     loop {
-        let found = locate::find(node, selector).await?;
+        let (found, id) = locate::find_part(node, selector).await?;
         let name = &found.name;
         if found.ended {
             let error = ApiError::new(ErrorKind::Conflict, format!("job {name} has exited"));
@@ -103,17 +105,22 @@ async fn follow(node: &Arc<JobContext>, selector: &str, request: &ExecRequest) -
             let error = ApiError::new(ErrorKind::Conflict, format!("job {name} is checkpointed"));
             return Err(error.hint("restore it first: migd restore FILE"));
         }
-        match open(node, &found, request).await {
+        match open(node, &found, &id, request).await {
             Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => sleep(delay).await,
-            result => return result,
+            // The client's later requests use this ID.
+            Ok((mut reply, socket)) => {
+                (reply.id, reply.name) = (qualify(&reply.id, selector), qualify(&reply.name, selector));
+                return Ok((reply, socket));
+            }
+            failed => return failed,
         }
         delay = (delay * 2).min(RETRY_MAX);
     }
 }
 
-async fn open(node: &Arc<JobContext>, job: &Located, request: &ExecRequest) -> Result<Opened, ApiError> {
+async fn open(node: &Arc<JobContext>, job: &Located, id: &str, request: &ExecRequest) -> Result<Opened, ApiError> {
     if job.node == node.name {
-        return open_here(node, &job.id, request, false).await;
+        return open_here(node, id, request, false).await;
     }
     let mut peer = node.peers.connect(node.members.find(&job.node).await?.peer).await?;
     if !peer.welcome.features.has(Feature::Services) {
@@ -121,7 +128,7 @@ async fn open(node: &Arc<JobContext>, job: &Located, request: &ExecRequest) -> R
         let hint = format!("update migd on node {}, or move the job: migd move {} {}", job.node, job.name, node.name);
         return Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
     }
-    let ask = request::Exec { id: job.id.clone(), request: request.clone() };
+    let ask = request::Exec { id: id.to_owned(), request: request.clone() };
     let reply = peer.request_without_timeout(ask).await.map_err(|error| {
         unanswered(request, format!("the connection to node {}, which has job {}, broke: {error}", job.node, job.name))
     });
@@ -142,18 +149,24 @@ async fn open_here(
     is_relayed: bool,
 ) -> Result<Opened, ApiError> {
     let absent = |label: &str| format!("job {label} doesn't run on node {}", node.name);
+    let (id, container) = split_selector(id);
     let job = node.jobs.get(id).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, absent(id)))?;
     let name = &job.file.spec.name;
     if !matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {
         return Err(ApiError::new(ErrorKind::Unavailable, absent(name)));
     }
     let mut resolved = request.clone();
-    let user = resolve_user(node, &job, &mut resolved).await?;
+    let part = Part::new(Arc::clone(&job), container)?;
+    let user = resolve_user(node, &part, &mut resolved).await?;
     let Ok(mut shim) = Connection::connect(&job.paths.socket()).await else {
         return Err(ApiError::new(ErrorKind::Unavailable, absent(name)));
     };
     let exchange = async {
-        shim.send(&ShimExecRequest::Exec { request: resolved, user, is_relayed }).await?;
+        let request = ShimExecRequest::Exec { request: resolved, user, is_relayed };
+        match part.added() {
+            Some(name) => shim.send(&ContainerRequest::ExecInContainer(name.to_owned(), Box::new(request))).await?,
+            None => shim.send(&request).await?,
+        }
         io::Result::Ok((shim.receive::<Reply<ExecReply>>().await?, shim.take_descriptor()))
     };
     match timeout(START_TIMEOUT, exchange).await {
@@ -186,16 +199,17 @@ fn unanswered(request: &ExecRequest, message: String) -> ApiError {
 /// Looks up the command's user in the job's image or on this node, and adds the variables that describe the account.
 async fn resolve_user(
     node: &Arc<JobContext>,
-    job: &LocalJob,
+    part: &Part,
     request: &mut ExecRequest,
 ) -> Result<Option<User>, ApiError> {
     let ExecRequest::Start { command, .. } = request else { return Ok(None) };
     let Some(text) = command.user.clone() else { return Ok(None) };
-    if let Some(image) = job.storage().image {
+    if let Some(image) = part.job.storage().image_of(part.added()) {
         let (image, user, home) =
-            definition::find_user(distribution::ensure(&node.storage, &image).await?, text).await?;
+            definition::find_user(distribution::ensure(&node.storage, image).await?, text).await?;
         // As in Docker, the image's ENV and `migd run -e` take precedence.
-        let options = job.definition().and_then(|definition| definition.container).unwrap_or_default();
+        let options =
+            part.job.definition().and_then(|job| job.of_container(part.added())?.container.clone()).unwrap_or_default();
         if !image.config().env.iter().chain(&options.env).any(|(name, _)| name == "HOME") {
             command.env.insert(0, ("HOME".to_owned(), home));
         }

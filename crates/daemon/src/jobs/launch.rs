@@ -38,6 +38,9 @@ pub async fn run(node: &Arc<JobContext>, mut definition: JobDefinition) -> Resul
     let starts_elsewhere = definition.request.node.as_ref().is_some_and(|name| *name != node.name);
     classify::on_client_node(node, &mut definition.storage, starts_elsewhere);
     definition.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
+    if !definition.added.is_empty() {
+        return Err(ApiError::new(ErrorKind::Invalid, "a new job has one container; add the others when it runs"));
+    }
     (definition.own_volumes, definition.replaces) = (Vec::new(), None);
     match definition.request.node.take() {
         Some(name) if search::means_best(&node.placement, &name) => Box::pin(run_on_best(node, definition)).await,
@@ -153,6 +156,12 @@ pub async fn run_here(
         Some(_) => Some(containers::definition::derive(node, &mut definition).await?),
         None => None,
     };
+    // The store may have hidden what is derived.
+    let hostname = definition.hostname().unwrap_or(&name).to_owned();
+    for added in &mut definition.added {
+        containers::definition::derive_added(node, &mut added.definition, &hostname).await?;
+        added.definition.storage.mounts.clear();
+    }
     let request = &mut definition.request;
     if request.argv.first().is_none_or(String::is_empty) {
         return Err(invalid("there is no program to run".to_owned()));

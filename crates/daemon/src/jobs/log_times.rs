@@ -16,9 +16,9 @@ use crate::peer::request;
 /// # Errors
 /// If there is no such job, or its node doesn't respond. [`ErrorKind::Invalid`] if that node's release is too old.
 pub async fn find(node: &Arc<Node>, selector: &str, from: Cursor) -> Result<Times, ApiError> {
-    let found = locate::find(node, selector).await?;
+    let (found, id) = locate::find_part(node, selector).await?;
     if found.node == node.name {
-        return local(&node.jobs, &found.id, from).await;
+        return local(&node.jobs, &id, from).await;
     }
     let owner = node.members.find(&found.node).await?;
     if !node.peers.supports(owner.peer, Feature::Services).await? {
@@ -26,7 +26,7 @@ pub async fn find(node: &Arc<Node>, selector: &str, from: Cursor) -> Result<Time
         let message = format!("node {name} runs an older release, which can't report the times of job {job}'s output");
         return Err(ApiError::new(ErrorKind::Invalid, message).hint(format!("update migd on node {name}")));
     }
-    Ok(node.peers.request(owner.peer, request::LogTimes { id: found.id, from }).await?)
+    Ok(node.peers.request(owner.peer, request::LogTimes { id, from }).await?)
 }
 
 /// As [`find`], for a job of this node.
@@ -34,8 +34,8 @@ pub async fn find(node: &Arc<Node>, selector: &str, from: Cursor) -> Result<Time
 /// # Errors
 /// If there is no such job, or its log can't be read.
 pub async fn local(jobs: &Registry, id: &str, from: Cursor) -> Result<Times, ApiError> {
-    let job = locate::local(jobs, id)?;
-    let path = job.paths.output();
+    let part = locate::local_part(jobs, id)?;
+    let (path, job) = (part.log(), part.job);
     let times = tokio::task::spawn_blocking(move || Snapshot::take(&path)?.times(from)).await;
     let unreadable = |error| ApiError::internal(format!("can't read the output of job {}: {error}", job.label()));
     times.map_err(ApiError::internal)?.map_err(unreadable)

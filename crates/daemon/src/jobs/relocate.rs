@@ -7,13 +7,14 @@ use std::time::Duration;
 use std::{fs, io};
 
 use api::{ApiError, ErrorKind, StorageFile};
-use host::{durable, job_log};
+use host::durable;
 use lifecycle::{Event, Operation, Request, Transit};
 use serde_bytes::ByteBuf;
 
 use super::context::JobContext;
 use super::driver::{Driver, shim};
 use super::supervise::{self, Origin};
+use crate::node::containers;
 use crate::node::description::Description;
 use crate::node::files::{self, Saved};
 use crate::node::registry::{LocalJob, Registry};
@@ -65,10 +66,7 @@ pub async fn receive(node: &Arc<JobContext>, offer: Offer) -> Result<(), ApiErro
     if let Some(definition) = &definition {
         admission::check_new(&node.placement, definition).await?;
     }
-    let _image = match &storage.image {
-        Some(image) => Some(distribution::ensure(&node.storage, image).await?),
-        None => None,
-    };
+    let _images = distribution::ensure_all(&node.storage, &storage).await?;
     let log: Vec<ByteBuf> = ask(node, &job.owner.node, request::ReadLog(spec.id.clone())).await?;
     if let Some(leftover) = node.jobs.handle(&spec.id) {
         leftover.notify(Event::StoreChanged);
@@ -78,11 +76,12 @@ pub async fn receive(node: &Arc<JobContext>, offer: Offer) -> Result<(), ApiErro
     let mut mounts = StorageFile::default();
     // The source may be the origin, and is often shut down next.
     mounts.storage = binds::transfer::fetch_all(&node.storage, &spec.id, storage, &job.owner.node).await?;
+    let output = containers::output_files(&node.paths.job(&spec.id), definition.as_ref());
     let description =
         Description { last_exit, ..Description::of(shim::job_file(node, spec, &job)?, definition, mounts)? };
     let handle = Driver::receive(node, Saved { state: state.offered(Transit::Arriving), description }, move |paths| {
         files::create_directory(paths)?;
-        let parts = job_log::files(&paths.output()).into_iter().zip(log).filter(|(_, content)| !content.is_empty());
+        let parts = output.into_iter().zip(log).filter(|(_, content)| !content.is_empty());
         parts.into_iter().try_for_each(|(path, content)| durable::replace(&path, &content))?;
         durable::replace(&paths.exit(), &host::json::to_vec(&exit)?)
     });
@@ -96,7 +95,7 @@ pub async fn receive(node: &Arc<JobContext>, offer: Offer) -> Result<(), ApiErro
     Err(ApiError::new(ErrorKind::Unavailable, message).hint("`migd ps -a` shows where the job is"))
 }
 
-/// The files of a job's log. A missing one is empty.
+/// The files of a job's logs. A missing one is empty.
 ///
 /// # Errors
 /// If there is no such job, or a file can't be read.
@@ -105,7 +104,8 @@ pub async fn read_log(jobs: &Registry, id: &str) -> Result<Vec<ByteBuf>, ApiErro
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ByteBuf::new()),
         content => content.map(ByteBuf::from).map_err(ApiError::internal),
     };
-    let paths = job_log::files(&locate::local(jobs, id)?.paths.output());
+    let job = locate::local(jobs, id)?;
+    let paths = containers::output_files(&job.paths, job.definition().as_ref());
     tokio::task::spawn_blocking(move || paths.into_iter().map(read).collect()).await.map_err(ApiError::internal)?
 }
 

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::added_containers::{ContainerAction, ContainerStatus, split_selector};
 use api::{ApiError, ErrorKind};
 use lifecycle::{Intent, Request};
 
 use super::resolve;
+use crate::node::containers::Part;
 use crate::node::registry::{LocalJob, Phase};
 use crate::node::{Node, locate};
 use crate::peer::PeerError;
@@ -19,7 +21,7 @@ const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between tries.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Sends a signal to a job, wherever it runs; retries while the job moves.
+/// Sends a signal to a job or to a container `ID/NAME`, wherever it runs; retries while the job moves.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`], [`ErrorKind::Invalid`] when the job has exited, [`ErrorKind::Unavailable`].
@@ -37,9 +39,10 @@ pub async fn kill(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErro
     }
 }
 
-async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiError> {
+async fn kill_once(node: &Arc<Node>, selector: &str, signal: i32) -> Result<(), ApiError> {
+    let (id, container) = split_selector(selector);
     if let Some(job) = node.jobs.get(id).filter(|job| !only_serves_pages(node, job)) {
-        match kill_local(node, &job, signal).await {
+        match kill_part(node, &Part::new(job, container)?, signal).await {
             Err(error) if error.kind == ErrorKind::NotFound => {}
             other => return other,
         }
@@ -50,7 +53,7 @@ async fn kill_once(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErr
         return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is moving", place.label())));
     }
     let owner = node.members.find(&place.node).await?;
-    match node.peers.request(owner.peer, request::Kill { id: id.to_owned(), signal }).await {
+    match node.peers.request(owner.peer, request::Kill { id: selector.to_owned(), signal }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {
             Err(ApiError::new(ErrorKind::Conflict, error.message))
         }
@@ -66,6 +69,19 @@ fn only_serves_pages(node: &Node, job: &LocalJob) -> bool {
         // An earlier daemon process began the migration.
         false => node.job_cache.get(job.id()).is_some_and(|record| record.owner.node == to),
     }
+}
+
+/// As [`kill_local`], also for a container. The last one that runs stands for its job.
+///
+/// # Errors
+/// As [`kill_local`].
+pub async fn kill_part(node: &Node, part: &Part, signal: i32) -> Result<(), ApiError> {
+    let is_last = |(own, has_others): &(ContainerStatus, bool)| own.state.is_active() && !has_others;
+    if part.status().as_ref().is_none_or(is_last) || part.job.ended().is_some() {
+        return kill_local(node, &part.job, signal).await;
+    }
+    let sent = part.job.shim().container(part.added(), ContainerAction::Signal(signal)).await;
+    sent.map_err(|it| if it.kind == ErrorKind::Unavailable { ApiError { kind: ErrorKind::Conflict, ..it } } else { it })
 }
 
 /// Sends a signal to a job of this node. As in Docker, a job that was told to exit is not restarted.

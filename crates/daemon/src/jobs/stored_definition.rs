@@ -27,7 +27,7 @@ impl StoredDefinition {
         }
         // A container's command, environment and health check are derived again from its options.
         let is_whole = match definition.storage.image {
-            Some(_) => stored.container == definition.container,
+            Some(_) => options(&stored).eq(options(definition)),
             None => stored == *definition,
         };
         let bytes = host::json::to_vec(&StoredDefinition { definition: stored, is_whole }).ok()?;
@@ -49,6 +49,11 @@ impl StoredDefinition {
     }
 }
 
+/// The user's settings of each container.
+fn options(job: &JobDefinition) -> impl Iterator<Item = &Option<Box<api::ContainerOptions>>> {
+    std::iter::once(job).chain(job.added.iter().map(|added| &added.definition)).map(|own| &own.container)
+}
+
 /// Hides all text of the user's that the job's claim doesn't show anyway.
 fn hide_secrets(definition: &mut JobDefinition) {
     let hide = |argv: &mut Vec<String>, env: &mut [(String, String)], probe: Option<&mut Probe>| {
@@ -58,6 +63,7 @@ fn hide_secrets(definition: &mut JobDefinition) {
             *probe = Probe::Command(HIDDEN_VALUE.to_owned());
         }
     };
+    definition.added.iter_mut().for_each(|added| hide_secrets(&mut added.definition));
     let request = &mut definition.request;
     hide(&mut request.argv, &mut request.env, definition.health.as_mut().map(|health| &mut health.probe));
     if let Some(options) = &mut definition.container {

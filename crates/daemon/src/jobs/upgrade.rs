@@ -9,6 +9,7 @@ use lifecycle::{Durability, Operation, Request};
 
 use super::context::JobContext;
 use super::{containers, refresh};
+use crate::node::containers::{qualify, statuses};
 use crate::node::locate;
 use crate::obstacles::{NO_CONTAINERS, too_old};
 use crate::peer::Feature;
@@ -20,7 +21,19 @@ use crate::task;
 /// # Errors
 /// If there is no such job, its node doesn't respond, or its shim refuses.
 pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptions) -> Result<UpgradeBegun, ApiError> {
-    let found = locate::find(node, selector).await?;
+    let (found, id) = locate::find_part(node, selector).await?;
+    if id != found.id {
+        let (job, name) = (&found.name, qualify(&found.name, selector));
+        let message = format!("container {name} on node {} can't be upgraded singly", found.node);
+        let hint =
+            format!("replace it: migd rm -f {name} && migd run --job {job} ...; for the first one: migd upgrade {job}");
+        return Ok(UpgradeBegun::new(
+            name,
+            id,
+            found.node,
+            Err(ApiError::new(ErrorKind::Conflict, message).hint(hint)),
+        ));
+    }
     let status = if found.node == node.name {
         begin_here(node, &found.id, options).await?
     } else {
@@ -66,6 +79,15 @@ pub async fn begin_here(
     let is_restart = options.hold && options.image.is_none() && options.change.is_empty();
     if is_restart && job.storage().binds().any(|(mount, bind)| !mount.read_only && bind.copy.is_some()) {
         return impossible("has the copy of a writable file", format!("migd restart {name}"));
+    }
+    let added = Vec::from_iter(statuses(&job).into_iter().skip(1));
+    if is_restart && !added.is_empty() {
+        return impossible("has several containers", format!("migd restart {name}"));
+    }
+    let active = Vec::from_iter(added.iter().filter(|it| it.state.is_active()).map(|it| format!("{name}/{}", it.name)));
+    if !active.is_empty() {
+        let all = active.join(" ");
+        return impossible("has other containers that run", format!("migd stop {all}; afterwards: migd start {all}"));
     }
     if let Some(home) = job.view().await.and_then(|view| view.home) {
         let reason = format!("has its sockets on node {}", home.node);

@@ -63,7 +63,10 @@ impl Sampler {
         self.jobs.retain(|_, (job, _)| runs_here(job));
         let (mut sample, mut sum) = (Sample::default(), JobsLoad::default());
         for (id, (job, meter)) in &mut self.jobs {
-            let limit = job.current_file().spec.isolation.limits.milli_cpus;
+            let definition = job.handle.description().definition;
+            let added = definition.iter().flat_map(|it| &it.added).map(|it| &it.definition.request.isolation);
+            let limit: Option<u64> =
+                added.chain([&job.current_file().spec.isolation]).map(|it| it.limits.milli_cpus).sum();
             let limit = limit.and_then(|millis| millis.try_into().ok()).map(Cpus::from_millis);
             let (measured, runnable) = meter.measure(limit, &interfaces, elapsed);
             sum.cpu_used += measured.load.cpu_used;

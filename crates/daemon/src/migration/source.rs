@@ -281,7 +281,7 @@ impl Migration<'_> {
             obstacle
         };
         let obstacles = tokio::select! {
-            obstacles = self.copy_files(&mut departure, offer.storage.image.as_ref()) => obstacles?,
+            obstacles = self.copy_files(&mut departure, &offer.storage) => obstacles?,
             // Dropping the transfer closes its connection, after which the target rolls back.
             obstacle = is_stuck => return Ok(MigrationOutcome::aborted("files", vec![obstacle])),
         };
@@ -322,9 +322,13 @@ impl Migration<'_> {
         distribution::send(&self.node.storage, image, &self.target, progress).await
     }
 
-    /// Copies a container's image and the files while the job runs.
-    async fn copy_files(&self, departure: &mut Departure, image: Option<&ImageRef>) -> Result<Vec<Obstacle>, ApiError> {
-        if let Some(image) = image {
+    /// Copies the containers' images and the files while the job runs.
+    async fn copy_files(
+        &self,
+        departure: &mut Departure,
+        storage: &api::JobStorage,
+    ) -> Result<Vec<Obstacle>, ApiError> {
+        for image in storage.images() {
             match self.copy_image(image).await {
                 Ok(bytes) => departure.with(move |planner| planner.sent[0] += bytes).await?,
                 Err(error) => return Ok(vec![Obstacle::new("image_not_copied", error.message).remedy(error.hint)]),

@@ -142,10 +142,11 @@ impl Description {
     /// `--rm` the anonymous volumes that were created for it.
     pub fn own_volumes(&self) -> Vec<String> {
         let (mounted, has_rm) = (self.volumes(), self.lifecycle().remove_after_ms.is_some());
-        let layer = self.requested_storage().mounts.into_iter().find(api::Mount::is_root).and_then(volume_of);
+        let roots = self.requested_storage().mounts.into_iter().filter(api::Mount::is_root);
+        let layers = Vec::from_iter(roots.filter_map(volume_of));
         let created = self.definition.iter().flat_map(|definition| &definition.own_volumes);
-        let others = created.filter(|id| Some(*id) != layer.as_ref() && (has_rm || !mounted.contains(id)));
-        others.cloned().chain(layer.clone()).collect()
+        let others = created.filter(|id| !layers.contains(id) && (has_rm || !mounted.contains(id)));
+        others.cloned().chain(layers.clone()).collect()
     }
 
     /// The claim that the job has on its node at this epoch; `None` if it has never had addresses.
@@ -196,12 +197,7 @@ fn volume_of(mount: api::Mount<RequestedSource>) -> Option<String> {
 }
 
 fn restarts_after(policy: RestartPolicy, exit: Exit, is_shutdown: bool, restarts: u32) -> bool {
-    match policy {
-        RestartPolicy::OnFailure(most) => {
-            is_shutdown || exit != Exit::Code(0) && most.is_none_or(|most| restarts < most)
-        }
-        policy => policy.is_local(),
-    }
+    is_shutdown && policy.is_local() || policy.restarts_after(exit, restarts)
 }
 
 #[cfg(test)]

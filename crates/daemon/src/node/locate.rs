@@ -4,12 +4,14 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::added_containers::split_selector;
 use api::{ApiError, ErrorKind, Exit, HomeView, JobEntry, JobListing, JobState, JobView};
 use cluster_addr::records::{IN_FILE, LostJob};
 use cluster_addr::{JobId, JobRecord, NodeRecord};
 use lifecycle::{Custody, Intent};
 use tokio::task::JoinSet;
 
+use super::containers::{Part, qualify};
 use super::registry::{LocalJob, Phase, Registry};
 use super::{Node, truncate};
 use crate::peer::Feature;
@@ -61,7 +63,11 @@ impl Located {
 
 /// The error for a job that doesn't exist.
 pub fn not_found(selector: &str) -> ApiError {
-    ApiError::new(ErrorKind::NotFound, format!("there is no job {selector:?}")).hint("`migd ps -a` lists the jobs")
+    let hint = match split_selector(selector) {
+        (job, Some(_)) if !job.is_empty() => format!("this command takes a whole job, such as {job}"),
+        _ => "`migd ps -a` lists the jobs".to_owned(),
+    };
+    ApiError::new(ErrorKind::NotFound, format!("there is no job {selector:?}")).hint(hint)
 }
 
 /// A job's record in the store.
@@ -79,6 +85,25 @@ pub async fn record(store: &Store, id: &str) -> Result<JobRecord, ApiError> {
 /// [`ErrorKind::NotFound`].
 pub fn local(jobs: &Registry, id: &str) -> Result<Arc<LocalJob>, ApiError> {
     jobs.get(id).ok_or_else(|| not_found(id))
+}
+
+/// A job of this node or one of its containers, by `ID` or `ID/NAME`.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`].
+pub fn local_part(jobs: &Registry, selector: &str) -> Result<Part, ApiError> {
+    let (id, name) = split_selector(selector);
+    Part::new(local(jobs, id)?, name)
+}
+
+/// As [`find`], for a selector that may name a container. Also returns it with the job's full ID.
+///
+/// # Errors
+/// As [`find`].
+pub async fn find_part(node: &Arc<Node>, selector: &str) -> Result<(Located, String), ApiError> {
+    let found = find(node, split_selector(selector).0).await?;
+    let part = qualify(&found.id, selector);
+    Ok((found, part))
 }
 
 /// Finds a job by name, ID or ID prefix. Running jobs take precedence over exited ones, and names over IDs. Among

@@ -15,6 +15,7 @@
 
 pub mod cluster_file;
 mod compat;
+pub mod containers;
 pub mod description;
 pub mod events;
 pub mod files;

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use api::added_containers::{ContainerAction, ContainerRequest};
 use api::sockets::SocketDescription;
 use api::upgrade::{UpgradeOptions, UpgradeRequest, UpgradeStatus};
 use api::{
@@ -74,6 +75,11 @@ impl ShimClient<'_> {
 
     pub async fn rebind(self) -> Response<()> {
         self.request(&api::MountRequest::Rebind).await
+    }
+
+    /// Acts on the added container with this name, or on the first one.
+    pub async fn container(self, name: Option<&str>, action: ContainerAction) -> Response<()> {
+        self.request(&ContainerRequest::Container { name: name.map(str::to_owned), action }).await
     }
 
     pub async fn set_limits(self, limits: Limits) -> IfSupported<()> {

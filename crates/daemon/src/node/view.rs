@@ -51,6 +51,7 @@ impl LocalJob {
         (service.restart_policy, service.stopped) = (description.policy(), job.version.intent == Intent::Stop);
         (service.restarts, service.last_exit) = (job.restarts, description.last_exit);
         service.failover = description.definition.as_ref().map(|it| it.failover).unwrap_or_default();
+        service.containers = super::containers::statuses(self);
         service.labels = description.definition.as_ref().map(|it| it.labels.clone()).unwrap_or_default();
         service.witness = self.witness();
         service.replaced = job.is_retired;

@@ -16,7 +16,8 @@ use crate::peer::protocol::placement::{Applicant, PlacementQuery, Refusal, Respo
 
 /// A job that is about to start. It is assumed to use all of its CPU limit, or one CPU.
 pub fn applicant(definition: &JobDefinition) -> Applicant {
-    let limit = definition.request.isolation.limits.milli_cpus;
+    let all = std::iter::once(definition).chain(definition.added.iter().map(|added| &added.definition));
+    let limit: Option<u64> = all.map(|own| own.request.isolation.limits.milli_cpus).sum();
     let limited = |millis| Demand::new(Cpus::from_millis(u32::try_from(millis).unwrap_or(u32::MAX)), 0);
     Applicant {
         name: definition.request.name.clone().unwrap_or_default(),

@@ -28,6 +28,7 @@ use crate::migration::{self, cancel, channels, checkpoints, drain, ownership};
 use crate::monitor::{cluster_events, cluster_history, operator};
 use crate::network::gateway;
 use crate::node::Node;
+use crate::node::containers::qualify;
 use crate::node::locate::{self, Located};
 use crate::node::registry::Registry;
 use crate::node::shim_link::Link;
@@ -166,8 +167,11 @@ async fn handle(
             .await
         }
         DaemonRequest::Lifecycle { job, request } => {
-            reply::<request::Lifecycle>(&mut connection, jobs::commands::handle(&node.lifecycle, &job, request).await)
-                .await
+            reply::<request::Lifecycle>(
+                &mut connection,
+                jobs::containers::select::handle(&node.lifecycle, &job, request).await,
+            )
+            .await
         }
         DaemonRequest::Gateways(request) => {
             connection.send(&Reply::from(gateway::commands::handle(&node.network, request).await)).await
@@ -221,16 +225,20 @@ async fn handle(
         }
         DaemonRequest::PortForward { job, port } => port_forward::serve_client(node, connection, &job, port).await,
         DaemonRequest::Kill { job, signal } => {
-            let result = async { signals::kill(node, &locate::find(node, &job).await?.id, signal).await };
+            let result = async {
+                let (_, id) = locate::find_part(node, &job).await?;
+                jobs::containers::select::require(&node.lifecycle, &id).await?;
+                signals::kill(node, &id, signal).await
+            };
             reply::<request::Kill>(&mut connection, result.await).await
         }
         DaemonRequest::Remove { job } => {
-            reply::<request::Remove>(&mut connection, jobs::commands::remove(node, &job).await).await
+            reply::<request::Remove>(&mut connection, jobs::containers::select::remove(&node.lifecycle, &job).await)
+                .await
         }
         DaemonRequest::Attach { job, from_offset, input } => {
             let begin = async {
-                let found = locate::find(node, &job).await?;
-                let id = found.id.clone();
+                let (found, id) = locate::find_part(node, &job).await?;
                 Ok((found, attach::Request { id, from_offset, follow: true, tail: None, input }))
             };
             stream_job(node, connection, access, begin.await).await
@@ -398,16 +406,15 @@ async fn logs(
     follow: bool,
     tail: Option<u64>,
 ) -> Result<(Located, attach::Request), ApiError> {
-    let found = locate::find(node, selector).await?;
+    let (found, id) = locate::find_part(node, selector).await?;
     let from_offset = match tail {
         None => 0,
-        Some(lines) if found.node == node.name => attach::tail_offset(&*locate::local(&node.jobs, &found.id)?, lines)?,
+        Some(lines) if found.node == node.name => attach::tail_offset(&locate::local_part(&node.jobs, &id)?, lines)?,
         Some(lines) => {
             let owner = node.members.find(&found.node).await?;
-            node.peers.request(owner.peer, peer::request::TailOffset { id: found.id.clone(), lines }).await?
+            node.peers.request(owner.peer, peer::request::TailOffset { id: id.clone(), lines }).await?
         }
     };
-    let id = found.id.clone();
     Ok((found, attach::Request { id, from_offset, follow, tail, input: false }))
 }
 
@@ -435,13 +442,23 @@ async fn inspect_view(jobs: &Registry, id: &str) -> Result<JobView, ApiError> {
 
 /// Responds with the job's description, then streams its output until the job exits or the client disconnects.
 async fn stream_job(
-    node: &Arc<Node>,
+    node: &Arc<Daemon>,
     mut connection: Connection,
     access: Access,
     begin: Result<(Located, attach::Request), ApiError>,
 ) -> io::Result<()> {
     let begin = match begin {
-        Ok((found, request)) => describe(node, &found).await.map(|view| (found, request, view)),
+        Ok((found, request)) => {
+            let described = async {
+                jobs::containers::select::require(&node.lifecycle, &request.id).await?;
+                describe(node, &found).await
+            };
+            described.await.map(|view| {
+                // The client attaches again by this ID.
+                let view = JobView { id: request.id.clone(), name: qualify(&view.name, &request.id), ..view };
+                (found, request, view)
+            })
+        }
         Err(error) => Err(error),
     };
     let (found, request, view) = match begin {

@@ -518,8 +518,8 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::Compare>(Ok(cluster::properties(&node.network, from, padding).await)).await
         }
         PeerRequest::Kill { id, signal } => {
-            let result = match locate::local(&node.jobs, &id) {
-                Ok(job) => signals::kill_local(node, &job, signal).await,
+            let result = match locate::local_part(&node.jobs, &id) {
+                Ok(job) => signals::kill_part(node, &job, signal).await,
                 Err(error) => Err(error),
             };
             stream.reply::<request::Kill>(result).await
@@ -536,7 +536,7 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::LogTimes>(crate::jobs::log_times::local(&node.jobs, &id, from).await).await
         }
         PeerRequest::TailOffset { id, lines } => {
-            let result = locate::local(&node.jobs, &id).and_then(|job| attach::tail_offset(&job, lines));
+            let result = locate::local_part(&node.jobs, &id).and_then(|part| attach::tail_offset(&part, lines));
             stream.reply::<request::TailOffset>(result).await
         }
         _ => stream.refuse(ApiError::internal(format!("node {} has no handler for the request", node.name))).await,
@@ -591,10 +591,10 @@ async fn watch(node: &Node, mut stream: PeerStream, is_replicated: bool, prefix:
 }
 
 async fn serve_attach(jobs: &Registry, mut stream: PeerStream, request: attach::Request) -> io::Result<()> {
-    match locate::local(jobs, &request.id) {
-        Ok(job) => {
+    match locate::local_part(jobs, &request.id) {
+        Ok(part) => {
             stream.reply::<request::Attach>(Ok(())).await?;
-            attach::serve_peer(stream, attach::local(job, request)).await
+            attach::serve_peer(stream, attach::local(part, request)).await
         }
         Err(error) => stream.refuse(error).await,
     }

@@ -66,7 +66,7 @@ impl Keeper {
             let inputs = || {
                 let volumes = Vec::from_iter(job.storage().volumes().map(copies::location));
                 let is_sound = job.storage_health().failed_volumes.is_empty();
-                (setting_of(&job).map(|it| it.node), volumes, job.storage().image, is_sound)
+                (setting_of(&job).map(|it| it.node), volumes, Vec::from_iter(job.storage().images().cloned()), is_sound)
             };
             let before = inputs();
             let has_changed = async {
@@ -98,7 +98,7 @@ impl Keeper {
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }
         let target = self.choose(setting).await?;
-        if let Some(image) = &job.storage().image {
+        for image in job.storage().images() {
             distribution::send(&node.storage, image, &target, |_| Ok(())).await?;
         }
         let link = sender::open(&node.storage, &job, &target).await?;

@@ -5,6 +5,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use api::ApiError;
+use api::added_containers::ROOTS;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use volumes::Status;
 
@@ -37,7 +38,14 @@ impl JobRoot {
     /// Looks up a path; `None` if the job has removed it. It blocks.
     pub fn pin(&self, path: &Path) -> Option<Pinned> {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let root = rustix::fs::open(&self.0, flags, Mode::empty()).ok()?;
+        let mut root = rustix::fs::open(&self.0, flags, Mode::empty()).ok()?;
+        let mut path = path;
+        // The links of an added container are resolved in its own root.
+        if let Some((name, inner)) = path.strip_prefix(ROOTS).ok().and_then(|rest| Some((rest.iter().next()?, rest))) {
+            let own = Path::new(ROOTS).join(name);
+            root = rustix::fs::openat2(&root, own, flags, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
+            path = inner.strip_prefix(name).ok().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("/"));
+        }
         let file = loop {
             match rustix::fs::openat2(&root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
                 // A rename or mount anywhere on the machine has raced with a `..` in the path.

@@ -22,8 +22,8 @@ pub struct Prepared {
     pub file: StorageFile,
     /// Keeps the loop devices attached until the job's init has mounted them.
     pub images: Vec<Root>,
-    /// Keeps a container's image from being removed until its job names it.
-    pub lease: Option<images::Image>,
+    /// Keep the containers' images from being removed until their job names them.
+    pub leases: Vec<images::Image>,
 }
 
 /// Finds the sources of a job's mounts.
@@ -72,7 +72,8 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
             Some(device) => {
                 if let (Source::Volume(layer), true) = (&mount.source, mount.is_root()) {
                     let top = root.status(&[]).map_err(ApiError::internal)?;
-                    prepared.file.root_device = top.and_then(|top| devices::for_root(layer, top.device));
+                    *prepared.file.root_mut(mount.place().0).1 =
+                        top.and_then(|top| devices::for_root(layer, top.device));
                 }
                 prepared.file.mounts.push(mount.with(NodeSource::Ext4(device)));
                 prepared.images.push(root);

@@ -40,6 +40,9 @@ pub struct Manifest {
     /// The IDs of the volumes that are deleted with it.
     pub own_volumes: Vec<String>,
     pub image: Option<ImageRef>,
+    /// The images of its added containers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub added_images: Vec<ImageRef>,
     pub restart_policy: RestartPolicy,
     #[serde(default, skip_serializing_if = "Failover::is_manual")]
     pub failover: Failover,
@@ -296,6 +299,7 @@ impl Manifest {
             volumes,
             own_volumes,
             image,
+            added_images: Vec::new(),
             restart_policy,
             failover,
             exit,

@@ -37,7 +37,7 @@ pub async fn run_captured(
         return Captured::Interrupted;
     }
     let (reply, started) = oneshot::channel();
-    commands.send(Command::Exec(Box::new(ExecStart { id: None, command, user: None, reply })));
+    commands.send(Command::Exec(Box::new(ExecStart { id: None, command, container: None, user: None, reply })));
     let client = match started.await {
         Ok(Ok(Some(client))) => client,
         Ok(Err(error)) => return Captured::NotStarted(error),

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::UnixStream;
@@ -17,11 +18,12 @@ use api::{ApiError, Connection, ErrorKind, Reply, ShimState, User};
 /// Interval between attempts to pass input to a paused job.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Handles a request, and serves its stream until that ends.
+/// Handles a request about the job or its added `container`, and serves its stream until that ends.
 pub async fn handle(
     shared: &Shared,
     commands: &CommandSender,
     mut connection: Connection,
+    container: Option<String>,
     request: ShimExecRequest,
 ) -> io::Result<()> {
     let ShimExecRequest::Exec { request, user, is_relayed } = request else {
@@ -29,7 +31,7 @@ pub async fn handle(
     };
     let (ours, theirs) = UnixStream::pair()?;
     let opened = tokio::select! {
-        opened = open(shared, commands, request, user) => opened,
+        opened = open(shared, commands, request, container, user) => opened,
         // The daemon sends nothing more; this notices when it disconnects.
         _ = connection.receive::<()>() => return Ok(()),
     };
@@ -46,6 +48,7 @@ async fn open(
     shared: &Shared,
     commands: &CommandSender,
     request: ExecRequest,
+    container: Option<String>,
     user: Option<User>,
 ) -> Result<(ExecReply, Option<Client>), ApiError> {
     let (name, node) = (&shared.file.spec.name, &shared.file.node.name);
@@ -61,13 +64,20 @@ async fn open(
         _ => return Err(absent()),
     };
     let stdio = shared.stdio.borrow().clone().filter(|stdio| !stdio.has_left()).ok_or_else(absent)?;
+    let console = stdio.of(container.as_deref()).unwrap_or_else(|| Arc::clone(&stdio));
     let client = match request {
         ExecRequest::Start { id, command } => match (stdio.execs().get(id), destination) {
             (Some(exec), _) => Some(exec.attach()),
             (None, Some(to)) => return Err(moving(&to)),
             (None, None) => {
                 let (reply, started) = oneshot::channel();
-                commands.send(Command::Exec(Box::new(ExecStart { id: Some(id), command: *command, user, reply })));
+                commands.send(Command::Exec(Box::new(ExecStart {
+                    id: Some(id),
+                    command: *command,
+                    container,
+                    user,
+                    reply,
+                })));
                 started.await.map_err(|_| absent())??
             }
         },
@@ -79,7 +89,7 @@ async fn open(
                 return Err(ApiError::new(ErrorKind::Conflict, message));
             }
         },
-        ExecRequest::Console { window: Some(window) } if !stdio.resize(window) => {
+        ExecRequest::Console { window: Some(window) } if !console.resize(window) => {
             return Err(destination.map_or_else(absent, |to| moving(&to)));
         }
         ExecRequest::Console { .. } => None,
@@ -87,9 +97,9 @@ async fn open(
     };
     let mut reply = ExecReply::default();
     (reply.id, reply.name, reply.node) = (shared.file.spec.id.clone(), name.clone(), node.clone());
-    reply.terminal = stdio.terminal().is_some();
-    reply.output_bytes = *stdio.output_offset().borrow();
-    reply.input_bytes = *stdio.input_accepted().borrow();
+    reply.terminal = console.terminal().is_some();
+    reply.output_bytes = *console.output_offset().borrow();
+    reply.input_bytes = *console.input_accepted().borrow();
     Ok((reply, client))
 }
 

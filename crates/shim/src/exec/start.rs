@@ -4,10 +4,12 @@ use std::io;
 use std::path::Path;
 
 use checkpoint::{Launch, Obstacle};
+use lifecycle::containers::Member;
 
 use super::command::{Client, Exec, Label};
 use super::table::COMMANDS_MAX;
 use crate::commands::ExecStart;
+use crate::containers::supervise::spec_of;
 use crate::ends::{self, Ends};
 use crate::job::{self, Job};
 use api::exec::ExecCommand;
@@ -18,9 +20,9 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 
 impl Job {
     /// Starts a command, unless its client has stopped waiting.
-    pub(crate) fn start_exec(&self, ExecStart { id, command, user, reply }: ExecStart) {
+    pub(crate) fn start_exec(&self, ExecStart { id, command, container, user, reply }: ExecStart) {
         if !reply.is_closed()
-            && let Err(Ok(Some(client))) = reply.send(self.exec(id, &command, user))
+            && let Err(Ok(Some(client))) = reply.send(self.exec(id, &command, container.as_deref(), user))
         {
             // This message is always valid.
             let _ = client.handle_input(&api::exec::ExecInput::HangUp);
@@ -35,16 +37,31 @@ impl Job {
         Ok(tree)
     }
 
-    fn exec(&self, id: Option<u64>, command: &ExecCommand, user: Option<User>) -> Result<Option<Client>, ApiError> {
+    fn exec(
+        &self,
+        id: Option<u64>,
+        command: &ExecCommand,
+        container: Option<&str>,
+        user: Option<User>,
+    ) -> Result<Option<Client>, ApiError> {
         let (file, execs) = (&self.shared.file, self.stdio.execs());
         if let Some(exec) = id.and_then(|id| execs.get(id)) {
             return Ok(Some(exec.attach()));
         }
-        let spec = JobSpec { user: user.or_else(|| file.spec.user.clone()), ..file.spec.clone() };
-        let place = format!("in job {} on node {}", spec.name, file.node.name);
+        let (job, member) = (&file.spec.name, Member::new(container));
+        let selector = format!("{job}/{}", container.unwrap_or(job));
+        if !self.runs(&member) {
+            let error = ApiError::new(ErrorKind::Conflict, format!("{} is not running", self.label(&member)));
+            return Err(error.hint(format!("start it first: migd start {selector}")));
+        }
+        let place = format!("in job {} on node {}", if container.is_some() { &selector } else { job }, file.node.name);
         let internal = |error: io::Error| ApiError::internal(format!("can't start a command {place}: {error}"));
-        let (mut env, cwd) = match JobDefinition::read(&self.shared.paths).map_err(internal)? {
-            Some(definition) => (definition.request.env, definition.request.cwd),
+        let definition = JobDefinition::read(&self.shared.paths).map_err(internal)?;
+        let own = definition.as_ref().and_then(|job| spec_of(&file.spec, job, container));
+        let own = own.unwrap_or_else(|| file.spec.clone());
+        let spec = JobSpec { user: user.or(own.user), ..own };
+        let (mut env, cwd) = match definition.as_ref().and_then(|job| job.of_container(container)) {
+            Some(own) => (own.request.env.clone(), own.request.cwd.clone()),
             None => (vec![("PATH".to_owned(), DEFAULT_PATH.to_owned())], spec.cwd.clone()),
         };
         if let Some(baseline) = spec.cpu_baseline {
@@ -58,13 +75,16 @@ impl Job {
                 cwd: command.cwd.as_ref().map_or_else(|| cwd.clone().into(), |own| Path::new(&cwd).join(own)),
                 stdio,
             };
-            self.sandbox.spawn_auxiliary(launch, job::identity(&spec), terminal).map_err(|error| refusal(error, &place))
+            self.sandbox
+                .container(container)
+                .spawn_auxiliary(launch, job::identity(&spec), terminal)
+                .map_err(|error| refusal(error, &place))
         };
         let null = || ends::null().map_err(internal);
         if command.detach {
             return spawn([null()?, null()?, null()?], false).map(|_| None);
         }
-        let Some(key) = execs.free_key(id.is_some()) else {
+        let Some(key) = self.stdio.free_key(id.is_some()) else {
             let message = format!("{COMMANDS_MAX} commands are already running {place}");
             return Err(ApiError::new(ErrorKind::Conflict, message).hint("end some of them, or use migd exec -d"));
         };

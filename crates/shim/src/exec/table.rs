@@ -10,7 +10,7 @@ use checkpoint::{ExternalTerminal, Sandbox};
 
 use super::command::{Exec, ExecImage, Phase};
 
-/// The most commands that clients may have in a job at once. The image has keys for 84; the others are the shim's.
+/// The most commands of clients and added containers that a job may have. The image has keys for 84; the others are the shim's.
 pub const COMMANDS_MAX: usize = 80;
 
 /// The commands whose streams the shim holds, each with its pump.
@@ -43,11 +43,12 @@ impl Execs {
         Ok(exec)
     }
 
-    /// The first of three unused keys, unless the job has too many commands.
-    pub fn free_key(&self, is_for_client: bool) -> Option<u8> {
+    /// The first of three unused keys, unless the job has too many commands. Containers have the keys that are `taken`.
+    pub fn free_key(&self, is_for_client: bool, taken: &[u8]) -> Option<u8> {
         let all = self.lock();
-        let mut keys = (3..=u8::MAX - 2).step_by(3).filter(|_| !is_for_client || all.len() < COMMANDS_MAX);
-        keys.find(|key| all.iter().all(|(exec, _)| exec.label.key != *key))
+        let mut keys =
+            (3..=u8::MAX - 2).step_by(3).filter(|_| !is_for_client || all.len() + taken.len() < COMMANDS_MAX);
+        keys.find(|key| !taken.contains(key) && all.iter().all(|(exec, _)| exec.label.key != *key))
     }
 
     /// The command with this ID.

@@ -13,6 +13,7 @@ mod record;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::containers::table::ContainersOffer;
 use api::{HealthCheck, HealthReport, HealthState, JobDefinition, JobSpec, Lifecycle};
 use host::paths::JobPaths;
 use nix::libc::{SIGINT, SIGTERM};
@@ -63,6 +64,8 @@ impl Drop for Suspension {
 struct Offered {
     #[serde(flatten)]
     spec: JobSpec,
+    #[serde(flatten)]
+    containers: ContainersOffer,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     health: Option<Record>,
 }
@@ -110,10 +113,14 @@ impl Health {
         self.lock().record.terminated_with
     }
 
-    /// Encodes the job's specification and its health for a migration's offer.
-    pub fn offer(&self, spec: &JobSpec) -> serde_json::Result<Vec<u8>> {
+    /// Encodes the job's specification, its containers and its health for a migration's offer.
+    pub fn offer(&self, spec: &JobSpec, containers: ContainersOffer) -> serde_json::Result<Vec<u8>> {
         let state = self.lock();
-        host::json::to_vec(&Offered { spec: spec.clone(), health: state.check.as_ref().map(|_| state.record.clone()) })
+        host::json::to_vec(&Offered {
+            spec: spec.clone(),
+            containers,
+            health: state.check.as_ref().map(|_| state.record.clone()),
+        })
     }
 
     /// Continues with the results in the source's [`Health::offer`].

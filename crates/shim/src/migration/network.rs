@@ -103,8 +103,9 @@ impl Parts<'_> {
         let is_placed = tree.early_key_filter();
         arrival.complete(&mut image, move |key| is_placed(ExternalKey::Socket(key.0)))?;
         steps.end("sockets");
+        shared.containers.restore(streams.containers.as_ref(), tree)?;
         let (stdio, streams) =
-            Stdio::restore(output.finish(), &shared.paths.output(), shared.file.spec.user.as_ref(), streams, tree)?;
+            Stdio::restore(output.finish(), &shared.paths, shared.file.spec.user.as_ref(), streams, tree)?;
         let stdio = scopeguard::guard(stdio, |stdio| stdio.finish());
         let (sockets, relay) = find_sockets(origin, &mut image, shared.file.epoch + 1, steps)?;
         let (plane, ends) = arrival.thaw(config, image, tun, listener, relay)?;

@@ -74,10 +74,11 @@ impl Sections {
     }
 }
 
-/// The job's output log, which is written here while it arrives.
+/// The output logs of the job and its added containers, which are written here while they arrive.
 #[derive(Debug)]
 pub struct OutputCopy {
     log: Log,
+    added: Vec<(String, Log)>,
     /// Received bytes that don't form a complete frame yet.
     rest: Vec<u8>,
 }
@@ -85,7 +86,12 @@ pub struct OutputCopy {
 impl OutputCopy {
     /// Begins with an empty log.
     pub fn new(log: Log) -> OutputCopy {
-        OutputCopy { log, rest: Vec::new() }
+        OutputCopy { log, added: Vec::new(), rest: Vec::new() }
+    }
+
+    /// Adds the empty log of the next added container.
+    pub fn add(&mut self, name: String, log: Log) {
+        self.added.push((name, log));
     }
 
     /// Appends a chunk.
@@ -95,17 +101,20 @@ impl OutputCopy {
     pub fn append(&mut self, piece: &[u8]) -> io::Result<()> {
         self.rest.extend_from_slice(piece);
         let mut taken = 0;
-        while let Some((frame, length)) = Frame::decode(&self.rest[taken..])? {
-            self.log.append_frame(&frame)?;
+        while let Some(number) = Frame::take_log_number(&mut self.rest[taken..])
+            && let Some((frame, length)) = Frame::decode(&self.rest[taken..])?
+        {
+            let mut logs = std::iter::once(&mut self.log).chain(self.added.iter_mut().map(|(_, log)| log));
+            logs.nth(number.into()).ok_or(io::ErrorKind::InvalidData)?.append_frame(&frame)?;
             taken += length;
         }
         self.rest.drain(..taken);
         Ok(())
     }
 
-    /// The log, with all whole frames.
-    pub fn finish(self) -> Log {
-        self.log
+    /// The job's log and those of its added containers, with all whole frames.
+    pub fn finish(self) -> (Log, BTreeMap<String, Log>) {
+        (self.log, self.added.into_iter().collect())
     }
 }
 

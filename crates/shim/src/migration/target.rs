@@ -22,6 +22,7 @@ use super::queued_packets::PacketReceiver;
 use super::sections::{OutputCopy, Sections};
 use super::stats::Steps;
 use super::{SocketsOffer, error_chain, undecodable, unpack, unpack_image};
+use crate::containers::table::ContainersOffer;
 use crate::job::{Announced, Job, JobEnvironment};
 use crate::stdio::StdioImage;
 use crate::{Shared, daemon, obstacles};
@@ -180,7 +181,7 @@ struct Greeting<'a> {
 impl<'a> Greeting<'a> {
     /// Checks that the job can run on this node, and creates its sandbox and stub processes.
     fn check_offer(self, offer: &Offer, shared: &Shared) -> anyhow::Result<Box<Receiving<'a>>> {
-        let Greeting { output, relay, back, hello_sent } = self;
+        let Greeting { mut output, relay, back, hello_sent } = self;
         let file = &shared.file;
         let claim = offer.claim.clone();
         let epoch = back.map_or(file.epoch, |back| back.epoch);
@@ -204,6 +205,12 @@ impl<'a> Greeting<'a> {
         process.clocks.boottime_ns = process.clocks.boottime_ns.saturating_add(elapsed_ns);
         let clocks = ClockOffsets::continuing(process.clocks);
         let mut environment = JobEnvironment::create(shared, Some(clocks), shared.tcp_engine()?)?;
+        let containers: ContainersOffer = serde_json::from_slice(&offer.spec).unwrap_or_default();
+        environment.expect_containers(shared, &containers)?;
+        for (name, _) in containers.added {
+            let path = shared.paths.output_of(Some(&name));
+            output.add(name, Log::create(&path, 0).with_context(|| format!("can't create {}", path.display()))?);
+        }
         let tree = checkpoint::Target::create(&mut environment.sandbox, &process)?;
         let config = environment.net_config(shared)?;
         let JobEnvironment { sandbox, links, tun, listener, eth0: _, engine } = environment;

@@ -9,15 +9,17 @@ use api::readiness::NotReady;
 use api::upgrade::{UpgradeOptions, UpgradeStage, UpgradeStatus, VersionChange};
 use api::{ApiError, ErrorKind, JobDefinition, request, unix_ms};
 use checkpoint::{ContainerRoot, ExitStatus, Launch, NewVersion, Version, Versions};
+use lifecycle::containers::Member;
 use netplane::TakeoverStep;
 use nix::libc;
 use tokio::runtime::Handle;
 
 use super::readiness::Readiness;
 use crate::commands::{CommandSender, UpgradeStart};
+use crate::containers::setup;
 use crate::health::Suspension;
 use crate::job::{self, Job};
-use crate::{Shared, container, mounts};
+use crate::{Shared, mounts};
 
 /// The interval between steps. Held connections wait for up to this long at each stage.
 const STEP: Duration = Duration::from_millis(5);
@@ -96,7 +98,7 @@ impl Upgrade {
         let failed = |error| not_started(&job.shared, error);
         let stdio = job.stdio.program_ends().map_err(ApiError::internal)?;
         let new = options.change.container.as_ref().and_then(|new| Some((&new.definition, new.storage.as_ref()?)));
-        let mount = |(definition, storage)| container::mount_root(&job.shared.file, &job.sandbox, definition, storage);
+        let mount = |files| setup::mount_root(&job.shared, &job.sandbox, files, None);
         let spare_root = new
             .map_or(Ok(None), mount)
             .map_err(|error| not_started(&job.shared, error))?
@@ -321,7 +323,7 @@ impl Upgrade {
         let (wanted, other) =
             if self.status.error.is_none() { (Version::New, Version::Old) } else { (Version::Old, Version::New) };
         if let Some((root, _)) = self.spare_root.take_if(|(_, version)| *version == wanted) {
-            let former = job.sandbox.replace_root(root).map_err(|error| {
+            let former = job.sandbox.container(None).replace_root(root).map_err(|error| {
                 // Neither version may start on what is left of the mounts.
                 let _ = job.sandbox.signal(libc::SIGKILL);
                 not_started(&job.shared, error)
@@ -329,11 +331,11 @@ impl Upgrade {
             self.spare_root = Some((former, other));
         }
         if self.options.hold {
-            mounts::rebind(&job.shared, &job.sandbox, true)?;
+            mounts::rebind(&job.shared, &job.sandbox, Some(&Member::First))?;
         }
-        let emptied = definition.storage.image.as_ref().map_or(Ok(()), |_| job.sandbox.empty_tmpfs());
+        let emptied = definition.storage.image.as_ref().map_or(Ok(()), |_| job.sandbox.container(None).empty_tmpfs());
         emptied
-            .and_then(|()| container::prepare_launch(&job.sandbox, &job.stdio, &definition, &mut launch))
+            .and_then(|()| setup::prepare_launch(&job.sandbox.container(None), &job.stdio, &definition, &mut launch))
             .map_err(|error| not_started(&job.shared, error))?;
         self.status.output_from.get_or_insert(job.stdio.flush());
         if let Some(notifications) = &mut job.notifications {
@@ -446,6 +448,13 @@ fn refuse_or_define(job: &mut Job, options: &UpgradeOptions) -> Result<JobDefini
     };
     if job.shared.upgrades.is_active() {
         return refuse("is already being upgraded or restarted".into(), "try again when that has finished".into());
+    }
+    // The takeover would hold their ports too.
+    if job.shared.containers.lock().group.has_other_than(&Member::First) {
+        return refuse(
+            "has other containers that run".into(),
+            format!("stop each of them first: migd stop {name}/NAME"),
+        );
     }
     if let Some(source) = job.shared.pages_at() {
         return refuse(format!("is still migrating from node {source}"), "try again after the migration".into());

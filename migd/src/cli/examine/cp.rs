@@ -48,10 +48,10 @@ enum Side {
 impl Side {
     fn parse(word: &OsStr) -> anyhow::Result<Side> {
         let bytes = word.as_bytes();
-        Ok(match bytes.iter().position(|byte| b":/".contains(byte)) {
+        Ok(match bytes.iter().position(|byte| *byte == b':') {
             _ if bytes == b"-" => Side::Stream,
             _ if bytes.is_empty() => return Err(usage("a path is empty")),
-            Some(colon @ 1..) if bytes[colon] == b':' && bytes[0] != b'.' => match &bytes[colon + 1..] {
+            Some(colon @ 1..) if !b"./".contains(&bytes[0]) => match &bytes[colon + 1..] {
                 [] => return Err(usage(&format!("{} has no path after the colon", word.display()))),
                 path => Side::Job(String::from_utf8_lossy(&bytes[..colon]).into(), OsStr::from_bytes(path).into()),
             },

@@ -11,6 +11,7 @@ use crate::cli::Target;
 use crate::cli::shared::duration::age;
 use crate::cli::shared::failure;
 use crate::cli::shared::output::{command_line, sanitize, size};
+use api::added_containers::{ContainerState, ContainerStatus};
 use api::{
     Capabilities, Client, GatewayConnections, JobEntry, JobInspection, JobState, JobStorage, Limits, Mount, Source,
     request, unix_ms,
@@ -86,6 +87,7 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
         line("tcp", &engine.to_string());
     }
     line("state", &state(job, service, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
+    service.containers.iter().for_each(|status| line("container", &sanitize(&container(status))));
     if let Some(standby) = &service.standby {
         let copy =
             standby.since_ms.map_or("no copy yet".to_owned(), |at| format!("{} old", age(now.saturating_sub(at))));
@@ -152,9 +154,13 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
             .map(|key| detail.as_object_mut().and_then(|detail| detail.remove(key)));
         let storage: JobStorage = storage.and_then(|storage| serde_json::from_value(storage).ok()).unwrap_or_default();
         storage.image.iter().for_each(|image| line("image", &sanitize(&image.to_string())));
-        for mount @ Mount { source, target, read_only, .. } in &storage.mounts {
+        for mount @ Mount { source, read_only, .. } in &storage.mounts {
+            let target = &match mount.place() {
+                (Some(container), target) => format!("{target} in {container}"),
+                (None, target) => target.to_owned(),
+            };
             let (key, name) = match source {
-                Source::Volume(volume) if mount.is_root() => ("layer", volume.name().to_owned()),
+                Source::Volume(volume) if mount.is_root() => ("layer", format!("{}{}", volume.name(), &target[1..])),
                 Source::Volume(volume) if volume.name() != target => ("volume", format!("{}:{target}", volume.name())),
                 Source::Volume(_) => ("volume", target.clone()),
                 Source::Alias(alias) => (
@@ -285,4 +291,22 @@ fn show(value: &Value) -> String {
         Value::Null => "-".into(),
         other => other.to_string(),
     }
+}
+
+/// One of a job's several containers.
+fn container(status: &ContainerStatus) -> String {
+    let state = match status.state {
+        ContainerState::Running => "running",
+        ContainerState::Restarting => "restarting",
+        ContainerState::Exited => "exited",
+        _ => "created",
+    };
+    let exit = status.exit.as_ref().filter(|_| status.state != ContainerState::Running);
+    let details = [
+        exit.map(|ended| ended.exit.to_string()),
+        exit.filter(|ended| ended.out_of_memory).map(|_| "out of memory".to_owned()),
+        (status.restarts > 0).then(|| format!("restarts: {}", status.restarts)),
+        status.image.as_ref().map(|image| format!("image {image}")),
+    ];
+    details.into_iter().flatten().fold(format!("{}: {state}", status.name), |text, detail| format!("{text}, {detail}"))
 }

@@ -13,6 +13,7 @@ use crate::cli::shared::failure;
 use crate::cli::shared::output::{command_line, warn};
 use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
+use api::added_containers::ContainerState;
 use api::{
     ApiError, Client, ErrorKind, Exit, JobEntry, JobState, JobView, NodeList, NodeRoute, NodeView, ServiceStatus,
     ShimReport, ShimRequest, StorageHealth, request, unix_ms,
@@ -218,7 +219,12 @@ pub fn state(job: &JobView, service: &ServiceStatus, pages_at: Option<&str>, now
             let health = service.health.as_ref().map(|health| format!(" ({})", health.state));
             let shim = job.shim_release.as_ref().map(|release| format!(", shim {release}"));
             let storage = storage_problem(&service.storage_health);
-            format!("running{}{storage}{}", health.unwrap_or_default(), shim.unwrap_or_default())
+            let down = service.containers.iter().filter(|it| it.state != ContainerState::Running).count();
+            let containers = match (down, service.containers.len()) {
+                (0, _) => String::new(),
+                (down, all) => format!(", {} of {all} containers", all - down),
+            };
+            format!("running{}{containers}{storage}{}", health.unwrap_or_default(), shim.unwrap_or_default())
         }
         _ if job.is_in_post_copy() => format!("running, pages still on {}", pages_at.unwrap_or("its source")),
         (JobState::Moving, Some(to), _) => format!("moving to {to}"),

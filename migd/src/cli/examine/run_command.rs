@@ -1,5 +1,6 @@
 //! `migd inspect --run-command`: the command that creates a job with the same definition.
 
+use api::added_containers::{join_path, split_path};
 use api::{
     ApiError, Capabilities, Client, ErrorKind, HIDDEN_VALUE, HealthOptions, JobDefinition, Lifecycle, LifecycleRequest,
     Probe, RequestedSource, RestartPolicy, VolumeList, VolumeRequest, VolumeView, request,
@@ -19,9 +20,37 @@ pub async fn print(client: &Client, job: String) -> anyhow::Result<()> {
         true => VolumeList::default(),
         false => client.call(&request::Volumes::new(VolumeRequest::List { volume: None })).await?,
     };
-    let Line { words, warnings } = Line::of(&definition, &volumes.volumes);
-    output::warn(&warnings);
-    Ok(output::result(&serde_json::json!({ "job": name, "command": words }), &format!("{}\n", command_line(&words)))?)
+    let added = definition.added.iter().map(|added| Some(added.name.as_str()));
+    let lines = std::iter::once(None).chain(added).map(|container| {
+        let Line { mut words, warnings } = Line::of(&own_definition(&definition, container), &volumes.volumes);
+        output::warn(&warnings);
+        container.inspect(|_| drop(words.splice(3..3, ["--job".to_owned(), name.clone()])));
+        words
+    });
+    let lines = Vec::from_iter(lines);
+    let mut json = serde_json::json!({ "job": name, "command": lines[0] });
+    if lines.len() > 1 {
+        json["added_containers"] = lines[1..].into();
+    }
+    Ok(output::result(&json, &lines.iter().map(|words| command_line(words) + "\n").collect::<String>())?)
+}
+
+/// The definition of one container with its own mounts, as if it were a job. The other mounts stay for its aliases,
+/// as those of added containers.
+fn own_definition(job: &JobDefinition, container: Option<&str>) -> JobDefinition {
+    let mut own = job.of_container(container).unwrap_or(job).clone();
+    let relocate = |target: &str| match split_path(target) {
+        (owner, inner) if owner == container => inner.to_owned(),
+        (owner, inner) => join_path(owner.unwrap_or("."), inner),
+    };
+    own.storage.mounts.clone_from(&job.storage.mounts);
+    for mount in &mut own.storage.mounts {
+        mount.target = relocate(&mount.target);
+        if let RequestedSource::Alias(alias) = &mut mount.source {
+            alias.of = relocate(&alias.of);
+        }
+    }
+    own
 }
 
 /// The source of `-v` for an alias of the volume with this name.
@@ -104,7 +133,7 @@ impl Line {
     }
 
     fn storage(&mut self, job: &JobDefinition, volumes: &[VolumeView]) {
-        for mount in &job.storage.mounts {
+        for mount in job.storage.mounts.iter().filter(|mount| mount.place().0.is_none()) {
             let (target, mode) = (&mount.target, if mount.read_only { ":ro" } else { "" });
             match &mount.source {
                 _ if mount.is_root() => self.flag("read-only", mount.read_only),
@@ -114,7 +143,7 @@ impl Line {
                 }
                 // --read-only implies it.
                 RequestedSource::Tmpfs
-                    if target == "/dev" && job.storage.mounts.iter().any(|it| it.is_root() && it.read_only) => {}
+                    if target == "/dev" && job.storage.mounts.iter().any(|it| it.target == "/" && it.read_only) => {}
                 RequestedSource::Tmpfs => {
                     let options = [mount.tmpfs.to_string(), mode.trim_start_matches(':').to_owned()].join(",");
                     self.option("tmpfs", [format!("{target}:{}", options.trim_matches(',')).trim_end_matches(':')]);

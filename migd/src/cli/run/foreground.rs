@@ -81,7 +81,14 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     if let Some(option) = definition.docker_option() {
         crate::cli::shared::new_options::require_support(&client, option).await?;
     }
-    let job = client.call(&request::Run::new(definition)).await?;
+    let job = match args.job {
+        Some(job) => {
+            crate::cli::shared::new_options::require_support(&client, "--job").await?;
+            let request = api::LifecycleRequest::AddContainer(Box::new(definition));
+            client.call(&request::Lifecycle::new(job, request)).await?.job.base
+        }
+        None => client.call(&request::Run::new(definition)).await?,
+    };
     if args.detach || args.ready.wait {
         let print_failed =
             || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);

@@ -42,6 +42,7 @@ use super::image::{Kind, TreeDescriptors};
 use super::in_flight::Queues;
 use super::scan::{Scan, ScannedFile};
 use super::{Job, namespace};
+use crate::container::hub;
 use crate::external::{External, ExternalKey, FdKind};
 use crate::files::hard_links::LinkFinder;
 use crate::memory::Layout;
@@ -260,17 +261,20 @@ impl<'a> ScanContext<'a> {
         *self.terminals.get_or_init(|| crate::terminals::device(self.job.init))
     }
 
-    /// Lists the job's mount namespaces, each with a member process and the path prefix that reaches its root.
+    /// Lists the job's mount namespaces, each with a member process and the path prefix that reaches its root. Init's
+    /// is left out if it is a [hub].
     pub fn roots(&self) -> &[(sys::Pid, Vec<u8>)] {
         self.roots.get_or_init(|| {
             let inode = |pid: sys::Pid| sys::proc::namespace(pid, "mnt").ok();
             let mut seen = vec![inode(self.job.init)];
-            let mut roots = vec![(self.job.init, Vec::new())];
+            let has_hub = self.status_of(format!("{}/1/task/1", hub::PROC).as_bytes()).is_ok();
+            let (mut roots, proc) =
+                if has_hub { (Vec::new(), hub::PROC) } else { (vec![(self.job.init, Vec::new())], "/proc") };
             for process in self.job.processes {
                 let own = inode(process.pid);
                 if own.is_some() && !seen.contains(&own) {
                     seen.push(own);
-                    roots.push((process.pid, format!("/proc/{}/root", process.process).into_bytes()));
+                    roots.push((process.pid, format!("{proc}/{}/root", process.process).into_bytes()));
                 }
             }
             roots
@@ -278,21 +282,36 @@ impl<'a> ScanContext<'a> {
     }
 
     /// Finds the mount namespace in which `path` leads to the expected file, and returns the path with that namespace's
-    /// prefix.
-    pub fn path_to(&self, path: &[u8], matches: impl Fn(&sys::fd::Status) -> bool) -> Option<Vec<u8>> {
-        let found = self
-            .roots()
-            .iter()
+    /// prefix. Containers that share the file each keep it in their own.
+    pub fn path_to(
+        &self,
+        seen: &ScannedFile,
+        path: &[u8],
+        matches: impl Fn(&sys::fd::Status) -> bool,
+    ) -> Option<Vec<u8>> {
+        let found = (self.container_root(seen).into_iter().chain(self.roots()))
             .find(|(process, _)| self.status_for(*process, path).is_ok_and(|found_status| matches(&found_status)));
         found.map(|(_, root)| [root.as_slice(), path].concat())
     }
 
+    /// A path that the holder of a file sees, with the prefix of its namespace in a job with several containers.
+    pub fn path_in_container(&self, seen: &ScannedFile, path: &[u8]) -> Vec<u8> {
+        [self.container_root(seen).map_or(&[][..], |(_, root)| root), path].concat()
+    }
+
+    fn container_root(&self, seen: &ScannedFile) -> Option<&(sys::Pid, Vec<u8>)> {
+        self.roots().first().filter(|(process, _)| *process != self.job.init).and_then(|_| self.nested_root(seen))
+    }
+
+    fn nested_root(&self, seen: &ScannedFile) -> Option<&(sys::Pid, Vec<u8>)> {
+        let inode = |pid: sys::Pid| sys::proc::namespace(pid, "mnt").ok();
+        let mut nested = self.roots().iter().filter(|(process, _)| *process != self.job.init);
+        nested.find(|(process, _)| *process == seen.pid || inode(*process) == inode(seen.pid))
+    }
+
     /// The path of a kernel-generated file, with the prefix of its process's mount namespace.
     pub fn path_for(&self, seen: &ScannedFile) -> Vec<u8> {
-        let inode = |pid: sys::Pid| sys::proc::namespace(pid, "mnt").ok();
-        let mut others = self.roots().iter().skip(1);
-        let root = others.find(|(process, _)| inode(*process) == inode(seen.pid));
-        root.map_or_else(|| seen.link.clone(), |(_, root)| [root.as_slice(), &seen.link].concat())
+        self.nested_root(seen).map_or_else(|| seen.link.clone(), |(_, root)| [root.as_slice(), &seen.link].concat())
     }
 
     /// Looks up a path in the job's mount namespace.

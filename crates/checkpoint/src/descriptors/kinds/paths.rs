@@ -103,7 +103,9 @@ fn in_own_group(seen: &ScannedFile, view: &ScanContext<'_>) -> Option<ByteBuf> {
 /// The path by which the job reaches an open file.
 pub(in super::super) fn path_of(seen: &ScannedFile, view: &ScanContext<'_>) -> Option<Vec<u8>> {
     let status = seen.status?;
-    view.path_to(&seen.link, |found_status| (found_status.device, found_status.inode) == (status.device, status.inode))
+    view.path_to(seen, &seen.link, |found_status| {
+        (found_status.device, found_status.inode) == (status.device, status.inode)
+    })
 }
 
 fn path_mismatch(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cause>> {

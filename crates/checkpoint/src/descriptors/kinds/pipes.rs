@@ -96,10 +96,11 @@ fn pipe(seen: &ScannedFile, of: (u64, u64), dump: &DumpContext<'_>) -> Result<Pi
     let same = |status: &sys::fd::Status| (status.device, status.inode) == of;
     let (path, removed) = if !seen.link.starts_with(b"/") {
         (None, false)
-    } else if let Some(path) = dump.view.path_to(&seen.link, same) {
+    } else if let Some(path) = dump.view.path_to(seen, &seen.link, same) {
         (Some(ByteBuf::from(path)), false)
     } else {
-        (Some(ByteBuf::from(seen.link.strip_suffix(unlinked::DELETED).unwrap_or(&seen.link))), true)
+        let path = seen.link.strip_suffix(unlinked::DELETED).unwrap_or(&seen.link);
+        (Some(ByteBuf::from(dump.view.path_in_container(seen, path))), true)
     };
     let capacity = fd::pipe_capacity(seen.file()?.as_fd())?;
     let (mut reader, mut writes_packets) = (None, false);

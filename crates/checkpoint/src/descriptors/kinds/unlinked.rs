@@ -53,7 +53,8 @@ impl Handler for Removed {
         if let Some(cause) = obstacle(seen) {
             return Err(DumpError::Blocked(cause));
         }
-        let removed = add(&mut dump.image.removed, seen.file()?, &seen.link)?;
+        let link = dump.view.path_in_container(seen, &seen.link);
+        let removed = add(&mut dump.image.removed, seen.file()?, &link)?;
         Ok(Kind::Removed(RemovedFile { removed, offset: seen.info()?.position }))
     }
 }

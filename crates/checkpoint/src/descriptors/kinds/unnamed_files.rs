@@ -90,6 +90,9 @@ fn content(seen: &ScannedFile, dump: &DumpContext<'_>) -> Result<ContentImage, D
     }
     let mut image = describe(file, &seen.link)?;
     image.in_memory_image = in_memory_image;
+    if let Origin::Deleted(directory) = &mut image.origin {
+        *directory = dump.view.path_in_container(seen, directory).into();
+    }
     if !in_memory_image {
         image.data = sparse::read(&fd::reopen(file, libc::O_RDONLY)?.into(), status.size)?;
     }

@@ -81,7 +81,7 @@ impl TargetTmpfs {
             let own = self.of_device(device).or(self.shm.as_ref()).ok_or_else(no_such_tmpfs)?;
             let write = |file: File| {
                 fd::set_size(file.as_fd(), size)?;
-                allocator.allocate(&file, content.iter().map(|(at, piece)| (*at, piece.len() as u64)).collect());
+                allocator.allocate(&file, content.iter().map(|(at, piece)| (*at, piece.len() as u64)).collect(), None);
                 sparse::write(&file, &content)
             };
             if !is_filled((device, inode)) {

@@ -30,13 +30,13 @@ pub(crate) fn in_job(namespace: &MountNamespace) -> Vec<(PathBuf, bool)> {
 
 /// Removes the mount namespaces that depend on a path which the file copy may still create or replace, because a mount
 /// pins the inode that it was created with. Returns the remaining namespaces, and the processes that have to wait in
-/// the job's mount namespace.
-pub(crate) fn without_copied(all: &Namespaces, copied: &[PathBuf]) -> (Namespaces, Vec<u32>) {
+/// the job's mount namespace. All have to while a container's root `is_provisional`.
+pub(crate) fn without_copied(all: &Namespaces, copied: &[PathBuf], is_provisional: bool) -> (Namespaces, Vec<u32>) {
     // The top directory of a copied tree is never replaced.
     let may_change =
         |(path, is_file): &(PathBuf, bool)| copied.iter().any(|top| path.starts_with(top) && (*is_file || path != top));
     let mut early = all.clone();
-    early.mounts.retain(|namespace| !in_job(namespace).iter().any(may_change));
+    early.mounts.retain(|namespace| !is_provisional && !in_job(namespace).iter().any(may_change));
     let has = |namespaces: &[MountNamespace], inode: u64| namespaces.iter().any(|namespace| namespace.inode == inode);
     let mut waiting = Vec::new();
     for member in &mut early.members {

@@ -22,6 +22,7 @@ use sys::inject::Region;
 use sys::proc::{Stat, Status, Task, Timer};
 use sys::{fd, libc};
 
+use crate::container::hub;
 use crate::descriptors::image::{ContentImage, RemovedImage};
 use crate::descriptors::{self, DELETED};
 use crate::error::{Error, Result};
@@ -256,7 +257,9 @@ fn working_directory(context: &mut Context<'_>, task: Task, path: &Path) -> io::
         let directory = fd::open_at(None, cwd.as_os_str(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
         // A directory's real name may end in " (deleted)".
         if fd::status(directory.as_fd())?.links == 0 {
-            return descriptors::add_removed(context.removed, &directory, bytes)
+            let (Task::Process(process) | Task::Thread(process, _)) = task;
+            let root = context.inside.containers.has_hub().then(|| hub::root_through(process)).unwrap_or_default();
+            return descriptors::add_removed(context.removed, &directory, &[root.as_bytes(), bytes].concat())
                 .map(WorkingDirectory::Removed)
                 .map(Some);
         }

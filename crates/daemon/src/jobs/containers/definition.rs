@@ -47,11 +47,27 @@ pub async fn derive(node: &Arc<JobContext>, definition: &mut JobDefinition) -> R
     derived.map_err(|error: ApiError| ApiError { message: format!("image {reference}: {}", error.message), ..error })
 }
 
+/// [`derive`] for an added container. It has the job's host name, and no health check.
+///
+/// # Errors
+/// As [`derive`].
+pub async fn derive_added(
+    node: &Arc<JobContext>,
+    own: &mut JobDefinition,
+    hostname: &str,
+) -> Result<Derived, ApiError> {
+    let name = own.request.name.replace(hostname.to_owned());
+    let derived = derive(node, own).await;
+    (own.request.name, own.health) = (name, None);
+    derived
+}
+
 /// Gives a new container with a read-only root a writable `/dev`, in which a syslog daemon can bind its socket.
 pub fn add_dev(mounts: &mut Vec<Mount<RequestedSource>>) {
     let mut dev = Mount::new(RequestedSource::Tmpfs, "/dev");
     dev.tmpfs.mode = Some(0o755);
-    if mounts.iter().any(|mount| mount.is_root() && mount.read_only) && mounts.iter().all(|it| it.target != dev.target)
+    if mounts.iter().any(|mount| mount.target == "/" && mount.read_only)
+        && mounts.iter().all(|it| it.target != dev.target)
     {
         mounts.push(dev);
     }

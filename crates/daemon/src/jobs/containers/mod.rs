@@ -1,5 +1,13 @@
-//! Jobs that run from images: [`definition`] derives a job's definition from its image and the user's options, and
-//! [`upgrade`] prepares a new version.
+//! Jobs that run from images.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`definition`] | derives a container's definition from its image and the user's options |
+//! | [`upgrade`] | prepares a new version |
+//! | [`added`] | adds, changes and removes a job's further containers, on the job's node |
+//! | [`select`] | commands for `JOB/NAME`, on the node that gets them |
 
+pub mod added;
 pub mod definition;
+pub mod select;
 pub mod upgrade;

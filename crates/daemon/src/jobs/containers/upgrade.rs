@@ -87,7 +87,7 @@ async fn create_root(
     storage
         .mounts
         .iter_mut()
-        .filter(|mount| mount.is_root())
+        .filter(|mount| mount.place() == (None, "/"))
         .for_each(|mount| mount.source = Source::Volume(volume.clone()));
     definition.set_storage(&storage);
     // The job owns both layers, so that neither is left behind if the upgrade is interrupted.

@@ -159,6 +159,7 @@ impl Writer {
                 None => description.own_volumes(),
             },
             image: description.requested_storage().image,
+            added_images: description.requested_storage().added_images.into_values().collect(),
             restart_policy: description.policy(),
             failover: description.definition.as_ref().map(|it| it.failover).unwrap_or_default(),
             exit: exit.clone(),

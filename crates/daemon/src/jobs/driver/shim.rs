@@ -59,17 +59,17 @@ pub fn job_file(node: &JobContext, spec: JobSpec, claim: &JobRecord) -> Result<J
 /// # Errors
 /// If one is missing.
 pub async fn prepare_mounts(node: &Arc<JobContext>, storage: JobStorage) -> Result<Prepared, ApiError> {
-    let lease = match &storage.image {
-        Some(image) => Some(distribution::ensure(&node.storage, image).await?),
-        None => None,
-    };
+    let leases = distribution::ensure_all(&node.storage, &storage).await?;
+    let names = Vec::from_iter(std::iter::once(None).chain(storage.added_images.keys().cloned().map(Some)));
     let mut prepared = attach::blocking(&node.storage, |node| Ok(mounts::prepare(&node.volumes, storage))).await??;
-    prepared.file.layers = lease.as_ref().map(images::Image::layers).unwrap_or_default();
-    Ok(Prepared { lease, ..prepared })
+    for (name, image) in names.iter().zip(&leases) {
+        *prepared.file.root_mut(name.as_deref()).0 = image.layers();
+    }
+    Ok(Prepared { leases, ..prepared })
 }
 
 /// Keeps the images of a job's volumes attached until its shim has mounted them.
-pub fn keep_attached(job: &Arc<LocalJob>, Prepared { images, lease: _lease, .. }: Prepared) {
+pub fn keep_attached(job: &Arc<LocalJob>, Prepared { images, leases: _leases, .. }: Prepared) {
     if !images.is_empty() {
         let job = Arc::clone(job);
         task::spawn(async move {
@@ -174,7 +174,9 @@ fn remove_last_run(paths: &JobPaths) -> io::Result<()> {
     if fs::metadata(paths.shim_log()).is_ok_and(|log| log.len() > SHIM_LOG_BYTES) {
         fs::rename(paths.shim_log(), paths.shim_log().with_extension("log.1"))?;
     }
-    [files::shutdown_marker(paths), paths.exit()].iter().try_for_each(|path| ignore_missing(fs::remove_file(path)))?;
+    [files::shutdown_marker(paths), paths.exit(), api::added_containers::ContainerStatus::path(paths)]
+        .iter()
+        .try_for_each(|path| ignore_missing(fs::remove_file(path)))?;
     // After a power failure, the old exit status would pass for this run's.
     host::durable::sync_entry(&paths.exit())
 }

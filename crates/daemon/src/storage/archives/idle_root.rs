@@ -34,7 +34,12 @@ pub struct IdleRoot {
 
 impl IdleRoot {
     /// `action` is for messages.
-    pub fn mount(session: &Session, action: &str, job: &LocalJob) -> Result<IdleRoot, ApiError> {
+    pub fn mount(
+        session: &Session,
+        action: &str,
+        job: &LocalJob,
+        container: Option<&str>,
+    ) -> Result<IdleRoot, ApiError> {
         let node = &session.node;
         let reservation = session.wait(job.handle.request(Request::Begin(Operation::Update), "used for a copy"))?;
         if !job.handle.status().has_exited || job.handle.status().restart_at_ms.is_some() {
@@ -87,7 +92,10 @@ impl IdleRoot {
             };
             sources.push(mount.with(source));
         }
-        let image = storage.image.as_ref().map(|image| session.wait(distribution::ensure(node, image))).transpose()?;
+        sources.retain(|mount| mount.place().0 == container);
+        sources.iter_mut().for_each(|mount| mount.target = mount.place().1.to_owned());
+        let image =
+            storage.image_of(container).map(|image| session.wait(distribution::ensure(node, image))).transpose()?;
         let layers = image.as_ref().map(images::Image::layers).unwrap_or_default();
         let tree = sys::helper_thread::run("idle root", || assemble(&sources, layers, node.paths.root()));
         Ok(IdleRoot { tree: tree.map_err(|error| failed(&error))?, volumes, _image: image, _reservation: reservation })

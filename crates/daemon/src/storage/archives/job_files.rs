@@ -11,6 +11,7 @@ use volumes::archive::{self, Destination};
 use super::idle_root::IdleRoot;
 use super::session::Session;
 use crate::node::Node;
+use crate::node::containers::Part;
 use crate::node::locate::{self, Located};
 use crate::node::registry::{JobStatus, LocalJob, Phase};
 use crate::storage::job_root::{JobRoot, Pinned};
@@ -18,7 +19,7 @@ use crate::storage::records;
 
 /// Finds a job that is on a node.
 pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError> {
-    let job = locate::find(node, selector).await?;
+    let (job, _) = locate::find_part(node, selector).await?;
     if job.node == IN_FILE {
         let message = format!("job {} is checkpointed, so its files must not change", job.label());
         return Err(ApiError::new(ErrorKind::Conflict, message)
@@ -67,16 +68,19 @@ enum Root {
 
 impl JobFiles {
     fn open(session: &Session, selector: &str, direction: &str) -> Result<JobFiles, ApiError> {
+        let (selector, container) = api::added_containers::split_selector(selector);
         let job = locate::local(&session.node.jobs, &session.wait(find(&session.node, selector))?.id)?;
+        let part = Part::new(Arc::clone(&job), container)?;
+        let top = part.added().map_or_else(|| "/".to_owned(), |name| api::added_containers::join_path(name, "/"));
         let (action, status) = (format!("copy {direction} job {}", job.label()), job.status());
         let root = if job.ended().is_some() {
-            Root::Idle(IdleRoot::mount(session, &action, &job)?)
+            Root::Idle(IdleRoot::mount(session, &action, &job, part.added())?)
         } else {
             let absent = || session.failed(&action, "it is starting or migrating").hint("repeat the command");
             let root = session
                 .wait(JobRoot::of(&job))?
                 .filter(|_| !matches!(status.phase, Phase::Starting | Phase::Receiving));
-            Root::Running(root.and_then(|root| root.pin(Path::new("/"))).ok_or_else(absent)?, status)
+            Root::Running(root.and_then(|root| root.pin(Path::new(&top))).ok_or_else(absent)?, status)
         };
         Ok(JobFiles { job, root, action })
     }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use api::added_containers::split_path;
 use api::{ApiError, ErrorKind, JobStorage, Mount, RequestedSource, Source, VolumeConversion};
 use cluster_addr::{JobId, VolumeRecord};
 use volumes::{Location, Selection, Side, StorageError};
@@ -39,6 +40,11 @@ impl Conversion {
     ) -> Result<Conversion, ApiError> {
         let is_container = storage.image.is_some();
         let mount = Mount::new(RequestedSource::Anonymous, wanted.directory);
+        if let (Some(name), _) = mount.place()
+            && storage.image_of(Some(name)).is_none()
+        {
+            return Err(invalid(format!("it has no container {name}")));
+        }
         let target = request::normalize(&node.paths, &[mount], is_container)?.remove(0).target;
         let around = storage.mounts.iter().filter(|mount| Path::new(&target).starts_with(&mount.target));
         let has_alias = |it: &Mount<Source>| matches!(&it.source, Source::Alias(alias) if alias.of == target && !alias.path.is_empty());
@@ -104,7 +110,7 @@ impl Conversion {
                 .current
                 .map_err(|it| ApiError::new(ErrorKind::Conflict, it.situation))?;
         }
-        let image = match storage.image.as_ref().filter(|_| self.directory.is_none()) {
+        let image = match storage.image_of(split_path(&self.target).0).filter(|_| self.directory.is_none()) {
             Some(image) => Some(distribution::ensure(node, image).await?),
             None => None,
         };
@@ -148,7 +154,7 @@ impl Conversion {
         }
         if let Some((image, layer)) = image.zip(from.image()) {
             let files = ImageFiles::of_container(image, layer.device()).map_err(failed)?;
-            let (_open, path) = files.directory(Path::new(&self.target)).ok_or_else(missing)?;
+            let (_open, path) = files.directory(Path::new(split_path(&self.target).1)).ok_or_else(missing)?;
             return managed::seed(&to, Some(&path), false, None);
         }
         if let Some((path, user)) = from.find_user()? {

@@ -101,9 +101,7 @@ pub async fn for_restore(
     mut snapshot: StorageSnapshot,
     allow_stale_ms: Option<u64>,
 ) -> Result<JobStorage, ApiError> {
-    if let Some(image) = &snapshot.storage.image {
-        distribution::ensure(node, image).await?;
-    }
+    distribution::ensure_all(node, &snapshot.storage).await?;
     let (mut storage, mut before) = (snapshot.storage.clone(), Vec::new());
     for volume in volumes_mut(&mut storage) {
         let stored = records::find(&node.store, &volume.id).await?;

@@ -2,14 +2,14 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use api::{Alias, ApiError, Mount, RequestedSource};
+use api::{Alias, ApiError, JobStorage, Mount, RequestedSource, Source};
 use host::paths::StatePaths;
 
 use super::invalid;
 use crate::storage::paths::{canonical, source_path};
 
 /// Maximum number of mounts of a job, whose volumes must fit into one transaction.
-const MOUNTS_MAX: usize = 64;
+pub(super) const MOUNTS_MAX: usize = 64;
 
 /// Every job has a tmpfs here, which takes the options of this mount.
 const SHM: &str = "/dev/shm";
@@ -74,6 +74,26 @@ fn alias(mount: &Mount<RequestedSource>, all: &[Mount<RequestedSource>]) -> Opti
     around.max_by_key(|alias| alias.path.len()).filter(|alias| alias.of != mount.target)
 }
 
+/// A requested mount as an alias, if its source is one of a running job's volumes or lies in one.
+pub fn as_alias(
+    paths: &StatePaths,
+    mount: &Mount<RequestedSource>,
+    job: &JobStorage,
+) -> Option<Mount<RequestedSource>> {
+    let alias = |outer: &Mount<Source>| {
+        let Source::Volume(volume) = &outer.source else { return None };
+        let path = match (&mount.source, volume.directory()) {
+            (RequestedSource::Directory(path), Some(directory)) => {
+                Path::new(&source_path(paths, path).ok()?).strip_prefix(directory).ok()?.to_str()?.to_owned()
+            }
+            (RequestedSource::Managed { name, .. }, None) if name == volume.name() && !outer.is_root() => String::new(),
+            _ => return None,
+        };
+        Some(Alias::new(outer.target.clone(), path))
+    };
+    job.mounts.iter().find_map(alias).map(|alias| mount.with(RequestedSource::Alias(alias)))
+}
+
 fn require_directory(path: String) -> Result<String, ApiError> {
     match Path::new(&path).metadata() {
         Ok(found) if found.is_file() => {
@@ -87,10 +107,11 @@ fn require_directory(path: String) -> Result<String, ApiError> {
 /// An absolute path without redundant parts. The job's init resolves its symbolic links, in the image.
 fn in_container(text: &str) -> Result<String, ApiError> {
     let path: PathBuf = Path::new(text).components().collect();
+    let (_, text) = api::added_containers::split_path(text);
     if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
         return Err(invalid(format!("{text:?} is not an absolute path without `..`")));
     }
-    if ["/proc", "/sys"].iter().any(|kernels| path.starts_with(kernels)) {
+    if ["/proc", "/sys"].iter().any(|kernels| Path::new(text).starts_with(kernels)) {
         return Err(invalid(format!("{text} can't be a volume or a private directory")));
     }
     Ok(path.display().to_string())

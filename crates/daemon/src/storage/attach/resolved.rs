@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use api::{ApiError, JobDefinition, JobStorage, Mount, RequestedSource, Source};
+use api::{ApiError, JobDefinition, JobStorage, Mount, RequestedSource, Source, StorageRequest};
 use cluster_addr::records::encode;
 use cluster_addr::store::{Expect, Transaction};
 use cluster_addr::{ClusterError, StoredVolume, VolumeRecord};
@@ -52,7 +52,45 @@ impl Resolved {
         let mounts = request::normalize(&node.paths, &mounts, wanted.image.is_some())?;
         (self.storage.ship, self.storage.close_sockets, self.storage.image) =
             (wanted.ship, wanted.close_sockets, wanted.image);
-        self.storage.ignore_file_identity = wanted.ignore_file_identity;
+        (self.storage.ignore_file_identity, self.storage.added_images) =
+            (wanted.ignore_file_identity, wanted.added_images);
+        self.add_all(start, &mounts, definition).await?;
+        record(node, &self.storage, definition).await
+    }
+
+    /// As [`Resolved::resolve`], for the mounts of a container that is added to a running job. [`Resolved::storage`]
+    /// gets only those. Returns the job's whole storage.
+    ///
+    /// # Errors
+    /// As [`Resolved::resolve`].
+    pub async fn resolve_added(
+        &mut self,
+        start: &Start<'_>,
+        mut wanted: StorageRequest,
+        definition: &mut JobDefinition,
+    ) -> Result<JobStorage, ApiError> {
+        let (node, mut all) = (start.node, start.last.clone());
+        if all.mounts.len() + wanted.mounts.len() > request::MOUNTS_MAX {
+            return Err(invalid(format!("a job's containers can have {} mounts together", request::MOUNTS_MAX)));
+        }
+        for mount in &mut wanted.mounts {
+            request::as_alias(&node.paths, mount, &all).into_iter().for_each(|alias| *mount = alias);
+        }
+        let mounts = request::normalize(&node.paths, &classify::on_job_node(node, &wanted).await?, true)?;
+        (self.storage.image, self.storage.added_images) = (all.image.clone(), wanted.added_images.clone());
+        self.add_all(start, &mounts, definition).await?;
+        all.mounts.extend(self.storage.mounts.iter().cloned());
+        all.added_images.extend(wanted.added_images);
+        record(node, &all, definition).await.map(|()| all)
+    }
+
+    async fn add_all(
+        &mut self,
+        start: &Start<'_>,
+        mounts: &[Mount<RequestedSource>],
+        definition: &mut JobDefinition,
+    ) -> Result<(), ApiError> {
+        let node = start.node;
         let paths = mounts.iter().filter_map(|mount| match &mount.source {
             RequestedSource::Directory(path) => Some(path.clone()),
             _ => None,
@@ -65,7 +103,7 @@ impl Resolved {
             }
             self.census = Some(census);
         }
-        for mount in &mounts {
+        for mount in mounts {
             let source = match (Box::pin(start.choose(mount, definition)).await?, &mount.source) {
                 (Some(choice), _) => Source::Volume(Box::pin(self.add(start, mount, choice, definition)).await?),
                 (None, RequestedSource::Bind(bind)) => {
@@ -76,9 +114,6 @@ impl Resolved {
             };
             self.storage.mounts.push(mount.with(source));
         }
-        definition.set_storage(&self.storage);
-        let storage = self.storage.clone();
-        spares::enter(definition, blocking(node, move |node| Ok(spares::read(&node.volumes, &storage))).await?);
         Ok(())
     }
 
@@ -196,7 +231,8 @@ impl Resolved {
             let no_copy = matches!(mount.source, RequestedSource::Managed { no_copy: true, .. });
             // The files that a named volume covers on the node may be an old version of its data.
             let no_copy = no_copy || self.storage.image.is_none() && matches!(mount.source, RequestedSource::Volume(_));
-            managed::fill(start.node, &volume, &mount.target, no_copy, self.storage.image.as_ref(), owner).await?;
+            let (container, target) = mount.place();
+            managed::fill(start.node, &volume, target, no_copy, self.storage.image_of(container), owner).await?;
         }
         if definition.request.restart {
             for (name, is_shared) in fetch::find_sharing(start.node, volume.directory()).await {
@@ -239,4 +275,16 @@ impl Resolved {
         }
         Ok(volume)
     }
+}
+
+/// Enters a job's storage in its definition.
+async fn record(
+    node: &Arc<StorageContext>,
+    storage: &JobStorage,
+    definition: &mut JobDefinition,
+) -> Result<(), ApiError> {
+    definition.set_storage(storage);
+    let storage = storage.clone();
+    spares::enter(definition, blocking(node, move |node| Ok(spares::read(&node.volumes, &storage))).await?);
+    Ok(())
 }

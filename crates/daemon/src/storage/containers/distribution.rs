@@ -98,6 +98,18 @@ pub async fn ensure(node: &Arc<StorageContext>, image: &ImageRef) -> Result<Imag
     })
 }
 
+/// [`ensure`] for the images of all of a job's containers, in the order of [`api::JobStorage::images`].
+///
+/// # Errors
+/// As [`ensure`].
+pub async fn ensure_all(node: &Arc<StorageContext>, storage: &api::JobStorage) -> Result<Vec<Image>, ApiError> {
+    let mut all = Vec::new();
+    for image in storage.images() {
+        all.push(ensure(node, image).await?);
+    }
+    Ok(all)
+}
+
 /// Pulls an image with the daemon's own logins.
 async fn pull(node: &Arc<StorageContext>, image: &ImageRef) -> Result<Image, ApiError> {
     let conflict = |message: &str| ApiError::new(ErrorKind::Conflict, message);

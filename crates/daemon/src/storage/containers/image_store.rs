@@ -159,8 +159,8 @@ pub fn to_api_error(error: images::Error) -> ApiError {
 /// A container that may depend on this node's copy of its image.
 struct Dependent {
     name: String,
-    /// The image's ID. Earlier releases didn't record it, so it may be any.
-    image: Option<String>,
+    /// The IDs of its images. Earlier releases recorded none, so it may have any.
+    images: Vec<String>,
 }
 
 /// A prune keeps the images of all jobs, because a job needs another copy once its node is lost.
@@ -172,11 +172,12 @@ async fn dependents(node: &Arc<Node>, is_prune: bool) -> Result<Vec<Dependent>, 
         let is_up = job.owner.node != node.name
             && node.members.any(|it| it.record.name == job.owner.node && it.is_alive())
             && !nodes.iter().any(|(it, pong)| it.record.name == job.owner.node && pong.is_err());
-        let image = records.manifest().and_then(|manifest| Some(manifest.image.as_ref()?.id.clone()));
+        let images = records.manifest().into_iter().flat_map(|it| it.image.iter().chain(&it.added_images));
+        let images = Vec::from_iter(images.map(|image| image.id.clone()));
         let has_layer =
             || volumes.iter().any(|it| records::is_layer(&it.record) && it.record.job.as_ref() == Some(&job.id));
-        let is_served = is_up && records.custody() == Some(Custody::Held) && !(is_prune && image.is_some());
-        (!is_served && (image.is_some() || has_layer())).then(|| Dependent { name: job.name.clone(), image })
+        let is_served = is_up && records.custody() == Some(Custody::Held) && (!is_prune || images.is_empty());
+        (!is_served && (!images.is_empty() || has_layer())).then(|| Dependent { name: job.name.clone(), images })
     };
     Ok(all.iter().filter_map(dependent).collect())
 }
@@ -203,8 +204,8 @@ async fn require_known_layers(node: &Node) -> Result<(), ApiError> {
 /// The names of the jobs of this node, in any state, and of the `others` that have the image.
 fn users_of(node: &Node, others: &[Dependent], id: &Digest) -> Vec<String> {
     let id = id.to_string();
-    let local = node.jobs.all().into_iter().filter(|job| job.storage().image.is_some_and(|image| image.id == id));
-    let others = others.iter().filter(|job| job.image.as_ref().is_none_or(|image| *image == id));
+    let local = node.jobs.all().into_iter().filter(|job| job.storage().images().any(|image| image.id == id));
+    let others = others.iter().filter(|job| job.images.is_empty() || job.images.contains(&id));
     let mut names =
         Vec::from_iter(local.map(|job| job.file.spec.name.clone()).chain(others.map(|job| job.name.clone())));
     names.sort();

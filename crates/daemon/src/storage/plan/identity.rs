@@ -92,11 +92,13 @@ impl Planner {
             Some(standby) => standby.with(identify)?,
             None => identify(&mut self.transfer)?,
         };
-        for (index, dependent @ Dependent { file, identity, .. }) in group.iter().enumerate() {
+        for (index, dependent @ Dependent { identity, .. }) in group.iter().enumerate() {
             if dependent.is_from_image && identity.inode.is_some() {
-                let parent = file.path.parent().filter(|parent| parent.parent().is_some());
-                let directory = paths::program_directory(&file.path).or(parent);
-                self.note_loss(dependent, INODE, IdentityLoss::Unmanaged(directory.map(Path::to_owned)));
+                let path = Path::new("/").join(&*identity.path);
+                let parent = path.parent().filter(|parent| parent.parent().is_some());
+                let inner = paths::program_directory(&path).or(parent).and_then(|it| it.strip_prefix("/").ok());
+                let directory = inner.map(|inner| Path::new(&mount.target).join(inner));
+                self.note_loss(dependent, INODE, IdentityLoss::Unmanaged(directory));
                 continue;
             }
             let Some(theirs) = theirs.as_ref().map(|all| &all[index]) else {

@@ -90,7 +90,8 @@ struct Driver {
     hello_error: Option<io::Error>,
     progress: UnboundedSender<MigrationEvent>,
     stats: Stats,
-    output: Reader,
+    /// The logs of the job and of its added containers.
+    outputs: Vec<Reader>,
     output_bytes: u64,
     precopy: Precopy,
     frozen: Option<(pause::PendingNet, StdioImage, Externals)>,
@@ -171,7 +172,9 @@ impl Driver {
         }
         // Restart the timer, so that the inspection doesn't count against the target.
         let hello_sent = hello_sent.and_then(|()| peer.arm(Timer::Hello));
-        let output = Reader::new(job.stdio.log_path(), 0);
+        let added = job.stdio.added_names();
+        let names = std::iter::once(None).chain(added.iter().map(|name| Some(name.as_str())));
+        let outputs = names.map(|name| Reader::new(&job.shared.paths.output_of(name), 0)).collect();
         Ok(Driver {
             job,
             target,
@@ -186,7 +189,7 @@ impl Driver {
             hello_error: hello_sent.err(),
             progress,
             stats: Stats::new(),
-            output,
+            outputs,
             output_bytes: 0,
             frozen: None,
             pause: pause::Pause::new(limits.max_downtime),
@@ -399,7 +402,9 @@ impl Driver {
         };
         self.precopy.shape = Shape::of(&offer, self.job.externals().socket_count());
         let packed = pack(&offer).and_then(|process| {
-            let spec = self.job.shared.health.offer(&self.job.shared.current_spec())?;
+            let Job { shared, sandbox, stdio, .. } = &self.job;
+            let spec =
+                shared.health.offer(&shared.current_spec(), shared.containers.offer(sandbox, stdio.added_names()))?;
             let net = pack(&self.net_offer())?;
             Ok(Offer { claim: self.machine.claim().clone(), spec, process, net })
         });
@@ -436,17 +441,19 @@ impl Driver {
     /// Sends the output that was added to the log since the last call.
     fn send_output(&mut self) -> io::Result<()> {
         // If the log can't be read, old output is lost, but the job still moves.
-        let next = |driver: &mut Driver| match driver.output.next_frame() {
+        let next = |output: &mut Reader| match output.next_frame() {
             Ok(frame) => frame,
             Err(error) => {
                 tracing::error!(%error, "a part of the job's output is lost in the migration");
                 None
             }
         };
-        while let Some(frame) = next(self) {
-            let data = frame.encode();
-            self.output_bytes += data.len() as u64;
-            self.peer.send(&Message::Section { kind: SectionKind::Output, data: &data })?;
+        for (number, output) in (0..=u8::MAX).zip(&mut self.outputs) {
+            while let Some(frame) = next(output) {
+                let data = frame.encode_for(number);
+                self.output_bytes += data.len() as u64;
+                self.peer.send(&Message::Section { kind: SectionKind::Output, data: &data })?;
+            }
         }
         Ok(())
     }

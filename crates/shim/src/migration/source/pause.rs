@@ -152,9 +152,7 @@ impl Driver {
             return Done::Broken(error);
         }
         self.stats.enter("freeze", self.peer.sent_bytes());
-        if let Some(group) = self.job.shared.group.get() {
-            group.lift_cpu_limit();
-        }
+        self.job.shared.each_cgroup(host::cgroups::JobCgroup::lift_cpu_limit);
         self.stats.stop(self.peer.sent_bytes());
         let Some(tree) = &mut self.tree else { return gone() };
         if let Err(error) = tree.freeze() {
@@ -168,7 +166,11 @@ impl Driver {
             Ok(net) => net,
             Err(error) => return failed(error_chain(&error)),
         };
-        let stdio = match self.job.stdio.freeze(&self.job.sandbox) {
+        let frozen = self.job.stdio.freeze(&self.job.sandbox).and_then(|mut image| {
+            image.containers = self.job.shared.containers.freeze(&self.job.sandbox)?;
+            Ok(image)
+        });
+        let stdio = match frozen {
             Ok(stdio) => stdio,
             Err(error) => return failed(format!("the job's standard streams: {error}")),
         };

@@ -290,7 +290,7 @@ pub(in super::super) fn file(seen: &ScannedFile, view: &ScanContext<'_>) -> io::
     let status = fd::status(file.as_fd())?;
     let matches =
         |found_status: &fd::Status| (found_status.device, found_status.inode) == (status.device, status.inode);
-    let found = view.path_to(path.as_bytes(), matches);
+    let found = view.path_to(seen, path.as_bytes(), matches);
     let Some(path) = found.or_else(|| other_name(path.as_bytes(), &status, view)) else { return Ok(None) };
     Ok(Some(SocketFile { path: ByteBuf::from(path), mode: status.mode & 0o7777, owner: (status.uid, status.gid) }))
 }

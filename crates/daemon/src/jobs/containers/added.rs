@@ -1,0 +1,297 @@
+//! Adds, changes and removes the further containers of a job of this node.
+//!
+//! The job's description changes before its shim learns of a new container, and after the shim has dropped an old one.
+//! So after a crash the description may have a container that the shim lacks, but never the reverse. That container is
+//! listed as created, and can be started or removed.
+
+use std::sync::Arc;
+
+use api::added_containers::{AddedContainer, CONTAINERS_MAX, ContainerAction, join_path};
+use api::{ApiError, ErrorKind, JobDefinition, JobStorage, JobUpdate, Recovery, Source, StorageRequest};
+use lifecycle::{Durability, Operation, Request};
+
+use super::definition;
+use crate::jobs::context::JobContext;
+use crate::jobs::driver::shim;
+use crate::jobs::{failover_options, refresh};
+use crate::node::containers::Part;
+use crate::node::description::Description;
+use crate::node::files::ignore_missing;
+use crate::node::locate;
+use crate::node::registry::LocalJob;
+use crate::storage::attach::{Resolved, Start};
+use crate::storage::binds::{copies, write_back};
+use crate::storage::containers::own_volumes;
+use crate::storage::{blocking, records};
+use crate::store::{manifests, restart_record};
+
+/// Adds a container to a running job and starts it. Returns its name.
+///
+/// # Errors
+/// Why it did not start. The job is unchanged then.
+pub async fn add(node: &Arc<JobContext>, job: &LocalJob, mut own: JobDefinition) -> Result<String, ApiError> {
+    let _reservation = job.handle.request(Request::Begin(Operation::Update), "given a container").await?;
+    let job = locate::local(&node.jobs, job.id())?;
+    let failed = |error: ApiError| ApiError {
+        message: format!("can't add a container to job {} on node {}: {}", job.label(), node.name, error.message),
+        ..error
+    };
+    let mut definition = job.handle.description().require_definition("given a container")?;
+    let name = admit(node, &job, &definition, &mut own).map_err(failed)?;
+    let hostname = definition.hostname().unwrap_or(&job.file.spec.name);
+    let derived = definition::derive_added(node, &mut own, hostname).await.map_err(failed)?;
+    let mut wanted = StorageRequest::default();
+    (wanted.mounts, wanted.client_directories) =
+        (std::mem::take(&mut own.storage.mounts), std::mem::take(&mut own.storage.client_directories));
+    wanted.mounts.iter_mut().for_each(|mount| mount.target = join_path(&name, &mount.target));
+    wanted.added_images.extend(own.storage.image.clone().map(|image| (name.clone(), image)));
+    let mut recovery = Recovery::default();
+    recovery.allow_stale_ms = own.storage.allow_stale_ms;
+    definition.added.push(AddedContainer::new(name.clone(), derived.user.clone(), own));
+
+    let (description, last, mut resolved) = (job.handle.description(), job.storage(), Resolved::default());
+    let (id, user) = (&description.id, Some(&derived.user));
+    let start =
+        Start { node: &node.storage, id, name: &description.name, user, last: &last, is_replacement: false, recovery };
+    let recorded = async {
+        let storage = resolved.resolve_added(&start, wanted, &mut definition).await?;
+        definition.check().map_err(|problem| ApiError::new(ErrorKind::Invalid, problem))?;
+        failover_options::check(start.name, &node.name, &definition, &storage)?;
+        restart_record::encode(&definition)?;
+        manifests::commit(&node.store, &resolved.claim()).await.map_err(|error| node.store.report_error(error))?;
+        resolved.confirm(&node.storage).await?;
+        let prepared = shim::prepare_mounts(node, storage).await?;
+        let (mut file, name) = (prepared.file.clone(), name.clone());
+        file.mounts.retain(|mount| mount.place().0 == Some(&name));
+        let edit = move |description: &mut Description| {
+            description.definition = Some(Arc::new(definition));
+            let own = Arc::make_mut(&mut description.storage);
+            own.added_roots.extend(file.added_roots.remove_entry(&name));
+            own.mounts.extend(file.mounts);
+            own.storage = file.storage;
+        };
+        job.handle.redefine(Durability::Disk, edit).await.map(|()| prepared)
+    };
+    let prepared = match Box::pin(recorded).await {
+        Ok(prepared) => prepared,
+        Err(error) => {
+            resolved.abandon(&node.storage, error.kind == ErrorKind::Unavailable).await;
+            return Err(failed(error));
+        }
+    };
+    drop(resolved);
+    let started = job.shim().container(Some(&name), ContainerAction::Start).await;
+    // The last user's close unmounts, which blocks.
+    let _ = tokio::task::spawn_blocking(|| drop(prepared)).await;
+    if let Err(error) = started {
+        // A shim that doesn't respond may have started it all the same.
+        if error.kind != ErrorKind::Unavailable {
+            remove(node, &job, &name, Anonymous::Delete).await?;
+        }
+        return Err(error);
+    }
+    node.events.emit(job.event("container_add").with("container", name.as_str()));
+    Ok(name)
+}
+
+/// Checks a new container against its job, and fills in the node's defaults. Returns its name.
+fn admit(
+    node: &JobContext,
+    job: &LocalJob,
+    definition: &JobDefinition,
+    own: &mut JobDefinition,
+) -> Result<String, ApiError> {
+    let (invalid, job_name) = (|problem| ApiError::new(ErrorKind::Invalid, problem), &job.file.spec.name);
+    let conflict = |problem: String, hint: String| Err(ApiError::new(ErrorKind::Conflict, problem).hint(hint));
+    let Some(image) = own.storage.image.as_ref().filter(|_| definition.storage.image.is_some()) else {
+        return Err(invalid("both the job and the container must run from an image".to_owned()).hint("add --image"));
+    };
+    let name = own.request.name.get_or_insert_with(|| definition::short_name(image).to_owned()).clone();
+    cluster_addr::cluster::check_name(&name).map_err(|error| invalid(error.to_string()))?;
+    own.check().map_err(invalid)?;
+    if let Some(option) = own.job_option().or((!own.added.is_empty()).then_some("further containers")) {
+        return Err(invalid(format!("{option} applies to a whole job")).hint("give it to the job's first container"));
+    }
+    if let Some(mount) = own.storage.mounts.iter().find(|mount| !mount.target.starts_with('/')) {
+        return Err(invalid(format!("{:?} is not an absolute path", mount.target)));
+    }
+    if job.ended().is_some() {
+        return conflict("it doesn't run".to_owned(), format!("start it first: migd start {job_name}"));
+    }
+    if name == *job_name || definition.of_container(Some(&name)).is_some() {
+        return conflict(format!("it has a container {name} already"), "choose another --name".to_owned());
+    }
+    if definition.added.len() + 1 >= CONTAINERS_MAX {
+        return conflict(format!("it has {CONTAINERS_MAX} containers"), format!("remove one: migd rm {job_name}/NAME"));
+    }
+    node.machine.refuse_limits(&own.request.isolation.limits)?;
+    own.seccomp = own.seccomp.take().or_else(|| node.seccomp.clone());
+    definition::add_dev(&mut own.storage.mounts);
+    Ok(name)
+}
+
+/// Acts on a container. Returns warnings.
+///
+/// # Errors
+/// If the state of the container or its job doesn't allow that. [`ErrorKind::Unavailable`] during a migration.
+pub async fn act(node: &Arc<JobContext>, part: &Part, action: ContainerAction) -> Result<Vec<String>, ApiError> {
+    let (job, name) = (&part.job, &part.job.file.spec.name);
+    let selector = format!("{name}/{}", part.added().unwrap_or(name));
+    let refuse = |kind, problem: &str, hint: String| {
+        Err(ApiError::new(kind, format!("container {selector} on node {} {problem}", node.name)).hint(hint))
+    };
+    if job.is_departing() {
+        return refuse(ErrorKind::Unavailable, "is migrating", "try again after the migration".to_owned());
+    }
+    let reserve = || job.handle.request(Request::Begin(Operation::Update), "changed");
+    match (action, part.added()) {
+        (ContainerAction::Start, _) if job.ended().is_some() => {
+            return refuse(ErrorKind::Conflict, "is in a job that doesn't run", format!("migd start {name}"));
+        }
+        (ContainerAction::Start, added) => {
+            let _reservation = reserve().await?;
+            let warnings = Box::pin(refresh::before_upgrade(node, job, true)).await?;
+            // A container that its shim lacks needs its volumes attached.
+            let prepared = shim::prepare_mounts(node, job.storage()).await?;
+            let started = job.shim().container(added, ContainerAction::Start).await;
+            let _ = tokio::task::spawn_blocking(|| drop(prepared)).await;
+            return started.map(|()| warnings);
+        }
+        (ContainerAction::Stop(_), _) if job.ended().is_some() => {}
+        (ContainerAction::Remove | ContainerAction::Update(_), None) => {
+            return refuse(
+                ErrorKind::Invalid,
+                "is the job's first one, which stays as long as the job",
+                format!("stop it instead: migd stop {selector}"),
+            );
+        }
+        (ContainerAction::Remove, Some(_)) if part.status().is_some_and(|(own, _)| own.state.is_active()) => {
+            return refuse(
+                ErrorKind::Conflict,
+                "is running",
+                format!("stop it first: migd stop {selector}; or add -f"),
+            );
+        }
+        (ContainerAction::Remove, Some(added)) => {
+            let _reservation = reserve().await?;
+            remove(node, job, added, Anonymous::Keep).await?;
+            node.events.emit(job.event("container_remove").with("container", added));
+        }
+        (ContainerAction::Update(changes), Some(added)) => {
+            let _reservation = reserve().await?;
+            update(node, job, added, changes).await?;
+        }
+        (action, added) => job.shim().container(added, action).await?,
+    }
+    Ok(Vec::new())
+}
+
+async fn update(node: &JobContext, job: &LocalJob, name: &str, changes: JobUpdate) -> Result<(), ApiError> {
+    let before = job.definition().and_then(|job| job.of_container(Some(name)).cloned());
+    let before = before.ok_or_else(|| locate::not_found(name))?;
+    let mut after = before.clone();
+    after.request.isolation.limits = changes.apply_to(after.request.isolation.limits);
+    changes.restart.into_iter().for_each(|policy| after.set_restart_policy(policy));
+    node.machine.refuse_limits(&after.request.isolation.limits)?;
+    let save = |own: JobDefinition| {
+        let name = name.to_owned();
+        let replace = move |job: &mut JobDefinition| {
+            job.added.iter_mut().filter(|added| added.name == name).for_each(|added| added.definition = own.clone());
+        };
+        job.handle.redefine(Durability::Disk, |description| description.change(replace))
+    };
+    save(after).await?;
+    if job.ended().is_none()
+        && let Err(error) = job.shim().container(Some(name), ContainerAction::Update(changes)).await
+    {
+        return save(before).await.and(Err(error));
+    }
+    Ok(())
+}
+
+/// What becomes of a removed container's anonymous volumes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Anonymous {
+    Keep,
+    /// The container has never run.
+    Delete,
+}
+
+/// Removes a container that doesn't run, with its writable layer and its log. The caller has reserved the job.
+async fn remove(node: &Arc<JobContext>, job: &LocalJob, name: &str, anonymous: Anonymous) -> Result<(), ApiError> {
+    let mut storage = job.storage();
+    let dropped = take_mounts(&mut storage, name).map_err(|other| {
+        let (job, container) = (&job.file.spec.name, other.unwrap_or_else(|| job.file.spec.name.clone()));
+        let message = format!("container {job}/{container} mounts a part of a volume that only {job}/{name} has whole");
+        ApiError::new(ErrorKind::Conflict, message).hint(format!("remove it first: migd rm -f {job}/{container}"))
+    })?;
+    if job.ended().is_none() {
+        job.shim().container(Some(name), ContainerAction::Remove).await?;
+    }
+    write_back::owe(&node.storage, &dropped).await?;
+    let created = job.definition().map(|definition| definition.own_volumes).unwrap_or_default();
+    let is_deleted = |volume: &&cluster_addr::VolumeRecord| {
+        records::is_layer(volume) || anonymous == Anonymous::Delete && created.contains(&volume.id)
+    };
+    let (deleted, kept): (Vec<_>, Vec<_>) = dropped.volumes().partition(is_deleted);
+    let [deleted, kept] = [deleted, kept].map(|volumes| Vec::from_iter(volumes.iter().map(|it| it.id.clone())));
+    let (own_name, disowned) = (name.to_owned(), kept.clone());
+    let edit = move |description: &mut Description| {
+        let is_other = |path: &str| api::added_containers::split_path(path).0 != Some(&own_name);
+        description.set_storage(storage);
+        let file = Arc::make_mut(&mut description.storage);
+        file.mounts.retain(|mount| is_other(&mount.target));
+        file.added_roots.remove(&own_name);
+        description.change(|definition| {
+            definition.added.retain(|added| added.name != own_name);
+            definition.own_volumes.retain(|id| !disowned.contains(id));
+            definition.container.iter_mut().for_each(|options| options.files.retain(|file| is_other(&file.path)));
+        });
+    };
+    job.handle.redefine(Durability::Disk, edit).await?;
+    for file in host::job_log::files(&job.paths.output_of(Some(name))) {
+        ignore_missing(std::fs::remove_file(file)).map_err(ApiError::internal)?;
+    }
+    blocking(&node.storage, move |node| {
+        dropped.binds().for_each(|(_, bind)| copies::delete_others(&node.volumes, &bind.origin()));
+        Ok(())
+    })
+    .await?;
+    super::upgrade::remove_layers(node, job, deleted).await;
+    // Other jobs may use these now.
+    for stored in own_volumes::unshared(&node.store, &job.handle.description().id, &kept).await? {
+        let mut record = stored.record.clone();
+        record.job = None;
+        records::put(&node.store, Some(&stored), &record).await?;
+    }
+    Ok(())
+}
+
+/// Takes a container's mounts out of a job's storage. A volume that another container shares passes to that one.
+///
+/// # Errors
+/// The container whose alias would be left without its volume; `None` is the first.
+fn take_mounts(storage: &mut JobStorage, name: &str) -> Result<JobStorage, Option<String>> {
+    let mut dropped = JobStorage::default();
+    storage.added_images.remove(name);
+    for mount in Vec::from_iter(storage.mounts.extract_if(.., |mount| mount.place().0 == Some(name))) {
+        let is_alias =
+            |other: &&mut api::Mount<Source>| matches!(&other.source, Source::Alias(it) if it.of == mount.target);
+        let mut aliases = Vec::from_iter(storage.mounts.iter_mut().filter(is_alias));
+        aliases.sort_by_key(|other| !matches!(&other.source, Source::Alias(it) if it.path.is_empty()));
+        let Some((heir, others)) = aliases.split_first_mut() else {
+            dropped.mounts.push(mount);
+            continue;
+        };
+        if !matches!(&heir.source, Source::Alias(it) if it.path.is_empty()) {
+            return Err(heir.place().0.map(str::to_owned));
+        }
+        heir.source = mount.source;
+        for other in others {
+            if let Source::Alias(alias) = &mut other.source {
+                alias.of.clone_from(&heir.target);
+            }
+        }
+    }
+    Ok(dropped)
+}

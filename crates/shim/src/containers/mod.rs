@@ -1,0 +1,11 @@
+//! The containers of a job that runs from images. A job with one container is a group of one.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | [`table`] | their state, which the control thread reads and a migration carries |
+//! | [`setup`] | a container's root, mounts and restrictions |
+//! | [`supervise`] | the main thread starts, stops and restarts them, as [`lifecycle::containers`] decides |
+
+pub mod setup;
+pub mod supervise;
+pub mod table;
