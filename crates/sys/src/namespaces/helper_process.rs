@@ -102,10 +102,11 @@ pub fn set_last_pid(processes: BorrowedFd<'_>, last: u32) -> io::Result<()> {
 /// # Errors
 /// As setns(2) and unshare(2).
 pub fn make_namespace(kind: i32, owner: Option<BorrowedFd<'_>>, mounts: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
-    run(|| {
+    let make = || {
         // Open this first: the other mount namespace may have a different /proc.
-        let own = File::open("/proc/self/ns")?;
+        let own = File::open("/proc/thread-self/ns")?;
         if let Some(mounts) = mounts {
+            super::unshare_fs()?;
             enter_namespaces(mounts, libc::CLONE_NEWNS)?;
         }
         if let Some(owner) = owner {
@@ -113,7 +114,13 @@ pub fn make_namespace(kind: i32, owner: Option<BorrowedFd<'_>>, mounts: Option<B
         }
         unshare_kinds(kind)?;
         open_own(&own, kind)
-    })
+    };
+    // Only user namespaces need a process, and a fork would add milliseconds to a pause.
+    if owner.is_none() && kind != libc::CLONE_NEWUSER {
+        crate::helper_thread::run("namespace", make)
+    } else {
+        run(make)
+    }
 }
 
 fn open_own(directory: &File, kind: i32) -> io::Result<OwnedFd> {
