@@ -72,7 +72,7 @@ part-outages:
 	ROUNDS=$(or $(ROUNDS),3) $(SLOW_TESTS)
 
 part-system:
-	@.ci/packages $(WEEK_PACKAGES)
+	@.ci/packages $(WEEK_PACKAGES) php-fpm
 	UPGRADES=$(or $(UPGRADES),10) JOBS=$(or $(JOBS),100) $(SLOW_TESTS)
 
 part-etcd-versions:

@@ -4,11 +4,15 @@
 #[path = "containers/image.rs"]
 mod image;
 
+use std::fs::File;
+use std::io::{Read, Write};
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::json;
 use tests::Fixture;
 use tests::fixture::{binary, text};
+use tests::terminal::Terminal;
 
 const FUNCTIONS: &str = r#"
     set -eo pipefail
@@ -371,4 +375,33 @@ fn postgresql_is_exported_under_load_and_passes_its_checks_in_another_cluster() 
         migd run --rm -u postgres -w / -v data:/srv/data -- $bin/pg_checksums --check -D /srv/data
     "#;
     print!("{}", run(&target, "A", &format!("{common}committed={committed}{check}")));
+}
+
+#[test]
+fn long_exports_and_imports_show_progress() {
+    let fixture = Fixture::new();
+    let (pipe, mut archive) = (fixture.path("pipe"), Vec::new());
+    fixture.sh("A", &format!("mkfifo {pipe}"));
+    let _ = fixture
+        .migd_output("A", &["run", "--rm", "-v", "data:/srv/data", "sh", "-c", "head -c 9M /dev/urandom >/srv/data/x"]);
+    // The other end of the pipe stalls for longer than an operation stays silent.
+    let stall = || std::thread::sleep(Duration::from_millis(1200));
+
+    let mut export = Terminal::start(&fixture, "A", &["volume", "export", "data", "-o", &pipe]);
+    let mut reader = File::open(&pipe).unwrap();
+    (&mut reader).take(1).read_to_end(&mut archive).unwrap();
+    stall();
+    reader.read_to_end(&mut archive).unwrap();
+    export.expect("exporting data: ");
+    export.expect(" of ");
+    assert!(export.finish().success());
+
+    let mut import = Terminal::start(&fixture, "A", &["volume", "import", "copy", &pipe]);
+    let (mut writer, (first, rest)) = (File::create(&pipe).unwrap(), archive.split_at(4 << 20));
+    writer.write_all(first).unwrap();
+    stall();
+    writer.write_all(rest).unwrap();
+    drop(writer);
+    import.expect("importing copy: ");
+    assert!(import.finish().success());
 }

@@ -15,6 +15,17 @@ const DESCRIBE: &str = "find /etc /srv /tmp -xdev ! -type d -exec stat -c '%n %F
                         find /etc /srv -type d | sort; stat -c %i /tmp/new; cat /etc/hosts /etc/passwd /tmp/mapped";
 
 #[test]
+fn a_mount_namespace_of_the_program_keeps_the_writable_layer() {
+    let fixture = Fixture::new();
+    let image = image::build(&fixture, "app", "touch new", json!({}));
+    let script = "echo kept >/file; exec 3</etc/old; echo ready; exec sleep 1000";
+    migd(&fixture, &format!("run -d --name box --cap-add SYS_ADMIN --image {image} unshare -m sh -c"), &[script]);
+    fixture.wait_for_log("A", "box", "ready");
+    migd(&fixture, "move box B", &[]);
+    assert_eq!(exec(&fixture, "box", "cat /proc/1/root/file /proc/1/fd/3"), "kept\nold\n");
+}
+
+#[test]
 #[ignore = "slow: takes 15 seconds or more"]
 fn redis_moves_under_load_with_every_change_of_its_root() {
     let fixture = Fixture::with_nodes(3);

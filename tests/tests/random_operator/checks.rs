@@ -44,7 +44,11 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
 /// The job's state, if it is at rest and has as many processes as it should.
 fn state_of(cluster: &Cluster, job: &Job) -> Result<State, String> {
     let row = job.find(cluster, "A")?.unwrap_or_default();
-    match (row["state"].as_str(), job.instances()) {
+    let sides = job.instances(".side");
+    if sides != usize::from(row["containers"][1]["state"] == "running") {
+        return Err(format!("the added container of job {} has {sides} instances: {row}", job.name));
+    }
+    match (row["state"].as_str(), job.instances("")) {
         (None, 0) => Ok(State::Removed),
         (Some("running"), 1) if row["stopped"] != true => Ok(State::Running),
         (Some("exited"), 0) if row["restart_at_ms"].is_null() => Ok(State::Down),
@@ -158,7 +162,18 @@ fn check_service(cluster: &Cluster, job: &Job) -> Result<(), String> {
     }
     conclude(job, &facts)?;
     cluster.query("A", &format!("cp {}:/srv/view/file {}.seen", job.name, job.file))?;
-    job.write(cluster)
+    job.write(cluster)?;
+    let Some(side) = job.find(cluster, "A")?.and_then(|row| row.pointer("/containers/1").cloned()) else {
+        return Ok(());
+    };
+    if side["state"] != "running" {
+        cluster.migd("A", &format!("start {}/side", job.name))?;
+    }
+    let written = job.known().acknowledged.last().map(|(number, _)| *number);
+    match job.read_side(cluster)?.into_iter().any(|number| Some(number) == written) {
+        true => Ok(()),
+        false => Err(format!("the containers of job {} don't share its volume", job.name)),
+    }
 }
 
 fn observe(cluster: &Cluster, job: &Job) -> Result<([Fact; 4], Vec<u64>), String> {

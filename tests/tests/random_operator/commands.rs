@@ -61,6 +61,11 @@ const COMMANDS: &[(usize, Command)] = &[
     ),
     (1, Concurrent(|it| it.migd("addr reserve a-NUMBER", &[]).and(it.migd("addr release a-NUMBER", &[])))),
     (1, Concurrent(|it| it.cluster.back_up())),
+    (2, Alone(add_container)),
+    (1, Concurrent(|it| it.migd("rm -f JOB/side", &[]))),
+    (1, Concurrent(|it| it.migd("stop JOB/side", &[]))),
+    (1, Concurrent(|it| it.migd("restart JOB/side", &[]))),
+    (1, Concurrent(|it| it.migd("kill -s USR1 JOB/side", &[]))),
     (2, Alone(replace)),
     (1, Alone(checkpoint)),
     (1, Alone(convert)),
@@ -142,7 +147,17 @@ pub fn run(cluster: &Cluster, node: &str, job: &Job) -> Outcome {
         "run -d --name JOB --tcp ENGINE --restart=on-failure:NUMBER {failover} -v VOLUME:/mnt {binds} IMAGE -- PROGRAM"
     );
     turn.migd(&line, &[RUNNING, Fact::Version(turn.number), Fact::Limit(turn.number), Fact::Engine(turn.engine())])?;
+    if turn.number % 4 != 0 {
+        // It is refused for a job without an image.
+        let _ = add_container(&turn);
+    }
     job.find(cluster, node).map(drop)
+}
+
+/// Adds a second server that reads the same volume.
+fn add_container(turn: &Turn) -> Outcome {
+    let options = "--restart=always -v VOLUME:/mnt --tmpfs /tmp";
+    turn.migd(&format!("run -d --job JOB --name side {options} IMAGE -- {}", turn.job.side_program()), &[])
 }
 
 fn replace(turn: &Turn) -> Outcome {

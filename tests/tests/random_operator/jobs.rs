@@ -20,6 +20,8 @@ const KINDS: [(&str, &str, bool); 4] = [
     ("container-directory", "/srv/ledgers/container", true),
     ("container-managed", "container", true),
 ];
+/// The distance from a job's port to that of its added container.
+const SIDE_PORTS: u16 = 100;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Job {
@@ -101,9 +103,16 @@ impl Job {
         format!("{root}/ledger {} {version} /mnt/numbers {}", self.port, self.file)
     }
 
-    pub fn instances(&self) -> usize {
+    /// The command of its added container.
+    pub fn side_program(&self) -> String {
+        format!("/ledger {} 0 /mnt/numbers {}.side", self.port + SIDE_PORTS, self.file)
+    }
+
+    /// The number of processes of its main program, or with the `suffix` `.side`, of its added container.
+    pub fn instances(&self, suffix: &str) -> usize {
+        let marker = format!("{}{suffix}", self.file);
         let is_server = |pid: &u32| std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"ledger\n");
-        tests::processes::with_argument(|it| it == self.file.as_bytes()).into_iter().filter(is_server).count()
+        tests::processes::with_argument(|it| it == marker.as_bytes()).into_iter().filter(is_server).count()
     }
 
     /// The job's row in `migd ps -a`. Its client learns the address from it.
@@ -119,7 +128,7 @@ impl Job {
 
     pub fn write(&self, cluster: &Cluster) -> Result<(), String> {
         let number = unique_number();
-        if self.ask(cluster, number)? != [number] {
+        if self.ask(cluster, self.port, number)? != [number] {
             return Err(format!("job {} can't write", self.name));
         }
         self.known().acknowledged.push((number, api::unix_ms()));
@@ -128,13 +137,18 @@ impl Job {
 
     /// The version that serves, and the numbers that it has.
     pub fn read(&self, cluster: &Cluster) -> Result<(u64, Vec<u64>), String> {
-        let response = self.ask(cluster, 0)?;
+        let response = self.ask(cluster, self.port, 0)?;
         let (version, numbers) = response.split_first().ok_or("the response is empty")?;
         Ok((*version, numbers.to_vec()))
     }
 
-    fn ask(&self, cluster: &Cluster, number: u64) -> Result<Vec<u64>, String> {
-        let server = (self.known().address.ok_or("the job has no address")?, self.port).into();
+    /// The numbers that its added container finds in the volume.
+    pub fn read_side(&self, cluster: &Cluster) -> Result<Vec<u64>, String> {
+        Ok(self.ask(cluster, self.port + SIDE_PORTS, 0)?.into_iter().skip(1).collect())
+    }
+
+    fn ask(&self, cluster: &Cluster, port: u16, number: u64) -> Result<Vec<u64>, String> {
+        let server = (self.known().address.ok_or("the job has no address")?, port).into();
         let mut response = Vec::new();
         let exchange = cluster.client.run(|| {
             let mut stream = TcpStream::connect_timeout(&server, REQUEST_TIMEOUT)?;

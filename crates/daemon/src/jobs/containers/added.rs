@@ -70,10 +70,12 @@ pub async fn add(node: &Arc<JobContext>, job: &LocalJob, mut own: JobDefinition)
             own.mounts.extend(file.mounts);
             own.storage = file.storage;
         };
-        job.handle.redefine(Durability::Disk, edit).await.map(|()| prepared)
+        job.handle.redefine(Durability::Store, edit).await.map(|()| prepared)
     };
     let prepared = match Box::pin(recorded).await {
         Ok(prepared) => prepared,
+        // Only the store's copy of the description is in doubt.
+        Err(error) if job.storage().added_images.contains_key(&name) => return Err(failed(error)),
         Err(error) => {
             resolved.abandon(&node.storage, error.kind == ErrorKind::Unavailable).await;
             return Err(failed(error));
@@ -198,7 +200,7 @@ async fn update(node: &JobContext, job: &LocalJob, name: &str, changes: JobUpdat
         let replace = move |job: &mut JobDefinition| {
             job.added.iter_mut().filter(|added| added.name == name).for_each(|added| added.definition = own.clone());
         };
-        job.handle.redefine(Durability::Disk, |description| description.change(replace))
+        job.handle.redefine(Durability::Store, |description| description.change(replace))
     };
     save(after).await?;
     if job.ended().is_none()
@@ -248,7 +250,7 @@ async fn remove(node: &Arc<JobContext>, job: &LocalJob, name: &str, anonymous: A
             definition.container.iter_mut().for_each(|options| options.files.retain(|file| is_other(&file.path)));
         });
     };
-    job.handle.redefine(Durability::Disk, edit).await?;
+    job.handle.redefine(Durability::Store, edit).await?;
     for file in host::job_log::files(&job.paths.output_of(Some(name))) {
         ignore_missing(std::fs::remove_file(file)).map_err(ApiError::internal)?;
     }
@@ -294,4 +296,58 @@ fn take_mounts(storage: &mut JobStorage, name: &str) -> Result<JobStorage, Optio
         }
     }
     Ok(dropped)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use api::{Alias, Mount};
+    use cluster_addr::{VolumeKind, VolumeRecord};
+
+    use super::*;
+
+    /// Simulates containers that come and go, and mount three volumes or parts of them.
+    #[test]
+    fn every_mount_keeps_its_volume_until_the_last_one_is_removed() {
+        let shown = |storage: &JobStorage, mount: &Mount<Source>| match &mount.source {
+            Source::Alias(alias) => storage.volume_of(alias).expect("an alias has its volume").id.clone(),
+            Source::Volume(volume) => volume.id.clone(),
+            other => panic!("{other:?}"),
+        };
+        let mut rng = fastrand::Rng::with_seed(1);
+        let (mut storage, mut expected, mut refusals) = (JobStorage::default(), BTreeMap::new(), 0);
+        for step in 0..20_000 {
+            let (name, id) = (["a", "b", "c", "d"][rng.usize(..4)], rng.u8(..3).to_string());
+            if rng.bool() {
+                let first = storage.mounts.iter().find(|it| matches!(&it.source, Source::Volume(it) if it.id == id));
+                let kind = VolumeKind::Managed { name: id.clone(), size_bytes: 0, device: 0 };
+                let source = match first {
+                    Some(first) => {
+                        Source::Alias(Alias::new(first.target.clone(), ["", "", "part"][rng.usize(..3)].into()))
+                    }
+                    None => Source::Volume(VolumeRecord::new(id.clone(), kind, "A".into(), 0)),
+                };
+                let target = join_path(name, &format!("/{step}"));
+                expected.insert(target.clone(), id);
+                storage.mounts.push(Mount::new(source, target));
+                continue;
+            }
+            let mut rest = storage.clone();
+            let Ok(dropped) = take_mounts(&mut rest, name) else {
+                refusals += 1;
+                (storage, expected) = Default::default();
+                continue;
+            };
+            expected.retain(|target, _| api::added_containers::split_path(target).0 != Some(name));
+            assert_eq!(
+                BTreeMap::from_iter(rest.mounts.iter().map(|it| (it.target.clone(), shown(&rest, it)))),
+                expected
+            );
+            assert!(dropped.volumes().all(|volume| expected.values().all(|id| *id != volume.id)));
+            assert_eq!(dropped.volumes().count() + rest.volumes().count(), storage.volumes().count());
+            storage = rest;
+        }
+        assert!((100..5000).contains(&refusals), "{refusals}");
+    }
 }
