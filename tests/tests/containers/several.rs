@@ -83,7 +83,13 @@ fn each_is_added_restarted_and_removed_singly() {
     let fixture = Fixture::new();
     run(&fixture, "pod", "--restart=always", IDLE);
     run(&fixture, "side", "--restart=on-failure -v data:/data --tmpfs /tmp", IDLE);
-    run(&fixture, "other", "-v data:/mnt", IDLE);
+    // A database depends on its inode number, which the volume keeps for both containers.
+    run(
+        &fixture,
+        "other",
+        "-v data:/mnt",
+        &format!("printf 'SQLite format 3\\0%4096s' >/mnt/db; exec 3<>/mnt/db; {IDLE}"),
+    );
     let crash = |container: &str, expected: &str| {
         migd(&fixture, "exec -d", &[container, "killall", "-9", "sleep"]);
         wait_until("it is restarted", || states(&fixture) == expected);

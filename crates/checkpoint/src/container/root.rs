@@ -143,13 +143,14 @@ impl ContainerRoot {
 
     /// Replaces the root at `root`, of a container in which no program runs, and returns the former one. Keep that until
     /// the pause is over, because its last unmount waits for the kernel.
-    pub(crate) fn replace_in(self, init: Pid, root: &Path) -> io::Result<ContainerRoot> {
-        let kept = mount_points(init, root)?;
+    ///
+    /// `kept` are the [`mount_points`] of `root`.
+    pub(crate) fn replace_in(self, init: Pid, root: &Path, kept: &[PathBuf]) -> io::Result<ContainerRoot> {
         enter_kinds(init, libc::CLONE_NEWNS, || {
             let former = mounts::copy(pin(root)?.as_fd(), b"", false)?;
             match root == Path::new("/") {
-                true => self.enter(&kept)?,
-                false => hub::replace(root, &self.0, || self.adopt(root, &pin_all(&kept)?))?,
+                true => self.enter(kept)?,
+                false => hub::replace(root, &self.0, || self.adopt(root, &pin_all(kept)?))?,
             }
             Ok(ContainerRoot(former))
         })

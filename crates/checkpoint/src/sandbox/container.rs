@@ -153,7 +153,8 @@ impl Container<'_> {
     /// # Errors
     /// As pivot_root(2). The container is unusable then.
     pub fn replace_root(&self, root: ContainerRoot) -> Result<ContainerRoot> {
-        root.replace_in(self.sandbox.init, &self.root)
+        root::mount_points(self.sandbox.init, &self.root)
+            .and_then(|kept| root.replace_in(self.sandbox.init, &self.root, &kept))
             .map_err(|error| Error::system("switching to the container's root", error))
     }
 

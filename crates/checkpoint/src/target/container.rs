@@ -1,11 +1,11 @@
 //! Mounts the `/proc` and the root of each [container](crate::container) that is being restored, and fills its cgroup.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 
 use super::Target;
-use crate::container::root::{ContainerRoot, Layers};
+use crate::container::root::{self, ContainerRoot, Layers};
 use crate::container::system;
 use crate::container::table::Containers;
 use crate::container::work_directory::WorkDirectory;
@@ -24,6 +24,8 @@ pub(super) struct Mounted {
     /// The real roots with their places, until the containers are switched to them.
     roots: Vec<(PathBuf, Layers, ContainerRoot)>,
     work: Vec<WorkDirectory>,
+    /// The mount points in each of those places, if they are known. Listing them takes about a millisecond.
+    points: HashMap<PathBuf, Vec<PathBuf>>,
 }
 
 impl Mounted {
@@ -100,14 +102,29 @@ impl Target {
                 .pid_namespace(namespace)
                 .and_then(|processes| system::mount_proc_of(self.stubs.inside.init, &root, processes.as_fd()))
                 .map_err(|error| Error::system("mounting the container's /proc", error))?;
+            self.container.points.remove(&root);
+        }
+        Ok(())
+    }
+
+    /// Lists the mounts that [`Target::mount_container_roots`] has to move.
+    pub(super) fn list_container_mounts(&mut self) -> Result<()> {
+        let Mounted { roots, points, .. } = &mut self.container;
+        for (place, ..) in roots.iter() {
+            if !points.contains_key(place) {
+                let found = root::mount_points(self.stubs.inside.init, place);
+                points.insert(place.clone(), found.map_err(|error| Error::system("listing the job's mounts", error))?);
+            }
         }
         Ok(())
     }
 
     /// Switches init and the stubs to the real roots. The writable layers must be final.
     pub(super) fn mount_container_roots(&mut self) -> Result<()> {
+        self.list_container_mounts()?;
         for (place, layers, root) in std::mem::take(&mut self.container.roots) {
-            let former = layers.finish(root).and_then(|root| root.replace_in(self.stubs.inside.init, &place));
+            let kept = self.container.points.remove(&place).unwrap_or_default();
+            let former = layers.finish(root).and_then(|root| root.replace_in(self.stubs.inside.init, &place, &kept));
             let former = former.map_err(|error| Error::system("mounting the container's root", error))?;
             self.container.provisional_roots.push(former);
         }

@@ -203,6 +203,7 @@ impl Target {
         self.create_processes(&layout)?;
         self.charge_containers(&layout);
         self.mount_container_procs(&layout.namespaces)?;
+        self.list_container_mounts()?;
         let (early, waiting) =
             nested::paths::without_copied(&layout.namespaces, &self.copied, self.container.is_provisional());
         self.create_namespaces(&early)?;

@@ -78,6 +78,14 @@ pub fn find(root: &JobRoot, mounts: &[Mount<Source>], files: &[HeldFile], is_pau
         if file.usage == Usage::Read && mount.is_none_or(|mount| mount.read_only) {
             continue;
         }
+        // A file of an alias has its identity in the volume's first mount.
+        let (index, inner) = match mount.map(|mount| &mount.source) {
+            Some(Source::Alias(alias)) => {
+                let path = Path::new(&alias.path).iter().chain(inner).collect();
+                (mounts.iter().position(|first| first.target == alias.of), path)
+            }
+            _ => (index, inner.to_owned()),
+        };
         let Some(pinned) = root.pin(&file.path).filter(|it| it.status.kind == FileKind::Regular) else { continue };
         let Status { device, inode, born, size, .. } = pinned.status;
         // overlayfs puts the number of a lower file system into the high bits.
@@ -86,7 +94,7 @@ pub fn find(root: &JobRoot, mounts: &[Mount<Source>], files: &[HeldFile], is_pau
             found.undecided.extend((size == 0 && file.usage == Usage::Write).then(|| file.clone()));
             continue;
         };
-        let mut identity = FileIdentity::new(index, inner.to_owned());
+        let mut identity = FileIdentity::new(index, inner);
         match sign {
             Sign::Sqlite | Sign::MailIndex | Sign::Log => {
                 (identity.device, identity.inode) = (Some(device), Some(inode))

@@ -13,7 +13,7 @@
 //!
 //! `HISTORIES=N` sets the number of histories. `HISTORY=SEED` prints each step of one.
 //!
-//! Adding or removing a container and refreshing a bind are updates of the definition, as here. `tests/containers.rs` simulates
+//! Adding or removing a container and refreshing a bind are updates of the definition, as here. `container_groups.rs` simulates
 //! the containers of one run.
 //!
 //! Checkpoint files, home-routed sockets, earlier releases and the copies of volumes are left out.

@@ -267,8 +267,9 @@ pub fn detach(directory: BorrowedFd<'_>, path: &[u8]) -> io::Result<()> {
 /// # Errors
 /// As setns(2) and open(2).
 pub fn mountinfo(namespace: BorrowedFd<'_>) -> io::Result<(Vec<u8>, OwnedFd)> {
-    crate::namespaces::helper_process::run(|| {
-        let own = crate::fd::open_at(None, "/proc/self".as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
+    crate::helper_thread::run("mountinfo", || {
+        let own = crate::fd::open_at(None, "/proc/thread-self".as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
+        crate::namespaces::unshare_fs()?;
         crate::namespaces::enter_namespaces(namespace, libc::CLONE_NEWNS)?;
         let table = crate::fd::open_at(Some(own.as_fd()), "mountinfo".as_ref(), libc::O_RDONLY, 0)?;
         let root = crate::fd::open_at(None, "/".as_ref(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
