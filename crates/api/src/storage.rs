@@ -113,6 +113,9 @@ pub struct JobStorage {
     /// Whether the job migrates although files whose identity it depends on get another.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_file_identity: bool,
+    /// Whether its restore must fail if a container's root doesn't get its reserved device number.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_root_devices: bool,
     /// The directories in /run that earlier migrations have found to be the job's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub run_directories: Vec<crate::migration::FilePath>,
@@ -171,6 +174,7 @@ impl JobStorage {
             ship,
             close_sockets,
             ignore_file_identity,
+            needs_root_devices: _,
             run_directories: _,
             image,
             added_images,

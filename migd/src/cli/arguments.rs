@@ -170,7 +170,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// Add the container to this running job, whose address, IPC and volumes it shares. Commands select it as JOB/NAME
-    #[arg(long, value_name = "JOB", requires = super::run::container::GROUP, help_heading = super::run::container::HEADING)]
+    #[arg(long, value_name = "JOB", requires = super::run::container::GROUP, conflicts_with = "wait", help_heading = super::run::container::HEADING)]
     pub job: Option<String>,
     /// Set an environment variable; NAME alone passes its current value. The job also inherits the current environment,
     /// or has that of its image (repeatable)

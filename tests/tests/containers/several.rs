@@ -66,7 +66,7 @@ fn they_share_and_keep_apart_the_same_things_after_migrations() {
         migd(&fixture, "move pod", &[node]);
         check();
     }
-    migd(&fixture, "checkpoint pod -o", &[&fixture.path("saved")]);
+    migd(&fixture, "checkpoint pod --volumes -o", &[&fixture.path("saved")]);
     migd(&fixture, "restore --node B", &[&fixture.path("saved")]);
     check();
     assert_says(&migd(&fixture, "inspect pod", &[]), &["side: running", "shared:/shared in side"]);
@@ -81,7 +81,8 @@ fn they_share_and_keep_apart_the_same_things_after_migrations() {
 #[test]
 fn each_is_added_restarted_and_removed_singly() {
     let fixture = Fixture::new();
-    run(&fixture, "pod", "--restart=always", IDLE);
+    let health = "--health-cmd true --health-interval 100ms --health-retries 2 --health-restart";
+    run(&fixture, "pod", &format!("--restart=always {health}"), IDLE);
     run(&fixture, "side", "--restart=on-failure -v data:/data --tmpfs /tmp", IDLE);
     // A database depends on its inode number, which the volume keeps for both containers.
     run(
@@ -106,7 +107,7 @@ fn each_is_added_restarted_and_removed_singly() {
     assert_eq!(migd(&fixture, "wait pod/side pod/pod", &[]), "137\n3\n");
     migd(&fixture, "move pod B", &[]);
     assert_eq!(states(&fixture), "pod:exited:1 side:exited:0 other:running:0");
-    assert_says(&migd(&fixture, "ps", &[]), &["running, 1 of 3 containers"]);
+    assert_says(&migd(&fixture, "ps", &[]), &["1 of 3 containers"]);
     assert_says(&refused(&fixture, "exec pod true", RUN_FAILED), &["not running", "migd start pod/pod"]);
     migd(&fixture, "start pod/pod pod/side", &[]);
     assert_eq!(log(&fixture, "pod/other"), "up");

@@ -30,6 +30,8 @@ pub struct Layers {
     pub is_read_only: bool,
     /// The `st_dev` that the root gets if it is free.
     pub root_device: Option<u64>,
+    /// Whether a restore fails if it isn't.
+    pub needs_root_device: bool,
 }
 
 /// A container's root that is mounted, but not attached to a sandbox. Dropping it unmounts it.
@@ -39,7 +41,7 @@ pub struct ContainerRoot(OwnedFd);
 impl Layers {
     /// Creates a description from its fields.
     pub fn new(image: Vec<PathBuf>, device: PathBuf, is_read_only: bool) -> Layers {
-        Layers { image, device, is_read_only, root_device: None }
+        Layers { image, device, is_read_only, root_device: None, needs_root_device: false }
     }
 
     /// Mounts the root of a container that doesn't run, visibly only through the returned `O_PATH` descriptor.

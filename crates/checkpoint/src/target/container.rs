@@ -35,6 +35,11 @@ impl Mounted {
         for (place, layers) in containers.all().into_iter().filter_map(|(place, entry)| Some((place, entry.layers?))) {
             let (root, work) =
                 layers.mount_unused().map_err(|error| Error::system("mounting the container's root", error))?;
+            let has_it = |device| sys::fd::status(root.as_fd()).is_ok_and(|status| status.device == device);
+            if layers.needs_root_device && !layers.root_device.is_none_or(has_it) {
+                let cause = "another file system has just taken the device number of the container's root";
+                return Err(Error::Refused(format!("{cause}; try again, or use another node")));
+            }
             mounted.roots.push((place, layers, root));
             mounted.work.push(work);
         }

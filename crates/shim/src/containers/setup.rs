@@ -38,7 +38,7 @@ pub fn layers(storage: &StorageFile, name: Option<&str>) -> Option<Layers> {
         None => (storage.layers.clone(), storage.root_device),
     };
     let mut layers = Layers::new(image, device.clone(), root.read_only);
-    layers.root_device = root_device;
+    (layers.root_device, layers.needs_root_device) = (root_device, storage.storage.needs_root_devices);
     Some(layers)
 }
 

@@ -40,7 +40,10 @@ impl Job {
         if self.take_actions(first).is_some() {
             self.report_containers();
         }
-        self.shared.containers.lock().group.is_over()
+        let (is_checked, mut table) = (self.runs(&Member::First), self.shared.containers.lock());
+        let pause = table.health_pause.take();
+        table.health_pause = (!is_checked).then(|| pause.unwrap_or_else(|| self.shared.health.suspend()));
+        table.group.is_over()
     }
 
     /// Notes a signal that the whole job gets.

@@ -8,13 +8,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::added_containers::{ContainerState, ContainerStatus};
-use api::{Exit, ExitFile, ShimEvent};
+use api::{Exit, ExitFile, JobSpec, ShimEvent};
 use checkpoint::{Auxiliary, ExitStatus, Sandbox};
 use host::cgroups::JobCgroup;
 use host::paths::JobPaths;
 use lifecycle::containers::{Group, Member, Phase};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+
+use crate::health::Suspension;
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -33,6 +35,8 @@ pub struct Table {
     pub oom_kills: BTreeMap<Member, u64>,
     /// The events of the containers' latest runs, once a client has attached.
     events: BTreeMap<Member, watch::Sender<Option<ShimEvent>>>,
+    /// Keeps the health check from judging a first container that doesn't run.
+    pub health_pause: Option<Suspension>,
     /// An instant, and the group's time then.
     clock: (Instant, u64),
 }
@@ -59,9 +63,18 @@ pub struct ContainersImage {
 
 impl Default for Containers {
     fn default() -> Containers {
-        let (mains, exited, cgroups, oom_kills, events) = Default::default();
+        let (mains, exited, cgroups, oom_kills, events, health_pause) = Default::default();
         let clock = (Instant::now(), 0);
-        Containers(Mutex::new(Table { group: Group::new(0), mains, exited, cgroups, oom_kills, events, clock }))
+        Containers(Mutex::new(Table {
+            group: Group::new(0),
+            mains,
+            exited,
+            cgroups,
+            oom_kills,
+            events,
+            health_pause,
+            clock,
+        }))
     }
 }
 
@@ -103,14 +116,22 @@ impl Containers {
         }
     }
 
-    /// Describes the added containers with these names.
-    pub fn offer(&self, sandbox: &Sandbox, names: Vec<String>) -> ContainersOffer {
+    /// The job's specification, with the fields of a [`ContainersOffer`] for the added containers with these names.
+    pub fn offer(&self, spec: JobSpec, sandbox: &Sandbox, names: Vec<String>) -> impl Serialize {
+        #[derive(Serialize)]
+        struct Extended {
+            #[serde(flatten)]
+            spec: JobSpec,
+            #[serde(flatten)]
+            containers: ContainersOffer,
+        }
         let table = self.lock();
         let with_main = |name: String| {
             let main = table.mains.get(&name).map(|main| main.pid());
             (name, main)
         };
-        ContainersOffer { has_hub: sandbox.has_hub(), added: names.into_iter().map(with_main).collect() }
+        let added = names.into_iter().map(with_main).collect();
+        Extended { spec, containers: ContainersOffer { has_hub: sandbox.has_hub(), added } }
     }
 
     /// The image of a paused job; `None` if it has only had one container.

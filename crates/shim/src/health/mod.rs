@@ -13,7 +13,6 @@ mod record;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::containers::table::ContainersOffer;
 use api::{HealthCheck, HealthReport, HealthState, JobDefinition, JobSpec, Lifecycle};
 use host::paths::JobPaths;
 use nix::libc::{SIGINT, SIGTERM};
@@ -61,11 +60,9 @@ impl Drop for Suspension {
 
 /// The description of the job in a migration's offer. It also decodes as a [`JobSpec`].
 #[derive(Serialize, Deserialize)]
-struct Offered {
+struct Offered<S> {
     #[serde(flatten)]
-    spec: JobSpec,
-    #[serde(flatten)]
-    containers: ContainersOffer,
+    spec: S,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     health: Option<Record>,
 }
@@ -113,19 +110,15 @@ impl Health {
         self.lock().record.terminated_with
     }
 
-    /// Encodes the job's specification, its containers and its health for a migration's offer.
-    pub fn offer(&self, spec: &JobSpec, containers: ContainersOffer) -> serde_json::Result<Vec<u8>> {
+    /// Encodes the job's specification, which may have further fields, and its health for a migration's offer.
+    pub fn offer(&self, spec: impl Serialize) -> serde_json::Result<Vec<u8>> {
         let state = self.lock();
-        host::json::to_vec(&Offered {
-            spec: spec.clone(),
-            containers,
-            health: state.check.as_ref().map(|_| state.record.clone()),
-        })
+        host::json::to_vec(&Offered { spec, health: state.check.as_ref().map(|_| state.record.clone()) })
     }
 
     /// Continues with the results in the source's [`Health::offer`].
     pub fn take_offer(&self, offer: &[u8]) {
-        let offered = serde_json::from_slice::<Offered>(offer).ok();
+        let offered = serde_json::from_slice::<Offered<JobSpec>>(offer).ok();
         self.lock().record = offered.and_then(|offered| offered.health).unwrap_or_default();
     }
 

@@ -122,7 +122,9 @@ pub struct Planner {
 
 impl Planner {
     /// A plan with nothing in it yet.
-    pub fn new(transfer: Transfer, node: &Arc<Storage>, job: Subject, storage: JobStorage) -> Planner {
+    pub fn new(transfer: Transfer, node: &Arc<Storage>, job: Subject, mut storage: JobStorage) -> Planner {
+        // A migration checks the numbers in its pause.
+        storage.needs_root_devices = false;
         let mut plan = FilePlan::default();
         (plan.checker, plan.close_sockets) = (Checker::Daemons, storage.close_sockets.clone());
         plan.checks_identity = !job.ignores_identity;

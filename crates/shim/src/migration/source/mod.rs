@@ -404,7 +404,7 @@ impl Driver {
         let packed = pack(&offer).and_then(|process| {
             let Job { shared, sandbox, stdio, .. } = &self.job;
             let spec =
-                shared.health.offer(&shared.current_spec(), shared.containers.offer(sandbox, stdio.added_names()))?;
+                shared.health.offer(shared.containers.offer(shared.current_spec(), sandbox, stdio.added_names()))?;
             let net = pack(&self.net_offer())?;
             Ok(Offer { claim: self.machine.claim().clone(), spec, process, net })
         });
