@@ -138,18 +138,22 @@ pub fn issue_any(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
     };
 }
 
+/// Creates a job while all nodes are up.
 pub fn run(cluster: &Cluster, node: &str, job: &Job) -> Outcome {
     let turn = Turn::new(cluster, node, job);
-    let failover = if turn.number.is_multiple_of(3) { "" } else { FAILOVER };
+    create(&turn, if turn.number.is_multiple_of(3) { "" } else { FAILOVER })
+}
+
+fn create(turn @ &Turn { cluster, via: node, job, .. }: &Turn, failover: &str) -> Outcome {
     let binds = job.binds();
     cluster.create_origins(node);
     let line = format!(
         "run -d --name JOB --tcp ENGINE --restart=on-failure:NUMBER {failover} -v VOLUME:/mnt {binds} IMAGE -- PROGRAM"
     );
     turn.migd(&line, &[RUNNING, Fact::Version(turn.number), Fact::Limit(turn.number), Fact::Engine(turn.engine())])?;
-    if turn.number % 4 != 0 {
-        // It is refused for a job without an image.
-        let _ = add_container(&turn);
+    if !job.image().is_empty() && !turn.number.is_multiple_of(4) {
+        // The job exists without it too.
+        let _ = add_container(turn);
     }
     job.find(cluster, node).map(drop)
 }
@@ -162,7 +166,8 @@ fn add_container(turn: &Turn) -> Outcome {
 
 fn replace(turn: &Turn) -> Outcome {
     turn.migd("rm -f JOB", &[Fact::State(State::Removed)]).inspect_err(|_| turn.job.known().history.allow(DOWN))?;
-    run(turn.cluster, turn.node, turn.job)
+    // With --allow-stale, it would rightly start on an old copy if the volume's node is down.
+    create(&Turn::new(turn.cluster, turn.node, turn.job), "")
 }
 
 fn checkpoint(turn: &Turn) -> Outcome {
