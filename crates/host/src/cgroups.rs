@@ -496,7 +496,11 @@ mod tests {
         let group = std::env::temp_dir().join(format!("migd-cgroup-{}", std::process::id()));
         let swap = group.join("memory.swap.max");
         fs::create_dir_all(&group).unwrap();
-        let job = JobCgroup { group, limits: Limits { memory_bytes: Some(1 << 26), ..Limits::default() }.into() };
+        let job = JobCgroup {
+            has_init: true,
+            group,
+            limits: Limits { memory_bytes: Some(1 << 26), ..Limits::default() }.into(),
+        };
         job.limit().unwrap();
         assert!(!swap.exists());
         fs::write(&swap, "max").unwrap();
@@ -512,7 +516,8 @@ mod tests {
         let group = service.join("jobs/id/job-1");
         fs::create_dir_all(&group).unwrap();
         fs::write(group.join("memory.current"), "3000").unwrap();
-        let job = JobCgroup { group, limits: Limits { milli_cpus: Some(500), ..Limits::default() }.into() };
+        let job =
+            JobCgroup { has_init: true, group, limits: Limits { milli_cpus: Some(500), ..Limits::default() }.into() };
         let memory = |bytes| Limits { memory_bytes: Some(bytes), ..Limits::default() };
         let results = [4000, 2000].map(|bytes| job.set_limits(memory(bytes)).is_ok());
         let files = ["memory.max", "cpu.max", "../cgroup.subtree_control"];

@@ -180,3 +180,27 @@ fn a_lost_job_restarts_with_all_of_them() {
     });
     assert_eq!(words(&fixture, "pod/side", "cat /own /data/file; echo $WHO"), "side kept side");
 }
+
+#[test]
+#[ignore = "slow: 30 migrations"]
+fn exits_and_commands_during_migrations_are_not_lost() {
+    let fixture = Fixture::new();
+    // The exits fall into all phases of a migration.
+    let brief = "echo up; usleep $((RANDOM * 45)); exit 5";
+    run(&fixture, "pod", "--restart=always", &format!("until [ -e /dev/shm/go ]; do usleep 10000; done; {brief}"));
+    run(&fixture, "steady", "", IDLE);
+    run(&fixture, "side", "", brief);
+    exec(&fixture, "pod/steady", "touch /dev/shm/go");
+    for (round, node) in (1..).zip(["B", "A"].repeat(15)) {
+        assert_eq!(migd(&fixture, "wait pod/side", &[]), "5\n");
+        assert_eq!(log(&fixture, "pod/side").split(' ').count(), round);
+        migd(&fixture, "restart -t 0 pod/pod", &[]);
+        migd(&fixture, "start pod/side", &[]);
+        std::thread::scope(|scope| {
+            let mover = scope.spawn(|| migd(&fixture, "move pod", &[node]));
+            wait_until("it migrates", || json(&fixture, "A", "ps pod")[0]["state"] == "moving" || mover.is_finished());
+            migd(&fixture, "kill -s CONT pod/steady", &[]);
+        });
+    }
+    assert_eq!(log(&fixture, "pod/steady"), "up");
+}

@@ -156,7 +156,7 @@ impl Filters {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SubreaperRequest {
     /// Start a main process, which inherits these further fds of the owner.
-    Spawn(Spawn, Vec<i32>),
+    Spawn(Box<Spawn>, Vec<i32>),
     /// Reap exited children.
     Reap,
 }

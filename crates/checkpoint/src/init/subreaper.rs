@@ -25,7 +25,7 @@ fn serve(owner: BorrowedFd<'_>, socket: &File) -> io::Result<()> {
     while let Ok(request) = receive(socket) {
         let reply = match request {
             SubreaperRequest::Spawn(spawn, descriptors) => {
-                let started = launch(owner, spawn, &mut filters, &descriptors).map(Pid::as_raw);
+                let started = launch(owner, *spawn, &mut filters, &descriptors).map(Pid::as_raw);
                 root = started.as_ref().ok().copied().map(Root::Runs).or(root);
                 SubreaperReply::Spawned(started.map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL)))
             }

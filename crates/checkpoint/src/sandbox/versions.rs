@@ -96,7 +96,7 @@ impl Versions {
         let descriptors = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
         let first = sandbox.container(None);
         let (spawn, _cgroup) = first.describe(Program { launch, identity, terminal, is_main: true })?;
-        match self.request(&SubreaperRequest::Spawn(spawn, descriptors))? {
+        match self.request(&SubreaperRequest::Spawn(Box::new(spawn), descriptors))? {
             SubreaperReply::Spawned(Ok(pid)) => {
                 first.set_main(Some(pid.cast_unsigned()));
                 self.root = Some(Root::Runs(pid));

@@ -258,7 +258,7 @@ fn working_directory(context: &mut Context<'_>, task: Task, path: &Path) -> io::
         // A directory's real name may end in " (deleted)".
         if fd::status(directory.as_fd())?.links == 0 {
             let (Task::Process(process) | Task::Thread(process, _)) = task;
-            let root = context.inside.containers.has_hub().then(|| hub::root_through(process)).unwrap_or_default();
+            let root = if context.inside.containers.has_hub() { hub::root_through(process) } else { String::new() };
             return descriptors::add_removed(context.removed, &directory, &[root.as_bytes(), bytes].concat())
                 .map(WorkingDirectory::Removed)
                 .map(Some);
