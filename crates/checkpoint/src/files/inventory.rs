@@ -24,7 +24,7 @@ use crate::files::tmpfs;
 use crate::image::{LiveProcess, ProcessState, TreeImage, WorkingDirectory};
 use crate::memory::{self, Backing, FileMapping, MappedFile, TrackedProcess};
 use crate::namespaces::nested::scan::{self, JobPaths, Scanner};
-use crate::namespaces::nested::{self, Namespaces};
+use crate::namespaces::nested::{self, Namespaces, mountinfo};
 use crate::process::dump;
 use crate::sandbox::SandboxView;
 
@@ -204,8 +204,17 @@ impl<'a> List<'a> {
 
     /// Translates a path from a process's mount namespace to the job's; `None` if the job's doesn't contain the file.
     fn translate(&mut self, process: u32, path: &[u8]) -> Option<PathBuf> {
-        if self.mounts_of(process) == 0 {
+        let inode = self.mounts_of(process);
+        if inode == 0 {
             return Some(OsStr::from_bytes(path).into());
+        }
+        // This saves reading the mount tables again.
+        if let Some((top, without)) =
+            self.namespaces.mounts.iter().find(|it| it.inode == inode).and_then(|it| it.as_subtree())
+            && let Some(rest) = mountinfo::below(path, b"/")
+            && without.iter().all(|gone| mountinfo::below(path, gone).is_none())
+        {
+            return Some(OsString::from_vec(mountinfo::join(top, rest)).into());
         }
         let pid = self.pids.iter().find(|candidate| candidate.process == process)?.pid;
         self.paths.of(self.init, pid, path).map(|path| OsString::from_vec(path).into())

@@ -232,14 +232,15 @@ impl Target {
                 self.filler.know_memory_system(system.device, root);
             }
         }
+        let mut wanted = Vec::new();
         for process in self.stubs.numbers() {
             let mounts = namespaces.member(process).map_or(0, |member| member.mounts);
             if mounts != 0 && self.nested.mounts(mounts).is_none() {
                 return Err(Error::Image(format!("process {process} is in an unknown mount namespace")));
             }
-            self.stubs.join_mounts(process, self.nested.mounts(mounts))?;
+            wanted.push((process, self.nested.mounts(mounts)));
         }
-        Ok(())
+        self.stubs.join_mounts(wanted)
     }
 
     /// Writes pages into a stub's memory.

@@ -47,6 +47,26 @@ const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
 #[derive(Debug, Default)]
 pub(crate) struct Scanner {
     users: HashMap<u64, UserNamespace>,
+    /// The mount namespaces that were [subtrees](MountNamespace::as_subtree) of the job's in the last scan. Reading each
+    /// again would add about a millisecond to the pause.
+    subtrees: HashMap<u64, (MountNamespace, [MountWatch; 2])>,
+}
+
+/// Tells whether the mounts of a namespace have changed since it was created.
+#[derive(Debug)]
+struct MountWatch(File);
+
+impl MountWatch {
+    /// `None` if the process has left the namespace with this inode.
+    fn new(inside: &SandboxView, process: u32, namespace: Option<u64>) -> Option<MountWatch> {
+        let table = File::open(inside.proc.path(Task::Process(process), "mountinfo")).ok()?;
+        (inode(inside, process, "mnt") == namespace).then_some(MountWatch(table))
+    }
+
+    /// A change is reported only once.
+    fn has_changed(&self) -> bool {
+        !matches!(fd::readiness(self.0.as_fd(), libc::POLLPRI), Ok(0))
+    }
 }
 
 fn inode(inside: &SandboxView, process: u32, name: &str) -> Option<u64> {
@@ -128,7 +148,7 @@ impl Scanner {
         }
         self.scan_user_namespaces(inside, &jobs, &mut found)?;
         scan_other_namespaces(inside, &mut found);
-        scan_mount_namespaces(inside, &mut found)?;
+        scan_mount_namespaces(inside, &jobs, &mut self.subtrees, &mut found)?;
         // Drop processes that exited before their namespaces could be read.
         let Namespaces { members, users, mounts, .. } = &mut found;
         members.retain(|member| {
@@ -237,14 +257,24 @@ fn jobs_mounts(init: Pid) -> io::Result<Vec<Line>> {
     Ok(mountinfo::parse(&std::fs::read(format!("/proc/{init}/mountinfo"))?))
 }
 
-fn scan_mount_namespaces(inside: &SandboxView, found: &mut Namespaces) -> io::Result<()> {
+fn scan_mount_namespaces(
+    inside: &SandboxView,
+    jobs: &JobNamespaces,
+    subtrees: &mut HashMap<u64, (MountNamespace, [MountWatch; 2])>,
+    found: &mut Namespaces,
+) -> io::Result<()> {
     let namespaces = by_namespace(found, |member| member.mounts);
-    if namespaces.is_empty() {
-        return Ok(());
-    }
-    let job = jobs_mounts(inside.init)?;
+    subtrees
+        .retain(|inode, (_, watches)| namespaces.contains_key(inode) && !watches.iter().any(MountWatch::has_changed));
     for (inode, processes) in namespaces {
+        if let Some((known, _)) = subtrees.get(&inode) {
+            found.mounts.push(known.clone());
+            continue;
+        }
         let Some((process, namespace)) = open_any(inside, &processes, "mnt") else { continue };
+        // Before the tables are read, so that no change is missed.
+        let watches = MountWatch::new(inside, process, Some(inode)).zip(MountWatch::new(inside, INIT, jobs.mounts));
+        let job = jobs_mounts(inside.init)?;
         let owner = helper_process::owner(namespace.as_fd(), false)?.as_ref().map(inode_of).transpose()?.unwrap_or(0);
         let owner = if found.users.iter().any(|user| user.inode == owner) { owner } else { 0 };
         let (text, root) = mounts::mountinfo(namespace.as_fd())?;
@@ -258,7 +288,11 @@ fn scan_mount_namespaces(inside: &SandboxView, found: &mut Namespaces) -> io::Re
                 add_file_system(inside, process, *device, &own, &root, found);
             }
         }
-        found.mounts.push(MountNamespace { inode, owner, mounts });
+        let described = MountNamespace { inode, owner, mounts };
+        if let Some(watches) = watches.filter(|_| described.as_subtree().is_some()) {
+            subtrees.insert(inode, (described.clone(), watches.into()));
+        }
+        found.mounts.push(described);
     }
     Ok(())
 }

@@ -148,30 +148,36 @@ impl Stubs {
         seen.map_or(0, |level| level.number)
     }
 
-    /// Moves a stub into a nested mount namespace, or into the job's for `None`. This resets its root and working
-    /// directory.
-    pub fn join_mounts(&mut self, process: u32, mounts: Option<Mounts<'_>>) -> Result<()> {
-        let number = mounts.map_or(0, |mounts| mounts.number);
-        if self.get(process)?.mounts == number {
-            return Ok(());
-        }
-        // Only a single-threaded process can change its mount namespace.
-        self.get(process)?.end_threads(|_| false)?;
-        let failed = |error| Error::process(process, "joining a mount namespace", error);
+    /// Moves stubs into nested mount namespaces, or into the job's for `None`. This resets their roots and working
+    /// directories.
+    pub fn join_mounts(&mut self, wanted: Vec<(u32, Option<Mounts<'_>>)>) -> Result<()> {
+        let failed = |error| Error::system("opening the job's mount namespace", error);
         let jobs = File::open(format!("/proc/{}/ns/mnt", self.inside.init)).map_err(failed)?;
-        let file = mounts.map_or(jobs.as_fd(), |mounts| mounts.file);
-        self.join(process, file, libc::CLONE_NEWNS, "joining a mount namespace")?;
-        self.get(process)?.mounts = number;
-        Ok(())
+        let mut batches = Vec::new();
+        for (process, mounts) in wanted {
+            let (stub, Mounts { file, number }) =
+                (self.get(process)?, mounts.unwrap_or(Mounts { file: jobs.as_fd(), number: 0 }));
+            if std::mem::replace(&mut stub.mounts, number) != number {
+                // Only a single-threaded process can change its mount namespace.
+                stub.end_threads(|_| false)?;
+                batches.push((process, self.setns(file, libc::CLONE_NEWNS)));
+            }
+        }
+        self.run_each(&batches, "joining a mount namespace").map(drop)
     }
 
-    /// Has a stub call setns(2). For a PID namespace this affects only its future children.
-    pub fn join(&mut self, process: u32, namespace: BorrowedFd<'_>, kind: i32, what: &'static str) -> Result<()> {
+    fn setns(&self, namespace: BorrowedFd<'_>, kind: i32) -> SyscallBatch {
         let mut batch = SyscallBatch::new();
         let arguments = [self.inside.owner.into(), namespace.as_raw_fd().into(), 0.into()];
         let fetched = batch.require(libc::SYS_pidfd_getfd, &arguments);
         batch.require(libc::SYS_setns, &[fetched.into(), kind.into()]);
         batch.require(libc::SYS_close, &[fetched.into()]);
+        batch
+    }
+
+    /// Has a stub call setns(2). For a PID namespace this affects only its future children.
+    pub fn join(&mut self, process: u32, namespace: BorrowedFd<'_>, kind: i32, what: &'static str) -> Result<()> {
+        let batch = self.setns(namespace, kind);
         match process {
             INIT => self.run_on_init(&batch),
             _ => self.get(process)?.run(&batch, what).map(drop),
