@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use api::{Isolation, JobDefinition, NodeSource, StorageFile};
 use checkpoint::{ContainerRoot, Launch, Layers, Sandbox, StartFiles};
-use host::cgroups::{self, JobCgroup};
+use host::cgroups::JobCgroup;
 
 use crate::stdio::Stdio;
 use crate::{Shared, mounts, services};
@@ -55,7 +55,8 @@ pub fn add(
     let described = job.of_container(Some(name)).zip(layers(storage, Some(name)));
     let (own, layers) = described.with_context(|| format!("the job has no container {name}"))?;
     let isolation = &own.request.isolation;
-    cgroups::check_limits(&isolation.limits).with_context(|| format!("can't limit container {name}"))?;
+    let can_limit = shared.group.get().is_some() || isolation.limits == api::Limits::default();
+    anyhow::ensure!(can_limit, "node {} can't limit container {name}: the job has no cgroup", shared.file.node.name);
     let cgroup = shared.group.get().map(|group| group.add_container(name, isolation.limits)).transpose();
     let cgroup = cgroup.with_context(|| format!("can't create the cgroup of container {name}"))?.map(Arc::new);
     shared.containers.lock().cgroups.extend(cgroup.clone().map(|cgroup| (name.to_owned(), cgroup)));
