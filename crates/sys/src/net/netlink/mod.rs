@@ -332,11 +332,20 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn networks(&mut self) -> io::Result<Vec<(u32, Network)>> {
-        let mut networks = Vec::new();
-        self.exchange(Request::new(libc::RTM_GETADDR, NLM_F_DUMP, &[0; 8]), |_, body| {
-            networks.extend(parse_network(body));
-        })?;
-        Ok(networks)
+        // The kernel unlinks an address before it marks dumps as interrupted, so a dump may skip another one unnoticed.
+        // That dump still has the removed address, and the next one doesn't.
+        let mut previous = None;
+        for _ in 0..DUMP_ATTEMPTS {
+            let mut networks = Vec::new();
+            self.exchange(Request::new(libc::RTM_GETADDR, NLM_F_DUMP, &[0; 8]), |_, body| {
+                networks.extend(parse_network(body));
+            })?;
+            if previous.as_ref() == Some(&networks) {
+                return Ok(networks);
+            }
+            previous = Some(networks);
+        }
+        Err(io::Error::new(io::ErrorKind::ResourceBusy, "the addresses keep changing while they are read"))
     }
 
     /// The index of the device that has this address.
