@@ -77,14 +77,15 @@ fn an_upgrade_changes_the_image_without_refusing_a_connection() {
 
     let broken = image::build(&fixture, "broken", "touch new", json!({ "Cmd": ["false"] }));
     assert_says(&refused(&fixture, &format!("upgrade web --image {broken}"), ABORTED), &["the old version runs again"]);
-    assert_eq!(exec(&fixture, "web", state), "v1 v1 1 /layer /run/tmpfs /srv/data/volume\n");
+    assert_eq!(exec(&fixture, "web", state), "v1 v1 1 /layer /srv/data/volume\n", "every start empties the tmpfs");
     let other = image::build(&fixture, "other", "touch new", json!({ "Cmd": ["true"], "User": "app" }));
     assert_says(&refused(&fixture, &format!("upgrade web --image {other}"), 1), &["other IDs", "migd rm -f web"]);
 
+    exec(&fixture, "web", "touch /run/tmpfs");
     migd(&fixture, &format!("upgrade web --image {v2}"), &[]);
-    assert_eq!(exec(&fixture, "web", state), "v2 v2 1 /run/tmpfs /srv/data/volume\n");
+    assert_eq!(exec(&fixture, "web", state), "v2 v2 1 /srv/data/volume\n");
     migd(&fixture, "upgrade web -e OWN=2", &[]);
-    exec(&fixture, "web", "touch /layer");
+    exec(&fixture, "web", "touch /layer /run/tmpfs");
     migd(&fixture, "move web B", &[]);
     assert_eq!(exec(&fixture, "web", state), "v2 v2 2 /layer /run/tmpfs /srv/data/volume\n");
     load.must_progress();
