@@ -66,7 +66,7 @@ pub enum ContainerAction {
     Signal(i32),
     /// Changes its limits or restart policy.
     Update(JobUpdate),
-    /// Removes it, with its log and its writable layer. It must have exited.
+    /// Removes it, with its writable layer and its log, unless that is the job's. It must have exited.
     Remove,
 }
 

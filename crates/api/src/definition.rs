@@ -8,6 +8,7 @@ use balance::placement::Constraints;
 use host::paths::JobPaths;
 use serde::{Deserialize, Serialize};
 
+use crate::container::ContainerOptions;
 use crate::health::HealthCheck;
 use crate::lifecycle::{Lifecycle, RestartPolicy};
 use crate::network::NetworkRules;
@@ -75,7 +76,7 @@ pub struct JobDefinition {
     pub seccomp: Option<crate::Seccomp>,
     /// The user's settings for a job that runs from [an image](StorageRequest::image).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub container: Option<Box<crate::ContainerOptions>>,
+    pub container: Option<Box<ContainerOptions>>,
     /// Its further containers, in the order in which they start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub added: Vec<crate::added_containers::AddedContainer>,
@@ -156,6 +157,38 @@ impl JobDefinition {
         self.added.iter().find(|added| added.name == name).map(|added| &added.definition)
     }
 
+    /// Whether the job still has the container, or the program, with which it was created.
+    pub fn has_first(&self) -> bool {
+        self.storage.image.is_some() || self.added.is_empty()
+    }
+
+    /// Drops the settings that only the first container has. Its image and mounts are part of the job's storage.
+    pub fn forget_first(&mut self) {
+        let request = &mut self.request;
+        (request.argv, request.env, request.user, request.isolation.limits) = Default::default();
+        (self.health, self.ulimits, self.seccomp) = Default::default();
+        if let Some(options) = &mut self.container {
+            let ContainerOptions { files, hostname, extra_hosts, .. } = std::mem::take(&mut **options);
+            **options = ContainerOptions { files, hostname, extra_hosts, ..ContainerOptions::default() };
+        }
+    }
+
+    /// The definition of a job that has this one's [shared options](JobDefinition::job_option), and `own` as its first
+    /// container.
+    pub fn with_first(&self, own: &JobDefinition) -> JobDefinition {
+        let (mut job, shared) = (self.clone(), &self.request);
+        job.request = RunRequest { name: shared.name.clone(), address: shared.address.clone(), ..own.request.clone() };
+        job.request.isolation.multicast = shared.isolation.multicast;
+        job.lifecycle = Lifecycle { remove_after_ms: self.lifecycle.remove_after_ms, ..own.lifecycle.clone() };
+        (job.terminal, job.ulimits, job.seccomp) = (own.terminal, own.ulimits.clone(), own.seccomp.clone());
+        job.storage.image.clone_from(&own.storage.image);
+        let shared = std::mem::replace(&mut job.container, own.container.clone()).unwrap_or_default();
+        let options = job.container.get_or_insert_default();
+        options.hostname = shared.hostname;
+        options.extra_hosts.extend(shared.extra_hosts);
+        job
+    }
+
     /// An option that applies to a whole job, so that an added container can't have it, for use in messages.
     pub fn job_option(&self) -> Option<&'static str> {
         let health = self.container.as_ref().map(|options| &options.health);
@@ -172,7 +205,7 @@ impl JobDefinition {
             (!self.constraints.is_empty(), "--require, --anti-affinity or --pin"),
             (self.lifecycle.remove_after_ms.is_some(), "--rm"),
             (health.is_some_and(|health| health.probe.is_some()), "a health check"),
-            (self.storage.mounts.iter().any(|mount| mount.target == "/dev/shm"), "--shm-size"),
+            (self.storage.mounts.iter().any(crate::Mount::is_shared), "--shm-size"),
             (self.storage.ship || !self.storage.close_sockets.is_empty(), "an option of migrations"),
             (self.storage.ignore_file_identity, "--ignore-file-identity"),
         ];
@@ -254,7 +287,7 @@ impl JobDefinition {
             replaces: _,
         } = self;
         let options = [
-            (storage.image.is_some(), "--image"),
+            (storage.has_images(), "--image"),
             (*tcp == Some(TcpEngine::Kernel), "--tcp kernel"),
             (standby.is_some(), "--standby"),
             (!failover.is_manual(), "--failover"),
@@ -287,7 +320,7 @@ impl JobDefinition {
         if !(1..=nix::libc::SIGRTMAX()).contains(&self.lifecycle.stop_signal) {
             return Err(format!("{} is not a valid stop signal", self.lifecycle.stop_signal));
         }
-        if self.storage.image.is_some() != self.storage.mounts.iter().any(crate::Mount::is_root) {
+        if self.storage.has_images() != self.storage.mounts.iter().any(crate::Mount::is_root) {
             return Err("/ can't be a volume or a private directory".to_owned());
         }
         if let Some(mount) = self.storage.mounts.iter().find(|mount| {

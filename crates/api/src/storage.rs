@@ -62,6 +62,11 @@ impl<S> Mount<S> {
         self.place().1 == "/"
     }
 
+    /// Whether this is the `/dev/shm` that all containers of the job have.
+    pub fn is_shared(&self) -> bool {
+        self.target == "/dev/shm"
+    }
+
     /// The name of its added container, and its target in that or in the first one.
     pub fn place(&self) -> (Option<&str>, &str) {
         crate::added_containers::split_path(&self.target)
@@ -127,7 +132,19 @@ pub struct JobStorage {
     pub added_images: BTreeMap<String, ImageRef>,
 }
 
+impl StorageRequest {
+    /// Whether the job runs from images.
+    pub fn has_images(&self) -> bool {
+        self.image.is_some() || !self.added_images.is_empty()
+    }
+}
+
 impl JobStorage {
+    /// Whether the job runs from images.
+    pub fn has_images(&self) -> bool {
+        self.images().next().is_some()
+    }
+
     /// The images of all its containers.
     pub fn images(&self) -> impl Iterator<Item = &ImageRef> {
         self.image.iter().chain(self.added_images.values())

@@ -8,7 +8,8 @@
 //! * A container has at most one run at a time.
 //! * A container that was told to exit is not restarted until it is told to start.
 //! * The first container leads. When it exits permanently and wasn't stopped singly, the others are stopped, and nothing
-//!   starts any more. So they see its last output, and the job's own restart policy applies to all of them.
+//!   starts any more. So they see its last output, and the job's own restart policy applies to all of them. Once
+//!   it is removed, none leads.
 
 use std::collections::BTreeMap;
 
@@ -115,6 +116,13 @@ impl<E> Group<E> {
         Group { all: vec![(Member::First, first)], outlook: Outlook::Continues }
     }
 
+    /// A job whose first container has been removed. The others are due.
+    pub fn without_first(names: impl IntoIterator<Item = String>, now_ms: u64) -> Group<E> {
+        let due = || Container { phase: Phase::Due { at_ms: now_ms }, exit: None, restarts: 0, delay_ms: 0 };
+        let all = BTreeMap::from_iter(names.into_iter().map(|name| (Member::Added(name), due())));
+        Group { all: Vec::from_iter(all), outlook: Outlook::Continues }
+    }
+
     /// The containers that have been told to start.
     pub fn iter(&self) -> impl Iterator<Item = (&Member, &Container<E>)> {
         self.all.iter().map(|(member, container)| (member, container))
@@ -193,9 +201,9 @@ impl<E> Group<E> {
         }
     }
 
-    /// Forgets an added container. Returns `false` if it runs.
+    /// Forgets a container. Returns `false` if it runs.
     pub fn remove(&mut self, member: &Member) -> bool {
-        self.all.retain(|(own, container)| own != member || *own == Member::First || container.runs());
+        self.all.retain(|(own, container)| own != member || container.runs());
         self.get(member).is_none()
     }
 

@@ -28,7 +28,7 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> World {
-        World {
+        let mut world = World {
             rng: Rng::with_seed(seed),
             now_ms: 0,
             group: Group::new(0),
@@ -37,7 +37,14 @@ impl World {
             wanted: [Member::First].into(),
             is_told_to_end: false,
             is_ending: false,
+        };
+        if world.rng.u8(..4) == 0 {
+            let names = ["never", "always"].map(String::from);
+            (world.processes, world.wanted) = (BTreeMap::new(), names.clone().map(Member::Added).into());
+            world.group = Group::without_first(names, 0);
+            world.act(true);
         }
+        world
     }
 
     fn step(&mut self) {
@@ -60,7 +67,7 @@ impl World {
             }
             16..26 => self.exit(&member),
             26..28 => {
-                let is_removable = member != Member::First && !self.processes.contains_key(&member);
+                let is_removable = !self.processes.contains_key(&member);
                 assert_eq!(self.group.remove(&member), is_removable);
                 self.wanted.retain(|other| !is_removable || *other != member);
             }

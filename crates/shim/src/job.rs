@@ -132,6 +132,7 @@ impl JobEnvironment {
         let mounts = mounts::list(&storage, None)?;
         let sandbox = Engine::create_sandbox(engine, |filter| match setup::layers(&storage, None) {
             Some(layers) => Sandbox::create_container(spec(filter), &mounts, layers),
+            None if storage.storage.has_images() => Sandbox::create_hub(spec(filter), &mounts),
             None => Sandbox::create_with_name_server(spec(filter), &mounts, super::services::name_server()),
         })?;
         let mut sandbox = sandbox.context("can't create the job's namespaces")?;
@@ -140,7 +141,7 @@ impl JobEnvironment {
             group.admit(sandbox.init_pid()).context("can't move the job into its cgroup")?;
         }
         let listener = sandbox.take_listener().context("the job's system call filter has no listener")?;
-        if storage.storage.image.is_some() {
+        if storage.storage.has_images() {
             shared.group.get().into_iter().for_each(setup::filter_devices);
             // Most programs don't read their cgroup.
             if let Err(error) = sandbox.mount_cgroup() {
@@ -265,12 +266,14 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     let mut job =
         Job { shared, sandbox, links, plane, stdio, epoch, announced, home: None, relays: Vec::new(), notifications };
     let spawn = if window.is_some() { Sandbox::spawn_on_terminal } else { Sandbox::spawn_as };
-    let added = definition.map_or(Ok(()), |definition| job.add_containers(&definition));
-    let root = added.and_then(|()| Ok(spawn(&mut job.sandbox, launch, identity(&job.shared.file.spec))?));
+    let added = definition.as_ref().map_or(Ok(()), |definition| job.add_containers(definition));
+    let first = definition.is_none_or(|definition| definition.has_first()).then_some(launch);
+    let spawn = |launch| spawn(&mut job.sandbox, launch, identity(&job.shared.file.spec));
+    let root = added.and_then(|()| Ok(first.map(spawn).transpose()?));
     let root = root.inspect_err(|_| job.links.remove_routes())?;
     job.supervise(&mut None);
     job.shared.publish_running(epoch, job.sandbox.root_pid());
-    tracing::info!(root = root.as_raw(), device = job.links.device(), "the job runs");
+    tracing::info!(root = root.map(|root| root.as_raw()), device = job.links.device(), "the job runs");
     Ok(job)
 }
 

@@ -39,7 +39,7 @@ pub fn list(file: &StorageFile, container: Option<&str>) -> anyhow::Result<Vec<M
 pub fn limit(shared: &Shared, sandbox: &Sandbox) -> anyhow::Result<()> {
     for mount in read(shared)?.mounts {
         let (container, target) = (sandbox.container(mount.place().0), Path::new(mount.place().1));
-        let bytes = mount.tmpfs.size_bytes.filter(|_| container.exists());
+        let bytes = mount.tmpfs.size_bytes.filter(|_| container.exists() || mount.is_shared());
         bytes.map_or(Ok(()), |bytes| container.limit_tmpfs(target, bytes))?;
     }
     Ok(())

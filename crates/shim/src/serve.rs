@@ -28,7 +28,7 @@ impl Job {
         let mut kill_at: Option<Instant> = None;
         let mut upgrade: Option<Upgrade> = None;
         let mut is_shutting_down = false;
-        let is_container = super::mounts::read(&self.shared).is_ok_and(|file| file.storage.image.is_some());
+        let is_container = super::mounts::read(&self.shared).is_ok_and(|file| file.storage.has_images());
         self.report_containers();
         loop {
             self.notifications.iter_mut().for_each(Notifications::receive);
@@ -173,8 +173,10 @@ impl Job {
         self.note_signal(signal);
         match upgrade {
             Some(upgrade) => upgrade.signal(self, signal),
-            // If the first container is stopped, the others get their own stop signals.
-            None if signal != nix::libc::SIGKILL && !self.runs(&lifecycle::containers::Member::First) => Ok(()),
+            None if signal != nix::libc::SIGKILL && !self.runs(&lifecycle::containers::Member::First) => {
+                self.signal_without_first(signal);
+                Ok(())
+            }
             None => self.sandbox.signal(signal),
         }
     }

@@ -114,7 +114,6 @@ fn each_is_added_restarted_and_removed_singly() {
 
     // The volume passes to the container that shares it.
     assert_says(&refused(&fixture, "rm pod/side", 1), &["is running", "migd stop pod/side"]);
-    assert_says(&refused(&fixture, "rm -f pod/pod", 1), &["first", "migd stop pod/pod"]);
     migd(&fixture, "rm -f pod/side", &[]);
     assert_says(&refused(&fixture, "logs pod/side", 1), &["has no container"]);
     migd(&fixture, "move pod A", &[]);
@@ -124,6 +123,61 @@ fn each_is_added_restarted_and_removed_singly() {
     migd(&fixture, "volume rm data", &[]);
     migd(&fixture, "move pod B", &[]);
     assert_eq!((words(&fixture, "pod", "cat /own"), volumes(&fixture)), ("pod".into(), vec!["layer".into()]));
+}
+
+#[test]
+fn the_first_one_is_removed_like_any_other() {
+    let fixture = Fixture::new();
+    fixture.sh("A", "echo secret >/srv/key");
+    let shared = "--shm-size 2m --hostname shared --label own=yes -p 8080:80";
+    let own = "--read-only --health-cmd true -v data:/data -v own:/mnt -v /srv/key:/key:ro --tmpfs /tmp:size=1m";
+    run(&fixture, "pod", &format!("{shared} {own}"), IDLE);
+    run(&fixture, "side", "-v data:/data", &format!("trap 'echo hup' HUP; httpd -p 80 -h /data; {IDLE} || wait $!"));
+    exec(&fixture, "pod", "echo kept | tee /data/index.html /dev/shm/note");
+    assert_says(&refused(&fixture, "rm pod/pod", 1), &["is running", "migd stop pod/pod"]);
+    migd(&fixture, "rm -f pod/pod", &[]);
+    migd(&fixture, "volume rm own", &[]);
+    let check = || {
+        assert_eq!(states(&fixture), "side:running:0");
+        assert_eq!(volumes(&fixture), ["data", "layer"]);
+        wait_until("it serves", || words(&fixture, "pod/side", "wget -qO- 127.0.0.1 || :") == "kept");
+        assert_eq!(words(&fixture, "pod/side", "hostname; stat -fc %b /dev/shm"), "shared 512");
+        assert_says(&refused(&fixture, "exec pod true", RUN_FAILED), &["removed", "pod/side"]);
+        assert_says(&refused(&fixture, "cp pod:/ /tmp/all", 1), &["removed", "pod/side"]);
+        assert_says(&refused(&fixture, "rm pod/pod", 1), &["has no container"]);
+        assert_eq!(json(&fixture, "A", "ps pod")[0]["health"], Value::Null);
+    };
+    check();
+    for node in ["B", "A"] {
+        migd(&fixture, "move pod", &[node]);
+        check();
+    }
+    assert_eq!(words(&fixture, "pod/side", "cat /dev/shm/note"), "kept");
+    migd(&fixture, "checkpoint pod --volumes -o", &[&fixture.path("saved")]);
+    migd(&fixture, "restore --node B", &[&fixture.path("saved")]);
+    check();
+    migd(&fixture, "stop pod", &[]);
+    assert_eq!(migd(&fixture, "wait pod", &[]), "3\n");
+    migd(&fixture, "start --on A pod", &[]);
+    check();
+    migd(&fixture, "restart pod", &[]);
+    migd(&fixture, "move pod B", &[]);
+    check();
+    fixture.wait_for_log("A", "pod/side", "up\nbye\nup\nbye\nup");
+    migd(&fixture, "kill -s HUP pod", &[]);
+    fixture.wait_for_log("A", "pod/side", "hup");
+    let command = migd(&fixture, "inspect --run-command pod", &[]);
+    assert_says(&command, &["--name=pod", "--hostname=shared", "/dev/shm:size", "data:/data", "httpd"]);
+    assert_eq!(command.lines().count(), 1);
+
+    // Its name is free again, and the last container stands for the job.
+    let image = image::build(&fixture, "next", "echo next >own", json!({}));
+    migd(&fixture, "run -d --job pod --name pod --image", &[&image, "sh", "-c", IDLE]);
+    migd(&fixture, "rm -f pod/side", &[]);
+    migd(&fixture, "move pod A", &[]);
+    assert_eq!(words(&fixture, "pod/pod", "cat /own"), "next");
+    migd(&fixture, "rm -f pod/pod", &[]);
+    assert_eq!((json(&fixture, "A", "ps -a"), volumes(&fixture)), (json!([]), vec!["data".into()]));
 }
 
 #[test]

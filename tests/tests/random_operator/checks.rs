@@ -19,6 +19,9 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
         eventually(|| cluster.query(node, &format!("node unlend {node}")));
     }
     for job in jobs {
+        if std::mem::take(&mut job.known().may_lack_first) {
+            eventually(|| Turn::new(cluster, "A", job).migd("rm -f JOB", &[Fact::State(State::Removed)]));
+        }
         let is_lost = job.known().is_lost;
         if is_lost {
             recover(cluster, job);

@@ -66,6 +66,7 @@ const COMMANDS: &[(usize, Command)] = &[
     (1, Concurrent(|it| it.migd("stop JOB/side", &[]))),
     (1, Concurrent(|it| it.migd("restart JOB/side", &[]))),
     (1, Concurrent(|it| it.migd("kill -s USR1 JOB/side", &[]))),
+    (1, Alone(remove_first_container)),
     (2, Alone(replace)),
     (1, Alone(checkpoint)),
     (1, Alone(convert)),
@@ -162,6 +163,12 @@ fn create(turn @ &Turn { cluster, via: node, job, .. }: &Turn, failover: &str) -
 fn add_container(turn: &Turn) -> Outcome {
     let options = "--restart=always -v VOLUME:/mnt --tmpfs /tmp";
     turn.migd(&format!("run -d --job JOB --name side {options} IMAGE -- {}", turn.job.side_program()), &[])
+}
+
+/// The other commands then meet the job without its server, until the round's checks replace it.
+fn remove_first_container(turn: &Turn) -> Outcome {
+    turn.job.known().may_lack_first = true;
+    turn.migd("rm -f JOB/JOB", &[])
 }
 
 fn replace(turn: &Turn) -> Outcome {

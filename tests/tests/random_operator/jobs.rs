@@ -53,6 +53,8 @@ pub struct Known {
     pub converted: Option<String>,
     /// Whether the store was restored from a backup in this round.
     pub is_store_restored: bool,
+    /// Whether an operator has tried to remove its first container.
+    pub may_lack_first: bool,
 }
 
 impl Known {

@@ -1,8 +1,8 @@
 //! The hub: init's mount namespace in a job with several containers. No program runs in it.
 //!
-//! Its root is the first container's, and the tree of each added container is in [`DIRECTORY`]. Every container runs in
-//! a copy that has only its own tree. So a file has one path in the job, and a migration restores the copies like any
-//! other nested namespace.
+//! Its root is the first container's, or an empty tmpfs once that is removed. The tree of each added container is in
+//! [`DIRECTORY`]. Every container runs in a copy that has only its own tree. So a file has one path in the job, and a
+//! migration restores the copies like any other nested namespace.
 //!
 //! Invariant: no container holds a directory of the hub, from which `..` would lead to the others' files.
 

@@ -112,6 +112,11 @@ impl Layers {
 }
 
 impl ContainerRoot {
+    /// The root of a [hub] without a first container.
+    pub(crate) fn empty() -> io::Result<ContainerRoot> {
+        mounts::make("tmpfs", b"hub", b"mode=755").map(ContainerRoot)
+    }
+
     /// Takes a root from the process that has it open under this number.
     pub(crate) fn fetch(owner: BorrowedFd<'_>, number: i32) -> io::Result<ContainerRoot> {
         sys::process::pidfd_getfd(owner, number).map(ContainerRoot)

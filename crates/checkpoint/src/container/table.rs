@@ -43,7 +43,8 @@ impl Containers {
 
     /// Whether the job runs from images.
     pub fn have_images(&self) -> bool {
-        self.lock().entries.values().any(|entry| entry.layers.is_some())
+        let table = self.lock();
+        table.has_hub || table.entries.values().any(|entry| entry.layers.is_some())
     }
 
     /// Whether init's mount namespace is a [hub](super::hub).
@@ -75,8 +76,11 @@ impl Containers {
         self.lock().entries.insert(root, entry);
     }
 
+    /// Forgets a container. The first one leaves an entry without layers, which stands for the hub.
     pub fn remove(&self, root: &Path) {
-        self.lock().entries.remove(root);
+        let mut table = self.lock();
+        table.entries.remove(root);
+        table.entries.entry("/".into()).or_default();
     }
 
     /// Changes a container, if it exists.

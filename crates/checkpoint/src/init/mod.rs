@@ -323,7 +323,8 @@ impl Init<'_> {
         }
         let status = process::pidfd_getfd(self.owner.as_fd(), status)?;
         let pid = self.start(spawn, !is_container)?;
-        self.root = self.root.or(self.last_root);
+        // A job without a first container is like one whose first has exited.
+        self.root = self.root.or(self.last_root).or(Some(Root::Ended(ExitStatus::Code(0))));
         self.auxiliaries.insert(pid, status.into(), is_container);
         Ok(pid)
     }

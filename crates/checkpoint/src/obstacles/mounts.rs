@@ -24,8 +24,8 @@ pub(crate) struct InitialMounts {
     all: Arc<Mutex<Vec<Mount>>>,
     /// The mount points of the job's [`crate::Mount`]s.
     given: Arc<[PathBuf]>,
-    /// Those of added containers.
-    added: Arc<Mutex<Vec<PathBuf>>>,
+    /// Those of the containers that the job has now.
+    points: Arc<Mutex<Vec<PathBuf>>>,
     /// A container's root, its cgroup and the masks in its /proc are mounted later.
     is_container: bool,
 }
@@ -59,14 +59,14 @@ impl InitialMounts {
     /// Records the mounts of a sandbox in which no program runs yet.
     pub fn of(init: Pid, given: Vec<PathBuf>, is_container: bool) -> InitialMounts {
         let all = Arc::new(mounts(&init.to_string()).into());
-        InitialMounts { all, given: given.into(), added: Arc::default(), is_container }
+        InitialMounts { all, points: Arc::new(given.clone().into()), given: given.into(), is_container }
     }
 
-    /// Records the mount points of the added container at `root`.
-    pub fn set_added(&self, root: &Path, points: impl IntoIterator<Item = PathBuf>) {
-        let mut added = self.added.lock().unwrap_or_else(PoisonError::into_inner);
-        added.retain(|point| !point.starts_with(root));
-        added.extend(points);
+    /// Records the mount points of the container at `root`.
+    pub fn set_points(&self, root: &Path, points: impl IntoIterator<Item = PathBuf>) {
+        let mut all = self.points.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|point| hub::split(point).0 != root);
+        all.extend(points);
     }
 
     /// Whether a container has a [`crate::Mount`] at this path of the job.
@@ -75,7 +75,7 @@ impl InitialMounts {
     }
 
     fn all_given(&self) -> Vec<PathBuf> {
-        [&self.given[..], &self.added.lock().unwrap_or_else(PoisonError::into_inner)].concat()
+        self.points.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Records that the sandbox's owner has replaced the mounts at and below `place`.
@@ -176,7 +176,7 @@ mod tests {
             is_hiding: false,
         };
         let initial =
-            InitialMounts { all: Arc::default(), given: [].into(), added: Arc::default(), is_container: false };
+            InitialMounts { all: Arc::default(), given: [].into(), points: Arc::default(), is_container: false };
         let mut tables = [vec![mount("/own"), mount("/run/netns/a")], vec![], vec![mount("/own")]].into_iter();
         let found = initial.obstacles_in(Pid::from_raw(2), |_| tables.next().unwrap());
         assert_eq!(found.iter().map(|blocker| blocker.what.as_str()).collect::<Vec<_>>(), ["mount /own"]);

@@ -11,7 +11,7 @@ use super::mount::Mount;
 use super::{Sandbox, SandboxSpec};
 use crate::container::files::{self, StartFiles};
 use crate::container::root::{self, ContainerRoot, Layers};
-use crate::container::system::PROC;
+use crate::container::system::{DEV, PROC};
 use crate::container::table::Entry;
 use crate::container::{hub, tree};
 use crate::error::{Error, Result};
@@ -35,10 +35,25 @@ impl Sandbox {
     /// # Errors
     /// As [`Sandbox::create_with_mounts`], or if the layers can't be mounted.
     pub fn create_container(spec: SandboxSpec, mounts: &[Mount], layers: Layers) -> Result<Sandbox> {
+        let root =
+            layers.mount_provisional().map_err(|error| Error::system("mounting the image as an overlay", error))?;
+        Sandbox::create_on(spec, mounts, (root, Some(layers)))
+    }
+
+    /// [`Sandbox::create_container`] for a job that has only added containers. `mounts` may configure `/dev/shm`.
+    ///
+    /// # Errors
+    /// As [`Sandbox::create_with_mounts`].
+    pub fn create_hub(spec: SandboxSpec, mounts: &[Mount]) -> Result<Sandbox> {
+        let root = ContainerRoot::empty().map_err(|error| Error::system("mounting the job's root", error))?;
+        Sandbox::create_on(spec, mounts, (root, None))
+    }
+
+    fn create_on(spec: SandboxSpec, mounts: &[Mount], root: (ContainerRoot, Option<Layers>)) -> Result<Sandbox> {
         // Init is to generate no /etc/hosts.
         let spec = SandboxSpec { addresses: Vec::new(), ..spec };
         let chooses_timer_ids = sys::process::can_choose_timer_ids();
-        let sandbox = Sandbox::create_with(spec, mounts, None, Some(layers), PidNamespace::of, chooses_timer_ids)?;
+        let sandbox = Sandbox::create_with(spec, mounts, None, Some(root), PidNamespace::of, chooses_timer_ids)?;
         // Init's /proc is writable and shows init, so no process of the container may ever reach it.
         sandbox
             .in_mounts(|| namespaces::detach(Path::new(PROC)))
@@ -89,25 +104,43 @@ impl Sandbox {
         let points = tree::build(self.init_pidfd.as_fd(), &plan)
             .and_then(|(tree, points)| self.in_mounts(|| hub::attach(&tree, root)).map(|()| points))
             .map_err(|error| Error::system(format!("mounting the files of container {name}"), error))?;
-        self.inside().initial_mounts.set_added(root, points.iter().map(|point| hub::join(root, point)));
+        self.inside().initial_mounts.set_points(root, points.iter().map(|point| hub::join(root, point)));
         let entry = Entry { layers: Some(layers), cgroup: cgroup.map(Path::to_owned), ..Entry::default() };
         self.inside().containers.insert(root.clone(), entry);
         Ok(container)
     }
 
-    /// Unmounts the files of an added container that has no processes. It does nothing if there is no such container.
+    /// Unmounts the files of the added container with this name, or of the first one in a hub. It must have no
+    /// processes. This does nothing if there is no such container.
     ///
     /// # Errors
     /// As umount(2).
-    pub fn remove_container(&self, name: &str) -> Result<()> {
-        let container = self.container(Some(name));
+    pub fn remove_container(&self, name: Option<&str>) -> Result<()> {
+        let container = self.container(name);
         if container.exists() {
-            self.in_mounts(|| hub::detach(&container.root))
-                .map_err(|error| Error::system(format!("unmounting the files of container {name}"), error))?;
-            self.inside().initial_mounts.set_added(&container.root, []);
+            name.map_or_else(|| self.empty_hub_root(), |_| self.in_mounts(|| hub::detach(&container.root)))
+                .map_err(|error| Error::system("unmounting the container's files", error))?;
+            self.inside().initial_mounts.set_points(&container.root, []);
             self.inside().containers.remove(&container.root);
         }
         Ok(())
+    }
+
+    /// Switches the hub to an empty root, with only the mounts that [`Sandbox::create_hub`] would give it.
+    fn empty_hub_root(&self) -> io::Result<()> {
+        let (top, dev, containers) = (Path::new("/"), Path::new(DEV), Path::new(hub::DIRECTORY));
+        let mut kept = root::mount_points(self.init, top)?;
+        if kept.iter().any(|place| place == dev) {
+            kept.extend(root::mount_points(self.init, dev)?);
+        }
+        kept.retain(|place| place == containers || files::is_in_skeleton(place));
+        kept.retain(|place| place != dev && place != Path::new(PROC));
+        // These would move with the mounts around them.
+        let mut nested = self.mount_points().iter().rev().filter(|it| kept.iter().any(|outer| it.starts_with(outer)));
+        self.in_mounts(|| nested.try_for_each(|place| namespaces::detach(place)))?;
+        let empty = ContainerRoot::empty()?;
+        empty.visit(|| files::create_skeleton().and_then(|()| files::create_mount_point(containers, true)))?;
+        empty.replace_in(self.init, top, &kept).map(drop)
     }
 
     /// Shows the first container the cgroup that init is in now, as the root of a read-only `/sys/fs/cgroup`. Call it
@@ -123,7 +156,8 @@ impl Sandbox {
 impl Container<'_> {
     /// Whether the sandbox has this container.
     pub fn exists(&self) -> bool {
-        self.sandbox.inside().containers.get(&self.root).is_some()
+        let entry = self.sandbox.inside().containers.get(&self.root);
+        entry.is_some_and(|entry| entry.layers.is_some() || !self.sandbox.has_hub())
     }
 
     /// Mounts a root for this container, and writes its files and mount points.

@@ -202,12 +202,11 @@ impl Sandbox {
         spec: SandboxSpec,
         mounts: &[Mount],
         name_server: Option<NameServer>,
-        layers: Option<Layers>,
+        root: Option<(ContainerRoot, Option<Layers>)>,
         pids_of: fn(Pid) -> io::Result<PidNamespace>,
         chooses_timer_ids: bool,
     ) -> Result<Sandbox> {
-        let root = layers.as_ref().map(Layers::mount_provisional).transpose();
-        let root = root.map_err(|error| Error::system("mounting the image as an overlay", error))?;
+        let (root, layers) = root.unzip();
         let pair = || UnixStream::pair().map_err(|error| Error::system("creating a socket for init", error));
         let (requests, init_requests) = pair()?;
         let (events, init_events) = pair()?;
@@ -252,8 +251,8 @@ impl Sandbox {
                     watched: Watched::default(),
                     clock_offsets: spec.clock_offsets.unwrap_or_default(),
                     chooses_timer_ids,
-                    initial_mounts: InitialMounts::of(init, mount_points, layers.is_some()),
-                    containers: Containers::new(layers),
+                    initial_mounts: InitialMounts::of(init, mount_points, root.is_some()),
+                    containers: Containers::new(layers.flatten()),
                     ignored_sessions: Vec::new(),
                 },
             }),

@@ -392,6 +392,7 @@ async fn update(
         restart_record::encode(definition).map_err(refused)?;
     }
     if limits != before {
+        Part::of_container(Arc::clone(&job), None).map_err(refused)?;
         node.machine.refuse_limits(&limits).map_err(refused)?;
         set_limits(&job, limits).await.map_err(refused)?;
     }

@@ -60,7 +60,7 @@ async fn conduct(
     let mut report = LifecycleReport::new(entry?);
     report.volume = Some(conversion.volume.name().to_owned());
     report.warnings.extend(conversion.directory.map(|directory| {
-        let is_mount_point = directory == conversion.target && definition.storage.image.is_none();
+        let is_mount_point = directory == conversion.target && !definition.storage.has_images();
         let sequel = if is_mount_point { "; keep the directory itself, which is the volume's mount point" } else { "" };
         format!("{directory} on node {} still has the old files, which the job no longer uses{sequel}", node.name)
     }));

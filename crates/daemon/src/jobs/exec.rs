@@ -156,7 +156,7 @@ async fn open_here(
         return Err(ApiError::new(ErrorKind::Unavailable, absent(name)));
     }
     let mut resolved = request.clone();
-    let part = Part::new(Arc::clone(&job), container)?;
+    let part = Part::of_container(Arc::clone(&job), container)?;
     let user = resolve_user(node, &part, &mut resolved).await?;
     let Ok(mut shim) = Connection::connect(&job.paths.socket()).await else {
         return Err(ApiError::new(ErrorKind::Unavailable, absent(name)));

@@ -76,7 +76,7 @@ fn needs(definition: &JobDefinition) -> Vec<(Feature, String)> {
     let service_option = format!("doesn't support {}", option.unwrap_or_default());
     let docker_option = format!("doesn't support {}", definition.docker_option().unwrap_or_default());
     let all = [
-        (definition.storage.image.is_some(), Feature::Images, NO_CONTAINERS),
+        (definition.storage.has_images(), Feature::Images, NO_CONTAINERS),
         (definition.tcp_engine() == TcpEngine::Kernel, Feature::KernelTcp, NO_KERNEL_TCP),
         (definition.needs_standby_support(), Feature::Standby, NO_STANDBY),
         (definition.docker_option().is_some(), Feature::Settings, &docker_option),
@@ -162,8 +162,8 @@ pub async fn run_here(
         containers::definition::derive_added(node, &mut added.definition, &hostname).await?;
         added.definition.storage.mounts.clear();
     }
-    let request = &mut definition.request;
-    if request.argv.first().is_none_or(String::is_empty) {
+    let (has_first, request) = (definition.has_first(), &mut definition.request);
+    if has_first && request.argv.first().is_none_or(String::is_empty) {
         return Err(invalid("there is no program to run".to_owned()));
     }
     if !Path::new(&request.cwd).is_absolute() {

@@ -73,7 +73,7 @@ pub async fn before_upgrade(node: &Arc<JobContext>, job: &LocalJob, hold: bool) 
         return Ok(Vec::new());
     }
     let mut failures = update(node, job, Comparison::Quick).await?;
-    if !hold && job.storage().image.is_none() {
+    if !hold && !job.storage().has_images() {
         failures.extend(job.shim().rebind().await.err());
     }
     Ok(failures.into_iter().map(|error| error.message).collect())

@@ -26,9 +26,9 @@ impl StoredDefinition {
             hide_secrets(&mut stored);
         }
         // A container's command, environment and health check are derived again from its options.
-        let is_whole = match definition.storage.image {
-            Some(_) => options(&stored).eq(options(definition)),
-            None => stored == *definition,
+        let is_whole = match definition.storage.has_images() {
+            true => options(&stored).eq(options(definition)),
+            false => stored == *definition,
         };
         let bytes = host::json::to_vec(&StoredDefinition { definition: stored, is_whole }).ok()?;
         (bytes.len() <= VALUE_MAX).then_some(bytes)

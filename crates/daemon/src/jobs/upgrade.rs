@@ -74,7 +74,10 @@ pub async fn begin_here(
     }
     // From the shim's response on, the shim refuses migrations.
     let _reservation = job.handle.request(Request::Begin(Operation::Update), "upgraded or restarted").await?;
-    job.handle.description().require_definition("upgraded or restarted")?;
+    if !job.handle.description().require_definition("upgraded or restarted")?.has_first() {
+        let remedy = format!("replace a container instead: migd run --job {name} ... && migd rm -f {name}/NAME");
+        return impossible("has no first container", remedy);
+    }
     // Only the end of a run writes such a file back, so that it can be read again.
     let is_restart = options.hold && options.image.is_none() && options.change.is_empty();
     if is_restart && job.storage().binds().any(|(mount, bind)| !mount.read_only && bind.copy.is_some()) {

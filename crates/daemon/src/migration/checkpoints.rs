@@ -209,7 +209,7 @@ async fn prepare_files(
         return Ok(JobStorage::default());
     }
     let features = peers.features(target.peer).await?;
-    if !features.has(Feature::Images) && snapshot.storage.image.is_some() {
+    if !features.has(Feature::Images) && snapshot.storage.has_images() {
         return Err(too_old(&target.name, NO_CONTAINERS));
     }
     if !features.has(Feature::Storage) {

@@ -169,7 +169,7 @@ pub async fn check(
         }
     };
     let features = node.peers.features(target.peer).await.map_err(unreachable)?;
-    if !features.has(Feature::Images) && checked.storage.image.is_some() {
+    if !features.has(Feature::Images) && checked.storage.has_images() {
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(NO_CONTAINERS)));
         return Ok(checked);
     }

@@ -32,17 +32,33 @@ impl Part {
     pub fn new(job: Arc<LocalJob>, name: Option<&str>) -> Result<Part, ApiError> {
         let (own, description) = (&job.file.spec.name, job.handle.description());
         let added = Vec::from_iter(description.definition.iter().flat_map(|it| &it.added).map(|it| it.name.as_str()));
+        let first = description.definition.as_ref().is_none_or(|it| it.has_first()).then_some(own.as_str());
         let container = match name {
             None => None,
             Some(name) if added.contains(&name) => Some(Member::Added(name.to_owned())),
-            Some(name) if name == own => (!added.is_empty()).then_some(Member::First),
+            Some(_) if name == first => (!added.is_empty()).then_some(Member::First),
             Some(name) => {
                 let message = format!("job {own} on node {} has no container {name:?}", job.file.node.name);
-                let names = [&[own.as_str()], &added[..]].concat().join(", ");
+                let names = [first.as_slice(), &added[..]].concat().join(", ");
                 return Err(ApiError::new(ErrorKind::NotFound, message).hint(format!("its containers are: {names}")));
             }
         };
         Ok(Part { job, container })
+    }
+
+    /// As [`Part::new`], for a command that can't apply to several containers.
+    ///
+    /// # Errors
+    /// Also if `name` is `None`, and the job's first container has been removed.
+    pub fn of_container(job: Arc<LocalJob>, name: Option<&str>) -> Result<Part, ApiError> {
+        let definition = job.handle.description().definition.filter(|it| name.is_none() && !it.has_first());
+        if let Some(other) = definition.as_ref().and_then(|definition| definition.added.first()) {
+            let (own, node) = (&job.file.spec.name, &job.file.node.name);
+            let message = format!("the first container of job {own} on node {node} has been removed");
+            let hint = format!("select another one, such as {own}/{}", other.name);
+            return Err(ApiError::new(ErrorKind::Invalid, message).hint(hint));
+        }
+        Part::new(job, name)
     }
 
     /// The name of the added container.
@@ -80,7 +96,13 @@ pub fn statuses(job: &LocalJob) -> Vec<ContainerStatus> {
         }
         status
     };
-    std::iter::once((&job.file.spec.name, &*definition)).chain(added).map(describe).collect()
+    definition
+        .has_first()
+        .then_some((&job.file.spec.name, &*definition))
+        .into_iter()
+        .chain(added)
+        .map(describe)
+        .collect()
 }
 
 /// The files of a job's directory that its processes' output and exits have left, apart from the job's own exit.

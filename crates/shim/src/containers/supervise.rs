@@ -7,11 +7,11 @@ use api::added_containers::ContainerAction;
 use api::{ApiError, ErrorKind, Exit, ExitFile, JobDefinition, JobSpec, StorageFile};
 use checkpoint::{ExitStatus, Launch};
 use lifecycle::Termination;
-use lifecycle::containers::{Action, Container, Member};
+use lifecycle::containers::{Action, Container, Group, Member};
 use nix::libc;
 
 use super::setup;
-use super::table::exit_of;
+use super::table::{exit_of, status_of};
 use crate::job::{self, Job};
 use crate::mounts;
 
@@ -22,11 +22,14 @@ impl Job {
             self.add_container((job, &mounts::read(&self.shared)?), &added.name)?;
             self.shared.containers.lock().group.handle_start(&Member::Added(added.name.clone()), 0);
         }
+        if !job.has_first() {
+            self.shared.containers.lock().group = Group::without_first(job.added.iter().map(|it| it.name.clone()), 0);
+        }
         Ok(())
     }
 
     /// Handles the containers' exits, and takes the actions that are due. `first` is the status of the first one's main
-    /// process, while it has none. Returns whether the job is over.
+    /// process, while it has none; after its removal, that of the latest exit. Returns whether the job is over.
     pub(crate) fn supervise(&mut self, first: &mut Option<ExitStatus>) -> bool {
         let mut exits = {
             let mut table = self.shared.containers.lock();
@@ -35,6 +38,9 @@ impl Job {
             exits.extend(exited.filter_map(|(name, main)| Some((name, exit_of(main.try_wait()?)))));
             Vec::from_iter(exits.into_iter().map(|(name, exit)| (Member::Added(name), exit)))
         };
+        if let Some((_, exit)) = exits.last().filter(|_| !self.sandbox.container(None).exists()) {
+            *first = Some(status_of(*exit));
+        }
         exits.extend(first.filter(|_| self.runs(&Member::First)).map(|status| (Member::First, exit_of(status))));
         exits.into_iter().for_each(|(member, exit)| self.note_exit(&member, exit));
         if self.take_actions(first).is_some() {
@@ -53,6 +59,15 @@ impl Job {
         }
     }
 
+    /// Handles a signal for the whole job while its first container doesn't run. After one that asks the job to exit,
+    /// the others get their own stop signals.
+    pub(crate) fn signal_without_first(&self, signal: i32) {
+        if !self.sandbox.container(None).exists() && !self.asks_to_exit(&Member::First, signal) {
+            // A container may have just exited.
+            self.shared.containers.mains().iter().for_each(|main| drop(main.signal(signal)));
+        }
+    }
+
     /// Carries out a request about one container. `first` is as in [`Job::supervise`].
     pub(crate) fn act(
         &mut self,
@@ -65,6 +80,10 @@ impl Job {
         let now_ms = shared.containers.lock().now_ms();
         let done = match *action {
             ContainerAction::Start if self.runs(member) => Ok(()),
+            ContainerAction::Start if *member == Member::First && !self.sandbox.container(None).exists() => {
+                Err(conflict("has lost its files to an interrupted removal")
+                    .hint("repeat the removal, or restart the job"))
+            }
             ContainerAction::Start if !shared.containers.lock().group.handle_start(member, now_ms) => {
                 Err(conflict("can't start, because its job is exiting"))
             }
@@ -93,9 +112,7 @@ impl Job {
             }
             ContainerAction::Update(_) => self.limit_container(member).map_err(|error| conflict(&format!("{error:#}"))),
             ContainerAction::Remove if !shared.containers.lock().group.remove(member) => Err(conflict("is running")),
-            ContainerAction::Remove => {
-                member.name().map_or(Ok(()), |name| self.remove_container(name).map_err(ApiError::internal))
-            }
+            ContainerAction::Remove => self.remove_container(member).map_err(ApiError::internal),
             _ => Err(ApiError::new(ErrorKind::Invalid, "the job's shim doesn't know the request")),
         };
         self.report_containers();
@@ -143,7 +160,9 @@ impl Job {
     }
 
     fn own_definition(&self, member: &Member) -> Option<JobDefinition> {
-        JobDefinition::read(&self.shared.paths).ok()??.of_container(member.name()).cloned()
+        let job = JobDefinition::read(&self.shared.paths)
+            .inspect_err(|error| tracing::error!(?member, %error, "can't read the definition; using the defaults"));
+        job.ok()??.of_container(member.name()).cloned()
     }
 
     fn termination(&self, member: &Member) -> Termination {
@@ -254,15 +273,19 @@ impl Job {
             let created = self.stdio.add(name, &shared.paths.output_of(Some(name)), sandbox, &added.user, window);
             created.context("can't create the container's standard streams")
         };
-        add().inspect_err(|_| drop(self.remove_container(name)))
+        add().inspect_err(|_| drop(self.remove_container(&Member::Added(name.to_owned()))))
     }
 
-    fn remove_container(&self, name: &str) -> anyhow::Result<()> {
-        self.stdio.remove(name);
-        self.sandbox.remove_container(name)?;
+    fn remove_container(&self, member: &Member) -> anyhow::Result<()> {
+        match member.name() {
+            Some(name) => self.stdio.remove(name),
+            // Its streams and its cgroup are the job's.
+            None => self.shared.health.forget(),
+        }
+        self.sandbox.remove_container(member.name())?;
         let mut table = self.shared.containers.lock();
-        table.oom_kills.remove(&Member::Added(name.to_owned()));
-        Ok(table.cgroups.remove(name).map_or(Ok(()), |cgroup| cgroup.remove())?)
+        table.oom_kills.remove(member);
+        Ok(member.name().and_then(|name| table.cgroups.remove(name)).map_or(Ok(()), |cgroup| cgroup.remove())?)
     }
 
     fn limit_container(&self, member: &Member) -> anyhow::Result<()> {

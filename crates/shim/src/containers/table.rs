@@ -221,3 +221,12 @@ pub fn exit_of(status: ExitStatus) -> Exit {
         ExitStatus::Signal(signal) => Exit::Signal(signal),
     }
 }
+
+/// The inverse of [`exit_of`].
+pub fn status_of(exit: Exit) -> ExitStatus {
+    match exit {
+        Exit::Code(code) => ExitStatus::Code(code.into()),
+        Exit::Signal(signal) => ExitStatus::Signal(signal),
+        _ => ExitStatus::Signal(nix::libc::SIGKILL),
+    }
+}

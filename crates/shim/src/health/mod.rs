@@ -99,6 +99,12 @@ impl Health {
         self.lock().record = Record::default();
     }
 
+    /// Drops the check and its results, because its container has been removed.
+    pub fn forget(&self) {
+        let mut state = self.lock();
+        (state.check, state.record) = Default::default();
+    }
+
     /// Records a signal that an operator sends to the job.
     pub fn note_signal(&self, signal: i32) {
         let mut state = self.lock();

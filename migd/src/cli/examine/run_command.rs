@@ -21,10 +21,14 @@ pub async fn print(client: &Client, job: String) -> anyhow::Result<()> {
         false => client.call(&request::Volumes::new(VolumeRequest::List { volume: None })).await?,
     };
     let added = definition.added.iter().map(|added| Some(added.name.as_str()));
-    let lines = std::iter::once(None).chain(added).map(|container| {
-        let Line { mut words, warnings } = Line::of(&own_definition(&definition, container), &volumes.volumes);
+    let all = definition.has_first().then_some(None).into_iter().chain(added);
+    let lines = all.enumerate().map(|(index, container)| {
+        let own = own_definition(&definition, container, index == 0);
+        let Line { mut words, warnings } = Line::of(&own, &volumes.volumes);
         output::warn(&warnings);
-        container.inspect(|_| drop(words.splice(3..3, ["--job".to_owned(), name.clone()])));
+        if index > 0 {
+            words.splice(3..3, ["--job".to_owned(), name.clone()]);
+        }
         words
     });
     let lines = Vec::from_iter(lines);
@@ -36,10 +40,12 @@ pub async fn print(client: &Client, job: String) -> anyhow::Result<()> {
 }
 
 /// The definition of one container with its own mounts, as if it were a job. The other mounts stay for its aliases,
-/// as those of added containers.
-fn own_definition(job: &JobDefinition, container: Option<&str>) -> JobDefinition {
-    let mut own = job.of_container(container).unwrap_or(job).clone();
+/// as those of added containers. With `creates_job`, it has the shared options too.
+fn own_definition(job: &JobDefinition, container: Option<&str>, creates_job: bool) -> JobDefinition {
+    let own = job.of_container(container).unwrap_or(job);
+    let mut own = if creates_job && container.is_some() { job.with_first(own) } else { own.clone() };
     let relocate = |target: &str| match split_path(target) {
+        (None, "/dev/shm") if creates_job => target.to_owned(),
         (owner, inner) if owner == container => inner.to_owned(),
         (owner, inner) => join_path(owner.unwrap_or("."), inner),
     };

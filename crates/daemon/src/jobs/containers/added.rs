@@ -88,7 +88,7 @@ pub async fn add(node: &Arc<JobContext>, job: &LocalJob, mut own: JobDefinition)
     if let Err(error) = started {
         // A shim that doesn't respond may have started it all the same.
         if error.kind != ErrorKind::Unavailable {
-            remove(node, &job, &name, Anonymous::Delete).await?;
+            remove(node, &job, Some(&name), Anonymous::Delete).await?;
         }
         return Err(error);
     }
@@ -105,7 +105,7 @@ fn admit(
 ) -> Result<String, ApiError> {
     let (invalid, job_name) = (|problem| ApiError::new(ErrorKind::Invalid, problem), &job.file.spec.name);
     let conflict = |problem: String, hint: String| Err(ApiError::new(ErrorKind::Conflict, problem).hint(hint));
-    let Some(image) = own.storage.image.as_ref().filter(|_| definition.storage.image.is_some()) else {
+    let Some(image) = own.storage.image.as_ref().filter(|_| definition.storage.has_images()) else {
         return Err(invalid("both the job and the container must run from an image".to_owned()).hint("add --image"));
     };
     let name = own.request.name.get_or_insert_with(|| definition::short_name(image).to_owned()).clone();
@@ -120,10 +120,10 @@ fn admit(
     if job.ended().is_some() {
         return conflict("it doesn't run".to_owned(), format!("start it first: migd start {job_name}"));
     }
-    if name == *job_name || definition.of_container(Some(&name)).is_some() {
+    if name == *job_name && definition.has_first() || definition.of_container(Some(&name)).is_some() {
         return conflict(format!("it has a container {name} already"), "choose another --name".to_owned());
     }
-    if definition.added.len() + 1 >= CONTAINERS_MAX {
+    if definition.added.len() + usize::from(definition.has_first()) >= CONTAINERS_MAX {
         return conflict(format!("it has {CONTAINERS_MAX} containers"), format!("remove one: migd rm {job_name}/NAME"));
     }
     node.machine.refuse_limits(&own.request.isolation.limits)?;
@@ -160,24 +160,23 @@ pub async fn act(node: &Arc<JobContext>, part: &Part, action: ContainerAction) -
             return started.map(|()| warnings);
         }
         (ContainerAction::Stop(_), _) if job.ended().is_some() => {}
-        (ContainerAction::Remove | ContainerAction::Update(_), None) => {
-            return refuse(
-                ErrorKind::Invalid,
-                "is the job's first one, which stays as long as the job",
-                format!("stop it instead: migd stop {selector}"),
-            );
+        (ContainerAction::Update(_), None) => {
+            return refuse(ErrorKind::Invalid, "has the job's settings", format!("migd update {name}"));
         }
-        (ContainerAction::Remove, Some(_)) if part.status().is_some_and(|(own, _)| own.state.is_active()) => {
+        (ContainerAction::Remove, _) if part.status().is_some_and(|(own, _)| own.state.is_active()) => {
             return refuse(
                 ErrorKind::Conflict,
                 "is running",
                 format!("stop it first: migd stop {selector}; or add -f"),
             );
         }
-        (ContainerAction::Remove, Some(added)) => {
+        (ContainerAction::Remove, added) => {
             let _reservation = reserve().await?;
+            if job.storage().images().count() < 2 {
+                return refuse(ErrorKind::Conflict, "is the job's only one", format!("remove the job: migd rm {name}"));
+            }
             remove(node, job, added, Anonymous::Keep).await?;
-            node.events.emit(job.event("container_remove").with("container", added));
+            node.events.emit(job.event("container_remove").with("container", added.unwrap_or(name)));
         }
         (ContainerAction::Update(changes), Some(added)) => {
             let _reservation = reserve().await?;
@@ -219,16 +218,23 @@ enum Anonymous {
     Delete,
 }
 
-/// Removes a container that doesn't run, with its writable layer and its log. The caller has reserved the job.
-async fn remove(node: &Arc<JobContext>, job: &LocalJob, name: &str, anonymous: Anonymous) -> Result<(), ApiError> {
+/// Removes a container that doesn't run, with its writable layer. Its log goes too, except the first one's, which is the
+/// job's. The caller has reserved the job.
+async fn remove(
+    node: &Arc<JobContext>,
+    job: &LocalJob,
+    name: Option<&str>,
+    anonymous: Anonymous,
+) -> Result<(), ApiError> {
     let mut storage = job.storage();
     let dropped = take_mounts(&mut storage, name).map_err(|other| {
-        let (job, container) = (&job.file.spec.name, other.unwrap_or_else(|| job.file.spec.name.clone()));
+        let job = &job.file.spec.name;
+        let (name, container) = (name.unwrap_or(job), other.as_ref().unwrap_or(job));
         let message = format!("container {job}/{container} mounts a part of a volume that only {job}/{name} has whole");
         ApiError::new(ErrorKind::Conflict, message).hint(format!("remove it first: migd rm -f {job}/{container}"))
     })?;
     if job.ended().is_none() {
-        job.shim().container(Some(name), ContainerAction::Remove).await?;
+        job.shim().container(name, ContainerAction::Remove).await?;
     }
     write_back::owe(&node.storage, &dropped).await?;
     let created = job.definition().map(|definition| definition.own_volumes).unwrap_or_default();
@@ -237,21 +243,27 @@ async fn remove(node: &Arc<JobContext>, job: &LocalJob, name: &str, anonymous: A
     };
     let (deleted, kept): (Vec<_>, Vec<_>) = dropped.volumes().partition(is_deleted);
     let [deleted, kept] = [deleted, kept].map(|volumes| Vec::from_iter(volumes.iter().map(|it| it.id.clone())));
-    let (own_name, disowned) = (name.to_owned(), kept.clone());
+    let (own_name, disowned) = (name.map(str::to_owned), kept.clone());
     let edit = move |description: &mut Description| {
-        let is_other = |path: &str| api::added_containers::split_path(path).0 != Some(&own_name);
+        let is_other = |path: &str| api::added_containers::split_path(path).0 != own_name.as_deref();
         description.set_storage(storage);
         let file = Arc::make_mut(&mut description.storage);
-        file.mounts.retain(|mount| is_other(&mount.target));
-        file.added_roots.remove(&own_name);
+        file.mounts.retain(|mount| is_other(&mount.target) || mount.is_shared());
+        match &own_name {
+            Some(name) => drop(file.added_roots.remove(name)),
+            None => (file.layers, file.root_device) = Default::default(),
+        }
         description.change(|definition| {
-            definition.added.retain(|added| added.name != own_name);
+            match &own_name {
+                Some(name) => definition.added.retain(|added| added.name != *name),
+                None => definition.forget_first(),
+            }
             definition.own_volumes.retain(|id| !disowned.contains(id));
             definition.container.iter_mut().for_each(|options| options.files.retain(|file| is_other(&file.path)));
         });
     };
     job.handle.redefine(Durability::Store, edit).await?;
-    for file in host::job_log::files(&job.paths.output_of(Some(name))) {
+    for file in name.into_iter().flat_map(|name| host::job_log::files(&job.paths.output_of(Some(name)))) {
         ignore_missing(std::fs::remove_file(file)).map_err(ApiError::internal)?;
     }
     blocking(&node.storage, move |node| {
@@ -273,10 +285,13 @@ async fn remove(node: &Arc<JobContext>, job: &LocalJob, name: &str, anonymous: A
 ///
 /// # Errors
 /// The container whose alias would be left without its volume; `None` is the first.
-fn take_mounts(storage: &mut JobStorage, name: &str) -> Result<JobStorage, Option<String>> {
+fn take_mounts(storage: &mut JobStorage, name: Option<&str>) -> Result<JobStorage, Option<String>> {
     let mut dropped = JobStorage::default();
-    storage.added_images.remove(name);
-    for mount in Vec::from_iter(storage.mounts.extract_if(.., |mount| mount.place().0 == Some(name))) {
+    match name {
+        Some(name) => drop(storage.added_images.remove(name)),
+        None => storage.image = None,
+    }
+    for mount in Vec::from_iter(storage.mounts.extract_if(.., |mount| mount.place().0 == name && !mount.is_shared())) {
         let is_alias =
             |other: &&mut api::Mount<Source>| matches!(&other.source, Source::Alias(it) if it.of == mount.target);
         let mut aliases = Vec::from_iter(storage.mounts.iter_mut().filter(is_alias));
@@ -318,7 +333,7 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(1);
         let (mut storage, mut expected, mut refusals) = (JobStorage::default(), BTreeMap::new(), 0);
         for step in 0..20_000 {
-            let (name, id) = (["a", "b", "c", "d"][rng.usize(..4)], rng.u8(..3).to_string());
+            let (name, id) = ([None, Some("b"), Some("c"), Some("d")][rng.usize(..4)], rng.u8(..3).to_string());
             if rng.bool() {
                 let first = storage.mounts.iter().find(|it| matches!(&it.source, Source::Volume(it) if it.id == id));
                 let kind = VolumeKind::Managed { name: id.clone(), size_bytes: 0, device: 0 };
@@ -328,7 +343,7 @@ mod tests {
                     }
                     None => Source::Volume(VolumeRecord::new(id.clone(), kind, "A".into(), 0)),
                 };
-                let target = join_path(name, &format!("/{step}"));
+                let target = name.map(|name| join_path(name, "/")).unwrap_or_default() + &format!("/{step}");
                 expected.insert(target.clone(), id);
                 storage.mounts.push(Mount::new(source, target));
                 continue;
@@ -339,7 +354,7 @@ mod tests {
                 (storage, expected) = Default::default();
                 continue;
             };
-            expected.retain(|target, _| api::added_containers::split_path(target).0 != Some(name));
+            expected.retain(|target, _| api::added_containers::split_path(target).0 != name);
             assert_eq!(
                 BTreeMap::from_iter(rest.mounts.iter().map(|it| (it.target.clone(), shown(&rest, it)))),
                 expected

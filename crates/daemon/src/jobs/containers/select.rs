@@ -62,8 +62,8 @@ pub async fn handle(
 /// As [`commands::remove`].
 pub async fn remove(node: &Arc<JobContext>, selector: &str) -> Result<(), ApiError> {
     match Selected::find(node, selector).await? {
-        Some(container) => container.act(ContainerAction::Remove).await.map(drop),
-        None => commands::remove(node, split_selector(selector).0).await,
+        Some(container) if !container.is_only => container.act(ContainerAction::Remove).await.map(drop),
+        _ => commands::remove(node, split_selector(selector).0).await,
     }
 }
 
@@ -82,18 +82,20 @@ struct Selected<'a> {
     job: String,
     name: &'a str,
     is_first: bool,
+    /// Whether the job has no other one.
+    is_only: bool,
     /// Whether it is the only one that runs.
     is_last: bool,
 }
 
 impl<'a> Selected<'a> {
-    /// `None` for a whole job, and for a job's only container.
+    /// `None` for a whole job, and for a first container without others.
     async fn find(node: &'a Arc<JobContext>, selector: &'a str) -> Result<Option<Selected<'a>>, ApiError> {
         let (job, Some(name)) = split_selector(selector) else { return Ok(None) };
-        let job = send(node, job, LifecycleRequest::Describe).await?.job;
+        let LifecycleReport { job, definition, .. } = send(node, job, LifecycleRequest::Describe).await?;
         let all = &job.service.containers;
         let Some(index) = all.iter().position(|container| container.name == name) else {
-            if name == job.name {
+            if name == job.name && all.is_empty() {
                 return Ok(None);
             }
             let message = format!("job {} on node {} has no container {name:?}", job.name, job.node);
@@ -101,7 +103,8 @@ impl<'a> Selected<'a> {
             return Err(ApiError::new(ErrorKind::NotFound, message).hint(hint));
         };
         let is_last = all.iter().all(|container| container.state.is_active() == (container.name == name));
-        Ok(Some(Selected { node, job: job.id.clone(), name, is_first: index == 0, is_last }))
+        let is_first = index == 0 && definition.is_none_or(|definition| definition.has_first());
+        Ok(Some(Selected { node, job: job.id.clone(), name, is_first, is_only: all.len() == 1, is_last }))
     }
 
     async fn act(&self, action: ContainerAction) -> Result<LifecycleReport, ApiError> {

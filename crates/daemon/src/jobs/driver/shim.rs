@@ -60,7 +60,8 @@ pub fn job_file(node: &JobContext, spec: JobSpec, claim: &JobRecord) -> Result<J
 /// If one is missing.
 pub async fn prepare_mounts(node: &Arc<JobContext>, storage: JobStorage) -> Result<Prepared, ApiError> {
     let leases = distribution::ensure_all(&node.storage, &storage).await?;
-    let names = Vec::from_iter(std::iter::once(None).chain(storage.added_images.keys().cloned().map(Some)));
+    let first = storage.image.iter().map(|_| None);
+    let names = Vec::from_iter(first.chain(storage.added_images.keys().cloned().map(Some)));
     let mut prepared = attach::blocking(&node.storage, |node| Ok(mounts::prepare(&node.volumes, storage))).await??;
     for (name, image) in names.iter().zip(&leases) {
         *prepared.file.root_mut(name.as_deref()).0 = image.layers();

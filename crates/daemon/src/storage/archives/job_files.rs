@@ -70,7 +70,7 @@ impl JobFiles {
     fn open(session: &Session, selector: &str, direction: &str) -> Result<JobFiles, ApiError> {
         let (selector, container) = api::added_containers::split_selector(selector);
         let job = locate::local(&session.node.jobs, &session.wait(find(&session.node, selector))?.id)?;
-        let part = Part::new(Arc::clone(&job), container)?;
+        let part = Part::of_container(Arc::clone(&job), container)?;
         let top = part.added().map_or_else(|| "/".to_owned(), |name| api::added_containers::join_path(name, "/"));
         let (action, status) = (format!("copy {direction} job {}", job.label()), job.status());
         let root = if job.ended().is_some() {

@@ -38,12 +38,11 @@ impl Conversion {
         storage: &JobStorage,
         wanted: VolumeConversion,
     ) -> Result<Conversion, ApiError> {
-        let is_container = storage.image.is_some();
+        let is_container = storage.has_images();
         let mount = Mount::new(RequestedSource::Anonymous, wanted.directory);
-        if let (Some(name), _) = mount.place()
-            && storage.image_of(Some(name)).is_none()
-        {
-            return Err(invalid(format!("it has no container {name}")));
+        let (container, _) = mount.place();
+        if (is_container || container.is_some()) && storage.image_of(container).is_none() {
+            return Err(invalid(format!("it has no container {}", container.unwrap_or(job))));
         }
         let target = request::normalize(&node.paths, &[mount], is_container)?.remove(0).target;
         let around = storage.mounts.iter().filter(|mount| Path::new(&target).starts_with(&mount.target));

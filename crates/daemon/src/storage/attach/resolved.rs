@@ -49,7 +49,7 @@ impl Resolved {
         let (node, wanted) = (start.node, definition.storage.clone());
         write_back::note_owed(node, start.last).await?;
         let mounts = classify::on_job_node(node, &wanted).await?;
-        let mounts = request::normalize(&node.paths, &mounts, wanted.image.is_some())?;
+        let mounts = request::normalize(&node.paths, &mounts, wanted.has_images())?;
         (self.storage.ship, self.storage.close_sockets, self.storage.image) =
             (wanted.ship, wanted.close_sockets, wanted.image);
         (self.storage.ignore_file_identity, self.storage.added_images) =
@@ -225,12 +225,12 @@ impl Resolved {
         }
         // As in Docker, a new container also seeds an empty volume that was used before.
         let is_new_container =
-            self.storage.image.is_some() && matches!(mount.source, RequestedSource::Managed { no_copy: false, .. });
+            self.storage.has_images() && matches!(mount.source, RequestedSource::Managed { no_copy: false, .. });
         if volume.directory().is_none() && (volume.job.is_none() || is_new_container) && !mount.is_root() {
             let owner = start.user.filter(|_| volume.job.is_none());
             let no_copy = matches!(mount.source, RequestedSource::Managed { no_copy: true, .. });
             // The files that a named volume covers on the node may be an old version of its data.
-            let no_copy = no_copy || self.storage.image.is_none() && matches!(mount.source, RequestedSource::Volume(_));
+            let no_copy = no_copy || !self.storage.has_images() && matches!(mount.source, RequestedSource::Volume(_));
             let (container, target) = mount.place();
             managed::fill(start.node, &volume, target, no_copy, self.storage.image_of(container), owner).await?;
         }

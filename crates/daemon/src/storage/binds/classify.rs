@@ -17,12 +17,13 @@ use crate::storage::{blocking, paths, records};
 /// The part of the node that gets the command. It is the origin of the files, wherever the job starts.
 pub fn on_client_node(node: &Node, request: &mut StorageRequest, starts_elsewhere: bool) {
     let all = request.mounts.clone();
+    let has_images = request.has_images();
     for mount in &mut request.mounts {
         let RequestedSource::Directory(path) = &mount.source else { continue };
         if is_in_volume(node, path, &all) {
             continue;
         }
-        if Path::new(path).is_file() && request.image.is_some() {
+        if Path::new(path).is_file() && has_images {
             mount.source = RequestedSource::Bind(Bind::new(&node.name, path, true));
         } else if starts_elsewhere && mount.read_only && Path::new(path).is_dir() {
             request.client_directories.push(Bind::new(&node.name, path, false));
