@@ -220,6 +220,8 @@ impl Storage {
     /// As setxattr(2).
     pub fn mark_file(&self, file: &File, mark: Option<(&str, CopyState)>) -> io::Result<()> {
         let marked = match mark {
+            // With a time in the mark, the write that follows would look like a user's change.
+            Some((owner, CopyState::Partial)) => mark::Marker { owner, node: &self.node }.begin(file),
             Some((owner, state)) => mark::Marker { owner, node: &self.node }.set(file, state),
             None => mark::remove(file),
         };
