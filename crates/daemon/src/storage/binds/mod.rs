@@ -18,6 +18,7 @@
 //! * A read-only origin is never written, marked or deleted.
 //! * A migration doesn't change the content that the job sees.
 //! * The copy of a writable file is deleted only when the origin, or a file beside it, has its content.
+//! * A write-back overwrites the origin only during the [loan](lend) to which its copy belongs.
 
 pub mod classify;
 pub mod copies;
@@ -78,6 +79,29 @@ pub fn resolve(node: &Node, bind: &Bind) -> Result<String, ApiError> {
     }
     let kind = if bind.is_file { "file" } else { "directory" };
     Err(ApiError::new(ErrorKind::NotFound, format!("node {} has no {kind} {}", node.name, bind.path)))
+}
+
+/// Notes in a writable bind that its new copy was made from the origin. `file` is one of the two.
+///
+/// The base becomes `FINGERPRINT@TIME`. The time is that in the copy's name, and identifies this *loan* of the origin.
+pub fn lend(bind: &mut Bind, file: &Path) {
+    let name = bind.copy.as_deref().and_then(copies::Name::parse);
+    bind.base = name.map(|name| format!("{}@{}", fingerprint(file).unwrap_or_default(), name.time));
+}
+
+/// The owner in the origin's mark during the loan to which this bind's copy belongs.
+pub fn mark_owner(bind: &Bind) -> String {
+    loan_owner(bind, base(bind).map(|(_, loan)| loan))
+}
+
+/// `ID-TIME`. With only the bind's ID, a repeated write-back would overwrite an origin that a later run has taken.
+fn loan_owner(bind: &Bind, loan: Option<&str>) -> String {
+    loan.map_or_else(|| bind.id.clone(), |loan| format!("{}-{loan}", bind.id))
+}
+
+/// The fingerprint and the loan that [`lend`] has noted.
+fn base(bind: &Bind) -> Option<(&str, &str)> {
+    bind.base.as_deref()?.split_once('@')
 }
 
 /// A file's size and modification time, which its copies have too.

@@ -149,7 +149,8 @@ async fn writable(node: &Arc<StorageContext>, need: Need<'_>, bind: &Bind) -> Re
     // A link that is changed later must not redirect the write-back.
     provided.path.clone_from(&provided.resolved);
     if provided.copy.is_some() {
-        provided.base = super::source(&node.volumes, &provided).ok().and_then(|file| super::fingerprint(&file));
+        let file = super::source(&node.volumes, &provided).unwrap_or_default();
+        super::lend(&mut provided, &file);
     }
     Ok(provided)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use api::{ApiError, Bind, ErrorKind, JobStorage, NodeAddress};
 use volumes::transfer::Transfer;
-use volumes::{Location, Selection, StorageError};
+use volumes::{Location, Selection, Storage, StorageError};
 
 use super::{at, copies, is_writable};
 use crate::obstacles::{self, Participants, Reason};
@@ -120,8 +120,8 @@ pub async fn send(node: &Arc<StorageContext>, request: request::SendBind) -> Res
     let participants = Participants { job: String::new(), source: node.name.clone(), target };
     let sent = blocking(node, move |node| {
         let mut transfer = Transfer::new(link, &node.volumes);
-        let sent =
-            copy_to(&mut transfer, node, &bind, &source, &copy).unwrap_or_else(|error| Err(Reason::Storage(error)));
+        let sent = copy_to(&mut transfer, &node.volumes, &bind, &source, &copy)
+            .unwrap_or_else(|error| Err(Reason::Storage(error)));
         if sent.is_ok() {
             transfer.commit()
         } else {
@@ -142,21 +142,22 @@ pub fn plan(transfer: &mut Transfer, bind: &Bind, source: &Path, copy: &str) -> 
     match super::tree(bind, &source) {
         (directory, Selection::Files(names)) if is_writable(bind) && bind.copy.is_none() => {
             let names = Vec::from_iter(names.iter().map(|name| name.as_slice()));
-            transfer.plan_files(&bind.id, directory, &names, &Location::Scratch(copy.to_owned()))
+            let owner = super::loan_owner(bind, copies::Name::parse(copy).map(|name| name.time));
+            transfer.plan_files(&owner, directory, &names, &Location::Scratch(copy.to_owned()))
         }
         (directory, selection) => transfer.plan_copy(&bind.id, directory, selection, copy),
     }
 }
 
-fn copy_to(
+pub(super) fn copy_to(
     transfer: &mut Transfer,
-    node: &StorageContext,
+    storage: &Storage,
     bind: &Bind,
     source: &Path,
     copy: &str,
 ) -> Result<Result<BindOutcome, Reason>, StorageError> {
     if bind.copy.is_none() {
-        let (ours, theirs) = (node.volumes.look_up(source)?, transfer.look_up_one(source)?);
+        let (ours, theirs) = (storage.look_up(source)?, transfer.look_up_one(source)?);
         if transfer.is_shared(source, &ours, &theirs)? {
             return Ok(Ok(BindOutcome::Shared));
         }

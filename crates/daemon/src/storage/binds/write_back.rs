@@ -60,9 +60,7 @@ pub async fn take_back(node: &Arc<StorageContext>, bind: &Bind) -> Result<Option
     blocking(node, move |node| {
         let _lock = node.volumes.lock(&id)?;
         let Some(owed) = read(&node.volumes, &name)? else { return Ok(None) };
-        let path = node.volumes.own_file(&name, OWED)?;
-        fs::remove_file(&path).and_then(|()| host::durable::sync_entry(&path)).map_err(at(&path))?;
-        Ok(Some(owed))
+        clear(&node.volumes, &name).map(|()| Some(owed))
     })
     .await
 }
@@ -89,11 +87,8 @@ pub async fn send(node: &Arc<StorageContext>, name: &str) -> Result<(), ApiError
         node.peers.request_without_timeout(origin.peer, request).await?;
     }
     blocking(node, move |node| {
-        let (_lock, path) = (lock, node.volumes.own_file(&name, OWED)?);
-        // A copy that is left after a crash here is not owed, and so is never used.
-        fs::remove_file(&path).and_then(|()| host::durable::sync_entry(&path)).map_err(at(&path))?;
-        copies::delete(&node.volumes, &name);
-        Ok(())
+        let _lock = lock;
+        discard(&node.volumes, &name)
     })
     .await
 }
@@ -124,7 +119,8 @@ pub async fn reclaim(node: &Arc<StorageContext>, request: request::ReclaimFile) 
         blocking(node, move |node| absence(&node.volumes, &path))
     };
     let Some(mark) = absent().await? else { return Ok(()) };
-    let request = request::ReturnFile { id: mark.owner, saved: Some(bind).filter(|bind| bind.copy.is_some()) };
+    let id = mark.owner.split('-').next().unwrap_or_default().to_owned();
+    let request = request::ReturnFile { id, saved: Some(bind).filter(|bind| bind.copy.is_some()) };
     // The mark tells whether any of these has succeeded.
     let _ = give_back(node, request.clone()).await;
     for other in others(node) {
@@ -174,14 +170,14 @@ pub fn absence_in(path: &Path, found: &volumes::Lookup) -> Option<Mark> {
 }
 
 /// Makes a copy owed, if it exists.
-fn save(storage: &Storage, bind: &Bind) -> Result<(), StorageError> {
+pub(super) fn save(storage: &Storage, bind: &Bind) -> Result<(), StorageError> {
     let (Some(name), Ok(file)) = (&bind.copy, super::source(storage, bind)) else { return Ok(()) };
     let path = storage.own_file(name, OWED)?;
     let saved = File::open(file).and_then(|file| file.sync_all()).and_then(|()| Ok(host::json::to_vec(bind)?));
     saved.and_then(|json| host::durable::replace(&path, &json)).map_err(at(&path))
 }
 
-fn read(storage: &Storage, name: &str) -> Result<Option<Bind>, StorageError> {
+pub(super) fn read(storage: &Storage, name: &str) -> Result<Option<Bind>, StorageError> {
     let path = storage.own_file(name, OWED)?;
     match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -189,37 +185,55 @@ fn read(storage: &Storage, name: &str) -> Result<Option<Bind>, StorageError> {
     }
 }
 
+/// Makes a copy no longer owed.
+pub(super) fn clear(storage: &Storage, name: &str) -> Result<(), StorageError> {
+    let path = storage.own_file(name, OWED)?;
+    fs::remove_file(&path).and_then(|()| host::durable::sync_entry(&path)).map_err(at(&path))
+}
+
+/// Deletes an owed copy whose write-back the origin has confirmed.
+pub(super) fn discard(storage: &Storage, name: &str) -> Result<(), StorageError> {
+    clear(storage, name)?;
+    // A copy that is left after a crash here is not owed, and so is never used.
+    copies::delete(storage, name);
+    Ok(())
+}
+
 /// Writes the content of `local`, a copy on this node, to the origin of `bind`.
 async fn store(node: &Arc<StorageContext>, bind: Bind, local: Bind) -> Result<(), ApiError> {
-    let origin = PathBuf::from(&bind.resolved);
-    let beside = blocking(node, move |StorageContext { volumes: storage, .. }| {
-        let copy = super::source(storage, &local)?;
-        if absence(storage, &origin)?.is_some_and(|mark| mark.owner == bind.id) {
-            // In place, because other containers may have the file mounted.
-            let overwrite = || {
-                let file = File::options().write(true).open(&origin)?;
-                storage.mark_file(&file, Some((&bind.id, CopyState::Partial)))?;
-                write(&copy, &file)?;
-                storage.mark_file(&file, None)
-            };
-            return overwrite().map(|()| None).map_err(at(&origin));
-        }
-        if super::fingerprint(&copy) == bind.base || storage.digest(&origin)? == storage.digest(&copy)? {
-            return Ok(None);
-        }
-        let time = bind.copy.as_deref().and_then(Name::parse).map(|name| name.time).unwrap_or_default();
-        let beside = PathBuf::from(format!("{}.migd-{time}", bind.resolved));
-        let mut options = File::options();
-        let options = options.write(true).create(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
-        let saved = options.open(&beside).and_then(|file| write(&copy, &file));
-        saved.and_then(|()| host::durable::sync_entry(&beside)).map_err(at(&beside))?;
-        Ok(Some(beside))
-    });
+    let beside = blocking(node, move |node| apply(&node.volumes, &bind, &local));
     if let Some(beside) = beside.await? {
         tracing::warn!(path = %beside.display(), "a job and the node have both changed a file; this is the job's version");
         node.events.emit(api::Event::of_node("set_aside", &node.name).with("path", beside.display()));
     }
     Ok(())
+}
+
+/// The file operations of [`store`]. Returns the file beside the origin, if the content is saved there.
+pub(super) fn apply(storage: &Storage, bind: &Bind, local: &Bind) -> Result<Option<PathBuf>, StorageError> {
+    let (origin, owner) = (PathBuf::from(&bind.resolved), super::mark_owner(bind));
+    let copy = super::source(storage, local)?;
+    if absence(storage, &origin)?.is_some_and(|mark| mark.owner == owner) {
+        // In place, because other containers may have the file mounted.
+        let overwrite = || {
+            let file = File::options().write(true).open(&origin)?;
+            storage.mark_file(&file, Some((&owner, CopyState::Partial)))?;
+            write(&copy, &file)?;
+            storage.mark_file(&file, None)
+        };
+        return overwrite().map(|()| None).map_err(at(&origin));
+    }
+    let is_unchanged = super::fingerprint(&copy).as_deref() == super::base(bind).map(|(fingerprint, _)| fingerprint);
+    if is_unchanged || storage.digest(&origin)? == storage.digest(&copy)? {
+        return Ok(None);
+    }
+    let time = bind.copy.as_deref().and_then(Name::parse).map(|name| name.time).unwrap_or_default();
+    let beside = PathBuf::from(format!("{}.migd-{time}", bind.resolved));
+    let mut options = File::options();
+    let options = options.write(true).create(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
+    let saved = options.open(&beside).and_then(|file| write(&copy, &file));
+    saved.and_then(|()| host::durable::sync_entry(&beside)).map_err(at(&beside))?;
+    Ok(Some(beside))
 }
 
 /// Durably gives `file` the content and attributes of the file at `from`.

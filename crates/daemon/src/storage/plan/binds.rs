@@ -43,7 +43,7 @@ impl Planner {
         }
         transfer::plan(&mut self.transfer, bind, &source, &name)?;
         if bind.copy.replace(name).is_none() && binds::is_writable(bind) {
-            bind.base = binds::fingerprint(&source);
+            binds::lend(bind, &source);
         }
         Ok(true)
     }
@@ -100,12 +100,13 @@ impl Planner {
         let (origin, source) = (Path::new(&bind.resolved), &source.canonicalize().unwrap_or(source.to_owned()));
         let theirs = self.transfer.look_up_one(origin)?;
         if binds::is_writable(bind) {
-            let has_left = write_back::absence_in(origin, &theirs).is_some_and(|mark| mark.owner == bind.id);
+            let owner = binds::mark_owner(bind);
+            let has_left = write_back::absence_in(origin, &theirs).is_some_and(|mark| mark.owner == owner);
             let (true, (directory, Selection::Files(names))) = (has_left, binds::tree(bind, source)) else {
                 return Ok(false);
             };
             let (names, to) = (Vec::from_iter(names.iter().map(|it| it.as_slice())), binds::tree(bind, origin).0);
-            return self.transfer.plan_files(&bind.id, directory, &names, &Location::directory(to)).map(|()| true);
+            return self.transfer.plan_files(&owner, directory, &names, &Location::directory(to)).map(|()| true);
         }
         let is_alike =
             self.node.look_up(source)?.status.zip(theirs.status).is_some_and(|(ours, it)| ours.is_alike(&it));
