@@ -24,6 +24,8 @@ pub mod classify;
 pub mod copies;
 pub mod merge;
 pub mod provide;
+#[cfg(test)]
+mod simulation;
 pub mod spares;
 pub mod sweep;
 pub mod transfer;

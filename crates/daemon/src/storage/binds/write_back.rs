@@ -14,6 +14,8 @@ use api::{ApiError, Bind, ErrorKind, JobStorage};
 use volumes::{CopyState, Mark, Storage, StorageError, Time};
 
 use super::copies::{self, Name, OWED, Temporary, is_owed};
+#[cfg(test)]
+use super::simulation::crash_point;
 use super::{at, is_writable, others, transfer};
 use crate::node::registry::{LocalJob, Phase};
 use crate::peer::request;
@@ -195,6 +197,7 @@ pub(super) fn clear(storage: &Storage, name: &str) -> Result<(), StorageError> {
 pub(super) fn discard(storage: &Storage, name: &str) -> Result<(), StorageError> {
     clear(storage, name)?;
     // A copy that is left after a crash here is not owed, and so is never used.
+    crash_point().map_err(at(storage.directory()))?;
     copies::delete(storage, name);
     Ok(())
 }
@@ -219,6 +222,7 @@ pub(super) fn apply(storage: &Storage, bind: &Bind, local: &Bind) -> Result<Opti
             let file = File::options().write(true).open(&origin)?;
             storage.mark_file(&file, Some((&owner, CopyState::Partial)))?;
             write(&copy, &file)?;
+            crash_point()?;
             storage.mark_file(&file, None)
         };
         return overwrite().map(|()| None).map_err(at(&origin));
@@ -238,12 +242,20 @@ pub(super) fn apply(storage: &Storage, bind: &Bind, local: &Bind) -> Result<Opti
 
 /// Durably gives `file` the content and attributes of the file at `from`.
 fn write(from: &Path, mut file: &File) -> io::Result<()> {
+    crash_point()?;
     let mut from = File::open(from)?;
     let model = from.metadata()?;
     let length = io::copy(&mut from, &mut file)?;
+    crash_point()?;
     file.set_len(length)?;
     fchown(file, Some(model.uid()), Some(model.gid()))?;
     file.set_permissions(model.permissions())?;
     file.set_modified(model.modified()?)?;
     file.sync_all()
+}
+
+/// A place between two durable steps, at which the simulation may stop the daemon.
+#[cfg(not(test))]
+fn crash_point() -> io::Result<()> {
+    Ok(())
 }
