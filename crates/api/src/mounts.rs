@@ -29,7 +29,7 @@ pub struct Bind {
     /// Why that copy was not read from the origin when the run started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outdated: Option<String>,
-    /// The fingerprint that a writable file had when the job got that copy.
+    /// The fingerprint that a writable file had when the job got that copy, `@`, and an ID of that loan.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub base: Option<String>,
 }
