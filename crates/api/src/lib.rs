@@ -131,7 +131,9 @@ pub use isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
 pub use kernel_settings::{Sysctl, Ulimit};
 pub use lease::{Lease, LeaseRequest};
-pub use lifecycle::{ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, Recovery, RestartPolicy, StopOptions};
+pub use lifecycle::{
+    ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, Recovery, Relabeling, RestartPolicy, StopOptions,
+};
 pub use membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
 pub use migration::{
     Channel, Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,

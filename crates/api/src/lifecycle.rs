@@ -1,5 +1,6 @@
 //! Stopping, starting and restarting jobs.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -157,6 +158,25 @@ pub enum LifecycleRequest {
     AddContainer(Box<crate::JobDefinition>),
     /// Acts on the job's container with this name.
     Container(String, crate::added_containers::ContainerAction),
+    /// Changes the job's labels.
+    Relabel(Relabeling),
+}
+
+/// A compare-and-swap of a job's labels. Labels that it doesn't name stay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Relabeling {
+    /// The labels that the job must have. Otherwise the request fails with [`crate::ErrorKind::Conflict`].
+    pub expected: BTreeMap<String, String>,
+    /// The labels to add or replace.
+    pub new: BTreeMap<String, String>,
+}
+
+impl Relabeling {
+    /// Creates a change from its fields.
+    pub fn new(expected: BTreeMap<String, String>, new: BTreeMap<String, String>) -> Relabeling {
+        Relabeling { expected, new }
+    }
 }
 
 /// The substitutes that one start may use for the volumes whose current copies are unavailable.

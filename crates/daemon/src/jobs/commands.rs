@@ -78,6 +78,7 @@ pub async fn handle_here(
                 update(node, &job, changes, constraints).await
             }
             LifecycleRequest::UpdateStandby(changes) => update_standby(node, &job, changes).await,
+            LifecycleRequest::Relabel(change) => relabel(node, &job, change).await,
             LifecycleRequest::Refresh => {
                 refresh::refresh(node, &job).await?;
                 report(&job).await
@@ -169,6 +170,7 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
         }
         LifecycleRequest::Convert(_) if !features.has(Feature::FileIdentity) => "can't convert directories",
         LifecycleRequest::Refresh if !features.has(Feature::Settings) => "has no mounts to refresh",
+        LifecycleRequest::Relabel(_) if !features.has(Feature::Settings) => "doesn't support labels",
         LifecycleRequest::AddContainer(_) | LifecycleRequest::Container(..) if !features.has(Feature::Settings) => {
             "doesn't support several containers in one job"
         }
@@ -435,6 +437,23 @@ async fn update_standby(node: &Node, job: &LocalJob, changes: StandbyUpdate) -> 
     restart_record::encode(&definition)?;
     // The changes have just been checked.
     let edit = move |definition: &mut JobDefinition| drop(definition.update_standby(&changes));
+    job.handle.redefine(Durability::Store, move |description| description.change(edit)).await?;
+    report(job).await
+}
+
+async fn relabel(node: &Node, job: &LocalJob, change: api::Relabeling) -> Result<LifecycleReport, ApiError> {
+    let _reservation = job.handle.request(Request::Begin(Operation::Update), "relabeled").await?;
+    let mut definition = job.handle.description().require_definition("relabeled")?;
+    let refused = |kind, problem| {
+        ApiError::new(kind, format!("can't relabel job {} on node {}: {problem}", job.label(), node.name))
+    };
+    if let Some((key, value)) = change.expected.iter().find(|(key, value)| definition.labels.get(*key) != Some(value)) {
+        return Err(refused(ErrorKind::Conflict, format!("it doesn't have the label {key}={value}")));
+    }
+    definition.labels.extend(change.new.clone());
+    definition.check().map_err(|problem| refused(ErrorKind::Invalid, problem))?;
+    restart_record::encode(&definition)?;
+    let edit = move |definition: &mut JobDefinition| definition.labels.extend(change.new);
     job.handle.redefine(Durability::Store, move |description| description.change(edit)).await?;
     report(job).await
 }
