@@ -48,8 +48,9 @@ demo: quick demo-packages ## Migrate a redis between two nodes under load (needs
 	@echo "This is the development build. The optimized one (make build) pauses for less time."
 	$(QUICK) demo --dataset-mb $(DATASET_MB)
 
+# Selecting the package keeps the features that only migd-kubernetes needs out of its dependencies.
 build: ## Build the optimized binary
-	$(COMPILER_MEMORY) $(CARGO) build --release --bin migd
+	$(COMPILER_MEMORY) $(CARGO) build --release -p migd --bin migd
 
 # Selecting a test gives the dependencies the features that they have in the tests, which then reuse this build.
 quick: ## Build the development binary for the demo and the tests
@@ -67,7 +68,7 @@ PACKAGE_VERSION ?= $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head
 PACKAGE_DIR := $(TARGET_DIR)/package
 
 dist: ## Build the package's binary into target/package
-	$(CARGO) build --profile $(PACKAGE_PROFILE) --bin migd
+	$(CARGO) build --profile $(PACKAGE_PROFILE) -p migd --bin migd
 	install -D $(TARGET_DIR)/$(PACKAGE_PROFILE:dev=debug)/migd $(PACKAGE_DIR)/migd
 
 deb: dist ## Build the Debian package target/package/migd_VERSION_amd64.deb

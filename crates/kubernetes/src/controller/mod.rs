@@ -1,0 +1,13 @@
+//! The controller.
+
+/// Its options.
+#[derive(Debug, clap::Args)]
+pub struct Options {}
+
+/// Runs it.
+///
+/// # Errors
+/// If it can't start.
+pub async fn run(_options: Options) -> anyhow::Result<()> {
+    anyhow::bail!("the controller is not part of this build")
+}

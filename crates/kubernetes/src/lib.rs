@@ -1,0 +1,24 @@
+//! Runs each Kubernetes pod of the RuntimeClass `migd` as one job, and turns evictions into live migrations.
+//!
+//! One binary has all the programs. They reach each other only through the API server and migd's daemons.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`runtime`] | the containerd shim and the CNI plug-in |
+//! | [`agent`] | prepares a node, and gives its daemon the cluster's Services |
+//! | [`controller`] | the webhooks, and the migration of pods |
+//! | [`binding`] | which pods stand for a job |
+//! | [`hooks`] | lifecycle hooks, in the form that the shim recognizes |
+//! | [`paths`] | the files of a node |
+
+pub mod agent;
+pub mod binding;
+pub mod controller;
+pub mod hooks;
+pub mod paths;
+pub mod runtime;
+
+/// The name of the RuntimeClass, and of its handler in containerd.
+pub const RUNTIME_CLASS: &str = "migd";
+/// The name of the CSI driver. The handle of each of its volumes is the name of a managed volume.
+pub const CSI_DRIVER: &str = "volumes.migd.internal";

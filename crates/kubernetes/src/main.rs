@@ -1,0 +1,32 @@
+//! The binary of all programs. containerd runs the shim and the CNI plug-in through links with their names.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Parser;
+use migd_kubernetes::{agent, controller, paths, runtime};
+
+/// Live migration of Kubernetes pods
+#[derive(Parser)]
+#[command(version)]
+enum Command {
+    /// Prepare this node, and keep its daemon informed
+    Agent(agent::Options),
+    /// Serve the webhooks, and migrate pods
+    Controller(controller::Options),
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let program = std::env::args_os().next().unwrap_or_default();
+    match Path::new(&program).file_name().and_then(|name| name.to_str()) {
+        Some(paths::SHIM_PROGRAM) => return runtime::shim().await,
+        Some(paths::CNI_PROGRAM) => return runtime::cni().await,
+        _ => tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init(),
+    }
+    let result = match Command::parse() {
+        Command::Agent(options) => agent::run(options).await,
+        Command::Controller(options) => controller::run(options).await,
+    };
+    result.inspect_err(|error| tracing::error!("{error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}

@@ -1,0 +1,52 @@
+//! The files of a node.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// The file name under which the binary is containerd's shim, of the runtime type `io.containerd.migd.v2`.
+pub const SHIM_PROGRAM: &str = "containerd-shim-migd-v2";
+/// The file name under which it is the CNI plug-in. Its configuration needs the capability
+/// `io.kubernetes.cri.pod-annotations`.
+pub const CNI_PROGRAM: &str = "migd-cni";
+/// The directory of the installed programs and of [`NodeSettings`].
+pub const HOME: &str = "/var/lib/migd-kubernetes";
+/// The directory of the files that a reboot deletes.
+pub const RUN: &str = "/run/migd-kubernetes";
+
+/// What the agent tells the shim and the CNI plug-in about their node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct NodeSettings {
+    /// The control socket of the node's daemon.
+    pub socket: PathBuf,
+    /// The kubelet's `--root-dir`.
+    pub kubelet_root: PathBuf,
+}
+
+impl Default for NodeSettings {
+    fn default() -> NodeSettings {
+        let socket = Path::new(host::paths::DEFAULT_STATE).join("control.sock");
+        NodeSettings { socket, kubelet_root: "/var/lib/kubelet".into() }
+    }
+}
+
+impl NodeSettings {
+    /// The file, in JSON.
+    pub fn path() -> PathBuf {
+        Path::new(HOME).join("node.json")
+    }
+
+    /// Reads the file. Without one, the defaults apply.
+    ///
+    /// # Errors
+    /// If it is unreadable.
+    pub fn read() -> io::Result<NodeSettings> {
+        match std::fs::read(NodeSettings::path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(NodeSettings::default()),
+            json => Ok(serde_json::from_slice(&json?)?),
+        }
+    }
+}
