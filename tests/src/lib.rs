@@ -7,6 +7,7 @@ pub mod counter;
 pub mod datagrams;
 pub mod fixture;
 pub mod iperf;
+pub mod kubernetes;
 pub mod load;
 pub mod nodes;
 pub mod pattern;
