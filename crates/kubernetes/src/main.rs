@@ -12,6 +12,10 @@ use migd_kubernetes::{agent, controller, paths, runtime};
 enum Command {
     /// Prepare this node, and keep its daemon informed
     Agent(agent::Options),
+    /// Succeed if the agent in this container has prepared its node
+    Prepared,
+    /// Remove migd from all nodes, unless pods use it
+    Uninstall,
     /// Serve the webhooks, and migrate pods
     Controller(controller::Options),
 }
@@ -26,6 +30,8 @@ async fn main() -> ExitCode {
     }
     let result = match Command::parse() {
         Command::Agent(options) => agent::run(options).await,
+        Command::Prepared => agent::probe(),
+        Command::Uninstall => agent::uninstall().await,
         Command::Controller(options) => controller::run(options).await,
     };
     result.inspect_err(|error| tracing::error!("{error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)

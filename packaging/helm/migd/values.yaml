@@ -15,6 +15,20 @@ network:
   # The range from which the pods of the RuntimeClass get their addresses. It must not overlap the ranges of nodes, other
   # pods or Services, and can't be changed later.
   prefix: 10.77.0.0/16
+  # Required: the ranges of the cluster's other pods, such as [10.244.0.0/16].
+  podCIDRs: []
+
+# Hide CPU features above this level from pods, so that they can migrate to nodes with older CPUs: x86-64-v2, x86-64-v3 or
+# x86-64-v4. Default: a pod sees all features of the node on which it starts.
+cpuBaseline: ""
+
+store:
+  # Keep migd's cluster store only on nodes that have this label, such as node-role.kubernetes.io/control-plane. Set it
+  # if nodes are removed in batches, as by an autoscaler. Default: on any three nodes.
+  nodeLabel: ""
+
+# Further keys of the daemons' configuration file, such as `tcp: kernel` or `max-downtime: 500ms`.
+daemon: {}
 
 # The kubelet's --root-dir.
 kubeletRoot: /var/lib/kubelet
@@ -22,3 +36,5 @@ kubeletRoot: /var/lib/kubelet
 agent:
   # Without the agent, you must prepare and label the nodes yourself.
   enabled: true
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}

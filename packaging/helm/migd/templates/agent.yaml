@@ -1,0 +1,111 @@
+{{- if .Values.agent.enabled }}
+{{- if not .Values.network.podCIDRs }}
+{{- fail "set network.podCIDRs to the ranges of the cluster's pods, as in --set 'network.podCIDRs={10.244.0.0/16}'" }}
+{{- end }}
+{{- $daemon := dict "firewall" "respect" }}
+{{- with .Values.cpuBaseline }}{{ $_ := set $daemon "cpu-baseline" . }}{{ end }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: migd-agent
+  labels: {{- include "migd.labels" . | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: migd, app.kubernetes.io/component: agent}
+  # The default update strategy, one node at a time, preserves the store's quorum.
+  template:
+    metadata:
+      labels:
+        {{- include "migd.labels" . | nindent 8 }}
+        app.kubernetes.io/component: agent
+    spec:
+      serviceAccountName: migd-agent
+      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      priorityClassName: system-node-critical
+      # Every node needs a daemon, because that maintains its routes to the pods of the RuntimeClass.
+      tolerations: [{operator: Exists}]
+      nodeSelector: {kubernetes.io/os: linux, kubernetes.io/arch: amd64}
+      hostNetwork: true
+      hostPID: true
+      # Enough to roll back containerd's configuration.
+      terminationGracePeriodSeconds: 180
+      containers:
+        - name: agent
+          {{- include "migd.image" . | nindent 10 }}
+          command:
+            - migd-kubernetes
+            - agent
+            - --prefix={{ .Values.network.prefix }}
+            - --kubelet-root={{ .Values.kubeletRoot }}
+            {{- with .Values.store.nodeLabel }}
+            - --store-label={{ . }}
+            {{- end }}
+            - {{ mergeOverwrite $daemon .Values.daemon | toJson | printf "--daemon=%s" | quote }}
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NODE_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+          securityContext: {privileged: true}
+          resources: {{ toJson .Values.agent.resources }}
+          startupProbe:
+            exec: {command: [migd-kubernetes, prepared]}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 1800
+          volumeMounts:
+            - {name: daemon, mountPath: /run/migd}
+            - {name: run, mountPath: /run/migd-kubernetes}
+      volumes:
+        - {name: daemon, hostPath: {path: /run/migd, type: DirectoryOrCreate}}
+        - {name: run, hostPath: {path: /run/migd-kubernetes, type: DirectoryOrCreate}}
+---
+# The agents keep the list of nodes and a join token here. Like the nodes' state, it outlives the release.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: migd-roster
+  labels: {{- include "migd.labels" . | nindent 4 }}
+  annotations: {helm.sh/resource-policy: keep}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: migd-agent
+  labels: {{- include "migd.labels" . | nindent 4 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: migd-agent
+  labels: {{- include "migd.labels" . | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: [migd-roster], verbs: [get, update]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: migd-agent
+  labels: {{- include "migd.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: migd-agent}
+subjects: [{kind: ServiceAccount, name: migd-agent, namespace: {{ .Release.Namespace }}}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: migd-agent
+  labels: {{- include "migd.labels" . | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch, patch]}
+  - {apiGroups: [node.k8s.io], resources: [runtimeclasses], resourceNames: [migd], verbs: [get]}
+  # For Services and NetworkPolicies.
+  - {apiGroups: [""], resources: [services, pods, namespaces], verbs: [list, watch]}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
+  - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: migd-agent
+  labels: {{- include "migd.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: migd-agent}
+subjects: [{kind: ServiceAccount, name: migd-agent, namespace: {{ .Release.Namespace }}}]
+{{- end }}
