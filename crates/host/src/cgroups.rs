@@ -153,7 +153,7 @@ impl ServiceCgroup {
             let entry = entry?;
             if entry.file_type()?.is_dir() {
                 // Fails for running jobs.
-                let _ = remove(&entry.path());
+                let _ = remove_unpopulated(&entry.path());
             }
         }
         Ok(())
@@ -193,7 +193,7 @@ impl ServiceCgroup {
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] while a process is in it.
     pub fn remove_job(&self, id: &str) -> io::Result<()> {
-        match remove(&self.job_path(id)) {
+        match remove_unpopulated(&self.job_path(id)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other,
         }
@@ -447,6 +447,14 @@ fn create(group: &Path) -> io::Result<()> {
     match fs::create_dir(group) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         other => other,
+    }
+}
+
+/// As [`remove`], but a job that runs also keeps the empty cgroups of its stopped containers.
+fn remove_unpopulated(group: &Path) -> io::Result<()> {
+    match fs::read_to_string(group.join("cgroup.events"))?.contains("populated 1") {
+        true => Err(io::ErrorKind::ResourceBusy.into()),
+        false => remove(group),
     }
 }
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use api::added_containers::{AddedContainer, CONTAINERS_MAX, ContainerAction, join_path};
-use api::{ApiError, ErrorKind, JobDefinition, JobStorage, JobUpdate, Recovery, Source, StorageRequest};
+use api::{ApiError, ErrorKind, JobDefinition, JobStorage, JobUpdate, Recovery, Source, StorageFile, StorageRequest};
 use lifecycle::{Durability, Operation, Request};
 
 use super::definition;
@@ -61,14 +61,10 @@ pub async fn add(node: &Arc<JobContext>, job: &LocalJob, mut own: JobDefinition)
         manifests::commit(&node.store, &resolved.claim()).await.map_err(|error| node.store.report_error(error))?;
         resolved.confirm(&node.storage).await?;
         let prepared = shim::prepare_mounts(node, storage).await?;
-        let (mut file, name) = (prepared.file.clone(), name.clone());
-        file.mounts.retain(|mount| mount.place().0 == Some(&name));
+        let (file, name) = (prepared.file.clone(), name.clone());
         let edit = move |description: &mut Description| {
             description.definition = Some(Arc::new(definition));
-            let own = Arc::make_mut(&mut description.storage);
-            own.added_roots.extend(file.added_roots.remove_entry(&name));
-            own.mounts.extend(file.mounts);
-            own.storage = file.storage;
+            set_sources(description, file, &name);
         };
         job.handle.redefine(Durability::Store, edit).await.map(|()| prepared)
     };
@@ -94,6 +90,15 @@ pub async fn add(node: &Arc<JobContext>, job: &LocalJob, mut own: JobDefinition)
     }
     node.events.emit(job.event("container_add").with("container", name.as_str()));
     Ok(name)
+}
+
+/// Records the job's storage, and where this node has the mounts of the added container with this name.
+fn set_sources(description: &mut Description, mut file: StorageFile, name: &str) {
+    let own = Arc::make_mut(&mut description.storage);
+    own.added_roots.extend(file.added_roots.remove_entry(name));
+    own.mounts.retain(|mount| mount.place().0 != Some(name));
+    own.mounts.extend(file.mounts.into_iter().filter(|mount| mount.place().0 == Some(name)));
+    own.storage = file.storage;
 }
 
 /// Checks a new container against its job, and fills in the node's defaults. Returns its name.
@@ -153,8 +158,12 @@ pub async fn act(node: &Arc<JobContext>, part: &Part, action: ContainerAction) -
         (ContainerAction::Start, added) => {
             let _reservation = reserve().await?;
             let warnings = Box::pin(refresh::before_upgrade(node, job, true)).await?;
-            // A container that its shim lacks needs its volumes attached.
+            // A container that its shim lacks needs its volumes attached, and they may get other devices than before.
             let prepared = shim::prepare_mounts(node, job.storage()).await?;
+            if let Some(name) = added.map(str::to_owned) {
+                let file = prepared.file.clone();
+                job.handle.redefine(Durability::Disk, move |description| set_sources(description, file, &name)).await?;
+            }
             let started = job.shim().container(added, ContainerAction::Start).await;
             let _ = tokio::task::spawn_blocking(|| drop(prepared)).await;
             return started.map(|()| warnings);
