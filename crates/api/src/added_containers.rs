@@ -131,6 +131,8 @@ pub struct ContainerStatus {
     pub image: Option<ImageRef>,
     /// Its state.
     pub state: ContainerState,
+    /// The PID of its main process on its node, while it runs.
+    pub pid: Option<i32>,
     /// How its latest finished run ended.
     pub exit: Option<ExitFile>,
     /// How often its policy has restarted it while the job ran.

@@ -121,6 +121,17 @@ impl Connection {
         self.receiver.take_descriptor()
     }
 
+    /// Closes the connection, and returns the stream socket that it has passed.
+    ///
+    /// # Errors
+    /// If it has passed none.
+    pub fn into_passed_stream(mut self) -> io::Result<UnixStream> {
+        let socket = self.take_descriptor().ok_or_else(|| io::Error::other("the daemon sent no socket"))?;
+        let socket = std::os::unix::net::UnixStream::from(socket);
+        socket.set_nonblocking(true)?;
+        UnixStream::from_std(socket)
+    }
+
     /// Sends a frame and returns the body of the next frame received. That body is returned even if sending failed,
     /// because a peer may reject a request, with a reason, before reading all of it.
     ///

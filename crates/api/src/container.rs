@@ -1,12 +1,13 @@
 //! Jobs that run from an image, and requests about a node's images.
 
 use std::fmt;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
 use crate::health::HealthOptions;
 use crate::host_names::{ExtraHost, HostName};
-use crate::isolation::names_only;
+use crate::isolation::{Capabilities, names_only};
 
 /// The image of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +68,12 @@ pub struct ContainerOptions {
     /// Whether PID 1 is an init that forwards signals and reaps orphans.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub init: bool,
+    /// Replaces the user's supplementary groups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub groups: Option<Vec<u32>>,
+    /// Replaces Docker's default capability bounding set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub capabilities: Option<Capabilities>,
 }
 
 impl fmt::Debug for ContainerOptions {
@@ -83,6 +90,8 @@ impl fmt::Debug for ContainerOptions {
             hostname,
             extra_hosts,
             init,
+            groups,
+            capabilities,
         } = self;
         f.debug_struct("ContainerOptions")
             .field("entrypoint", entrypoint)
@@ -96,6 +105,8 @@ impl fmt::Debug for ContainerOptions {
             .field("hostname", hostname)
             .field("extra_hosts", extra_hosts)
             .field("init", init)
+            .field("groups", groups)
+            .field("capabilities", capabilities)
             .finish()
     }
 }
@@ -127,6 +138,14 @@ pub enum ImageRequest {
     /// Stores an image. Reply: `()`. The client then sends `()` with a stream socket, and calls `images::send` on its
     /// other end. Second reply: `ImageInfo`.
     Receive,
+    /// Lets containers of this node use another program's unpacked layers as an image. A migration doesn't copy such an
+    /// image, so the target must have borrowed it too. Reply: `()`.
+    Borrow {
+        /// A SHA-256 digest that identifies the content, such as a chain ID.
+        id: String,
+        /// Directories in overlayfs format, bottom first.
+        layers: Vec<PathBuf>,
+    },
     /// Removes a name, and the image with its last one. Reply: `Removed`.
     Remove(String),
     /// Removes the images without a name that no job uses. Reply: `Removed`.

@@ -158,6 +158,9 @@ pub enum LifecycleRequest {
     AddContainer(Box<crate::JobDefinition>),
     /// Acts on the job's container with this name.
     Container(String, crate::added_containers::ContainerAction),
+    /// Gives the read-only binds at these targets other origins, and their content. Unlike in
+    /// [`LifecycleRequest::Refresh`], a copy always stays mounted, so the job's inotify watches see the changes.
+    Redirect(BTreeMap<String, crate::Bind>),
     /// Changes the job's labels.
     Relabel(Relabeling),
 }

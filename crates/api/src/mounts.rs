@@ -23,6 +23,9 @@ pub struct Bind {
     /// Other nodes that see it through shared storage.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub shared_with: Vec<String>,
+    /// Whether the job migrates only to nodes that see it so. Only then may a directory be writable.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub must_be_shared: bool,
     /// The name of the scratch directory with the copy that a run of the job has in its place.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy: Option<String>,
@@ -64,7 +67,7 @@ impl fmt::Display for Bind {
     }
 }
 
-/// A second mount of one of the job's volumes, or of a file or directory in a directory volume.
+/// A second mount of one of the job's volumes, or of a file or directory in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Alias {

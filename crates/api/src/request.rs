@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use host::job_log::{Cursor, Times};
@@ -161,6 +162,8 @@ requests! {
     FindImage(name: String) -> Option<ImageInfo> = DaemonRequest::Images(ImageRequest::Find(name));
     /// Begins to store an image.
     ReceiveImage() -> () = DaemonRequest::Images(ImageRequest::Receive);
+    /// Records where another program has an image's layers.
+    BorrowImage(id: String, layers: Vec<PathBuf>) -> () = DaemonRequest::Images(ImageRequest::Borrow { id, layers });
     /// Removes or prunes images.
     RemoveImages(removal: ImageRequest) -> Removed = DaemonRequest::Images(removal);
 

@@ -276,6 +276,8 @@ pub enum NodeSource {
     Bind(PathBuf),
     /// A block device.
     Ext4(PathBuf),
+    /// The file or directory with this relative path on a block device.
+    Ext4Part(PathBuf, String),
     /// A new tmpfs.
     Tmpfs,
 }

@@ -71,7 +71,7 @@ pub use preflight::offer::Offer;
 pub use process::state::security_labels::distinct_label;
 pub use sandbox::auxiliary::Auxiliary;
 pub use sandbox::container::Container;
-pub use sandbox::mount::{COVER_DIRECTORY, Mount, TmpfsSettings};
+pub use sandbox::mount::{COVER_DIRECTORY, Mount, TmpfsSettings, mount_ext4};
 pub use sandbox::name_server::NameServer;
 pub use sandbox::versions::{NewVersion, Version, Versions};
 pub use sandbox::{ClockOffsets, Event, ExitStatus, Sandbox, SandboxSpec};

@@ -30,6 +30,8 @@ pub enum Reason {
     UnknownOption(&'static str),
     /// The source of the mount at this path is no longer the file or directory that the job sees.
     MountReplaced(PathBuf),
+    /// The job has a directory that must not be copied, and the target doesn't see it.
+    MountNotShared(PathBuf),
     /// The target can't run the kernel TCP engine.
     NoKernelTcp {
         cause: String,
@@ -148,6 +150,11 @@ impl Participants {
                 "mount_replaced",
                 format!("the source of the job's mount at {} was replaced on node {source}", path.display()),
                 format!("mount the new one: migd stop {job} && migd start {job}"),
+            ),
+            Reason::MountNotShared(path) => lasting(
+                "mount_not_shared",
+                format!("node {target} doesn't have the same file system as node {source} at {}", path.display()),
+                "put these files on shared storage, or in a volume".to_owned(),
             ),
             Reason::NoKernelTcp { cause, can_switch: false } => no_kernel_tcp(target, &cause),
             Reason::NoKernelTcp { cause, can_switch: true } => {

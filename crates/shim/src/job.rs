@@ -337,7 +337,7 @@ impl Job {
         tracing::info!(%exit, out_of_memory, "the job has exited");
         self.shared.containers.end(exit);
         if has_hub {
-            self.shared.containers.report(&self.shared.paths, &self.shared.file.spec.name);
+            self.shared.containers.report(&self.shared.paths, &self.shared.file.spec.name, None);
         }
         // The report of the exit releases the job's address and ports, and the gateways then stop serving it.
         if self.plane.network().gateways.iter().any(|(_, counts)| counts.outgoing + counts.published > 0) {

@@ -22,6 +22,7 @@ pub fn list(file: &StorageFile, container: Option<&str>) -> anyhow::Result<Vec<M
         let mount = match source {
             NodeSource::Bind(directory) => Mount::bind(directory, target),
             NodeSource::Ext4(device) => Mount::ext4(device, target),
+            NodeSource::Ext4Part(device, path) => Mount::ext4(device, target).part(path),
             NodeSource::Tmpfs => {
                 let mut settings = TmpfsSettings::default();
                 (settings.uid, settings.gid, settings.mode) = (tmpfs.uid, tmpfs.gid, tmpfs.mode);

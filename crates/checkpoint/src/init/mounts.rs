@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 
@@ -18,7 +17,7 @@ use sys::{fd, libc, namespaces};
 use super::failure::{Failure, during};
 use crate::container::system::DEV;
 use crate::files::tmpfs;
-use crate::sandbox::mount::{EXT4_OPTIONS, Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE, TmpfsSettings};
+use crate::sandbox::mount::{Mount, MountSource, TMPFS_RESERVED_INODES, TMPFS_SOURCE, TmpfsSettings, mount_ext4};
 use crate::sandbox::name_server::RESOLV_CONF;
 
 /// Mounts of the sandbox itself, which a job's mount may not cover.
@@ -229,7 +228,7 @@ impl Pending {
                 mounts::add_attributes(tree.as_fd(), attributes(mount.tmpfs))?;
                 tree
             }
-            MountSource::Ext4(device) => mounts::make("ext4", device.as_os_str().as_bytes(), EXT4_OPTIONS)?,
+            MountSource::Ext4(device) => mount_ext4(device, &mount.part)?,
             MountSource::Bind(source) => {
                 let source = source.canonicalize()?;
                 let inside = |hidden: PathBuf| hidden.strip_prefix(&source).map(Path::to_owned).ok();

@@ -160,6 +160,12 @@ impl Container<'_> {
         entry.is_some_and(|entry| entry.layers.is_some() || !self.sandbox.has_hub())
     }
 
+    /// The PID of its main process in the caller's namespace.
+    pub fn main_pid(&self) -> Option<sys::Pid> {
+        let inside = self.sandbox.inside();
+        inside.pids.outside(inside.containers.get(&self.root)?.main?).ok()
+    }
+
     /// Mounts a root for this container, and writes its files and mount points.
     ///
     /// # Errors

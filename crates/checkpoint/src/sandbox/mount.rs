@@ -1,8 +1,15 @@
 //! The mounts that a job is configured with. Init creates them; they aren't part of an image.
 
-use std::path::{Path, PathBuf};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::path::{Component, Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use sys::namespaces::{self, mounts};
+use sys::{fd, libc};
 
 /// The mount source of a job's tmpfs in `mountinfo`, which distinguishes it from a tmpfs inherited from the node.
 pub(crate) const TMPFS_SOURCE: &str = "migd-tmpfs";
@@ -27,6 +34,7 @@ pub struct Mount {
     pub(crate) target: PathBuf,
     pub(crate) is_read_only: bool,
     pub(crate) tmpfs: TmpfsSettings,
+    pub(crate) part: PathBuf,
 }
 
 /// The settings of a [`Mount::tmpfs`], apart from its [size](crate::Sandbox::limit_tmpfs).
@@ -77,6 +85,12 @@ impl Mount {
         Mount { is_read_only: true, ..self }
     }
 
+    /// Shows only the file or directory with this relative path in an ext4 file system. See [`mount_ext4`].
+    #[must_use]
+    pub fn part(self, path: impl Into<PathBuf>) -> Mount {
+        Mount { part: path.into(), ..self }
+    }
+
     /// Replaces the settings of a tmpfs.
     #[must_use]
     pub fn configure(self, tmpfs: TmpfsSettings) -> Mount {
@@ -89,6 +103,47 @@ impl Mount {
     }
 
     fn new(source: MountSource, target: PathBuf) -> Mount {
-        Mount { source, target, is_read_only: false, tmpfs: TmpfsSettings::default() }
+        Mount { source, target, is_read_only: false, tmpfs: TmpfsSettings::default(), part: PathBuf::new() }
     }
+}
+
+/// A detached mount of the file or directory with the relative path `part` in the ext4 file system on `device`. Missing
+/// directories are created like their parents. The caller must have a mount namespace of its own.
+///
+/// # Errors
+/// As mount(2), or if the path leads through `..` or a symbolic link.
+pub fn mount_ext4(device: &Path, part: &Path) -> io::Result<OwnedFd> {
+    let whole = mounts::make("ext4", device.as_os_str().as_bytes(), EXT4_OPTIONS)?;
+    if part.as_os_str().is_empty() {
+        return Ok(whole);
+    }
+    let found = part.components().try_fold(whole.try_clone()?, |parent, name| descend(parent.as_fd(), name))?;
+    // Before Linux 6.15, only an attached mount can be copied. On top of the root, it hides nothing from this process.
+    mounts::attach(whole.as_fd(), File::open("/")?.as_fd(), b"")?;
+    let copy = mounts::copy(found.as_fd(), b"", false);
+    namespaces::detach(&link_of(&whole))?;
+    copy
+}
+
+fn link_of(file: &OwnedFd) -> PathBuf {
+    format!("/proc/thread-self/fd/{}", file.as_raw_fd()).into()
+}
+
+fn descend(parent: BorrowedFd<'_>, name: Component<'_>) -> io::Result<OwnedFd> {
+    let Component::Normal(name) = name else { return Err(io::Error::other("its path in the volume isn't relative")) };
+    let open = || fd::open_at(Some(parent), name, libc::O_PATH | libc::O_NOFOLLOW, 0);
+    let is_new = match fd::make_directory_at(parent, name, 0o700) {
+        Err(_) if open().is_ok() => false,
+        created => created.map(|()| true)?,
+    };
+    let found = open()?;
+    if fd::status(found.as_fd())?.file_type() == libc::S_IFLNK {
+        return Err(io::Error::other("its path in the volume leads through a symbolic link"));
+    }
+    if is_new {
+        let model = fd::status(parent)?;
+        chown(link_of(&found), Some(model.uid), Some(model.gid))?;
+        fs::set_permissions(link_of(&found), Permissions::from_mode(model.mode))?;
+    }
+    Ok(found)
 }

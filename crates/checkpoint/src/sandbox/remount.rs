@@ -51,8 +51,7 @@ impl Container<'_> {
             }
             *point = self.inner(point);
         }
-        let main = inside.containers.get(&self.root).and_then(|entry| inside.pids.outside(entry.main?).ok());
-        let main = main.filter(|_| !is_idle && inside.containers.has_hub());
+        let main = self.main_pid().filter(|_| !is_idle && inside.containers.has_hub());
         if let Some(main) = main {
             let tree = new_tree()?;
             enter_kinds(main, libc::CLONE_NEWNS, || replace(&place, &tree, &[], false))?;

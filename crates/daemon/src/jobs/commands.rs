@@ -79,6 +79,10 @@ pub async fn handle_here(
             }
             LifecycleRequest::UpdateStandby(changes) => update_standby(node, &job, changes).await,
             LifecycleRequest::Relabel(change) => relabel(node, &job, change).await,
+            LifecycleRequest::Redirect(origins) => {
+                refresh::redirect(node, &job, origins).await?;
+                report(&job).await
+            }
             LifecycleRequest::Refresh => {
                 refresh::refresh(node, &job).await?;
                 report(&job).await
@@ -169,7 +173,9 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
             "doesn't support this option"
         }
         LifecycleRequest::Convert(_) if !features.has(Feature::FileIdentity) => "can't convert directories",
-        LifecycleRequest::Refresh if !features.has(Feature::Settings) => "has no mounts to refresh",
+        LifecycleRequest::Refresh | LifecycleRequest::Redirect(_) if !features.has(Feature::Settings) => {
+            "has no mounts to refresh"
+        }
         LifecycleRequest::Relabel(_) if !features.has(Feature::Settings) => "doesn't support labels",
         LifecycleRequest::AddContainer(_) | LifecycleRequest::Container(..) if !features.has(Feature::Settings) => {
             "doesn't support several containers in one job"

@@ -1,5 +1,6 @@
 //! `migd refresh`: gives a running job the present content of its read-only [binds](crate::storage::binds).
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,6 +21,8 @@ enum Comparison {
     /// By names, sizes and times.
     Quick,
     Content,
+    /// By content, and the copy stays even if the origin is on this node.
+    InPlace,
 }
 
 /// Refreshes a job of this node.
@@ -63,6 +66,28 @@ pub async fn refresh(node: &Arc<JobContext>, job: &LocalJob) -> Result<(), ApiEr
     failures.into_iter().next().map_or(Ok(()), Err)
 }
 
+/// See [`api::LifecycleRequest::Redirect`].
+///
+/// # Errors
+/// As [`refresh`]. The binds before the failed one have their new origins.
+pub async fn redirect(node: &Arc<JobContext>, job: &LocalJob, origins: BTreeMap<String, Bind>) -> Result<(), ApiError> {
+    let _reservation = job.handle.request(Request::Begin(Operation::Update), "refreshed").await?;
+    let (mut storage, mut result) = (job.storage(), Ok(()));
+    let targets = Vec::from_iter(storage.mounts.iter().map(|mount| mount.target.clone()));
+    for mount in storage.mounts.iter_mut().filter(|mount| mount.read_only) {
+        let (Source::Bind(bind), Some(origin)) = (&mut mount.source, origins.get(&mount.target)) else { continue };
+        let mut new = Bind::new(&origin.node, &origin.path, bind.is_file);
+        (new.id, new.copy) = (bind.id.clone(), bind.copy.clone());
+        let updated = update_bind(node, job, &new, inside(&targets, &mount.target), Comparison::InPlace).await;
+        result = updated.map(|updated| *bind = updated);
+        if result.is_err() {
+            break;
+        }
+    }
+    record(node, job, storage).await?;
+    result.and(job.shim().rebind().await)
+}
+
 /// Refreshes a job that is about to be upgraded or restarted. Its shim replaces the mounts that are in use once the old
 /// processes have exited. Returns warnings.
 ///
@@ -91,9 +116,7 @@ async fn update(node: &Arc<JobContext>, job: &LocalJob, comparison: Comparison) 
     let targets = Vec::from_iter(storage.mounts.iter().map(|mount| mount.target.clone()));
     for mount in storage.mounts.iter_mut().filter(|mount| mount.read_only) {
         let Source::Bind(bind) = &mut mount.source else { continue };
-        let inner = targets.iter().filter_map(|target| Path::new(target).strip_prefix(&mount.target).ok());
-        let inner = inner.filter(|path| !path.as_os_str().is_empty()).map(Path::to_owned).collect();
-        match update_bind(node, job, bind, inner, comparison).await {
+        match update_bind(node, job, bind, inside(&targets, &mount.target), comparison).await {
             Ok(updated) => *bind = updated,
             Err(error) => {
                 let message = format!("can't refresh {bind} for job {}: {}", job.label(), error.message);
@@ -102,6 +125,12 @@ async fn update(node: &Arc<JobContext>, job: &LocalJob, comparison: Comparison) 
         }
     }
     record(node, job, storage).await.map(|()| failures)
+}
+
+/// The relative paths of the targets below `outer`.
+fn inside(targets: &[String], outer: &str) -> Vec<PathBuf> {
+    let inner = targets.iter().filter_map(|target| Path::new(target).strip_prefix(outer).ok());
+    inner.filter(|path| !path.as_os_str().is_empty()).map(Path::to_owned).collect()
 }
 
 async fn update_bind(
@@ -113,6 +142,11 @@ async fn update_bind(
 ) -> Result<Bind, ApiError> {
     let known = bind.copy.clone().filter(|_| comparison == Comparison::Quick);
     let mut updated = provide::from_origin(&node.storage, job.id(), bind, known).await?;
+    if comparison == Comparison::InPlace && !bind.is_file && bind.copy.is_some() && updated.copy.is_none() {
+        let (name, origin) = (copies::new_name(job.id(), bind), PathBuf::from(&updated.resolved));
+        updated.copy = Some(name.clone());
+        blocking(&node.storage, move |node| copies::create_from(&node.volumes, &name, &origin)).await?;
+    }
     let Some((new, old)) = updated.copy.clone().zip(bind.copy.clone()).filter(|(new, old)| new != old) else {
         return Ok(updated);
     };

@@ -92,7 +92,7 @@ pub fn statuses(job: &LocalJob) -> Vec<ContainerStatus> {
             (name.clone(), own.storage.image.clone(), own.request.isolation.limits);
         // The shim has died.
         if ended.is_some() && status.state.is_active() {
-            (status.state, status.exit) = (ContainerState::Exited, ended.clone());
+            (status.state, status.pid, status.exit) = (ContainerState::Exited, None, ended.clone());
         }
         status
     };

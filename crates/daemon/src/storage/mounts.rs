@@ -75,7 +75,10 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
                     *prepared.file.root_mut(mount.place().0).1 =
                         top.and_then(|top| devices::for_root(layer, top.device));
                 }
-                prepared.file.mounts.push(mount.with(NodeSource::Ext4(device)));
+                prepared.file.mounts.push(mount.with(match &mount.source {
+                    Source::Alias(alias) if !alias.path.is_empty() => NodeSource::Ext4Part(device, alias.path.clone()),
+                    _ => NodeSource::Ext4(device),
+                }));
                 prepared.images.push(root);
             }
             // No mount is needed: the job sees the directory anyway, and a mount would make rename(2) into it fail.

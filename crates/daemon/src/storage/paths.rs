@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Component, Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use api::{ApiError, ErrorKind};
 use host::paths::StatePaths;
@@ -136,6 +137,16 @@ pub(super) fn canonical(text: &str) -> Result<String, ApiError> {
 
 fn invalid(message: String) -> ApiError {
     ApiError::new(ErrorKind::Invalid, message)
+}
+
+/// Copies the entries and the attributes of a directory to another.
+///
+/// # Errors
+/// The first message of cp(1).
+pub fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
+    let output = Command::new("cp").args(["-a", "--"]).arg(from.join(".")).arg(to).stdin(Stdio::null()).output()?;
+    let message = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("cp failed").to_owned();
+    if output.status.success() { Ok(()) } else { Err(std::io::Error::other(message)) }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 //!     blob                 the layer as it was received
 //!     tree/                the layer in overlayfs format
 //!     layer.json           the blob's digest, and sizes
+//! borrowed/ID.json         the paths of a borrowed image's layers
 //! empty/, padding/         empty lower directories
 //! tmp/                     layers and records on their way in or out
 //! ```
@@ -78,7 +79,7 @@ impl Disk {
         fs::set_permissions(root, Permissions::from_mode(0o700)).at(root)?;
         let disk = Disk { root: fs::canonicalize(root).at(root)?, next_temporary: AtomicU64::new(0) };
         remove(&disk.root.join("tmp")).at(&disk.root.join("tmp"))?;
-        for name in ["images", "layers", "tmp", "empty", "padding"] {
+        for name in ["images", "borrowed", "layers", "tmp", "empty", "padding"] {
             let path = disk.root.join(name);
             fs::create_dir_all(&path)
                 .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o755)))
@@ -136,6 +137,22 @@ impl Disk {
         sync_directory(&self.root.join("images"))
     }
 
+    pub(super) fn list_borrowed(&self) -> Result<Vec<Digest>> {
+        self.list("borrowed", ".json")
+    }
+
+    pub(super) fn read_borrowed<T: DeserializeOwned>(&self, id: &Digest) -> Result<Option<T>> {
+        read_record(&self.borrowed(id))
+    }
+
+    pub(super) fn write_borrowed(&self, id: &Digest, record: impl Serialize) -> Result<()> {
+        self.write_record(&self.borrowed(id), record)
+    }
+
+    pub(super) fn remove_borrowed(&self, id: &Digest) -> Result<()> {
+        remove(&self.borrowed(id)).at(&self.borrowed(id))
+    }
+
     pub(super) fn read_names(&self) -> Result<Names> {
         Ok(read_record(&self.root.join("names.json"))?.unwrap_or_default())
     }
@@ -169,6 +186,10 @@ impl Disk {
         // A rename can fail on a full disk.
         fs::rename(&path, temporary.path()).or_else(|_| remove(&path)).at(&path)?;
         Ok(temporary)
+    }
+
+    fn borrowed(&self, id: &Digest) -> PathBuf {
+        self.root.join("borrowed").join(format!("{}.json", id.hex()))
     }
 
     fn image(&self, id: &Digest) -> PathBuf {

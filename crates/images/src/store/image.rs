@@ -19,6 +19,7 @@ use crate::{layer, overlay};
 pub struct Image {
     shared: Arc<Shared>,
     entry: Arc<Entry>,
+    borrowed_layers: Option<Vec<PathBuf>>,
 }
 
 /// An image in a listing.
@@ -42,7 +43,16 @@ pub struct ImageInfo {
 
 impl Image {
     pub(super) fn new(shared: &Arc<Shared>, entry: Arc<Entry>) -> Image {
-        Image { shared: shared.clone(), entry }
+        Image { shared: shared.clone(), entry, borrowed_layers: None }
+    }
+
+    pub(super) fn borrowed(shared: &Arc<Shared>, entry: Arc<Entry>, layers: Vec<PathBuf>) -> Image {
+        Image { borrowed_layers: Some(layers), ..Image::new(shared, entry) }
+    }
+
+    /// Whether it comes from [`Store::borrow`](crate::Store::borrow), and so can't be sent.
+    pub fn is_borrowed(&self) -> bool {
+        self.borrowed_layers.is_some()
     }
 
     /// The digest of the image's config, which is also its ID in Docker and podman.
@@ -64,6 +74,9 @@ impl Image {
     /// and mode of the image's root, which an upper directory must copy.
     pub fn layers(&self) -> Vec<PathBuf> {
         let disk = &self.shared.disk;
+        if let Some(layers) = &self.borrowed_layers {
+            return layers.clone();
+        }
         if self.entry.layers.is_empty() {
             return vec![disk.empty()];
         }

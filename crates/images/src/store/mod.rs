@@ -5,8 +5,10 @@
 //! | `disk` | the directory's layout and its records |
 //! | `index` | the images, names and layers in memory, and the changes to them |
 //! | `image` | leases |
+//! | `borrowed` | images whose layers belong to another program |
 //! | `receiver` | the receiving side of the protocol |
 
+mod borrowed;
 mod disk;
 mod image;
 mod index;
@@ -14,7 +16,7 @@ mod receiver;
 
 use std::fmt;
 use std::io::{Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -75,9 +77,22 @@ impl Store {
         receiver::run(&self.shared, self.limits, Channel::new(&mut stream))
     }
 
+    /// Lets [`Store::get`] find an image in another program's directories, which are in overlayfs format and bottom
+    /// first. `id` must identify their content. That program has to keep them while a container uses them.
+    ///
+    /// # Errors
+    /// Fails if a directory is missing, and on I/O errors.
+    pub fn borrow(&self, id: &Digest, layers: Vec<PathBuf>) -> Result<()> {
+        let _exclusive = self.shared.lock();
+        borrowed::add(&self.shared.disk, id, layers)
+    }
+
     /// Leases the image with this ID.
     pub fn get(&self, id: &Digest) -> Result<Option<Image>> {
-        Ok(self.shared.lock().lease(id).map(|entry| Image::new(&self.shared, entry)))
+        if let Some(entry) = self.shared.lock().lease(id) {
+            return Ok(Some(Image::new(&self.shared, entry)));
+        }
+        Ok(borrowed::get(&self.shared.disk, id)?.map(|(entry, layers)| Image::borrowed(&self.shared, entry, layers)))
     }
 
     /// Leases an image by its name, `REPOSITORY@MANIFEST-DIGEST`, ID or ID prefix. Names take precedence.

@@ -127,7 +127,7 @@ impl Job {
     /// Reports the containers to the daemon, if the job has had several.
     pub(crate) fn report_containers(&self) {
         if self.sandbox.has_hub() {
-            self.shared.containers.report(&self.shared.paths, &self.shared.file.spec.name);
+            self.shared.containers.report(&self.shared.paths, &self.shared.file.spec.name, Some(&self.sandbox));
         }
     }
 

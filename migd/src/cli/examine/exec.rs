@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -161,10 +160,7 @@ enum Ending {
 impl Streams {
     async fn run(mut self, mut opened: Connection) -> anyhow::Result<Exit> {
         let exit = loop {
-            let socket = UnixStream::from(opened.take_descriptor().context("the daemon sent no socket")?);
-            drop(opened);
-            socket.set_nonblocking(true)?;
-            match self.relay(tokio::net::UnixStream::from_std(socket)?.into()).await? {
+            match self.relay(opened.into_passed_stream()?.into()).await? {
                 Ending::Exited(exit) => break exit,
                 Ending::Signalled(signal) => return Ok(Exit::Signal(signal)),
                 Ending::Interrupted => {}

@@ -1,15 +1,13 @@
 //! `migd port-forward`: forwards local TCP ports to ports on a job's loopback.
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use api::port_forward::{CHUNK_MAX, HEADER_LEN, header, length};
+use api::port_forward::relay;
 use api::{Client, request};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::Target;
@@ -77,63 +75,15 @@ async fn accept(listener: TcpListener, client: Client, name: String, port: u16) 
             Ok((stream, _)) => {
                 let request = request::PortForward::new(name.clone(), Some(port));
                 let client = client.clone();
-                tokio::spawn(async move { serve(stream, &client, &request).await.inspect_err(failure::show) });
+                tokio::spawn(async move {
+                    relay(stream, &client, &request).await.map_err(|error| failure::show(&error.into()))
+                });
             }
             Err(error) => {
                 failure::show(&anyhow::Error::new(error).context("can't accept a connection"));
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
-    }
-}
-
-/// Forwards one connection. Fails only if the job can't be reached; later failures show as a reset.
-async fn serve(mut local: TcpStream, client: &Client, request: &request::PortForward) -> anyhow::Result<()> {
-    local.set_nodelay(true)?;
-    // Closing resets the connection until the job's stream is complete, also if this process is killed.
-    set_reset_on_close(&local, true)?;
-    let (_, mut connection) = client.stream(request).await?;
-    let socket =
-        std::os::unix::net::UnixStream::from(connection.take_descriptor().context("the daemon sent no socket")?);
-    drop(connection);
-    socket.set_nonblocking(true)?;
-    let (from_job, to_job) = &mut UnixStream::from_std(socket)?.into_split();
-    let (from_local, to_local) = local.split();
-    if tokio::try_join!(upload(from_local, to_job), download(from_job, to_local)).is_ok() {
-        set_reset_on_close(&local, false)?;
-    }
-    Ok(())
-}
-
-fn set_reset_on_close(stream: &TcpStream, on: bool) -> nix::Result<()> {
-    let linger = nix::libc::linger { l_onoff: on.into(), l_linger: 0 };
-    nix::sys::socket::setsockopt(stream, nix::sys::socket::sockopt::Linger, &linger)
-}
-
-/// Sends the local client's stream as chunks.
-async fn upload(mut local: impl AsyncRead + Unpin, mut job: impl AsyncWrite + Unpin) -> io::Result<()> {
-    let mut chunk = vec![0; HEADER_LEN + CHUNK_MAX];
-    loop {
-        let count = local.read(&mut chunk[HEADER_LEN..]).await?;
-        chunk[..HEADER_LEN].copy_from_slice(&header(count));
-        // After a write error, the job's last data may still be on its way. The download reports the outcome.
-        if job.write_all(&chunk[..HEADER_LEN + count]).await.is_err() || count == 0 {
-            return Ok(());
-        }
-    }
-}
-
-/// Passes the job's chunks to the local client.
-async fn download(mut job: impl AsyncRead + Unpin, mut local: impl AsyncWrite + Unpin) -> io::Result<()> {
-    let (mut header, mut data) = ([0; HEADER_LEN], vec![0; CHUNK_MAX]);
-    loop {
-        job.read_exact(&mut header).await?;
-        let data = &mut data[..length(header).ok_or(io::ErrorKind::InvalidData)?];
-        if data.is_empty() {
-            return local.shutdown().await;
-        }
-        job.read_exact(data).await?;
-        local.write_all(data).await?;
     }
 }
 

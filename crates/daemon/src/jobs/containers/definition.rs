@@ -40,7 +40,8 @@ pub async fn derive(node: &Arc<JobContext>, definition: &mut JobDefinition) -> R
     let image = distribution::ensure(&node.storage, &reference).await?;
     let options = definition.container.clone().unwrap_or_default();
     let text = options.user.clone().or_else(|| image.config().user.clone()).unwrap_or_default();
-    let derived = find_user(image, text).await.and_then(|(image, user, home)| {
+    let derived = find_user(image, text).await.and_then(|(image, mut user, home)| {
+        user.groups = options.groups.clone().unwrap_or(user.groups);
         apply(definition, &options, image.config(), &home)?;
         Ok(Derived { _image: image, user })
     });
@@ -109,7 +110,7 @@ fn apply(
     request.cwd = absolute(options.workdir.as_ref().or(config.working_dir.as_ref()).map_or("", String::as_str));
     request.user = options.user.clone().or_else(|| config.user.clone());
 
-    request.isolation.cap_drop.0 |= !Capabilities::of_container().0;
+    request.isolation.cap_drop.0 |= !options.capabilities.unwrap_or_else(Capabilities::of_container).0;
 
     let of_image = config.stop_signal.as_deref().map(api::parse_signal).transpose();
     definition.lifecycle.stop_signal = match options.stop_signal {

@@ -88,6 +88,7 @@ impl IdleRoot {
             let Source::Alias(alias) = &mount.source else { continue };
             let source = match sources.iter().find(|first| first.target == alias.of).map(|first| &first.source) {
                 Some(NodeSource::Bind(directory)) => of_alias(&directory.to_string_lossy(), alias)?,
+                Some(NodeSource::Ext4(device)) => NodeSource::Ext4Part(device.clone(), alias.path.clone()),
                 other => other.cloned().unwrap_or(NodeSource::Tmpfs),
             };
             sources.push(mount.with(source));
@@ -124,6 +125,7 @@ fn assemble(sources: &[Mount<NodeSource>], layers: Vec<PathBuf>, spare: &Path) -
                 continue;
             }
             NodeSource::Ext4(device) => mounts::make("ext4", device.as_os_str().as_bytes(), b"")?,
+            NodeSource::Ext4Part(device, path) => checkpoint::mount_ext4(device, Path::new(path))?,
             NodeSource::Bind(directory) => mounts::copy(File::open(directory)?.as_fd(), b"", true)?,
             _ if covers_another => continue,
             _ => mounts::make("tmpfs", b"tmpfs", b"")?,

@@ -2,7 +2,6 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use api::{ApiError, ErrorKind, ImageRef, User, unix_ms};
@@ -152,20 +151,7 @@ pub(super) fn seed(
         None => std::os::unix::fs::chown(&to, user.map(|(uid, _)| uid), user.map(|(_, gid)| gid)),
         Some((_, found)) if no_copy => std::os::unix::fs::chown(&to, Some(found.uid()), Some(found.gid()))
             .and_then(|()| std::fs::set_permissions(&to, found.permissions())),
-        Some((covered, _)) => Command::new("cp")
-            .args(["-a", "--"])
-            .arg(covered.join("."))
-            .arg(&to)
-            .stdin(Stdio::null())
-            .output()
-            .and_then(|output| {
-                let error = || {
-                    std::io::Error::other(
-                        String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("cp failed").to_owned(),
-                    )
-                };
-                if output.status.success() { Ok(()) } else { Err(error()) }
-            }),
+        Some((covered, _)) => crate::storage::paths::copy_tree(covered, &to),
     };
     if let Err(source) = seeded {
         // Otherwise the next start would mistake the partial copy for a complete one.

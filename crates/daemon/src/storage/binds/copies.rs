@@ -7,7 +7,7 @@ use std::fs::{self, File, Permissions};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, fchown};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -16,6 +16,7 @@ use volumes::{CopyState, FileKind, Item, Location, Selection, Storage, StorageEr
 
 use super::at;
 use crate::ids;
+use crate::storage::paths::copy_tree;
 
 /// The extension of the file that makes a copy owed.
 pub(super) const OWED: &str = "owed";
@@ -96,6 +97,16 @@ pub fn create(
     };
     write().map_err(at(&path))?;
     Ok(path)
+}
+
+/// Creates a copy of a directory of this node.
+///
+/// # Errors
+/// As cp(1). No copy is left then.
+pub fn create_from(storage: &Storage, name: &str, origin: &Path) -> Result<(), StorageError> {
+    let directory = storage.path(&Location::Scratch(name.to_owned()))?;
+    let copied = fs::create_dir_all(&directory).and_then(|()| copy_tree(origin, &directory));
+    copied.map_err(at(origin)).inspect_err(|_| delete(storage, name))
 }
 
 /// Deletes a copy.

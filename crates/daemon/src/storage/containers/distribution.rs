@@ -29,6 +29,10 @@ pub async fn send(
     mut progress: impl FnMut(&Progress) -> io::Result<()> + Send + 'static,
 ) -> Result<u64, ApiError> {
     let stored = image_store::get(node, image).await?.ok_or_else(|| missing(node, image))?;
+    // The target refuses the job unless it has borrowed the image too.
+    if stored.is_borrowed() {
+        return Ok(0);
+    }
     let (link, socket) = send::open(&node.peers, target, request::Image).await?;
     let watched = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
     let _closer = Closer(socket);

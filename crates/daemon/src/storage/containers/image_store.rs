@@ -32,6 +32,13 @@ pub async fn serve(node: &Arc<StorageContext>, mut connection: Connection, reque
             let stream = UnixStream::from(connection.take_descriptor().ok_or(io::ErrorKind::InvalidInput)?);
             connection.send(&Reply::from(receive(node, stream).await)).await
         }
+        ImageRequest::Borrow { id, layers } => {
+            let borrowed = async {
+                let id = id_of(&ImageRef::new(id, None))?;
+                with(node, move |_, store| store.borrow(&id, layers)).await
+            };
+            connection.send(&Reply::from(borrowed.await)).await
+        }
         request => connection.send(&Reply::from(remove(node, request).await)).await,
     }
 }

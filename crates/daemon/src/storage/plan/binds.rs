@@ -30,6 +30,10 @@ impl Planner {
                 return Ok(true);
             }
             None if bind.copy.is_none() && self.is_shared(bind, &source)? => return Ok(false),
+            None if bind.must_be_shared => {
+                self.reasons.push(Reason::MountNotShared(source));
+                return Ok(false);
+            }
             None if bind.is_on(&node) && self.plan_return(target, bind, &source, files)? => {
                 *bind = bind.origin();
                 return Ok(true);
@@ -50,8 +54,15 @@ impl Planner {
 
     /// Refuses an alias whose path in its volume now leads to another file.
     pub(super) fn check_alias(&mut self, target: &Path, alias: &Alias) {
-        let directory = self.storage.volume_of(alias).and_then(|volume| volume.directory());
-        if directory.is_some_and(|directory| self.replaced(target, &Path::new(directory).join(&alias.path)).is_some()) {
+        let is_replaced = match self.storage.volume_of(alias).and_then(|volume| volume.directory()) {
+            Some(directory) => self.replaced(target, &Path::new(directory).join(&alias.path)).is_some(),
+            None if alias.path.is_empty() => false,
+            None => {
+                let inode = |path: &Path| Some(self.job.root.as_ref()?.pin(path)?.status.inode);
+                inode(target).is_some_and(|seen| inode(&Path::new(&alias.of).join(&alias.path)) != Some(seen))
+            }
+        };
+        if is_replaced {
             self.reasons.push(Reason::MountReplaced(target.to_owned()));
         }
     }
