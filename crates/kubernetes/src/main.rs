@@ -25,6 +25,8 @@ async fn main() -> ExitCode {
     let program = std::env::args_os().next().unwrap_or_default();
     match Path::new(&program).file_name().and_then(|name| name.to_str()) {
         Some(paths::SHIM_PROGRAM) => return runtime::shim().await,
+        // The shim starts its server by the binary's real path.
+        _ if std::env::args_os().nth(1).is_some_and(|first| first == "-namespace") => return runtime::shim().await,
         Some(paths::CNI_PROGRAM) => return runtime::cni().await,
         _ => tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init(),
     }

@@ -1,10 +1,31 @@
-//! The runtime.
-use std::process::ExitCode;
-/// The shim.
-pub async fn shim() -> ExitCode {
-    ExitCode::FAILURE
-}
-/// The plug-in.
-pub async fn cni() -> ExitCode {
-    ExitCode::FAILURE
-}
+//! The containerd shim and the CNI plug-in, which make a pod one job.
+//!
+//! The shim is a client of the node's daemon, one process for each pod. The job's first container is the pod's pause
+//! container, and mounts all its volumes. The pod's containers are added to it under their own names.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `cni` | reserves the pod's address |
+//! | `service` | containerd's task API |
+//! | `pod` | the pod's job, and the pod's [role](crate::binding) |
+//! | `container` | one run of a container: launches or adopts it, and follows it |
+//! | `exec` | further commands and hooks |
+//! | `definition` | translates an OCI specification |
+//! | `volumes` | the kubelet's volumes, and what stands for them in the job |
+//! | `image` | lends containerd's layers to the daemon |
+//! | `stdio`, `stats`, `forward` | containerd's FIFOs, statistics and port forwarding |
+
+mod cni;
+mod container;
+mod definition;
+mod exec;
+mod forward;
+mod image;
+mod pod;
+mod service;
+mod stats;
+mod stdio;
+mod volumes;
+
+pub use cni::run as cni;
+pub use service::run as shim;

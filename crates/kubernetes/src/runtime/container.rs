@@ -1,0 +1,351 @@
+//! One run of a container, which containerd calls a task.
+//!
+//! To the kubelet it runs from its start. The holder *launches* it in the job, unless the job has it already: then any
+//! pod *adopts* it, and only copies its output. Until either is possible, as during a migration, it waits.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use api::added_containers::{ContainerAction, ContainerState, ContainerStatus, join_path};
+use api::exec::ExecRequest;
+use api::{AttachEvent, AttachInput, ClientError, JobEntry, JobState, LifecycleRequest, StopOptions, request};
+use nix::libc::SIGKILL;
+use tokio::sync::{Mutex, watch};
+use tokio::time::sleep;
+
+use super::definition::Translation;
+use super::pod::{POLL_INTERVAL, Pod, View, explain, is_transient};
+use super::stdio::{Input, Outputs};
+use super::volumes::message_file;
+
+/// The kubelet reads no more of a termination message.
+const MESSAGE_BYTES_MAX: u64 = 4096;
+/// The status of a process that was lost with its job.
+pub const KILLED: u32 = 128 + SIGKILL as u32;
+/// How often the kubelet's ConfigMaps and Secrets are checked for changes.
+const PROJECTION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How a process has ended.
+#[derive(Debug, Clone, Copy)]
+pub struct Exit {
+    pub status: u32,
+    pub at: SystemTime,
+    pub out_of_memory: bool,
+}
+
+impl Exit {
+    pub fn now(status: u32) -> Exit {
+        Exit { status, at: SystemTime::now(), out_of_memory: false }
+    }
+}
+
+/// The progress of a task.
+#[derive(Debug, Clone)]
+pub enum Phase {
+    Created,
+    Waiting,
+    /// The job has it.
+    Running {
+        /// Its selector, with the job's ID.
+        selector: String,
+        is_adopted: bool,
+    },
+    Exited(Exit),
+}
+
+/// What a task that waits does next.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Wait,
+    Launch,
+    Adopt,
+    Exit(u32),
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct Container {
+    pub pod: Arc<Pod>,
+    /// `None` for the sandbox.
+    pub name: Option<String>,
+    translation: Translation,
+    pub phase: watch::Sender<Phase>,
+    /// Keeps a signal from overtaking a launch.
+    turn: Mutex<()>,
+}
+
+impl Container {
+    pub fn new(pod: Arc<Pod>, name: Option<String>, translation: Translation) -> Container {
+        Container { pod, name, translation, phase: watch::Sender::new(Phase::Created), turn: Mutex::default() }
+    }
+
+    /// Starts it, or lets it wait. Then call [`Container::supervise`].
+    pub async fn start(&self) -> anyhow::Result<()> {
+        self.phase.send_replace(Phase::Waiting);
+        self.advance().await.inspect_err(|_| drop(self.phase.send_replace(Phase::Created)))
+    }
+
+    /// Returns when it has exited.
+    pub async fn supervise(&self, input: Input, outputs: Outputs) {
+        let run = async {
+            let (selector, is_adopted) = loop {
+                if let Phase::Running { selector, is_adopted } = self.phase() {
+                    break (selector, is_adopted);
+                }
+                sleep(POLL_INTERVAL).await;
+                if let Err(error) = self.advance().await {
+                    log::warn!("can't start {}: {}", self.label(), explain(&error));
+                    return Exit::now(128);
+                }
+            };
+            tokio::select! {
+                status = self.follow(&selector, is_adopted, input, outputs) => self.conclude(status).await,
+                () = self.project() => unreachable!("it never returns"),
+            }
+        };
+        let mut phase = self.phase.subscribe();
+        tokio::select! {
+            exit = run => self.finish(exit),
+            _ = async { phase.wait_for(|phase| matches!(phase, Phase::Exited(_))).await.map(drop) } => {}
+        }
+    }
+
+    /// Sends a signal if the pod is the holder. In another pod the task exits, and the job doesn't notice.
+    pub async fn signal(&self, signal: i32) -> Result<(), ClientError> {
+        loop {
+            let turn = self.turn.lock().await;
+            let Phase::Running { selector, .. } = self.phase() else { break };
+            match self.pod.view().await {
+                Ok(View { job: Some(_), is_holder: true }) => {}
+                // If it has just become the holder, the controller removes the job with it.
+                Err(error) if self.pod.was_holder() => return Err(error),
+                _ => break,
+            }
+            match self.pod.daemon.call(&request::Kill::new(selector, signal)).await {
+                Err(error) if is_transient(&error) => drop(turn),
+                // Otherwise it has just exited, which `follow` reports.
+                _ => return Ok(()),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        self.finish(Exit::now(0));
+        Ok(())
+    }
+
+    /// Frees the writable layer after the exit. If that fails, the next launch or the job's removal does it.
+    pub async fn remove(&self) {
+        let _changes = self.pod.changes.lock().await;
+        if let (Some(name), Ok(View { job: Some(job), is_holder: true })) = (&self.name, self.pod.view().await)
+            && self.status_in(&job).is_some_and(|status| !status.state.is_active())
+        {
+            let _ = self.pod.request(LifecycleRequest::Container(name.clone(), ContainerAction::Remove)).await;
+        }
+    }
+
+    pub fn phase(&self) -> Phase {
+        self.phase.borrow().clone()
+    }
+
+    /// Its selector in requests, if the job has it.
+    pub fn selector(&self) -> anyhow::Result<String> {
+        let Phase::Running { selector, .. } = self.phase() else { anyhow::bail!("{} is not running", self.label()) };
+        Ok(selector)
+    }
+
+    /// Its status in the job.
+    pub fn status_in<'a>(&self, job: &'a JobEntry) -> Option<&'a ContainerStatus> {
+        job.service.containers.iter().find(|status| Some(&status.name) == self.name.as_ref())
+    }
+
+    pub fn label(&self) -> String {
+        let own = self.name.as_ref().map_or("the sandbox".to_owned(), |name| format!("container {name}"));
+        format!("{own} of pod {} on node {}", self.pod.identity.name, self.pod.node)
+    }
+
+    fn finish(&self, exit: Exit) {
+        self.phase.send_if_modified(|phase| {
+            let is_first = !matches!(phase, Phase::Exited(_));
+            if is_first {
+                *phase = Phase::Exited(exit);
+            }
+            is_first
+        });
+    }
+
+    /// Ends the wait, if the job allows that.
+    async fn advance(&self) -> anyhow::Result<()> {
+        let (_turn, _changes) = (self.turn.lock().await, self.pod.changes.lock().await);
+        let (Phase::Waiting, Ok(view)) = (self.phase(), self.pod.view().await) else { return Ok(()) };
+        let (id, is_adopted) = match (self.next_step(&view), view.job) {
+            (Step::Exit(status), _) => return Ok(self.finish(Exit::now(status))),
+            (Step::Adopt, Some(job)) => (job.base.id, true),
+            (Step::Launch, job) => match self.launch(job).await {
+                Ok(id) => (id, false),
+                // A migration has begun, or the daemon restarts. A container that has started all the same is adopted.
+                Err(error)
+                    if self.name.is_some()
+                        && error.downcast_ref().is_some_and(is_transient)
+                        && self.is_busy().await =>
+                {
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
+            },
+            _ => return Ok(()),
+        };
+        let selector = self.name.as_ref().map_or_else(|| id.clone(), |name| format!("{id}/{name}"));
+        self.phase.send_replace(Phase::Running { selector, is_adopted });
+        Ok(())
+    }
+
+    fn next_step(&self, View { job, is_holder }: &View) -> Step {
+        let Some(name) = &self.name else {
+            return match job {
+                // The job of an earlier sandbox is replaced, because the kubelet takes its containers for dead.
+                _ if *is_holder => Step::Launch,
+                None => Step::Exit(KILLED),
+                Some(job) if matches!(job.state, JobState::Running | JobState::Moving) => Step::Adopt,
+                Some(_) => Step::Wait,
+            };
+        };
+        let Some(job) = job.as_ref().filter(|job| job.state != JobState::Exited) else { return Step::Exit(KILLED) };
+        match self.pod.identity.finished.get(name) {
+            _ if self.status_in(job).is_some_and(|status| status.state == ContainerState::Running) => Step::Adopt,
+            Some(status) if !self.pod.has_created_job() => Step::Exit(*status),
+            _ if *is_holder && self.pod.local_pid(job).is_some() => Step::Launch,
+            _ => Step::Wait,
+        }
+    }
+
+    /// Whether the job can't take a container now, or has this one already.
+    async fn is_busy(&self) -> bool {
+        self.pod.view().await.ok().is_none_or(|view| self.next_step(&view) != Step::Launch)
+    }
+
+    /// Returns the job's ID.
+    async fn launch(&self, job: Option<JobEntry>) -> anyhow::Result<String> {
+        let (pod, definition) = (&self.pod, self.translation.definition.clone());
+        let (Some(name), Some(job)) = (&self.name, &job) else {
+            if job.is_some() {
+                let mut options = StopOptions::default();
+                options.signal = Some(SIGKILL);
+                pod.request(LifecycleRequest::Stop(options)).await?;
+                pod.daemon.call(&request::Remove::new(pod.job.clone())).await?;
+            }
+            let job = pod.daemon.call(&request::Run::new(definition)).await?;
+            pod.note_created_job();
+            if let Err(error) =
+                job.pid.context("the pause container has exited").and_then(|it| pod.volumes.initialize(it))
+            {
+                pod.daemon.call(&request::Kill::new(job.id, SIGKILL)).await?;
+                return Err(error);
+            }
+            return Ok(job.id);
+        };
+        if self.status_in(job).is_some() {
+            pod.request(LifecycleRequest::Container(name.clone(), ContainerAction::Remove)).await?;
+        }
+        if let Some(first) = pod.local_pid(job).filter(|_| self.translation.message_file.is_some()) {
+            let path = message_file(first, name);
+            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            File::create(path)?.set_permissions(Permissions::from_mode(0o666))?;
+        }
+        pod.request(LifecycleRequest::AddContainer(Box::new(definition))).await?;
+        Ok(job.id.clone())
+    }
+
+    /// Copies its streams until it exits, across migrations and restarts of daemons. Returns its status.
+    async fn follow(&self, selector: &str, mut is_adopted: bool, mut input: Input, mut outputs: Outputs) -> u32 {
+        loop {
+            let attach = async {
+                if is_adopted {
+                    // The earlier output is in the log of another pod.
+                    let request = request::Exec::new(selector.to_owned(), ExecRequest::Console { window: None });
+                    let console = self.pod.daemon.call(&request).await?;
+                    (outputs.offset, input.offset, is_adopted) = (console.output_bytes, console.input_bytes, false);
+                }
+                self.relay(selector, &mut input, &mut outputs).await
+            };
+            match attach.await {
+                Ok(status) => return status,
+                Err(error) => log::info!("lost the streams of {}: {}", self.label(), explain(&error)),
+            }
+            sleep(POLL_INTERVAL).await;
+            if let Ok(View { job, .. }) = self.pod.view().await {
+                let job = job.filter(|job| selector.starts_with(&job.id));
+                if job.is_none_or(|job| self.name.is_some() && self.status_in(&job).is_none()) {
+                    return KILLED;
+                }
+            }
+        }
+    }
+
+    async fn relay(&self, selector: &str, input: &mut Input, outputs: &mut Outputs) -> anyhow::Result<u32> {
+        let request = request::Attach::new(selector.to_owned(), outputs.offset, true);
+        let (mut receiver, mut sender) = self.pod.daemon.stream(&request).await?.1.split();
+        loop {
+            let offset = input.offset;
+            sender
+                .send(&input.pending().map_or(AttachInput::StdinEof, |bytes| AttachInput::Stdin { offset, bytes }))
+                .await?;
+            loop {
+                let event = tokio::select! {
+                    event = receiver.receive() => event?.context("the daemon has closed the connection")?,
+                    () = input.read() => break,
+                };
+                match event {
+                    AttachEvent::Output(output) => outputs.write(&output).await?,
+                    AttachEvent::Accepted { bytes } => input.accept(bytes),
+                    AttachEvent::Exited(exit) => return Ok(status_of(exit)),
+                    AttachEvent::Failed(error) => return Err(error.into()),
+                    AttachEvent::Moved { .. } | AttachEvent::CaughtUp => {}
+                }
+            }
+        }
+    }
+
+    /// Collects what the kubelet wants to know about an exit.
+    async fn conclude(&self, status: u32) -> Exit {
+        let mut exit = Exit::now(status);
+        let (Some(name), Ok(View { job: Some(job), .. })) = (&self.name, self.pod.view().await) else { return exit };
+        exit.out_of_memory = self.status_in(&job).and_then(|it| it.exit.as_ref()).is_some_and(|it| it.out_of_memory);
+        if let Some((first, to)) = self.pod.local_pid(&job).zip(self.translation.message_file.as_ref()) {
+            let copy = |from: File| io::copy(&mut from.take(MESSAGE_BYTES_MAX), &mut File::create(to)?);
+            if let Err(error) = File::open(message_file(first, name)).and_then(copy) {
+                log::warn!("can't copy the termination message of {}: {error}", self.label());
+            }
+        }
+        exit
+    }
+
+    /// While the pod is the holder, gives the job the kubelet's present ConfigMaps, Secrets and tokens. Never returns.
+    async fn project(&self) {
+        let (name, projections) = (self.name.as_deref().unwrap_or_default(), &self.translation.projections);
+        // The kubelet switches this link at each update.
+        let versions =
+            || Vec::from_iter(projections.values().map(|it| fs::read_link(format!("{}/..data", it.path)).ok()));
+        let is_adopted = matches!(self.phase(), Phase::Running { is_adopted: true, .. });
+        let mut given = (!is_adopted || projections.is_empty()).then(versions);
+        loop {
+            let now = Some(versions());
+            if now != given && self.pod.view().await.is_ok_and(|view| view.is_holder) {
+                let origins = projections.iter().map(|(target, bind)| (join_path(name, target), bind.clone()));
+                let _changes = self.pod.changes.lock().await;
+                match self.pod.request(LifecycleRequest::Redirect(origins.collect())).await {
+                    Ok(_) => given = now,
+                    Err(error) => log::warn!("can't update the volumes of {}: {error}", self.label()),
+                }
+            }
+            sleep(PROJECTION_INTERVAL).await;
+        }
+    }
+}
+
+/// The exit status as a shell reports it.
+pub fn status_of(exit: api::Exit) -> u32 {
+    if exit == api::Exit::Lost { KILLED } else { exit.shell_status().into() }
+}

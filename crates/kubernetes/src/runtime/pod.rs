@@ -1,0 +1,151 @@
+//! A pod's job, and what the pod may do with it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use api::{ApiError, Client, ClientError, ErrorKind, JobEntry, JobState, LifecycleReport, LifecycleRequest, request};
+use tokio::sync::Mutex;
+
+use super::volumes::Volumes;
+use crate::binding::{self, Binding, FINISHED_ANNOTATION, JOB_ANNOTATION, OBSERVER_ANNOTATION, Role};
+use crate::paths::NodeSettings;
+
+/// How often the shim asks for a job that it waits for.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A pod, as containerd describes it.
+#[derive(Debug, Clone)]
+pub struct Identity {
+    pub uid: String,
+    /// `NAMESPACE/NAME`.
+    pub name: String,
+    /// The job that it claims to continue.
+    continues: Option<String>,
+    /// Whether it is forbidden to create a job.
+    pub only_observes: bool,
+    /// The exit codes of the containers that finished before it continued the job.
+    pub finished: BTreeMap<String, u32>,
+}
+
+impl Identity {
+    pub fn new(uid: &str, namespace: &str, name: &str, notes: &HashMap<String, String>) -> anyhow::Result<Identity> {
+        let name = format!("{namespace}/{name}");
+        // The controller couldn't tell when to remove its job.
+        ensure!(binding::creator_of(&binding::job_name(uid)).is_some(), "static pod {name} can't run under migd");
+        let finished = notes.get(FINISHED_ANNOTATION).map(|json| serde_json::from_str(json)).transpose();
+        Ok(Identity {
+            finished: finished
+                .with_context(|| format!("pod {name} has an invalid {FINISHED_ANNOTATION}"))?
+                .unwrap_or_default(),
+            uid: uid.to_owned(),
+            name,
+            continues: notes.get(JOB_ANNOTATION).filter(|job| binding::creator_of(job).is_some()).cloned(),
+            only_observes: notes.contains_key(OBSERVER_ANNOTATION),
+        })
+    }
+
+    /// The name of the job that is bound to the pod, or else of the one that it may create.
+    pub async fn find_job(&self, daemon: &Client) -> anyhow::Result<String> {
+        let own = binding::job_name(&self.uid);
+        for name in self.continues.iter().chain(self.only_observes.then_some(&own)) {
+            if binding::describe(daemon, name).await?.is_some_and(|job| self.role_in(&job).is_some()) {
+                return Ok(name.clone());
+            }
+        }
+        ensure!(!self.only_observes, "pod {} is part of a migration, but no job is bound to it", self.name);
+        Ok(own)
+    }
+
+    fn role_in(&self, job: &JobEntry) -> Option<Role> {
+        Binding::of(&job.service.labels)?.role(&self.uid)
+    }
+}
+
+/// The pod of this shim.
+#[derive(Debug)]
+pub struct Pod {
+    pub identity: Identity,
+    pub daemon: Client,
+    /// The name of this node.
+    pub node: String,
+    /// The name of the pod's job.
+    pub job: String,
+    pub volumes: Volumes,
+    /// Held while the shim adds or removes a container. The daemon would refuse a second change meanwhile.
+    pub changes: Mutex<()>,
+    was_holder: AtomicBool,
+    has_created_job: AtomicBool,
+}
+
+/// The pod's job at one moment.
+#[derive(Debug)]
+pub struct View {
+    /// `None` if it doesn't exist.
+    pub job: Option<JobEntry>,
+    /// Whether the pod controls it, or may create it.
+    pub is_holder: bool,
+}
+
+impl Pod {
+    pub async fn new(identity: Identity) -> anyhow::Result<Pod> {
+        let settings = NodeSettings::read()?;
+        let daemon = Client::new(settings.socket);
+        let (node, job) = (daemon.call(&request::Status::new()).await?.node, identity.find_job(&daemon).await?);
+        let volumes = Volumes::find(&settings.kubelet_root, &identity.uid, &job)?;
+        let (changes, was_holder, has_created_job) = Default::default();
+        Ok(Pod { identity, daemon, node, job, volumes, changes, was_holder, has_created_job })
+    }
+
+    /// Looks at the job. The pod's role may change at any time, so every action begins with this.
+    pub async fn view(&self) -> Result<View, ClientError> {
+        let job = binding::describe(&self.daemon, &self.job).await?;
+        let is_holder = match &job {
+            Some(job) => self.identity.role_in(job) == Some(Role::Holder),
+            None => !self.identity.only_observes,
+        };
+        self.was_holder.store(is_holder, Ordering::Relaxed);
+        Ok(View { job, is_holder })
+    }
+
+    /// Whether the pod was the holder in the last [`View`].
+    pub fn was_holder(&self) -> bool {
+        self.was_holder.load(Ordering::Relaxed)
+    }
+
+    /// Whether this sandbox has created the job. Then all its containers run again, also those that had finished.
+    pub fn has_created_job(&self) -> bool {
+        self.has_created_job.load(Ordering::Relaxed)
+    }
+
+    pub fn note_created_job(&self) {
+        self.has_created_job.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends a request about the job.
+    pub async fn request(&self, request: LifecycleRequest) -> Result<LifecycleReport, ClientError> {
+        self.daemon.call(&request::Lifecycle::new(self.job.clone(), request)).await
+    }
+
+    /// The PID of the job's first container, if that runs on this node.
+    pub fn local_pid(&self, job: &JobEntry) -> Option<i32> {
+        job.pid.filter(|_| job.node == self.node && job.state == JobState::Running)
+    }
+}
+
+/// Whether a request may succeed later: the job is migrating, or a daemon is restarting.
+pub fn is_transient(error: &ClientError) -> bool {
+    match error {
+        ClientError::Api(ApiError { kind, .. }) => matches!(kind, ErrorKind::Conflict | ErrorKind::Unavailable),
+        _ => true,
+    }
+}
+
+/// An error with its remedy, in one line for the pod's events.
+pub fn explain(error: &anyhow::Error) -> String {
+    match error.downcast_ref() {
+        Some(ClientError::Api(ApiError { hint: Some(hint), .. })) => format!("{error:#}; {hint}"),
+        _ => format!("{error:#}"),
+    }
+}
