@@ -6,6 +6,7 @@ mod image;
 mod lifecycle;
 mod migration;
 mod options;
+mod orchestrated;
 mod several;
 mod start;
 mod web_stack;

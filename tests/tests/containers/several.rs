@@ -1,5 +1,6 @@
 //! Several containers in one job.
 
+use api::added_containers::{ContainerAction, ContainerRequest};
 use serde_json::{Value, json};
 use tests::Fixture;
 use tests::python::{assert_says, expect};
@@ -178,6 +179,29 @@ fn the_first_one_is_removed_like_any_other() {
     assert_eq!(words(&fixture, "pod/pod", "cat /own"), "next");
     migd(&fixture, "rm -f pod/pod", &[]);
     assert_eq!((json(&fixture, "A", "ps -a"), volumes(&fixture)), (json!([]), vec!["data".into()]));
+}
+
+#[test]
+fn one_starts_again_after_its_daemon_was_killed() {
+    let mut fixture = Fixture::new();
+    run(&fixture, "pod", "", IDLE);
+    run(&fixture, "side", "", IDLE);
+    exec(&fixture, "pod/side", "echo kept >/layer");
+    migd(&fixture, "stop pod/side", &[]);
+    fixture.lab.kill_daemon("A").unwrap();
+    fixture.lab.restart_daemon("A").unwrap();
+    migd(&fixture, "start pod/side", &[]);
+
+    // The daemon dies when only the shim has dropped the container. Another one takes its loop device.
+    migd(&fixture, "stop pod/side", &[]);
+    let id = json(&fixture, "A", "ps pod")[0]["id"].as_str().unwrap().to_owned();
+    let shim = api::Client::new(fixture.lab.control("A").with_file_name(format!("jobs/{id}/shim.sock")));
+    let removal = ContainerRequest::Container { name: Some("side".into()), action: ContainerAction::Remove };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(shim.request_with::<_, ()>(&removal)).unwrap();
+    run(&fixture, "other", "", IDLE);
+    migd(&fixture, "start pod/side", &[]);
+    assert_eq!(words(&fixture, "pod/side", "cat /own /layer"), "side kept");
 }
 
 #[test]

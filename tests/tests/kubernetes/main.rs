@@ -1,3 +1,4 @@
 //! migd on a Kubernetes cluster, with one module per subject. Each test starts a cluster of its own.
 
 mod installation;
+mod runtime;

@@ -1,36 +1,52 @@
-//! A container's statistics, from its own view of its cgroup.
+//! A container's statistics, from its own view of its cgroup. What that lacks is summed up over its processes.
 
 use std::collections::HashMap;
 use std::fs;
 
 use containerd_shim::protos::cgroups_v2::metrics::Metrics;
 
+/// The unit of the times in proc_pid_stat(5).
+const TICK_USEC: u64 = 10_000;
+
 /// The statistics of the container with this main process.
 pub fn read(pid: i32) -> Metrics {
-    let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/root/sys/fs/cgroup/{file}")).unwrap_or_default();
+    // Without cgroups for its jobs, a daemon leaves them in its own.
+    let has_cgroup = fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains("/jobs/"));
+    let read = |file: &str| {
+        let text = fs::read_to_string(format!("/proc/{pid}/root/sys/fs/cgroup/{file}"));
+        text.ok().filter(|_| has_cgroup).unwrap_or_default()
+    };
     let number = |file| read(file).trim().parse().ok();
-    let (cpu, memory, processes) = (read("cpu.stat"), read("memory.stat"), read("cgroup.procs"));
+    let (cpu, memory) = (read("cpu.stat"), read("memory.stat"));
     let (cpu, memory) = (fields(&cpu), fields(&memory));
     let get = |fields: &HashMap<&str, u64>, name| fields.get(name).copied().unwrap_or(0);
 
     let mut metrics = Metrics::new();
     let own = metrics.cpu.mut_or_insert_default();
-    [own.usage_usec, own.user_usec, own.system_usec, own.nr_periods, own.nr_throttled, own.throttled_usec] =
-        ["usage_usec", "user_usec", "system_usec", "nr_periods", "nr_throttled", "throttled_usec"]
-            .map(|it| get(&cpu, it));
+    own.usage_usec = cpu.get("usage_usec").copied().unwrap_or_else(|| sum(pid, "stat", ticks) * TICK_USEC);
+    [own.user_usec, own.system_usec, own.nr_periods, own.nr_throttled, own.throttled_usec] =
+        ["user_usec", "system_usec", "nr_periods", "nr_throttled", "throttled_usec"].map(|name| get(&cpu, name));
     let own = metrics.memory.mut_or_insert_default();
+    own.usage =
+        number("memory.current").unwrap_or_else(|| sum(pid, "smaps_rollup", |it| get(&fields(it), "Pss:") << 10));
+    own.usage_limit = number("memory.max").unwrap_or(u64::MAX);
     [own.anon, own.file, own.inactive_file, own.pgfault, own.pgmajfault] =
         ["anon", "file", "inactive_file", "pgfault", "pgmajfault"].map(|name| get(&memory, name));
-    // A node with cgroup v1 has no memory controller here.
-    own.usage = number("memory.current").unwrap_or_else(|| processes.lines().map(resident_bytes).sum());
-    own.usage_limit = number("memory.max").unwrap_or(u64::MAX);
-    metrics.pids.mut_or_insert_default().current = number("pids.current").unwrap_or(processes.lines().count() as u64);
+    metrics.pids.mut_or_insert_default().current = number("pids.current").unwrap_or_else(|| sum(pid, "comm", |_| 1));
     metrics
 }
 
-fn resident_bytes(pid: &str) -> u64 {
-    let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
-    fields(&text).get("Pss:").map_or(0, |kilobytes| kilobytes << 10)
+/// Sums up a figure in one file of each of the container's processes.
+fn sum(main: i32, file: &str, figure: impl Fn(&str) -> u64) -> u64 {
+    let entries = fs::read_dir(format!("/proc/{main}/root/proc")).into_iter().flatten().flatten();
+    let processes = entries.filter(|entry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit));
+    processes.filter_map(|process| fs::read_to_string(process.path().join(file)).ok()).map(|text| figure(&text)).sum()
+}
+
+/// The CPU time of a process and of the children that it has reaped.
+fn ticks(stat: &str) -> u64 {
+    let after_name = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+    after_name.skip(11).take(4).filter_map(|ticks| ticks.parse::<u64>().ok()).sum()
 }
 
 /// Parses lines with a name and a number.
