@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::{ApiError, Client, ClientError, ErrorKind, JobEntry, LifecycleRequest, Relabeling, request};
+use api::{ApiError, Client, ClientError, ErrorKind, JobEntry, LifecycleReport, LifecycleRequest, Relabeling, request};
 
 /// The annotation with the name of the job that a pod continues. Without it, the name is [`job_name`].
 pub const JOB_ANNOTATION: &str = "migd.internal/job";
@@ -100,6 +100,11 @@ impl Binding {
 pub async fn describe(daemon: &Client, job: &str) -> Result<Option<JobEntry>, ClientError> {
     match daemon.call(&request::Lifecycle::new(job.to_owned(), LifecycleRequest::Describe)).await {
         Err(ClientError::Api(ApiError { kind: ErrorKind::NotFound, .. })) => Ok(None),
-        report => Ok(Some(report?.job)),
+        report => {
+            let LifecycleReport { mut job, definition, .. } = report?;
+            // Of a job whose node is lost, only the definition has the labels.
+            job.service.labels.extend(definition.into_iter().flat_map(|definition| definition.labels));
+            Ok(Some(job))
+        }
     }
 }

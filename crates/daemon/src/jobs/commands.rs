@@ -476,5 +476,9 @@ async fn set_limits(job: &LocalJob, limits: Limits) -> Result<(), ApiError> {
 }
 
 async fn report(job: &LocalJob) -> Result<LifecycleReport, ApiError> {
-    job.entry().await.map(LifecycleReport::new).ok_or_else(|| locate::not_found(job.id()))
+    let moved = || {
+        let message = format!("job {} has just left node {}", job.label(), job.file.node.name);
+        ApiError::new(ErrorKind::Conflict, message).hint("repeat the command")
+    };
+    job.entry().await.map(LifecycleReport::new).ok_or_else(moved)
 }

@@ -13,11 +13,12 @@
 //! | `definition` | translates an OCI specification |
 //! | `volumes` | the kubelet's volumes, and what stands for them in the job |
 //! | `image` | lends containerd's layers to the daemon |
-//! | `stdio`, `stats`, `forward` | containerd's FIFOs, statistics and port forwarding |
+//! | `stdio`, `events`, `stats`, `forward` | containerd's FIFOs, its events, statistics and port forwarding |
 
 mod cni;
 mod container;
 mod definition;
+mod events;
 mod exec;
 mod forward;
 mod image;

@@ -11,7 +11,7 @@ use api::exec::{ExecRequest, WindowSize};
 use api::{Client, JobUpdate, LifecycleRequest, request};
 use async_trait::async_trait;
 use containerd_shim::api::*;
-use containerd_shim::event::Event;
+use containerd_shim::protos::api::ProcessInfo;
 use containerd_shim::protos::events::task::{TaskCreate, TaskDelete, TaskExit, TaskOOM, TaskStart};
 use containerd_shim::protos::protobuf::MessageField;
 use containerd_shim::protos::protobuf::well_known_types::timestamp::Timestamp;
@@ -24,6 +24,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
 use super::container::{Container, Exit, KILLED, Phase};
+use super::events::Events;
 use super::exec::{self, Controls};
 use super::image::Containerd;
 use super::pod::{Identity, Pod, View, explain};
@@ -34,6 +35,8 @@ use crate::paths::NodeSettings;
 
 /// A file in the sandbox's bundle with the names of its job and its pod, until the sandbox has exited.
 const RUNNING_FILE: &str = "running";
+/// The file in a bundle with the path of its shim's binary.
+const BINARY_FILE: &str = "shim-binary-path";
 
 /// Handles one call of containerd, or serves a pod.
 pub async fn run() -> ExitCode {
@@ -82,24 +85,9 @@ impl Shim for Launcher {
     }
 
     async fn create_task_service(&self, publisher: RemotePublisher) -> Service {
-        let events = Events { publisher: Arc::new(publisher), namespace: self.containerd.namespace.clone() };
+        let events = Events { address: publisher.address, namespace: self.containerd.namespace.clone() };
         let (containerd, exit) = (self.containerd.clone(), Arc::clone(&self.exit));
         Service { containerd, exit, events, pod: OnceLock::new(), processes: Mutex::default() }
-    }
-}
-
-#[derive(Clone)]
-struct Events {
-    publisher: Arc<RemotePublisher>,
-    namespace: String,
-}
-
-impl Events {
-    async fn publish(&self, event: impl Event + 'static) {
-        let topic = event.topic();
-        if let Err(error) = self.publisher.publish(Default::default(), &topic, &self.namespace, Box::new(event)).await {
-            log::warn!("can't publish {topic}: {error}");
-        }
     }
 }
 
@@ -142,7 +130,11 @@ impl Service {
     }
 
     async fn create_container(&self, request: &CreateTaskRequest) -> anyhow::Result<Container> {
-        let spec = read_spec(&request.bundle).await?;
+        let (spec, bundle) = (read_spec(&request.bundle).await?, Path::new(&request.bundle));
+        // containerd 2 writes this file only for the sandbox. Without it, it loses the container when it restarts.
+        if Path::new(BINARY_FILE).exists() && !bundle.join(BINARY_FILE).exists() {
+            std::fs::copy(BINARY_FILE, bundle.join(BINARY_FILE))?;
+        }
         let required = |name| annotation(&spec, name).context("migd's shim runs only Kubernetes pods");
         let name = annotation(&spec, "container-name");
         let pod = match self.pod.get() {
@@ -163,7 +155,7 @@ impl Service {
         };
         let translation = translation.with_context(|| format!("pod {} can't run under migd", pod.identity.name))?;
         if name.is_none() {
-            std::fs::write(Path::new(&request.bundle).join(RUNNING_FILE), format!("{} {}", pod.job, pod.identity.uid))?;
+            std::fs::write(bundle.join(RUNNING_FILE), format!("{} {}", pod.job, pod.identity.uid))?;
             pod.volumes.mount_shared()?;
             let network = spec.linux().as_ref().and_then(|it| definition::namespace(it, LinuxNamespaceType::Network)?);
             let forwarding = forward::serve(Arc::clone(&pod), network.context("it has no network")?.to_owned());
@@ -342,6 +334,12 @@ impl Task for Service {
         let main = job.and_then(|job| if container.name.is_some() { container.status_in(&job)?.pid } else { job.pid });
         let metrics = main.map(stats::read).unwrap_or_default();
         Ok(StatsResponse { stats: Some(convert_to_any(Box::new(metrics))?).into(), ..Default::default() })
+    }
+
+    /// A containerd that starts deletes the tasks that have none.
+    async fn pids(&self, _: &TtrpcContext, request: PidsRequest) -> TtrpcResult<PidsResponse> {
+        self.entry(&request.id, "")?;
+        Ok(PidsResponse { processes: vec![ProcessInfo { pid: pid(), ..Default::default() }], ..Default::default() })
     }
 
     async fn connect(&self, _: &TtrpcContext, _: ConnectRequest) -> TtrpcResult<ConnectResponse> {
