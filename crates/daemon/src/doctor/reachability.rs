@@ -51,8 +51,8 @@ async fn route_finding(node: &Arc<NetworkContext>) -> Option<Finding> {
     let gateway = view.translator_for(address.into(), first.into());
     // Behind an exit node, the job's own packets take another path than this node's.
     let is_direct = node.topology().exit.is_none();
-    let respects_firewall = node.machine.respects_firewall();
-    if jobs.is_empty() && (!is_direct || (settings.nat == Some(true) && !respects_firewall)) {
+    let can_translate = !node.machine.respects_firewall() || node.options().nat_through_firewall;
+    if jobs.is_empty() && (!is_direct || (settings.nat == Some(true) && can_translate)) {
         return None;
     }
     let senders = [Some(Sender::Node), is_direct.then_some(Sender::Job), gateway.map(|_| Sender::Gateway)];
@@ -82,7 +82,7 @@ async fn route_finding(node: &Arc<NetworkContext>) -> Option<Finding> {
     );
     let route = format!("ip route add {prefix} via {}", node.address().hop_for(address.into())?);
     let isolated = "jobs can't reach hosts outside the cluster, nor be reached by them";
-    if respects_firewall {
+    if !can_translate {
         return Some(Finding::new(what, isolated, format!("on {host}: {route}")));
     }
     if gateway.is_none() {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use api::{GatewayId, GatewayView, NodeAddress, Transport};
 use ipnet::IpNet;
+use node_net::bypass::Network;
 use node_net::gateway::{Gateway, GatewayRecord, GatewaySpec, Paths, PortForward};
 
 use crate::state_dir::write_json;
@@ -54,13 +55,14 @@ impl KernelGateway {
         self.status.clone()
     }
 
-    /// Configures the gateway, if there is one, and writes the shims' view.
+    /// Configures the gateway, if there is one, and writes the shims' view. Connections to `direct` aren't translated.
     pub fn apply(
         &mut self,
         record: &mut Option<GatewayRecord>,
         needs: &GatewayNeeds,
         spec: &GatewaySpec,
         paths: &Paths,
+        direct: &[Network],
     ) -> io::Result<()> {
         let result = if needs.is_used || record.is_some() { self.gateway.apply(record, spec, paths) } else { Ok(()) };
         let peers = || spec.peers.iter().map(|(node, _)| node);
@@ -68,6 +70,7 @@ impl KernelGateway {
         let mut view = GatewayView::default();
         view.nodes = peers().flat_map(addresses).collect();
         let inside = spec.jobs.iter().copied().chain(view.nodes.iter().copied().map(IpNet::from));
+        let inside = inside.chain(direct.iter().filter_map(|(address, length)| IpNet::new(*address, *length).ok()));
         view.destinations = inside.map(|network| (network, false)).chain(paths.destinations()).collect();
         view.nodes.extend(paths.own_addresses());
         if record.is_some() {

@@ -16,10 +16,11 @@ use node_net::node_settings::{self, Change, Firewall};
 use node_net::shadowing;
 use node_net::tunnel::{self, Tunnel};
 use serde::{Deserialize, Serialize};
-use sys::net::netlink::{Chain, ForwardingFilter, Link, Netfilter, Netlink, PolicyRoute, SourceNat, TcHook};
+use sys::net::netlink::{Chain, ForwardingFilter, Link, Netfilter, Netlink, PolicyRoute, TcHook};
 use sys::net::receive_offload;
 
 use super::gateway::{GatewayNeeds, GatewayStatus, KernelGateway};
+use super::node_nat::{NatOptions, NodeNat};
 use super::node_routes::NodeRoutes;
 use crate::state_dir::write_json;
 
@@ -51,6 +52,7 @@ pub struct Requirements {
     pub peers: Vec<(NodeAddress, bool)>,
     /// The gateway's configuration; `None` while it is unknown.
     pub gateway: Option<GatewayNeeds>,
+    pub nat: NatOptions,
 }
 
 /// Another node through which packets of jobs leave.
@@ -81,8 +83,8 @@ struct State {
     attached: Vec<(Link, Vec<Network>)>,
     /// The uplink indexes that the programs on the jobs' interfaces were built for.
     job_uplinks: Vec<u32>,
-    /// The source NAT rules that this daemon has installed.
-    translations: Vec<SourceNat>,
+    /// The chains of [`NodeNat`] that this daemon has installed.
+    translations: Vec<Chain>,
     /// The largest job packet that fits through the tunnel.
     packet_max: Option<u32>,
     /// Why there is no tunnel although one is needed.
@@ -111,7 +113,7 @@ struct UndoLog {
     receive_offload: Vec<String>,
     /// The rules that restrict forwarding on interfaces that didn't forward before.
     guards: Vec<ForwardingFilter>,
-    /// Whether source NAT rules for clients in local containers are installed.
+    /// Whether the rules of [`NodeNat`] are installed.
     translations: bool,
     /// Whether there is a tunnel to other nodes.
     tunnel: bool,
@@ -213,10 +215,10 @@ impl NodeNetwork {
         let networks = &needs.networks;
         let result = self.apply_tunnel(state, needs);
         state.tunnel_failure = result.as_ref().err().map(ToString::to_string);
-        let result = result.and(self.prepare(state, networks));
+        let result = result.and(self.prepare(state, needs));
         let result = result.and(filter_tunnel(state, needs));
+        let result = result.and(self.translate(state, needs));
         let result = result.and(self.apply_gateway(state, needs));
-        let result = result.and(self.translate(state, networks));
         let result = result.and(self.apply_exit_route(state, needs));
         let result = result.and(state.before.node_routes.apply(networks, needs.tunnel.as_ref(), EXIT_PRIORITY));
         if state.before != known {
@@ -247,15 +249,17 @@ impl NodeNetwork {
         spec.jobs = needs.networks.iter().filter_map(|(address, length)| IpNet::new(*address, *length).ok()).collect();
         spec.job_mtu = ingress_links.iter().map(|link| link.mtu).min().unwrap_or(1500);
         spec.cluster_links = ingress_links.iter().map(|link| link.index).collect();
-        spec.captures = state.firewall == Firewall::Bypass;
+        spec.through_node = state.translates_through_node(needs);
+        spec.captures = state.firewall == Firewall::Bypass || spec.through_node;
         spec.translates = wanted.translates && spec.captures;
         spec.peers_mark = wanted.peers_mark;
-        (spec.peers, spec.ports) = (needs.peers.clone(), wanted.ports.clone());
+        spec.peers.clone_from(&needs.peers);
+        spec.ports = if spec.through_node { Vec::new() } else { wanted.ports.clone() };
         let paths = Paths::read(&mut netlink, &spec.jobs)?;
         if spec.captures && (wanted.is_used || state.before.gateway.is_some()) {
             paths.interfaces().iter().try_for_each(|link| prepare_link(state, &mut netlink, link))?;
         }
-        state.gateway.apply(&mut state.before.gateway, wanted, &spec, &paths)
+        state.gateway.apply(&mut state.before.gateway, wanted, &spec, &paths, &needs.nat.direct)
     }
 
     /// Installs or removes the policy route that sends jobs' packets through the exit node.
@@ -286,8 +290,8 @@ impl NodeNetwork {
         netlink.set_policy_route(&detour, former.as_ref())
     }
 
-    fn prepare(&self, state: &mut State, networks: &[Network]) -> io::Result<()> {
-        let mut netlink = Netlink::open()?;
+    fn prepare(&self, state: &mut State, needs: &Requirements) -> io::Result<()> {
+        let (mut netlink, networks) = (Netlink::open()?, &needs.networks);
         let mut ingress_links = self.ingress_links(&mut netlink)?;
         let uplinks: Vec<_> = ingress_links.iter().map(|link| link.index).collect();
         ingress_links.extend(netlink.find_link(tunnel::DEVICE)?);
@@ -302,10 +306,21 @@ impl NodeNetwork {
             }
             state.firewall = Firewall::Respect;
         }
-        detach(state, &mut netlink)?;
+        let (mut links, mut forwarded) = (netlink.links()?, networks.clone());
+        if needs.nat.through_firewall {
+            links.iter().try_for_each(|link| bypass::detach(&mut netlink, link))?;
+            state.attached.clear();
+            links.retain(|link| link.name != api::GATEWAY_DEVICE);
+            forwarded.extend(host::gateway::NETWORKS);
+        } else {
+            detach(state, &mut netlink)?;
+        }
         // Restrict forwarding before enabling it, so that only job traffic is ever forwarded.
-        let links = netlink.links()?;
-        restrict_forwarding(state, &mut netlink, &links, &ingress_links, networks)?;
+        restrict_forwarding(state, &mut netlink, &links, &ingress_links, &forwarded)?;
+        if needs.nat.through_firewall {
+            // The gateway's program looks up routes as if for this interface.
+            ingress_links.push(netlink.link("lo")?);
+        }
         make_settings(state, &ingress_links);
         undo_outdated_settings(state, &ingress_links);
         Ok(())
@@ -360,26 +375,24 @@ impl NodeNetwork {
         Ok(true)
     }
 
-    /// Installs source NAT, so that jobs see clients in this machine's containers at the machine's own address.
-    ///
-    /// Container engines do the same with MASQUERADE. That drops a connection's state when its packets leave through
-    /// another interface, as they do after the job migrates, and the client's connection is reset.
-    fn translate(&self, state: &mut State, networks: &[Network]) -> io::Result<()> {
-        let inner = Netlink::open()?.host_only_networks()?;
-        let mut wanted = Vec::new();
-        for &to in networks {
-            let is_alike = |address: &IpAddr| address.is_ipv4() == to.0.is_ipv4();
-            let Some(&address) = self.addresses.iter().find(|address| is_alike(address)) else { continue };
-            wanted.extend(inner.iter().filter(|from| is_alike(&from.0)).map(|&from| SourceNat { from, to, address }));
-        }
+    /// Installs the rules of [`NodeNat`], and restores them after a flush of the rule set.
+    fn translate(&self, state: &mut State, needs: &Requirements) -> io::Result<()> {
+        let nat = NodeNat {
+            options: &needs.nat,
+            jobs: &needs.networks,
+            containers: &Netlink::open()?.host_only_networks()?,
+            addresses: &self.addresses,
+            masquerades_gateway: state.translates_through_node(needs),
+        };
+        let wanted = nat.chains(TABLE);
         if wanted.is_empty() && !state.before.translations {
             return Ok(());
         }
         let mut netfilter = Netfilter::open()?;
-        let is_there = |address| netfilter.has_table(TABLE, address).unwrap_or(false);
-        if wanted != state.translations || !wanted.iter().map(|rule| rule.address).all(is_there) {
+        let installed = netfilter.count_rules(TABLE, [0; 4].into())? + netfilter.count_rules(TABLE, [0; 16].into())?;
+        if wanted != state.translations || installed != wanted.iter().map(|chain| chain.rules.len()).sum::<usize>() {
             state.before.translations = !wanted.is_empty();
-            netfilter.set_source_nat(TABLE, &wanted)?;
+            netfilter.set_tables(TABLE, &wanted)?;
             state.translations = wanted;
         }
         Ok(())
@@ -406,7 +419,7 @@ impl NodeNetwork {
         }
         state.gateway.forget();
         if state.before.translations {
-            Netfilter::open()?.set_source_nat(TABLE, &[])?;
+            Netfilter::open()?.set_tables(TABLE, &[])?;
             state.before.translations = false;
             state.translations.clear();
         }
@@ -597,6 +610,12 @@ fn detach(state: &mut State, netlink: &mut Netlink) -> io::Result<()> {
     state.before.programs.clear();
     state.attached.clear();
     Ok(())
+}
+
+impl State {
+    fn translates_through_node(&self, needs: &Requirements) -> bool {
+        self.firewall == Firewall::Respect && needs.nat.through_firewall
+    }
 }
 
 impl UndoLog {

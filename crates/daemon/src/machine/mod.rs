@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`checks`] | finds problems of the machine |
 //! | [`kernel_setup`], [`gateway`] | applies the node-wide network configuration |
+//! | [`node_nat`] | migd's rules in the node's own NAT |
 //! | [`node_routes`] | routes from jobs to the nodes behind the tunnel |
 //! | [`tunnel_check`] | probes the tunnel to other nodes |
 //! | [`firewall`] | finds firewall rules that drop job traffic |
@@ -13,6 +14,7 @@ pub mod checks;
 pub mod firewall;
 pub mod gateway;
 pub mod kernel_setup;
+pub mod node_nat;
 pub mod node_routes;
 pub mod tunnel_check;
 

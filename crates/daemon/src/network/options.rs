@@ -1,9 +1,12 @@
-//! The daemon's options for DNS, for metrics, for the entry node's role, for the jobs' TCP engine and for the store's
+//! The daemon's options for DNS, for metrics, for NAT, for the entry node's role, for the jobs' TCP engine and for the store's
 //! backup.
 
 use std::net::{IpAddr, SocketAddr};
 
 use clap::{Arg, Args, Command};
+use ipnet::IpNet;
+
+use crate::machine::node_nat::NatOptions;
 
 const DNS_PORT: u16 = 53;
 const METRICS_PORT: u16 = 7071;
@@ -23,6 +26,18 @@ pub struct NetworkArgs {
     /// table. It runs when this node becomes the entry node
     #[arg(long, value_name = "COMMAND")]
     pub entry_hook: Option<String>,
+    /// With `--firewall respect`: translate jobs' outgoing connections too. The firewall sees them come from the node's
+    /// gateway, in 240.0.0.0/4 or fd6d:6967:6400::/96 [default: off]
+    #[arg(long)]
+    pub nat_through_firewall: bool,
+    /// Network whose hosts have a route to the jobs, such as a Kubernetes cluster's pod network. Connections between it
+    /// and jobs are not translated. Repeatable
+    #[arg(long, value_name = "CIDR")]
+    pub direct_network: Vec<IpNet>,
+    /// The node runs kube-proxy with this masquerade bit, usually 14. Connections to jobs through its Services then
+    /// survive migrations [default: none]
+    #[arg(long, value_name = "BIT", value_parser = clap::value_parser!(u8).range(..32))]
+    pub kube_proxy_masquerade_bit: Option<u8>,
     /// TCP engine of jobs started on this node, unless `migd run --tcp` sets it: `user` or `kernel`. A job keeps its
     /// engine when it migrates
     #[arg(long, value_name = "ENGINE", default_value_t)]
@@ -41,6 +56,14 @@ impl NetworkArgs {
     /// The definitions of the options.
     pub fn arguments() -> Vec<Arg> {
         Self::augment_args(Command::new("network")).get_arguments().cloned().collect()
+    }
+
+    pub(crate) fn nat(&self) -> NatOptions {
+        NatOptions {
+            through_firewall: self.nat_through_firewall,
+            direct: self.direct_network.iter().map(|network| (network.network(), network.prefix_len())).collect(),
+            kube_proxy_mark: self.kube_proxy_masquerade_bit.and_then(|bit| 1_u32.checked_shl(bit.into())),
+        }
     }
 }
 

@@ -80,6 +80,7 @@ fn between_nodes(node: &NetworkContext) -> Requirements {
         exit,
         peers: needs::peers(node),
         gateway: needs::of_gateway(node),
+        nat: node.options().nat(),
     }
 }
 

@@ -8,6 +8,9 @@
 //! wherever the job runs, and the node's firewall neither sees them nor can flush their state. A connection stays with
 //! the gateway on which it began: the job's shim sends its packets there.
 //!
+//! A gateway that sends [through its node](GatewaySpec::through_node) translates to its own address instead, and the node
+//! forwards and masquerades those packets like a container's.
+//!
 //! | module | purpose |
 //! | --- | --- |
 //! | `namespace` | creates the namespace, and keeps it across daemon restarts |
@@ -27,14 +30,15 @@ use host::NodeAddress;
 use host::gateway::{DEVICE, GatewayId};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use sys::net::netlink::{Link, Netlink, Network, TcHook};
+use sys::net::netlink::{self, Link, Netlink, Network, Route, TcHook};
 
 pub use self::namespace::{KEEPER_COMMAND, keeper_main};
 pub use self::paths::Paths;
 pub use self::programs::TRANSLATED_PORTS;
-use self::programs::{Capture, Hop, Role, host};
+use self::programs::{Capture, Exit, Hop, Role, host};
 pub use self::rules::PortForward;
 use self::rules::Rules;
+use crate::node_settings::set;
 use crate::{bypass, tunnel};
 
 /// The tc filter priority of the programs, just ahead of those of [`bypass`].
@@ -65,6 +69,10 @@ pub struct GatewaySpec {
     /// Whether all other nodes mark their packets for this gateway; `None` if that is unknown. Otherwise the gateway
     /// takes every packet that a job sends through this node, including replies to clients behind it.
     pub peers_mark: Option<bool>,
+    /// Whether outgoing connections pass the node's firewall and conntrack. The node must masquerade the gateway's
+    /// addresses, and allow forwarding on `lo`. The gateway then takes no packet that is addressed to the node, so it
+    /// can't have `ports`.
+    pub through_node: bool,
 }
 
 /// The part of a gateway's state that a later daemon needs.
@@ -123,13 +131,16 @@ impl Gateway {
             routes: paths.routes.iter().filter_map(egress).collect(),
             ports: spec.ports.clone(),
             translates: record.has_translated,
+            through_node: spec.through_node,
         };
         let local: Vec<Network> = networks(&paths.local);
+        let (own, local) =
+            if spec.through_node { (Vec::new(), [&local[..], &rules.own].concat()) } else { (rules.own.clone(), local) };
         let capture = Capture {
             id: self.id,
             device,
             jobs: rules.jobs.clone(),
-            own: rules.own.clone(),
+            own,
             nodes: rules.nodes.clone(),
             local,
             ports: spec.ports.iter().map(|port| (port.to.is_ipv4(), port.protocol, port.port)).collect(),
@@ -141,6 +152,9 @@ impl Gateway {
                 namespace::open(record.keeper, self.id).ok_or_else(|| io::Error::other("its keeper exited"))?;
             namespace.run(|| rules.apply(self.rules.as_ref()))?;
             self.rules = Some(rules);
+        }
+        if spec.through_node {
+            self.connect_to_node(&mut netlink, device, &spec.jobs)?;
         }
         self.reach_peers(&mut netlink, device, &spec.peers)?;
         self.capture(&mut netlink, capture, spec, paths)
@@ -171,6 +185,24 @@ impl Gateway {
             *self = Gateway { id: self.id, device: Some(link.index), rules: None, peers: None, capture: None };
         }
         Ok((link.index, record))
+    }
+
+    /// Lets the node forward packets from and to the gateway's addresses.
+    fn connect_to_node(&self, netlink: &mut Netlink, device: u32, jobs: &[IpNet]) -> io::Result<()> {
+        set(&format!("ipv4/conf/{DEVICE}/forwarding"), "1");
+        for address in jobs.iter().map(|prefix| self.id.address(prefix.addr().is_ipv4())) {
+            if address.is_ipv6() {
+                // An `addr_gen_mode` of 1 means no link-local address.
+                set(&format!("ipv6/conf/{DEVICE}/addr_gen_mode"), "1");
+                set(&format!("ipv6/conf/{DEVICE}/disable_ipv6"), "0");
+            }
+            // Replacing the route would notify the daemon, which would call this again.
+            if netlink.path_to(address)?.is_none_or(|path| path.device != device) {
+                netlink.set_neighbour(device, address, self.id.mac_address())?;
+                netlink.replace_route(Route::host(address, 1), netlink::Hop::Device(device))?;
+            }
+        }
+        Ok(())
     }
 
     /// Lets the node's shims send packets to the other nodes' gateways.
@@ -211,11 +243,12 @@ impl Gateway {
         let mut links: Vec<_> = paths.interfaces.iter().map(|link| (link.clone(), role(link))).collect();
         let devices: Vec<_> = links.iter().map(|(link, _)| link.index).collect();
         links.extend(netlink.find_link(tunnel::DEVICE)?.map(|link| (link, Role::Tunnel)));
-        links.retain(|_| spec.captures);
+        links.retain(|(_, role)| spec.captures && !(spec.through_node && *role == Role::Outside));
         let wanted = (capture, links.iter().map(|(link, role)| (link.index, *role)).collect::<Vec<_>>());
         let (capture, is_current) = (&wanted.0, self.capture.as_ref() == Some(&wanted));
         if !is_current || !is_attached(netlink, capture.device, FORWARD_NAME)? {
-            let program = programs::from_gateway(&capture.jobs, &capture.own, &devices).load_classifier()?;
+            let exit = if spec.through_node { Exit::Node(self.id) } else { Exit::Links(&capture.own, &devices) };
+            let program = programs::from_gateway(&capture.jobs, exit).load_classifier()?;
             netlink.attach_classifier(capture.device, PRIORITY, FORWARD_NAME, &program)?;
         }
         for (link, role) in &links {

@@ -344,21 +344,37 @@ pub(super) fn to_gateways(own: GatewayId, peers: &[(GatewayId, Hop)]) -> Assembl
     code
 }
 
+/// How a gateway's translated packets leave the node.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Exit<'a> {
+    /// They come from one of the node's addresses, and are sent out of one of these interfaces.
+    Links(&'a [Network], &'a [u32]),
+    /// They come from this gateway's address, and the node's kernel forwards them.
+    Node(GatewayId),
+}
+
 /// Assembles the ingress program of the gateway interface. It sends the gateway's packets to `jobs` along migd's routes,
-/// and those from the node's `own` addresses out of `devices`. It drops all others, which weren't translated.
-pub(super) fn from_gateway(jobs: &[Network], own: &[Network], devices: &[u32]) -> Assembler {
+/// and the translated ones to the exit. It drops all others.
+pub(super) fn from_gateway(jobs: &[Network], exit: Exit<'_>) -> Assembler {
     let mut code = Assembler::new();
     let mut dropped = Vec::new();
     for (header, v4) in versions(jobs) {
         code.load_field(R7, SkbField::Protocol);
         let other_version = code.jump_if(NotEqual, R7, i32::from(header.ethertype.to_be()));
         let to_job = jump_if_in(&mut code, jobs, v4, ETH_HLEN + header.destination);
-        let from_node = jump_if_in(&mut code, own, v4, ETH_HLEN + header.source);
+        let sources = match exit {
+            Exit::Links(own, _) => own,
+            Exit::Node(id) => &[host(id.address(v4))],
+        };
+        let translated = jump_if_in(&mut code, sources, v4, ETH_HLEN + header.source);
         dropped.push(code.jump());
-        for (jumps, devices) in [(to_job, &[][..]), (from_node, devices)] {
-            if !jumps.is_empty() {
-                code.patch_jumps(jumps);
-                forward(&mut code, &mut dropped, header, ETH_HLEN, devices);
+        code.patch_jumps(to_job);
+        forward(&mut code, &mut dropped, header, ETH_HLEN, &[]);
+        if !translated.is_empty() {
+            code.patch_jumps(translated);
+            match exit {
+                Exit::Links(_, devices) => forward(&mut code, &mut dropped, header, ETH_HLEN, devices),
+                Exit::Node(_) => accept(&mut code),
             }
         }
         code.patch_jumps([other_version]);
@@ -372,10 +388,16 @@ pub(super) fn from_gateway(jobs: &[Network], own: &[Network], devices: &[u32]) -
 /// gateway's kernel would ignore them.
 pub(super) fn accept_all() -> Assembler {
     let mut code = Assembler::new();
+    accept(&mut code);
+    code
+}
+
+/// Emits code that gives the frame to the kernel, whatever its MAC address.
+fn accept(code: &mut Assembler) {
+    code.apply(Set, R1, R6);
     code.apply(Set, R2, PACKET_HOST);
     code.call(Helper::SkbChangeType);
     code.finish(TC_ACT_OK);
-    code
 }
 
 /// The network that holds only this address.
@@ -400,7 +422,8 @@ mod tests {
         let own: Vec<_> = nodes.iter().copied().map(host).collect();
         let id = GatewayId::of_node(nodes[0]);
         for (jobs, own) in [(&jobs[..], &own[..]), (&jobs[..1], &own[..]), (&jobs[..], &own[..1]), (&jobs[..], &[])] {
-            from_gateway(jobs, own, &[2, 3]).load_classifier().unwrap();
+            from_gateway(jobs, Exit::Links(own, &[2, 3])).load_classifier().unwrap();
+            from_gateway(jobs, Exit::Node(id)).load_classifier().unwrap();
             for (translates, ports) in [(true, vec![(true, 6, 80), (false, 17, 53)]), (false, Vec::new())] {
                 let (jobs, own, nodes) = (jobs.to_vec(), own.to_vec(), own.to_vec());
                 let capture = Capture {

@@ -50,6 +50,7 @@ pub(super) struct Rules {
     pub(super) routes: Vec<(Network, Egress)>,
     pub(super) ports: Vec<PortForward>,
     pub(super) translates: bool,
+    pub(super) through_node: bool,
 }
 
 impl Rules {
@@ -114,9 +115,12 @@ impl Rules {
         };
         // A packet to a node would pass for one of this node, for example in the tunnel.
         let refused = self.own.iter().chain(&self.nodes).chain(&NETWORKS).map(|network| to(network).discard());
-        let to_jobs = self.jobs.iter().map(|network| to(network).snat(self.id.address(network.0.is_ipv4()), None));
+        let as_gateway = |network: &Network| to(network).snat(self.id.address(network.0.is_ipv4()), None);
+        let to_jobs = self.jobs.iter().map(as_gateway);
         let outgoing = self.routes.iter().filter(|_| self.translates);
-        let outgoing = outgoing.map(|(network, egress)| to(network).snat(egress.source, Some(TRANSLATED_PORTS)));
+        let outgoing = outgoing.map(|(network, egress)| {
+            if self.through_node { as_gateway(network) } else { to(network).snat(egress.source, Some(TRANSLATED_PORTS)) }
+        });
         let sources = to_jobs.chain(refused).chain(outgoing).chain([Rule::default().discard()]);
         [
             Chain::new("published", None, self.ports.iter().flat_map(forward)),

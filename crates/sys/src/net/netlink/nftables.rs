@@ -17,6 +17,8 @@ const VERDICT_REGISTER: u32 = 0;
 const REGISTER: u32 = 1;
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
+const META_MARK: u32 = 3;
+const META_L4PROTO: u32 = 16;
 
 /// The point at which a base chain sees packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub enum Hook {
     SourceNat,
     /// Packets for this machine.
     Input,
+    /// Incoming packets, after conntrack has judged them and before they are translated.
+    Tracked,
 }
 
 /// A chain, whose policy is to accept.
@@ -56,6 +60,7 @@ impl Chain {
                 Hook::DestinationNat => (libc::NF_INET_PRE_ROUTING, -100_i32, "nat"),
                 Hook::SourceNat => (libc::NF_INET_POST_ROUTING, 90, "nat"),
                 Hook::Input => (libc::NF_INET_LOCAL_IN, -10, "filter"),
+                Hook::Tracked => (libc::NF_INET_PRE_ROUTING, -160, "filter"),
             };
             let hook = [number(1, hook.cast_unsigned()), number(2, priority.cast_unsigned())];
             attributes.extend([nested(CHAIN_HOOK, &hook), text(CHAIN_TYPE, kind)]);
@@ -97,11 +102,29 @@ impl Rule {
 
     /// Matches packets of an IP protocol (TCP or UDP) to this port.
     pub fn port(self, protocol: u8, port: u16) -> Rule {
-        const NFT_META_L4PROTO: u32 = 16;
-        self.with("meta", &[number(1, REGISTER), number(2, NFT_META_L4PROTO)])
-            .equals(&[protocol])
-            .load(TRANSPORT_HEADER, 2, 2)
-            .equals(&port.to_be_bytes())
+        self.meta(META_L4PROTO).equals(&[protocol]).load(TRANSPORT_HEADER, 2, 2).equals(&port.to_be_bytes())
+    }
+
+    /// Matches TCP segments with any of these flags.
+    pub fn any_tcp_flag(self, flags: u8) -> Rule {
+        let flags = self.meta(META_L4PROTO).equals(&[libc::IPPROTO_TCP as u8]).load(TRANSPORT_HEADER, 13, 1).mask(&[flags]);
+        // Register, operator (1: not equal), value.
+        flags.with("cmp", &[number(1, REGISTER), number(2, 1), value(3, &[0])])
+    }
+
+    /// Matches packets whose mark has all these bits.
+    pub fn marked(self, bits: u32) -> Rule {
+        self.meta(META_MARK).mask(&bits.to_ne_bytes()).equals(&bits.to_ne_bytes())
+    }
+
+    /// Clears these bits of the packet's mark. Another action may follow.
+    pub fn unmark(self, bits: u32) -> Rule {
+        self.meta(META_MARK).mask(&(!bits).to_ne_bytes()).with("meta", &[number(2, META_MARK), number(3, REGISTER)])
+    }
+
+    /// Exempts the packet from conntrack, unless that has already assigned it to a connection.
+    pub fn untrack(self) -> Rule {
+        self.with("notrack", &[])
     }
 
     /// Accepts the packet.
@@ -122,6 +145,19 @@ impl Rule {
     /// Changes the source address, and the source port to one of `ports` if given.
     pub fn snat(self, address: IpAddr, ports: Option<RangeInclusive<u16>>) -> Rule {
         self.nat(libc::NFT_NAT_SNAT, address, ports)
+    }
+
+    /// Changes the source address to that of the outgoing interface.
+    pub fn masquerade(self) -> Rule {
+        self.with("masq", &[])
+    }
+
+    /// Translates the source address to itself, so that no later chain changes it. The rule must match an address.
+    pub fn keep_source(self) -> Rule {
+        let family = self.family.unwrap_or_default();
+        let (offset, len) = if i32::from(family) == libc::AF_INET { (12, 4) } else { (8, 16) };
+        let nat = [number(1, libc::NFT_NAT_SNAT.cast_unsigned()), number(2, family.into()), number(3, REGISTER)];
+        self.load(NETWORK_HEADER, offset, len).with("nat", &nat)
     }
 
     /// Changes the destination address and port.
@@ -154,10 +190,17 @@ impl Rule {
             })
             .collect();
         let masked: Vec<u8> = address.iter().zip(&mask).map(|(byte, mask)| byte & mask).collect();
+        self.load(NETWORK_HEADER, offset, len).mask(&mask).equals(&masked)
+    }
+
+    fn mask(self, mask: &[u8]) -> Rule {
+        let (len, zeros) = (mask.len() as u32, vec![0; mask.len()]);
         // Source register, destination register, length, mask, XOR value.
-        let zeros = vec![0; address.len()];
-        let bitwise = [number(1, REGISTER), number(2, REGISTER), number(3, len), value(4, &mask), value(5, &zeros)];
-        self.load(NETWORK_HEADER, offset, len).with("bitwise", &bitwise).equals(&masked)
+        self.with("bitwise", &[number(1, REGISTER), number(2, REGISTER), number(3, len), value(4, mask), value(5, &zeros)])
+    }
+
+    fn meta(self, key: u32) -> Rule {
+        self.with("meta", &[number(1, REGISTER), number(2, key)])
     }
 
     fn load(self, base: u32, offset: u32, len: u32) -> Rule {
