@@ -5,8 +5,10 @@ use std::net::{SocketAddr, TcpStream};
 
 use crate::fixture::{Fixture, text};
 
-const SOURCE: &str = include_str!("../programs/evaluate.py");
-const PORT: u16 = 7200;
+/// The program.
+pub const SOURCE: &str = include_str!("../programs/evaluate.py");
+/// The port on which it listens.
+pub const PORT: u16 = 7200;
 
 /// The job, and the connection over which it is driven.
 #[derive(Debug)]
@@ -38,7 +40,13 @@ impl Python {
         let job = jobs.iter().find(|job| job.name == name && job.exit.is_none()).expect("it runs");
         let server = SocketAddr::new(job.address.into(), PORT);
         fixture.wait_until_it_serves(name, server);
-        Python { name: name.to_owned(), control: BufReader::new(fixture.connect(server).expect("it just served")) }
+        Python::over(name, fixture.connect(server).expect("it just served"))
+    }
+
+    /// Drives one over this connection.
+    #[must_use]
+    pub fn over(name: &str, control: TcpStream) -> Python {
+        Python { name: name.to_owned(), control: BufReader::new(control) }
     }
 
     /// Runs statements, and returns the text of the last if it is an expression.

@@ -147,6 +147,7 @@ impl JobDefinition {
             (mounts.iter().any(|it| matches!(it.source, RequestedSource::Alias(_))), "two mounts of one volume"),
             (mounts.iter().any(|it| !it.tmpfs.is_empty()), "tmpfs options, --shm-size or a tmpfs on /dev"),
             (self.network.publish.iter().any(|port| port.address.is_some()), "--publish with an address"),
+            (!self.network.policy.is_open(), "network policies"),
         ];
         options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
     }
@@ -356,6 +357,9 @@ impl JobDefinition {
         }
         for job in anti_affinity {
             cluster_addr::cluster::check_name(job).map_err(|error| format!("--anti-affinity: {error}"))?;
+        }
+        if self.request.isolation.multicast && self.network.policy.egress.is_some() {
+            return Err("an egress policy can't restrict a job with --multicast".to_owned());
         }
         self.network.check()
     }

@@ -71,6 +71,8 @@ pub enum AnyShimRequest {
     Mount(MountRequest),
     /// A request about one of the job's containers.
     Container(crate::added_containers::ContainerRequest),
+    /// A request about the job's network policy.
+    Policy(crate::PolicyRequest),
 }
 
 impl AnyShimRequest {
@@ -89,6 +91,7 @@ impl AnyShimRequest {
             .or_else(|_| frame::decode(body).map(Self::Pause))
             .or_else(|_| frame::decode(body).map(Self::Mount))
             .or_else(|_| frame::decode(body).map(Self::Container))
+            .or_else(|_| frame::decode(body).map(Self::Policy))
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "unknown or malformed request"))
     }
 }

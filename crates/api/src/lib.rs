@@ -15,7 +15,8 @@
 //! | --- | --- |
 //! | [`frame`], `encoding`, `connection`, `client` | framing, file descriptor passing, [`Client`] |
 //! | [`request`], `daemon`, `shim`, `reply` | requests, their wire format, and the reply |
-//! | `job`, `run_request`, `isolation`, `storage`, `network`, `net_threads`, `tcp_engine`, `standby` | the description of a job |
+//! | `job`, `run_request`, `isolation`, `storage`, `network`, `transport`, `net_threads`, `tcp_engine`, `standby` | the description of a job |
+//! | `network_policy`, `virtual_services` | the flows that a job may have; addresses that stand for several endpoints |
 //! | [`archive`] | tar streams of volumes and of a job's files |
 //! | `container` | the image of a job, and requests about images |
 //! | `definition`, `lifecycle`, `signal`, `health`, [`readiness`] | how a job is started, stopped, restarted and checked |
@@ -69,6 +70,7 @@ mod mounts;
 mod move_summary;
 mod net_threads;
 mod network;
+mod network_policy;
 mod pause;
 mod placement;
 pub mod port_forward;
@@ -88,7 +90,9 @@ mod storage;
 mod streams;
 mod tcp_engine;
 mod text_form;
+mod transport;
 pub mod upgrade;
+mod virtual_services;
 
 pub use balance::balancer::Loan;
 pub use balance::load::{Cpus, JobLoad, NodeLoad, Pressure};
@@ -146,8 +150,9 @@ pub use move_summary::{MovePhase, MoveSummary};
 pub use net_threads::{NetThreadStatus, NetThreads};
 pub use network::{
     AllowRule, ConnectionCounts, GatewayConnections, GatewayRequest, GatewayView, JobNetwork, NetworkRules,
-    PublishedPort, Transport,
+    PublishedPort,
 };
+pub use network_policy::{NetworkPolicy, PolicyRequest, PolicyRule, PortRange};
 pub use pause::PauseRequest;
 pub use placement::{BEST_NODE, DisplacedJob, PlacementRequest};
 pub use redundancy::{SinglePoint, StoreTakeover};
@@ -168,3 +173,5 @@ pub use storage::{
 };
 pub use streams::{AttachEvent, AttachInput, CaptureEvent, Output};
 pub use tcp_engine::TcpEngine;
+pub use transport::Transport;
+pub use virtual_services::{ServicePort, ServiceTable};

@@ -163,6 +163,8 @@ pub enum LifecycleRequest {
     Redirect(BTreeMap<String, crate::Bind>),
     /// Changes the job's labels.
     Relabel(Relabeling),
+    /// Replaces the job's network policy, also while it runs.
+    SetNetworkPolicy(crate::NetworkPolicy),
 }
 
 /// A compare-and-swap of a job's labels. Labels that it doesn't name stay.

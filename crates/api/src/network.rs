@@ -11,6 +11,10 @@ use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::network_policy::NetworkPolicy;
+use crate::transport::Transport;
+use crate::virtual_services::ServiceTable;
+
 /// A request about the cluster's gateways. Each variant names its reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -25,18 +29,6 @@ pub enum GatewayRequest {
         /// The node's name.
         node: String,
     },
-}
-
-/// The protocol of a published port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[repr(u8)]
-#[non_exhaustive]
-pub enum Transport {
-    /// TCP.
-    Tcp = 6,
-    /// UDP.
-    Udp = 17,
 }
 
 /// A port of every node that leads to a job's port: `[[ADDRESS:]NODE_PORT:]PORT[/tcp|/udp]`. The ports may be
@@ -68,7 +60,7 @@ pub struct AllowRule {
     pub port: Option<u16>,
 }
 
-/// The options `--publish` and `--allow` of a job. They are part of its network image, and so move with it.
+/// The options `--publish` and `--allow` of a job, and its policy. They are part of its network image, and so move with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -77,6 +69,9 @@ pub struct NetworkRules {
     pub publish: Vec<PublishedPort>,
     /// The clients that may reach the job, besides the cluster's nodes. If empty, all may.
     pub allow: Vec<AllowRule>,
+    /// Further restrictions, in both directions.
+    #[serde(skip_serializing_if = "NetworkPolicy::is_open")]
+    pub policy: NetworkPolicy,
 }
 
 /// Response to [`crate::ShimRequest::Network`].
@@ -136,6 +131,9 @@ pub struct GatewayView {
     /// The published ports on this node's own addresses, with its gateway. A job's connection to one must pass that
     /// gateway, as it does from any other node.
     pub own_ports: Vec<(Transport, SocketAddr, GatewayId)>,
+    /// The node's service table, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub services: Option<ServiceTable>,
 }
 
 impl GatewayView {
@@ -186,12 +184,16 @@ impl NetworkRules {
                 ..range
             })
         };
-        NetworkRules { publish: publish.into_iter().flat_map(expand).collect(), allow }
+        NetworkRules {
+            publish: publish.into_iter().flat_map(expand).collect(),
+            allow,
+            policy: NetworkPolicy::default(),
+        }
     }
 
     /// Whether there are no rules.
     pub fn is_empty(&self) -> bool {
-        self.publish.is_empty() && self.allow.is_empty()
+        self.publish.is_empty() && self.allow.is_empty() && self.policy.is_open()
     }
 
     /// Checks the limits, and that no port of the nodes is published twice.
@@ -292,15 +294,6 @@ impl FromStr for AllowRule {
         };
         let expected = "expected an address or prefix with an optional port, such as 10.0.0.0/8 or 10.0.0.0/8:5432";
         Ok(AllowRule { network: network(address).ok_or(expected)?, port })
-    }
-}
-
-impl fmt::Display for Transport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Transport::Tcp => "tcp",
-            Transport::Udp => "udp",
-        })
     }
 }
 

@@ -17,7 +17,7 @@
 //! | `bridge` | emulates socket syscalls, and copies data between socket pairs and the stack |
 //! | `stack` | one interface to local, home-routed and nested stacks |
 //! | `filters` | the seccomp filter ([`filter()`]) and flood protection |
-//! | `edge` | selects the gateway of outgoing packets, and applies the access rules to incoming ones |
+//! | `edge` | selects the gateways and the services' endpoints, and applies the access rules and the policy |
 //! | `eth0` | forwards non-TCP traffic |
 //! | `home` | home-routed sockets and their relay connection |
 //! | `resolver` | intercepts the job's DNS queries |

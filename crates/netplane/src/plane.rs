@@ -327,6 +327,14 @@ impl NetPlane {
         self.command(Command::SetRules(rules));
     }
 
+    /// Replaces the network policy, and returns once it applies.
+    ///
+    /// # Errors
+    /// [`NetError::Stopped`].
+    pub fn set_policy(&self, policy: api::NetworkPolicy) -> Result<(), NetError> {
+        self.request(|reply| Command::SetPolicy(policy, reply))
+    }
+
     /// Tells the plane about the gateways as its node sees them. Until then it uses none for new connections.
     pub fn set_gateways(&self, view: GatewayView) {
         self.command(Command::SetGateways(view));

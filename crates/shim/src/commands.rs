@@ -150,6 +150,8 @@ pub enum Command {
     ),
     /// Mount the job's binds again.
     Rebind(oneshot::Sender<Result<(), ApiError>>),
+    /// Replace the job's network policy.
+    SetPolicy(api::NetworkPolicy, oneshot::Sender<Result<(), ApiError>>),
     /// Pause the job.
     Pause(Pause),
     /// Start an additional command in the job.

@@ -143,6 +143,10 @@ impl Server {
             AnyShimRequest::Pause(request) => {
                 return super::pause::serve(&self.shared, &self.commands, connection, request).await;
             }
+            AnyShimRequest::Policy(api::PolicyRequest::SetNetworkPolicy(policy)) => {
+                let command = |reply| Command::SetPolicy(policy, reply);
+                return connection.send(&Reply::from(self.request_main(command).await)).await;
+            }
             AnyShimRequest::Mount(api::MountRequest::Rebind) => {
                 return connection.send(&Reply::from(self.request_main(Command::Rebind).await)).await;
             }

@@ -84,6 +84,7 @@ impl Job {
                             self.links.repair(announce);
                         }
                     }
+                    Command::SetPolicy(policy, reply) => drop(reply.send(self.set_policy(policy))),
                     Command::RelinquishAddresses => self.links.relinquish(),
                     Command::Capture { number, snap_length, reply } => {
                         let _ = reply.send(self.plane.capture(number, snap_length));
@@ -179,6 +180,14 @@ impl Job {
             }
             None => self.sandbox.signal(signal),
         }
+    }
+
+    fn set_policy(&self, policy: api::NetworkPolicy) -> Result<(), api::ApiError> {
+        if self.home.is_some() {
+            let error = api::ApiError::new(api::ErrorKind::Conflict, "its sockets are on another node");
+            return Err(error.hint("migrate it together with its sockets first"));
+        }
+        self.plane.set_policy(policy).map_err(api::ApiError::internal)
     }
 
     fn definition(&self) -> Option<api::JobDefinition> {

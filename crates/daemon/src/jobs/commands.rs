@@ -16,7 +16,9 @@ use tokio::time::Instant;
 use super::containers::added;
 use super::context::JobContext;
 use super::stored_definition::StoredDefinition;
-use super::{convert, failover, failover_options, launch, query, refresh, relocate, signals, tombstones};
+use super::{
+    convert, failover, failover_options, launch, network_policy, query, refresh, relocate, signals, tombstones,
+};
 use crate::node::Node;
 use crate::node::containers::Part;
 use crate::node::description::StartOptions;
@@ -81,6 +83,10 @@ pub async fn handle_here(
             LifecycleRequest::Relabel(change) => relabel(node, &job, change).await,
             LifecycleRequest::Redirect(origins) => {
                 refresh::redirect(node, &job, origins).await?;
+                report(&job).await
+            }
+            LifecycleRequest::SetNetworkPolicy(policy) => {
+                network_policy::replace(node, &job, policy).await?;
                 report(&job).await
             }
             LifecycleRequest::Refresh => {
@@ -177,6 +183,7 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
             "has no mounts to refresh"
         }
         LifecycleRequest::Relabel(_) if !features.has(Feature::Settings) => "doesn't support labels",
+        LifecycleRequest::SetNetworkPolicy(_) if !features.has(Feature::Settings) => "doesn't support network policies",
         LifecycleRequest::AddContainer(_) | LifecycleRequest::Container(..) if !features.has(Feature::Settings) => {
             "doesn't support several containers in one job"
         }

@@ -11,6 +11,7 @@
 //! | [`commands`] | `migd stop`, `start`, `update` and `rm` |
 //! | [`convert`] | `migd volume convert` |
 //! | `refresh` | `migd refresh` |
+//! | `network_policy` | changes a job's network policy |
 //! | [`relocate`] | hands a job that doesn't run to another node |
 //! | [`held_addresses`], [`retention`] | a stopped job's addresses; the limits on exited jobs |
 //! | [`sweep`] | corrects the records of jobs that this node lacks |
@@ -48,6 +49,7 @@ pub mod launch;
 pub mod lease;
 pub mod log_times;
 pub mod lost_records;
+mod network_policy;
 pub mod port_forward;
 pub mod query;
 pub mod reassigned_addresses;

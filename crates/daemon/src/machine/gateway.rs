@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use api::{GatewayId, GatewayView, NodeAddress, Transport};
 use ipnet::IpNet;
-use node_net::bypass::Network;
 use node_net::gateway::{Gateway, GatewayRecord, GatewaySpec, Paths, PortForward};
 
+use super::node_nat::NatOptions;
 use crate::state_dir::write_json;
 
 /// What the cluster requires of this node's gateway.
@@ -55,14 +55,14 @@ impl KernelGateway {
         self.status.clone()
     }
 
-    /// Configures the gateway, if there is one, and writes the shims' view. Connections to `direct` aren't translated.
+    /// Configures the gateway, if there is one, and writes the shims' view.
     pub fn apply(
         &mut self,
         record: &mut Option<GatewayRecord>,
         needs: &GatewayNeeds,
         spec: &GatewaySpec,
         paths: &Paths,
-        direct: &[Network],
+        nat: &NatOptions,
     ) -> io::Result<()> {
         let result = if needs.is_used || record.is_some() { self.gateway.apply(record, spec, paths) } else { Ok(()) };
         let peers = || spec.peers.iter().map(|(node, _)| node);
@@ -70,9 +70,10 @@ impl KernelGateway {
         let mut view = GatewayView::default();
         view.nodes = peers().flat_map(addresses).collect();
         let inside = spec.jobs.iter().copied().chain(view.nodes.iter().copied().map(IpNet::from));
-        let inside = inside.chain(direct.iter().filter_map(|(address, length)| IpNet::new(*address, *length).ok()));
+        let inside = inside.chain(nat.direct.iter().filter_map(|(address, length)| IpNet::new(*address, *length).ok()));
         view.destinations = inside.map(|network| (network, false)).chain(paths.destinations()).collect();
         view.nodes.extend(paths.own_addresses());
+        view.services.clone_from(&nat.services);
         if record.is_some() {
             let id = self.gateway.id();
             view.gateways = peers().map(|node| GatewayId::of_node(node.peer.ip())).chain([id]).collect();

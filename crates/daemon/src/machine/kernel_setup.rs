@@ -259,7 +259,7 @@ impl NodeNetwork {
         if spec.captures && (wanted.is_used || state.before.gateway.is_some()) {
             paths.interfaces().iter().try_for_each(|link| prepare_link(state, &mut netlink, link))?;
         }
-        state.gateway.apply(&mut state.before.gateway, wanted, &spec, &paths, &needs.nat.direct)
+        state.gateway.apply(&mut state.before.gateway, wanted, &spec, &paths, &needs.nat)
     }
 
     /// Installs or removes the policy route that sends jobs' packets through the exit node.

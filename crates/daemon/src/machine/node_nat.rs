@@ -20,6 +20,8 @@ pub struct NatOptions {
     pub direct: Vec<Network>,
     /// The mark of the packets that kube-proxy would masquerade.
     pub kube_proxy_mark: Option<u32>,
+    /// The virtual addresses that the shims translate.
+    pub services: Option<api::ServiceTable>,
 }
 
 /// The facts from which the rules follow.

@@ -2,6 +2,7 @@
 //! backup.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use clap::{Arg, Args, Command};
 use ipnet::IpNet;
@@ -38,6 +39,10 @@ pub struct NetworkArgs {
     /// survive migrations [default: none]
     #[arg(long, value_name = "BIT", value_parser = clap::value_parser!(u8).range(..32))]
     pub kube_proxy_masquerade_bit: Option<u8>,
+    /// Directory with a table of virtual addresses, such as Kubernetes Services, whose connections from jobs go to one
+    /// of several endpoints [default: none]
+    #[arg(long, value_name = "DIR", value_parser = |text: &str| std::path::absolute(text))]
+    pub service_table: Option<PathBuf>,
     /// TCP engine of jobs started on this node, unless `migd run --tcp` sets it: `user` or `kernel`. A job keeps its
     /// engine when it migrates
     #[arg(long, value_name = "ENGINE", default_value_t)]
@@ -63,6 +68,7 @@ impl NetworkArgs {
             through_firewall: self.nat_through_firewall,
             direct: self.direct_network.iter().map(|network| (network.network(), network.prefix_len())).collect(),
             kube_proxy_mark: self.kube_proxy_masquerade_bit.and_then(|bit| 1_u32.checked_shl(bit.into())),
+            services: self.service_table.clone().map(api::ServiceTable::new),
         }
     }
 }

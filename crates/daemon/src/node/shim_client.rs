@@ -86,6 +86,10 @@ impl ShimClient<'_> {
         self.request_if(Feature::Services, &ShimRequest::SetLimits(limits)).await
     }
 
+    pub async fn set_network_policy(self, policy: api::NetworkPolicy) -> IfSupported<()> {
+        self.request_if(Feature::Settings, &api::PolicyRequest::SetNetworkPolicy(policy)).await
+    }
+
     pub async fn connections(self) -> IfSupported<Option<u64>> {
         self.request_if(Feature::Balance, &ShimRequest::Connections).await
     }

@@ -165,6 +165,12 @@ impl SlotPool {
         (&self.pages.bytes(pages_of(slot))[start..][..length], &self.sender)
     }
 
+    /// The packet at `index` in the batch, before it is handled.
+    pub(crate) fn packet_mut(&mut self, index: usize) -> &mut [u8] {
+        let BatchEntry { slot, start, length } = self.batch[index];
+        &mut self.pages.bytes_mut(pages_of(slot))[start..][..length]
+    }
+
     /// Finishes the packet at `index`. If its slot is now in flight, the batch entry gets another slot.
     pub(crate) fn advance(&mut self, index: usize) {
         if !self.sender.is_in_flight.replace(false) {

@@ -1,20 +1,21 @@
-//! Remembers the gateway of each outgoing flow, and decides which packets a job's access rules admit.
+//! Remembers the gateway of each outgoing flow, and decides which packets a job's access rules and policy allow.
 //!
 //! A peer knows a translated flow by the address of the node on which the flow began. All its packets must therefore
 //! keep passing that node's gateway, wherever the job runs. Connections to a published port need no entry, because
 //! their peer address is that of the gateway.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
-use api::{ConnectionCounts, GatewayId, GatewayView, NetworkRules, Transport};
+use api::{ConnectionCounts, GatewayId, GatewayView, NetworkPolicy, NetworkRules, Transport};
 use netstack::Instant;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 
-use super::packet::{Kind, Packet};
+use super::packet::{FlowKey, Kind, Packet};
 use super::recent::Recent;
+use super::services::ServicesImage;
 
 /// Entries of closed connections are removed once the table has doubled, and has at least this size.
 const SWEEP_MIN: usize = 1024;
@@ -24,8 +25,6 @@ const LEARNING: Duration = Duration::from_secs(5);
 /// The number of fragmented datagrams that may be in transmission at once.
 const FRAGMENTED_MAX: usize = 64;
 
-/// The job's port and the remote end.
-pub(super) type FlowKey = (u16, SocketAddr);
 /// The job's port and a remote host.
 type PeerKey = (u16, IpAddr);
 
@@ -56,6 +55,9 @@ pub(crate) struct FlowsImage {
     udp_servers: Vec<(PeerKey, ())>,
     /// Whether `udp_clients` is complete.
     knows_clients: bool,
+    policy_flows: Vec<(FlowKey, ())>,
+    /// It is here because it also has to follow the sockets from their home node.
+    pub(super) services: ServicesImage,
 }
 
 impl FlowsImage {
@@ -77,13 +79,15 @@ pub(super) struct Flows {
     knows_clients_from: Option<Instant>,
     /// Hosts to which a job with access rules sent datagrams. Their replies are admitted.
     udp_servers: Recent<PeerKey, ()>,
+    /// The UDP flows that the policy has allowed. They continue in both directions.
+    policy_flows: Recent<FlowKey, ()>,
     /// The destination, identification and gateway of the latest fragmented datagrams.
     fragmented: VecDeque<(IpAddr, u32, Option<GatewayId>)>,
 }
 
 impl Flows {
     pub(super) fn thaw(image: FlowsImage, now: Instant) -> Flows {
-        let FlowsImage { tcp, udp, udp_clients, udp_servers, knows_clients } = image;
+        let FlowsImage { tcp, udp, udp_clients, udp_servers, knows_clients, policy_flows, services: _ } = image;
         Flows {
             knows_clients_from: knows_clients.then_some(now),
             sweep_at: SWEEP_MIN.max(tcp.len()),
@@ -91,18 +95,22 @@ impl Flows {
             udp: Recent::new(udp, now),
             udp_clients: Recent::new(udp_clients, now),
             udp_servers: Recent::new(udp_servers, now),
+            policy_flows: Recent::new(policy_flows, now),
             fragmented: VecDeque::new(),
         }
     }
 
-    pub(super) fn freeze(&mut self, now: Instant) -> FlowsImage {
-        let Flows { tcp, sweep_at: _, udp, udp_clients, knows_clients_from, udp_servers, fragmented: _ } = self;
+    pub(super) fn freeze(&mut self, services: ServicesImage, now: Instant) -> FlowsImage {
+        let Flows { tcp, sweep_at: _, udp, udp_clients, knows_clients_from, udp_servers, policy_flows, fragmented: _ } =
+            self;
         FlowsImage {
             knows_clients: knows_clients_from.is_some_and(|from| from <= now),
             tcp: tcp.iter().map(|(key, flow)| (*key, *flow)).collect(),
             udp: udp.entries(now),
             udp_clients: udp_clients.entries(now),
             udp_servers: udp_servers.entries(now),
+            policy_flows: policy_flows.entries(now),
+            services,
         }
     }
 
@@ -123,7 +131,7 @@ impl Flows {
         if let Some(gateway) = view.gateway_at(remote) {
             return Some(gateway);
         }
-        let key = (packet.source.port(), packet.destination);
+        let key = packet.outgoing_flow();
         let translator = || view.translator_for(packet.source.ip(), remote);
         let transport = if packet.kind == Kind::Udp { Transport::Udp } else { Transport::Tcp };
         let publisher = view.gateway_of_port(transport, packet.destination);
@@ -153,7 +161,7 @@ impl Flows {
                 let mut latest = self.fragmented.iter();
                 return latest.find(|(to, id, _)| (*to, Some(*id)) == (remote, packet.fragment))?.2;
             }
-            Kind::Icmp | Kind::Other => None,
+            Kind::IcmpError | Kind::Icmp | Kind::Other => None,
         };
         if let Some(id) = packet.fragment {
             self.fragmented.truncate(FRAGMENTED_MAX - 1);
@@ -176,6 +184,10 @@ impl Flows {
     /// Whether an incoming packet may reach the job. A dropped first fragment keeps its datagram from being reassembled.
     pub(super) fn admit(&mut self, packet: &Packet, view: &GatewayView, rules: &NetworkRules, now: Instant) -> bool {
         let (remote, port) = (packet.source.ip(), packet.destination.port());
+        let has_rule = |port| rules.policy.allows_from(remote, port) || view.nodes.contains(&remote);
+        if !rules.policy.is_open() && !self.policy_allows(packet, packet.incoming_flow(), has_rule, now) {
+            return false;
+        }
         let is_allowed = |port| {
             let is_published = || rules.publish.iter().any(|published| Some(published.job_port) == port);
             rules.allow.is_empty()
@@ -197,7 +209,36 @@ impl Flows {
             Kind::EchoRequest => is_allowed(None) || rules.allow.iter().any(|rule| rule.network.contains(&remote)),
             Kind::Other => is_allowed(None),
             // Without a SYN, these belong to no connection, and the stack rejects them.
-            Kind::SynAck { .. } | Kind::Tcp | Kind::Icmp | Kind::LaterFragment => true,
+            Kind::SynAck { .. } | Kind::Tcp | Kind::IcmpError | Kind::Icmp | Kind::LaterFragment => true,
+        }
+    }
+
+    /// Whether an outgoing packet may leave the job.
+    pub(super) fn may_leave(&mut self, packet: &Packet, policy: &NetworkPolicy, now: Instant) -> bool {
+        let has_rule = |port| policy.allows_to(packet.destination.ip(), port);
+        policy.is_open() || self.policy_allows(packet, packet.outgoing_flow(), has_rule, now)
+    }
+
+    /// Judges a packet of either direction by the first of its flow.
+    fn policy_allows(
+        &mut self,
+        packet: &Packet,
+        flow: FlowKey,
+        has_rule: impl FnOnce(Option<(Transport, u16)>) -> bool,
+        now: Instant,
+    ) -> bool {
+        let port = packet.transport().map(|transport| (transport, packet.destination.port()));
+        match packet.kind {
+            Kind::Udp if self.policy_flows.get(flow, now).is_some() => true,
+            Kind::Udp => {
+                let is_allowed = has_rule(port);
+                if is_allowed {
+                    self.policy_flows.insert(flow, (), now);
+                }
+                is_allowed
+            }
+            Kind::Syn { .. } | Kind::EchoRequest | Kind::Other => has_rule(port),
+            Kind::SynAck { .. } | Kind::Tcp | Kind::IcmpError | Kind::Icmp | Kind::LaterFragment => true,
         }
     }
 

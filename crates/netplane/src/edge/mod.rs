@@ -3,25 +3,38 @@
 //! Outgoing packets leave through the TUN device, unless a gateway has to translate them ([`flows`]). Those are sent
 //! on the node's gateway interface, in a frame addressed to that gateway. Incoming packets always arrive through the
 //! TUN device, and are checked against the job's access rules.
+//!
+//! ```text
+//! job  <->  services  <->  policy and access rules  <->  gateway  <->  node
+//! ```
+//!
+//! Flows to virtual addresses are translated nearest to the job ([`services`], with [`endpoints`] and [`rewrite`]), so the
+//! policy and the gateways see their endpoints.
 
+mod endpoints;
 mod flows;
 mod packet;
 mod recent;
+mod rewrite;
+mod services;
 #[cfg(test)]
 mod tests;
 
+use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 
 use api::{GatewayId, GatewayView, JobNetwork, NetworkRules};
 use netstack::{Instant, Stack, State};
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 use sys::net::packet::OffloadSocket;
 use sys::net::tun::{self, ETHERNET_LEN, HEADER_LEN, Tun};
 
-use self::flows::{FlowKey, Flows};
+use self::flows::Flows;
 pub(crate) use self::flows::{FlowsImage, GatewayFlow};
-use self::packet::{Kind, Packet};
+use self::packet::{FlowKey, Kind, Packet};
+use self::services::{Services, Verdict};
 
 /// The saved state of an [`Edge`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -29,13 +42,32 @@ use self::packet::{Kind, Packet};
 pub(crate) struct EdgeImage {
     rules: NetworkRules,
     pub(crate) flows: FlowsImage,
+    returned: Vec<ByteBuf>,
 }
 
 impl EdgeImage {
     /// The state of a job that has not run yet. The default is that of a job from a release without gateways.
     pub(crate) fn of_new_job() -> EdgeImage {
-        EdgeImage { rules: NetworkRules::default(), flows: FlowsImage::of_new_job() }
+        EdgeImage { flows: FlowsImage::of_new_job(), ..EdgeImage::default() }
     }
+}
+
+/// A new TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Opening {
+    /// Its packets leave as they are, possibly through a gateway.
+    Plain(FlowKey, Option<GatewayId>),
+    /// The edge must see its packets, which have these forms.
+    Rewritten([FlowKey; 2]),
+}
+
+/// Where an outgoing packet goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Exit {
+    /// To the TUN device, or to a gateway.
+    Node(Option<GatewayId>),
+    /// It was dropped, refused or returned.
+    Nowhere,
 }
 
 /// See the module documentation.
@@ -44,21 +76,36 @@ pub(crate) struct Edge {
     pub(crate) rules: NetworkRules,
     view: GatewayView,
     flows: Flows,
+    services: Services,
+    /// The first part of the last outgoing packet if that was rewritten, and otherwise empty.
+    rewritten: Vec<u8>,
+    /// Packets for the job, each after its virtio-net header: refusals, and its own through a service. No rule applies to them.
+    pub(crate) returned: VecDeque<Vec<u8>>,
     /// Opened on first use, because closing a packet socket takes milliseconds.
     socket: Option<OffloadSocket>,
 }
 
 impl Edge {
-    pub(crate) fn thaw(EdgeImage { rules, flows }: EdgeImage, now: Instant) -> Edge {
-        Edge { rules, view: GatewayView::default(), flows: Flows::thaw(flows, now), socket: None }
+    pub(crate) fn thaw(EdgeImage { rules, mut flows, returned }: EdgeImage, now: Instant) -> Edge {
+        Edge {
+            rules,
+            view: GatewayView::default(),
+            services: Services::thaw(std::mem::take(&mut flows.services), now),
+            flows: Flows::thaw(flows, now),
+            rewritten: Vec::new(),
+            returned: returned.into_iter().map(ByteBuf::into_vec).collect(),
+            socket: None,
+        }
     }
 
     pub(crate) fn freeze(&mut self, now: Instant) -> EdgeImage {
-        EdgeImage { rules: self.rules.clone(), flows: self.flows.freeze(now) }
+        let (flows, returned) = (self.flows.freeze(self.services.freeze(now), now), self.returned.iter().cloned());
+        EdgeImage { rules: self.rules.clone(), flows, returned: returned.map(ByteBuf::from).collect() }
     }
 
     pub(crate) fn set_view(&mut self, view: GatewayView, now: Instant) {
         self.flows.set_translating(view.translator.is_some(), now);
+        self.services.set_table(view.services.clone());
         self.view = view;
     }
 
@@ -76,13 +123,54 @@ impl Edge {
         self.flows.set_tcp_flow(flow);
     }
 
+    /// Whether this edge rewrites the packets of a TCP connection, so that no other thread can serve it.
+    pub(crate) fn rewrites(&self, local: SocketAddr, remote: SocketAddr) -> bool {
+        self.services.forms((local.port(), remote)).is_some()
+    }
+
+    /// Whether some incoming SYNs are dropped.
+    pub(crate) fn checks_incoming_syns(&self) -> bool {
+        !self.rules.allow.is_empty() || self.rules.policy.ingress.is_some()
+    }
+
+    /// Whether some outgoing SYNs are rewritten or dropped.
+    pub(crate) fn checks_outgoing_syns(&self) -> bool {
+        self.services.is_active() || self.rules.policy.egress.is_some()
+    }
+
     /// Whether an incoming packet may reach the job.
     pub(crate) fn admits(&mut self, packet: &[u8], now: impl FnOnce() -> Instant) -> bool {
-        let is_open = self.rules.allow.is_empty();
-        if is_open && (self.view.gateways.is_empty() || packet::is_tcp(packet)) {
+        let is_open = !self.checks_incoming_syns();
+        if is_open && (packet::is_tcp(packet) || self.view.gateways.is_empty() && self.rules.policy.is_open()) {
             return true;
         }
         Packet::parse(packet).map_or(is_open, |packet| self.flows.admit(&packet, &self.view, &self.rules, now()))
+    }
+
+    /// Like [`Edge::admits`] for a packet after its virtio-net header. One from an endpoint gets its service's address.
+    pub(crate) fn receive(&mut self, bytes: &mut [u8], now: impl Fn() -> Instant) -> bool {
+        let Some((header, bytes)) = bytes.split_first_chunk_mut() else { return false };
+        let is_admitted = self.admits(bytes, &now);
+        if is_admitted && self.services.is_active() {
+            self.rewrite_incoming(header, bytes, now());
+        }
+        is_admitted
+    }
+
+    fn rewrite_incoming(&mut self, header: &[u8; HEADER_LEN], bytes: &mut [u8], now: Instant) -> Option<()> {
+        let packet = Packet::parse(bytes)?;
+        if packet.kind != Kind::IcmpError {
+            return rewrite::readdress(header, bytes, &packet, self.services.incoming(&packet, now)?);
+        }
+        let quote = packet.parse_quote(bytes)?;
+        let (port, remote) = self.services.inner(quote.transport()?, quote.outgoing_flow(), now)?;
+        rewrite::readdress_quote(bytes, &packet, &quote, ((quote.source.ip(), port).into(), remote))
+    }
+
+    /// Whether the policy allows a packet that doesn't pass [`Edge::send`].
+    pub(crate) fn may_leave(&mut self, packet: &[u8], now: Instant) -> bool {
+        let policy = &self.rules.policy;
+        Packet::parse(packet).map_or(policy.egress.is_none(), |packet| self.flows.may_leave(&packet, policy, now))
     }
 
     /// Sends a packet with this virtio-net header. Its first part must hold its IP and transport headers.
@@ -93,8 +181,10 @@ impl Edge {
         parts: [&[u8]; 3],
         now: Instant,
     ) -> io::Result<()> {
-        let [first, second, third] = parts.map(IoSlice::new);
-        let Some(gateway) = self.route(parts[0], now) else {
+        let Exit::Node(gateway) = self.prepare(header, parts, now) else { return Ok(()) };
+        let first = if self.rewritten.is_empty() { parts[0] } else { &self.rewritten };
+        let [first, second, third] = [first, parts[1], parts[2]].map(IoSlice::new);
+        let Some(gateway) = gateway else {
             return tun.send(&[IoSlice::new(header), first, second, third]);
         };
         let socket = match &mut self.socket {
@@ -111,30 +201,101 @@ impl Edge {
         socket.send(ethertype, &[IoSlice::new(&header), IoSlice::new(&ethernet), first, second, third])
     }
 
-    fn route(&mut self, packet: &[u8], now: Instant) -> Option<GatewayId> {
-        if self.view.gateways.is_empty() && self.rules.allow.is_empty() && !self.flows.has_tcp() {
+    /// The first part of the last packet as it was sent, given that part as the job wrote it.
+    pub(crate) fn as_sent<'a>(&'a self, first: &'a [u8]) -> &'a [u8] {
+        if self.rewritten.is_empty() { first } else { &self.rewritten }
+    }
+
+    /// Translates an outgoing packet, applies the policy to the result, and chooses its gateway.
+    fn prepare(&mut self, header: &[u8; HEADER_LEN], parts: [&[u8]; 3], now: Instant) -> Exit {
+        self.rewritten.clear();
+        let has_gateways = !self.view.gateways.is_empty() || self.flows.has_tcp();
+        if !has_gateways && self.rules.is_empty() && !self.services.is_active() {
+            return Exit::Node(None);
+        }
+        let Some(mut packet) = Packet::parse(parts[0]) else {
+            return if self.rules.policy.egress.is_none() { Exit::Node(None) } else { Exit::Nowhere };
+        };
+        match self.rewrite_outgoing(header, parts[0], &packet, now) {
+            None | Some(Verdict::Unchanged) => self.rewritten.clear(),
+            Some(Verdict::Send(ends)) => (packet.source, packet.destination) = ends,
+            Some(Verdict::Return(_)) => {
+                self.returned.push_back([header, &self.rewritten[..], parts[1], parts[2]].concat());
+                return Exit::Nowhere;
+            }
+            Some(Verdict::Refuse) if packet.kind == Kind::LaterFragment => return Exit::Nowhere,
+            Some(Verdict::Refuse) => {
+                self.returned.push_back([&[0; HEADER_LEN], &rewrite::refusal(parts[0], &packet)[..]].concat());
+                return Exit::Nowhere;
+            }
+        }
+        if !self.flows.may_leave(&packet, &self.rules.policy, now) {
+            return Exit::Nowhere;
+        }
+        Exit::Node(self.flows.route(&packet, &self.view, &self.rules, now))
+    }
+
+    /// Decides about a packet, and stores its first part if that changes. `None` if it is no concern of the services.
+    fn rewrite_outgoing(
+        &mut self,
+        header: &[u8; HEADER_LEN],
+        bytes: &[u8],
+        packet: &Packet,
+        now: Instant,
+    ) -> Option<Verdict> {
+        if !self.services.is_active() {
             return None;
         }
-        self.flows.route(&Packet::parse(packet)?, &self.view, &self.rules, now)
+        let quote = if packet.kind == Kind::IcmpError { Some(packet.parse_quote(bytes)?) } else { None };
+        let verdict = match &quote {
+            Some(quote) => self.services.existing(quote.transport()?, quote.incoming_flow(), now),
+            None => self.services.outgoing(packet, now),
+        };
+        if let Verdict::Send((source, destination)) | Verdict::Return((source, destination)) = verdict {
+            self.rewritten.extend_from_slice(bytes);
+            if let Some(quote) = &quote {
+                rewrite::readdress_quote(&mut self.rewritten, packet, quote, (destination, source))?;
+            }
+            rewrite::readdress(header, &mut self.rewritten, packet, (source, destination))?;
+        }
+        Some(verdict)
     }
 
-    /// If the packet opens a TCP connection, returns that and its recorded gateway.
-    pub(crate) fn route_opening(&mut self, packet: &[u8], now: Instant) -> Option<(FlowKey, Option<GatewayId>)> {
-        let parsed =
+    /// If the packet opens a TCP connection, returns how its later packets must be treated.
+    pub(crate) fn route_opening(&mut self, packet: &[u8], now: Instant) -> Option<Opening> {
+        let packet =
             Packet::parse(packet).filter(|parsed| matches!(parsed.kind, Kind::Syn { .. } | Kind::SynAck { .. }))?;
-        let key = (parsed.source.port(), parsed.destination);
-        self.route(packet, now);
-        Some((key, self.flows.tcp_flow(key).gateway()))
+        let key = packet.outgoing_flow();
+        if self.services.is_active() && self.services.outgoing(&packet, now) != Verdict::Unchanged {
+            return self.services.forms(key).map(Opening::Rewritten);
+        }
+        self.flows.route(&packet, &self.view, &self.rules, now);
+        Some(Opening::Plain(key, self.flows.tcp_flow(key).gateway()))
     }
 
-    /// The TCP connections with a recorded gateway.
+    /// The TCP connections with a recorded gateway, in their form on the network.
     pub(crate) fn translated(&self) -> impl Iterator<Item = (FlowKey, GatewayId)> {
         self.flows.translated()
     }
 
+    /// Both forms of each TCP connection that this edge rewrites.
+    pub(crate) fn rewritten_flows(&self) -> impl Iterator<Item = FlowKey> {
+        self.services.all_forms()
+    }
+
+    /// The local and remote addresses of the TCP connections that the stack may know by others.
+    pub(crate) fn outer_connections(&self) -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
+        self.services.connections()
+    }
+
     /// Forgets closed connections if there are many, and returns whether it did. `open` lists the job's connections, unless they are on another node.
     pub(crate) fn sweep(&mut self, open: impl FnOnce() -> Option<Vec<FlowKey>>) -> bool {
-        self.flows.needs_sweep().then(open).flatten().map(|open| self.flows.sweep(open.into_iter())).is_some()
+        let Some(open) = (self.flows.needs_sweep() || self.services.needs_sweep()).then(open).flatten() else {
+            return false;
+        };
+        self.services.sweep(&open);
+        self.flows.sweep(open.into_iter().map(|inner| self.services.outer(inner)));
+        true
     }
 
     /// The rules, and the connections through gateways if the sockets are on this node.
@@ -148,7 +309,7 @@ impl Edge {
         network.rules = self.rules.clone();
         if is_here {
             let has_tcp = self.flows.has_tcp() || !self.rules.publish.is_empty();
-            let open = has_tcp.then(open).flatten().into_iter().flatten();
+            let open = has_tcp.then(open).flatten().into_iter().flatten().map(|inner| self.services.outer(inner));
             network.gateways = self.flows.count(open, &self.view, now).into_iter().collect();
         }
         network

@@ -2,10 +2,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-const ICMP: u8 = 1;
-const TCP: u8 = 6;
+use api::Transport;
+
+pub(super) const ICMP: u8 = 1;
+pub(super) const TCP: u8 = 6;
 const UDP: u8 = 17;
-const ICMPV6: u8 = 58;
+pub(super) const ICMPV6: u8 = 58;
+/// The length of an ICMP error before the packet that it quotes.
+pub(super) const ICMP_LEN: usize = 8;
 /// IPv6 extension headers (RFC 8200 section 4).
 const HOP_BY_HOP: u8 = 0;
 const ROUTING: u8 = 43;
@@ -15,6 +19,9 @@ const DESTINATION_OPTIONS: u8 = 60;
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
+/// The job's port and the remote end.
+pub(crate) type FlowKey = (u16, SocketAddr);
+
 /// A parsed packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Packet {
@@ -23,6 +30,8 @@ pub(super) struct Packet {
     pub(super) kind: Kind,
     /// The datagram's identification, if this is a fragment.
     pub(super) fragment: Option<u32>,
+    /// The offset of the transport header.
+    pub(super) transport_at: usize,
 }
 
 /// The content of a packet. Ports are 0 unless it is TCP or UDP.
@@ -39,6 +48,8 @@ pub(super) enum Kind {
     Tcp,
     Udp,
     EchoRequest,
+    /// An ICMP message that quotes the packet which caused it.
+    IcmpError,
     /// Any other ICMP message.
     Icmp,
     /// A fragment other than the first, which has no transport header.
@@ -49,6 +60,35 @@ pub(super) enum Kind {
 impl Packet {
     /// Parses the headers. `None` if they are incomplete, as in a first fragment that is too short.
     pub(super) fn parse(bytes: &[u8]) -> Option<Packet> {
+        Packet::parse_headers(bytes, false)
+    }
+
+    /// Parses the packet that this ICMP error quotes. That may end before the TCP flags.
+    pub(super) fn parse_quote(&self, bytes: &[u8]) -> Option<Packet> {
+        let quote = Packet::parse_headers(bytes.get(self.transport_at + ICMP_LEN..)?, true)?;
+        (quote.source.ip() == self.destination.ip()).then_some(quote)
+    }
+
+    /// The protocol, if the packet has ports.
+    pub(super) fn transport(&self) -> Option<Transport> {
+        match self.kind {
+            Kind::Syn { .. } | Kind::SynAck { .. } | Kind::Tcp => Some(Transport::Tcp),
+            Kind::Udp => Some(Transport::Udp),
+            Kind::EchoRequest | Kind::IcmpError | Kind::Icmp | Kind::LaterFragment | Kind::Other => None,
+        }
+    }
+
+    /// The flow of a packet from the job.
+    pub(super) fn outgoing_flow(&self) -> FlowKey {
+        (self.source.port(), self.destination)
+    }
+
+    /// The flow of a packet to the job.
+    pub(super) fn incoming_flow(&self) -> FlowKey {
+        (self.destination.port(), self.source)
+    }
+
+    fn parse_headers(bytes: &[u8], is_quote: bool) -> Option<Packet> {
         let half = |at: usize| Some(u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?));
         let word = |at: usize| Some(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?));
         let (source, destination, mut protocol, mut at, mut fragment, mut is_later, len);
@@ -80,6 +120,7 @@ impl Packet {
         let byte = |at: usize| bytes.get(at).copied().filter(|_| fragment.is_none() || at < len);
         let kind = match protocol {
             _ if is_later => Kind::LaterFragment,
+            TCP if is_quote => Kind::Tcp,
             TCP => match byte(at + 13)? & (SYN | ACK) {
                 SYN => Kind::Syn { sequence: word(at + 4)? },
                 0 | ACK => Kind::Tcp,
@@ -87,11 +128,18 @@ impl Packet {
             },
             UDP => byte(at + 3).map(|_| Kind::Udp)?,
             ICMP | ICMPV6 if matches!((protocol, byte(at)?), (ICMP, 8) | (ICMPV6, 128)) => Kind::EchoRequest,
+            ICMP | ICMPV6 if matches!((protocol, byte(at)?), (ICMP, 3 | 11 | 12) | (ICMPV6, 1..=4)) => Kind::IcmpError,
             ICMP | ICMPV6 => Kind::Icmp,
             _ => Kind::Other,
         };
         let (from, to) = if matches!(protocol, TCP | UDP) && !is_later { (half(at)?, half(at + 2)?) } else { (0, 0) };
-        Some(Packet { source: (source, from).into(), destination: (destination, to).into(), kind, fragment })
+        Some(Packet {
+            source: (source, from).into(),
+            destination: (destination, to).into(),
+            kind,
+            fragment,
+            transport_at: at,
+        })
     }
 }
 

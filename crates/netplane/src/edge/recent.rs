@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use netstack::Instant;
 
-/// An entry lives at least this long after its last use. A gateway forgets an idle UDP flow after two minutes.
+/// By default, an entry lives at least this long after its last use. A gateway forgets an idle UDP flow after two minutes.
 const GENERATION: Duration = Duration::from_secs(180);
 /// A generation also ends when it has this many entries.
 const GENERATION_ENTRIES: usize = 8192;
@@ -17,12 +17,18 @@ pub(super) struct Recent<K, V> {
     current: HashMap<K, V>,
     previous: HashMap<K, V>,
     since: Instant,
+    generation: Duration,
 }
 
 impl<K: Copy + Eq + Hash, V: Copy> Recent<K, V> {
     pub(super) fn new(entries: Vec<(K, V)>, now: Instant) -> Self {
         // They are not in the current generation, so that they expire even if the job migrates every few minutes.
-        Recent { current: HashMap::new(), previous: entries.into_iter().collect(), since: now }
+        Recent { current: HashMap::new(), previous: entries.into_iter().collect(), since: now, generation: GENERATION }
+    }
+
+    /// Makes entries live at least this long after their last use, and at most twice as long.
+    pub(super) fn lasting(self, generation: Duration) -> Self {
+        Recent { generation, ..self }
     }
 
     /// Looks an entry up, and keeps it alive.
@@ -42,6 +48,11 @@ impl<K: Copy + Eq + Hash, V: Copy> Recent<K, V> {
         self.current.insert(key, value);
     }
 
+    pub(super) fn remove(&mut self, key: K) {
+        self.previous.remove(&key);
+        self.current.remove(&key);
+    }
+
     /// The entries that haven't expired.
     pub(super) fn entries(&mut self, now: Instant) -> Vec<(K, V)> {
         self.expire(now);
@@ -50,11 +61,11 @@ impl<K: Copy + Eq + Hash, V: Copy> Recent<K, V> {
 
     fn expire(&mut self, now: Instant) {
         let age = now.since(self.since);
-        if age >= GENERATION || self.current.len() >= GENERATION_ENTRIES {
+        if age >= self.generation || self.current.len() >= GENERATION_ENTRIES {
             self.previous = std::mem::take(&mut self.current);
             self.since = now;
         }
-        if age >= GENERATION * 2 {
+        if age >= self.generation * 2 {
             self.previous.clear();
         }
     }

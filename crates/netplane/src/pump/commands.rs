@@ -67,6 +67,7 @@ pub(crate) enum Command {
     Obstacle(Sender<Option<api::Obstacle>>),
     VerifyIdleState,
     SetRules(NetworkRules),
+    SetPolicy(api::NetworkPolicy, Sender<()>),
     SetGateways(GatewayView),
     SetThreads(ThreadSetting),
     Threads(Sender<NetThreadStatus>),

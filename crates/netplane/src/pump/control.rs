@@ -104,6 +104,12 @@ impl Pump {
                     self.cookies.detach();
                     self.mirror_edge();
                 }
+                Command::SetPolicy(policy, reply) => {
+                    self.edge.rules.policy = policy;
+                    self.cookies.detach();
+                    self.mirror_edge();
+                    let _ = reply.send(());
+                }
                 Command::SetGateways(view) => {
                     self.workers.set_gateways(&view);
                     self.edge.set_view(view, self.clock.now());

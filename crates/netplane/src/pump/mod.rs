@@ -397,6 +397,7 @@ impl Pump {
                 self.takeover.as_mut().is_some_and(|it| it.handle_call(seccomp, call))
             });
         }
+        self.receive_returned();
         if self.tun_readable {
             self.receive_packets();
             self.note_more_packets();
@@ -477,7 +478,7 @@ impl Pump {
             return home_works.then_some(Duration::ZERO);
         }
         let from_job = self.forwarder.as_ref().is_some_and(|forwarder| forwarder.readable || forwarder.groups.readable);
-        if self.tun_readable || from_job || self.bridge.has_work() || home_works {
+        if self.tun_readable || from_job || !self.edge.returned.is_empty() || self.bridge.has_work() || home_works {
             return Some(Duration::ZERO);
         }
         if self.forwards.has_work(&self.bridge.stack) || self.bridge.has_deferred_call() {

@@ -30,16 +30,32 @@ impl Pump {
                     Some(packet) => io::Read::read(&mut packet.as_slice(), buffer),
                     None => self.tun.receive(buffer),
                 });
-            (0..count).for_each(|place| self.handle_packet(place));
+            for place in 0..count {
+                let is_admitted = self.edge.receive(self.slots.packet_mut(place), || self.clock.now());
+                self.handle_packet(place, is_admitted);
+            }
         }
     }
 
-    /// Handles one packet of the batch.
-    fn handle_packet(&mut self, place: usize) {
+    /// Handles the packets that the edge has returned to the job.
+    pub(super) fn receive_returned(&mut self) {
+        while !self.edge.returned.is_empty() {
+            if self.slots.is_short() {
+                self.bridge.reclaim_slots();
+            }
+            let (count, _) = self.slots.read_batch(&mut RoundBudget::default(), |buffer| {
+                let packet = self.edge.returned.pop_front().ok_or(io::ErrorKind::WouldBlock)?;
+                io::Read::read(&mut packet.as_slice(), buffer)
+            });
+            (0..count).for_each(|place| self.handle_packet(place, true));
+        }
+    }
+
+    /// Handles one packet of the batch. One that isn't admitted is only captured.
+    fn handle_packet(&mut self, place: usize, is_admitted: bool) {
         let Pump {
             bridge,
             kernel,
-            edge,
             forwarder,
             slots,
             captures,
@@ -66,7 +82,7 @@ impl Pump {
         if captures.is_on() {
             captures.packet(Direction::In, &[data]);
         }
-        if !edge.admits(data, || clock.now()) {
+        if !is_admitted {
             return;
         }
         if kernel.is_none() && !syn_limiter.admits(data, || clock.now()) {
@@ -136,7 +152,6 @@ impl Pump {
                 self.busy_poll.note_bulk();
                 self.packet_steering.note_bulk();
             }
-            self.is_flooded |= self.kernel.is_none() && self.flood_filter.note_sent(now, packet.header);
             let (header, parts) = device::to_send(&packet);
             // A write error is treated as packet loss, which TCP retransmits.
             if let Err(error) = self.edge.send(&self.tun, &header, parts, now) {
@@ -145,6 +160,8 @@ impl Pump {
                 }
                 self.refused_packets += 1;
             }
+            self.is_flooded |=
+                self.kernel.is_none() && self.flood_filter.note_sent(now, self.edge.as_sent(packet.header));
         }
     }
 
@@ -159,24 +176,29 @@ impl Pump {
                 Ok(())
             }),
             None => forwarder.send_outward(amount, captures, &mut |header, packet| {
+                let now = clock.now();
                 if let (Some(kernel), Some(stack)) = (&mut *kernel, bridge.stack.as_here())
-                    && !super::shortcut::note_outgoing(kernel, stack, edge, packet, clock.now())
+                    && !super::shortcut::note_outgoing(kernel, stack, edge, packet, now)
                 {
                     return Ok(());
                 }
-                edge.send(tun, header, [packet, &[], &[]], clock.now())
+                edge.send(tun, header, [packet, &[], &[]], now)
             }),
         }
     }
 
     /// Lets eBPF programs respond to SYNs during a flood, unless a capture or a packet socket would miss those packets.
+    /// They don't know the ingress policy.
     pub(super) fn update_cookies(&mut self, now: Instant, is_observed: bool) {
+        if self.edge.rules.policy.ingress.is_some() {
+            return;
+        }
         if let Some(stack) = self.bridge.stack.as_here()
             && !is_observed
             && self.syn_limiter.suspects_flood(now)
             && self.cookies.has_candidate(now, stack)
         {
-            self.flood_filter.track(now, stack.flows());
+            self.flood_filter.track(now, stack.flows().chain(self.edge.outer_connections()));
         }
         match (self.flood_filter.known_flows(), self.bridge.stack.as_here()) {
             (Some(_), _) if is_observed => self.cookies.suspend(),
@@ -187,13 +209,13 @@ impl Pump {
 
     /// Attaches the flood filter if a flood was detected, and rotates its bitmaps when due.
     pub(super) fn update_flood_filter(&mut self, now: Instant) {
-        let Pump { bridge, flood_filter, is_flooded, tun, .. } = self;
+        let Pump { bridge, flood_filter, is_flooded, tun, edge, .. } = self;
         let due = flood_filter.due().is_some_and(|due| due <= now);
         if !due && !*is_flooded {
             return;
         }
         let stack = bridge.stack.as_here();
-        let flows = stack.as_deref().into_iter().flat_map(netstack::Stack::flows);
+        let flows = stack.as_deref().into_iter().flat_map(netstack::Stack::flows).chain(edge.outer_connections());
         *is_flooded = false;
         if due {
             flood_filter.rotate(now, tun, flows);

@@ -25,6 +25,8 @@ impl Pump {
         if self.resolver.due().is_none_or(|due| due > now) {
             return;
         }
+        // The resolver forwards queries, so it would be a path around an egress policy.
+        self.resolver.inbox.retain(|packet| self.edge.may_leave(packet, now));
         if let Some((home, _)) = self.bridge.stack.as_home() {
             self.resolver.inbox.drain(..).for_each(|packet| home.send_packet(&WHOLE, &packet));
         }

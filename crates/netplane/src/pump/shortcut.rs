@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use netstack::{Instant, Stack};
+use rustc_hash::FxHashSet;
 
 use super::Pump;
-use crate::edge::Edge;
+use crate::edge::{Edge, Opening};
 use crate::kernel::KernelTcp;
 use crate::kernel::path::Selector;
 
@@ -21,8 +22,19 @@ pub(super) fn note_outgoing(
     now: Instant,
 ) -> bool {
     match edge.route_opening(packet, now) {
-        Some(((port, remote), None)) => kernel.path.remove(Selector::Flow(port, remote)),
-        Some(((port, remote), gateway)) => kernel.path.add(Selector::Flow(port, remote), gateway),
+        Some(Opening::Plain((port, remote), gateway)) => {
+            kernel.path.remove(Selector::Rewritten(port, remote));
+            match gateway {
+                None => kernel.path.remove(Selector::Flow(port, remote)),
+                gateway => kernel.path.add(Selector::Flow(port, remote), gateway),
+            }
+        }
+        Some(Opening::Rewritten(forms)) => {
+            for (port, remote) in forms {
+                kernel.path.remove(Selector::Flow(port, remote));
+                kernel.path.add(Selector::Rewritten(port, remote), None);
+            }
+        }
         None => {}
     }
     !stack.replace_reset(now, packet)
@@ -35,9 +47,13 @@ impl Pump {
         let hosts = view.gateways.iter().flat_map(|id| [true, false].map(|v4| (Selector::Host(id.address(v4)), *id)));
         let ports = view.own_ports.iter().filter(|(transport, ..)| *transport == api::Transport::Tcp);
         let ports = ports.map(|(_, port, id)| (Selector::Port(*port), *id));
-        let flows = self.edge.translated().map(|((port, remote), id)| (Selector::Flow(port, remote), id));
-        kernel.path.set_gateways(hosts.chain(ports).chain(flows).collect());
-        kernel.path.set_checks_syns(!self.edge.rules.allow.is_empty());
+        let rewritten: FxHashSet<_> = self.edge.rewritten_flows().collect();
+        let flows = self.edge.translated().filter(|(flow, _)| !rewritten.contains(flow));
+        let flows = flows.map(|((port, remote), id)| (Selector::Flow(port, remote), id));
+        let gateways = hosts.chain(ports).chain(flows).map(|(selector, id)| (selector, Some(id)));
+        let rewritten = rewritten.iter().map(|(port, remote)| (Selector::Rewritten(*port, *remote), None));
+        kernel.path.set_exceptions(gateways.chain(rewritten).collect());
+        kernel.path.set_checks_syns(self.edge.checks_incoming_syns(), self.edge.checks_outgoing_syns());
     }
 
     /// Ends a round.

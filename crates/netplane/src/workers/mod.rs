@@ -254,6 +254,9 @@ impl Workers {
             return false;
         }
         let Some((local, remote)) = context.bridge.delegable(key, self.is_eager) else { return false };
+        if context.edge.rewrites(local, remote) {
+            return false;
+        }
         if let Some(pool) = &mut self.pool
             && let Some((worker, connections)) = pool.running().min_by_key(|&(_, connections)| connections)
             && (connections < self.kept.len() || self.is_eager)

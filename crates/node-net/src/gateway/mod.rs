@@ -134,8 +134,11 @@ impl Gateway {
             through_node: spec.through_node,
         };
         let local: Vec<Network> = networks(&paths.local);
-        let (own, local) =
-            if spec.through_node { (Vec::new(), [&local[..], &rules.own].concat()) } else { (rules.own.clone(), local) };
+        let (own, local) = if spec.through_node {
+            (Vec::new(), [&local[..], &rules.own].concat())
+        } else {
+            (rules.own.clone(), local)
+        };
         let capture = Capture {
             id: self.id,
             device,

@@ -119,7 +119,11 @@ impl Rules {
         let to_jobs = self.jobs.iter().map(as_gateway);
         let outgoing = self.routes.iter().filter(|_| self.translates);
         let outgoing = outgoing.map(|(network, egress)| {
-            if self.through_node { as_gateway(network) } else { to(network).snat(egress.source, Some(TRANSLATED_PORTS)) }
+            if self.through_node {
+                as_gateway(network)
+            } else {
+                to(network).snat(egress.source, Some(TRANSLATED_PORTS))
+            }
         });
         let sources = to_jobs.chain(refused).chain(outgoing).chain([Rule::default().discard()]);
         [

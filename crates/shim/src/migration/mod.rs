@@ -77,6 +77,7 @@ pub fn receive(shared: &std::sync::Arc<Shared>, queue: &mut Commands) -> anyhow:
                 | Command::Predict { .. }
                 | Command::Pause(_)
                 | Command::Rebind(_)
+                | Command::SetPolicy(..)
                 | Command::Container(..)
                 | Command::Exec(_)
                 | Command::Upgrade(_)

@@ -153,8 +153,11 @@ async fn has_main_process(job: &LocalJob) -> bool {
 /// Writes the files that matter only to this run, and binds the shim's socket.
 fn prepare_directory(job: &LocalJob, is_again: bool) -> io::Result<UnixListener> {
     // The rules of a migrating job are part of its image.
-    if let Some(definition) = job.definition().filter(|it| !job.file.receive && !it.network.is_empty()) {
-        write_json(&NetworkRules::path(&job.paths), &definition.network)?;
+    let rules = NetworkRules::path(&job.paths);
+    if let Some(definition) =
+        job.definition().filter(|it| !job.file.receive && (!it.network.is_empty() || rules.exists()))
+    {
+        write_json(&rules, &definition.network)?;
     }
     if is_again {
         remove_last_run(&job.paths)?;

@@ -76,6 +76,9 @@ pub async fn add_details(node: &Node, job: &str, detail: &mut Value) {
         ("depends_on", gateways.collect()),
     ];
     detail.extend(lists.into_iter().filter(|(_, list)| !list.is_empty()).map(|(key, list)| (key.into(), list.into())));
+    if !network.rules.policy.is_open() {
+        detail.insert("network_policy".into(), serde_json::json!(network.rules.policy));
+    }
 }
 
 /// Asks the shim that has the job's sockets. `None` if it doesn't respond, or is of an earlier release.

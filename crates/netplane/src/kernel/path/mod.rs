@@ -32,9 +32,11 @@ const MODE: usize = 0;
 const CHECKS_SYNS: usize = 1;
 /// The index of the gateway interface. Unless it is 0, the pump sees outgoing SYNs, to choose their gateway.
 const GATEWAY_DEVICE: usize = 2;
+/// Whether the pump must see outgoing SYNs, for the services or the policy.
+const CHECKS_OUTGOING_SYNS: usize = 3;
 /// The number of exceptions of each [`Selector`].
-const COUNTS: usize = 3;
-const WORDS: usize = 7;
+const COUNTS: usize = 4;
+const WORDS: usize = 9;
 
 /// The route of the job's TCP packets. All others always pass the pump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +59,8 @@ pub(crate) enum Selector {
     Host(IpAddr),
     /// Incoming, by local port and remote address. They go to the pump.
     Handshake(u16, SocketAddr),
+    /// Both directions, by local port and remote address. They go to the pump. It excludes a `Flow` with the same key.
+    Rewritten(u16, SocketAddr),
 }
 
 impl Selector {
@@ -67,6 +71,7 @@ impl Selector {
             Selector::Port(remote) => (1, 0, remote),
             Selector::Host(host) => (2, 0, (host, 0).into()),
             Selector::Handshake(port, remote) => (3, port, remote),
+            Selector::Rewritten(port, remote) => (4, port, remote),
         };
         let host = match remote.ip() {
             IpAddr::V4(host) => host.to_ipv6_mapped(),
@@ -134,17 +139,19 @@ impl Path {
         self.shared.words()[MODE].store(mode as u64, SeqCst);
     }
 
-    pub(crate) fn set_checks_syns(&self, checks: bool) {
-        self.shared.words()[CHECKS_SYNS].store(checks.into(), SeqCst);
+    pub(crate) fn set_checks_syns(&self, incoming: bool, outgoing: bool) {
+        self.shared.words()[CHECKS_SYNS].store(incoming.into(), SeqCst);
+        self.shared.words()[CHECKS_OUTGOING_SYNS].store(outgoing.into(), SeqCst);
     }
 
-    /// Replaces the exceptions for outgoing packets.
-    pub(crate) fn set_gateways(&mut self, wanted: FxHashMap<Selector, GatewayId>) {
-        let device = (!wanted.is_empty()).then(|| self.netlink.link(api::GATEWAY_DEVICE).ok()).flatten();
-        self.has_overflowed = device.is_none() && !wanted.is_empty();
+    /// Replaces all exceptions but the handshakes.
+    pub(crate) fn set_exceptions(&mut self, wanted: FxHashMap<Selector, Option<GatewayId>>) {
+        let has_gateways = wanted.values().any(Option::is_some);
+        let device = has_gateways.then(|| self.netlink.link(api::GATEWAY_DEVICE).ok()).flatten();
+        self.has_overflowed = device.is_none() && has_gateways;
         self.shared.words()[GATEWAY_DEVICE].store(device.map_or(0, |device| device.index.into()), SeqCst);
         self.retain(|selector| matches!(selector, Selector::Handshake(..)) || wanted.contains_key(selector));
-        wanted.into_iter().for_each(|(selector, gateway)| self.add(selector, Some(gateway)));
+        wanted.into_iter().for_each(|(selector, gateway)| self.add(selector, gateway));
     }
 
     /// Sends packets through a gateway, or else to the pump.

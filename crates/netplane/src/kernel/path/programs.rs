@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use sys::net::ebpf::Arithmetic::{And, Set};
+use sys::net::ebpf::Arithmetic::{Add, And, Set};
 use sys::net::ebpf::Condition::{AnyBit, Equal, NotEqual};
 use sys::net::ebpf::Register::{R0, R1, R2, R3, R4, R5, R6, R7, R8, R10};
 use sys::net::ebpf::{Assembler, Helper, Jump, Operand, SkbField, Width};
 
-use super::{CHECKS_SYNS, COUNTS, GATEWAY_DEVICE, MODE, Mode, Path};
+use super::{CHECKS_OUTGOING_SYNS, CHECKS_SYNS, COUNTS, GATEWAY_DEVICE, MODE, Mode, Path};
 use crate::resolver::RESOLVER;
 
 const TCX_NEXT: i32 = -1;
@@ -34,7 +34,7 @@ pub(super) fn incoming(path: &Path, hardware_address: [u8; 6]) -> Assembler {
     let not_syn = code.jump_if(NotEqual, R8, SYN);
     to_pump.push(unless_word(&mut code, CHECKS_SYNS, 0));
     code.patch_jumps([not_syn]);
-    let usual = look_up(&mut code, path, COUNTS + 3);
+    let usual = look_up(&mut code, path, &[COUNTS + 3, COUNTS + 4]);
     code.load(R0, R0, 0);
     to_pump.push(code.jump_if(Equal, R0, 0));
     code.patch_jumps(usual);
@@ -71,12 +71,14 @@ pub(super) fn outgoing(path: &Path, addresses: &[IpAddr], tun: u32, tap: u32) ->
     to_pump.push(code.jump_if(Equal, R8, RST));
     let not_syn = code.jump_if(NotEqual, R8, SYN);
     to_pump.push(unless_word(&mut code, GATEWAY_DEVICE, 0));
+    to_pump.push(unless_word(&mut code, CHECKS_OUTGOING_SYNS, 0));
     code.patch_jumps([not_syn]);
 
     let mut found = Vec::new();
-    for (count, ignored) in (COUNTS..).zip([None, Some(LOCAL_PORT), Some(REMOTE_PORT)]) {
+    let counts: [&[usize]; 3] = [&[COUNTS, COUNTS + 4], &[COUNTS + 1], &[COUNTS + 2]];
+    for (counts, ignored) in counts.into_iter().zip([None, Some(LOCAL_PORT), Some(REMOTE_PORT)]) {
         ignored.into_iter().for_each(|port| code.store_memory(Width::Half, R10, port, 0));
-        let usual = look_up(&mut code, path, count);
+        let usual = look_up(&mut code, path, counts);
         if ignored.is_none() {
             // The entry is that of an earlier connection.
             to_pump.push(code.jump_if(Equal, R8, SYN | ACK));
@@ -171,9 +173,13 @@ fn unless_word(code: &mut Assembler, word: usize, value: i32) -> Jump {
     code.jump_if(NotEqual, R0, value)
 }
 
-/// Points `R0` to the key's exception. The jumps are taken if there is none.
-fn look_up(code: &mut Assembler, path: &Path, count: usize) -> [Jump; 2] {
-    code.load(R0, R7, count as i16);
+/// Points `R0` to the key's exception. The jumps are taken if there is none, or if all these counts are 0.
+fn look_up(code: &mut Assembler, path: &Path, counts: &[usize]) -> [Jump; 2] {
+    code.apply(Set, R0, 0);
+    for count in counts {
+        code.load(R1, R7, *count as i16);
+        code.apply(Add, R0, R1);
+    }
     let none = code.jump_if(Equal, R0, 0);
     code.look_up(&path.map, KEY);
     [none, code.jump_if(Equal, R0, 0)]

@@ -107,7 +107,8 @@ impl Rule {
 
     /// Matches TCP segments with any of these flags.
     pub fn any_tcp_flag(self, flags: u8) -> Rule {
-        let flags = self.meta(META_L4PROTO).equals(&[libc::IPPROTO_TCP as u8]).load(TRANSPORT_HEADER, 13, 1).mask(&[flags]);
+        let flags =
+            self.meta(META_L4PROTO).equals(&[libc::IPPROTO_TCP as u8]).load(TRANSPORT_HEADER, 13, 1).mask(&[flags]);
         // Register, operator (1: not equal), value.
         flags.with("cmp", &[number(1, REGISTER), number(2, 1), value(3, &[0])])
     }
@@ -196,7 +197,10 @@ impl Rule {
     fn mask(self, mask: &[u8]) -> Rule {
         let (len, zeros) = (mask.len() as u32, vec![0; mask.len()]);
         // Source register, destination register, length, mask, XOR value.
-        self.with("bitwise", &[number(1, REGISTER), number(2, REGISTER), number(3, len), value(4, mask), value(5, &zeros)])
+        self.with(
+            "bitwise",
+            &[number(1, REGISTER), number(2, REGISTER), number(3, len), value(4, mask), value(5, &zeros)],
+        )
     }
 
     fn meta(self, key: u32) -> Rule {

@@ -3,11 +3,21 @@ use std::time::Duration;
 
 use super::*;
 
+mod policy;
+mod services;
+
 const START: Instant = Instant::from_nanos(0);
 const JOB: &str = "10.77.0.5:4000";
 const SERVER: &str = "198.51.100.7:443";
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
+
+impl Edge {
+    fn route(&mut self, packet: &[u8], now: Instant) -> Option<GatewayId> {
+        let Exit::Node(gateway) = self.prepare(&[0; HEADER_LEN], [packet, &[], &[]], now) else { panic!("it stays") };
+        gateway
+    }
+}
 
 fn gateway(node: u8) -> GatewayId {
     GatewayId::of_node([10, 99, 0, node].into())
