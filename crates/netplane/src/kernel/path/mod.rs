@@ -123,7 +123,7 @@ impl Path {
         path.links = vec![
             programs::outgoing(&path, addresses, tun, tap).load_classifier()?.attach_to_ingress(veth)?,
             programs::incoming(&path, hardware_address).load_classifier()?.attach_to_egress(tun)?,
-            programs::from_pump(&path).load_classifier()?.attach_to_ingress(tap)?,
+            programs::from_pump(&path, mtu).load_classifier()?.attach_to_ingress(tap)?,
         ];
         for (name, index) in names.iter().zip([veth, tap]) {
             // This fails on a kernel without IPv6.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use sys::net::ebpf::Arithmetic::{Add, And, Set};
-use sys::net::ebpf::Condition::{AnyBit, Equal, NotEqual};
+use sys::net::ebpf::Condition::{AnyBit, AtLeast, Equal, NotEqual};
 use sys::net::ebpf::Register::{R0, R1, R2, R3, R4, R5, R6, R7, R8, R10};
 use sys::net::ebpf::{Assembler, Helper, Jump, Operand, SkbField, Width};
 
@@ -104,9 +104,18 @@ pub(super) fn outgoing(path: &Path, addresses: &[IpAddr], tun: u32, tap: u32) ->
 }
 
 /// At the ingress hook of the TAP device.
-pub(super) fn from_pump(path: &Path) -> Assembler {
+pub(super) fn from_pump(path: &Path, mtu: u32) -> Assembler {
     let mut code = Assembler::new();
+    code.load_field(R0, SkbField::GsoSize);
+    let is_segmented = code.jump_if(NotEqual, R0, 0);
+    code.load_field(R0, SkbField::Len);
+    let is_too_long = code.jump_if(AtLeast, R0, mtu.cast_signed() + ETHERNET_LEN + 1);
+    code.patch_jumps([is_segmented]);
     redirect(&mut code, path.veth.cast_signed(), 0);
+
+    // The veth would drop a datagram that the pump's stack has reassembled.
+    code.patch_jumps([is_too_long]);
+    code.redirect_to_peer(path.veth);
     code
 }
 

@@ -46,6 +46,7 @@ const KTIME_GET_NS: i32 = 5;
 const L4_CSUM_REPLACE: i32 = 11;
 const SKB_LOAD_BYTES: i32 = 26;
 const GET_SOCKET_COOKIE: i32 = 46;
+const REDIRECT_PEER: i32 = 155;
 const WORD_LEN: usize = 8;
 
 /// The fields of `union bpf_attr` that create a map.
@@ -415,6 +416,14 @@ impl Assembler {
     /// Calls a BPF helper, which clobbers `R0` to `R5`.
     pub fn call(&mut self, helper: Helper) {
         self.call_by_id(helper as i32);
+    }
+
+    /// Ends an ingress program by passing the packet to the peer of the veth with this index, whatever its MTU.
+    pub fn redirect_to_peer(&mut self, veth: u32) {
+        self.apply(Arithmetic::Set, Register::R1, veth.cast_signed());
+        self.apply(Arithmetic::Set, Register::R2, 0);
+        self.call_by_id(REDIRECT_PEER);
+        self.finish_with_result();
     }
 
     pub(crate) fn call_by_id(&mut self, helper: i32) {
