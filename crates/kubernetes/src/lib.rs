@@ -7,6 +7,7 @@
 //! | [`runtime`] | the containerd shim and the CNI plug-in |
 //! | [`agent`] | prepares a node, and gives its daemon the cluster's Services |
 //! | [`controller`] | the webhooks, and the migration of pods |
+//! | [`csi`] | the node's part of the CSI driver |
 //! | [`binding`] | which pods stand for a job |
 //! | [`hooks`] | lifecycle hooks, in the form that the shim recognizes |
 //! | [`paths`] | the files of a node |
@@ -14,6 +15,7 @@
 pub mod agent;
 pub mod binding;
 pub mod controller;
+mod csi;
 pub mod hooks;
 pub mod paths;
 pub mod runtime;

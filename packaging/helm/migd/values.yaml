@@ -38,3 +38,27 @@ agent:
   enabled: true
   resources:
     requests: {cpu: 10m, memory: 32Mi}
+
+controller:
+  # All replicas serve the webhooks, and one migrates pods.
+  replicas: 2
+  tolerations: []
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+
+migration:
+  # What the eviction of a pod that can't migrate does: Block or Evict. A pod's annotation migd.internal/on-obstacle
+  # overrides it.
+  onObstacle: Block
+  # How many pods may leave one node at the same time.
+  perNode: 4
+  # How long a replaced Pod object is kept, so that programs reload their service-account token.
+  tokenGrace: 90s
+  # How long to wait for a node that can take the pod, and for the pod's copy there to become ready.
+  schedulingTimeout: 1m
+  preparationTimeout: 10m
+
+storageClass:
+  # The class of the claims that migrate with their pods. Without a name, none is created.
+  name: migd
+  reclaimPolicy: Delete

@@ -1,4 +1,6 @@
 //! migd on a Kubernetes cluster, with one module per subject. Each test starts a cluster of its own.
 
+mod admission;
 mod installation;
+mod migration;
 mod runtime;

@@ -33,8 +33,8 @@ use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::RUNTIME_CLASS;
 use crate::paths::NodeSettings;
+use crate::{RUNTIME_CLASS, csi};
 use joining::Candidate;
 use roster::StoredRoster;
 use stewardship::Stewardship;
@@ -102,6 +102,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     };
     tokio::select! {
         result = maintain => result,
+        result = csi::serve(client.clone(), daemon.clone(), &options.node, &options.kubelet_root) => result,
     }
 }
 

@@ -54,9 +54,14 @@ spec:
           volumeMounts:
             - {name: daemon, mountPath: /run/migd}
             - {name: run, mountPath: /run/migd-kubernetes}
+            # For the CSI driver. Without propagation, the agent would keep the other pods' volumes mounted.
+            - {name: plugins, mountPath: {{ .Values.kubeletRoot }}/plugins_registry}
+            - {name: pods, mountPath: {{ .Values.kubeletRoot }}/pods, mountPropagation: HostToContainer}
       volumes:
         - {name: daemon, hostPath: {path: /run/migd, type: DirectoryOrCreate}}
         - {name: run, hostPath: {path: /run/migd-kubernetes, type: DirectoryOrCreate}}
+        - {name: plugins, hostPath: {path: {{ .Values.kubeletRoot }}/plugins_registry, type: Directory}}
+        - {name: pods, hostPath: {path: {{ .Values.kubeletRoot }}/pods, type: Directory}}
 ---
 # The agents keep the list of nodes and a join token here. Like the nodes' state, it outlives the release.
 apiVersion: v1
@@ -96,6 +101,8 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch, patch]}
   - {apiGroups: [node.k8s.io], resources: [runtimeclasses], resourceNames: [migd], verbs: [get]}
+  # The CSI driver checks a pod's RuntimeClass.
+  - {apiGroups: [""], resources: [pods], verbs: [get]}
   # For Services and NetworkPolicies.
   - {apiGroups: [""], resources: [services, pods, namespaces], verbs: [list, watch]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}

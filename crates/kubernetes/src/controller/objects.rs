@@ -1,0 +1,85 @@
+//! Conditional writes and events, for any kind of object.
+
+use std::fmt::{Debug, Display};
+
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use kube::runtime::controller;
+use kube::runtime::events::{Event, Recorder};
+use kube::{Api, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+/// The API server rejects an event with a longer note.
+const NOTE_MAX_BYTES: usize = 1024;
+
+/// The failure of a reconciler.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Kubernetes(#[from] kube::Error),
+    #[error(transparent)]
+    Daemon(#[from] api::ClientError),
+}
+
+/// The objects of kind `K` in the namespace of `object`.
+pub fn beside<K>(kube: &kube::Client, object: &impl Resource) -> Api<K>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+{
+    Api::namespaced(kube.clone(), &object.namespace().unwrap_or_default())
+}
+
+/// Applies a merge patch, unless the object has changed.
+pub async fn patch<K>(api: &Api<K>, object: &K, mut patch: Value) -> kube::Result<()>
+where
+    K: Resource + Clone + DeserializeOwned + Debug,
+{
+    patch["metadata"]["resourceVersion"] = json!(object.resource_version());
+    api.patch(&object.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
+}
+
+/// Adds or removes a finalizer, unless the object has changed.
+pub async fn set_finalizer<K>(api: &Api<K>, object: &K, finalizer: &str, is_set: bool) -> kube::Result<()>
+where
+    K: Resource + Clone + DeserializeOwned + Debug,
+{
+    let others = object.finalizers().iter().map(String::as_str).filter(|other| *other != finalizer);
+    let finalizers = Vec::from_iter(others.chain(is_set.then_some(finalizer)));
+    patch(api, object, json!({ "metadata": { "finalizers": finalizers } })).await
+}
+
+/// Deletes an object if it still exists, but no other with its name.
+pub async fn delete<K>(api: &Api<K>, object: &K) -> kube::Result<()>
+where
+    K: Resource + Clone + DeserializeOwned + Debug,
+{
+    let this = DeleteParams::default().preconditions(Preconditions { uid: object.uid(), resource_version: None });
+    match api.delete(&object.name_any(), &this).await {
+        Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+pub fn recorder(kube: &kube::Client) -> Recorder {
+    Recorder::new(kube.clone(), "migd.internal/controller".into())
+}
+
+/// Publishes an event. Nothing depends on events, so a failure is only logged.
+pub async fn publish(recorder: &Recorder, event: &Event, regarding: &ObjectReference) {
+    let note = event.note.as_ref().map(|note| note[..note.floor_char_boundary(NOTE_MAX_BYTES)].to_owned());
+    let (type_, reason, action) = (event.type_, event.reason.clone(), event.action.clone());
+    if let Err(error) = recorder.publish(&Event { type_, reason, note, action, secondary: None }, regarding).await {
+        tracing::warn!(%error, "can't publish an event");
+    }
+}
+
+/// Logs a result of a [`controller::Controller`], which retries by itself.
+pub async fn log_failure<T>(result: Result<T, controller::Error<Error, impl Display>>) {
+    match result {
+        Err(controller::Error::ReconcilerFailed(error, object)) => tracing::warn!("{object}: {error}"),
+        Err(controller::Error::QueueError(error)) => tracing::warn!("can't watch objects: {error}"),
+        _ => {}
+    }
+}

@@ -1,0 +1,444 @@
+//! Runs the plan against a model of Kubernetes and migd, whose actors take turns at random. The controller decides in
+//! one turn and writes in a later one, and may be killed in between.
+
+use fastrand::Rng;
+
+use super::*;
+
+const SOURCE: &str = "web-0";
+const CLONE: &str = "clone";
+const SIBLING: &str = "sibling";
+const TIMING: Timing = Timing {
+    scheduling_timeout: Duration::from_secs(60),
+    preparation_timeout: Duration::from_secs(600),
+    token_grace: Duration::from_secs(20),
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    ReplicaSet,
+    StatefulSet,
+    Bare,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    FailTransfer,
+    NoTarget,
+    Cancel,
+    DeleteClone,
+    LoseTarget,
+    DeletePod,
+    ScaleToZero,
+    ScaleUp,
+    RollOut,
+}
+
+const FAULTS: [Fault; 9] = {
+    use Fault::*;
+    [FailTransfer, NoTarget, Cancel, DeleteClone, LoseTarget, DeletePod, ScaleToZero, ScaleUp, RollOut]
+};
+
+#[derive(Debug)]
+struct SimJob {
+    binding: Binding,
+    node: String,
+    moving_to: Option<String>,
+    is_running: bool,
+}
+
+#[derive(Debug)]
+struct World {
+    rng: Rng,
+    kind: Kind,
+    now: Timestamp,
+    uids: u32,
+    replicas: usize,
+    revision: u32,
+    is_sibling_healthy: bool,
+    pods: BTreeMap<String, PodState>,
+    /// The job of each pod, by its UID.
+    job_of: BTreeMap<String, String>,
+    jobs: BTreeMap<String, SimJob>,
+    status: Status,
+    has_finalizer: bool,
+    is_cancelled: bool,
+    transfer: Transfer,
+    decision: Option<(Observed, Step)>,
+    /// Node b is down, and later deleted.
+    is_target_down: bool,
+    is_target_deleted: bool,
+    faults: Vec<Fault>,
+    /// Whether a fault entitles the migration to end the first job.
+    may_lose_job: bool,
+    has_lost_job: bool,
+    log: Vec<String>,
+}
+
+impl World {
+    fn new(seed: u64, kind: Kind) -> World {
+        let mut world = World {
+            rng: Rng::with_seed(seed),
+            kind,
+            now: Timestamp::UNIX_EPOCH,
+            uids: 0,
+            replicas: 1,
+            revision: 1,
+            is_sibling_healthy: seed.is_multiple_of(2),
+            pods: BTreeMap::new(),
+            job_of: BTreeMap::new(),
+            jobs: BTreeMap::new(),
+            status: Status::default(),
+            has_finalizer: false,
+            is_cancelled: false,
+            transfer: Transfer::Idle,
+            decision: None,
+            is_target_down: false,
+            is_target_deleted: false,
+            faults: Vec::new(),
+            may_lose_job: false,
+            has_lost_job: false,
+            log: Vec::new(),
+        };
+        world.create(SOURCE, world.template());
+        if kind == Kind::ReplicaSet {
+            world.replicas = 2;
+            world.create(SIBLING, world.template());
+        }
+        (0..4).for_each(|_| [SOURCE, SIBLING].into_iter().for_each(|name| world.kubelet(name)));
+        world
+    }
+
+    fn workload(&self) -> Option<OwnerReference> {
+        let (api_version, kind) = ("apps/v1".to_owned(), format!("{:?}", self.kind));
+        (self.kind != Kind::Bare).then(|| OwnerReference { api_version, kind, uid: "set".into(), ..Default::default() })
+    }
+
+    fn template(&self) -> PodState {
+        let labels = [("controller-revision-hash".to_owned(), self.revision.to_string())].into();
+        PodState { workload: self.workload(), labels, has_runtime_class: true, has_token: true, ..PodState::default() }
+    }
+
+    fn create(&mut self, name: &str, mut pod: PodState) {
+        self.uids += 1;
+        pod.uid = self.uids.to_string();
+        let continued = self.status.job.clone().filter(|_| pod.is_observer);
+        self.job_of.insert(pod.uid.clone(), continued.unwrap_or_else(|| pod.uid.clone()));
+        self.pods.entry(name.to_owned()).or_insert(pod);
+    }
+
+    fn observer_of(model: &PodState) -> PodState {
+        let PodState { labels, has_token, .. } = model.clone();
+        PodState { labels, has_token, is_observer: true, membership: Membership::This, ..PodState::default() }
+    }
+
+    fn is_down(&self, node: Option<&String>) -> bool {
+        self.is_target_down && node.is_some_and(|node| node == "b")
+    }
+
+    fn observe(&self) -> Observed {
+        let job = match self.status.job.as_ref().and_then(|job| self.jobs.get(job)) {
+            None => Job::Absent,
+            Some(job) if self.is_down(Some(&job.node)) => Job::Unknown("no response".into()),
+            Some(SimJob { moving_to: Some(to), .. }) => Job::Moving { to: to.clone() },
+            Some(job) if job.is_running => Job::Running { binding: job.binding.clone(), node: job.node.clone() },
+            Some(job) => Job::Stopped(job.binding.clone()),
+        };
+        let is_unready_sibling = |(name, pod): (&String, &PodState)| {
+            name != SOURCE && pod.workload.is_some() && !pod.is_ready && !pod.is_deleted
+        };
+        Observed {
+            now: self.now,
+            timing: TIMING,
+            spec: Spec { pod_name: SOURCE.into(), pod_uid: Some("1".into()), ..Spec::default() },
+            status: self.status.clone(),
+            job_name: "1".into(),
+            clone_name: CLONE.into(),
+            has_finalizer: self.has_finalizer,
+            is_cancelled: self.is_cancelled,
+            named: self.pods.get(SOURCE).cloned(),
+            clone: self.pods.get(CLONE).filter(|pod| pod.membership == Membership::This).cloned(),
+            transfer: self.transfer.clone(),
+            job,
+            has_room: true,
+            has_unready_siblings: self.pods.iter().any(is_unready_sibling),
+            is_wanted: self.replicas > 0,
+        }
+    }
+
+    fn controller(&mut self) {
+        let Some((seen, step)) = self.decision.take() else {
+            let seen = self.observe();
+            let step = seen.next_step();
+            self.decision = Some((seen, step));
+            return;
+        };
+        if !matches!(step, Step::Wait(_)) {
+            self.log.push(format!("{step:?}"));
+        }
+        let is_reachable = !matches!(self.observe().job, Job::Unknown(_));
+        let job = self.status.job.as_ref().and_then(|job| self.jobs.get_mut(job)).filter(|_| is_reachable);
+        match step {
+            Step::Wait(_) | Step::DeleteMigration => {}
+            Step::AddFinalizer => self.has_finalizer = !self.is_cancelled,
+            Step::RemoveFinalizer => self.has_finalizer = false,
+            // Deleting the PodMigration changes its version.
+            Step::Record(_) if seen.is_cancelled != self.is_cancelled => {}
+            Step::Record(status) => self.status = *status,
+            Step::CreateClone => {
+                let clone = World::observer_of(&seen.named.unwrap());
+                self.create(CLONE, PodState { is_gated: true, is_owned_by_migration: true, ..clone });
+            }
+            Step::CreateSuccessor => {
+                let clone = seen.clone.unwrap();
+                self.create(SOURCE, PodState { node: clone.node.clone(), ..World::observer_of(&clone) });
+            }
+            Step::Change(member, change) => self.change(&seen, member, change),
+            Step::Bind { old, new } => {
+                job.filter(|job| job.binding == old && job.moving_to.is_none()).into_iter().for_each(|job| {
+                    job.binding = new.clone();
+                });
+            }
+            Step::Migrate { to } => self.transfer = Transfer::Busy { to },
+            Step::CancelTransfer if self.rng.bool() => self.end_transfer(false),
+            Step::CancelTransfer => {}
+            Step::StopJob => job.into_iter().for_each(|job| job.is_running = false),
+        }
+    }
+
+    fn change(&mut self, seen: &Observed, member: Member, change: Change) {
+        let (name, seen_pod) = if member == Member::Named { (SOURCE, &seen.named) } else { (CLONE, &seen.clone) };
+        let uid = &seen_pod.as_ref().expect("steps name only observed pods").uid;
+        let Some(pod) = self.pods.get_mut(name).filter(|pod| pod.uid == *uid) else { return };
+        match change {
+            Change::Claim => pod.membership = Membership::This,
+            Change::Release => pod.membership = Membership::None,
+            Change::Ungate => pod.is_gated = false,
+            Change::Demote => pod.is_observer = true,
+            Change::Promote => pod.is_observer = false,
+            Change::CopyLabels => pod.labels = seen.named.clone().unwrap().labels,
+            Change::LowerCost => pod.has_lowest_cost = true,
+            Change::HandOver => (pod.workload, pod.is_owned_by_migration) = (self.status.workload.clone(), false),
+            Change::Delete => pod.is_deleted = true,
+        }
+    }
+
+    /// The daemons begin a queued transfer, or end a running one.
+    fn daemons(&mut self) {
+        let is_failing = self.faults.contains(&Fault::FailTransfer);
+        let job = self.status.job.as_ref().and_then(|job| self.jobs.get_mut(job)).filter(|job| job.is_running);
+        match (job, &self.transfer) {
+            (Some(SimJob { moving_to: Some(_), .. }), _) => self.end_transfer(!is_failing && !self.is_target_down),
+            (Some(job), Transfer::Busy { to }) if job.node != *to => job.moving_to = Some(to.clone()),
+            _ => self.end_transfer(false),
+        }
+    }
+
+    fn end_transfer(&mut self, is_moved: bool) {
+        if let Some(job) = self.status.job.as_ref().and_then(|job| self.jobs.get_mut(job))
+            && let Some(to) = job.moving_to.take().filter(|_| is_moved)
+        {
+            job.node = to;
+        }
+        if let Transfer::Busy { to } = self.transfer.clone() {
+            let failure = Failure::new(Reason::Obstacle, "it failed");
+            self.transfer = if is_moved { Transfer::Idle } else { Transfer::Failed { to, failure } };
+        }
+    }
+
+    /// The scheduler, the kubelet and the runtime advance one pod.
+    fn kubelet(&mut self, name: &str) {
+        let Some(mut pod) = self.pods.get(name).cloned().filter(|pod| !self.is_down(pod.node.as_ref())) else { return };
+        let is_unreachable = self.jobs.get(&self.job_of[&pod.uid]).is_some_and(|job| self.is_down(Some(&job.node)));
+        let job = self.jobs.get_mut(&self.job_of[&pod.uid]).filter(|job| job.is_running);
+        let role = job.as_ref().and_then(|job| job.binding.role(&pod.uid));
+        match (&pod.node, job) {
+            (_, Some(job)) if role == Some(Role::Holder) && (is_unreachable || job.moving_to.is_some()) => {}
+            (_, job) if pod.is_deleted => {
+                job.filter(|_| role == Some(Role::Holder)).into_iter().for_each(|job| job.is_running = false);
+                self.pods.remove(name);
+                return;
+            }
+            _ if pod.is_gated => {}
+            (None, _) if name != CLONE => pod.node = Some("a".into()),
+            (None, _) if self.is_target_down || self.faults.contains(&Fault::NoTarget) => {
+                pod.unschedulable = Some("no node".into());
+            }
+            (None, _) => pod.node = Some("b".into()),
+            (Some(_), Some(_)) if role.is_some() => {
+                pod.is_ready = pod.is_running && (name != SIBLING || self.is_sibling_healthy);
+                pod.is_running = true;
+            }
+            (Some(_), Some(_)) => assert!(name != CLONE || pod.is_running, "the clone starts before it is bound"),
+            (Some(_), None) if pod.is_observer => pod.is_ready = false,
+            (Some(node), None) => {
+                if !self.jobs.contains_key(&self.job_of[&pod.uid]) {
+                    self.job_of.insert(pod.uid.clone(), pod.uid.clone());
+                }
+                let binding = Binding { holder: pod.uid.clone(), observers: [].into() };
+                self.jobs.insert(
+                    self.job_of[&pod.uid].clone(),
+                    SimJob { binding, node: node.clone(), moving_to: None, is_running: true },
+                );
+            }
+        }
+        self.pods.insert(name.to_owned(), pod);
+    }
+
+    fn workload_controller(&mut self) {
+        let template = self.template();
+        match (self.kind, self.pods.get_mut(SOURCE)) {
+            (Kind::ReplicaSet, _) => {
+                let mut active =
+                    Vec::from_iter(self.pods.values_mut().filter(|it| it.workload.is_some() && it.is_live()));
+                let age = |pod: &PodState| std::cmp::Reverse(pod.uid.parse::<u32>().unwrap());
+                active.sort_by_key(|it| (it.node.is_some(), it.is_running, it.is_ready, !it.has_lowest_cost, age(it)));
+                if active.len() > self.replicas {
+                    active[0].is_deleted = true;
+                } else if active.len() < self.replicas {
+                    self.create(&format!("web-{}", self.uids), template);
+                }
+            }
+            (Kind::StatefulSet, Some(pod)) => {
+                pod.is_deleted |= self.replicas == 0 || pod.revision() != template.revision();
+            }
+            // A user who has deleted a bare pod applies its manifest again.
+            (Kind::Bare, Some(_)) => {}
+            (Kind::Bare, None) if !self.faults.contains(&Fault::RollOut) => {}
+            (_, None) if self.replicas == 0 => {}
+            (_, None) => match (admit(&self.status, template.workload.as_ref().map(|_| "set")), self.pods.get(CLONE)) {
+                (Admission::Unrelated, _) => self.create(SOURCE, template),
+                (Admission::Successor, Some(clone)) => {
+                    let (PodState { workload, labels, .. }, node) = (template, clone.node.clone());
+                    self.create(SOURCE, PodState { workload, labels, node, ..World::observer_of(clone) });
+                }
+                _ => {}
+            },
+        }
+    }
+
+    fn collect_garbage(&mut self) {
+        self.jobs.retain(|name, _| self.pods.values().any(|pod| self.job_of[&pod.uid] == *name));
+        self.is_target_deleted |= self.is_target_down && self.rng.u8(..8) == 0;
+        if self.is_target_deleted {
+            self.pods.retain(|_, pod| pod.node.as_deref() != Some("b"));
+            self.jobs.retain(|_, job| job.node != "b");
+        }
+    }
+
+    fn inject(&mut self, fault: Fault) {
+        self.log.push(format!("{fault:?}"));
+        self.faults.push(fault);
+        // The controller may have decided to switch already.
+        let is_moved = self.jobs.get("1").is_none_or(|job| job.node == "b");
+        let mut delete = |name| self.pods.get_mut(name).into_iter().for_each(|pod| pod.is_deleted = true);
+        match fault {
+            Fault::FailTransfer | Fault::NoTarget => {}
+            Fault::Cancel => self.is_cancelled = true,
+            Fault::DeleteClone => delete(CLONE),
+            Fault::LoseTarget => self.is_target_down = true,
+            Fault::DeletePod => delete(SOURCE),
+            Fault::ScaleToZero if self.kind == Kind::Bare => delete(SOURCE),
+            Fault::ScaleToZero => self.replicas = 0,
+            Fault::ScaleUp => self.replicas += usize::from(self.kind == Kind::ReplicaSet),
+            Fault::RollOut if self.kind == Kind::StatefulSet => self.revision += 1,
+            Fault::RollOut => delete(SOURCE),
+        }
+        self.may_lose_job |= match fault {
+            Fault::DeleteClone | Fault::LoseTarget => is_moved,
+            Fault::DeletePod | Fault::ScaleToZero | Fault::RollOut => true,
+            Fault::FailTransfer | Fault::NoTarget | Fault::Cancel | Fault::ScaleUp => false,
+        };
+    }
+
+    fn turn(&mut self) {
+        self.now += Duration::from_millis(250);
+        match self.rng.u8(..24) {
+            0 => (self.decision, self.transfer) = (None, Transfer::Idle),
+            1 => self.collect_garbage(),
+            2 | 3 => self.daemons(),
+            4..7 => self.workload_controller(),
+            7..14 => self.rng.choice(self.pods.keys().cloned()).into_iter().for_each(|name| self.kubelet(&name)),
+            _ => self.controller(),
+        }
+        self.has_lost_job |= self.jobs.get("1").is_none_or(|job| !job.is_running);
+    }
+
+    fn check_safety(&self) -> Result<(), &'static str> {
+        let creators = self.pods.values().filter(|pod| self.job_of[&pod.uid] == "1" && !pod.is_observer);
+        let instances = self.jobs.values().filter(|job| job.is_running);
+        let is_serving = self.pods.values().any(|pod| self.job_of[&pod.uid] == "1" && pod.is_ready && !pod.is_deleted);
+        let is_undisturbed = !self.may_lose_job;
+        // A ReplicaSet that has created an interim pod may prefer that to an unready sibling.
+        let is_sibling_deleted = self.faults.is_empty()
+            && (self.is_sibling_healthy || self.uids <= 3)
+            && self.pods.get(SIBLING).is_some_and(|sibling| sibling.is_deleted);
+        first_violation([
+            (creators.count() > 1, "two pods can create a job"),
+            (self.kind != Kind::ReplicaSet && instances.count() > 1, "two instances run"),
+            (is_undisturbed && self.has_lost_job, "the job was interrupted"),
+            (is_undisturbed && !is_serving, "no pod serves"),
+            (is_sibling_deleted, "a sibling was deleted"),
+        ])
+    }
+
+    fn check_end(&self) -> Result<(), &'static str> {
+        let has_ended = self.status.phase.is_final() || (self.is_cancelled && self.status.phase == Phase::Pending);
+        let is_marked = |pod: &PodState| {
+            pod.membership == Membership::This || pod.is_observer || pod.is_owned_by_migration || pod.is_deleted
+        };
+        let may_strand = self.status.message.as_ref().is_some_and(|message| message.contains("the job stays on"));
+        let holds_its_job = |pod: &PodState| {
+            let is_near = |job: &SimJob| may_strand || pod.node.as_ref() == Some(&job.node);
+            self.jobs
+                .get(&self.job_of[&pod.uid])
+                .is_some_and(|job| job.is_running && job.binding.holder == pod.uid && is_near(job))
+        };
+        let is_counted = self.kind != Kind::Bare || !self.may_lose_job;
+        first_violation([
+            (!has_ended || self.has_finalizer, "the migration doesn't end"),
+            (self.pods.values().any(is_marked), "a pod is left over"),
+            (!self.pods.values().all(holds_its_job), "a pod lacks its job"),
+            (self.jobs.len() != self.pods.len(), "a job is left over"),
+            (is_counted && self.pods.len() != self.replicas, "the number of pods is wrong"),
+            (self.faults.is_empty() && self.status.phase != Phase::Succeeded, "it failed without a fault"),
+        ])
+    }
+}
+
+fn first_violation<const N: usize>(rules: [(bool, &'static str); N]) -> Result<(), &'static str> {
+    rules.into_iter().find(|(is_violated, _)| *is_violated).map_or(Ok(()), |(_, rule)| Err(rule))
+}
+
+fn run(world: &mut World) -> Result<(), &'static str> {
+    let faults = Vec::from_iter((0..world.rng.u8(..3)).map(|_| (world.rng.u32(..400), FAULTS[world.rng.usize(..9)])));
+    for turn in 0..10_000 {
+        faults.iter().filter(|(at, _)| *at == turn).for_each(|(_, fault)| world.inject(*fault));
+        world.turn();
+        world.check_safety()?;
+        if turn > 400 && world.check_end().is_ok() {
+            break;
+        }
+    }
+    world.check_end()
+}
+
+/// `SEEDS` sets the number of runs for each kind of workload.
+#[test]
+fn no_fault_leaves_two_instances_or_garbage() {
+    let seeds = std::env::var("SEEDS").map_or(300, |seeds| seeds.parse().unwrap());
+    for kind in [Kind::ReplicaSet, Kind::StatefulSet, Kind::Bare] {
+        let mut reasons = Vec::new();
+        for seed in 0..seeds {
+            let mut world = World::new(seed, kind);
+            if let Err(violation) = run(&mut world) {
+                let log = std::mem::take(&mut world.log).join("\n");
+                panic!("{log}\n{world:?}\n{kind:?}, seed {seed}: {violation}");
+            }
+            reasons.push(world.status.reason);
+        }
+        for reason in [Reason::Obstacle, Reason::NoTarget, Reason::Interrupted, Reason::Cancelled, Reason::PodGone] {
+            assert!(reasons.contains(&Some(reason)), "{kind:?}: no run failed with {reason:?}");
+        }
+    }
+}

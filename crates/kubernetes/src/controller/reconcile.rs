@@ -1,0 +1,218 @@
+//! Carries out the steps of migrations.
+//!
+//! Every write to an object names the version that the step was decided from, and fails if that has changed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{LifecycleRequest, StopOptions, request};
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ApiResource, DynamicObject, PartialObjectMeta, Patch, PatchParams, PostParams};
+use kube::runtime::controller::{Action, Controller};
+use kube::runtime::events::{Event, EventType, Recorder};
+use kube::runtime::reflector::ObjectRef;
+use kube::runtime::watcher;
+use kube::{Api, Resource, ResourceExt};
+use serde_json::{Value, json};
+
+use super::objects::{self, delete, set_finalizer};
+use super::observe::{Observer, Snapshot};
+use super::plan::{Change, Job, Member, Step, Timing, Transfer};
+use super::pods::{self, COST_ANNOTATION, GATE, LOWEST_COST, MIGRATION_LABEL};
+use super::resource::{FINALIZER, Failure, Phase, PodMigration, Reason, Status};
+use super::transfers::Transfers;
+use crate::binding::OBSERVER_ANNOTATION;
+
+/// The pause after a step that failed, and between two requests to cancel a transfer.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Context {
+    observer: Observer,
+    transfers: Arc<Transfers>,
+    recorder: Recorder,
+    /// Held during a hand-over, so that a ReplicaSet never has two pods with the lowest cost.
+    hand_over: tokio::sync::Mutex<()>,
+}
+
+/// Reconciles all `PodMigration`s, until it is dropped.
+pub async fn run(kube: kube::Client, daemon: api::Client, timing: Timing, transfers_per_node: usize) {
+    let controller = Controller::new(Api::<PodMigration>::all(kube.clone()), watcher::Config::default());
+    let migrations = controller.store();
+    let transfers = Arc::new(Transfers::new(daemon.clone(), transfers_per_node));
+    let observer = Observer { kube: kube.clone(), daemon, timing, migrations: migrations.clone() };
+    let context = Context { observer, transfers, recorder: objects::recorder(&kube), hand_over: Default::default() };
+    let migration_of = move |pod: PartialObjectMeta<Pod>| {
+        let migration = migrations.find(|it| it.metadata.uid.as_ref() == pod.labels().get(MIGRATION_LABEL))?;
+        Some(ObjectRef::from_obj(&*migration))
+    };
+    controller
+        .watches(Api::all(kube), watcher::Config::default().labels(MIGRATION_LABEL), migration_of)
+        .run(reconcile, |_, _, _| Action::requeue(RETRY_INTERVAL), Arc::new(context))
+        .for_each(objects::log_failure)
+        .await;
+}
+
+async fn reconcile(migration: Arc<PodMigration>, context: Arc<Context>) -> Result<Action, objects::Error> {
+    let api: Api<PodMigration> = objects::beside(&context.observer.kube, &*migration);
+    let mut turn = None;
+    while let Some(migration) = api.get_opt(&migration.name_any()).await? {
+        let is_handing_over =
+            migration.status.as_ref().is_some_and(|it| it.phase == Phase::Replacing && !it.keeps_name());
+        if is_handing_over && turn.is_none() {
+            turn = Some(context.hand_over.lock().await);
+        }
+        let snapshot = context.observer.observe(migration, &context.transfers).await?;
+        match context.perform(&snapshot, snapshot.observed.next_step()).await {
+            Ok(Some(pause)) => return Ok(Action::requeue(pause)),
+            Err(objects::Error::Kubernetes(kube::Error::Api(status))) if status.is_conflict() => {}
+            result => drop(result?),
+        }
+    }
+    context.transfers.forget(&ObjectRef::from_obj(&*migration));
+    Ok(Action::await_change())
+}
+
+impl Context {
+    /// Returns the pause before the next step, if there is one.
+    async fn perform(&self, snapshot: &Snapshot, step: Step) -> Result<Option<Duration>, objects::Error> {
+        let Snapshot { migration, observed, .. } = snapshot;
+        let Observer { kube, daemon, .. } = &self.observer;
+        let (api, key) = (objects::beside::<PodMigration>(kube, migration), ObjectRef::from_obj(migration));
+        let job = observed.status.job.clone().unwrap_or_default();
+        match step {
+            Step::Wait(pause) if matches!(observed.transfer, Transfer::Busy { .. }) => {
+                let _ = tokio::time::timeout(pause, self.transfers.ended(&key)).await;
+            }
+            Step::Wait(pause) => return Ok(Some(pause)),
+            Step::AddFinalizer => set_finalizer(&api, migration, FINALIZER, true).await?,
+            Step::RemoveFinalizer => {
+                self.transfers.forget(&key);
+                set_finalizer(&api, migration, FINALIZER, false).await?;
+            }
+            Step::DeleteMigration => delete(&api, migration).await?,
+            Step::Record(status) => self.record(migration, *status).await?,
+            Step::CreateClone => {
+                let name = observed.status.clone_name.as_deref().unwrap_or_default();
+                let source = snapshot.pod(Member::Named);
+                match self.create_copy(source, |spec| pods::clone_of(source, spec, migration, name)).await {
+                    // A quota, a policy or a namesake.
+                    Err(kube::Error::Api(status)) if matches!(status.code, 400 | 403 | 409 | 422) => {
+                        let message = format!("can't create the pod's clone {name}: {}", status.message);
+                        let abort = observed.fail(Phase::Aborting, Failure::new(Reason::NoTarget, message));
+                        return Box::pin(self.perform(snapshot, abort)).await;
+                    }
+                    result => result?,
+                }
+            }
+            Step::CreateSuccessor => {
+                let clone = snapshot.pod(Member::Clone);
+                self.create_copy(clone, |spec| pods::successor_of(clone, spec, migration)).await?;
+            }
+            Step::Change(member, change) => self.change(snapshot, snapshot.pod(member), change).await?,
+            Step::Bind { old, new } => {
+                let is_clone = observed.clone.as_ref().is_some_and(|clone| clone.uid == new.holder);
+                let holder = snapshot.pod(if is_clone { Member::Clone } else { Member::Named });
+                let name = format!("{}/{}", holder.namespace().unwrap_or_default(), holder.name_any());
+                old.replace(daemon, &job, &new, &name).await?;
+            }
+            Step::Migrate { to } => {
+                let from = if let Job::Running { node, .. } = &observed.job { node } else { &to };
+                self.transfers.start(key, job, from, to.clone());
+            }
+            Step::CancelTransfer => {
+                self.transfers.cancel(&key, &job).await;
+                return Ok(Some(RETRY_INTERVAL));
+            }
+            Step::StopJob => {
+                daemon.call(&request::Lifecycle::new(job, LifecycleRequest::Stop(StopOptions::default()))).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    async fn record(&self, migration: &PodMigration, mut status: Status) -> kube::Result<()> {
+        let is_new_phase = status.phase != migration.phase();
+        if is_new_phase && let (Phase::Switching, Some(job)) = (status.phase, &status.job) {
+            let downtime_us = self.transfers.downtime_us(&ObjectRef::from_obj(migration), job).await;
+            status.downtime = downtime_us.map(|us| format!("{:.1?}", Duration::from_micros(us)));
+        }
+        let patch = json!({ "metadata": { "resourceVersion": migration.resource_version() }, "status": status });
+        let api = objects::beside::<PodMigration>(&self.observer.kube, migration);
+        api.patch_status(&migration.name_any(), &PatchParams::default().validation_strict(), &Patch::Merge(patch))
+            .await?;
+        if is_new_phase {
+            self.announce(migration, &status).await;
+        }
+        Ok(())
+    }
+
+    /// Reports a new phase as an event of the `PodMigration`, and a failure also as one of the pod.
+    async fn announce(&self, migration: &PodMigration, status: &Status) {
+        let pod = &migration.spec.pod_name;
+        let [from, to, clone, result] =
+            [&status.source_node, &status.target_node, &status.clone_name, &status.result_pod_name]
+                .map(|name| name.as_deref().unwrap_or_default());
+        let note = match status.phase {
+            Phase::Pending | Phase::Aborting => return,
+            Phase::Preparing => format!("starting pod {clone} as the clone of pod {pod}"),
+            Phase::Migrating => format!("migrating pod {pod} from node {from} to node {to}"),
+            Phase::Switching => match &status.downtime {
+                Some(downtime) => format!("the processes run on node {to}, after a downtime of {downtime}"),
+                None => format!("the processes run on node {to}"),
+            },
+            Phase::Replacing => format!("deleting pod {pod} on node {from}"),
+            Phase::Finishing => format!("pod {pod} on node {to} takes over from pod {clone}"),
+            Phase::Succeeded => format!("pod {pod} of node {from} continues as pod {result} on node {to}"),
+            Phase::Failed => format!("pod {pod} was not migrated: {}", status.message.as_deref().unwrap_or_default()),
+        };
+        tracing::info!("{note}");
+        let type_ = if status.phase == Phase::Failed { EventType::Warning } else { EventType::Normal };
+        let reason = format!("{:?}", status.phase);
+        let mut event = Event { type_, reason, note: Some(note), action: "Migrate".to_owned(), secondary: None };
+        objects::publish(&self.recorder, &event, &migration.object_ref(&())).await;
+        if status.phase == Phase::Failed {
+            let mut source = Pod::default();
+            (source.metadata.name, source.metadata.namespace) = (Some(pod.clone()), migration.namespace());
+            source.metadata.uid = status.source_uid.clone().or_else(|| migration.spec.pod_uid.clone());
+            event.reason = "MigrationFailed".to_owned();
+            objects::publish(&self.recorder, &event, &source.object_ref(&())).await;
+        }
+    }
+
+    /// Creates a pod from `model`'s untyped specification, so that it keeps the fields of later Kubernetes releases.
+    async fn create_copy(&self, model: &Pod, manifest: impl FnOnce(Value) -> Value) -> kube::Result<()> {
+        let (kube, namespace) = (self.observer.kube.clone(), model.namespace().unwrap_or_default());
+        let api = Api::<DynamicObject>::namespaced_with(kube, &namespace, &ApiResource::erase::<Pod>(&()));
+        let spec = api.get(&model.name_any()).await?.data["spec"].take();
+        let copy = serde_json::from_value(manifest(spec)).map_err(kube::Error::SerdeError)?;
+        api.create(&PostParams::default(), &copy).await.map(drop)
+    }
+
+    async fn change(&self, snapshot: &Snapshot, pod: &Pod, change: Change) -> kube::Result<()> {
+        let api = objects::beside::<Pod>(&self.observer.kube, pod);
+        let metadata = |field: &str, key: &str, value: Option<&str>| json!({ "metadata": { field: { key: value } } });
+        let patch = match change {
+            Change::Delete => return delete(&api, pod).await,
+            Change::Claim => metadata("labels", MIGRATION_LABEL, snapshot.migration.metadata.uid.as_deref()),
+            Change::Release => metadata("labels", MIGRATION_LABEL, None),
+            Change::Demote => metadata("annotations", OBSERVER_ANNOTATION, Some("true")),
+            Change::Promote => metadata("annotations", OBSERVER_ANNOTATION, None),
+            Change::LowerCost => metadata("annotations", COST_ANNOTATION, Some(LOWEST_COST)),
+            Change::Ungate => {
+                let gates = pod.spec.iter().flat_map(|spec| spec.scheduling_gates.iter().flatten());
+                json!({ "spec": { "schedulingGates": Vec::from_iter(gates.filter(|gate| gate.name != GATE)) } })
+            }
+            Change::CopyLabels => {
+                let wanted = snapshot.pod(Member::Named).labels();
+                let keys = pod.labels().keys().chain(wanted.keys()).filter(|key| *key != MIGRATION_LABEL);
+                json!({ "metadata": { "labels": Value::from_iter(keys.map(|key| (key, json!(wanted.get(key))))) } })
+            }
+            Change::HandOver => {
+                let owners = pods::other_owners(pod).into_iter().chain(snapshot.observed.status.workload.clone());
+                json!({ "metadata": { "ownerReferences": Vec::from_iter(owners) } })
+            }
+        };
+        objects::patch(&api, pod, patch).await
+    }
+}

@@ -1,0 +1,68 @@
+//! Validates pods and Services against the other objects of their namespace.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+
+use super::eviction::{POLICY_ANNOTATION, Policy};
+use super::support::{self, Claim, Findings};
+use crate::CSI_DRIVER;
+use crate::controller::pods::CLASS_LABEL;
+
+pub async fn pod(kube: &kube::Client, namespace: &str, pod: &Pod) -> kube::Result<Findings> {
+    let mut claims = BTreeMap::new();
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    for name in volumes.filter_map(|volume| Some(&volume.persistent_volume_claim.as_ref()?.claim_name)) {
+        if let Some(claim) = Api::namespaced(kube.clone(), namespace).get_opt(name).await? {
+            claims.insert(name.clone(), classify(kube, claim).await?);
+        }
+    }
+    let mut findings = support::check(pod, &claims);
+    if let Err(value) = Policy::of(pod) {
+        findings.errors.push(format!("{POLICY_ANNOTATION}: {value}; use Block or Evict"));
+    }
+    let services = Api::<Service>::namespaced(kube.clone(), namespace).list(&ListParams::default()).await?;
+    findings.errors.extend(services.iter().filter_map(|service| conflict(service, pod.labels())));
+    Ok(findings)
+}
+
+pub async fn service(kube: &kube::Client, namespace: &str, service: &Service) -> kube::Result<Findings> {
+    let pods = Api::<Pod>::namespaced(kube.clone(), namespace);
+    let pods = pods.list_metadata(&ListParams::default().labels(CLASS_LABEL)).await?;
+    let error =
+        pods.iter().find_map(|pod| Some(format!("{}, such as {}", conflict(service, pod.labels())?, pod.name_any())));
+    Ok(Findings { errors: Vec::from_iter(error), warnings: Vec::new() })
+}
+
+/// Connections through a Service with node-local endpoints would break when the pod leaves the node.
+fn conflict(service: &Service, labels: &BTreeMap<String, String>) -> Option<String> {
+    let spec = service.spec.as_ref()?;
+    let selector = spec.selector.as_ref().filter(|selector| !selector.is_empty())?;
+    let policies = [("external", &spec.external_traffic_policy), ("internal", &spec.internal_traffic_policy)];
+    let (kind, _) = policies.into_iter().find(|(_, policy)| policy.as_deref() == Some("Local"))?;
+    let selects = selector.iter().all(|(key, value)| labels.get(key) == Some(value));
+    selects.then(|| format!("{kind}TrafficPolicy: Local in Service {}, which selects its pods", service.name_any()))
+}
+
+async fn classify(kube: &kube::Client, claim: PersistentVolumeClaim) -> kube::Result<Claim> {
+    let spec = claim.spec.unwrap_or_default();
+    let driver = match (spec.volume_name, spec.storage_class_name.filter(|class| !class.is_empty())) {
+        (Some(volume), _) => {
+            let volume = Api::<PersistentVolume>::all(kube.clone()).get_opt(&volume).await?;
+            volume.and_then(|volume| Some(volume.spec?.csi?.driver))
+        }
+        (None, Some(class)) => Api::<StorageClass>::all(kube.clone()).get_opt(&class).await?.map(|it| it.provisioner),
+        (None, None) => None,
+    };
+    let allows = |mode: &str| spec.access_modes.iter().flatten().any(|allowed| allowed == mode);
+    Ok(if driver.as_deref() == Some(CSI_DRIVER) || allows("ReadWriteMany") {
+        Claim::Writable
+    } else if allows("ReadOnlyMany") {
+        Claim::ReadOnly
+    } else {
+        Claim::SingleNode
+    })
+}

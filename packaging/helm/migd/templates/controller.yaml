@@ -1,0 +1,79 @@
+{{- $selector := dict "app.kubernetes.io/name" "migd" "app.kubernetes.io/component" "controller" }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: migd-controller
+  labels: {{- include "migd.labels" . | nindent 4 }}
+spec:
+  replicas: {{ .Values.controller.replicas }}
+  selector: {matchLabels: {{ toJson $selector }}}
+  template:
+    metadata:
+      labels:
+        {{- include "migd.labels" . | nindent 8 }}
+        app.kubernetes.io/component: controller
+      annotations:
+        migd.internal/certificate: {{ (include "migd.certificate" . | fromJson).cert | sha256sum }}
+    spec:
+      serviceAccountName: migd-controller
+      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      priorityClassName: system-cluster-critical
+      nodeSelector: {{- include "migd.nodeSelector" . | nindent 8 }}
+      tolerations: {{ toJson .Values.controller.tolerations }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {{ toJson $selector }}}
+      containers:
+        - name: controller
+          {{- include "migd.image" . | nindent 10 }}
+          command:
+            - migd-kubernetes
+            - controller
+            - --certificates=/certificates
+            - --on-obstacle={{ .Values.migration.onObstacle }}
+            - --migrations-per-node={{ .Values.migration.perNode }}
+            - --token-grace={{ .Values.migration.tokenGrace }}
+            - --scheduling-timeout={{ .Values.migration.schedulingTimeout }}
+            - --preparation-timeout={{ .Values.migration.preparationTimeout }}
+          ports: [{name: webhooks, containerPort: 8443}]
+          readinessProbe:
+            httpGet: {port: webhooks, path: /ready, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          # A drain evicts this pod too. It serves until the API server has stopped sending to it.
+          lifecycle: {preStop: {sleep: {seconds: 3}}}
+          # The daemon's socket belongs to root.
+          securityContext:
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          resources: {{ toJson .Values.controller.resources }}
+          volumeMounts:
+            - {name: daemon, mountPath: /run/migd, readOnly: true}
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+      volumes:
+        - {name: daemon, hostPath: {path: /run/migd, type: DirectoryOrCreate}}
+        - {name: certificates, secret: {secretName: migd-webhooks}}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: migd-webhooks
+  labels: {{- include "migd.labels" . | nindent 4 }}
+spec:
+  selector: {{ toJson $selector }}
+  ports: [{port: 443, targetPort: webhooks}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: migd-controller
+  labels: {{- include "migd.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {{ toJson $selector }}}

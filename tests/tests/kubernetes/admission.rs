@@ -1,0 +1,68 @@
+//! The webhooks and admission policies.
+
+use std::process::Output;
+
+use tests::kubernetes::Cluster;
+
+fn pod(name: &str, fields: &str) -> String {
+    format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, labels: {{app: {name}}}}}, spec: {{{fields}
+          terminationGracePeriodSeconds: 0, containers: [{{name: main, image: 'localhost/pause:1'}}]}}}}"
+    )
+}
+
+#[track_caller]
+fn assert_refused(output: &Output, reason: &str) {
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && errors.contains(reason), "{errors}");
+}
+
+#[test]
+#[ignore = "slow: needs a Kubernetes cluster"]
+fn unsupported_pods_and_services_are_refused_with_the_reason() {
+    let cluster = Cluster::with_chart(&[]);
+    assert_refused(&cluster.try_apply(&pod("host", "runtimeClassName: migd, hostPID: true,")), "support hostPID");
+    cluster.apply(&pod("host", "hostPID: true,"));
+
+    cluster.apply(
+        "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: disk},
+          spec: {storageClassName: other, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}",
+    );
+    let disk = "runtimeClassName: migd, volumes: [{name: data, persistentVolumeClaim: {claimName: disk}}],";
+    assert_refused(&cluster.try_apply(&pod("disk", disk)), "another driver's ReadWriteOnce claim");
+
+    let service = |name: &str| {
+        format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: {name}}},
+              spec: {{internalTrafficPolicy: Local, selector: {{app: {name}}}, ports: [{{port: 80}}]}}}}"
+        )
+    };
+    cluster.apply(&service("first"));
+    assert_refused(&cluster.try_apply(&pod("first", "runtimeClassName: migd,")), "internalTrafficPolicy: Local");
+    cluster.apply(&pod("second", "runtimeClassName: migd,"));
+    assert_refused(&cluster.try_apply(&service("second")), "internalTrafficPolicy: Local");
+
+    let takeover = cluster.try_kubectl(&["annotate", "pod/second", "migd.internal/job=pod-other"]);
+    assert_refused(&takeover, "only migd's controller");
+    cluster.kubectl(&["annotate", "pod/second", "migd.internal/on-obstacle=Evict"]);
+}
+
+#[test]
+#[ignore = "slow: needs a Kubernetes cluster"]
+fn without_the_controller_only_the_pods_of_the_runtime_class_are_blocked() {
+    let cluster = Cluster::with_chart(&[]);
+    cluster.apply(&pod("ours", "runtimeClassName: migd, nodeName: a,"));
+    let controller = |arguments: &[&str]| cluster.kubectl(&[&["--namespace=migd-system"], arguments].concat());
+    controller(&["scale", "deployment/migd-controller", "--replicas=0"]);
+    controller(&["wait", "--for=delete", "pods", "--selector=app.kubernetes.io/component=controller"]);
+
+    assert_refused(&cluster.try_apply(&pod("new", "runtimeClassName: migd,")), "failed calling webhook");
+    cluster.apply(&pod("other", "nodeName: a,"));
+    let drain = |name: &str| cluster.try_kubectl(&["drain", "a", "--force", &format!("--pod-selector=app={name}")]);
+    assert!(drain("other").status.success());
+    assert_refused(&drain("ours"), "migd's controller doesn't respond");
+
+    cluster.kubectl(&["uncordon", "a"]);
+    controller(&["scale", "deployment/migd-controller", "--replicas=2"]);
+    controller(&["rollout", "status", "deployment/migd-controller"]);
+}
