@@ -48,6 +48,9 @@ demo: quick demo-packages ## Migrate a redis between two nodes under load (needs
 	@echo "This is the development build. The optimized one (make build) pauses for less time."
 	$(QUICK) demo --dataset-mb $(DATASET_MB)
 
+kubernetes-demo: quick-kubernetes ## Drain a Kubernetes node under a redis with a connected client (needs root)
+	BINARIES=$(dir $(QUICK)) tests/kubernetes/demo
+
 # Selecting the package keeps the features that only migd-kubernetes needs out of its dependencies.
 build: ## Build the optimized binary
 	$(COMPILER_MEMORY) $(CARGO) build --release -p migd --bin migd
@@ -55,6 +58,9 @@ build: ## Build the optimized binary
 # Selecting a test gives the dependencies the features that they have in the tests, which then reuse this build.
 quick: ## Build the development binary for the demo and the tests
 	$(COMPILER_MEMORY) $(CARGO) build --workspace --bin migd --test reference
+
+quick-kubernetes:
+	$(COMPILER_MEMORY) $(CARGO) build --workspace --bin migd --bin migd-kubernetes --test reference
 
 install: build ## Install migd, its man pages and shell completions under PREFIX (default: /usr/local)
 	install -D $(MIGD) $(DESTDIR)$(PREFIX)/bin/migd
@@ -74,6 +80,11 @@ dist: ## Build the package's binary into target/package
 deb: dist ## Build the Debian package target/package/migd_VERSION_amd64.deb
 	packaging/build $(PACKAGE_DIR)/migd $(PACKAGE_VERSION) $(PACKAGE_DIR)
 
+kubernetes-image: dist ## Build the Helm chart's image as the OCI archive target/package/migd-image.tar
+	@.ci/packages binutils etcd-server jq openssl
+	$(CARGO) build --profile $(PACKAGE_PROFILE) -p migd-kubernetes
+	packaging/kubernetes-image $(TARGET_DIR)/$(PACKAGE_PROFILE:dev=debug) localhost/migd:$(PACKAGE_VERSION) $(PACKAGE_DIR)/migd-image.tar
+
 # Property tests get new seeds and more cases only in `make test-all` and `make soak`.
 check test unit: export PROPTEST_RNG_SEED ?= 1
 check test unit: export PROPTEST_CASES ?= 64
@@ -82,7 +93,7 @@ check: quick-lint test-packages ## Run the lints and the unit tests (needs root)
 	$(if $(HAS_NEXTEST),$(NEXTEST) --lib --profile check,$(TEST) --lib)
 
 ifndef TESTS
-test: quick-lint test-packages demo ## Add the demo and the system tests (needs root); TESTS='FILE [NAME]' runs only those
+test: quick-lint test-packages helm demo ## Add the demo and the system tests (needs root); TESTS='FILE [NAME]' runs only those
 	$(COMPILER_MEMORY) $(TEST) --no-run
 	$(if $(HAS_NEXTEST),$(TEST) --doc && $(NEXTEST),$(TEST) --no-fail-fast -- --test-threads=2)
 else
@@ -116,6 +127,11 @@ quick-lint: text-lint
 
 rustdoc:
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
+
+helm:
+	@command -v helm >/dev/null || { command -v micromamba >/dev/null && mkdir -p $(TOOLS)/bin && \
+		micromamba create --quiet --yes --channel conda-forge --prefix $(TOOLS)/helm kubernetes-helm && \
+		ln -sf ../helm/bin/helm $(TOOLS)/bin/; } || echo "Helm is missing, so the tests don't render the chart"
 
 demo-packages:
 	@.ci/packages $(DEMO_PACKAGES)

@@ -1,10 +1,10 @@
 # The parts of `make test-all`. They cover every case, with fewer repetitions than the targets in long.mk.
 
 ALL_PARTS := dependencies faults states programs servers repetitions databases outages system etcd-versions net-threads simulations \
-	faults-kernel servers-kernel tcp-engines histories random-operator balancing mpi containers releases rustdoc libraries machines
+	faults-kernel servers-kernel tcp-engines histories random-operator balancing mpi containers kubernetes releases rustdoc libraries machines
 PARTS ?= $(ALL_PARTS)
 # These need the CPUs to themselves.
-EXCLUSIVE_PARTS := states balancing mpi system
+EXCLUSIVE_PARTS := states balancing mpi system kubernetes
 
 # The slow tests that have a part of their own. `system` runs all others, so a new one needs no entry.
 FILTER_faults := binary(faults)
@@ -23,6 +23,7 @@ FILTER_simulations := binary(file_operations)
 FILTER_random-operator := binary(random_operator)
 FILTER_mpi := binary(mpi)
 FILTER_containers := binary(container_servers)
+FILTER_kubernetes := binary(kubernetes)
 FILTER_releases := binary(releases)
 FILTER_system := all() $(foreach part,$(ALL_PARTS),$(if $(FILTER_$(part)),- ($(FILTER_$(part)))))
 
@@ -112,6 +113,10 @@ part-containers:
 	@$(call need-packages,$(CONTAINER_PACKAGES))
 	tests/images/build $(IMAGES)
 	IMAGES=$(abspath $(IMAGES)) ROUND_TRIPS=$(or $(ROUND_TRIPS),2) $(SLOW_TESTS)
+
+part-kubernetes: quick-kubernetes
+	@tests/kubernetes/cluster tools || $(call skip,can't install Kubernetes: see tests/kubernetes/tools)
+	$(SLOW_TESTS) --test-threads 1
 
 part-releases:
 	@for commit in $(MISSING_RELEASES); do git cat-file -e $$commit || $(call skip,the history lacks commit $$commit); done

@@ -1,1 +1,177 @@
 //! The chart and the agent: installing, upgrading and uninstalling, and nodes that come and go.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tests::fixture::{REDIS_PORT, text};
+use tests::kubernetes::Cluster;
+use tests::{Load, load};
+
+const CONTAINERD_FILE: &str = "/etc/containerd/config.toml";
+const UNINSTALL: [&str; 5] = ["helm", "uninstall", "migd", "--namespace=migd-system", "--wait"];
+
+/// Starts a redis pod on a node, and a client whose connection must not break.
+fn serve(cluster: &Cluster, name: &str, node: &str) -> Load {
+    cluster.apply(&format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{runtimeClassName: migd, nodeName: {node},
+          containers: [{{name: redis, image: 'localhost/redis:1', readinessProbe: {{tcpSocket: {{port: 6379}}, periodSeconds: 2}}}}]}}}}"
+    ));
+    let pod = format!("pod/{name}");
+    cluster.wait_until_ready(&pod);
+    let address = cluster.get(&[&pod])["status"]["podIP"].as_str().unwrap().parse().unwrap();
+    let server = SocketAddr::new(address, REDIS_PORT);
+    let load = Load::start(|| cluster.network("client"), 1, move |seed, shared| load::redis(server, seed, shared));
+    load.must_progress();
+    load
+}
+
+/// The nodes that respond to a node's daemon, those that don't, and those that hold the store.
+fn membership(cluster: &Cluster, node: &str) -> [String; 3] {
+    let list = cluster.try_script(&["on", node, "migd", "nodes", "--json"]).stdout;
+    let list: Value = serde_json::from_slice(&list).unwrap_or_default();
+    let nodes = list.as_array().cloned().unwrap_or_default();
+    [("alive", true), ("alive", false), ("directory", true)].map(|(field, value)| {
+        let names = nodes.iter().filter(|node| node[field] == value).filter_map(|node| node["name"].as_str());
+        names.collect::<BTreeSet<_>>().into_iter().collect()
+    })
+}
+
+/// Waits for a state that takes several of the agents' rounds.
+#[track_caller]
+fn converge<T: PartialEq<U> + std::fmt::Debug, U: std::fmt::Debug>(expected: U, mut observe: impl FnMut() -> T) {
+    let deadline = Instant::now() + Duration::from_secs(300);
+    loop {
+        let found = observe();
+        if found == expected {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{found:?} instead of {expected:?}");
+        std::thread::sleep(Duration::from_secs(2));
+    }
+}
+
+fn label(cluster: &Cluster, node: &str) -> Value {
+    cluster.get(&["node", node])["metadata"]["labels"]["migd.internal/runtime"].take()
+}
+
+#[test]
+#[ignore = "slow: starts a Kubernetes cluster"]
+fn pods_survive_an_upgrade_and_uninstalling_restores_the_nodes() {
+    let cluster = Cluster::without_chart(&[]);
+    cluster.script(&["load", "redis"]);
+    // Node a keeps version 2 of the format.
+    cluster.sh(
+        "b",
+        &format!("containerd config migrate >/tmp/new; grep -x 'version = 3' /tmp/new; cp /tmp/new {CONTAINERD_FILE}"),
+    );
+    let on_both = |script: &str| ["a", "b"].map(|node| cluster.sh(node, script));
+    let files = || on_both(&format!("cat {CONTAINERD_FILE}; ls /etc/containerd /opt/cni/bin"));
+    let original = files();
+    cluster.script(&["chart"]);
+    let load = serve(&cluster, "redis", "b");
+
+    let pids = || (on_both("pgrep -x containerd"), on_both("cat /run/migd-kubernetes/daemon.pid"));
+    let before = pids();
+    // A byte more makes it another binary.
+    cluster.sh("a", "cd /run/kube/bin; cp migd new; echo >>new; mv new migd");
+    cluster.script(&["update"]);
+    cluster.script(&["chart", "--set=cpuBaseline=x86-64-v2"]);
+    on_both("cmp /run/kube/bin/migd /proc/$(cat /run/migd-kubernetes/daemon.pid)/exe");
+    assert_eq!(pids().0, before.0, "containerd was restarted");
+    assert!(pids().1.iter().zip(&before.1).all(|(new, old)| new != old));
+
+    let refusal = cluster.try_script(&UNINSTALL);
+    let message = text(&refusal.stdout) + &text(&refusal.stderr);
+    assert!(!refusal.status.success() && message.contains(&format!("{}/redis", cluster.namespace())), "{message}");
+    load.must_progress();
+    load.stop().unwrap();
+    assert_eq!(cluster.get(&["pod/redis"])["status"]["containerStatuses"][0]["restartCount"], 0);
+
+    cluster.sh("a", "migd volume create kept");
+    cluster.kubectl(&["delete", "pod/redis"]);
+    cluster.script(&UNINSTALL);
+    assert_eq!(files(), original);
+    assert_eq!(on_both("pgrep -a -x 'migd|etcd' || ls -d /var/lib/migd*"), ["/var/lib/migd\n"; 2]);
+    assert_eq!([label(&cluster, "a"), label(&cluster, "b")], [Value::Null, Value::Null]);
+
+    cluster.script(&["chart"]);
+    assert!(cluster.sh("b", "migd volume ls").contains("kept"));
+}
+
+#[test]
+#[ignore = "slow: starts a Kubernetes cluster"]
+fn a_configuration_with_which_containerd_fails_is_rolled_back() {
+    let cluster = Cluster::without_chart(&[]);
+    cluster.sh("b", &format!("sed -i '1i grep -q migd {CONTAINERD_FILE} && exit 1' /run/kube/b/services/containerd"));
+    let file = || cluster.sh("b", &format!("cat {CONTAINERD_FILE}"));
+    let original = file();
+    cluster.script(&["chart", "--wait=hookOnly"]);
+    let logs = ["logs", "--namespace=migd-system", "--selector=app.kubernetes.io/component=agent", "--tail=-1"];
+    converge(true, || text(&cluster.try_kubectl(&logs).stdout).contains("delete that file to retry"));
+    assert_eq!(file(), original);
+    cluster.sh("b", "ctr version");
+    assert_eq!([label(&cluster, "a"), label(&cluster, "b")], ["true", "false"]);
+}
+
+#[test]
+#[ignore = "slow: starts a Kubernetes cluster"]
+fn nodes_with_the_store_reboot_and_are_replaced() {
+    let cluster = Cluster::with_chart(&[("NODES", "3")]);
+    cluster.script(&["load", "redis"]);
+    converge(["abc", "", "abc"], || membership(&cluster, "c"));
+
+    cluster.script(&["poweroff", "a"]);
+    let load = serve(&cluster, "while-a-is-down", "c");
+    cluster.script(&["reboot", "a"]);
+    converge(["abc", "", "abc"], || membership(&cluster, "a"));
+    serve(&cluster, "after-the-reboot", "a").stop().unwrap();
+
+    cluster.script(&["poweroff", "b"]);
+    cluster.kubectl(&["delete", "node/b"]);
+    cluster.script(&["add", "d"]);
+    converge(["acd", "", "acd"], || membership(&cluster, "c"));
+    converge("true", || label(&cluster, "d"));
+
+    // The machine is reinstalled, and keeps its Node.
+    cluster.script(&["poweroff", "a"]);
+    std::fs::remove_dir_all(cluster.directory().join("a/var/lib/migd")).unwrap();
+    cluster.script(&["reboot", "a"]);
+    converge(["acd", "", "acd"], || membership(&cluster, "a"));
+    load.must_progress();
+    load.stop().unwrap();
+}
+
+#[test]
+#[ignore = "slow: starts a Kubernetes cluster"]
+fn the_only_node_with_the_store_is_deleted_and_returns() {
+    let cluster = Cluster::with_chart(&[]);
+    cluster.script(&["load", "redis"]);
+    let [_, _, founder] = membership(&cluster, "a");
+    let other = if founder == "a" { "b" } else { "a" };
+    let load = serve(&cluster, "before", other);
+
+    cluster.script(&["poweroff", &founder]);
+    cluster.kubectl(&["delete", "node", &founder]);
+    converge([other, "", other], || membership(&cluster, other));
+    serve(&cluster, "after", other).stop().unwrap();
+
+    cluster.script(&["reboot", &founder]);
+    converge(["ab", "", other], || membership(&cluster, other));
+    cluster.sh(&founder, "test -e /var/lib/migd.former-*/cluster.json");
+    load.must_progress();
+    load.stop().unwrap();
+}
+
+#[test]
+#[ignore = "slow: starts a Kubernetes cluster"]
+fn the_store_stays_on_the_chosen_nodes() {
+    let cluster = Cluster::without_chart(&[("NODES", "3")]);
+    cluster.kubectl(&["label", "node/c", "stable="]);
+    cluster.script(&["chart", "--set=store.nodeLabel=stable"]);
+    assert_eq!(membership(&cluster, "a"), ["abc", "", "c"]);
+    for node in ["a", "b"] {
+        cluster.sh(node, "! ls /var/lib/migd-kubernetes/bin/etcd && ! ls /var/lib/migd/store-backup.json");
+    }
+}
