@@ -10,6 +10,7 @@ use tests::kubernetes::Cluster;
 use tests::{Load, load};
 
 const CONTAINERD_FILE: &str = "/etc/containerd/config.toml";
+const DAEMON_PID: &str = "pgrep -f '^/var/lib/migd-kubernetes/bin/migd daemon'";
 const UNINSTALL: [&str; 5] = ["helm", "uninstall", "migd", "--namespace=migd-system", "--wait"];
 
 /// Starts a redis pod on a node, and a client whose connection must not break.
@@ -58,8 +59,18 @@ fn label(cluster: &Cluster, node: &str) -> Value {
 
 #[test]
 #[ignore = "slow: starts a Kubernetes cluster"]
-fn pods_survive_an_upgrade_and_uninstalling_restores_the_nodes() {
-    let cluster = Cluster::without_chart(&[]);
+fn upgrading_and_uninstalling_with_systemd() {
+    pods_survive_an_upgrade_and_uninstalling_restores_the_nodes("systemd");
+}
+
+#[test]
+#[ignore = "slow: starts a Kubernetes cluster"]
+fn upgrading_and_uninstalling_without_systemd() {
+    pods_survive_an_upgrade_and_uninstalling_restores_the_nodes("none");
+}
+
+fn pods_survive_an_upgrade_and_uninstalling_restores_the_nodes(init: &str) {
+    let cluster = Cluster::without_chart(&[("INIT", init)]);
     cluster.script(&["load", "redis"]);
     // Node a keeps version 2 of the format.
     cluster.sh(
@@ -67,18 +78,20 @@ fn pods_survive_an_upgrade_and_uninstalling_restores_the_nodes() {
         &format!("containerd config migrate >/tmp/new; grep -x 'version = 3' /tmp/new; cp /tmp/new {CONTAINERD_FILE}"),
     );
     let on_both = |script: &str| ["a", "b"].map(|node| cluster.sh(node, script));
-    let files = || on_both(&format!("cat {CONTAINERD_FILE}; ls /etc/containerd /opt/cni/bin"));
+    let files = || {
+        on_both(&format!("cat {CONTAINERD_FILE}; ls -R /etc/containerd /opt/cni/bin; find /etc/systemd -name 'migd*'"))
+    };
     let original = files();
     cluster.script(&["chart"]);
     let load = serve(&cluster, "redis", "b");
 
-    let pids = || (on_both("pgrep -x containerd"), on_both("cat /run/migd-kubernetes/daemon.pid"));
+    let pids = || (on_both("pgrep -x containerd"), on_both(DAEMON_PID));
     let before = pids();
-    // A byte more makes it another binary.
-    cluster.sh("a", "cd /run/kube/bin; cp migd new; echo >>new; mv new migd");
+    // A further section makes it another binary.
+    cluster.sh("a", "cd /run/kube/bin; objcopy --add-section .upgraded=/etc/hostname migd new; mv new migd");
     cluster.script(&["update"]);
     cluster.script(&["chart", "--set=cpuBaseline=x86-64-v2"]);
-    on_both("cmp /run/kube/bin/migd /proc/$(cat /run/migd-kubernetes/daemon.pid)/exe");
+    on_both(&format!("objdump -h /proc/$({DAEMON_PID})/exe | grep -F .upgraded"));
     assert_eq!(pids().0, before.0, "containerd was restarted");
     assert!(pids().1.iter().zip(&before.1).all(|(new, old)| new != old));
 
@@ -118,7 +131,7 @@ fn a_configuration_with_which_containerd_fails_is_rolled_back() {
 #[test]
 #[ignore = "slow: starts a Kubernetes cluster"]
 fn nodes_with_the_store_reboot_and_are_replaced() {
-    let cluster = Cluster::with_chart(&[("NODES", "3")]);
+    let cluster = Cluster::with_chart(&[("NODES", "3"), ("INIT", "systemd")]);
     cluster.script(&["load", "redis"]);
     converge(["abc", "", "abc"], || membership(&cluster, "c"));
 
