@@ -15,6 +15,16 @@ pub const HOME: &str = "/var/lib/migd-kubernetes";
 /// The directory of the files that a reboot deletes.
 pub const RUN: &str = "/run/migd-kubernetes";
 
+/// The node's [`api::ServiceTable`], which its daemon gets as `service-table`.
+pub fn services() -> PathBuf {
+    Path::new(RUN).join("services")
+}
+
+/// The directory with the [`api::NetworkPolicy`] of each of the node's pods, in JSON. A file is named by the pod's UID.
+pub fn policies() -> PathBuf {
+    Path::new(RUN).join("policies")
+}
+
 /// What the agent tells the shim and the CNI plug-in about their node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -24,12 +34,14 @@ pub struct NodeSettings {
     pub socket: PathBuf,
     /// The kubelet's `--root-dir`.
     pub kubelet_root: PathBuf,
+    /// Whether an agent writes the [`policies`], so that no pod may start without its own.
+    pub has_policies: bool,
 }
 
 impl Default for NodeSettings {
     fn default() -> NodeSettings {
         let socket = Path::new(host::paths::DEFAULT_STATE).join("control.sock");
-        NodeSettings { socket, kubelet_root: "/var/lib/kubelet".into() }
+        NodeSettings { socket, kubelet_root: "/var/lib/kubelet".into(), has_policies: false }
     }
 }
 

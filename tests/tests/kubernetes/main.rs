@@ -3,4 +3,5 @@
 mod admission;
 mod installation;
 mod migration;
+mod network;
 mod runtime;

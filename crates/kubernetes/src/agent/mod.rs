@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`installation`], [`containerd`], [`daemon`] | the node's files and services, reached through [`machine`] |
 //! | [`joining`], [`stewardship`] | the membership of the migd cluster, agreed in the [`roster`] |
+//! | [`services`], [`policies`] | the cluster's Services and NetworkPolicies, from their [`mirror`] |
 //! | [`mod@uninstall`] | Helm's hook |
 
 mod containerd;
@@ -14,7 +15,10 @@ mod daemon;
 mod installation;
 mod joining;
 mod machine;
+mod mirror;
+mod policies;
 mod roster;
+mod services;
 mod stewardship;
 mod uninstall;
 
@@ -103,6 +107,8 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     tokio::select! {
         result = maintain => result,
         result = csi::serve(client.clone(), daemon.clone(), &options.node, &options.kubelet_root) => result,
+        result = services::run(client.clone(), &options.node) => result,
+        result = policies::run(client, &options.node, &daemon) => result,
     }
 }
 
@@ -166,7 +172,8 @@ impl Agent<'_> {
         if !holds_store {
             options.insert("no-store-backup".into(), json!(true));
         }
-        let settings = NodeSettings { kubelet_root: self.options.kubelet_root.clone(), ..NodeSettings::default() };
+        let kubelet_root = self.options.kubelet_root.clone();
+        let settings = NodeSettings { kubelet_root, has_policies: true, ..NodeSettings::default() };
         installation::install(&options, settings, holds_store).await
     }
 

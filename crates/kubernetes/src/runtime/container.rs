@@ -228,7 +228,7 @@ impl Container {
 
     /// Returns the job's ID.
     async fn launch(&self, job: Option<JobEntry>) -> anyhow::Result<String> {
-        let (pod, definition) = (&self.pod, self.translation.definition.clone());
+        let (pod, mut definition) = (&self.pod, self.translation.definition.clone());
         let (Some(name), Some(job)) = (&self.name, &job) else {
             if job.is_some() {
                 let mut options = StopOptions::default();
@@ -236,6 +236,7 @@ impl Container {
                 pod.request(LifecycleRequest::Stop(options)).await?;
                 pod.daemon.call(&request::Remove::new(pod.job.clone())).await?;
             }
+            definition.network.policy = super::policy::of_pod(&pod.identity.uid).await?;
             let job = pod.daemon.call(&request::Run::new(definition)).await?;
             pod.note_created_job();
             if let Err(error) =

@@ -12,6 +12,7 @@
 //! | `exec` | further commands and hooks |
 //! | `definition` | translates an OCI specification |
 //! | `volumes` | the kubelet's volumes, and what stands for them in the job |
+//! | `policy` | waits for the pod's network policy |
 //! | `image` | lends containerd's layers to the daemon |
 //! | `stdio`, `events`, `stats`, `forward` | containerd's FIFOs, its events, statistics and port forwarding |
 
@@ -23,6 +24,7 @@ mod exec;
 mod forward;
 mod image;
 mod pod;
+mod policy;
 mod service;
 mod stats;
 mod stdio;

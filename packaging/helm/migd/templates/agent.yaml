@@ -2,7 +2,8 @@
 {{- if not .Values.network.podCIDRs }}
 {{- fail "set network.podCIDRs to the ranges of the cluster's pods, as in --set 'network.podCIDRs={10.244.0.0/16}'" }}
 {{- end }}
-{{- $daemon := dict "firewall" "respect" }}
+{{- $daemon := dict "firewall" "respect" "nat-through-firewall" true "direct-network" .Values.network.podCIDRs }}
+{{- $daemon = merge $daemon (dict "kube-proxy-masquerade-bit" 14 "service-table" "/run/migd-kubernetes/services") }}
 {{- with .Values.cpuBaseline }}{{ $_ := set $daemon "cpu-baseline" . }}{{ end }}
 apiVersion: apps/v1
 kind: DaemonSet
