@@ -44,7 +44,8 @@ controller:
   replicas: 2
   tolerations: []
   resources:
-    requests: {cpu: 10m, memory: 32Mi}
+    # The CPU request is its share on a busy node, where it must still respond to the API server in time.
+    requests: {cpu: 100m, memory: 64Mi}
 
 migration:
   # What the eviction of a pod that can't migrate does: Block or Evict. A pod's annotation migd.internal/on-obstacle

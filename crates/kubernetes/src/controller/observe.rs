@@ -11,7 +11,7 @@ use kube::runtime::reflector::{ObjectRef, Store};
 use kube::{Api, ResourceExt};
 
 use super::objects::Error;
-use super::plan::{Job, Member, Membership, Observed, Timing};
+use super::plan::{Job, Member, Membership, Observed, Timing, Transfer};
 use super::pods::{self, CLASS_LABEL, MIGRATION_LABEL, ORDINAL_LABEL};
 use super::quantity;
 use super::resource::{Phase, PodMigration};
@@ -53,6 +53,10 @@ impl Observer {
         let status = migration.status.clone().unwrap_or_default();
         let transfer = transfers.state(&ObjectRef::from_obj(&migration));
         let job = match &status.job {
+            // Most of a drain's migrations are queued, and must not keep the daemons busy.
+            Some(_) if status.phase == Phase::Migrating && matches!(transfer, Transfer::Busy { .. }) => {
+                Job::Unknown("it is about to migrate".to_owned())
+            }
             Some(job) if !status.phase.is_final() => self.job(job).await,
             _ => Job::Absent,
         };

@@ -30,6 +30,8 @@ webhooks:
   - {{- include "migd.webhook" (list . "evictions") | nindent 4 }}
     rules: [{apiGroups: [""], apiVersions: [v1], resources: [pods/eviction], operations: [CREATE]}]
     failurePolicy: Ignore
+    # A timeout ends the drain, and a drain sends all its evictions at once.
+    timeoutSeconds: 30
     sideEffects: NoneOnDryRun
 ---
 apiVersion: admissionregistration.k8s.io/v1

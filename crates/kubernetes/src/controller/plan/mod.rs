@@ -428,7 +428,7 @@ impl Observed {
             Job::Absent | Job::Stopped(_) if !may_have_job => {
                 Ok(self.enter(Phase::Failed, |status| status.message.clone_from(&self.status.message)))
             }
-            _ => Err(Step::Wait(JOB_INTERVAL)),
+            _ => Err(Step::Wait(IDLE_INTERVAL)),
         }
     }
 

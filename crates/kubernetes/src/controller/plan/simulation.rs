@@ -72,7 +72,7 @@ struct World {
     /// Whether a fault entitles the migration to end the first job.
     may_lose_job: bool,
     has_lost_job: bool,
-    log: Vec<String>,
+    steps: Vec<Step>,
 }
 
 impl World {
@@ -98,7 +98,7 @@ impl World {
             faults: Vec::new(),
             may_lose_job: false,
             has_lost_job: false,
-            log: Vec::new(),
+            steps: Vec::new(),
         };
         world.create(SOURCE, world.template());
         if kind == Kind::ReplicaSet {
@@ -174,7 +174,7 @@ impl World {
             return;
         };
         if !matches!(step, Step::Wait(_)) {
-            self.log.push(format!("{step:?}"));
+            self.steps.push(step.clone());
         }
         let is_reachable = !matches!(self.observe().job, Job::Unknown(_));
         let job = self.status.job.as_ref().and_then(|job| self.jobs.get_mut(job)).filter(|_| is_reachable);
@@ -327,7 +327,6 @@ impl World {
     }
 
     fn inject(&mut self, fault: Fault) {
-        self.log.push(format!("{fault:?}"));
         self.faults.push(fault);
         // The controller may have decided to switch already.
         let is_moved = self.jobs.get("1").is_none_or(|job| job.node == "b");
@@ -432,8 +431,7 @@ fn no_fault_leaves_two_instances_or_garbage() {
         for seed in 0..seeds {
             let mut world = World::new(seed, kind);
             if let Err(violation) = run(&mut world) {
-                let log = std::mem::take(&mut world.log).join("\n");
-                panic!("{log}\n{world:?}\n{kind:?}, seed {seed}: {violation}");
+                panic!("{world:#?}\n{kind:?}, seed {seed}: {violation}");
             }
             reasons.push(world.status.reason);
         }

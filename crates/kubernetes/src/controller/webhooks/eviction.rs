@@ -94,6 +94,13 @@ pub async fn review(
     }
 
     let api = Api::<PodMigration>::namespaced(kube.clone(), namespace);
+    // Both replicas of the webhook choose the same name.
+    let own_name = format!("{}-{:.5}", format!("{name:.240}").trim_end_matches('.'), pod.uid().unwrap_or_default());
+    let earlier = api.get_opt(&own_name).await?;
+    // Most evictions are retries, which must not list the migrations of a whole drain.
+    if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.is_active() && !is_dry_run) {
+        return Ok(progress(earlier));
+    }
     let migrations = api.list(&ListParams::default()).await?;
     let is_involved = |migration: &&PodMigration| pod.labels().get(MIGRATION_LABEL) == migration.metadata.uid.as_ref();
     if wanted_uid.is_none() && is_retry(kube, &pod, &migrations.items).await? {
@@ -109,13 +116,8 @@ pub async fn review(
         return Ok(Verdict::Allow { warning: Some(format!("pod {name} would be migrated instead")) });
     }
 
-    // Both replicas of the webhook choose the same name.
-    let own_name = format!("{}-{:.5}", format!("{name:.240}").trim_end_matches('.'), pod.uid().unwrap_or_default());
-    if let Some(earlier) = migrations.iter().find(|migration| migration.name_any() == own_name) {
+    if let Some(earlier) = &earlier {
         let status = earlier.status.clone().unwrap_or_default();
-        if earlier.is_active() {
-            return Ok(progress(earlier));
-        }
         if status.phase == Phase::Failed && age(status.since.as_ref()) < FAILURE_VALIDITY {
             let cause = format!("pod {name} was not migrated: {}", status.message.unwrap_or_default());
             let is_obstacle = matches!(status.reason, Some(Reason::Obstacle | Reason::NoTarget));
