@@ -7,6 +7,8 @@ spec:
     metadata: {labels: {app: redis}}
     spec:
       runtimeClassName: migd
+      # A drain would otherwise wait until the pod has had time to reload its token.
+      automountServiceAccountToken: false
       containers:
         - name: redis
           image: localhost/redis:1

@@ -40,9 +40,12 @@ fn every_value_that_a_template_uses_has_a_default() {
     let values = yaml("values.yaml");
     for template in std::fs::read_dir(chart().join("templates")).unwrap() {
         let path = template.unwrap().path();
-        for rest in std::fs::read_to_string(&path).unwrap().split(".Values").skip(1) {
+        let text = std::fs::read_to_string(&path).unwrap();
+        for rest in text.split(".Values.").skip(1) {
             let name = rest.split(|c: char| !c.is_alphanumeric() && c != '.').next().unwrap();
-            assert!(values.pointer(&name.replace('.', "/")).is_some(), "{} uses .Values{name}", path.display());
+            let has_default = values.pointer(&format!("/{}", name.replace('.', "/"))).is_some();
+            let is_computed = text.contains(&format!("set .Values {name:?}"));
+            assert!(has_default || is_computed, "{} uses .Values.{name}", path.display());
         }
     }
 }
