@@ -410,7 +410,10 @@ fn first_violation<const N: usize>(rules: [(bool, &'static str); N]) -> Result<(
 }
 
 fn run(world: &mut World) -> Result<(), &'static str> {
-    let faults = Vec::from_iter((0..world.rng.u8(..3)).map(|_| (world.rng.u32(..400), FAULTS[world.rng.usize(..9)])));
+    // The first phases are short, so early faults are more likely.
+    let (rng, count) = (&mut world.rng.fork(), world.rng.u8(..3));
+    let faults =
+        Vec::from_iter((0..count).map(|_| (rng.u32(..400) >> rng.u32(..4), FAULTS[rng.usize(..FAULTS.len())])));
     for turn in 0..10_000 {
         faults.iter().filter(|(at, _)| *at == turn).for_each(|(_, fault)| world.inject(*fault));
         world.turn();
