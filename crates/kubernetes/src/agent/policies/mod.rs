@@ -118,14 +118,12 @@ async fn update_jobs(daemon: &api::Client, mut changes: watch::Receiver<Policies
                     confirmed.extend(is_confirmed.then(|| (uid, (wanted, Instant::now()))));
                 }
                 Err(error) => {
-                    let error = format!("{error:#}");
-                    if failures.insert(uid, error.clone()).as_ref() != Some(&error) {
-                        tracing::warn!(
-                            pod = wanted.pod,
-                            job = wanted.job,
-                            error,
-                            "can't apply the NetworkPolicies; retrying"
-                        );
+                    let count: &mut u32 = failures.entry(uid).or_default();
+                    *count += 1;
+                    // A job is unavailable for a moment when it starts or migrates.
+                    if *count > 2 && count.is_power_of_two() {
+                        let Wanted { pod, job, .. } = wanted;
+                        tracing::warn!(pod, job, "can't apply the NetworkPolicies: {error:#}; retrying");
                     }
                 }
             }
