@@ -172,6 +172,10 @@ bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync
 bench-standby: build test-packages ## Measure standby copies of 10 GB in 100,000 files, and of PostgreSQL under pgbench (needs root, 15 minutes; FILES=N)
 	MIGD_BINARY=$(MIGD) $(TEST) --test standby -- --ignored --nocapture --test-threads=1 bench_
 
+bench-kubernetes: build ## Measure pod starts, client stall, memory and a drain of 30 pods (needs root)
+	$(CARGO) build --release -p migd-kubernetes
+	MIGD_BINARY=$(MIGD) $(TEST) --test kubernetes -- --ignored --nocapture bench_
+
 bench-memory: ## Measure how fast memory is tracked and copied (needs root)
 	$(CARGO) test --release --package checkpoint --test memory -- --ignored --nocapture bench_
 

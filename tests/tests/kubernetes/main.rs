@@ -5,3 +5,4 @@ mod installation;
 mod migration;
 mod network;
 mod runtime;
+mod workload;

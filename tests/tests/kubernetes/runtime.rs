@@ -130,7 +130,8 @@ fn drain(cluster: &Cluster, names: &[&str]) {
 #[test]
 #[ignore = "slow: needs a Kubernetes cluster"]
 fn running_pods_look_as_under_runc_before_and_after_a_drain() {
-    let (cluster, cases) = (Cluster::with_chart(&[]), cases());
+    let (cluster, cases) = (Cluster::without_chart(&[]), cases());
+    cluster.script(&["chart", "--set", "migration.tokenGrace=2s"]);
     cluster.apply(OBJECTS);
     cluster.kubectl(&["cordon", "b"]);
     cases.iter().for_each(|(name, fields, main, _)| create(&cluster, name, fields, main));
