@@ -22,6 +22,7 @@
 
 pub mod classify;
 pub mod copies;
+mod crash;
 pub mod merge;
 pub mod provide;
 #[cfg(test)]

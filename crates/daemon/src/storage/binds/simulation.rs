@@ -10,7 +10,6 @@
 //!
 //! `HISTORIES=N` runs more histories, and `HISTORY=SEED` prints one.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
@@ -25,6 +24,7 @@ use api::{Bind, JobStorage, Mount, Source};
 use volumes::transfer::{Transfer, Undecided, serve};
 use volumes::{Mark, Storage, Time};
 
+use super::crash::CRASH_AFTER;
 use super::copies::{self, Name, Temporary};
 use super::{fingerprint, lend, mark_owner, source, transfer, write_back};
 use crate::obstacles::Participants;
@@ -53,18 +53,6 @@ const EVENTS: [&str; 16] = [
     "take-back",
     "write to a copy",
 ];
-
-thread_local! {
-    /// How many crash points are passed before the one that fails.
-    static CRASH_AFTER: Cell<Option<u8>> = const { Cell::new(None) };
-}
-
-pub(super) fn crash_point() -> io::Result<()> {
-    match CRASH_AFTER.replace(CRASH_AFTER.get().and_then(|left| left.checked_sub(1))) {
-        Some(0) => Err(io::Error::other("crash")),
-        _ => Ok(()),
-    }
-}
 
 #[test]
 fn every_history_keeps_the_invariants() {

@@ -14,8 +14,7 @@ use api::{ApiError, Bind, ErrorKind, JobStorage};
 use volumes::{CopyState, Mark, Storage, StorageError, Time};
 
 use super::copies::{self, Name, OWED, Temporary, is_owed};
-#[cfg(test)]
-use super::simulation::crash_point;
+use super::crash::crash_point;
 use super::{at, is_writable, others, transfer};
 use crate::node::registry::{LocalJob, Phase};
 use crate::peer::request;
@@ -252,10 +251,4 @@ fn write(from: &Path, mut file: &File) -> io::Result<()> {
     file.set_permissions(model.permissions())?;
     file.set_modified(model.modified()?)?;
     file.sync_all()
-}
-
-/// A place between two durable steps, at which the simulation may stop the daemon.
-#[cfg(not(test))]
-fn crash_point() -> io::Result<()> {
-    Ok(())
 }
