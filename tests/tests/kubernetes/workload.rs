@@ -84,7 +84,10 @@ fn sql(cluster: &Cluster, query: &str) -> String {
 
 /// The last number of each writer in lines of `WRITER|NUMBER`.
 fn numbers(rows: &str) -> BTreeMap<String, u64> {
-    rows.lines().filter_map(|row| row.split_once('|')).map(|(writer, it)| (writer.into(), it.parse().unwrap())).collect()
+    rows.lines()
+        .filter_map(|row| row.split_once('|'))
+        .map(|(writer, it)| (writer.into(), it.parse().unwrap()))
+        .collect()
 }
 
 /// Drains a node, and waits until only the successors are left.
@@ -133,8 +136,14 @@ fn an_application_with_a_database_notices_no_drain() {
         });
         let whole = "select writer, count(*) from rows group by 1 having count(*) = max(number) and count(*) = count(distinct number)";
         let stored = numbers(&sql(&cluster, whole));
-        assert!(acknowledged.iter().all(|(writer, number)| stored.get(writer) >= Some(number)), "{stored:?} {acknowledged:?}");
-        assert_eq!(sql(&cluster, "select container, count(*) from starts group by 1 order by 1"), "held|3\ninit|3\nnew|3\n");
+        assert!(
+            acknowledged.iter().all(|(writer, number)| stored.get(writer) >= Some(number)),
+            "{stored:?} {acknowledged:?}"
+        );
+        assert_eq!(
+            sql(&cluster, "select container, count(*) from starts group by 1 order by 1"),
+            "held|3\ninit|3\nnew|3\n"
+        );
         assert_eq!(sql(&cluster, "select pg_postmaster_start_time()"), started);
     }
     let migrations = cluster.get(&["podmigrations"])["items"].as_array().unwrap().len();
@@ -177,7 +186,9 @@ fn show(what: &str, mut times: Vec<Duration>) {
 
 /// The sum of `Pss` of a host's processes that match a pattern, in MB.
 fn memory_mb(cluster: &Cluster, host: &str, pattern: &str) -> f64 {
-    let script = format!("for pid in $(pgrep -f '{pattern}'); do cat /proc/$pid/smaps_rollup; done | awk '/^Pss:/ {{ kb += $2 }} END {{ print kb + 0 }}'");
+    let script = format!(
+        "for pid in $(pgrep -f '{pattern}'); do cat /proc/$pid/smaps_rollup; done | awk '/^Pss:/ {{ kb += $2 }} END {{ print kb + 0 }}'"
+    );
     cluster.sh(host, &script).trim().parse::<f64>().unwrap() * 1024.0 / 1e6
 }
 
@@ -195,7 +206,8 @@ fn bench_costs_of_the_runtime() {
         cluster.wait_until_ready(&format!("pod/{name}"));
         began.elapsed()
     };
-    let starts = (0..ROUNDS).map(|it| (start(format!("runc-{it}"), ""), start(format!("migd-{it}"), "runtimeClassName: migd,")));
+    let starts =
+        (0..ROUNDS).map(|it| (start(format!("runc-{it}"), ""), start(format!("migd-{it}"), "runtimeClassName: migd,")));
     let (runc, migd) = starts.unzip();
     show("start with runc", runc);
     show("start with migd", migd);
@@ -208,7 +220,13 @@ fn bench_costs_of_the_runtime() {
         let by_controller = stall(&cluster, server, || {
             let kind = "apiVersion: migd.internal/v1alpha1, kind: PodMigration";
             cluster.apply(&format!("{{{kind}, metadata: {{name: m{round}}}, spec: {{podName: migd-0}}}}"));
-            cluster.kubectl(&["wait", "--timeout=2m", "--for=jsonpath={.status.phase}=Succeeded", "podmigrations", "--all"]);
+            cluster.kubectl(&[
+                "wait",
+                "--timeout=2m",
+                "--for=jsonpath={.status.phase}=Succeeded",
+                "podmigrations",
+                "--all",
+            ]);
         });
         let other = if node == "a" { "b" } else { "a" };
         let by_command = stall(&cluster, server, || drop(cluster.sh("a", &format!("migd move {job} {node}"))));

@@ -24,8 +24,8 @@ use api::{Bind, JobStorage, Mount, Source};
 use volumes::transfer::{Transfer, Undecided, serve};
 use volumes::{Mark, Storage, Time};
 
-use super::crash::CRASH_AFTER;
 use super::copies::{self, Name, Temporary};
+use super::crash::CRASH_AFTER;
 use super::{fingerprint, lend, mark_owner, source, transfer, write_back};
 use crate::obstacles::Participants;
 use crate::storage::plan::{Planner, Subject};
