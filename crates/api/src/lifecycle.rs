@@ -161,6 +161,8 @@ pub enum LifecycleRequest {
     /// Gives the read-only binds at these targets other origins, and their content. Unlike in
     /// [`LifecycleRequest::Refresh`], a copy always stays mounted, so the job's inotify watches see the changes.
     Redirect(BTreeMap<String, crate::Bind>),
+    /// Changes nothing. Unlike [`LifecycleRequest::Describe`], this needs no store for a job that runs, so it can be polled.
+    Report,
     /// Changes the job's labels.
     Relabel(Relabeling),
     /// Replaces the job's network policy, also while it runs.

@@ -98,7 +98,7 @@ impl Binding {
 /// # Errors
 /// If its node or the store doesn't respond.
 pub async fn describe(daemon: &Client, job: &str) -> Result<Option<JobEntry>, ClientError> {
-    match daemon.call(&request::Lifecycle::new(job.to_owned(), LifecycleRequest::Describe)).await {
+    match daemon.call(&request::Lifecycle::new(job.to_owned(), LifecycleRequest::Report)).await {
         Err(ClientError::Api(ApiError { kind: ErrorKind::NotFound, .. })) => Ok(None),
         report => {
             let LifecycleReport { mut job, definition, .. } = report?;

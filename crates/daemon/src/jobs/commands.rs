@@ -47,12 +47,27 @@ pub async fn handle(
     selector: &str,
     request: LifecycleRequest,
 ) -> Result<LifecycleReport, ApiError> {
+    if request == LifecycleRequest::Report
+        && let Some(report) = report_running(node, selector).await
+    {
+        return Ok(report);
+    }
     let found = locate::find(node, selector).await?;
     match locate::without_node(&node.store, &found).await {
         Some(records) => Box::pin(handle_without_node(node, &records, request)).await,
         None if found.node == node.name => handle_here(node, &found.id, request).await,
         None => forward(node, found, request).await,
     }
+}
+
+/// Reports the job with this name, if it runs where this node has last seen it.
+async fn report_running(node: &Arc<JobContext>, name: &str) -> Option<LifecycleReport> {
+    let found = locate::last_seen(node, name)?;
+    let report = match found.node == node.name {
+        true => handle_here(node, &found.id, LifecycleRequest::Report).await,
+        false => forward(node, found, LifecycleRequest::Report).await,
+    };
+    report.ok().filter(|report| matches!(report.job.state, api::JobState::Running | api::JobState::Moving))
 }
 
 /// As [`handle`], for a job of this node.
@@ -80,6 +95,7 @@ pub async fn handle_here(
                 update(node, &job, changes, constraints).await
             }
             LifecycleRequest::UpdateStandby(changes) => update_standby(node, &job, changes).await,
+            LifecycleRequest::Report => report(&job).await,
             LifecycleRequest::Relabel(change) => relabel(node, &job, change).await,
             LifecycleRequest::Redirect(origins) => {
                 refresh::redirect(node, &job, origins).await?;
@@ -182,7 +198,7 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
         LifecycleRequest::Refresh | LifecycleRequest::Redirect(_) if !features.has(Feature::Settings) => {
             "has no mounts to refresh"
         }
-        LifecycleRequest::Relabel(_) if !features.has(Feature::Settings) => "doesn't support labels",
+        LifecycleRequest::Relabel(_) | LifecycleRequest::Report if !features.has(Feature::Settings) => "doesn't support labels",
         LifecycleRequest::SetNetworkPolicy(_) if !features.has(Feature::Settings) => "doesn't support network policies",
         LifecycleRequest::AddContainer(_) | LifecycleRequest::Container(..) if !features.has(Feature::Settings) => {
             "doesn't support several containers in one job"
@@ -211,7 +227,7 @@ async fn handle_without_node(
     let conflict =
         |state: String, hint: String| Err(ApiError::new(ErrorKind::Conflict, format!("job {name} {state}")).hint(hint));
     let (target, recovery) = match request {
-        LifecycleRequest::Describe => {
+        LifecycleRequest::Describe | LifecycleRequest::Report => {
             let definition = StoredDefinition::read(&node.store, &job.id).await?.map(|stored| stored.definition);
             return describe(&node.store, &job.id, LifecycleReport::new(entry), definition, &[]).await;
         }

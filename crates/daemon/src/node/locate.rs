@@ -136,6 +136,11 @@ pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError>
     }
 }
 
+/// The job with this name in the node's cache of the store, which may be outdated.
+pub fn last_seen(node: &Node, name: &str) -> Option<Located> {
+    node.job_cache.all().iter().find(|record| record.name == name).map(from_record)
+}
+
 /// As [`find`], for a job that has no claim.
 async fn find_idle(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError> {
     let census = Census::read(&node.store).await?;
