@@ -45,6 +45,12 @@ fn unsupported_pods_and_services_are_refused_with_the_reason() {
     let takeover = cluster.try_kubectl(&["annotate", "pod/second", "migd.internal/job=pod-other"]);
     assert_refused(&takeover, "only migd's controller");
     cluster.kubectl(&["annotate", "pod/second", "migd.internal/on-obstacle=Evict"]);
+
+    // The API server could find a successor a moment later.
+    let eviction = r#"{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "absent"}}"#;
+    let path = format!("/api/v1/namespaces/{}/pods/absent/eviction", cluster.namespace());
+    let response = cluster.sh("cp", &format!("echo '{eviction}' | kubectl create --raw {path} -f - 2>&1 || :"));
+    assert!(response.contains("NotFound") && response.contains("webhook"), "{response}");
 }
 
 #[test]

@@ -198,7 +198,9 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
         LifecycleRequest::Refresh | LifecycleRequest::Redirect(_) if !features.has(Feature::Settings) => {
             "has no mounts to refresh"
         }
-        LifecycleRequest::Relabel(_) | LifecycleRequest::Report if !features.has(Feature::Settings) => "doesn't support labels",
+        LifecycleRequest::Relabel(_) | LifecycleRequest::Report if !features.has(Feature::Settings) => {
+            "doesn't support labels"
+        }
         LifecycleRequest::SetNetworkPolicy(_) if !features.has(Feature::Settings) => "doesn't support network policies",
         LifecycleRequest::AddContainer(_) | LifecycleRequest::Container(..) if !features.has(Feature::Settings) => {
             "doesn't support several containers in one job"

@@ -85,10 +85,13 @@ pub async fn review(
     let (name, options) = (eviction.name_any(), eviction.delete_options.clone().unwrap_or_default());
     let is_dry_run = is_dry_run || options.dry_run.is_some_and(|stages| !stages.is_empty());
     let wanted_uid = options.preconditions.and_then(|preconditions| preconditions.uid);
-    let pod = Api::<Pod>::namespaced(kube.clone(), namespace).get_opt(&name).await?;
-    let Some(pod) = pod.filter(|pod| wanted_uid.is_none() || wanted_uid == pod.uid()) else {
-        return Ok(Verdict::Allow { warning: None });
+    // If this were allowed, it would delete a successor that is created before the API server looks for the pod.
+    let Some(pod) = Api::<Pod>::namespaced(kube.clone(), namespace).get_opt(&name).await? else {
+        return Ok(Verdict::Gone(format!("pods \"{name}\" not found")));
     };
+    if wanted_uid.is_some() && wanted_uid != pod.uid() {
+        return Ok(Verdict::Allow { warning: None });
+    }
     if !pods::has_runtime_class(&pod) {
         return within_budget(kube, &pod, None).await;
     }
