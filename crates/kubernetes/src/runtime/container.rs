@@ -181,7 +181,10 @@ impl Container {
         let (_turn, _changes) = (self.turn.lock().await, self.pod.changes.lock().await);
         let (Phase::Waiting, Ok(view)) = (self.phase(), self.pod.view().await) else { return Ok(()) };
         let (id, is_adopted) = match (self.next_step(&view), view.job) {
-            (Step::Exit(status), _) => return Ok(self.finish(Exit::now(status))),
+            (Step::Exit(status), _) => {
+                self.finish(Exit::now(status));
+                return Ok(());
+            }
             (Step::Adopt, Some(job)) => (job.base.id, true),
             (Step::Launch, job) => match self.launch(job).await {
                 Ok(id) => (id, false),

@@ -38,7 +38,7 @@ impl Rig {
             port
         });
         self.table().write(service.ip(), &ports).unwrap();
-        self.now = self.now + Duration::from_secs(1);
+        self.now += Duration::from_secs(1);
     }
 
     fn migrate(&mut self) {
