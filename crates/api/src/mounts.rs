@@ -26,6 +26,9 @@ pub struct Bind {
     /// Whether the job migrates only to nodes that see it so. Only then may a directory be writable.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub must_be_shared: bool,
+    /// Whether its copies are kept in memory only. For a read-only bind with secrets.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_volatile: bool,
     /// The name of the scratch directory with the copy that a run of the job has in its place.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy: Option<String>,

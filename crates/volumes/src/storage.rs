@@ -3,8 +3,9 @@
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use sys::namespaces::mounts;
 
 use crate::baseline::Baseline;
 use crate::content::Digest;
@@ -28,6 +30,9 @@ use crate::tree::{DirHandle, proc_path};
 /// How long to wait for another operation on the same volume, such as the rollback of an earlier transfer.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The subdirectory, a tmpfs, with the [volatile](Location::VOLATILE) scratch directories.
+const MEMORY: &str = "memory";
+
 /// Where a tree is on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -41,6 +46,9 @@ pub enum Location {
 }
 
 impl Location {
+    /// A scratch directory whose name ends with this is never written to a disk, and is lost in a reboot.
+    pub const VOLATILE: &str = "-volatile";
+
     /// A directory of the node.
     pub fn directory(path: &Path) -> Location {
         Location::Directory(path.as_os_str().as_bytes().to_vec().into())
@@ -177,6 +185,9 @@ impl Storage {
                 rustix::fs::mkdirat(&parent, name, rustix::fs::Mode::from_raw_mode(0o755))?;
                 mark::open(&DirHandle::of(parent, PathBuf::new()), &[])?.sync_all()
             }),
+            Location::Scratch(name) if name.ends_with(Location::VOLATILE) => {
+                self.mount_memory().and_then(|()| create_private_dir(&path))
+            }
             Location::Scratch(_) => create_private_dir(&path),
             Location::Image(spec) => create_private_dir(&self.directory).and_then(|()| Image::create(&path, spec)),
         };
@@ -231,7 +242,8 @@ impl Storage {
 
     /// The names of all scratch directories.
     pub fn scratch_names(&self) -> Vec<String> {
-        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let directories = [self.directory.clone(), self.directory.join(MEMORY)];
+        let entries = directories.into_iter().flat_map(fs::read_dir).flatten().flatten();
         entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".scratch")?.to_owned())).collect()
     }
 
@@ -284,11 +296,23 @@ impl Storage {
     /// # Errors
     /// As [`Storage::path`].
     pub fn own_file(&self, name: &str, extension: &str) -> Result<PathBuf> {
-        let path = self.directory.join(format!("{name}.{extension}"));
+        let below = if name.ends_with(Location::VOLATILE) { MEMORY } else { "" };
+        let path = self.directory.join(below).join(format!("{name}.{extension}"));
         match name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
             true => Ok(path),
             false => Err(io::ErrorKind::InvalidFilename).at(|| path),
         }
+    }
+
+    /// Mounts [`MEMORY`] at its first use since the boot. `/run` wouldn't do, because it may forbid execution.
+    fn mount_memory(&self) -> io::Result<()> {
+        let (_turn, path) = (self.locked.lock().unwrap_or_else(PoisonError::into_inner), self.directory.join(MEMORY));
+        create_private_dir(&path)?;
+        if path.metadata()?.dev() != self.directory.metadata()?.dev() {
+            return Ok(());
+        }
+        let tmpfs = mounts::make("tmpfs", b"migd", b"mode=700")?;
+        mounts::attach(tmpfs.as_fd(), File::open(&self.directory)?.as_fd(), MEMORY.as_bytes())
     }
 }
 

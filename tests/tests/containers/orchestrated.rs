@@ -49,7 +49,9 @@ fn it_supplies_images_mounts_and_labels_on_each_node() {
     for (path, problem) in [("link", "symbolic link"), ("../x", "isn't relative")] {
         assert_says(&format!("{:#}", add(&fixture, "bad", vec![part(path, "/mnt")]).unwrap_err()), &[problem]);
     }
-    let mut config = Mount::new(RequestedSource::Bind(Bind::new("A", "/srv/old", false)), "/config");
+    let mut secrets = Bind::new("A", "/srv/old", false);
+    secrets.is_volatile = true;
+    let mut config = Mount::new(RequestedSource::Bind(secrets), "/config");
     config.read_only = true;
     add(&fixture, "side", vec![part("a/b", "/new"), part("file", "/file"), config]).unwrap();
     assert_says(&exec(&fixture, "pod/side", "cat /proc/1/status"), &["Groups:\t7 \n", "CapBnd:\t0000000000000020"]);
@@ -71,6 +73,7 @@ fn it_supplies_images_mounts_and_labels_on_each_node() {
     let origins = [("/.containers/side/config".to_owned(), Bind::new("B", "/srv/new", false))];
     send(&fixture, LifecycleRequest::Redirect(origins.into())).unwrap();
     assert_eq!(exec(&fixture, "pod/side", "cat /config/value; stat -c %i /config"), format!("new\n{directory}"));
+    assert_eq!(exec(&fixture, "pod/side", "stat -f -c %T /config"), "tmpfs\n");
 
     let relabel = |expected: Option<&str>, new: &str| {
         let labels =
@@ -80,6 +83,7 @@ fn it_supplies_images_mounts_and_labels_on_each_node() {
     assert_eq!([relabel(None, "a"), relabel(Some("b"), "c"), relabel(Some("a"), "b")], [true, false, true]);
     migd(&fixture, "move pod A", &[]);
     assert!(relabel(Some("b"), "c"));
+    assert_eq!(exec(&fixture, "pod/side", "cat /config/value; stat -f -c %T /config"), "new\ntmpfs\n");
     exec(&fixture, "pod", "mv /all/a /all/renamed");
     assert_says(&refused(&fixture, "move pod B", REFUSED), &["/new", "replaced"]);
 }

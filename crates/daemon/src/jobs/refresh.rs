@@ -77,7 +77,7 @@ pub async fn redirect(node: &Arc<JobContext>, job: &LocalJob, origins: BTreeMap<
     for mount in storage.mounts.iter_mut().filter(|mount| mount.read_only) {
         let (Source::Bind(bind), Some(origin)) = (&mut mount.source, origins.get(&mount.target)) else { continue };
         let mut new = Bind::new(&origin.node, &origin.path, bind.is_file);
-        (new.id, new.copy) = (bind.id.clone(), bind.copy.clone());
+        (new.id, new.copy, new.is_volatile) = (bind.id.clone(), bind.copy.clone(), bind.is_volatile);
         let updated = update_bind(node, job, &new, inside(&targets, &mount.target), Comparison::InPlace).await;
         result = updated.map(|updated| *bind = updated);
         if result.is_err() {

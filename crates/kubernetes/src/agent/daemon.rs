@@ -98,6 +98,8 @@ pub fn stop() -> anyhow::Result<()> {
     if Path::new(&configuration()).exists() {
         machine::run(program("migd"), &["cluster", "retire", "--config", &configuration()])?;
     }
+    // The tmpfs with the copies of Secrets, if there is one, would prevent the deletion of the state.
+    let _ = nix::mount::umount2(&Path::new(STATE).join("volumes/memory"), nix::mount::MntFlags::MNT_DETACH);
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | emptyDir, termination message | a part of the pod's managed volume |
 //! | claim of migd's driver | its managed volume |
-//! | ConfigMap, Secret, projected, downward API | a read-only bind, whose origin follows the holder |
+//! | ConfigMap, Secret, projected, downward API | a read-only bind, whose origin follows the holder and whose copies are in memory |
 //! | any other | a bind of shared storage, which every node mounts at the same path |
 
 use std::collections::BTreeMap;
@@ -160,12 +160,10 @@ impl Volumes {
             Kind::Claim(_) => Replacement::Mount(alias(&claim_target(name), &part()?)),
             Kind::Projected => {
                 ensure!(is_read_only, "volume {name} can only be mounted read-only");
+                let mut bind = bind(source);
+                bind.is_volatile = true;
                 // The kubelet doesn't update a subPath.
-                if is_part {
-                    Replacement::Mount(RequestedSource::Bind(bind(source)))
-                } else {
-                    Replacement::Projection(bind(source))
-                }
+                if is_part { Replacement::Mount(RequestedSource::Bind(bind)) } else { Replacement::Projection(bind) }
             }
             Kind::Shared => {
                 let mut bind = bind(&PathBuf::from_iter(self.shared(name).join(part()?).components()));

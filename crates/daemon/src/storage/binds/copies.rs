@@ -3,10 +3,10 @@
 //! A copy stays while its job doesn't run, for a start without the origin. A migration deletes the source's, and
 //! [`sweep`](super::sweep) deletes those of removed jobs.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{File, Permissions};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt, fchown};
+use std::os::unix::fs::{PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -32,6 +32,7 @@ pub struct Name<'a> {
 impl Name<'_> {
     /// `None` for another kind of scratch directory.
     pub fn parse(name: &str) -> Option<Name<'_>> {
+        let name = name.trim_end_matches(Location::VOLATILE);
         let [job, bind, time] = Vec::from_iter(name.split('-')).try_into().ok()?;
         Some(Name { job, bind, time })
     }
@@ -39,7 +40,8 @@ impl Name<'_> {
 
 /// The name of a new copy for the job with this ID.
 pub fn new_name(job: &str, bind: &Bind) -> String {
-    format!("{job}-{}-{:012x}{:04x}", bind.id, unix_ms(), ids::number() & 0xffff)
+    let suffix = if bind.is_volatile && !super::is_writable(bind) { Location::VOLATILE } else { "" };
+    format!("{job}-{}-{:012x}{:04x}{suffix}", bind.id, unix_ms(), ids::number() & 0xffff)
 }
 
 /// The names of the copies of the bind with this ID. It blocks, as do all functions here.
@@ -85,10 +87,8 @@ pub fn create(
     mut content: impl Read,
     ((uid, gid), mode, modified): ((u32, u32), u32, SystemTime),
 ) -> Result<PathBuf, StorageError> {
-    let directory = storage.path(&Location::Scratch(name.to_owned()))?;
-    let path = directory.join("file");
+    let path = create_empty(storage, name)?.join("file");
     let mut write = || {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         let mut file = File::create_new(&path)?;
         io::copy(&mut content, &mut file)?;
         fchown(&file, Some(uid), Some(gid))?;
@@ -104,9 +104,13 @@ pub fn create(
 /// # Errors
 /// As cp(1). No copy is left then.
 pub fn create_from(storage: &Storage, name: &str, origin: &Path) -> Result<(), StorageError> {
-    let directory = storage.path(&Location::Scratch(name.to_owned()))?;
-    let copied = fs::create_dir_all(&directory).and_then(|()| copy_tree(origin, &directory));
-    copied.map_err(at(origin)).inspect_err(|_| delete(storage, name))
+    copy_tree(origin, &create_empty(storage, name)?).map_err(at(origin)).inspect_err(|_| delete(storage, name))
+}
+
+fn create_empty(storage: &Storage, name: &str) -> Result<PathBuf, StorageError> {
+    let location = Location::Scratch(name.to_owned());
+    storage.open_or_create(&location)?;
+    storage.path(&location)
 }
 
 /// Deletes a copy.
