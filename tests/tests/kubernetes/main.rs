@@ -1,6 +1,7 @@
 //! migd on a Kubernetes cluster, with one module per subject. Each test starts a cluster of its own.
 
 mod admission;
+mod disruptions;
 mod installation;
 mod migration;
 mod network;

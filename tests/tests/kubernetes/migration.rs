@@ -50,7 +50,7 @@ fn drain(cluster: &Cluster, from: &str, to: &str) {
     await_migrations(cluster, "Succeeded");
 }
 
-fn migrate(cluster: &Cluster, name: &str, spec: &str) {
+pub fn migrate(cluster: &Cluster, name: &str, spec: &str) {
     cluster.apply(&format!(
         "{{apiVersion: migd.internal/v1alpha1, kind: PodMigration, metadata: {{name: {name}}}, spec: {{{spec}}}}}"
     ));
@@ -61,12 +61,12 @@ fn await_migrations(cluster: &Cluster, phase: &str) {
     cluster.kubectl(&["wait", "podmigrations", "--all", &condition, "--timeout=2m"]);
 }
 
-fn items(cluster: &Cluster, kind: &str) -> Vec<Value> {
+pub fn items(cluster: &Cluster, kind: &str) -> Vec<Value> {
     cluster.get(&[kind])["items"].as_array().unwrap().clone()
 }
 
 #[track_caller]
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(120);
     while !holds() {
         assert!(Instant::now() < deadline, "timed out: {what}");
@@ -88,13 +88,13 @@ fn settled_pods(cluster: &Cluster, count: usize, node: &str) -> Vec<Value> {
     pods
 }
 
-fn delete_without_remains(cluster: &Cluster, objects: &str) {
+pub fn delete_without_remains(cluster: &Cluster, objects: &str) {
     cluster.kubectl(&["delete", objects, "--all"]);
     wait_until("migd has nothing of the pods", || {
         let remains = cluster.sh("a", "migd ps -a --json; migd addr ls --json; migd volume ls --json");
         !remains.contains("\"pod-") && !remains.contains("\"pvc-")
     });
-    assert_eq!(items(cluster, "pods"), [Value::Null; 0]);
+    wait_until("the pods are gone", || items(cluster, "pods").is_empty());
 }
 
 /// Kills the controller's processes, and replaces their pods, which would restart them with a growing delay.
@@ -107,17 +107,17 @@ fn kill_controllers(cluster: &Cluster) {
     cluster.kubectl(&["delete", "pods", "--namespace=migd-system", selector, "--force", "--wait=false"]);
 }
 
-struct Redis(BufReader<TcpStream>);
+pub struct Redis(BufReader<TcpStream>);
 
 impl Redis {
-    fn connect(cluster: &Cluster, host: &str, address: &Value) -> Redis {
+    pub fn connect(cluster: &Cluster, host: &str, address: &Value) -> Redis {
         let server = SocketAddr::new(address.as_str().unwrap().parse().unwrap(), 6379);
         Redis(BufReader::new(
             cluster.connect(host, server).unwrap_or_else(|error| panic!("{host} to {server}: {error}")),
         ))
     }
 
-    fn call(&mut self, command: &str) -> String {
+    pub fn call(&mut self, command: &str) -> String {
         self.0.get_mut().write_all(format!("{command}\r\n").as_bytes()).unwrap();
         let mut line = String::new();
         self.0.read_line(&mut line).unwrap();
@@ -276,20 +276,4 @@ fn a_new_controller_continues_from_every_phase() {
         assert_eq!(settled_pods(&cluster, 1, "b")[0]["metadata"]["name"], "app-0");
     });
     delete_without_remains(&cluster, "statefulsets");
-}
-
-#[test]
-#[ignore = "slow: needs a Kubernetes cluster"]
-fn a_workload_that_is_deleted_during_its_migration_leaves_nothing() {
-    let cluster = cluster();
-    for (kind, phase) in [("Deployment", "Preparing"), ("Deployment", "Switching"), ("StatefulSet", "Replacing")] {
-        cluster.apply(&workload(kind, "replicas: 1", &format!("{REDIS}, {EMPTY_DIR}")));
-        cluster.wait_until_ready(&format!("{kind}/app"));
-        cluster.kubectl(&["uncordon", "b"]);
-        migrate(&cluster, "app", &format!("podName: {}", items(&cluster, "pods")[0]["metadata"]["name"]));
-        await_migrations(&cluster, phase);
-        cluster.kubectl(&["delete", kind, "app"]);
-        wait_until("the pods are gone", || items(&cluster, "pods").is_empty());
-        delete_without_remains(&cluster, "podmigrations");
-    }
 }
