@@ -167,7 +167,9 @@ fn connections_through_kube_proxy_survive_migrations() {
     );
     ["A", "B"].into_iter().for_each(|node| nft(&fixture, node, &rules));
     let node_ports = ["A", "B"].map(|node| SocketAddr::new(address(&fixture, node), 30000));
-    let (mut held, mut idle) = (Vec::new(), None);
+    // client2 keeps sending through A, which doesn't see the replies while the job is on B.
+    fixture.sh("client2", &format!("ip route add {} via {}", server.ip(), address(&fixture, "A")));
+    let (mut held, mut idle) = (vec![connect(&fixture, "client2", server, TIMEOUT).unwrap()], None);
     through_migrations(&fixture, || {
         // The first packets that the job's new node sees of this connection are FINs.
         if let Some(mut stream) = idle.replace(connect(&fixture, "client1", server, TIMEOUT).unwrap()) {

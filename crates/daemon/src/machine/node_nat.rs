@@ -76,10 +76,18 @@ impl NodeNat<'_> {
     }
 
     /// After a migration, conntrack picks a connection up at a plain ACK. A FIN, RST or SYN-ACK that comes first counts as
-    /// invalid, and kube-proxy would drop it and all its retransmissions.
+    /// invalid, and kube-proxy would drop it and all its retransmissions. So does, on the former node, a client's segment
+    /// that acknowledges data from the new one.
     fn untrack_invalid(&self) -> Chain {
         let jobs = self.jobs.iter().filter(|_| self.options.kube_proxy_mark.is_some());
-        let matches = jobs.flat_map(|jobs| [Rule::default().source(*jobs), Rule::default().destination(*jobs)]);
-        Chain::new("invalid", Some(Hook::Tracked), matches.map(|rule| rule.any_tcp_flag(FIN_SYN_RST).untrack()))
+        let rules = jobs.flat_map(|jobs| {
+            let (from_jobs, to_jobs) = (Rule::default().source(*jobs), || Rule::default().destination(*jobs));
+            let flagged = [from_jobs, to_jobs()].map(|rule| rule.any_tcp_flag(FIN_SYN_RST).untrack());
+            // A container's segment that missed its translation would draw a reset.
+            let containers = self.containers.iter().filter(|network| network.0.is_ipv4() == jobs.0.is_ipv4());
+            let translated = containers.map(move |network| to_jobs().source(*network).accept());
+            flagged.into_iter().chain(translated).chain([to_jobs().untrack()])
+        });
+        Chain::new("invalid", Some(Hook::Tracked), rules)
     }
 }
