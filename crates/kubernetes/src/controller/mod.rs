@@ -22,6 +22,7 @@ mod webhooks;
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::Context;
 use futures::future;
@@ -61,15 +62,22 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     let lease = LeaseManagerBuilder::new(kube.clone(), LEASE).with_namespace(kube.default_namespace());
     let lease = lease.with_duration(LEASE_DURATION_S).with_grace(LEASE_GRACE_S).build().await;
     let (is_leader, renewal) = lease.with_context(|| format!("can't create the Lease {LEASE}"))?.watch().await;
-    let result = tokio::select! {
-        result = webhooks::serve(kube.clone(), &options.webhooks) => result,
-        result = lead(kube, &options, is_leader) => result,
-        _ = terminate.recv() => Ok(()),
+    let traffic = Arc::new(webhooks::Traffic::default());
+    let work = async {
+        let result = tokio::select! {
+            result = lead(kube.clone(), &options, is_leader) => result,
+            _ = terminate.recv() => Ok(()),
+        };
+        // Dropping `is_leader` has released the Lease, so that another replica takes over at once.
+        result?;
+        traffic.drain().await;
+        renewal.await??;
+        Ok(())
     };
-    // Dropping `is_leader` has released the Lease, so that another replica takes over at once.
-    result?;
-    renewal.await??;
-    Ok(())
+    tokio::select! {
+        result = webhooks::serve(kube.clone(), &options.webhooks, &traffic) => result,
+        result = work => result,
+    }
 }
 
 async fn lead(kube: kube::Client, options: &Options, mut is_leader: watch::Receiver<bool>) -> anyhow::Result<()> {

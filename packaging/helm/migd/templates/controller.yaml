@@ -42,8 +42,6 @@ spec:
             httpGet: {port: webhooks, path: /ready, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 5
-          # A drain evicts this pod too. It serves until the API server has stopped sending to it.
-          lifecycle: {preStop: {sleep: {seconds: 3}}}
           # The daemon's socket belongs to root.
           securityContext:
             runAsUser: 0
