@@ -168,6 +168,7 @@ fn connections_through_kube_proxy_survive_migrations() {
     ["A", "B"].into_iter().for_each(|node| nft(&fixture, node, &rules));
     let node_ports = ["A", "B"].map(|node| SocketAddr::new(address(&fixture, node), 30000));
     // client2 keeps sending through A, which doesn't see the replies while the job is on B.
+    fixture.sh("client2", "sysctl -w net.ipv4.conf.all.accept_redirects=0 net.ipv4.conf.eth0.accept_redirects=0");
     fixture.sh("client2", &format!("ip route add {} via {}", server.ip(), address(&fixture, "A")));
     let (mut held, mut idle) = (vec![connect(&fixture, "client2", server, TIMEOUT).unwrap()], None);
     through_migrations(&fixture, || {
@@ -179,6 +180,7 @@ fn connections_through_kube_proxy_survive_migrations() {
         held.extend(
             node_ports.into_iter().chain([server]).map(|to| connect(&fixture, "client1", to, TIMEOUT).unwrap()),
         );
-        held.iter().chain(&idle).for_each(exchange);
+        // The second request acknowledges data from the job's new node.
+        held.iter().chain(&held).chain(&idle).for_each(exchange);
     });
 }
