@@ -138,13 +138,14 @@ MACHINES ?= $(HOME)/.cache/migd/machines
 CASES ?=
 MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server liblucene8-java busybox-static
 
-machines: deb ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, an hour; CASES="alike update")
+machines: deb $(if $(filter kubernetes,$(or $(CASES),kubernetes)),kubernetes-image) ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, an hour; CASES="alike update")
 	@.ci/packages $(MACHINE_PACKAGES) $(IMAGE_PACKAGES)
 	[ -e $(MACHINES)/disk.img ] || tests/machines/image $(MACHINES) redis-server haproxy nginx-light postgresql python3 nftables \
 		systemd-resolved libnss-resolve apparmor gunicorn python3-sqlalchemy default-jre-headless dovecot-imapd \
 		kernel@trixie-backports kernel@bookworm
 	[ -e $(MACHINES)/bookworm/disk.img ] || SUITE=bookworm tests/machines/image $(MACHINES)/bookworm redis-server python3
-	IMAGES=$(IMAGES) tests/machines/run $(MACHINES) $(PACKAGE_DIR)/migd_$(PACKAGE_VERSION)_amd64.deb $(CASES)
+	IMAGES=$(IMAGES) BINARIES=$(TARGET_DIR)/$(PACKAGE_PROFILE:dev=debug) \
+		tests/machines/run $(MACHINES) $(PACKAGE_DIR)/migd_$(PACKAGE_VERSION)_amd64.deb $(CASES)
 
 stack: build test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)
 	MIGD_BINARY=$(MIGD) $(TEST) --test names -- --ignored --test-threads=1 --nocapture
