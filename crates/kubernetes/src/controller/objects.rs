@@ -75,7 +75,7 @@ pub async fn publish(recorder: &Recorder, event: &Event, regarding: &ObjectRefer
     }
 }
 
-/// Logs a result of a [`controller::Controller`], which retries by itself.
+/// Logs a result of a [`controller::Controller`], which retries automatically.
 pub async fn log_failure<T>(result: Result<T, controller::Error<Error, impl Display>>) {
     match result {
         Err(controller::Error::ReconcilerFailed(error, object)) => tracing::warn!("{object}: {error}"),
