@@ -155,6 +155,23 @@ fn a_policy_moves_with_its_job_and_changes_while_it_runs() {
 }
 
 #[test]
+fn a_policy_that_only_the_shim_has_got_is_reverted_by_the_next_daemon() {
+    let (mut fixture, _job, server) = start(|_, _| {});
+    let id = fixture.lab.jobs("A").unwrap().remove(0).id;
+    let directory = fixture.lab.control("A").with_file_name(format!("jobs/{id}"));
+    fixture.lab.kill_daemon("A").unwrap();
+    std::fs::File::create(directory.join("unsaved-policy")).unwrap();
+    let closing = api::PolicyRequest::SetNetworkPolicy(NetworkPolicy::new(Some(Vec::new()), None));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(api::Client::new(directory.join("shim.sock")).request_with::<_, ()>(&closing)).unwrap();
+    let is_open = |fixture: &Fixture| connect(fixture, "client2", server, Duration::from_millis(200)).is_ok();
+    assert!(!is_open(&fixture));
+
+    fixture.rejoin("A");
+    wait_until("the job has its saved policy", || is_open(&fixture));
+}
+
+#[test]
 fn connections_through_kube_proxy_survive_migrations() {
     let (fixture, _job, server) = start(|_, _| {});
     // kube-proxy's rules for a NodePort, and a pod network that masquerades all other forwarded packets.

@@ -10,6 +10,7 @@ use lifecycle::{Intent, Machine, Request};
 
 use super::context::JobContext;
 use super::driver::Driver;
+use super::live_settings;
 use super::supervise::{self, Origin};
 use crate::node::files::{self, Saved};
 use crate::node::registry::LocalJob;
@@ -42,6 +43,7 @@ pub async fn all(node: &Arc<JobContext>, restore: u64) -> anyhow::Result<()> {
         let state = job.handle.state();
         let was_stopped = state.version.intent == Intent::Stop && state.stop_signal.is_none() && has_exited;
         supervise::spawn(node, &job, Origin::Found { is_announced: has_exited }, None);
+        live_settings::resume(&job);
         if was_stopped && job.handle.description().policy() == RestartPolicy::Always {
             task::spawn(start_stopped(Arc::clone(node), job, state.version.starts));
         }

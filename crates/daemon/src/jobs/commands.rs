@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::{
     ApiError, ConstraintUpdate, ErrorKind, JobDefinition, JobUpdate, Lifecycle, LifecycleReport, LifecycleRequest,
-    Limits, Recovery, StandbyUpdate, StopOptions,
+    Recovery, StandbyUpdate, StopOptions,
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
@@ -15,10 +15,9 @@ use tokio::time::Instant;
 
 use super::containers::added;
 use super::context::JobContext;
+use super::live_settings::{self, Setting};
 use super::stored_definition::StoredDefinition;
-use super::{
-    convert, failover, failover_options, launch, network_policy, query, refresh, relocate, signals, tombstones,
-};
+use super::{convert, failover, failover_options, launch, query, refresh, relocate, signals, tombstones};
 use crate::node::Node;
 use crate::node::containers::Part;
 use crate::node::description::StartOptions;
@@ -102,7 +101,7 @@ pub async fn handle_here(
                 report(&job).await
             }
             LifecycleRequest::SetNetworkPolicy(policy) => {
-                network_policy::replace(node, &job, policy).await?;
+                live_settings::replace_policy(node, &job, policy).await?;
                 report(&job).await
             }
             LifecycleRequest::Refresh => {
@@ -427,22 +426,16 @@ async fn update(
     if limits != before {
         Part::of_container(Arc::clone(&job), None).map_err(refused)?;
         node.machine.refuse_limits(&limits).map_err(refused)?;
-        set_limits(&job, limits).await.map_err(refused)?;
     }
     // A job that may be restarted on another node must find the change there.
     let is_local = changes.restart.is_none() && description.policy() == api::RestartPolicy::No;
-    let saved = job.handle.redefine(if is_local { Durability::Disk } else { Durability::Store }, move |description| {
+    let save = job.handle.redefine(if is_local { Durability::Disk } else { Durability::Store }, move |description| {
         description.change(edit);
         description.change_spec(|spec| spec.isolation.limits = limits);
     });
-    if let Err(error) = saved.await {
-        if job.spec().isolation.limits != limits
-            && let Err(error) = set_limits(&job, before).await
-        {
-            tracing::warn!(job = job.label(), %error, "can't return to the job's former limits");
-        }
-        return Err(refused(error));
-    }
+    let saved =
+        if limits == before { save.await } else { live_settings::change(&job, Setting::Limits(limits), save).await };
+    saved.map_err(refused)?;
     drop(reservation);
     let mut report = report(&job).await?;
     if let Some(definition) = definition.filter(|_| !constraints.is_empty() && job.ended().is_none())
@@ -487,17 +480,6 @@ async fn relabel(node: &Node, job: &LocalJob, change: api::Relabeling) -> Result
     let edit = move |definition: &mut JobDefinition| definition.labels.extend(change.new);
     job.handle.redefine(Durability::Store, move |description| description.change(edit)).await?;
     report(job).await
-}
-
-/// Applies limits to the processes of a job, if it has any.
-async fn set_limits(job: &LocalJob, limits: Limits) -> Result<(), ApiError> {
-    if job.ended().is_some() {
-        return Ok(());
-    }
-    job.shim().set_limits(limits).await?.ok_or_else(|| {
-        ApiError::new(ErrorKind::Conflict, "its shim is of an older release, which can't change limits")
-            .hint(format!("a migration starts a new shim: migd move {} NODE", job.file.spec.name))
-    })
 }
 
 async fn report(job: &LocalJob) -> Result<LifecycleReport, ApiError> {

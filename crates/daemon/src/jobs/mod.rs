@@ -11,7 +11,7 @@
 //! | [`commands`] | `migd stop`, `start`, `update` and `rm` |
 //! | [`convert`] | `migd volume convert` |
 //! | `refresh` | `migd refresh` |
-//! | `network_policy` | changes a job's network policy |
+//! | `live_settings` | changes a running job's limits and network policy |
 //! | [`relocate`] | hands a job that doesn't run to another node |
 //! | [`held_addresses`], [`retention`] | a stopped job's addresses; the limits on exited jobs |
 //! | [`sweep`] | corrects the records of jobs that this node lacks |
@@ -47,9 +47,9 @@ mod failover_options;
 pub mod held_addresses;
 pub mod launch;
 pub mod lease;
+mod live_settings;
 pub mod log_times;
 pub mod lost_records;
-mod network_policy;
 pub mod port_forward;
 pub mod query;
 pub mod reassigned_addresses;
