@@ -182,6 +182,23 @@ fn the_first_one_is_removed_like_any_other() {
 }
 
 #[test]
+fn one_may_take_longer_to_start_than_an_ordinary_request() {
+    let fixture = Fixture::new();
+    run(&fixture, "pod", "", IDLE);
+    run(&fixture, "side", "", IDLE);
+    migd(&fixture, "stop pod/side", &[]);
+    let (shim, control) = (fixture.shims("A")[0], fixture.lab.control("A"));
+    let start = api::LifecycleRequest::Container("side".into(), ContainerAction::Start);
+    tests::processes::stop(shim);
+    let started = std::thread::spawn(move || lab::call(&control, &api::request::Lifecycle::new("pod".into(), start)));
+    // The daemon waits five seconds for a shim's status.
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    tests::processes::go_on(shim);
+    started.join().unwrap().unwrap();
+    assert_eq!(words(&fixture, "pod/side", "cat /own"), "side");
+}
+
+#[test]
 fn one_starts_again_after_its_daemon_was_killed() {
     let mut fixture = Fixture::new();
     run(&fixture, "pod", "", IDLE);

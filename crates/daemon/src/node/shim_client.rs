@@ -22,8 +22,9 @@ use crate::peer::{Feature, Features};
 
 /// Timeout of an ordinary request.
 pub const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a request for which the shim may scan all processes and file descriptors of its job.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of a request for which the shim may mount file systems, start a container, or scan all processes and file
+/// descriptors of its job.
+const WORK_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Response<T> = Result<T, ApiError>;
 /// `None` if the shim is of a release that lacks the request.
@@ -74,12 +75,12 @@ impl ShimClient<'_> {
     }
 
     pub async fn rebind(self) -> Response<()> {
-        self.request(&api::MountRequest::Rebind).await
+        self.request_within(WORK_TIMEOUT, &api::MountRequest::Rebind).await
     }
 
     /// Acts on the added container with this name, or on the first one.
     pub async fn container(self, name: Option<&str>, action: ContainerAction) -> Response<()> {
-        self.request(&ContainerRequest::Container { name: name.map(str::to_owned), action }).await
+        self.request_within(WORK_TIMEOUT, &ContainerRequest::Container { name: name.map(str::to_owned), action }).await
     }
 
     pub async fn set_limits(self, limits: Limits) -> IfSupported<()> {
@@ -138,7 +139,11 @@ impl ShimClient<'_> {
     }
 
     async fn request<R: DeserializeOwned>(self, request: &impl Serialize) -> Response<R> {
-        let body = self.exchange(frame::encode(request)).await?;
+        self.request_within(SHIM_TIMEOUT, request).await
+    }
+
+    async fn request_within<R: DeserializeOwned>(self, timeout: Duration, request: &impl Serialize) -> Response<R> {
+        let body = self.exchange(timeout, frame::encode(request)).await?;
         frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
     }
 
@@ -152,19 +157,19 @@ impl ShimClient<'_> {
             connection.send(request).await?;
             connection.receive::<Reply<R>>().await
         };
-        match tokio::time::timeout(SURVEY_TIMEOUT, exchange).await {
+        match tokio::time::timeout(WORK_TIMEOUT, exchange).await {
             Ok(Ok(None)) if is_supported.is_some() => Err(self.unavailable("it closed the connection")),
             Ok(reply) => reply.map_err(|error| self.unavailable(&error.to_string()))?.map(Result::from).transpose(),
-            Err(_) => Err(self.unavailable(&format!("no response within {} s", SURVEY_TIMEOUT.as_secs()))),
+            Err(_) => Err(self.unavailable(&format!("no response within {} s", WORK_TIMEOUT.as_secs()))),
         }
     }
 
     /// Sends an encoded request, and returns the body of its response.
-    async fn exchange(self, request: io::Result<Vec<u8>>) -> Response<impl AsRef<[u8]>> {
+    async fn exchange(self, timeout: Duration, request: io::Result<Vec<u8>>) -> Response<impl AsRef<[u8]>> {
         let exchange = async { api::Connection::connect(&self.0.paths.socket()).await?.exchange(&request?).await };
-        match tokio::time::timeout(SHIM_TIMEOUT, exchange).await {
+        match tokio::time::timeout(timeout, exchange).await {
             Ok(response) => response.map_err(|error| self.unavailable(&error.to_string())),
-            Err(_) => Err(self.unavailable(&format!("no response within {} s", SHIM_TIMEOUT.as_secs()))),
+            Err(_) => Err(self.unavailable(&format!("no response within {} s", timeout.as_secs()))),
         }
     }
 
