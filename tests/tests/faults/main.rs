@@ -84,6 +84,14 @@ fn post_copy_keeps_every_page_or_ends_the_job() {
     play(Program::Writer, Round::all(Moment::PostCopy, &[&failures()[..], &CANCELS, &further].concat()));
 }
 
+#[test]
+#[ignore = "slow: waits for the target's timeout"]
+fn a_source_that_stalls_is_a_transient_obstacle() {
+    let round = Round { moment: Moment::Throttled, fault: Fault::Stop(SOURCE_SHIM) };
+    let lasting = handoff::Limits::default().precopy + Duration::from_secs(2);
+    assert_eq!(Scenario::new(Program::Writer).play(round, lasting).unwrap(), Ending::Stayed);
+}
+
 fn play(program: Program, rounds: impl Iterator<Item = Round>) {
     let seconds = std::env::var("FAULT_SECONDS")
         .map_or(DEFAULT_FAULT_SECONDS, |text| text.parse().expect("FAULT_SECONDS is a number"));

@@ -79,6 +79,9 @@ impl Scenario {
                 "{ending:?}, but {}",
                 said()
             );
+            if ending == Ending::Stayed && matches!(round.fault, Fault::Stop(Victim::Shim(_))) {
+                ensure!(api::are_transient(outcome.obstacles()), "the obstacle is reported as permanent: {}", said());
+            }
         }
         if ending == Ending::Moved {
             self.at.reverse();

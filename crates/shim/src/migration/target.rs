@@ -523,6 +523,12 @@ impl Driver<'_> {
             }
             Arrival::Timeout(timer) => {
                 let actions = self.machine.handle_event(Event::Timeout(timer));
+                for action in &actions {
+                    // Without an obstacle, the source would report the abort as permanent.
+                    if let Action::Send(Message::Abort(abort)) = action {
+                        self.obstacles = vec![Obstacle::new("timeout", &abort.reason).transient(true)];
+                    }
+                }
                 self.perform_all(actions, None);
             }
             Arrival::End(reason) => {
