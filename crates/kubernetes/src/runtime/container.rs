@@ -34,12 +34,11 @@ const PROJECTION_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Exit {
     pub status: u32,
     pub at: SystemTime,
-    pub out_of_memory: bool,
 }
 
 impl Exit {
     pub fn now(status: u32) -> Exit {
-        Exit { status, at: SystemTime::now(), out_of_memory: false }
+        Exit { status, at: SystemTime::now() }
     }
 }
 
@@ -89,8 +88,9 @@ impl Container {
         self.advance().await.inspect_err(|_| drop(self.phase.send_replace(Phase::Created)))
     }
 
-    /// Returns when it has exited.
-    pub async fn supervise(&self, input: Input, outputs: Outputs) {
+    /// Returns when it has exited. After an OOM kill it first awaits `report_oom`, so that the kubelet sees the reason
+    /// together with the exit.
+    pub async fn supervise(&self, input: Input, outputs: Outputs, report_oom: impl Future<Output = ()>) {
         let run = async {
             let (selector, is_adopted) = loop {
                 if let Phase::Running { selector, is_adopted } = self.phase() {
@@ -103,7 +103,7 @@ impl Container {
                 }
             };
             tokio::select! {
-                status = self.follow(&selector, is_adopted, input, outputs) => self.conclude(status).await,
+                status = self.follow(&selector, is_adopted, input, outputs) => self.conclude(status, report_oom).await,
                 () = self.project() => unreachable!("it never returns"),
             }
         };
@@ -240,8 +240,7 @@ impl Container {
                 pod.daemon.call(&request::Remove::new(pod.job.clone())).await?;
             }
             definition.network.policy = super::policy::of_pod(&pod.identity.uid).await?;
-            let job = pod.daemon.call(&request::Run::new(definition)).await?;
-            pod.note_created_job();
+            let job = pod.create_job(definition).await?;
             if let Err(error) =
                 job.pid.context("the pause container has exited").and_then(|it| pod.volumes.initialize(it))
             {
@@ -313,10 +312,12 @@ impl Container {
     }
 
     /// Collects what the kubelet wants to know about an exit.
-    async fn conclude(&self, status: u32) -> Exit {
-        let mut exit = Exit::now(status);
+    async fn conclude(&self, status: u32, report_oom: impl Future<Output = ()>) -> Exit {
+        let exit = Exit::now(status);
         let (Some(name), Ok(View { job: Some(job), .. })) = (&self.name, self.pod.view().await) else { return exit };
-        exit.out_of_memory = self.status_in(&job).and_then(|it| it.exit.as_ref()).is_some_and(|it| it.out_of_memory);
+        if self.status_in(&job).and_then(|it| it.exit.as_ref()).is_some_and(|it| it.out_of_memory) {
+            report_oom.await;
+        }
         if let Some((first, to)) = self.pod.local_pid(&job).zip(self.translation.message_file.as_ref()) {
             let copy = |from: File| io::copy(&mut from.take(MESSAGE_BYTES_MAX), &mut File::create(to)?);
             if let Err(error) = File::open(message_file(first, name)).and_then(copy) {

@@ -1,4 +1,4 @@
-//! Further commands in a container: `kubectl exec`, probes and [hooks](crate::hooks). They run wherever the job is.
+//! Further commands in a container: `kubectl exec`, probes and [hooks]. They run wherever the job is.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;

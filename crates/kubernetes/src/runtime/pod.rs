@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use api::{ApiError, Client, ClientError, ErrorKind, JobEntry, JobState, LifecycleReport, LifecycleRequest, request};
+use api::{
+    ApiError, Client, ClientError, ErrorKind, JobDefinition, JobEntry, JobState, JobView, LifecycleReport,
+    LifecycleRequest, request,
+};
 use tokio::sync::Mutex;
 
 use super::volumes::Volumes;
@@ -119,8 +122,21 @@ impl Pod {
         self.has_created_job.load(Ordering::Relaxed)
     }
 
-    pub fn note_created_job(&self) {
+    /// Runs the job. On an overloaded node the daemon stops waiting for it before the kubelet does. The wait goes on
+    /// here, because a new sandbox would be just as slow.
+    pub async fn create_job(&self, definition: JobDefinition) -> Result<JobView, ClientError> {
+        let job = match self.daemon.call(&request::Run::new(definition)).await {
+            Err(error @ ClientError::Api(ApiError { kind: ErrorKind::Unavailable, .. })) => loop {
+                match self.view().await?.job {
+                    Some(job) if job.state == JobState::Starting => tokio::time::sleep(POLL_INTERVAL).await,
+                    Some(job) if job.state == JobState::Running => break job.base,
+                    _ => return Err(error),
+                }
+            },
+            started => started?,
+        };
         self.has_created_job.store(true, Ordering::Relaxed);
+        Ok(job)
     }
 
     /// Sends a request about the job.

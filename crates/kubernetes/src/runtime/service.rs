@@ -178,11 +178,9 @@ impl Service {
         container.start().await?;
         events.publish(TaskStart { container_id: container_id.clone(), pid: pid(), ..Default::default() }).await;
         tokio::spawn(async move {
-            container.supervise(input, outputs).await;
+            let report_oom = events.publish(TaskOOM { container_id: container_id.clone(), ..Default::default() });
+            container.supervise(input, outputs, report_oom).await;
             let exit = entry.wait().await;
-            if exit.out_of_memory {
-                events.publish(TaskOOM { container_id: container_id.clone(), ..Default::default() }).await;
-            }
             let (id, exit_status, exited_at) = (container_id.clone(), exit.status, timestamp(Some(exit)));
             events
                 .publish(TaskExit { container_id, id, pid: pid(), exit_status, exited_at, ..Default::default() })
