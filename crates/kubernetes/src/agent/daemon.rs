@@ -56,19 +56,19 @@ pub fn log() -> &'static str {
     if machine::has_systemd() { "`journalctl -u migd`" } else { LOG }
 }
 
-/// The file that exists while the daemon has been started from the installed files.
-fn up_to_date_mark() -> PathBuf {
-    Path::new(RUN).join("daemon-is-current")
+/// The file that exists until the daemon has been enabled, and started from the installed files.
+fn outdated_mark() -> PathBuf {
+    Path::new(HOME).join("daemon-is-outdated")
 }
 
 /// Makes the next [`start`] a restart. Call this before changing one of the daemon's files.
 pub fn mark_outdated() -> anyhow::Result<()> {
-    machine::remove(up_to_date_mark())
+    machine::write(outdated_mark(), b"", 0o644)
 }
 
 /// Starts the daemon unless it runs, or restarts it if it is outdated. Jobs keep running.
 pub fn start() -> anyhow::Result<()> {
-    let is_current = up_to_date_mark().exists();
+    let is_current = !outdated_mark().exists();
     match (machine::has_systemd(), is_current) {
         (true, true) => systemctl(&["start", "--no-block", "migd"])?,
         (true, false) => {
@@ -83,7 +83,7 @@ pub fn start() -> anyhow::Result<()> {
             spawn()?;
         }
     }
-    if is_current { Ok(()) } else { machine::write(up_to_date_mark(), b"", 0o644) }
+    machine::remove(outdated_mark())
 }
 
 /// Stops the daemon until the next [`start`], and removes its routes.
