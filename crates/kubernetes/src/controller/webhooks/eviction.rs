@@ -27,7 +27,7 @@ pub const POLICY_ANNOTATION: &str = "migd.internal/on-obstacle";
 const REVIEWED_ANNOTATION: &str = "migd.internal/reviewed";
 /// How long a failure counts, before an eviction tries to migrate the pod again.
 const FAILURE_VALIDITY: SignedDuration = SignedDuration::from_secs(30);
-/// How long an eviction of a new successor is taken for a retry of its predecessor's.
+/// How long after a migration an eviction of the successor is taken for a retry of its predecessor's.
 const RETRY_WINDOW: SignedDuration = SignedDuration::from_secs(60);
 
 /// What the eviction of a pod that can't migrate does.
@@ -157,15 +157,16 @@ fn progress(migration: &PodMigration) -> Verdict {
 /// `kubectl drain` retries by name alone, so it would go on to evict a successor. A drain of that pod's own node is
 /// told apart by its cordon.
 async fn is_retry(kube: &kube::Client, pod: &Pod, migrations: &[PodMigration]) -> kube::Result<bool> {
-    let is_successor = |migration: &PodMigration| {
+    let is_new_successor = |migration: &PodMigration| {
         let Some(status) = migration.status.as_ref().filter(|_| migration.spec.pod_name == pod.name_any()) else {
             return false;
         };
-        status.successor_uid == pod.uid()
-            || (status.source_uid != pod.uid() && pod.labels().get(MIGRATION_LABEL) == migration.metadata.uid.as_ref())
+        let is_member = pod.labels().get(MIGRATION_LABEL) == migration.metadata.uid.as_ref();
+        // The pod's own age would depend on the API server's clock.
+        let is_recent = migration.is_active() || age(status.since.as_ref()) < RETRY_WINDOW;
+        is_recent && (status.successor_uid == pod.uid() || (status.source_uid != pod.uid() && is_member))
     };
-    let is_new = age(pod.metadata.creation_timestamp.as_ref()) < RETRY_WINDOW;
-    let Some(node) = pods::node(pod).filter(|_| is_new && migrations.iter().any(is_successor)) else {
+    let Some(node) = pods::node(pod).filter(|_| migrations.iter().any(is_new_successor)) else {
         return Ok(false);
     };
     let node = Api::<Node>::all(kube.clone()).get_opt(node).await?;
