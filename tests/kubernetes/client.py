@@ -1,15 +1,15 @@
-"""`client.py HOST PORT` increments a counter of a redis over one connection, until a line arrives on standard input."""
+"""`client.py HOST PORT PAUSE_SECONDS` increments a counter of a redis over one connection, until a line arrives on standard input."""
 
 import select
 import socket
 import sys
 import time
 
-host, port = sys.argv[1:]
+host, port, pause = sys.argv[1:]
 deadline = time.monotonic() + 30
 while True:
     try:
-        connection = socket.create_connection((host, port), timeout=20)
+        connection = socket.create_connection((host, port), timeout=60)
         break
     except ConnectionRefusedError:  # kube-proxy doesn't know the endpoint yet.
         if time.monotonic() > deadline:
@@ -19,7 +19,7 @@ stream = connection.makefile("rwb", buffering=0)
 print(f"A client is connected to the Service at {host}:{port}, and increments a counter.")
 
 waits = []
-while not select.select([sys.stdin], [], [], 0.005)[0]:
+while not select.select([sys.stdin], [], [], float(pause))[0]:
     start = time.monotonic()
     stream.write(b"INCR counter\r\n")
     reply = stream.readline()
