@@ -179,7 +179,7 @@ fn check_service(cluster: &Cluster, job: &Job) -> Result<(), String> {
     }
 }
 
-fn observe(cluster: &Cluster, job: &Job) -> Result<([Fact; 4], Vec<u64>), String> {
+fn observe(cluster: &Cluster, job: &Job) -> Result<([Fact; 6], Vec<u64>), String> {
     let (state, (version, mut numbers)) = (state_of(cluster, job)?, job.read(cluster)?);
     // A write that was never synced may read as zeros.
     numbers.retain(|number| *number != 0);
@@ -187,7 +187,9 @@ fn observe(cluster: &Cluster, job: &Job) -> Result<([Fact; 4], Vec<u64>), String
     let limit = row["restart_policy"].as_str().and_then(|policy| policy.strip_prefix("on-failure:")?.parse().ok());
     let limit = limit.ok_or_else(|| format!("job {} has another policy: {row}", job.name))?;
     let engine = row["tcp"].as_str().unwrap_or_default().parse()?;
-    Ok(([Fact::State(state), Fact::Version(version), Fact::Limit(limit), Fact::Engine(engine)], numbers))
+    let label = Fact::Label(row["labels"]["turn"].as_str().map_or(0, |value| value.parse().expect("a number")));
+    let policy = Fact::HasPolicy(job.has_policy(cluster)?);
+    Ok(([Fact::State(state), Fact::Version(version), Fact::Limit(limit), Fact::Engine(engine), label, policy], numbers))
 }
 
 fn conclude(job: &Job, facts: &[Fact]) -> Result<(), String> {

@@ -3,6 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use api::LifecycleRequest;
 use host::lab_paths::LabNames;
 use serde_json::Value;
 use sys::namespaces::netns::NetNamespace;
@@ -35,7 +36,18 @@ impl Cluster {
 
     /// Runs a command line without quotes, and logs it.
     pub fn migd(&self, node: &str, line: &str) -> Result<(), String> {
-        let (began, result) = (Instant::now(), self.query(node, line).map(drop));
+        self.logged(node, line, || self.query(node, line).map(drop))
+    }
+
+    /// Sends a request that only orchestrators send, and logs it.
+    pub fn request(&self, node: &str, job: &str, request: LifecycleRequest) -> Result<(), String> {
+        let (line, socket) = (format!("{job}: {request:?}"), self.names.state(node).join("control.sock"));
+        let request = api::request::Lifecycle::new(job.to_owned(), request);
+        self.logged(node, &line, || lab::call(&socket, &request).map(drop).map_err(|error| format!("{error:#}")))
+    }
+
+    fn logged(&self, node: &str, line: &str, command: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+        let (began, result) = (Instant::now(), command());
         let outcome = result.as_ref().err().map_or("ok", String::as_str);
         self.log(&format!("{node}: {line} ({:.1?}): {outcome}", began.elapsed()));
         result

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
-use api::TcpEngine;
+use api::{Bind, LifecycleRequest, NetworkPolicy, PolicyRule, Relabeling, TcpEngine, Transport};
 use fastrand::Rng;
 
 use crate::cluster::{Cluster, NODES};
 use crate::history::{Fact, State};
-use crate::jobs::{Job, unique_number};
+use crate::jobs::{Job, PORTS, unique_number};
 
 pub const RUNNING: Fact = Fact::State(State::Running);
 const DOWN: Fact = Fact::State(State::Down);
@@ -61,6 +61,9 @@ const COMMANDS: &[(usize, Command)] = &[
     ),
     (1, Concurrent(|it| it.migd("addr reserve a-NUMBER", &[]).and(it.migd("addr release a-NUMBER", &[])))),
     (1, Concurrent(|it| it.cluster.back_up())),
+    (2, Concurrent(relabel)),
+    (2, Concurrent(set_policy)),
+    (1, Concurrent(redirect)),
     (2, Alone(add_container)),
     (1, Concurrent(|it| it.migd("rm -f JOB/side", &[]))),
     (1, Concurrent(|it| it.migd("stop JOB/side", &[]))),
@@ -108,8 +111,16 @@ impl<'a> Turn<'a> {
             ("PROGRAM", &job.program(number)),
         ];
         let line = words.iter().fold(template.to_owned(), |line, (word, value)| line.replace(word, value));
-        let (began, outcome) = (Instant::now(), cluster.migd(via, &line));
-        let history = &mut job.known().history;
+        self.record(facts, || cluster.migd(via, &line))
+    }
+
+    fn request(&self, request: LifecycleRequest, facts: &[Fact]) -> Outcome {
+        self.record(facts, || self.cluster.request(self.via, self.job.name, request))
+    }
+
+    fn record(&self, facts: &[Fact], command: impl FnOnce() -> Outcome) -> Outcome {
+        let (began, outcome) = (Instant::now(), command());
+        let history = &mut self.job.known().history;
         facts
             .iter()
             .for_each(|fact| if outcome.is_ok() { history.confirm(*fact, began) } else { history.allow(*fact) });
@@ -151,12 +162,32 @@ fn create(turn @ &Turn { cluster, via: node, job, .. }: &Turn, failover: &str) -
     let line = format!(
         "run -d --name JOB --tcp ENGINE --restart=on-failure:NUMBER {failover} -v VOLUME:/mnt {binds} IMAGE -- PROGRAM"
     );
-    turn.migd(&line, &[RUNNING, Fact::Version(turn.number), Fact::Limit(turn.number), Fact::Engine(turn.engine())])?;
+    let (version, limit, engine) = (Fact::Version(turn.number), Fact::Limit(turn.number), Fact::Engine(turn.engine()));
+    turn.migd(&line, &[RUNNING, version, limit, engine, Fact::Label(0), Fact::HasPolicy(false)])?;
     if !job.image().is_empty() && !turn.number.is_multiple_of(4) {
         // The job exists without it too.
         let _ = add_container(turn);
     }
     job.find(cluster, node).map(drop)
+}
+
+fn relabel(turn: &Turn) -> Outcome {
+    let change = Relabeling::new([].into(), [("turn".to_owned(), turn.number.to_string())].into());
+    turn.request(LifecycleRequest::Relabel(change), &[Fact::Label(turn.number)])
+}
+
+fn set_policy(turn: &Turn) -> Outcome {
+    let rule = PolicyRule::new(vec!["0.0.0.0/0".parse().expect("a network")], Some(vec![(Transport::Tcp, PORTS)]));
+    let policy = NetworkPolicy::new((!turn.number.is_multiple_of(3)).then(|| vec![rule]), None);
+    let fact = Fact::HasPolicy(!policy.is_open());
+    turn.request(LifecycleRequest::SetNetworkPolicy(policy), &[fact])
+}
+
+/// Gives a bind the same directory of another node as its origin.
+fn redirect(turn: &Turn) -> Outcome {
+    turn.cluster.create_origins(turn.node);
+    let origins = [("/srv/view".to_owned(), Bind::new(turn.node, "/srv/origin", false))];
+    turn.request(LifecycleRequest::Redirect(origins.into()), &[])
 }
 
 /// Adds a second server that reads the same volume.

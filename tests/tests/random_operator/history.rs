@@ -12,6 +12,10 @@ pub enum Fact {
     /// The limit of its restarts.
     Limit(u64),
     Engine(api::TcpEngine),
+    /// The value of its label `turn`, or 0.
+    Label(u64),
+    /// Whether a network policy closes its other ports.
+    HasPolicy(bool),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,8 @@
 //! The jobs, which run `programs/ledger.c`, and their clients.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
+use std::ops::RangeInclusive;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, RwLock};
@@ -20,6 +21,8 @@ const KINDS: [(&str, &str, bool); 4] = [
     ("container-directory", "/srv/ledgers/container", true),
     ("container-managed", "container", true),
 ];
+/// The ports of all servers.
+pub const PORTS: RangeInclusive<u16> = 7000..=7199;
 /// The distance from a job's port to that of its added container.
 const SIDE_PORTS: u16 = 100;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,7 +83,7 @@ impl Job {
             let (turn, known) = Default::default();
             Job { name, volume, file: fixture.path(name), turn, port, root: root.clone(), is_container, known }
         };
-        KINDS.into_iter().zip(7000..).map(job).collect()
+        KINDS.into_iter().zip(PORTS).map(job).collect()
     }
 
     pub fn known(&self) -> MutexGuard<'_, Known> {
@@ -147,6 +150,16 @@ impl Job {
     /// The numbers that its added container finds in the volume.
     pub fn read_side(&self, cluster: &Cluster) -> Result<Vec<u64>, String> {
         Ok(self.ask(cluster, self.port + SIDE_PORTS, 0)?.into_iter().skip(1).collect())
+    }
+
+    /// Whether a connection to a port without a server is dropped instead of refused.
+    pub fn has_policy(&self, cluster: &Cluster) -> Result<bool, String> {
+        let server = (self.known().address.ok_or("the job has no address")?, PORTS.end() + 1).into();
+        match cluster.client.run(|| TcpStream::connect_timeout(&server, REQUEST_TIMEOUT)).map_err(|it| it.kind()) {
+            Err(ErrorKind::TimedOut) => Ok(true),
+            Err(ErrorKind::ConnectionRefused) => Ok(false),
+            other => Err(format!("job {} at {server}: {other:?}", self.name)),
+        }
     }
 
     fn ask(&self, cluster: &Cluster, port: u16, number: u64) -> Result<Vec<u64>, String> {
