@@ -56,7 +56,7 @@ pub fn migrate(cluster: &Cluster, name: &str, spec: &str) {
     ));
 }
 
-fn await_migrations(cluster: &Cluster, phase: &str) {
+pub fn await_migrations(cluster: &Cluster, phase: &str) {
     let condition = format!("--for=jsonpath={{.status.phase}}={phase}");
     cluster.kubectl(&["wait", "podmigrations", "--all", &condition, "--timeout=2m"]);
 }
@@ -204,6 +204,62 @@ fn the_pod_of_a_stateful_set_keeps_its_name_and_claim() {
     wait_until("the mount fails", || cluster.kubectl(&["get", "events"]).contains("`runtimeClassName: migd`"));
     delete_without_remains(&cluster, "pods,persistentvolumeclaims");
     wait_until("the PersistentVolume is gone", || items(&cluster, "persistentvolumes").is_empty());
+}
+
+#[test]
+#[ignore = "slow: needs a Kubernetes cluster"]
+fn a_shared_claim_stays_in_place_and_a_retained_volume_outlasts_its_claim() {
+    let cluster = cluster();
+    let shared = cluster.directory().join("shared");
+    std::fs::create_dir_all(&shared).unwrap();
+    let claim = |name: &str, fields: &str| {
+        cluster.apply(&format!(
+            "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {name}}},
+              spec: {{resources: {{requests: {{storage: 64Mi}}}}, {fields}}}}}"
+        ));
+    };
+    cluster.apply(
+        "{apiVersion: v1, kind: PersistentVolume, metadata: {name: shared}, spec: {capacity: {storage: 64Mi},
+          accessModes: [ReadWriteMany], local: {path: /run/kube/shared},
+          nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}}}",
+    );
+    claim("shared", "storageClassName: '', accessModes: [ReadWriteMany]");
+    claim("own", "storageClassName: migd, accessModes: [ReadWriteOnce]");
+    cluster.apply(&bare_pod(
+        "runtimeClassName: migd, terminationGracePeriodSeconds: 0, containers: [{name: writer, image: 'localhost/busybox:1',
+            command: [sh, -c, 'echo kept >>/own/file; i=0; while sleep 0.1; do echo $((i += 1)); done >/shared/count'],
+            volumeMounts: [{name: shared, mountPath: /shared}, {name: own, mountPath: /own}]}],
+         volumes: [{name: shared, persistentVolumeClaim: {claimName: shared}}, {name: own, persistentVolumeClaim: {claimName: own}}]",
+    ));
+    cluster.wait_until_ready("pod/app");
+    let count = || std::fs::read_to_string(shared.join("count")).unwrap();
+    for (from, to) in [("a", "b"), ("b", "a")] {
+        drain(&cluster, from, to);
+        settled_pods(&cluster, 1, to);
+        let before = count().len();
+        wait_until("the pod writes to its open file", || count().len() > before);
+    }
+    assert!(count().lines().zip(1..).all(|(line, number)| line.parse() == Ok(number)), "{}", count());
+
+    let name = cluster.get(&["persistentvolumeclaim/own"])["spec"]["volumeName"].as_str().unwrap().to_owned();
+    let volume = format!("persistentvolume/{name}");
+    let change = |spec: &str| cluster.kubectl(&["patch", &volume, "--patch", &format!("spec: {{{spec}}}")]);
+    change("persistentVolumeReclaimPolicy: Retain");
+    cluster.kubectl(&["delete", "pod/app", "persistentvolumeclaim/own"]);
+    cluster.kubectl(&["wait", "--for=jsonpath={.status.phase}=Released", &volume]);
+    change("claimRef: null");
+    claim("again", &format!("storageClassName: migd, accessModes: [ReadWriteOnce], volumeName: {name}"));
+    cluster.apply(&bare_pod(
+        "runtimeClassName: migd, restartPolicy: Never, volumes: [{name: own, persistentVolumeClaim: {claimName: again}}],
+         containers: [{name: reader, image: 'localhost/busybox:1', command: [cat, /own/file], volumeMounts: [{name: own, mountPath: /own}]}]",
+    ));
+    cluster.kubectl(&["wait", "--timeout=3m", "--for=jsonpath={.status.phase}=Succeeded", "pod/app"]);
+    assert_eq!(cluster.kubectl(&["logs", "app"]), "kept\n");
+
+    change("persistentVolumeReclaimPolicy: Delete");
+    delete_without_remains(&cluster, "pods,persistentvolumeclaims");
+    cluster.kubectl(&["delete", "persistentvolume/shared"]);
+    assert!(!cluster.sh("a", "cat /proc/mounts").contains("migd-kubernetes/shared"));
 }
 
 #[test]

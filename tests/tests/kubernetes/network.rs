@@ -7,6 +7,8 @@ use tests::kubernetes::Cluster;
 use tests::python::{self, Python};
 use tests::wait::{eventually, wait_until};
 
+use crate::migration::{await_migrations, migrate};
+
 const FLOWS: &str = include_str!("../../programs/flows.py");
 /// Looks the API server up in the cluster's DNS, and connects to it.
 const REACH_API_SERVER: &str = r"
@@ -136,7 +138,7 @@ fn paths_survive_with_nftables_and_vxlan() {
 
 #[test]
 #[ignore = "slow: starts a Kubernetes cluster"]
-fn network_policies_apply_from_the_start_and_follow_changes() {
+fn network_policies_apply_from_the_start_and_follow_migrations_and_changes() {
     let cluster = Cluster::with_chart(&[]);
     std::fs::write(cluster.directory().join("evaluate.py"), python::SOURCE).unwrap();
     let [(mut friend, friend_address), (mut stranger, stranger_address)] =
@@ -151,7 +153,7 @@ fn network_policies_apply_from_the_start_and_follow_changes() {
     let reach = |host: IpAddr, port| format!("echo reached | timeout 2 nc {host} {port} || true");
     cluster.apply(&format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: guarded, labels: {{app: guarded}}}}, spec: {{runtimeClassName: migd, nodeName: a,
-          terminationGracePeriodSeconds: 0, containers: [{{name: c, image: 'localhost/busybox:1', ports: [{{name: echo, containerPort: 7000}}],
+          automountServiceAccountToken: false, terminationGracePeriodSeconds: 0, containers: [{{name: c, image: 'localhost/busybox:1', ports: [{{name: echo, containerPort: 7000}}],
           command: [sh, -c, '{}; exec nc -ll -p 7000 -e cat'], readinessProbe: {{tcpSocket: {{port: echo}}, periodSeconds: 1}}}}]}}}}",
         reach(stranger_address, 7000)
     ));
@@ -161,8 +163,14 @@ fn network_policies_apply_from_the_start_and_follow_changes() {
     let attempt = format!("attempt(TCP, '{address}', 7000, 1)");
     let reaches =
         |host, port| cluster.kubectl(&["exec", "guarded", "--", "sh", "-c", &reach(host, port)]).contains("reached");
-    assert_eq!([friend.run(&attempt), stranger.run(&attempt)], ["works", "TimeoutError"]);
-    assert!(reaches(service, 80) && reaches(friend_address, 7000) && !reaches(stranger_address, 7000));
+    for is_migrated in [false, true] {
+        if is_migrated {
+            migrate(&cluster, "guarded", "podName: guarded, targetNode: b");
+            await_migrations(&cluster, "Succeeded");
+        }
+        assert_eq!([friend.run(&attempt), stranger.run(&attempt)], ["works", "TimeoutError"]);
+        assert!(reaches(service, 80) && reaches(friend_address, 7000) && !reaches(stranger_address, 7000));
+    }
 
     cluster.kubectl(&["label", "--overwrite", "pod/peer-b", "peer=a"]);
     wait_until("the new peer is admitted", || stranger.run(&attempt) == "works");

@@ -81,6 +81,7 @@ fn cases() -> Vec<(&'static str, Value, Value, &'static str)> {
                     "livenessProbe": { "exec": { "command": ["test", "-s", "/v/hooks"] }, "periodSeconds": 1, "timeoutSeconds": 10 } }),
             "cat /v/hooks; readlink /proc/1/fd/0",
         ),
+        ("shell", json!({}), json!({ "command": ["sh"], "stdin": true }), "stat -Lc %F /proc/1/fd/0 /proc/1/fd/1"),
     ]
 }
 
@@ -182,7 +183,7 @@ fn running_pods_look_as_under_runc_before_and_after_a_drain() {
     expect("the last log", "bye", || cluster.kubectl(&["logs", "--previous", "hooks-migd"]));
 }
 
-/// Checks input, a terminal, port forwarding and statistics.
+/// Checks input, a terminal, attaching, port forwarding and statistics.
 fn check_streams(cluster: &Cluster) {
     let namespace = cluster.namespace();
     let mut command =
@@ -192,6 +193,8 @@ fn check_streams(cluster: &Cluster) {
     assert_eq!(text(&child.wait_with_output().unwrap().stdout), "3000000\n");
     let terminal = format!("script -qc 'kubectl -n {namespace} exec -it plain-migd -- tty' /dev/null");
     assert!(cluster.sh("cp", &terminal).contains("/dev/pts/"));
+    let attach = format!("(echo 'echo $((6 * 7))'; sleep 2) | kubectl -n {namespace} attach -qi shell-migd");
+    expect("the attached shell", "42\n", || cluster.sh("cp", &attach));
     let forward = format!(
         "kubectl -n {namespace} port-forward sidecars-migd 18080:80 >/dev/null & trap \"kill $!\" EXIT
          timeout 30 sh -c 'until busybox wget -qO- 127.0.0.1:18080; do sleep 0.2; done'"
