@@ -400,8 +400,7 @@ async fn update(
     changes: JobUpdate,
     constraints: ConstraintUpdate,
 ) -> Result<LifecycleReport, ApiError> {
-    let reservation = job.handle.request(Request::Begin(Operation::Update), "updated").await?;
-    let job = locate::local(&node.jobs, job.id())?;
+    let (reservation, job) = locate::reserve(&node.jobs, job, "updated").await?;
     let refused = |error: ApiError| ApiError {
         message: format!("can't update job {} on node {}: {}", job.label(), node.name, error.message),
         ..error

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind, JobDefinition, Limits, NetworkPolicy};
 use lifecycle::{Durability, Operation, Request};
 
-use crate::node::Node;
 use crate::node::registry::LocalJob;
+use crate::node::{Node, locate};
 use crate::store::restart_record;
 use crate::task;
 
@@ -66,7 +66,7 @@ pub fn resume(job: &Arc<LocalJob>) {
 /// # Errors
 /// If the job is busy, for example with a migration, or can't have this policy.
 pub async fn replace_policy(node: &Node, job: &LocalJob, policy: NetworkPolicy) -> Result<(), ApiError> {
-    let _reservation = job.handle.request(Request::Begin(Operation::Update), "given a network policy").await?;
+    let (_reservation, job) = locate::reserve(&node.jobs, job, "given a network policy").await?;
     let refused = |error: ApiError| ApiError {
         message: format!(
             "can't set the network policy of job {} on node {}: {}",
@@ -85,7 +85,7 @@ pub async fn replace_policy(node: &Node, job: &LocalJob, policy: NetworkPolicy) 
     let setting = Setting::Policy(policy.clone());
     let edit = move |definition: &mut JobDefinition| definition.network.policy = policy;
     let save = job.handle.redefine(durability, move |description| description.change(edit));
-    change(job, setting, save).await.map_err(refused)
+    change(&job, setting, save).await.map_err(refused)
 }
 
 async fn revert(job: &LocalJob) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeStatus, VersionChange};
 use api::{ApiError, ErrorKind};
-use lifecycle::{Durability, Operation, Request};
+use lifecycle::Durability;
 
 use super::context::JobContext;
 use super::{containers, refresh};
@@ -73,7 +73,7 @@ pub async fn begin_here(
         return impossible("has a failed volume", format!("repair it first: migd restart {name}"));
     }
     // From the shim's response on, the shim refuses migrations.
-    let _reservation = job.handle.request(Request::Begin(Operation::Update), "upgraded or restarted").await?;
+    let (_reservation, job) = locate::reserve(&owner.jobs, &job, "upgraded or restarted").await?;
     if !job.handle.description().require_definition("upgraded or restarted")?.has_first() {
         let remedy = format!("replace a container instead: migd run --job {name} ... && migd rm -f {name}/NAME");
         return impossible("has no first container", remedy);

@@ -8,10 +8,11 @@ use api::added_containers::split_selector;
 use api::{ApiError, ErrorKind, Exit, HomeView, JobEntry, JobListing, JobState, JobView};
 use cluster_addr::records::{IN_FILE, LostJob};
 use cluster_addr::{JobId, JobRecord, NodeRecord};
-use lifecycle::{Custody, Intent};
+use lifecycle::{Custody, Intent, Operation, Request};
 use tokio::task::JoinSet;
 
 use super::containers::{Part, qualify};
+use super::handle::Reservation;
 use super::registry::{LocalJob, Phase, Registry};
 use super::{Node, truncate};
 use crate::peer::Feature;
@@ -85,6 +86,20 @@ pub async fn record(store: &Store, id: &str) -> Result<JobRecord, ApiError> {
 /// [`ErrorKind::NotFound`].
 pub fn local(jobs: &Registry, id: &str) -> Result<Arc<LocalJob>, ApiError> {
     jobs.get(id).ok_or_else(|| not_found(id))
+}
+
+/// Reserves a job for an update, and returns its present run. The request waits for a start in progress, after which `job`
+/// is the former run. `done` completes "can't be" in a refusal.
+///
+/// # Errors
+/// If the job is busy or gone.
+pub async fn reserve(
+    jobs: &Registry,
+    job: &LocalJob,
+    done: &'static str,
+) -> Result<(Option<Reservation>, Arc<LocalJob>), ApiError> {
+    let reservation = job.handle.request(Request::Begin(Operation::Update), done).await?;
+    Ok((reservation, local(jobs, job.id())?))
 }
 
 /// A job of this node or one of its containers, by `ID` or `ID/NAME`.

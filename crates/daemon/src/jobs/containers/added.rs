@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use api::added_containers::{AddedContainer, CONTAINERS_MAX, ContainerAction, join_path};
 use api::{ApiError, ErrorKind, JobDefinition, JobStorage, JobUpdate, Recovery, Source, StorageFile, StorageRequest};
-use lifecycle::{Durability, Operation, Request};
+use lifecycle::Durability;
 
 use super::definition;
 use crate::jobs::context::JobContext;
@@ -30,8 +30,7 @@ use crate::store::{manifests, restart_record};
 /// # Errors
 /// Why it did not start. The job is unchanged then.
 pub async fn add(node: &Arc<JobContext>, job: &LocalJob, mut own: JobDefinition) -> Result<String, ApiError> {
-    let _reservation = job.handle.request(Request::Begin(Operation::Update), "given a container").await?;
-    let job = locate::local(&node.jobs, job.id())?;
+    let (_reservation, job) = locate::reserve(&node.jobs, job, "given a container").await?;
     let failed = |error: ApiError| ApiError {
         message: format!("can't add a container to job {} on node {}: {}", job.label(), node.name, error.message),
         ..error
@@ -150,13 +149,13 @@ pub async fn act(node: &Arc<JobContext>, part: &Part, action: ContainerAction) -
     if job.is_departing() {
         return refuse(ErrorKind::Unavailable, "is migrating", "try again after the migration".to_owned());
     }
-    let reserve = || job.handle.request(Request::Begin(Operation::Update), "changed");
+    let reserve = || locate::reserve(&node.jobs, job, "changed");
     match (action, part.added()) {
         (ContainerAction::Start, _) if job.ended().is_some() => {
             return refuse(ErrorKind::Conflict, "is in a job that doesn't run", format!("migd start {name}"));
         }
         (ContainerAction::Start, added) => {
-            let _reservation = reserve().await?;
+            let (_reservation, job) = &reserve().await?;
             let warnings = Box::pin(refresh::before_upgrade(node, job, true)).await?;
             // A container that its shim lacks needs its volumes attached, and they may get other devices than before.
             let prepared = shim::prepare_mounts(node, job.storage()).await?;
@@ -180,7 +179,7 @@ pub async fn act(node: &Arc<JobContext>, part: &Part, action: ContainerAction) -
             );
         }
         (ContainerAction::Remove, added) => {
-            let _reservation = reserve().await?;
+            let (_reservation, job) = &reserve().await?;
             if job.storage().images().count() < 2 {
                 return refuse(ErrorKind::Conflict, "is the job's only one", format!("remove the job: migd rm {name}"));
             }
@@ -188,7 +187,7 @@ pub async fn act(node: &Arc<JobContext>, part: &Part, action: ContainerAction) -
             node.events.emit(job.event("container_remove").with("container", added.unwrap_or(name)));
         }
         (ContainerAction::Update(changes), Some(added)) => {
-            let _reservation = reserve().await?;
+            let (_reservation, job) = &reserve().await?;
             update(node, job, added, changes).await?;
         }
         (action, added) => job.shim().container(added, action).await?,
