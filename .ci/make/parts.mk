@@ -4,7 +4,7 @@ ALL_PARTS := dependencies faults states programs servers repetitions databases o
 	faults-kernel servers-kernel tcp-engines histories random-operator balancing mpi containers kubernetes releases rustdoc libraries machines
 PARTS ?= $(ALL_PARTS)
 # These need the CPUs to themselves.
-EXCLUSIVE_PARTS := states balancing mpi system kubernetes
+EXCLUSIVE_PARTS := states balancing mpi system kubernetes machines
 
 # The slow tests that have a part of their own. `system` runs all others, so a new one needs no entry.
 FILTER_faults := binary(faults)
