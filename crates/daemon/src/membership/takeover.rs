@@ -1,6 +1,6 @@
 //! `migd cluster takeover`: serves the store from this node's [backup](super::backup_keeper), without a restart.
 //!
-//! For the other nodes this is a [restore](crate::replication::restore) like any other. The takeover is committed when
+//! For the other nodes this is a [restore] like any other. The takeover is committed when
 //! `cluster.json` names this node: a daemon that starts afterwards completes it, even if it has `--join`.
 
 use std::collections::BTreeSet;

@@ -48,10 +48,10 @@ pub async fn derive(node: &Arc<JobContext>, definition: &mut JobDefinition) -> R
     derived.map_err(|error: ApiError| ApiError { message: format!("image {reference}: {}", error.message), ..error })
 }
 
-/// [`derive`] for an added container. It has the job's host name, and no health check.
+/// [`derive()`] for an added container. It has the job's host name, and no health check.
 ///
 /// # Errors
-/// As [`derive`].
+/// As [`derive()`].
 pub async fn derive_added(
     node: &Arc<JobContext>,
     own: &mut JobDefinition,

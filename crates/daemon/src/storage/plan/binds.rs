@@ -1,4 +1,4 @@
-//! Plans the [binds](crate::storage::binds) and aliases of a migrating job.
+//! Plans the [binds] and aliases of a migrating job.
 //!
 //! The target mounts the origin if it has that with the content that the job sees. Otherwise it gets a new copy.
 
