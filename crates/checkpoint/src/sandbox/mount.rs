@@ -37,7 +37,7 @@ pub struct Mount {
     pub(crate) part: PathBuf,
 }
 
-/// The settings of a [`Mount::tmpfs`], apart from its [size](crate::Sandbox::limit_tmpfs).
+/// The settings of a [`Mount::tmpfs`], apart from its [size](crate::Container::limit_tmpfs).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TmpfsSettings {
