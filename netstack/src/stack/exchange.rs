@@ -1,4 +1,4 @@
-//! Builds a stack from [portable](crate::portable) sockets, and reads them from an image.
+//! Builds a stack from [portable] sockets, and reads them from an image.
 
 use super::socket::{Kind, Socket};
 use super::{Flow, SocketCopy, Stack, StackImage};

@@ -1,4 +1,4 @@
-//! Converts a connection to and from its [portable](crate::portable) form.
+//! Converts a connection to and from its [portable] form.
 
 use super::{Connection, Parameters};
 use crate::portable::{self, Buffered};
