@@ -9,7 +9,7 @@ host, port, pause = sys.argv[1:]
 deadline = time.monotonic() + 30
 while True:
     try:
-        connection = socket.create_connection((host, port), timeout=60)
+        connection = socket.create_connection((host, port), timeout=20)
         break
     except ConnectionRefusedError:  # kube-proxy doesn't know the endpoint yet.
         if time.monotonic() > deadline:
