@@ -54,10 +54,11 @@ fn lab(nodes: usize, setup: &str, storage: Storage) -> Fixture {
     Fixture::of_script_on(Spec { nodes, ..Spec::new("replicas").expect("a path") }, &script, storage)
 }
 
-/// A lab whose nodes match this shell pattern if they have the newer etcd.
+/// A lab whose nodes match this shell pattern if they have the newer etcd. Node D has no etcd while the file
+/// `migd.installed` is missing.
 fn mixed_lab(nodes: usize, newer: &str) -> Fixture {
     let other = std::env::var("OTHER_ETCD").expect("OTHER_ETCD names the directory of a newer etcd");
-    let setup = format!("case $3 in {newer}) PATH={other}:$PATH ;; esac");
+    let setup = format!("case $3 in {newer}) PATH={other}:$PATH ;; D) [ -e $0.installed ] || PATH=/nowhere ;; esac");
     lab(nodes, &setup, Storage::from(Disks::Separate).share(other))
 }
 
@@ -107,13 +108,12 @@ fn two_versions_of_etcd_work_together_in_both_orders() {
 #[test]
 #[ignore = "slow: needs two versions of etcd"]
 fn an_older_etcd_does_not_join_and_doctor_says_why() {
-    // Node D is drained, so that the store is founded without it.
     let mut fixture = mixed_lab(4, "A|B|C");
-    terminate(&mut fixture, "D");
-    let _ = fixture.migd_output("A", &["drain", "D"]);
-    fixture.lab.restart_daemon("D").expect("it starts");
     wait_for_replicas(&fixture, "A", 3);
-    let _ = fixture.migd_output("A", &["undrain", "D"]);
+    // With its older etcd from the start, node D would have founded the store.
+    std::fs::write(fixture.path("migd.installed"), "").expect("it is writable");
+    terminate(&mut fixture, "D");
+    fixture.rejoin("D");
     terminate(&mut fixture, "C");
     let _ = fixture.migd_output("A", &["node", "forget", "C"]);
     wait_for_finding(&fixture, "A", "2 of 3 voters (A, B): node D has etcd");
