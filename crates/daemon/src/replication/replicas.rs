@@ -17,7 +17,7 @@ use anyhow::{Context, bail};
 use api::{ApiError, ErrorKind, unix_ms};
 use cluster_addr::records::{decode, encode};
 use cluster_addr::store::etcd::{self, Etcd};
-use cluster_addr::store::{ClusterStore, Expect, Outcome, Transaction};
+use cluster_addr::store::{ClusterStore, Expect, Outcome, Revision, Transaction};
 use identity::Subject;
 use identity::ca::{self, CertificateAuthority};
 use identity::credentials::write_private;
@@ -43,7 +43,24 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const TRIAL_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The nodes that keep others from joining, and since when this node has seen that.
-type Joining = BTreeMap<String, Instant>;
+#[derive(Default)]
+struct Joining {
+    /// The revision of the replica record. In another one, a node that has failed may be listed for a new attempt.
+    revision: Revision,
+    since: BTreeMap<String, Instant>,
+}
+
+impl Joining {
+    /// The timers of the nodes whose turn it is in this revision of the record.
+    fn continued<'a>(self, revision: Revision, names: impl Iterator<Item = &'a str>, now: Instant) -> Joining {
+        let earlier = |name: &str| self.since.get(name).copied().filter(|_| self.revision == revision);
+        Joining { revision, since: names.map(|name| (name.to_owned(), earlier(name).unwrap_or(now))).collect() }
+    }
+
+    fn is_late(&self, name: &str, now: Instant) -> bool {
+        self.since.get(name).is_some_and(|since| now - *since > JOIN_TIMEOUT)
+    }
+}
 
 /// Restarts this node's etcd member whenever it exits. Never returns. This must start before the node joins its
 /// cluster, because joining needs a quorum.
@@ -62,7 +79,7 @@ pub async fn supervise(node: Arc<Node>) {
 /// Maintains the configured number of replicas. Never returns.
 pub async fn reconcile(node: Arc<Node>) {
     let wanted = node.store.wanted_replicas();
-    let (mut joining, mut last_shortage) = (Joining::new(), None);
+    let (mut joining, mut last_shortage) = (Joining::default(), None);
     loop {
         let has_part = matches!(node.store.backend(), Some(Backend::Local(_))) || node.store.etcd_member().has_files();
         tokio::time::sleep(if node.members.is_large() && !has_part { BYSTANDER_INTERVAL } else { INTERVAL }).await;
@@ -162,11 +179,12 @@ async fn maintain(
     // A machine that replaced a node may have a different address.
     next.nodes.iter_mut().for_each(|(name, replica)| replica.daemon = known[name]);
     next.failed.retain(|name, _| known.contains_key(name));
+    let now = Instant::now();
     if is_voter {
-        let since = |name: &str| (name.to_owned(), was_joining.get(name).copied().unwrap_or_else(Instant::now));
-        *joining = next_to_join(&next, &there).into_iter().filter(|name| *name != node.name).map(since).collect();
+        let others = next_to_join(&next, &there).into_iter().filter(|name| *name != node.name);
+        *joining = was_joining.continued(found.revision, others, now);
     }
-    let is_late = |name: &String| joining.get(name).is_some_and(|since| since.elapsed() > JOIN_TIMEOUT);
+    let is_late = |name: &String| joining.is_late(name, now);
     let wanted = node.store.wanted_replicas();
     if next.nodes.len() < wanted || next.nodes.keys().any(is_late) {
         let mut candidates = founding::candidates(node).await;
@@ -278,4 +296,18 @@ pub async fn ca_key_file(store: &Store, peers: &Peers, requester: Option<Subject
         return Err(ApiError::new(ErrorKind::Conflict, "only nodes with a store replica may get the CA key"));
     }
     std::fs::read_to_string(peers.trust.dir().join(ca::FILE)).map_err(ApiError::internal)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_is_listed_again_gets_the_whole_timeout() {
+        let began = Instant::now();
+        let later = began + 2 * JOIN_TIMEOUT;
+        let first = || Joining::default().continued(7, ["b"].into_iter(), began);
+        assert!(first().continued(7, ["b"].into_iter(), later).is_late("b", later));
+        assert!(!first().continued(9, ["b"].into_iter(), later).is_late("b", later));
+    }
 }
