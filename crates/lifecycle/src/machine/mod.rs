@@ -47,7 +47,7 @@ pub struct Machine<D: Definition> {
     /// See [`Event::Disowned`](crate::Event::Disowned).
     is_disowned: bool,
     /// Whether the last run ended unobserved. It may have been migrating with a mark that couldn't be saved, so the next
-    /// run needs a new epoch, which keeps that target from taking the claim.
+    /// run or version needs a new epoch, which keeps that target from taking the claim.
     needs_fence: bool,
     /// Whether that run may have migrated, without a transit mark. A stopped job can't have.
     may_lack_mark: bool,

@@ -93,8 +93,9 @@ impl<D: Definition> Machine<D> {
         }
         self.stored = Some(stored);
         match (effect, stored.claim) {
-            (Effect::Write(Write::Fence | Write::Reclaim | Write::Release, version), _) if self.is_idle() => {
+            (Effect::Write(write @ (Write::Fence | Write::Reclaim | Write::Release), version), _) if self.is_idle() => {
                 (self.state.version.epoch, self.state.transit) = (version.epoch, None);
+                self.needs_fence &= write != Write::Fence;
             }
             (Effect::Claim(_), Some(Claim::Own(epoch))) => {
                 (self.state.version.epoch, self.state.restore) = (epoch, stored.restore);

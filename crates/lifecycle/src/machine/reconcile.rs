@@ -238,6 +238,10 @@ impl<D: Definition> Machine<D> {
             // Volumes are fetched before the transaction, so the records must be recent.
             Some(since_ms) if self.link.read_ms < since_ms => Some(Effect::Read),
             Some(_) => Some(Effect::Claim(if has_claim && !self.needs_fence { version } else { next })),
+            // A target that took the claim afterwards would bring back the former version.
+            None if !self.is_published(stored) && has_claim && self.needs_fence => {
+                Some(Effect::Write(Write::Fence, next))
+            }
             None if !self.is_published(stored) => Some(Effect::Write(Write::Publish, version)),
             None if self.intent() == Intent::Remove && self.is_idle() => Some(Effect::DeleteVolumes),
             None => {
