@@ -71,12 +71,14 @@ pub async fn bury_replaced(node: &Node, job: &JobId) -> Result<(), ApiError> {
         let Some(last) = records.job() else { return Ok(()) };
         let may_run = records.custody() == Some(Custody::Held) && (records.claim.is_some() || !records.has_failover());
         if !may_run || Census::read(&node.store).await?.awaits(&last.owner.node) {
-            bury(node, &records).await?;
+            // A write without a response may have been applied.
+            let buried = bury(node, &records).await;
             let has_returned = records.custody() == Some(Custody::Held) && records.has_failover();
             if let Some(holder) = node.members.get(&last.owner.node).filter(|_| has_returned) {
                 // Otherwise its next daemon finds out.
                 let _ = node.peers.request(holder.peer, request::Sweep).await;
             }
+            buried?;
         }
         Ok::<_, ApiError>(())
     };

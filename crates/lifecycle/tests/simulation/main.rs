@@ -65,6 +65,15 @@ fn every_history_keeps_the_promises() {
     assert!(found.is_empty());
 }
 
+/// An update between a power cut and the target's commit, and a burial without a response. Both are too rare for the
+/// first 20,000 histories.
+#[test]
+fn rare_histories_keep_the_promises() {
+    for seed in [189_697, 285_954] {
+        assert_eq!(World::new(seed, None, false).run(), None, "HISTORY={seed}");
+    }
+}
+
 #[track_caller]
 fn assert_finds(defect: Defect, violation: Violation) {
     let run = |seed, defect| World::new(seed, defect, false).run();

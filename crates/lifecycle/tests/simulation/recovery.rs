@@ -138,9 +138,10 @@ impl World {
             return Ok(());
         }
         self.note_command(place.0, Verb::Remove);
-        self.bury(place)?;
+        let buried = self.bury(place);
+        self.has_stray_write |= buried.is_err() && self.delayed.iter().any(|(_, it)| it.job == place.0);
         records.owner().iter().for_each(|owner| self.request_sweep(owner.node));
-        Ok(())
+        buried
     }
 
     pub fn bury(&mut self, place: Place) -> Result<(), Failure<Error>> {

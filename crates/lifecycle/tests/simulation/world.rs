@@ -72,7 +72,8 @@ pub struct World {
     pub backup: Store,
     /// Transactions whose requests have timed out, with the times at which they arrive.
     pub delayed: Vec<(u64, Transaction)>,
-    /// Whether one of them may have outlived its daemon. The next daemon notices it only with its next read.
+    /// Whether one of them may have outlived its daemon, or buries another node's job. The job's driver notices it only
+    /// with its next read.
     pub has_stray_write: bool,
     pub transfers: Vec<Transfer>,
     pub deleted_volumes: Vec<JobId>,
