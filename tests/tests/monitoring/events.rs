@@ -81,7 +81,8 @@ fn a_follower_gets_each_event_once_across_restarts() {
 #[test]
 #[ignore = "slow: waits for heartbeats"]
 fn nodes_go_down_come_up_leave_and_join() {
-    let mut fixture = Fixture::with_nodes(2);
+    // Once a node that had the CA key is forgotten, the certificates that the lab issues admit no machine.
+    let mut fixture = Fixture::with_daemon_arguments("--no-store-backup");
     let mut follower = Follower::start(&fixture, "A");
     follower.expect(&["node start B"]);
     fixture.lab.kill_daemon("B").expect("it runs");
