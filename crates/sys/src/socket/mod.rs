@@ -98,18 +98,27 @@ pub fn option(fd: BorrowedFd<'_>, level: i32, name: i32) -> io::Result<Vec<u8>> 
     Ok(buffer[..(length as usize).min(buffer.len())].to_vec())
 }
 
-/// Offsets of `tcpi_last_data_recv` and `tcpi_last_ack_recv` (milliseconds) in `struct tcp_info`.
-const LAST_RECEIVED_OFFSETS: [usize; 2] = [52, 56];
+/// Offsets in `struct tcp_info`. The first field is a byte, and the times are milliseconds.
+const TCPI_PROBES: usize = 3;
+const TCPI_UNACKED: usize = 24;
+const TCPI_LAST_DATA_RECV: usize = 52;
+const TCPI_LAST_ACK_RECV: usize = 56;
+const TCPI_NOTSENT_BYTES: usize = 144;
 
 /// The time since a TCP peer last sent data or an ACK. With SO_KEEPALIVE this detects a dead host, because a live
 /// kernel acknowledges probes even if its program is busy. TCP_USER_TIMEOUT would also abort the connection of a
 /// program that merely stops reading.
+///
+/// While data waits for the peer's window, the kernel sends window probes instead, at intervals that double. The time
+/// is then zero until two of them are unanswered.
 pub fn peer_idle_time(fd: BorrowedFd<'_>) -> io::Result<Duration> {
     let info = option(fd, libc::IPPROTO_TCP, libc::TCP_INFO)?;
-    let times = LAST_RECEIVED_OFFSETS
-        .iter()
-        .filter_map(|at| info.get(*at..)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes)));
-    Ok(Duration::from_millis(times.min().unwrap_or(0).into()))
+    let field = |at: usize| info.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_ne_bytes(*bytes));
+    let waits_for_window = field(TCPI_UNACKED) == 0 && field(TCPI_NOTSENT_BYTES) > 0;
+    if waits_for_window && info.get(TCPI_PROBES).is_some_and(|unanswered| *unanswered < 2) {
+        return Ok(Duration::ZERO);
+    }
+    Ok(Duration::from_millis(field(TCPI_LAST_DATA_RECV).min(field(TCPI_LAST_ACK_RECV)).into()))
 }
 
 /// `getsockopt(2)` of an option that is an int.
@@ -569,4 +578,25 @@ fn is_at_end(fd: BorrowedFd<'_>, seen_bytes: usize) -> io::Result<bool> {
     Ok(int_option(fd, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_SEQPACKET
         && fd::readiness(fd, libc::POLLRDHUP)? & (libc::POLLRDHUP | libc::POLLHUP) != 0
         && seen_bytes >= fd::bytes_waiting(fd)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    #[test]
+    fn a_peer_that_only_stops_reading_is_not_idle() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let [mut blocked, quiet] = [(); 2].map(|()| TcpStream::connect(listener.local_addr().unwrap()).unwrap());
+        blocked.set_nonblocking(true).unwrap();
+        while blocked.write(&[0; 4096]).is_ok() {}
+        // The window probes are more than a second apart by then.
+        std::thread::sleep(Duration::from_millis(2500));
+        assert_eq!(peer_idle_time(blocked.as_fd()).unwrap(), Duration::ZERO);
+        assert!(peer_idle_time(quiet.as_fd()).unwrap() > Duration::from_secs(2));
+    }
 }
