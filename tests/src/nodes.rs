@@ -20,7 +20,8 @@ table inet stateful {
     }
 }";
 
-/// Docker's rules for containers in 172.17.0.0/16, and a typical input chain.
+/// Docker's rules for containers in 172.17.0.0/16, and a typical input chain. It counts only the jobs' packets: the
+/// daemons' connections are older than the firewall, so a FIN of theirs may be invalid.
 pub const WITH_CONTAINERS: &str = "
 table ip nat {
     chain POSTROUTING {
@@ -37,7 +38,8 @@ table ip filter {
     chain INPUT {
         type filter hook input priority filter; policy drop;
         iifname lo accept
-        ct state invalid counter drop
+        ip saddr 10.77.0.0/16 ct state invalid counter drop
+        ct state invalid drop
         ct state related,established accept
         tcp dport 7700 accept
         ip protocol icmp accept
