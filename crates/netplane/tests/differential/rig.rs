@@ -171,6 +171,11 @@ impl Rig {
         }
         // Two barriers: a response may follow the first echo reply, but not the second.
         for _ in 0..2 {
+            // Only the main net thread answers echo requests, so they don't order the work of the others.
+            while !self.is_idle() {
+                assert!(Instant::now() < deadline + TIMEOUT, "{:?} stays busy", self.stack);
+                std::thread::sleep(Duration::from_micros(100));
+            }
             self.fences += 1;
             self.inject(&echo(self.fence, self.server, self.fences));
             loop {
@@ -182,6 +187,13 @@ impl Rig {
             }
         }
         found
+    }
+
+    /// Whether all threads of the stack's process sleep. An injected packet wakes its thread before the write returns.
+    fn is_idle(&self) -> bool {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.actor.id())).expect("the program lives");
+        let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("status")).ok());
+        states.all(|status| status.contains("State:\tS"))
     }
 
     fn next(&mut self, timeout: Duration) -> Option<Response> {
