@@ -67,6 +67,7 @@ impl SocketOptions {
             keepalive: is_on(libc::SO_KEEPALIVE),
             reuse_address: is_on(libc::SO_REUSEADDR),
             reuse_port: is_on(libc::SO_REUSEPORT),
+            oob_inline: is_on(libc::SO_OOBINLINE),
             send_buffer: buffer(SEND_BUFFER_LOCK, libc::SO_SNDBUF),
             receive_buffer: buffer(RECEIVE_BUFFER_LOCK, libc::SO_RCVBUF),
             congestion: congestion.as_deref().and_then(Congestion::from_name).unwrap_or_default(),

@@ -272,6 +272,13 @@ impl End {
         Ok(count)
     }
 
+    /// Like [`End::write`], for an urgent byte.
+    pub(super) fn write_urgent(&mut self, byte: u8) -> io::Result<usize> {
+        unix::send_urgent(self.fd.as_fd(), byte)?;
+        self.written += 1;
+        Ok(1)
+    }
+
     /// Like [`End::write`], for the payload of a packet of `length` bytes. Uses zero-copy if the payload is large
     /// enough.
     fn write_zero_copy(&mut self, payload: &[u8], length: usize, zero_copy: &ZeroCopySender) -> io::Result<usize> {

@@ -130,9 +130,10 @@ impl Bridge {
                 return Ok(Reply::Proceed);
             }
             libc::SO_OOBINLINE => {
-                // The kernel applies the option to the program's end, which has the urgent mark; the stack passes the
-                // byte on as urgent either way.
+                // The kernel applies the option to the program's end, which has the urgent mark. The stack needs it too,
+                // or it drops an urgent byte that the next one replaces.
                 socket.options.inert.insert((libc::SOL_SOCKET, name), i32::from(on));
+                self.set_stack_option(key, TcpOption::OobInline(on))?;
                 return Ok(Reply::Proceed);
             }
             libc::SO_KEEPALIVE => TcpOption::KeepAlive(on),

@@ -238,12 +238,17 @@ fn pull(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End) -> Pulled 
         if stack.status(id).send_space == 0 {
             return if end.read_hung_up { look_for_end(end) } else { Pulled::Pending };
         }
-        if end.marks
-            && let Some(byte) = unix::receive_urgent_at_mark(end.fd.as_fd())
-        {
-            // If the connection accepts no more data, that is handled below.
-            let _ = stack.tcp_send_urgent(now, id, byte);
-            continue;
+        if end.marks {
+            // A read of an empty pair could pass an urgent mark that arrives after the check.
+            if !end.read_hung_up && fd::bytes_waiting(end.fd.as_fd()).is_ok_and(|count| count == 0) {
+                end.readable = false;
+                return Pulled::Pending;
+            }
+            if let Some(byte) = unix::receive_urgent_at_mark(end.fd.as_fd()) {
+                // If the connection accepts no more data, that is handled below.
+                let _ = stack.tcp_send_urgent(now, id, byte);
+                continue;
+            }
         }
         let mut outcome = Ok(0);
         let mut offered = 0;
@@ -327,7 +332,7 @@ fn push(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End, shut_read:
     loop {
         let status = stack.status(id);
         if status.urgent.is_some_and(|urgent| urgent.ahead == 0 && urgent.available)
-            && let Some(pushed) = push_urgent(stack, id, end, shut_read, &mut unwanted)
+            && let Some(pushed) = push_urgent(stack, now, id, end, shut_read, &mut unwanted)
         {
             return pushed;
         }
@@ -337,12 +342,17 @@ fn push(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End, shut_read:
         if !end.writable && !unwanted {
             return Pushed::Pending;
         }
+        // With SO_OOBINLINE, the urgent byte is part of the stream.
+        let is_urgent = status.urgent.is_some_and(|urgent| urgent.ahead == 0) && stack.tcp_options(id).oob_inline;
         let mut outcome = Ok(0);
         let taken = stack.tcp_recv_with(now, id, |[first, second]| {
             if unwanted {
                 return first.len() + second.len();
             }
-            outcome = end.write(&[IoSlice::new(first), IoSlice::new(second)]);
+            outcome = match first.first() {
+                Some(&byte) if is_urgent => end.write_urgent(byte),
+                _ => end.write(&[IoSlice::new(first), IoSlice::new(second)]),
+            };
             *outcome.as_ref().unwrap_or(&0)
         });
         if taken.is_err() {
@@ -372,12 +382,19 @@ fn push(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End, shut_read:
 }
 
 /// Writes the next byte, which is urgent, to the pair with MSG_OOB. Returns `None` if the caller can continue.
-fn push_urgent(stack: &mut Stack, id: SocketId, end: &mut End, shut_read: bool, unwanted: &mut bool) -> Option<Pushed> {
+fn push_urgent(
+    stack: &mut Stack,
+    now: Instant,
+    id: SocketId,
+    end: &mut End,
+    shut_read: bool,
+    unwanted: &mut bool,
+) -> Option<Pushed> {
     if !end.writable && !*unwanted {
         return Some(Pushed::Pending);
     }
     let byte = stack.tcp_recv_urgent(id, true)?;
-    if !*unwanted && let Err(error) = unix::send_urgent(end.fd.as_fd(), byte) {
+    if !*unwanted && let Err(error) = end.write_urgent(byte) {
         match error.kind() {
             ErrorKind::WouldBlock => {
                 end.writable = false;
@@ -386,9 +403,9 @@ fn push_urgent(stack: &mut Stack, id: SocketId, end: &mut End, shut_read: bool, 
             _ if end.hung_up || !shut_read => return Some(Pushed::Pending),
             _ => *unwanted = true,
         }
-    } else if !*unwanted {
-        end.written += 1;
     }
     stack.tcp_recv_urgent(id, false);
+    // An empty read steps over the byte, which SO_OOBINLINE would otherwise deliver again if it were set now.
+    let _ = stack.tcp_recv_with(now, id, |_| 0);
     None
 }

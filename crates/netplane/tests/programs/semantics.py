@@ -1499,6 +1499,21 @@ def urgent_bytes_one_after_the_other():
 
 
 @case
+def urgent_bytes_in_quick_succession_keep_their_order():
+    client, peer = connected()
+    peer.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
+    sent = bytes(number % 251 for number in range(5000))
+    received = bytearray()
+    reader = threading.Thread(target=lambda: received.extend(b"".join(iter(lambda: peer.recv(100), b""))))
+    reader.start()
+    for byte in sent:
+        client.send(bytes([byte]), socket.MSG_OOB if byte % 3 else 0)
+    client.shutdown(socket.SHUT_WR)
+    reader.join()
+    show(len(received), received == sent)
+
+
+@case
 def urgent_byte_signals():
     client, peer = connected()
     seen = []

@@ -18,8 +18,6 @@ bitflags! {
     pub struct Receive: i32 {
         /// Leave the data in the queue.
         const PEEK = libc::MSG_PEEK;
-        /// Receive the urgent byte and nothing else.
-        const URGENT = libc::MSG_OOB;
     }
 }
 
@@ -105,13 +103,15 @@ pub fn send_urgent(fd: BorrowedFd<'_>, byte: u8) -> io::Result<()> {
     if count == 1 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Receives the urgent byte if it is the next one to read.
+/// Receives the urgent byte if it is the next one to read, and leaves `SO_OOBINLINE` on.
 pub fn receive_urgent_at_mark(fd: BorrowedFd<'_>) -> Option<u8> {
     if !is_at_mark(fd) {
         return None;
     }
+    // MSG_OOB would return the newest urgent byte, which may have arrived since the check, behind other data.
+    set_int_option(fd, libc::SOL_SOCKET, libc::SO_OOBINLINE, 1).ok()?;
     let mut byte = [0];
-    match receive(fd, &mut [IoSliceMut::new(&mut byte)], Receive::URGENT) {
+    match receive(fd, &mut [IoSliceMut::new(&mut byte)], Receive::empty()) {
         Ok(1) => Some(byte[0]),
         _ => None,
     }
