@@ -40,7 +40,7 @@ agent:
     requests: {cpu: 10m, memory: 32Mi}
 
 controller:
-  # All replicas serve the webhooks, and one migrates pods.
+  # All replicas serve the webhooks, and one migrates pods. They share a node only if every schedulable node has one.
   replicas: 2
   tolerations: []
   resources:

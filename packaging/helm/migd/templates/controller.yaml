@@ -23,7 +23,11 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          # Nodes that the agent is still preparing count too, or all replicas would start on the first one.
+          nodeAffinityPolicy: Ignore
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector: {matchLabels: {{ toJson $selector }}}
       containers:
         - name: controller
