@@ -180,7 +180,8 @@ fn running_pods_look_as_under_runc_before_and_after_a_drain() {
     // The first real restart runs both hooks.
     observe(&cluster, "hooks-migd", "rm /v/hooks");
     expect("the hooks", "stopping\nstarted\n", || observe(&cluster, "hooks-migd", "cat /v/hooks"));
-    expect("the last log", "bye", || cluster.kubectl(&["logs", "--previous", "hooks-migd"]));
+    // The pod's status names the previous container only after the hook has returned.
+    expect("the last log", "bye", || text(&cluster.try_kubectl(&["logs", "--previous", "hooks-migd"]).stdout));
 }
 
 /// Checks input, a terminal, attaching, port forwarding and statistics.
@@ -269,11 +270,15 @@ fn a_pod_outlasts_containerd_and_the_daemon_but_not_its_shim() {
     cluster.wait_until_ready("pod/count-migd");
     let pod = cluster.get(&["pod/count-migd"]);
     let runs = || observe(&cluster, "count-migd", "cat /v/runs; pidof sh | wc -w");
-    for service in ["containerd", "migd", "kubelet"] {
+    for service in ["containerd", "kubelet"] {
         cluster.script(&["kill", "a", service]);
         cluster.script(&["start", "a", service]);
         expect(service, "0\nrun\n2\n", runs);
     }
+    // The agent restarts the daemon.
+    cluster.sh("a", "kill -9 $(cat /run/migd-kubernetes/daemon.pid)");
+    expect("the daemon", "running", || text(&cluster.try_script(&["on", "a", "migd", "ps"]).stdout));
+    expect("the daemon", "0\nrun\n2\n", runs);
     let lines =
         || Vec::from_iter(cluster.kubectl(&["logs", "count-migd"]).lines().map(|line| line.parse::<usize>().unwrap()));
     let before = lines().len();
