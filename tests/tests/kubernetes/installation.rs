@@ -15,10 +15,12 @@ const UNINSTALL: [&str; 5] = ["helm", "uninstall", "migd", "--namespace=migd-sys
 
 /// Starts a redis pod on a node, and a client whose connection must not break.
 fn serve(cluster: &Cluster, name: &str, node: &str) -> Load {
-    cluster.apply(&format!(
+    let manifest = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{runtimeClassName: migd, nodeName: {node},
           containers: [{{name: redis, image: 'localhost/redis:1', readinessProbe: {{tcpSocket: {{port: 6379}}, periodSeconds: 2}}}}]}}}}"
-    ));
+    );
+    // The API server calls a replica on a failed node until Kubernetes has removed it from the Service.
+    converge("", || text(&cluster.try_apply(&manifest).stderr));
     let pod = format!("pod/{name}");
     cluster.wait_until_ready(&pod);
     let address = cluster.get(&[&pod])["status"]["podIP"].as_str().unwrap().parse().unwrap();
