@@ -13,14 +13,30 @@ const CONTAINERD_FILE: &str = "/etc/containerd/config.toml";
 const DAEMON_PID: &str = "pgrep -f '^/var/lib/migd-kubernetes/bin/migd daemon'";
 const UNINSTALL: [&str; 5] = ["helm", "uninstall", "migd", "--namespace=migd-system", "--wait"];
 
-/// Starts a redis pod on a node, and a client whose connection must not break.
-fn serve(cluster: &Cluster, name: &str, node: &str) -> Load {
-    let manifest = format!(
+fn redis_pod(name: &str, node: &str) -> String {
+    format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{runtimeClassName: migd, nodeName: {node},
           containers: [{{name: redis, image: 'localhost/redis:1', readinessProbe: {{tcpSocket: {{port: 6379}}, periodSeconds: 2}}}}]}}}}"
-    );
-    // The API server calls a replica on a failed node until Kubernetes has removed it from the Service.
-    converge("", || text(&cluster.try_apply(&manifest).stderr));
+    )
+}
+
+/// Starts a redis pod on a node, and a client whose connection must not break.
+fn serve(cluster: &Cluster, name: &str, node: &str) -> Load {
+    cluster.apply(&redis_pod(name, node));
+    connect(cluster, name)
+}
+
+/// As [`serve`]. The API server calls the controller on a failed node until Kubernetes has removed it from the Service.
+fn serve_after_node_failure(cluster: &Cluster, name: &str, node: &str) -> Load {
+    converge("", || {
+        let error = text(&cluster.try_apply(&redis_pod(name, node)).stderr);
+        assert!(error.is_empty() || error.contains("failed calling webhook"), "{error}");
+        error
+    });
+    connect(cluster, name)
+}
+
+fn connect(cluster: &Cluster, name: &str) -> Load {
     let pod = format!("pod/{name}");
     cluster.wait_until_ready(&pod);
     let address = cluster.get(&[&pod])["status"]["podIP"].as_str().unwrap().parse().unwrap();
@@ -138,10 +154,10 @@ fn nodes_with_the_store_reboot_and_are_replaced() {
     converge(["abc", "", "abc"], || membership(&cluster, "c"));
 
     cluster.script(&["poweroff", "a"]);
-    let load = serve(&cluster, "while-a-is-down", "c");
+    let load = serve_after_node_failure(&cluster, "while-a-is-down", "c");
     cluster.script(&["reboot", "a"]);
     converge(["abc", "", "abc"], || membership(&cluster, "a"));
-    serve(&cluster, "after-the-reboot", "a").stop().unwrap();
+    serve_after_node_failure(&cluster, "after-the-reboot", "a").stop().unwrap();
 
     cluster.script(&["poweroff", "b"]);
     cluster.kubectl(&["delete", "node/b"]);
@@ -174,7 +190,7 @@ fn the_only_node_with_the_store_is_deleted_and_returns() {
     cluster.script(&["poweroff", &founder]);
     cluster.kubectl(&["delete", "node", &founder]);
     converge([other, "", other], || membership(&cluster, other));
-    serve(&cluster, "after", other).stop().unwrap();
+    serve_after_node_failure(&cluster, "after", other).stop().unwrap();
 
     cluster.script(&["reboot", &founder]);
     converge(["ab", "", other], || membership(&cluster, other));
