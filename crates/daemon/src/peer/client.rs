@@ -301,8 +301,20 @@ impl Peers {
         peer: SocketAddr,
         request: Q,
     ) -> Result<Q::Response, PeerError> {
-        let reply = self.connect(peer).await?.request_without_timeout(request).await;
-        Ok(Result::from(reply.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?)?)
+        let request: PeerRequest = request.into();
+        // Others get a new connection, so that a machine that has just failed leaves no doubt about their effect.
+        let is_pooled = request.is_job_report();
+        let mut connection = match is_pooled.then(|| self.take_idle(peer)).flatten() {
+            Some(connection) => connection,
+            None => self.connect(peer).await?,
+        };
+        let body = connection.exchange_while_alive(&request).await;
+        let reply = body.and_then(|body| protocol::decode::<Reply<Q::Response>>(&body));
+        let reply = reply.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?;
+        if is_pooled {
+            self.put_idle(connection);
+        }
+        Ok(Result::from(reply)?)
     }
 
     /// Sends a request and reads its response frame, over a pooled connection if there is one.

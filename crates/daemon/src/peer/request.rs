@@ -288,6 +288,13 @@ requests!(enum PathRequest in PeerRequest::Path {
     TakeEntry { from: String } -> (),
 });
 
+impl PeerRequest {
+    /// Whether it only reads a job's state. Clients poll with such requests.
+    pub(super) fn is_job_report(&self) -> bool {
+        matches!(self, Self::Lifecycle { request: LifecycleRequest::Report | LifecycleRequest::Describe, .. })
+    }
+}
+
 impl PathRequest {
     /// The name of the requesting node.
     pub fn sender(&self) -> &String {

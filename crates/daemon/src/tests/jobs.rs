@@ -21,6 +21,35 @@ async fn an_oversized_request_is_refused_and_a_long_command_is_truncated() {
 }
 
 #[tokio::test]
+async fn reports_of_a_job_share_a_connection_and_changes_get_their_own() {
+    use crate::peer::{Peers, Trust, request::Lifecycle};
+
+    let cluster = TestCluster::new();
+    let (a, _b) = cluster.pair().await;
+    let job = a.run("web", "prog", "A").await.unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (proxy, peer, connections) = (listener.local_addr().unwrap(), a.peer, Arc::new(AtomicU64::new(0)));
+    let accepted = Arc::clone(&connections);
+    tokio::spawn(async move {
+        while let Ok((mut from, _)) = listener.accept().await {
+            accepted.fetch_add(1, Ordering::Relaxed);
+            let mut to = TcpStream::connect(peer).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut from, &mut to).await });
+        }
+    });
+    let peers = Peers::new("B", Trust::load(&a.paths.root().join("no-identity")).unwrap());
+    peers.set_cluster(&a.client.call(&request::Status::new()).await.unwrap().cluster.unwrap());
+    let send = async |request| {
+        peers.request_without_timeout(proxy, Lifecycle { id: job.id.clone(), request }).await.unwrap();
+        connections.load(Ordering::Relaxed)
+    };
+    for request in [LifecycleRequest::Report, LifecycleRequest::Describe, LifecycleRequest::Report] {
+        assert_eq!(send(request).await, 1);
+    }
+    assert_eq!(send(LifecycleRequest::Stop(StopOptions::default())).await, 2);
+}
+
+#[tokio::test]
 async fn a_job_can_be_listed_and_killed_from_any_node() {
     let cluster = TestCluster::new();
     let (a, b) = cluster.pair().await;
