@@ -19,12 +19,12 @@ use tokio::time::{Instant, timeout};
 
 use self::compile::Cluster;
 use super::mirror::Mirror;
-use crate::binding::{self, Binding, JOB_ANNOTATION};
+use crate::binding::{self, Binding, JOB_ANNOTATION, OBSERVER_ANNOTATION};
 use crate::{RUNTIME_CLASS, paths};
 
 /// How often a pod's job is checked while it doesn't exist, is busy, or has another holder.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often it is checked otherwise, in case it was recreated.
+/// How often it is checked otherwise, in case it was recreated, and for an observer, in case its promotion is delayed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A job on a node that doesn't respond delays the others for at most this long.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,6 +35,7 @@ struct Wanted {
     /// `NAMESPACE/NAME`.
     pod: String,
     job: String,
+    is_observer: bool,
     policy: NetworkPolicy,
 }
 
@@ -70,7 +71,7 @@ pub async fn run(client: kube::Client, node: &str, daemon: &api::Client) -> anyh
 
 /// Keeps what is needed of a pod. Every node has a copy of all pods.
 fn trim(pod: &mut Pod) {
-    pod.annotations_mut().retain(|key, _| key == JOB_ANNOTATION);
+    pod.annotations_mut().retain(|key, _| key == JOB_ANNOTATION || key == OBSERVER_ANNOTATION);
     compile::trim(pod);
 }
 
@@ -83,7 +84,9 @@ fn wanted(pod: &Pod, node: &str, cluster: &Cluster) -> Option<(String, Wanted)> 
     }
     let uid = pod.uid()?;
     let job = pod.annotations().get(JOB_ANNOTATION).cloned().unwrap_or_else(|| binding::job_name(&uid));
-    Some((uid, Wanted { pod: format!("{}/{}", pod.namespace()?, pod.name_any()), job, policy: cluster.policy_of(pod) }))
+    let name = format!("{}/{}", pod.namespace()?, pod.name_any());
+    let is_observer = pod.annotations().contains_key(OBSERVER_ANNOTATION);
+    Some((uid, Wanted { pod: name, job, is_observer, policy: cluster.policy_of(pod) }))
 }
 
 fn write_files(wanted: &Policies) -> io::Result<()> {
@@ -113,8 +116,10 @@ async fn update_jobs(daemon: &api::Client, mut changes: watch::Receiver<Policies
             join_all(due.iter().map(|(uid, wanted)| timeout(DAEMON_TIMEOUT, update_job(daemon, uid, wanted)))).await;
         for ((uid, wanted), result) in due.into_iter().zip(results) {
             match result.context("the job's node doesn't respond").and_then(|result| Ok(result?)) {
-                Ok(is_confirmed) => {
+                Ok(is_holder) => {
                     failures.remove(&uid);
+                    // An observer is due again when it loses its annotation.
+                    let is_confirmed = is_holder || wanted.is_observer;
                     confirmed.extend(is_confirmed.then(|| (uid, (wanted, Instant::now()))));
                 }
                 Err(error) => {
