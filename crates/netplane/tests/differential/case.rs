@@ -132,9 +132,10 @@ pub struct Case<'r> {
     /// The ports that responses must match: the client's, and the server's if known.
     ports: (u16, Option<u16>),
     server_isn: Option<u32>,
-    /// The client's timestamp clock, if timestamps were negotiated. `server_clock` is the last TSval received.
+    /// The client's timestamp clock, if timestamps were negotiated.
     clock: Option<u32>,
-    server_clock: u32,
+    /// The last TSval received, which segments echo.
+    pub server_clock: u32,
     steps: Vec<Step>,
     /// The number of responses to wait for in each step.
     expected: Option<Vec<usize>>,

@@ -187,7 +187,10 @@ pub fn all() -> Vec<Script> {
         Box::new(|case| {
             half_open(case, &with_timestamps());
             case.with_timestamps();
+            let of_syn_ack = case.server_clock;
             case.inject("ACK, too old", p("A", 1, 1).old_by(500));
+            // Linux completes a handshake only with the echo of a SYN-ACK, not with that of its later response.
+            case.server_clock = of_syn_ack;
             case.inject("ACK", p("PA", 1, 1).data("hello"));
         }),
     );
