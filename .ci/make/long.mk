@@ -138,7 +138,7 @@ MACHINES ?= $(HOME)/.cache/migd/machines
 CASES ?=
 MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server liblucene8-java busybox-static libfaketime
 
-machines: deb $(if $(filter kubernetes,$(or $(CASES),kubernetes)),kubernetes-image) ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, hours on idle CPUs; CASES="alike update")
+machines: deb $(if $(filter kubernetes,$(or $(CASES),kubernetes)),kubernetes-image) ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, takes hours, run it alone; CASES="alike update")
 	@.ci/packages $(MACHINE_PACKAGES) $(IMAGE_PACKAGES)
 	[ -e $(MACHINES)/disk.img ] || tests/machines/image $(MACHINES) redis-server haproxy nginx-light postgresql python3 nftables \
 		systemd-resolved libnss-resolve apparmor gunicorn python3-sqlalchemy default-jre-headless dovecot-imapd \

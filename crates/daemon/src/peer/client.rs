@@ -302,7 +302,7 @@ impl Peers {
         request: Q,
     ) -> Result<Q::Response, PeerError> {
         let request: PeerRequest = request.into();
-        // Others get a new connection, so that a machine that has just failed leaves no doubt about their effect.
+        // Only reports use the pool. If the peer has just failed, a new connection shows that nothing was sent.
         let is_pooled = request.is_job_report();
         let mut connection = match is_pooled.then(|| self.take_idle(peer)).flatten() {
             Some(connection) => connection,
