@@ -224,7 +224,8 @@ impl Peers {
                 connect(peer).await.map(PeerStream::Plain)
             }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(io::Error::new(error.kind(), "it closed the connection; that node may have no certificate"))
+                let reason = "it closed the connection; that node may be overloaded or have no certificate";
+                Err(io::Error::new(error.kind(), reason))
             }
             Err(error) => Err(error),
         }
