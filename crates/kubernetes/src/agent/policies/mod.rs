@@ -24,8 +24,10 @@ use crate::{RUNTIME_CLASS, paths};
 
 /// How often a pod's job is checked while it doesn't exist, is busy, or has another holder.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often it is checked otherwise, in case it was recreated, and for an observer, in case its promotion is delayed.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often an observer's job is checked. If the controller fails after the handover, the holder is still annotated as one.
+const OBSERVER_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a holder's job is checked, in case it was recreated.
+const HOLDER_INTERVAL: Duration = Duration::from_secs(60);
 /// A job on a node that doesn't respond delays the others for at most this long.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -104,23 +106,42 @@ fn write_files(wanted: &Policies) -> io::Result<()> {
     Ok(())
 }
 
+/// When the pods' jobs are checked next, by the pods' UIDs.
+#[derive(Default)]
+struct Schedule(HashMap<String, (Wanted, Instant)>);
+
+impl Schedule {
+    /// Selects the pods that are new or changed, or whose interval has passed.
+    fn due(&mut self, mut pods: Policies, now: Instant) -> Policies {
+        self.0.retain(|uid, (known, next)| pods.get(uid) == Some(known) && now < *next);
+        pods.retain(|uid, _| !self.0.contains_key(uid));
+        pods
+    }
+
+    fn checked(&mut self, uid: String, wanted: Wanted, is_holder: bool, now: Instant) {
+        let interval = match (is_holder, wanted.is_observer) {
+            (true, _) => HOLDER_INTERVAL,
+            (false, true) => OBSERVER_INTERVAL,
+            (false, false) => return,
+        };
+        self.0.insert(uid, (wanted, now + interval));
+    }
+}
+
 async fn update_jobs(daemon: &api::Client, mut changes: watch::Receiver<Policies>) -> anyhow::Result<()> {
-    let mut confirmed = HashMap::<String, (Wanted, Instant)>::new();
+    let mut schedule = Schedule::default();
     let mut failures = HashMap::new();
     loop {
-        let mut due = changes.borrow_and_update().clone();
-        failures.retain(|uid, _| due.contains_key(uid));
-        confirmed.retain(|uid, (known, at)| due.get(uid) == Some(known) && at.elapsed() < RECHECK_INTERVAL);
-        due.retain(|uid, _| !confirmed.contains_key(uid));
+        let pods = changes.borrow_and_update().clone();
+        failures.retain(|uid, _| pods.contains_key(uid));
+        let due = schedule.due(pods, Instant::now());
         let results =
             join_all(due.iter().map(|(uid, wanted)| timeout(DAEMON_TIMEOUT, update_job(daemon, uid, wanted)))).await;
         for ((uid, wanted), result) in due.into_iter().zip(results) {
             match result.context("the job's node doesn't respond").and_then(|result| Ok(result?)) {
                 Ok(is_holder) => {
                     failures.remove(&uid);
-                    // An observer is due again when it loses its annotation.
-                    let is_confirmed = is_holder || wanted.is_observer;
-                    confirmed.extend(is_confirmed.then(|| (uid, (wanted, Instant::now()))));
+                    schedule.checked(uid, wanted, is_holder, Instant::now());
                 }
                 Err(error) => {
                     let count: &mut u32 = failures.entry(uid).or_default();
@@ -153,4 +174,33 @@ async fn update_job(daemon: &api::Client, uid: &str, wanted: &Wanted) -> Result<
         tracing::info!(pod = wanted.pod, job = wanted.job, "changed the network policy");
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pod(is_observer: bool) -> Wanted {
+        Wanted { pod: "default/web".into(), job: "job".into(), is_observer, policy: NetworkPolicy::default() }
+    }
+
+    /// The seconds from a check of `checked` until the pod is due, if it is `current` from then on.
+    fn seconds_until_due(checked: Wanted, is_holder: bool, current: Wanted) -> Option<u64> {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        schedule.checked("uid".into(), checked, is_holder, start);
+        let pods = Policies::from([("uid".into(), current)]);
+        (0..600).find(|&seconds| !schedule.due(pods.clone(), start + Duration::from_secs(seconds)).is_empty())
+    }
+
+    #[test]
+    fn pods_that_may_get_a_job_are_checked_sooner_than_holders() {
+        assert_eq!(seconds_until_due(pod(false), false, pod(false)), Some(0));
+        assert_eq!(seconds_until_due(pod(true), false, pod(true)), Some(5));
+        assert_eq!(seconds_until_due(pod(false), true, pod(false)), Some(60));
+    }
+
+    #[test]
+    fn a_promoted_observer_is_checked_at_once() {
+        assert_eq!(seconds_until_due(pod(true), false, pod(false)), Some(0));
+    }
 }
