@@ -6,6 +6,7 @@
 pub mod counter;
 pub mod datagrams;
 pub mod fixture;
+pub mod image;
 pub mod iperf;
 pub mod kubernetes;
 pub mod load;

@@ -8,7 +8,7 @@ use cluster_addr::store::{
 };
 use cluster_addr::{AddressChoice, Cluster, NewJob, NodeRecord, Transfer};
 
-use crate::hosts::{EtcdHost, Handle, Host};
+use super::hosts::{EtcdHost, Handle, Host};
 
 fn put(key: &str, value: &str) -> Transaction {
     Transaction::default().put(key, value.as_bytes().to_vec())

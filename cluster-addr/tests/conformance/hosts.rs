@@ -8,7 +8,7 @@ use std::sync::Arc;
 use cluster_addr::store::{ClusterStore, Expect, Outcome, StoreError, Transaction};
 use cluster_addr::{Embedded, Etcd};
 
-use crate::members::Members;
+use super::members::Members;
 
 /// If set, the test process writes to the named store file until it is killed.
 pub const WRITER: &str = "CLUSTER_ADDR_TEST_WRITER";
@@ -70,7 +70,7 @@ impl Host for EmbeddedHost {
     async fn kill_while_writing(&mut self, first: u64) -> u64 {
         self.restart();
         let mut child = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "embedded_survives_kills_during_writes", "--nocapture", "--test-threads=1"])
+            .args(["--exact", "conformance::embedded_survives_kills_during_writes", "--nocapture", "--test-threads=1"])
             .env(WRITER, self.path())
             .env("FIRST", first.to_string())
             .stdout(Stdio::piped())
@@ -186,7 +186,7 @@ pub fn on_small_disk() {
     let status = Command::new("unshare")
         .args(["--mount", "sh", "-c", script])
         .arg(std::env::current_exe().expect("this program"))
-        .args(["--exact", "embedded_recovers_from_a_full_disk", "--nocapture"])
+        .args(["--exact", "conformance::embedded_recovers_from_a_full_disk", "--nocapture"])
         .env(FULL, directory.path())
         .status();
     assert!(status.expect("unshare runs (this needs root)").success());

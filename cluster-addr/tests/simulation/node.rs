@@ -1,4 +1,4 @@
-//! A simulated daemon. Its jobs exist only as entries in the [`World`](crate::world::World).
+//! A simulated daemon. Its jobs exist only as entries in the [`World`](crate::simulation::world::World).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use cluster_addr::cluster::Clock;
 use cluster_addr::{AddressChoice, Cluster, JobId, JobRecord, NewJob, NodeRecord, Transfer};
 
-use crate::world::{Shared, StoreConnection, World, lock, sleep};
+use super::world::{Shared, StoreConnection, World, lock, sleep};
 
 /// Above this number of jobs, a node releases one instead of creating one.
 const JOBS_MAX: usize = 150;

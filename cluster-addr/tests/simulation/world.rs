@@ -17,8 +17,8 @@ use cluster_addr::store::{
 };
 use cluster_addr::{ClusterRecord, JobId, JobRecord, Prefix};
 
-use crate::history::{Event, History};
-use crate::node;
+use super::history::{Event, History};
+use super::node;
 
 /// How long a node waits for a response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use api::{AttachEvent, ErrorKind, Exit, ShimEvent, ShimRequest};
 
-use crate::harness::{Cluster, TIMEOUT};
+use super::harness::{Cluster, TIMEOUT};
 
 fn assert_clean(cluster: &Cluster) {
     let devices = cluster.a.devices();

@@ -9,7 +9,7 @@ use handoff::frame::HEADER_LEN;
 use handoff::{Header, Message, SectionKind, encode};
 use netplane::NetImage;
 
-use crate::harness::{Cluster, Node, Shim, TIMEOUT, connected_pair, start_move};
+use super::harness::{Cluster, Node, Shim, TIMEOUT, connected_pair, start_move};
 
 /// Prints a counter every few milliseconds, and exits when it receives input.
 const COUNTER: &[&str] = &[

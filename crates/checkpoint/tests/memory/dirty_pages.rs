@@ -5,9 +5,9 @@ use std::io;
 use checkpoint::memory::{Layout, MemoryChunk, MemorySink};
 use sys::libc::{self, MAP_PRIVATE};
 
-use crate::HugePages;
-use crate::puppet::{Migration, PAGE};
-use crate::support::Scratch;
+use super::HugePages;
+use super::puppet::{Migration, PAGE};
+use super::support::Scratch;
 
 /// A sink that passes each batch to a closure.
 struct Batches<F>(F);

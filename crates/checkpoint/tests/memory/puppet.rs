@@ -7,8 +7,8 @@ use std::time::Duration;
 use checkpoint::memory::{Layout, MemoryChunk, MemorySink, RoundStats, Sample, TrackedProcess, Tracker};
 use sys::libc;
 
-use crate::support::{Scratch, Target, inject, new_tracker};
-use crate::{Source, assert_same, processes};
+use super::support::{Scratch, Target, inject, new_tracker};
+use super::{Source, assert_same, processes};
 
 pub const PAGE: u64 = 4096;
 /// The descriptor of the program's memfd.

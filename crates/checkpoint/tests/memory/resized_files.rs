@@ -2,8 +2,8 @@
 
 use sys::libc::MAP_PRIVATE;
 
-use crate::puppet::{Migration, PAGE};
-use crate::support::Scratch;
+use super::puppet::{Migration, PAGE};
+use super::support::Scratch;
 
 #[test]
 fn a_private_page_beyond_the_announced_size_is_sent_later() {

@@ -11,9 +11,9 @@ use sys::libc::{self, MAP_SHARED};
 use sys::memory::memfd::SharedMapping;
 use sys::memory::vm;
 
-use crate::puppet::{MEMFD, Migration, PAGE, Puppet};
-use crate::support::{Scratch, inject};
-use crate::{Source, processes};
+use super::puppet::{MEMFD, Migration, PAGE, Puppet};
+use super::support::{Scratch, inject};
+use super::{Source, processes};
 
 /// The size of an object, of which the first [`FILLED`] pages have data.
 const PAGES: u64 = 2048;

@@ -2,9 +2,9 @@
 
 use lifecycle::{Durability, Event, Intent, Machine, Operation, Refusal, Request, Transit};
 
-use crate::job::{Definition, Edit, Error, NodeId, Policy, Shim, TERMINATION};
-use crate::store::{JOBS_MAX, NODES, Status};
-use crate::world::{Place, World};
+use super::job::{Definition, Edit, Error, NodeId, Policy, Shim, TERMINATION};
+use super::store::{JOBS_MAX, NODES, Status};
+use super::world::{Place, World};
 
 const POLICIES: [Policy; 4] = [Policy::No, Policy::OnFailure, Policy::UnlessStopped, Policy::UnlessStopped];
 

@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 
 use lifecycle::{Cause, Effect, Event, Failure, Machine, Outcome, Request, State, Stored, Ticket};
 
-use crate::commands::Command;
-use crate::job::{Definition, Error, Exit, Phase};
-use crate::promises::Violation;
-use crate::store::Records;
-use crate::world::{Place, World};
+use super::commands::Command;
+use super::job::{Definition, Error, Exit, Phase};
+use super::promises::Violation;
+use super::store::Records;
+use super::world::{Place, World};
 
 /// How many effects may follow one another without an input, a reply or a pause.
 const STREAK_MAX: usize = 30;

@@ -2,10 +2,10 @@
 
 use lifecycle::{Cause, Effect, Event, Failure, Intent, Outcome, Signal, Stored, Version, Write};
 
-use crate::driver::Snapshot;
-use crate::job::{Definition, Directory, Error, JobId, Phase, Policy, Shim};
-use crate::store::{Manifest, Owner, Records, Status, Transaction};
-use crate::world::{Defect, Place, World};
+use super::driver::Snapshot;
+use super::job::{Definition, Directory, Error, JobId, Phase, Policy, Shim};
+use super::store::{Manifest, Owner, Records, Status, Transaction};
+use super::world::{Defect, Place, World};
 
 type Result<T = ()> = std::result::Result<T, Failure<Error>>;
 

@@ -1,8 +1,8 @@
 //! Failures of jobs, nodes and the store, and their repair. Those of single effects are in `effects`.
 
-use crate::job::{Exit, JobId, NodeId, Phase, Shim};
-use crate::store::{NODES, Owner, Store, Transaction};
-use crate::world::{Node, World};
+use super::job::{Exit, JobId, NodeId, Phase, Shim};
+use super::store::{NODES, Owner, Store, Transaction};
+use super::world::{Node, World};
 
 #[derive(Debug, Clone, Copy)]
 pub enum Mishap {

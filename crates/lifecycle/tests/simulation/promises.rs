@@ -4,10 +4,10 @@
 
 use lifecycle::{Durability, Intent};
 
-use crate::commands::Verb;
-use crate::job::{Definition, Edit, JobId, NodeId, Policy, Shim};
-use crate::store::{JOBS_MAX, NODES};
-use crate::world::{Place, Slot, World};
+use super::commands::Verb;
+use super::job::{Definition, Edit, JobId, NodeId, Policy, Shim};
+use super::store::{JOBS_MAX, NODES};
+use super::world::{Place, Slot, World};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Violation {
@@ -106,7 +106,7 @@ impl World {
         }
     }
 
-    /// A command may take effect even if it fails. Returns [`Command::turn`](crate::commands::Command::turn).
+    /// A command may take effect even if it fails. Returns [`Command::turn`](crate::simulation::commands::Command::turn).
     pub fn note_command(&mut self, job: JobId, verb: Verb) -> Option<u32> {
         let promises = &mut self.promises[job];
         match verb {

@@ -2,10 +2,10 @@
 
 use lifecycle::{Claim, Custody, Event, Failure, Machine, Orphan};
 
-use crate::commands::Verb;
-use crate::job::{Definition, Error, JobId, NodeId, Policy};
-use crate::store::{Records, Status};
-use crate::world::{Defect, Place, World};
+use super::commands::Verb;
+use super::job::{Definition, Error, JobId, NodeId, Policy};
+use super::store::{Records, Status};
+use super::world::{Defect, Place, World};
 
 const SWEEP_RETRY_MS: u64 = 1000;
 

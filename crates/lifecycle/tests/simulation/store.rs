@@ -2,7 +2,7 @@
 
 use lifecycle::{Claim, Custody, Entry, Stored, Version};
 
-use crate::job::{Definition, JobId, NodeId};
+use super::job::{Definition, JobId, NodeId};
 
 pub const NODES: usize = 3;
 pub const JOBS_MAX: usize = 12;

@@ -4,9 +4,9 @@
 
 use lifecycle::{Event, Machine, Transit};
 
-use crate::job::{Directory, JobId, NodeId, Phase, Shim};
-use crate::store::{Owner, Records};
-use crate::world::{Place, World};
+use super::job::{Directory, JobId, NodeId, Phase, Shim};
+use super::store::{Owner, Records};
+use super::world::{Place, World};
 
 pub struct Transfer {
     pub source: Place,

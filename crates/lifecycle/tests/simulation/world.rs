@@ -5,11 +5,11 @@ use std::ops::{Index, IndexMut};
 use fastrand::Rng;
 use lifecycle::{Event, Failure};
 
-use crate::driver::Driver;
-use crate::job::{Directory, Error, JobId, NodeId, Phase, Shim};
-use crate::promises::{Promises, Violation};
-use crate::store::{NODES, Records, Store, Transaction};
-use crate::transfers::Transfer;
+use super::driver::Driver;
+use super::job::{Directory, Error, JobId, NodeId, Phase, Shim};
+use super::promises::{Promises, Violation};
+use super::store::{NODES, Records, Store, Transaction};
+use super::transfers::Transfer;
 
 /// How many steps the nodes may take to come to rest.
 const SETTLING_STEPS_MAX: usize = 2000;

@@ -5,10 +5,10 @@ use std::os::unix::fs::MetadataExt;
 
 use volumes::{CopyState, ImageSpec, Location};
 
-use crate::snapshot::{assert_same, snapshot};
-use crate::support::{Link, Node, OWNER, Python, directory, isolated, migrate, pair, settle, sh};
+use super::snapshot::{assert_same, snapshot};
+use super::support::{Link, Node, OWNER, Python, directory, isolated, migrate, pair, settle, sh};
 
-/// Relies on timestamps alone; [`crate::tracking`] has the other case.
+/// Relies on timestamps alone; [`crate::transfer::tracking`] has the other case.
 fn write_through_a_mapping(a: &Node, b: &Node) {
     a.sh("head -c 65536 /dev/urandom > mapped");
     migrate(a, b);

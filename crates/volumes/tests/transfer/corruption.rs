@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use volumes::StorageError;
 use volumes::transfer::{Transfer, serve};
 
-use crate::random::Random;
-use crate::support::{Node, OWNER, directory, isolated};
+use super::random::Random;
+use super::support::{Node, OWNER, directory, isolated};
 
 /// Captures the bytes read and written.
 struct Recorder(UnixStream, Arc<Mutex<[Vec<u8>; 2]>>);

@@ -17,8 +17,8 @@ use volumes::transfer::Transfer;
 use volumes::{ImageSpec, Location, StorageError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::snapshot::{Snapshot, assert_same, snapshot};
-use crate::support::{DATA, Link, Node, OWNER, Python, directory, isolated, settle};
+use super::snapshot::{Snapshot, assert_same, snapshot};
+use super::support::{DATA, Link, Node, OWNER, Python, directory, isolated, settle};
 
 const FILES: [&str; 4] = ["f0", "f1", "f2", "f3"];
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use volumes::transfer::Conflict;
 use volumes::{Baseline, Selection};
 
-use crate::snapshot::{assert_same, snapshot};
-use crate::support::{DATA, Link, Node, OWNER, Python, directory, isolated, migrate, pair, refusal, sh};
+use super::snapshot::{assert_same, snapshot};
+use super::support::{DATA, Link, Node, OWNER, Python, directory, isolated, migrate, pair, refusal, sh};
 
 fn path(name: &str) -> PathBuf {
     Path::new(DATA).join(name)

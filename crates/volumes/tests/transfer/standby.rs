@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use volumes::transfer::{Transfer, recover, serve_standby};
 use volumes::{ImageSpec, Location};
 
-use crate::random::{Kind, Random, operate, seed_and_time};
-use crate::snapshot::{Snapshot, assert_same, snapshot};
-use crate::support::{Node, OWNER, directory, isolated, sh};
+use super::random::{Kind, Random, operate, seed_and_time};
+use super::snapshot::{Snapshot, assert_same, snapshot};
+use super::support::{Node, OWNER, directory, isolated, sh};
 
 struct World {
     kind: Kind,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use volumes::transfer::{Conflict, Round, Transfer, Undecided, serve};
 use volumes::{Location, Storage};
 
-use crate::snapshot::{Snapshot, assert_same, snapshot};
+use super::snapshot::{Snapshot, assert_same, snapshot};
 
 pub const OWNER: &str = "0123456789abcdef0123456789abcdef";
 /// The volume's path on each node.

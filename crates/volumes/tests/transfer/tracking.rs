@@ -4,8 +4,8 @@ use std::fs;
 
 use volumes::transfer::Round;
 
-use crate::snapshot::assert_same;
-use crate::support::{Link, Node, Python, isolated, pair, sh};
+use super::snapshot::assert_same;
+use super::support::{Link, Node, Python, isolated, pair, sh};
 
 const LARGE: &str = "head -c 16M /dev/urandom > large; mkdir many; cd many; seq 300 | xargs touch";
 

@@ -1,0 +1,4 @@
+//! The integration tests of `cluster-addr`.
+
+mod conformance;
+mod simulation;

@@ -1,0 +1,4 @@
+//! The integration tests of `checkpoint`.
+
+mod descriptors;
+mod memory;

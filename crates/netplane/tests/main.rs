@@ -1,0 +1,4 @@
+//! The integration tests of `netplane`.
+
+mod differential;
+mod net_plane;

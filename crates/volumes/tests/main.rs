@@ -1,0 +1,4 @@
+//! The integration tests of `volumes`.
+
+mod transfer;
+mod v1;

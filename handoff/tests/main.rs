@@ -1,0 +1,4 @@
+//! The integration tests of `handoff`.
+
+mod codec;
+mod simulation;

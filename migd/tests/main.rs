@@ -1,0 +1,4 @@
+//! The integration tests of `migd`.
+
+mod reference;
+mod shim;

@@ -1,0 +1,6 @@
+//! The integration tests of `netstack`.
+
+mod compliance;
+mod example;
+mod harness;
+mod stack;

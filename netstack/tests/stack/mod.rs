@@ -1,0 +1,14 @@
+//! Tests of whole stacks in virtual time.
+
+mod chaos;
+mod cuts;
+mod datagrams;
+mod exchanges;
+mod freeze_thaw;
+mod golden;
+mod pair;
+mod path_mtu;
+mod requirements;
+mod simulator;
+mod states;
+mod takeover;

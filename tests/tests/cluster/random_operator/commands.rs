@@ -1,0 +1,220 @@
+//! The commands of the operators, and what each promises if it succeeds.
+
+use std::time::Instant;
+
+use api::{Bind, LifecycleRequest, NetworkPolicy, PolicyRule, Relabeling, TcpEngine, Transport};
+use fastrand::Rng;
+
+use super::cluster::{Cluster, NODES};
+use super::history::{Fact, State};
+use super::jobs::{Job, PORTS, unique_number};
+
+pub const RUNNING: Fact = Fact::State(State::Running);
+const DOWN: Fact = Fact::State(State::Down);
+
+const FAILOVER: &str = "--failover auto --standby auto --standby-interval 1s --allow-stale 1h";
+
+type Outcome = Result<(), String>;
+
+enum Command {
+    Concurrent(fn(&Turn) -> Outcome),
+    /// No other operator picks the job meanwhile. It is skipped after a conversion, which may have replaced VOLUME.
+    Alone(fn(&Turn) -> Outcome),
+}
+use Command::{Alone, Concurrent};
+
+/// The commands with their weights. See [`Turn::migd`] for the words in capitals.
+const COMMANDS: &[(usize, Command)] = &[
+    (2, Concurrent(|it| it.migd("stop JOB", &[DOWN]))),
+    (1, Concurrent(|it| it.migd("kill JOB", &[DOWN]))),
+    // The server crashes, and its policy restarts it.
+    (1, Concurrent(|it| it.migd("kill -s USR1 JOB", &[]))),
+    (3, Concurrent(|it| it.migd("start JOB", &[RUNNING]))),
+    (2, Concurrent(|it| it.migd("stop JOB", &[DOWN]).and_then(|()| it.migd("start JOB --on NODE", &[RUNNING])))),
+    (1, Concurrent(|it| it.migd("restart JOB", &[RUNNING]))),
+    (1, Concurrent(|it| it.migd("refresh JOB", &[]))),
+    (2, Concurrent(|it| it.migd("update --restart=on-failure:NUMBER JOB", &[Fact::Limit(it.number)]))),
+    (2, Concurrent(|it| it.migd("upgrade --hold JOB IMAGE -- PROGRAM", &[Fact::Version(it.number)]))),
+    (2, Concurrent(|it| it.migd("move JOB NODE", &[]))),
+    (3, Concurrent(|it| it.migd("move JOB NODE --tcp ENGINE", &[Fact::Engine(it.engine())]))),
+    (1, Concurrent(|it| it.migd("move JOB NODE --post-copy", &[]))),
+    (1, Concurrent(|it| it.migd("move JOB NODE --sockets home", &[]))),
+    (1, Concurrent(|it| it.migd("drain NODE --keep-going --timeout 20s", &[]).and(it.migd("undrain NODE", &[])))),
+    (1, Concurrent(|it| it.migd("node label NODE turn=NUMBER", &[]))),
+    (1, Concurrent(|it| it.migd("node lend NODE", &[]).and(it.migd("node unlend NODE", &[])))),
+    (1, Concurrent(|it| it.migd(if it.number % 3 == 0 { "balance on --policy pack" } else { "balance off" }, &[]))),
+    (1, Concurrent(|it| it.migd(if it.number % 2 == 0 { "cluster nat on" } else { "cluster nat off" }, &[]))),
+    (2, Concurrent(|it| it.migd("update --standby auto --standby-interval 1s JOB", &[]))),
+    (1, Concurrent(|it| it.migd("update --standby NODE JOB", &[]))),
+    (1, Concurrent(|it| it.migd("update --standby none JOB", &[]))),
+    (3, Concurrent(|it| it.migd(&format!("update {FAILOVER} JOB"), &[]))),
+    (1, Concurrent(|it| it.migd("update --failover manual JOB", &[]))),
+    (1, Concurrent(|it| it.migd("volume export VOLUME -o FILE.tar", &[]))),
+    (1, Concurrent(|it| it.migd("move --cancel JOB", &[]))),
+    (1, Concurrent(|it| it.migd("volume prune", &[]))),
+    (1, Concurrent(|it| it.migd("image prune", &[]))),
+    (
+        1,
+        Concurrent(|it| {
+            it.migd("volume create v-NUMBER --size 16m --preallocate", &[]).and(it.migd("volume rm v-NUMBER", &[]))
+        }),
+    ),
+    (1, Concurrent(|it| it.migd("addr reserve a-NUMBER", &[]).and(it.migd("addr release a-NUMBER", &[])))),
+    (1, Concurrent(|it| it.cluster.back_up())),
+    (2, Concurrent(relabel)),
+    (2, Concurrent(set_policy)),
+    (1, Concurrent(redirect)),
+    (2, Alone(add_container)),
+    (1, Concurrent(|it| it.migd("rm -f JOB/side", &[]))),
+    (1, Concurrent(|it| it.migd("stop JOB/side", &[]))),
+    (1, Concurrent(|it| it.migd("restart JOB/side", &[]))),
+    (1, Concurrent(|it| it.migd("kill -s USR1 JOB/side", &[]))),
+    (1, Alone(remove_first_container)),
+    (2, Alone(replace)),
+    (1, Alone(checkpoint)),
+    (1, Alone(convert)),
+    (1, Alone(|it| it.migd("stop JOB", &[DOWN]).map(|()| it.expect_refusal("volume rm VOLUME")))),
+    (
+        1,
+        Alone(|it| {
+            it.migd("start JOB", &[RUNNING]).map(|()| it.expect_refusal("run -d --name JOB -v VOLUME:/mnt true"))
+        }),
+    ),
+];
+
+/// The random arguments of one command.
+pub struct Turn<'a> {
+    cluster: &'a Cluster,
+    job: &'a Job,
+    /// The node that gets the command.
+    via: &'a str,
+    node: &'a str,
+    number: u64,
+}
+
+impl<'a> Turn<'a> {
+    pub fn new(cluster: &'a Cluster, via: &'a str, job: &'a Job) -> Turn<'a> {
+        Turn { cluster, job, via, node: via, number: unique_number() }
+    }
+
+    /// Fills in a command line and runs it. The facts hold if it succeeds, and may hold if it fails.
+    pub fn migd(&self, template: &str, facts: &[Fact]) -> Outcome {
+        let Turn { cluster, job, via, node, number } = *self;
+        let words = [
+            ("JOB", job.name),
+            ("NODE", node),
+            ("ENGINE", &self.engine().to_string()),
+            ("NUMBER", &number.to_string()),
+            ("VOLUME", job.volume),
+            ("FILE", &job.file),
+            ("IMAGE", &job.image()),
+            ("PROGRAM", &job.program(number)),
+        ];
+        let line = words.iter().fold(template.to_owned(), |line, (word, value)| line.replace(word, value));
+        self.record(facts, || cluster.migd(via, &line))
+    }
+
+    fn request(&self, request: LifecycleRequest, facts: &[Fact]) -> Outcome {
+        self.record(facts, || self.cluster.request(self.via, self.job.name, request))
+    }
+
+    fn record(&self, facts: &[Fact], command: impl FnOnce() -> Outcome) -> Outcome {
+        let (began, outcome) = (Instant::now(), command());
+        let history = &mut self.job.known().history;
+        facts
+            .iter()
+            .for_each(|fact| if outcome.is_ok() { history.confirm(*fact, began) } else { history.allow(*fact) });
+        outcome
+    }
+
+    fn engine(&self) -> TcpEngine {
+        if self.number.is_multiple_of(2) { TcpEngine::User } else { TcpEngine::Kernel }
+    }
+
+    fn expect_refusal(&self, template: &str) {
+        let is_refused = self.migd(template, &[]).is_err();
+        assert!(is_refused || self.job.known().is_lost, "`{template}` has succeeded for job {}", self.job.name);
+    }
+}
+
+pub fn issue_any(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
+    let [via, node] = [(); 2].map(|()| NODES[rng.usize(..NODES.len())]);
+    let turn = Turn { node, ..Turn::new(cluster, via, &jobs[rng.usize(..jobs.len())]) };
+    let deck = Vec::from_iter(COMMANDS.iter().flat_map(|(weight, command)| std::iter::repeat_n(command, *weight)));
+    // Any command may fail. The job's history has the consequences.
+    let _ = match deck[rng.usize(..deck.len())] {
+        Concurrent(command) => turn.job.turn.read().ok().map(|_shared| command(&turn)),
+        Alone(command) => {
+            turn.job.turn.write().ok().filter(|_| turn.job.known().converted.is_none()).map(|_exclusive| command(&turn))
+        }
+    };
+}
+
+/// Creates a job while all nodes are up.
+pub fn run(cluster: &Cluster, node: &str, job: &Job) -> Outcome {
+    let turn = Turn::new(cluster, node, job);
+    create(&turn, if turn.number.is_multiple_of(3) { "" } else { FAILOVER })
+}
+
+fn create(turn @ &Turn { cluster, via: node, job, .. }: &Turn, failover: &str) -> Outcome {
+    let binds = job.binds();
+    cluster.create_origins(node);
+    let line = format!(
+        "run -d --name JOB --tcp ENGINE --restart=on-failure:NUMBER {failover} -v VOLUME:/mnt {binds} IMAGE -- PROGRAM"
+    );
+    let (version, limit, engine) = (Fact::Version(turn.number), Fact::Limit(turn.number), Fact::Engine(turn.engine()));
+    turn.migd(&line, &[RUNNING, version, limit, engine, Fact::Label(0), Fact::HasPolicy(false)])?;
+    if !job.image().is_empty() && !turn.number.is_multiple_of(4) {
+        // The job exists without it too.
+        let _ = add_container(turn);
+    }
+    job.find(cluster, node).map(drop)
+}
+
+fn relabel(turn: &Turn) -> Outcome {
+    let change = Relabeling::new([].into(), [("turn".to_owned(), turn.number.to_string())].into());
+    turn.request(LifecycleRequest::Relabel(change), &[Fact::Label(turn.number)])
+}
+
+fn set_policy(turn: &Turn) -> Outcome {
+    let rule = PolicyRule::new(vec!["0.0.0.0/0".parse().expect("a network")], Some(vec![(Transport::Tcp, PORTS)]));
+    let policy = NetworkPolicy::new((!turn.number.is_multiple_of(3)).then(|| vec![rule]), None);
+    let fact = Fact::HasPolicy(!policy.is_open());
+    turn.request(LifecycleRequest::SetNetworkPolicy(policy), &[fact])
+}
+
+/// Gives a bind the same directory of another node as its origin.
+fn redirect(turn: &Turn) -> Outcome {
+    turn.cluster.create_origins(turn.node);
+    let origins = [("/srv/view".to_owned(), Bind::new(turn.node, "/srv/origin", false))];
+    turn.request(LifecycleRequest::Redirect(origins.into()), &[])
+}
+
+/// Adds a second server that reads the same volume.
+fn add_container(turn: &Turn) -> Outcome {
+    let options = "--restart=always -v VOLUME:/mnt --tmpfs /tmp";
+    turn.migd(&format!("run -d --job JOB --name side {options} IMAGE -- {}", turn.job.side_program()), &[])
+}
+
+/// The other commands then meet the job without its server, until the round's checks replace it.
+fn remove_first_container(turn: &Turn) -> Outcome {
+    turn.job.known().may_lack_first = true;
+    turn.migd("rm -f JOB/JOB", &[])
+}
+
+fn replace(turn: &Turn) -> Outcome {
+    turn.migd("rm -f JOB", &[Fact::State(State::Removed)]).inspect_err(|_| turn.job.known().history.allow(DOWN))?;
+    // With --allow-stale, it would rightly start on an old copy if the volume's node is down.
+    create(&Turn::new(turn.cluster, turn.node, turn.job), "")
+}
+
+fn checkpoint(turn: &Turn) -> Outcome {
+    turn.migd("checkpoint JOB -o FILE", &[Fact::State(State::InFile)])?;
+    turn.migd("restore FILE --node NODE", &[RUNNING])
+}
+
+/// It is refused for a job that has a managed volume already.
+fn convert(turn: &Turn) -> Outcome {
+    turn.job.known().converted = turn.job.volume.starts_with('/').then(|| format!("c-{}", turn.number));
+    turn.migd("volume convert JOB /mnt --name c-NUMBER", &[]).inspect_err(|_| turn.job.known().history.allow(DOWN))
+}

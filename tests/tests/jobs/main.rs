@@ -1,0 +1,13 @@
+//! Running, observing, upgrading and stopping jobs and containers.
+
+mod command_line;
+mod containers;
+mod durable_jobs;
+mod exec;
+mod health;
+mod isolation;
+mod lifecycle;
+mod load;
+mod monitoring;
+mod run;
+mod upgrade;

@@ -1,0 +1,14 @@
+//! Migrations of processes: their state, memory, limits and failures.
+
+mod busy_programs;
+mod checkpoints;
+mod clock;
+mod continuity;
+mod convergence;
+mod faults;
+mod migration_control;
+mod observable_state;
+mod post_copy;
+mod process_states;
+mod surroundings;
+mod uninterruptible;

@@ -1,0 +1,13 @@
+//! Volumes, their copies and backups, and the other files that jobs use.
+
+mod backups;
+mod file_identity;
+mod file_operations;
+mod file_transfer;
+mod full_disks;
+mod node_files;
+mod open_files;
+mod standby;
+mod volume_safety;
+mod volume_speed;
+mod volumes;
