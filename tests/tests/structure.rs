@@ -14,7 +14,7 @@ const LAYERED_CRATES: [&str; 2] = ["sys", "netplane"];
 fn crates() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
     let list = |directory: PathBuf| fs::read_dir(directory).expect("the workspace can be listed");
-    let entries = list(root.to_owned()).chain(list(root.join("crates")));
+    let entries = [root.to_owned(), root.join("crates"), root.join("crates/daemon")].into_iter().flat_map(list);
     let sources = entries.map(|entry| entry.expect("an entry").path().join("src"));
     sources.filter(|source| source.join("lib.rs").exists()).collect()
 }
@@ -187,17 +187,22 @@ fn sibling_directories_form_no_import_cycle() {
     assert_acyclic(&sources, |source| between_siblings(&imports(source)));
 }
 
-/// The table in the daemon's `lib.rs` lists its layers from the top.
+/// In a crate with several subsystems, the table in `lib.rs` lists them from the top. Cargo orders the crates.
 #[test]
 fn the_subsystems_of_the_daemon_use_only_lower_layers() {
-    let source = crates().into_iter().find(|source| source.ends_with("daemon/src")).expect("the daemon");
+    for path in ["daemon/src", "daemon/migration/src", "daemon/cluster/src", "daemon/node/src"] {
+        assert_layered(&crates().into_iter().find(|source| source.ends_with(path)).expect("a crate of the daemon"));
+    }
+}
+
+fn assert_layered(source: &Path) {
     let map = fs::read_to_string(source.join("lib.rs")).expect("a source file");
     let layers: Vec<_> = map.lines().filter_map(|line| line.strip_prefix("//! | ")?.split('|').next()).collect();
     let depth = |module: &Module| {
         let found = layers.iter().position(|layer| layer.contains(&format!("[`{}`]", module[0])));
         found.unwrap_or_else(|| panic!("the table lacks {}", module[0]))
     };
-    for (from, used) in imports(&source) {
+    for (from, used) in imports(source) {
         for to in used {
             assert!(depth(&from) <= depth(&to), "{} uses {}, a higher layer", from.join("::"), to.join("::"));
         }

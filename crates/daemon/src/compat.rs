@@ -3,8 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use crate::ClusterFile;
-use crate::Configuration;
+use crate::{ClusterFile, Configuration};
 
 #[deprecated(note = "renamed to `ClusterFile`")]
 pub type Remembered = ClusterFile;

@@ -7,12 +7,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use daemon_node::machine::{self, RunningShim};
+use daemon_node::node::files::shutdown_marker;
 use host::paths::JobPaths;
 use nix::libc::SIGTERM;
 use sys::process::{pidfd_open, pidfd_send_signal};
-
-use crate::machine::{self, RunningShim};
-use crate::node::files::shutdown_marker;
 
 /// How long the shims may take. A shim kills its job at most 40 seconds after SIGTERM, and then closes its connections.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,6 +10,26 @@ use std::sync::{Arc, OnceLock};
 use anyhow::{Context, bail};
 use api::{CpuBaseline, Prevented, RequestedLimits};
 use cluster_addr::store::etcd::EtcdLocation;
+use daemon_cluster::network::context::NetworkContext;
+use daemon_cluster::network::options::NetworkArgs;
+use daemon_cluster::network::{conflicts, entry, gateway, names, path_state, paths, repair, routes, topology_watch};
+use daemon_cluster::pki::enroll::{self, Enrollment};
+use daemon_cluster::pki::renew;
+use daemon_cluster::replication::replicas;
+use daemon_jobs::{adopt, failover, sweep};
+use daemon_migration::balancer;
+use daemon_migration::monitor::{node_events, recorder};
+use daemon_node::machine::kernel_setup::NodeNetwork;
+use daemon_node::machine::{self, Linux, Machine, checks};
+use daemon_node::node::Node;
+use daemon_node::node::cluster_file::ClusterFile;
+use daemon_node::node::members::Members;
+use daemon_node::node::registry::Registry;
+use daemon_node::peer::{Peers, TlsMode, Trust};
+use daemon_node::store::handle::Store;
+use daemon_node::store::job_cache::JobCache;
+use daemon_node::topology::Reach;
+use daemon_node::{state_dir, systemd, task};
 use host::cgroups::ServiceCgroup;
 use host::paths::StatePaths;
 use ipnet::IpNet;
@@ -18,30 +38,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::configuration::args::{Args, host_name};
 use crate::configuration::{errors, legacy_state};
-use crate::jobs::{adopt, failover, sweep};
-use crate::machine::kernel_setup::NodeNetwork;
-use crate::machine::{self, Linux, Machine, checks};
 use crate::membership::backup_keeper::Keeper;
 use crate::membership::join::{self, JoinMode};
 use crate::membership::{heartbeat, key_sync};
-use crate::monitor::{node_events, recorder};
-use crate::network::context::NetworkContext;
-use crate::network::options::NetworkArgs;
-use crate::network::{conflicts, entry, gateway, names, path_state, paths, repair, routes, topology_watch};
-use crate::node::Node;
-use crate::node::cluster_file::ClusterFile;
-use crate::node::members::Members;
-use crate::node::registry::Registry;
-use crate::peer::{Peers, TlsMode, Trust};
-use crate::pki::enroll::{self, Enrollment};
-use crate::pki::renew;
-use crate::replication::replicas;
 use crate::server::context::Daemon;
 use crate::server::{control, metrics_port, peer_port};
-use crate::store::handle::Store;
-use crate::store::job_cache::JobCache;
-use crate::topology::Reach;
-use crate::{balancer, state_dir, systemd, task};
 
 /// File in the state directory that records the network settings to restore when the last job is gone.
 const NETWORK_FILE: &str = "network.json";
@@ -59,15 +60,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
 /// # Errors
 /// As [`main`].
 pub fn main_with_options(args: Args, network: NetworkArgs, limits: RequestedLimits) -> anyhow::Result<ExitCode> {
-    let terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
-    let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(args.log).with_ansi(terminal);
-    // Reporting a failed log write, for example on a full disk, would panic.
-    let log = log.log_internal_errors(false);
-    if logs_to_journal() {
-        log.without_time().init()
-    } else {
-        log.init()
-    }
+    crate::logging::init(args.log);
     // Jobs are not affected: a shim raises its limit in the same way before it starts one.
     if let Err(error) = sys::process::raise_descriptor_limit() {
         tracing::warn!(%error, "can't raise the limit on open files");
@@ -81,14 +74,6 @@ pub fn main_with_options(args: Args, network: NetworkArgs, limits: RequestedLimi
         store.etcd_member().wait_for_exit();
     }
     result.map(|()| ExitCode::SUCCESS).map_err(|error| errors::locate(error, file.as_deref()))
-}
-
-/// Whether standard error is the journal, which timestamps each line itself (see JOURNAL_STREAM in systemd.exec(5)).
-fn logs_to_journal() -> bool {
-    let error = rustix::fs::fstat(std::io::stderr());
-    error.is_ok_and(|file| {
-        std::env::var("JOURNAL_STREAM").is_ok_and(|it| it == format!("{}:{}", file.st_dev, file.st_ino))
-    })
 }
 
 /// Receives the daemon's store handle, which is needed after [`serve`] has been cancelled.
@@ -331,9 +316,9 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
 fn start_servers(node: &Arc<Daemon>, control: UnixListener, peers: TcpListener) {
     let (tasks, options) = (&node.tasks, node.network.options());
     tasks.spawn("watchdog", systemd::feed_watchdog());
-    crate::storage::health::start(node);
-    crate::storage::archives::leftovers::start(&node.storage);
-    tasks.spawn("load sampler", crate::load::sampler::run(Arc::clone(&node.load)));
+    daemon_storage::health::start(node);
+    daemon_storage::archives::leftovers::start(&node.storage);
+    tasks.spawn("load sampler", daemon_cluster::load::sampler::run(Arc::clone(&node.load)));
     tasks.spawn("control server", control::serve(Arc::clone(node), control));
     tasks.spawn("peer server", peer_port::serve(Arc::clone(node), peers));
     tasks.spawn("name server", names::serve(Arc::clone(node), options.dns_listen.clone()));
@@ -344,24 +329,24 @@ fn start_servers(node: &Arc<Daemon>, control: UnixListener, peers: TcpListener) 
 fn start_cluster_tasks(node: &Arc<Daemon>) {
     let tasks = &node.tasks;
     tasks.spawn("routes", routes::watch(Arc::clone(&node.network)));
-    tasks.spawn("labels", crate::placement::labels::watch(Arc::clone(&node.placement)));
+    tasks.spawn("labels", daemon_cluster::placement::labels::watch(Arc::clone(&node.placement)));
     tasks.spawn("network repair", repair::watch(Arc::clone(&node.network)));
     tasks.spawn("gateway", gateway::watch(Arc::clone(&node.network)));
     tasks.spawn("topology", topology_watch::measure(Arc::clone(&node.network)));
     tasks.spawn("paths", paths::watch(Arc::clone(&node.network)));
     tasks.spawn("entry node", entry::watch(Arc::clone(&node.network)));
     tasks.spawn("heartbeat", heartbeat::run(Arc::clone(&node.membership)));
-    tasks.spawn("gossip", crate::load::gossip::run(Arc::clone(&node.load)));
+    tasks.spawn("gossip", daemon_cluster::load::gossip::run(Arc::clone(&node.load)));
     tasks.spawn("keys", key_sync::watch(Arc::clone(node)));
     tasks.spawn("node events", node_events::watch(Arc::clone(node)));
     tasks.spawn("certificate renewal", renew::watch(Arc::clone(node)));
     tasks.spawn("balancer records", balancer::records::watch(Arc::clone(&node.balancer)));
     tasks.spawn("balancer", balancer::driver::run(Arc::clone(&node.balancer)));
     tasks.spawn("replicas", replicas::reconcile(Arc::clone(node)));
-    tasks.spawn("standby copies", crate::standby::run(Arc::clone(&node.lifecycle)));
-    tasks.spawn("copies of binds", crate::storage::binds::sweep::run(Arc::clone(&node.storage)));
+    tasks.spawn("standby copies", daemon_jobs::standby::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn("copies of binds", daemon_storage::binds::sweep::run(Arc::clone(&node.storage)));
     tasks.spawn("sweep", sweep::run(Arc::clone(&node.lifecycle)));
-    tasks.spawn("witness", crate::jobs::witness::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn("witness", daemon_jobs::witness::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("failover", failover::run(Arc::clone(&node.lifecycle)));
 }
 

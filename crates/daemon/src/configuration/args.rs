@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use api::CpuBaseline;
 use cluster_addr::store::etcd::EtcdLocation;
+use daemon_cluster::network::options::NetworkArgs;
+use daemon_node::topology::Reach;
 use host::units::parse_size;
 use identity::token::Token;
 use ipnet::IpNet;
@@ -12,8 +14,6 @@ use node_net::node_settings::Firewall;
 use tracing::level_filters::LevelFilter;
 
 use super::limits::LimitArgs;
-use crate::network::options::NetworkArgs;
-use crate::topology::Reach;
 
 /// Arguments of `migd daemon`. The command also accepts the options of [`NetworkArgs`] and [`LimitArgs`], which are
 /// parsed separately.

@@ -4,14 +4,12 @@
 //! Running jobs keep their directories, because their shims have them open; the service's state directory gets symbolic
 //! links to them. A reboot ends those jobs and clears their directories in /run.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use anyhow::{Context, bail};
+use daemon_node::node::cluster_file::{ClusterFile, FILE};
 use host::paths::StatePaths;
-
-use crate::node::cluster_file::{ClusterFile, FILE};
 
 /// Takes over the state directory `earlier`, if it exists. No daemon may be using either directory. Can be repeated
 /// after an interruption.

@@ -16,18 +16,17 @@ use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
-
-use crate::{BOOTSTRAP_FILE, ClusterFile, state_dir};
 use addresses::{address_of, device_of};
-use file::Setting;
-
+use anyhow::{Context, bail};
+use daemon_node::state_dir;
 pub use errors::{InvalidSetting, NetworkNotReady};
+use file::Setting;
 pub use late_network::expand_when_online;
 
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::choose;
+use crate::{BOOTSTRAP_FILE, ClusterFile};
 
 /// The configuration file of the packaged service.
 pub const FILE: &str = "/etc/migd/migd.toml";

@@ -9,17 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, DoctorReport, Finding, NodeAddress, Prevented, unix_ms};
+use daemon_cluster::network::context::NetworkContext;
+use daemon_node::machine::checks;
+use daemon_node::node::Node;
+use daemon_node::node::members::Member;
+use daemon_node::peer::protocol::NodeProperties;
+use daemon_node::peer::{Feature, PeerError, request};
+use daemon_node::store::handle::Store;
+use daemon_node::task::boxed;
 use tokio::task::JoinSet;
 
 use super::{dns, jobs, volumes};
-use crate::machine::checks;
-use crate::network::context::NetworkContext;
-use crate::node::Node;
-use crate::node::members::Member;
-use crate::peer::protocol::NodeProperties;
-use crate::peer::request;
-use crate::peer::{Feature, PeerError};
-use crate::store::handle::Store;
 
 /// How long another node may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,6 +34,7 @@ const CLOCK_SKEW_MAX_MS: u64 = 1000;
 ///
 /// # Errors
 /// If there is no such node, or its release has no checks.
+#[boxed]
 pub async fn report(node: &Arc<NetworkContext>, name: Option<String>) -> Result<DoctorReport, ApiError> {
     let name = name.unwrap_or_else(|| node.name.clone());
     if name == node.name {
@@ -54,6 +55,7 @@ pub async fn report(node: &Arc<NetworkContext>, name: Option<String>) -> Result<
 }
 
 /// Runs all checks on this node, and returns the findings with the most severe first.
+#[boxed]
 pub async fn examine(node: &Arc<NetworkContext>) -> Vec<Finding> {
     let state = node.paths.root().to_owned();
     let machine = tokio::task::spawn_blocking(move || checks::examine(&checks::Machine::own(Some(&state)).with_unit()));
@@ -120,7 +122,7 @@ fn uplinks(node: &NetworkContext) -> Vec<Finding> {
 /// Reports firewall rules that drop job traffic. Uses the addresses of a local job, or else the first address of each
 /// prefix.
 fn firewall(node: &Node) -> Vec<Finding> {
-    let of_job = |job: &Arc<crate::node::registry::LocalJob>| {
+    let of_job = |job: &Arc<daemon_node::node::registry::LocalJob>| {
         node.job_cache.get(job.id()).map(|record| record.addresses().collect())
     };
     let addresses: Vec<IpAddr> = node.jobs.all().iter().find_map(of_job).unwrap_or_else(|| {
@@ -287,6 +289,7 @@ fn differences(
 }
 
 /// The properties of this node that must be compatible with other nodes; the response to [`request::Compare`].
+#[boxed]
 pub async fn properties(node: &NetworkContext, from: NodeAddress, padding: String) -> NodeProperties {
     let unreachable = match from.name == node.name {
         true => None,

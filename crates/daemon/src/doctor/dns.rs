@@ -7,11 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use api::Finding;
+use daemon_node::node::Node;
 use dns::{RESOLV_CONF, ResolvConf, ZoneFile};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-
-use crate::node::Node;
 
 const NSSWITCH_CONF: &str = "/etc/nsswitch.conf";
 /// How long a name server may take to respond, and how often it is asked.

@@ -1,10 +1,9 @@
 //! Reports jobs with automatic failover that would not fail over, or have not.
 
 use api::Finding;
-
-use crate::node::Node;
-use crate::node::registry::{LocalJob, Phase};
-use crate::store::leases;
+use daemon_node::node::Node;
+use daemon_node::node::registry::{LocalJob, Phase};
+use daemon_node::store::leases;
 
 pub async fn examine(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::from_iter(node.jobs.all().iter().filter_map(|job| without_witness(node, job)));

@@ -1,9 +1,8 @@
 //! Reports the jobs of a node that were lost, or that keep failing.
 
 use api::{Exit, Finding, unix_ms};
-
-use crate::node::Node;
-use crate::node::registry::LocalJob;
+use daemon_node::node::Node;
+use daemon_node::node::registry::LocalJob;
 
 /// A job is in a crash loop once its back-off has reached this delay, after three short runs in a row.
 const LOOP_DELAY_MS: u64 = 400;

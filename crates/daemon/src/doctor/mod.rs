@@ -2,7 +2,6 @@
 
 pub(crate) mod cluster;
 mod dns;
-mod echo;
 mod failover;
 mod jobs;
 mod paths;
@@ -12,4 +11,4 @@ pub(crate) mod single_points;
 mod standby;
 mod volumes;
 
-pub use crate::machine::checks::{Abilities, CHECKS, Check, Machine, Unit, examine, refusal, sort};
+pub use daemon_node::machine::checks::{Abilities, CHECKS, Check, Machine, Unit, examine, refusal, sort};

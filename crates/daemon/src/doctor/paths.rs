@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use api::{Finding, NodeAddress};
 use cluster_addr::NodeRecord;
-
-use crate::machine::tunnel_check::{self, TunnelState};
-use crate::network::context::NetworkContext;
-use crate::network::{entry, entry_hook, paths};
-use crate::peer::protocol::paths::ProbeKind;
-use crate::topology::Reach;
+use daemon_cluster::network::context::NetworkContext;
+use daemon_cluster::network::{entry, entry_hook, paths};
+use daemon_node::machine::tunnel_check::{self, TunnelState};
+use daemon_node::peer::protocol::paths::ProbeKind;
+use daemon_node::topology::Reach;
 
 /// Probes the path from another node. A link that filters job addresses is no fault as long as the tunnel works.
 pub async fn between(node: &Arc<NetworkContext>, other: &NodeRecord) -> Option<Finding> {

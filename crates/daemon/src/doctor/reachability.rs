@@ -11,17 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Finding;
+use daemon_cluster::network::context::NetworkContext;
+use daemon_cluster::network::gateway;
+use daemon_node::machine::echo::{Replies, Sender};
+use daemon_node::node::Node;
+use daemon_node::node::registry::{LocalJob, Phase};
+use daemon_node::peer::protocol::EchoProbe;
+use daemon_node::peer::request;
 use ipnet::{IpNet, Ipv4Net};
 use sys::net::netlink::Netlink;
 use tokio::task::{JoinSet, spawn_blocking};
-
-use super::echo::{Replies, Sender};
-use crate::network::context::NetworkContext;
-use crate::network::gateway;
-use crate::node::Node;
-use crate::node::registry::{LocalJob, Phase};
-use crate::peer::protocol::EchoProbe;
-use crate::peer::request;
 
 /// The most hosts that are pinged.
 const HOSTS_MAX: usize = 4;
@@ -58,7 +57,7 @@ async fn route_finding(node: &Arc<NetworkContext>) -> Option<Finding> {
     let senders = [Some(Sender::Node), is_direct.then_some(Sender::Job), gateway.map(|_| Sender::Gateway)];
     let senders: Vec<_> = senders.into_iter().flatten().collect();
     let mut probe = EchoProbe { address, is_unused: jobs.is_empty(), nonce: [0; 4] };
-    crate::ids::random(&mut probe.nonce).ok()?;
+    daemon_node::ids::random(&mut probe.nonce).ok()?;
     let ping = || {
         let (hosts, senders) = (hosts.clone(), senders.clone());
         async move { spawn_blocking(move || probe.ping(&hosts, gateway, &senders)).await.ok()?.ok() }

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use api::{Finding, unix_ms};
 use cluster_addr::records::decode;
 use cluster_addr::store::ClusterStore;
-
-use crate::node::Node;
-use crate::peer::TlsMode;
-use crate::replication::founding;
-use crate::replication::replica_plan::{Candidate, Replicas, Unfit};
-use crate::store::client::Backend;
-use crate::store::keys::REPLICAS;
+use daemon_cluster::replication::founding;
+use daemon_cluster::replication::replica_plan::{Candidate, Replicas, Unfit};
+use daemon_node::node::Node;
+use daemon_node::peer::TlsMode;
+use daemon_node::store::client::Backend;
+use daemon_node::store::keys::REPLICAS;
 
 /// Reports a store that has fewer working voters than configured.
 pub async fn examine(node: &Arc<Node>) -> Vec<Finding> {
@@ -115,8 +114,23 @@ fn restart(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use daemon_cluster::replication::replica_plan::Replica;
+    use daemon_node::peer::protocol::etcd::{EtcdReport, Version};
+
     use super::*;
-    use crate::replication::replica_plan::tests::{nodes, voters};
+
+    /// Nodes a, b, c and so on, with these minor versions of etcd 3.
+    fn nodes(minors: &[u16]) -> Vec<Candidate> {
+        let node = |(name, minor): (char, &u16)| Candidate {
+            name: name.into(),
+            daemon: ([127, 0, 0, 1], 7070).into(),
+            is_drained: false,
+            responds: true,
+            has_etcd: Some(true),
+            report: Some(EtcdReport { version: Some(Version { major: 3, minor: *minor }), ..EtcdReport::default() }),
+        };
+        ('a'..).zip(minors).map(node).collect()
+    }
 
     #[test]
     fn an_unreplicated_store_is_reported_once_enough_nodes_are_up() {
@@ -131,7 +145,9 @@ mod tests {
     #[test]
     fn missing_voters_are_explained() {
         let mut nodes = nodes(&[5, 5, 5, 4]);
-        let mut replicas = voters(&nodes[..3]);
+        let mut replicas = Replicas::default();
+        let voter = |node: &Candidate| (node.name.clone(), Replica { daemon: node.daemon, votes: true });
+        replicas.nodes.extend(nodes[..3].iter().map(voter));
         assert_eq!(too_few(&replicas, &nodes, 3, 0), None);
         nodes[2].report.as_mut().unwrap().exit = Some("disk full".into());
         assert!(stopped(&nodes[2], Some(&replicas)).is_some_and(|finding| finding.what.contains("disk full")));

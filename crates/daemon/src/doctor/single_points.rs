@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{JobEntry, SinglePoint, unix_ms};
-
-use crate::node::{Node, locate};
-use crate::storage::records;
-use crate::store::backup_state::{BackupProblem, BackupState};
-use crate::store::client::Backend;
+use daemon_node::node::{Node, locate};
+use daemon_node::store::backup_state::{BackupProblem, BackupState};
+use daemon_node::store::client::Backend;
+use daemon_node::task::boxed;
+use daemon_storage::records;
 
 /// The store, the CA key and the volumes, in this order. While the store is down, only the first is known.
 /// `forbids_backup` is whether this node has `no-store-backup`.
+#[boxed]
 pub async fn list(node: &Arc<Node>, forbids_backup: bool) -> Vec<SinglePoint> {
     let mut points = Vec::from_iter(store(node, forbids_backup));
     if !node.store.is_unreachable() {

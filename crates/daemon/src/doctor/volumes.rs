@@ -4,9 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use api::Finding;
-
-use crate::node::Node;
-use crate::storage::health::{self, Disk};
+use daemon_node::node::Node;
+use daemon_storage::health::{self, Disk};
 
 /// The disk of the state directory is left to the `storage` module, which needs no daemon.
 pub fn check(node: &Node) -> Vec<Finding> {

@@ -12,14 +12,15 @@ use api::{
 use cluster_addr::cluster::Snapshot;
 use cluster_addr::records::{AddressRecord, ReservationRecord};
 use cluster_addr::{ClusterError, ClusterRecord};
+use daemon_cluster::network::lan_prefixes;
+use daemon_cluster::placement;
+use daemon_jobs::failover;
+use daemon_node::node::Node;
+use daemon_node::store::handle::Store;
+use daemon_node::task::boxed;
 use ipnet::IpNet;
 
 use super::context::MembershipContext;
-use crate::jobs::failover;
-use crate::network::lan_prefixes;
-use crate::node::Node;
-use crate::placement;
-use crate::store::handle::Store;
 
 /// A node that responded within this time counts as alive.
 const ALIVE_WITHIN: Duration = Duration::from_secs(6);
@@ -28,6 +29,7 @@ const ALIVE_WITHIN: Duration = Duration::from_secs(6);
 ///
 /// # Errors
 /// Why the request failed.
+#[boxed]
 pub async fn handle(node: &Arc<MembershipContext>, request: AddressRequest) -> Result<serde_json::Value, ApiError> {
     let cluster = node.store.cluster()?;
     match request {
@@ -70,7 +72,8 @@ pub async fn handle(node: &Arc<MembershipContext>, request: AddressRequest) -> R
             if let Err(error) = labels.and(returns) {
                 tracing::warn!(node = name, %error, "can't delete the labels and drain records of the removed node");
             }
-            if let Err(error) = crate::balancer::records::set_loan(&*node.store.client(), &name, None).await {
+            if let Err(error) = daemon_migration::balancer::records::set_loan(&*node.store.client(), &name, None).await
+            {
                 tracing::warn!(node = name, %error, "can't delete the removed node's mark as lent");
             }
             let (restarted, waiting) = failover::after_forget(&node.lifecycle, &name).await?;

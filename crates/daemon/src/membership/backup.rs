@@ -1,7 +1,7 @@
 //! Backs up the cluster store and restores it.
 //!
 //! A restored store is an embedded store on the node where `migd cluster restore` ran. The other nodes discover it
-//! there and reconcile it with their running jobs ([`crate::replication::restore`]).
+//! there and reconcile it with their running jobs ([`daemon_cluster::replication::restore`]).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,26 +11,29 @@ use api::{ApiError, BACKUP_FORMAT, Backup, BackupRecord, ErrorKind, unix_ms};
 use cluster_addr::records::{CLUSTER_KEY, LOST, LostJob, decode, job_key, restart_key};
 use cluster_addr::store::{ClusterStore, Transaction};
 use cluster_addr::{ClusterRecord, Embedded};
+use daemon_cluster::replication::{migrate, restore};
+use daemon_jobs::stored_definition::StoredDefinition;
+use daemon_node::node::cluster_file::{self, ClusterFile};
+use daemon_node::peer::Peers;
+use daemon_node::peer::trust::IDENTITY_DIR;
+use daemon_node::state_dir;
+use daemon_node::store::etcd_member::{program, salvage};
+use daemon_node::store::handle::Store;
+use daemon_node::store::manifests::definition_key;
+use daemon_node::store::{keys, restart_record, restore_record};
+use daemon_node::task::boxed;
 use host::paths::StatePaths;
 use identity::ca::{self, CertificateAuthority};
 use identity::credentials::write_private;
 use identity::issued_tokens::{self, IssuedTokens};
 
-use crate::jobs::stored_definition::StoredDefinition;
-use crate::node::cluster_file::{self, ClusterFile};
-use crate::peer::Peers;
-use crate::peer::trust::IDENTITY_DIR;
-use crate::replication::{migrate, restore};
-use crate::store::etcd_member::{program, salvage};
-use crate::store::handle::Store;
-use crate::store::manifests::definition_key;
-use crate::store::{keys, restart_record, restore_record};
-use crate::{configuration, state_dir};
+use crate::configuration;
 
 /// Makes a backup of the store.
 ///
 /// # Errors
 /// If the store is unreachable and this node has no replica.
+#[boxed]
 pub async fn create(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
     let (listing, is_outdated) = match store.client().list("").await {
         Ok(listing) => (listing, false),

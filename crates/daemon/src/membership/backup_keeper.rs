@@ -11,18 +11,17 @@ use std::{fs, io};
 
 use anyhow::{Context, ensure};
 use api::{BACKUP_FORMAT, Backup, unix_ms};
+use daemon_node::node::Node;
+use daemon_node::node::cluster_file::ClusterFile;
+use daemon_node::peer::protocol::backup::{BackupQuery, StoreVersion};
+use daemon_node::peer::{Feature, request};
+use daemon_node::store::backup_state::{BackupProblem, BackupState};
+use daemon_node::store::client::Backend;
+use daemon_node::task;
 use host::paths::StatePaths;
 use identity::ca;
 use serde::{Deserialize, Serialize};
 use volumes::DiskUsage;
-
-use crate::node::Node;
-use crate::node::cluster_file::ClusterFile;
-use crate::peer::protocol::backup::{BackupQuery, StoreVersion};
-use crate::peer::{Feature, request};
-use crate::store::backup_state::{BackupProblem, BackupState};
-use crate::store::client::Backend;
-use crate::task;
 
 /// Interval between requests.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -205,7 +204,8 @@ impl Keeper {
         let cluster = node.store.cluster()?;
         cluster.membership().await?;
         task::block(|| {
-            crate::node::files::ignore_missing(fs::remove_file(&path)).and_then(|()| host::durable::sync_entry(&path))
+            daemon_node::node::files::ignore_missing(fs::remove_file(&path))
+                .and_then(|()| host::durable::sync_entry(&path))
         })?;
         if !node.peers.trust.dir().join(ca::FILE).exists() {
             cluster.set_has_ca_key(false).await?;

@@ -10,16 +10,17 @@ use api::{ApiError, ErrorKind, unix_ms};
 use cluster_addr::membership::{Membership, Security};
 use cluster_addr::records::encode;
 use cluster_addr::store::{ClusterStore, Expect, Transaction};
+use daemon_node::node::Node;
+use daemon_node::peer::TlsMode;
+use daemon_node::peer::protocol::backup::{BackupQuery, BackupResponse, StoreVersion};
+use daemon_node::store::backup_state::{BackupProblem, BackupState};
+use daemon_node::store::client::Backend;
+use daemon_node::store::keys::BACKUP_KEEPER;
+use daemon_node::store::manifests::commit;
+use daemon_node::task::boxed;
 use identity::Subject;
 
 use super::backup;
-use crate::node::Node;
-use crate::peer::TlsMode;
-use crate::peer::protocol::backup::{BackupQuery, BackupResponse, StoreVersion};
-use crate::store::backup_state::{BackupProblem, BackupState};
-use crate::store::client::Backend;
-use crate::store::keys::BACKUP_KEEPER;
-use crate::store::manifests::commit;
 
 /// How long a keeper may be down or failing before another node replaces it. A reboot takes less.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -46,6 +47,7 @@ impl BackupSource {
     ///
     /// # Errors
     /// If this node doesn't serve the embedded store, or the requester isn't a node of the cluster.
+    #[boxed]
     pub async fn respond(
         &self,
         node: &Node,

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use api::request::{self, respond};
 use api::{ApiError, MembershipRequest};
+use daemon_cluster::pki::{secure, tokens};
+use daemon_node::node::Node;
+use daemon_node::task::boxed;
 
 use super::expel;
-use crate::node::Node;
-use crate::pki::{secure, tokens};
 
 /// Handles a request.
 ///
 /// # Errors
 /// Why the request failed.
+#[boxed]
 pub async fn handle(node: &Arc<Node>, request: MembershipRequest) -> Result<serde_json::Value, ApiError> {
     match request {
         MembershipRequest::MakeToken { valid_s, replaces } => {

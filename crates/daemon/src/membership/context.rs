@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use daemon_cluster::load::context::LoadContext;
+use daemon_cluster::network::context::NetworkContext;
+use daemon_jobs::context::JobContext;
+use daemon_node::node::{Node, extends_node};
+
 use super::backup_source::BackupSource;
-use crate::jobs::context::JobContext;
-use crate::load::context::LoadContext;
-use crate::network::context::NetworkContext;
-use crate::node::{Node, extends_node};
 
 pub struct MembershipContext {
     pub node: Arc<Node>,

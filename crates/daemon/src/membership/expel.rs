@@ -7,14 +7,13 @@ use std::collections::HashSet;
 
 use api::{ApiError, ErrorKind, Expelled, unix_ms};
 use cluster_addr::membership::{Membership, Security};
+use daemon_cluster::pki::tokens;
+use daemon_cluster::replication::replicas;
+use daemon_node::node::registry::Registry;
+use daemon_node::node::{Node, shim_link};
+use daemon_node::peer::Peers;
+use daemon_node::store::client::Backend;
 use identity::{CredentialsError, Fingerprint};
-
-use crate::node::registry::Registry;
-use crate::node::{Node, shim_link};
-use crate::peer::Peers;
-use crate::pki::tokens;
-use crate::replication::replicas;
-use crate::store::client::Backend;
 
 /// Expels a node.
 ///

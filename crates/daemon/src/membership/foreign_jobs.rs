@@ -9,14 +9,13 @@ use std::net::{IpAddr, SocketAddr};
 use api::ErrorKind;
 use cluster_addr::ClusterError;
 use cluster_addr::cluster::NAME_MAX;
-
-use crate::network::context::NetworkContext;
-use crate::node::Node;
-use crate::node::files::read_exit;
-use crate::node::registry::{LocalJob, Phase};
-use crate::peer::PeerError;
-use crate::peer::protocol::{ForeignJob, Hello};
-use crate::store::handle::Store;
+use daemon_cluster::network::context::NetworkContext;
+use daemon_node::node::Node;
+use daemon_node::node::files::read_exit;
+use daemon_node::node::registry::{LocalJob, Phase};
+use daemon_node::peer::PeerError;
+use daemon_node::peer::protocol::{ForeignJob, Hello};
+use daemon_node::store::handle::Store;
 
 /// Whether the error is a refusal by a node of another cluster.
 pub fn is_refusal(error: &PeerError) -> bool {

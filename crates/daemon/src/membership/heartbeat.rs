@@ -4,19 +4,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{NodeList, NodeRoute, NodeView};
+use daemon_cluster::network::topology_watch;
+use daemon_cluster::replication::restore;
+use daemon_jobs::{lost_records, reassigned_addresses};
+use daemon_node::node::cluster_file::save_cluster_file;
+use daemon_node::node::members::{HEARTBEAT_INTERVAL, Member};
+use daemon_node::node::ping;
+use daemon_node::peer::protocol::Pong;
+use daemon_node::peer::{PeerError, TlsMode};
+use daemon_node::store::client::Backend;
+use daemon_node::task::boxed;
 
 use super::context::MembershipContext;
 use super::node_list::NodeListWatch;
 use super::{foreign_jobs, schedule};
-use crate::jobs::{lost_records, reassigned_addresses};
-use crate::network::topology_watch;
-use crate::node::cluster_file::save_cluster_file;
-use crate::node::members::{HEARTBEAT_INTERVAL, Member};
-use crate::node::ping;
-use crate::peer::protocol::Pong;
-use crate::peer::{PeerError, TlsMode};
-use crate::replication::restore;
-use crate::store::client::Backend;
 
 /// Heartbeats between two runs of the address maintenance.
 const MAINTENANCE: u32 = 5;
@@ -118,6 +119,7 @@ pub fn pong(node: &MembershipContext) -> Pong {
 }
 
 /// Lists the cluster's nodes, after a ping to each of them.
+#[boxed]
 pub async fn list(node: &Arc<MembershipContext>) -> NodeList {
     let stale = node.members.refresh().await;
     topology_watch::update(&node.network).await;

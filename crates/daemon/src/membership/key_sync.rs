@@ -8,13 +8,13 @@ use api::unix_ms;
 use cluster_addr::Cluster;
 use cluster_addr::cluster::Claim;
 use cluster_addr::membership::{Membership, Security};
+use daemon_cluster::pki::{renew, tokens};
+use daemon_node::node::Node;
+use daemon_node::peer::{Peers, TlsMode};
+use daemon_node::store::handle::Store;
 use identity::Subject;
 
 use super::expel;
-use crate::node::Node;
-use crate::peer::{Peers, TlsMode};
-use crate::pki::{renew, tokens};
-use crate::store::handle::Store;
 
 /// Delay before a new watch after the last one ended.
 const RETRY: Duration = Duration::from_millis(500);

@@ -5,9 +5,8 @@
 
 use cluster_addr::records::NODES;
 use cluster_addr::store::{ClusterStore, Watch};
+use daemon_node::store::handle::Store;
 use tokio::sync::mpsc::error::TryRecvError;
-
-use crate::store::handle::Store;
 
 /// Watches the node records.
 #[derive(Default)]

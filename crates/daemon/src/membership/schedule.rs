@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::node::members::{Member, PINGS_MAX};
+use daemon_node::node::members::{Member, PINGS_MAX};
 
 /// Why a node of a large cluster is pinged; the most urgent reason first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

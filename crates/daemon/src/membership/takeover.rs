@@ -11,20 +11,20 @@ use std::time::Duration;
 use api::{ApiError, Backup, ErrorKind, Event, StoreTakeover, unix_ms};
 use cluster_addr::records::CLUSTER_KEY;
 use cluster_addr::{ClusterStore, Embedded};
+use daemon_cluster::replication::{migrate, restore};
+use daemon_node::node::Node;
+use daemon_node::node::cluster_file::{self, ClusterFile};
+use daemon_node::peer::protocol::backup::StoreProbe;
+use daemon_node::peer::{Feature, request};
+use daemon_node::store::census::Census;
+use daemon_node::store::client::Backend;
+use daemon_node::task::{self, boxed};
 use identity::ca;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use super::backup;
 use super::backup_keeper::Kept;
-use crate::node::Node;
-use crate::node::cluster_file::{self, ClusterFile};
-use crate::peer::protocol::backup::StoreProbe;
-use crate::peer::{Feature, request};
-use crate::replication::{migrate, restore};
-use crate::store::census::Census;
-use crate::store::client::Backend;
-use crate::task;
 
 /// How long another node may take to try the store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -37,6 +37,7 @@ const CENSUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// If the store isn't embedded, its node responds, or this node has no usable backup.
+#[boxed]
 pub async fn take_over(node: &Arc<Node>, expected: Option<String>) -> Result<StoreTakeover, ApiError> {
     static LOCK: Mutex<()> = Mutex::const_new(());
     let _alone = LOCK.lock().await;
@@ -109,6 +110,7 @@ pub async fn take_over(node: &Arc<Node>, expected: Option<String>) -> Result<Sto
 }
 
 /// Responds to [`request::ProbeStore`].
+#[boxed]
 pub async fn probe(node: &Node) -> StoreProbe {
     let responds = node.store.client().get(CLUSTER_KEY).await.is_ok();
     StoreProbe { node: node.name.clone(), responds, has_backup: Kept::path(&node.paths).exists() }

@@ -1,13 +1,15 @@
-//! Serves other nodes' requests about [binds](crate::storage::binds).
+//! Serves other nodes' requests about [binds](daemon_storage::binds).
 
 use std::io;
 use std::sync::Arc;
 
-use crate::peer::PeerStream;
-use crate::peer::request::{BindRequest, FindBind, KeepBinds, ReclaimFile, ReturnFile, SendBind, WriteBack};
-use crate::storage::binds::{transfer, write_back};
-use crate::storage::context::StorageContext;
+use daemon_node::peer::PeerStream;
+use daemon_node::peer::request::{BindRequest, FindBind, KeepBinds, ReclaimFile, ReturnFile, SendBind, WriteBack};
+use daemon_node::task::boxed;
+use daemon_storage::binds::{transfer, write_back};
+use daemon_storage::context::StorageContext;
 
+#[boxed]
 pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request: BindRequest) -> io::Result<()> {
     match request {
         BindRequest::SendBind { bind, to, copy, fingerprint } => {

@@ -4,20 +4,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use api::RequestedLimits;
+use daemon_cluster::load::context::LoadContext;
+use daemon_cluster::network::context::NetworkContext;
+use daemon_cluster::placement::context::PlacementContext;
+use daemon_jobs::context::JobContext;
+use daemon_migration::balancer::context::BalancerContext;
+use daemon_migration::balancer::state::BalancerState;
+use daemon_migration::migration::context::MigrationContext;
+use daemon_migration::monitor::context::MonitorContext;
+use daemon_migration::monitor::history::History;
+use daemon_node::node::{Node, extends_node};
+use daemon_storage::context::StorageContext;
 
-use crate::balancer::context::BalancerContext;
-use crate::balancer::state::BalancerState;
-use crate::jobs::context::JobContext;
-use crate::load::context::LoadContext;
 use crate::membership::backup_source::BackupSource;
 use crate::membership::context::MembershipContext;
-use crate::migration::context::MigrationContext;
-use crate::monitor::context::MonitorContext;
-use crate::monitor::history::History;
-use crate::network::context::NetworkContext;
-use crate::node::{Node, extends_node};
-use crate::placement::context::PlacementContext;
-use crate::storage::context::StorageContext;
 
 pub struct Daemon {
     pub node: Arc<Node>,
@@ -55,7 +55,7 @@ impl Daemon {
             load: load.clone(),
             placement: placement.clone(),
             storage: storage.clone(),
-            witness: lifecycle::lease::Witness::new(crate::ids::number(), crate::jobs::lease::now_ms()).into(),
+            witness: lifecycle::lease::Witness::new(daemon_node::ids::number(), daemon_jobs::lease::now_ms()).into(),
         });
         let migrations = Arc::new(MigrationContext::new(lifecycle.clone(), monitor.clone(), limits));
         let balancer = Arc::new(BalancerContext {

@@ -14,6 +14,21 @@ use api::{
 };
 use cluster_addr::Owner;
 use cluster_addr::records::IN_FILE;
+use daemon_cluster::network::gateway;
+use daemon_cluster::placement::{labels, returns};
+use daemon_cluster::replication::migrate;
+use daemon_jobs::attach::{self, Attachment};
+use daemon_jobs::{capture, launch, port_forward, query, resolve, signals};
+use daemon_migration::migration::{self, cancel, channels, checkpoints, drain, ownership};
+use daemon_migration::monitor::{cluster_events, cluster_history, operator};
+use daemon_node::node::Node;
+use daemon_node::node::containers::qualify;
+use daemon_node::node::locate::{self, Located};
+use daemon_node::node::registry::Registry;
+use daemon_node::node::shim_link::Link;
+use daemon_node::task::boxed;
+use daemon_node::{peer, task};
+use daemon_storage::{commands, send};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -21,21 +36,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::context::Daemon;
 use super::control_access::{self, Access};
 use crate::doctor::cluster;
-use crate::jobs::attach::{self, Attachment};
-use crate::jobs::{self, capture, launch, port_forward, query, resolve, signals};
 use crate::membership::{self, addresses, backup, heartbeat};
-use crate::migration::{self, cancel, channels, checkpoints, drain, ownership};
-use crate::monitor::{cluster_events, cluster_history, operator};
-use crate::network::gateway;
-use crate::node::Node;
-use crate::node::containers::qualify;
-use crate::node::locate::{self, Located};
-use crate::node::registry::Registry;
-use crate::node::shim_link::Link;
-use crate::placement::{labels, returns};
-use crate::replication::migrate;
-use crate::storage::{commands, send};
-use crate::{peer, task};
 
 /// Delay after accept(2) fails, for example because no file descriptors are left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -155,21 +156,21 @@ async fn handle(
         DaemonRequest::Upgrade { job, options } => {
             reply::<request::Upgrade>(
                 &mut connection,
-                crate::jobs::upgrade::begin(&node.lifecycle, &job, *options).await,
+                daemon_jobs::upgrade::begin(&node.lifecycle, &job, *options).await,
             )
             .await
         }
         DaemonRequest::Upgraded { job, change } => {
             reply::<request::Upgraded>(
                 &mut connection,
-                crate::jobs::upgrade::record(&node.lifecycle, &job, change).await,
+                daemon_jobs::upgrade::record(&node.lifecycle, &job, change).await,
             )
             .await
         }
         DaemonRequest::Lifecycle { job, request } => {
             reply::<request::Lifecycle>(
                 &mut connection,
-                jobs::containers::select::handle(&node.lifecycle, &job, request).await,
+                daemon_jobs::containers::select::handle(&node.lifecycle, &job, request).await,
             )
             .await
         }
@@ -177,30 +178,33 @@ async fn handle(
             connection.send(&Reply::from(gateway::commands::handle(&node.network, request).await)).await
         }
         DaemonRequest::Balance(request) => {
-            connection.send(&Reply::from(crate::balancer::commands::handle(&node.balancer, *request).await)).await
+            connection
+                .send(&Reply::from(daemon_migration::balancer::commands::handle(&node.balancer, *request).await))
+                .await
         }
         DaemonRequest::Volumes(request) => {
             reply::<request::Volumes>(&mut connection, commands::handle(&node.storage, request).await).await
         }
         DaemonRequest::Archive(request) => {
-            crate::storage::archives::serve_client(&node.storage, connection, *request).await
+            daemon_storage::archives::serve_client(&node.storage, connection, *request).await
         }
         DaemonRequest::Placement(PlacementRequest::Idle(request)) => {
             reply::<request::Idle>(
                 &mut connection,
-                Box::pin(crate::migration::idle::handle(&node.migrations, request)).await,
+                daemon_migration::migration::idle::handle(&node.migrations, request).await,
             )
             .await
         }
         DaemonRequest::Images(request) => {
-            crate::storage::containers::image_store::serve(&node.storage, connection, request).await
+            daemon_storage::containers::image_store::serve(&node.storage, connection, request).await
         }
         DaemonRequest::Jobs { all } => reply::<request::Jobs>(&mut connection, Ok(locate::list(node, all).await)).await,
         DaemonRequest::Nodes => {
             reply::<request::Nodes>(&mut connection, Ok(heartbeat::list(&node.membership).await)).await
         }
         DaemonRequest::Stats => {
-            reply::<request::Stats>(&mut connection, Ok(crate::load::stats::of_cluster(&node.load).await)).await
+            reply::<request::Stats>(&mut connection, Ok(daemon_cluster::load::stats::of_cluster(&node.load).await))
+                .await
         }
         DaemonRequest::Inspect { job } => {
             reply::<request::Inspect>(&mut connection, migration::commands::inspect(&node.migrations, &job).await).await
@@ -221,20 +225,23 @@ async fn handle(
             stream_packets(node, connection, begin.await, number, snap_length).await
         }
         DaemonRequest::Exec { job, request } => {
-            crate::jobs::exec::serve_client(&node.lifecycle, connection, &job, request).await
+            daemon_jobs::exec::serve_client(&node.lifecycle, connection, &job, request).await
         }
         DaemonRequest::PortForward { job, port } => port_forward::serve_client(node, connection, &job, port).await,
         DaemonRequest::Kill { job, signal } => {
             let result = async {
                 let (_, id) = locate::find_part(node, &job).await?;
-                jobs::containers::select::require(&node.lifecycle, &id).await?;
+                daemon_jobs::containers::select::require(&node.lifecycle, &id).await?;
                 signals::kill(node, &id, signal).await
             };
             reply::<request::Kill>(&mut connection, result.await).await
         }
         DaemonRequest::Remove { job } => {
-            reply::<request::Remove>(&mut connection, jobs::containers::select::remove(&node.lifecycle, &job).await)
-                .await
+            reply::<request::Remove>(
+                &mut connection,
+                daemon_jobs::containers::select::remove(&node.lifecycle, &job).await,
+            )
+            .await
         }
         DaemonRequest::Attach { job, from_offset, input } => {
             let begin = async {
@@ -244,7 +251,7 @@ async fn handle(
             stream_job(node, connection, access, begin.await).await
         }
         DaemonRequest::LogTimes { job, from } => {
-            reply::<request::LogTimes>(&mut connection, crate::jobs::log_times::find(node, &job, from).await).await
+            reply::<request::LogTimes>(&mut connection, daemon_jobs::log_times::find(node, &job, from).await).await
         }
         DaemonRequest::Logs { job, follow, tail } => {
             stream_job(node, connection, access, logs(node, &job, follow, tail).await).await
@@ -299,8 +306,11 @@ async fn handle(
             reply::<request::Undrain>(&mut connection, drain::undo(node, name).await).await
         }
         DaemonRequest::Placement(PlacementRequest::CheckKernelTcp { node: name }) => {
-            let obstacle =
-                crate::placement::search::check_kernel_tcp(&node.placement, name.as_ref().unwrap_or(&node.name)).await;
+            let obstacle = daemon_cluster::placement::search::check_kernel_tcp(
+                &node.placement,
+                name.as_ref().unwrap_or(&node.name),
+            )
+            .await;
             reply::<request::CheckKernelTcp>(&mut connection, obstacle).await
         }
         DaemonRequest::Placement(PlacementRequest::Labels) => {
@@ -344,12 +354,12 @@ async fn handle(
             reply::<request::MigrateStore>(&mut connection, migrate::migrate(node, &to).await).await
         }
         DaemonRequest::Placement(PlacementRequest::TakeOverStore { from }) => {
-            let taken = Box::pin(membership::takeover::take_over(node, from)).await;
+            let taken = membership::takeover::take_over(node, from).await;
             reply::<request::TakeOverStore>(&mut connection, taken).await
         }
         DaemonRequest::Placement(PlacementRequest::SinglePoints) => {
             let forbids_backup = node.membership.backup_source.is_disabled();
-            let points = Box::pin(crate::doctor::single_points::list(node, forbids_backup)).await;
+            let points = crate::doctor::single_points::list(node, forbids_backup).await;
             reply::<request::SinglePoints>(&mut connection, Ok(points)).await
         }
         DaemonRequest::Backup => {
@@ -394,12 +404,14 @@ fn status(node: &Node) -> Result<DaemonStatus, ApiError> {
 }
 
 /// Handles [`DaemonRequest::Sockets`], which clients of release 0.1.0 send.
+#[boxed]
 async fn sockets(node: &Arc<Node>, selector: &str) -> Result<SocketListing, ApiError> {
     let query = host::json::to_value(ShimRequest::Sockets).map_err(ApiError::internal)?;
     let JobResponse { job, node, answer: response } = query::forward(node, selector, query).await?;
     Ok(SocketListing { job, node, sockets: serde_json::from_value(response).map_err(ApiError::internal)? })
 }
 
+#[boxed]
 async fn logs(
     node: &Arc<Node>,
     selector: &str,
@@ -419,6 +431,7 @@ async fn logs(
 }
 
 /// The job's listing entry from its node or, failing that, from its cached record.
+#[boxed]
 async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError> {
     let known = node.job_cache.all().into_iter().find(|record| record.id.as_str() == found.id);
     let view = if found.node == node.name {
@@ -441,6 +454,7 @@ async fn inspect_view(jobs: &Registry, id: &str) -> Result<JobView, ApiError> {
 }
 
 /// Responds with the job's description, then streams its output until the job exits or the client disconnects.
+#[boxed]
 async fn stream_job(
     node: &Arc<Daemon>,
     mut connection: Connection,
@@ -450,7 +464,7 @@ async fn stream_job(
     let begin = match begin {
         Ok((found, request)) => {
             let described = async {
-                jobs::containers::select::require(&node.lifecycle, &request.id).await?;
+                daemon_jobs::containers::select::require(&node.lifecycle, &request.id).await?;
                 describe(node, &found).await
             };
             described.await.map(|view| {
@@ -506,6 +520,7 @@ async fn stream_job(
 }
 
 /// Responds with the job's description, then streams its packets until the job exits or the client disconnects.
+#[boxed]
 async fn stream_packets(
     node: &Arc<Node>,
     mut connection: Connection,
@@ -536,6 +551,7 @@ async fn stream_packets(
 
 /// Responds with the jobs to migrate, then streams their progress. When the client disconnects, no further migration
 /// begins.
+#[boxed]
 async fn drain_node(
     node: &Arc<Daemon>,
     mut connection: Connection,
@@ -563,6 +579,7 @@ async fn drain_node(
     }
 }
 
+#[boxed]
 async fn move_job(
     node: &Arc<Daemon>,
     connection: &mut Connection,
@@ -605,6 +622,7 @@ async fn send_restore(mut connection: Connection, begun: Result<(RestoreBegun, L
     }
 }
 
+#[boxed]
 async fn checkpoint(node: &Arc<Daemon>, mut connection: Connection, selector: &str) -> io::Result<()> {
     let begin = async {
         let found = locate::find(node, selector).await?;

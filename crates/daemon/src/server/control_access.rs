@@ -9,13 +9,13 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
 use api::{AddressRequest, ApiError, DaemonRequest, ErrorKind, GatewayRequest, ShimRequest, VolumeRequest};
+use daemon_node::machine::shim_of;
 use nix::libc::{SO_PEERGROUPS, SOL_SOCKET};
 use sys::proc::{Proc, Task};
 use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 
 use super::control_group::GROUP;
-use crate::machine::shim_of;
 
 /// The requests that a client may send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,20 +5,21 @@ use std::io;
 use std::sync::Arc;
 
 use api::{ApiError, ErrorKind, Reply};
-
-use crate::jobs::reassigned_addresses;
-use crate::node::Node;
-use crate::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, Welcome};
-use crate::peer::request::PeerRequest;
-use crate::peer::{Features, PeerStream};
-use crate::pki::issue;
-use crate::replication::restore;
-use crate::store::handle::Store;
+use daemon_cluster::pki::issue;
+use daemon_cluster::replication::restore;
+use daemon_jobs::reassigned_addresses;
+use daemon_node::node::Node;
+use daemon_node::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, Welcome};
+use daemon_node::peer::request::PeerRequest;
+use daemon_node::peer::{Features, PeerStream};
+use daemon_node::store::handle::Store;
+use daemon_node::task::boxed;
 
 /// Serves a TLS connection without a client certificate. Returns the reason if the machine was refused.
 ///
 /// # Errors
 /// If the stream fails.
+#[boxed]
 pub async fn serve(node: &Arc<Node>, mut stream: PeerStream) -> io::Result<Option<String>> {
     let Some(hello) = protocol::read_within::<Hello>(&mut stream, HELLO_MAX).await? else { return Ok(None) };
     if hello.magic != MAGIC || hello.protocol != PROTOCOL {

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use daemon_migration::monitor::context::MonitorContext;
+use daemon_migration::monitor::metrics;
+use daemon_node::task;
 use http_body_util::Full;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
@@ -20,9 +23,6 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::connection_limits::ConnectionLimits;
-use crate::monitor::context::MonitorContext;
-use crate::monitor::metrics;
-use crate::task;
 
 /// How long a request may take to arrive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,6 +7,33 @@ use std::time::Duration;
 
 use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, NodeAddress, Reply};
 use cluster_addr::store::StoreError;
+use daemon_cluster::network::{entry, gateway, paths};
+use daemon_cluster::pki::issue;
+use daemon_cluster::replication::{founding, migrate, replicas};
+use daemon_jobs::{
+    attach, capture, launch, port_forward, query, reassigned_addresses, relocate, resolve, rollback, signals,
+};
+use daemon_migration::migration::source::{self, Destination};
+use daemon_migration::migration::{
+    cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, target, upgrade_shim,
+};
+use daemon_node::node::description::StartOptions;
+use daemon_node::node::registry::Registry;
+use daemon_node::node::{Node, locate};
+use daemon_node::peer::client::{describe_error, other_cluster, set_options};
+use daemon_node::peer::protocol::{
+    self, EtcdEndpoint, HELLO_MAX, Hello, MAGIC, PROTOCOL, REQUEST_MAX, StoreRequest, Welcome,
+};
+use daemon_node::peer::request::{
+    self, BindRequest, CopyRequest, JobRequest, MonitorRequest, PathRequest, PeerRequest,
+};
+use daemon_node::peer::{Features, PeerStream, TlsMode};
+use daemon_node::store::client::{self, Backend};
+use daemon_node::store::handle::Store;
+use daemon_node::task::{self, boxed};
+use daemon_storage::attach::{fetch, for_restore};
+use daemon_storage::containers::distribution;
+use daemon_storage::{deletion, receive, survey};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
@@ -16,32 +43,7 @@ use super::connection_limits::{ConnectionLimits, Ticket};
 use super::context::Daemon;
 use super::join_requests;
 use crate::doctor::cluster;
-use crate::jobs::{
-    self, attach, capture, launch, port_forward, query, reassigned_addresses, relocate, resolve, rollback, signals,
-};
 use crate::membership::{foreign_jobs, heartbeat, key_sync};
-use crate::migration::source::{self, Destination};
-use crate::migration::{
-    cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, target, upgrade_shim,
-};
-use crate::network::{entry, gateway, paths};
-use crate::node::description::StartOptions;
-use crate::node::registry::Registry;
-use crate::node::{Node, locate};
-use crate::peer::client::{describe_error, other_cluster, set_options};
-use crate::peer::protocol::{
-    self, EtcdEndpoint, HELLO_MAX, Hello, MAGIC, PROTOCOL, REQUEST_MAX, StoreRequest, Welcome,
-};
-use crate::peer::request::{self, BindRequest, CopyRequest, JobRequest, MonitorRequest, PathRequest, PeerRequest};
-use crate::peer::{Features, PeerStream, TlsMode};
-use crate::pki::issue;
-use crate::replication::{founding, migrate, replicas};
-use crate::storage::attach::{fetch, for_restore};
-use crate::storage::containers::distribution;
-use crate::storage::{deletion, receive, survey};
-use crate::store::client::{self, Backend};
-use crate::store::handle::Store;
-use crate::task;
 
 /// How long a peer may take to identify itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -132,6 +134,7 @@ async fn serve_connection(node: &Arc<Daemon>, socket: TcpStream, mut ticket: Tic
 }
 
 /// Authenticates the peer and responds to its hello.
+#[boxed]
 async fn identify(node: &Arc<Daemon>, socket: TcpStream) -> Result<Caller, Ended> {
     let mut first = [0];
     if socket.peek(&mut first).await? == 0 {
@@ -179,6 +182,7 @@ async fn identify(node: &Arc<Daemon>, socket: TcpStream) -> Result<Caller, Ended
     }
 }
 
+#[boxed]
 async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hello) -> io::Result<()> {
     let certified = stream.subject().map(|subject| subject.node);
     while let Some(request) = protocol::read_within::<PeerRequest>(&mut stream, REQUEST_MAX).await? {
@@ -228,7 +232,7 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
                 return serve_capture(&node.jobs, stream, request).await;
             }
             PeerRequest::Exec { id, request } => {
-                return crate::jobs::exec::serve_peer(&node.lifecycle, stream, &id, request).await;
+                return daemon_jobs::exec::serve_peer(&node.lifecycle, stream, &id, request).await;
             }
             PeerRequest::PortForward { id, port } => return port_forward::serve_peer(node, stream, &id, port).await,
             PeerRequest::Migrate { id, node: to, options } => {
@@ -243,10 +247,10 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
             PeerRequest::Files => return receive::take_from_earlier_release(stream).await,
             PeerRequest::Storage(arriving) => return receive::take(&node.storage, stream, arriving).await,
             PeerRequest::Standby { id, from, volumes } => {
-                return crate::storage::standby::receiver::serve(&node.storage, stream, (id, from), volumes).await;
+                return daemon_storage::standby::receiver::serve(&node.storage, stream, (id, from), volumes).await;
             }
             PeerRequest::Archive(request) => {
-                return crate::storage::archives::serve_peer(&node.storage, stream, *request).await;
+                return daemon_storage::archives::serve_peer(&node.storage, stream, *request).await;
             }
             PeerRequest::Image => return distribution::take(&node.storage, stream).await,
             PeerRequest::File { ticket } => return checkpoint_link::take(&node.migrations, stream, ticket).await,
@@ -335,6 +339,7 @@ async fn query_shim(jobs: &Registry, id: &str, query: &serde_json::Value) -> Res
 }
 
 /// Handles a request that leaves the connection reusable.
+#[boxed]
 async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerRequest) -> io::Result<()> {
     match request {
         PeerRequest::Ping => stream.reply::<request::Ping>(Ok(heartbeat::pong(&node.membership))).await,
@@ -359,10 +364,10 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::Replace>(launch::run_here(&node.lifecycle, *definition, options).await).await
         }
         PeerRequest::Job(JobRequest::Enlist { from }) => {
-            stream.reply::<request::Enlist>(Ok(jobs::witness::enlist(&node.lifecycle, from))).await
+            stream.reply::<request::Enlist>(Ok(daemon_jobs::witness::enlist(&node.lifecycle, from))).await
         }
         PeerRequest::Job(JobRequest::Renew { from, term }) => {
-            stream.reply::<request::Renew>(Ok(jobs::witness::renew(&node.lifecycle, from, term))).await
+            stream.reply::<request::Renew>(Ok(daemon_jobs::witness::renew(&node.lifecycle, from, term))).await
         }
         PeerRequest::Job(JobRequest::Relocate { id, to }) => {
             stream.reply::<request::Relocate>(relocate::between(node, &id, &node.name, &to).await).await
@@ -374,11 +379,13 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::ReadLog>(relocate::read_log(&node.jobs, &id).await).await
         }
         PeerRequest::Lifecycle { id, request } => {
-            stream.reply::<request::Lifecycle>(jobs::commands::handle_here(&node.lifecycle, &id, request).await).await
+            stream
+                .reply::<request::Lifecycle>(daemon_jobs::commands::handle_here(&node.lifecycle, &id, request).await)
+                .await
         }
         PeerRequest::Upgrade { id, options } => {
             stream
-                .reply::<request::Upgrade>(crate::jobs::upgrade::begin_here(&node.lifecycle, &id, *options).await)
+                .reply::<request::Upgrade>(daemon_jobs::upgrade::begin_here(&node.lifecycle, &id, *options).await)
                 .await
         }
         PeerRequest::AwaitRelease { id } => {
@@ -389,7 +396,9 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             let has_seen = tokio::task::spawn_blocking(move || probe.watch()).await?;
             stream.reply::<request::WatchEcho>(has_seen.map_err(ApiError::internal)).await
         }
-        PeerRequest::Balancer(request) => crate::balancer::commands::serve_peer(&node.balancer, stream, request).await,
+        PeerRequest::Balancer(request) => {
+            daemon_migration::balancer::commands::serve_peer(&node.balancer, stream, request).await
+        }
         PeerRequest::SyncGateway => stream.reply::<request::SyncGateway>(gateway::sync(&node.network).await).await,
         PeerRequest::CheckMigration { id, node: to, options } => {
             let checked = async {
@@ -417,7 +426,11 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::Admit>(target::admit(&node.migrations, &offer, needs.into_vec()).await).await
         }
         PeerRequest::Placement(query) => {
-            stream.reply::<request::Placement>(crate::placement::admission::respond(&node.placement, query).await).await
+            stream
+                .reply::<request::Placement>(
+                    daemon_cluster::placement::admission::respond(&node.placement, query).await,
+                )
+                .await
         }
         PeerRequest::SendVolume { id, to } => {
             stream.reply::<request::SendVolume>(fetch::send(&node.storage, &id, &to).await).await
@@ -436,18 +449,18 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         }
         PeerRequest::Copy(CopyRequest::IsUnused(layer)) => {
             stream
-                .reply::<request::IsUnused>(Ok(crate::storage::containers::own_volumes::is_unused_here(
+                .reply::<request::IsUnused>(Ok(daemon_storage::containers::own_volumes::is_unused_here(
                     &node.storage,
                     &layer,
                 )))
                 .await
         }
-        PeerRequest::Bind(request) => Box::pin(super::bind_requests::serve(&node.storage, stream, request)).await,
+        PeerRequest::Bind(request) => super::bind_requests::serve(&node.storage, stream, request).await,
         PeerRequest::Copy(CopyRequest::FetchVolume(id)) => {
             stream.reply::<request::FetchVolume>(fetch::take_over(&node.storage, &id).await).await
         }
         PeerRequest::Copy(CopyRequest::ResizeVolume { id, size_bytes }) => {
-            let resized = Box::pin(crate::storage::resize::here(&node.storage, &id, size_bytes)).await;
+            let resized = daemon_storage::resize::here(&node.storage, &id, size_bytes).await;
             stream.reply::<request::ResizeVolume>(resized).await
         }
         PeerRequest::CheckpointStorage { id } => {
@@ -460,7 +473,7 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         }
         PeerRequest::LocalJobs => stream.reply::<request::LocalJobs>(Ok(locate::local_views(&node.jobs).await)).await,
         PeerRequest::LocalStats => {
-            stream.reply::<request::LocalStats>(Ok(crate::load::stats::of_node(&node.load).await)).await
+            stream.reply::<request::LocalStats>(Ok(daemon_cluster::load::stats::of_node(&node.load).await)).await
         }
         PeerRequest::Inspect { id } => {
             stream.reply::<request::Inspect>(query::inspect_here(&node.lifecycle, &id).await).await
@@ -488,14 +501,16 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::FoundStore>(founding::found(node, requester).await).await
         }
         PeerRequest::StoreBackup(query) => {
-            let response = Box::pin(node.membership.backup_source.respond(node, stream.subject(), query)).await;
+            let response = node.membership.backup_source.respond(node, stream.subject(), query).await;
             stream.reply::<request::StoreBackup>(response).await
         }
         PeerRequest::ProbeStore => {
             stream.reply::<request::ProbeStore>(Ok(crate::membership::takeover::probe(node).await)).await
         }
         PeerRequest::LastRestore { key } => {
-            stream.reply::<request::LastRestore>(crate::replication::restore::report_to_expelled(node, &key)).await
+            stream
+                .reply::<request::LastRestore>(daemon_cluster::replication::restore::report_to_expelled(node, &key))
+                .await
         }
         PeerRequest::CaKey => {
             let requester = stream.subject();
@@ -524,16 +539,16 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             };
             stream.reply::<request::Kill>(result).await
         }
-        PeerRequest::Monitor(request) => crate::monitor::peers::serve(&node.monitor, stream, request).await,
+        PeerRequest::Monitor(request) => daemon_migration::monitor::peers::serve(&node.monitor, stream, request).await,
         PeerRequest::Sweep => {
             node.jobs.request_sweep();
             stream.reply::<request::Sweep>(Ok(())).await
         }
         PeerRequest::Remove { id } => {
-            stream.reply::<request::Remove>(jobs::commands::remove_here(node, &id).await).await
+            stream.reply::<request::Remove>(daemon_jobs::commands::remove_here(node, &id).await).await
         }
         PeerRequest::LogTimes { id, from } => {
-            stream.reply::<request::LogTimes>(crate::jobs::log_times::local(&node.jobs, &id, from).await).await
+            stream.reply::<request::LogTimes>(daemon_jobs::log_times::local(&node.jobs, &id, from).await).await
         }
         PeerRequest::TailOffset { id, lines } => {
             let result = locate::local_part(&node.jobs, &id).and_then(|part| attach::tail_offset(&part, lines));
@@ -564,6 +579,7 @@ fn not_served(store: &Store, node_name: &str) -> StoreError {
     }
 }
 
+#[boxed]
 async fn watch(node: &Node, mut stream: PeerStream, is_replicated: bool, prefix: &str, after: u64) -> io::Result<()> {
     let watch = match node.store.served_backend(is_replicated) {
         Some(backend) => backend.watch(prefix, after).await,
@@ -590,6 +606,7 @@ async fn watch(node: &Node, mut stream: PeerStream, is_replicated: bool, prefix:
     }
 }
 
+#[boxed]
 async fn serve_attach(jobs: &Registry, mut stream: PeerStream, request: attach::Request) -> io::Result<()> {
     match locate::local_part(jobs, &request.id) {
         Ok(part) => {
@@ -600,6 +617,7 @@ async fn serve_attach(jobs: &Registry, mut stream: PeerStream, request: attach::
     }
 }
 
+#[boxed]
 async fn serve_capture(jobs: &Registry, mut stream: PeerStream, request: capture::Request) -> io::Result<()> {
     let job = match locate::local(jobs, &request.id) {
         Ok(job) => job,
@@ -613,6 +631,7 @@ async fn serve_capture(jobs: &Registry, mut stream: PeerStream, request: capture
     Ok(())
 }
 
+#[boxed]
 async fn serve_move(
     node: &Arc<Daemon>,
     stream: PeerStream,
@@ -628,6 +647,7 @@ async fn serve_move(
     serve_progress(stream, begin.await).await
 }
 
+#[boxed]
 async fn serve_checkpoint(
     node: &Arc<Daemon>,
     stream: PeerStream,

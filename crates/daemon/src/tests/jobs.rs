@@ -22,7 +22,8 @@ async fn an_oversized_request_is_refused_and_a_long_command_is_truncated() {
 
 #[tokio::test]
 async fn reports_of_a_job_share_a_connection_and_changes_get_their_own() {
-    use crate::peer::{Peers, Trust, request::Lifecycle};
+    use daemon_node::peer::request::Lifecycle;
+    use daemon_node::peer::{Peers, Trust};
 
     let cluster = TestCluster::new();
     let (a, _b) = cluster.pair().await;

@@ -20,27 +20,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use api::request;
-use api::*;
+use api::{request, *};
 use cluster_addr::store::{Outcome, Transaction};
+use daemon_cluster::pki::enroll::{self, Enrollment};
+use daemon_node::machine::firewall::Obstacle;
+use daemon_node::machine::kernel_setup::Requirements;
+use daemon_node::machine::tunnel_check::TunnelState;
+use daemon_node::machine::{Machine, RunningShim, ShimExit};
+use daemon_node::peer::protocol::{StoreReply, StoreRequest, StoreResponse};
+use daemon_node::peer::request::PeerRequest;
+use daemon_node::state_dir::write_json;
+use daemon_node::topology::Reach;
+use fake_machine::{FakeHost, FakeMachine, text};
 use host::paths::{JobPaths, StatePaths};
 use ipnet::IpNet;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 
-use crate::machine::firewall::Obstacle;
-use crate::machine::kernel_setup::Requirements;
-use crate::machine::tunnel_check::TunnelState;
-use crate::machine::{Machine, RunningShim, ShimExit};
 use crate::membership::join::JoinMode;
-use crate::peer::protocol::{StoreReply, StoreRequest, StoreResponse};
-use crate::peer::request::PeerRequest;
-use crate::pki::enroll::{self, Enrollment};
 use crate::startup::{Settings, serve};
-use crate::state_dir::write_json;
-use crate::topology::Reach;
-use fake_machine::{FakeHost, FakeMachine, text};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(5);
@@ -130,6 +129,8 @@ impl TestCluster {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let paths = StatePaths::new(self.dir.path().join(machine));
         let listen = listen.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap());
+        let mut network = crate::NetworkArgs::default();
+        network.tcp = self.tcp;
         let settings = Settings {
             name: name.into(),
             paths: paths.clone(),
@@ -140,7 +141,7 @@ impl TestCluster {
             cpu_baseline: None,
             reach: Reach::Auto,
             entry: None,
-            network: crate::NetworkArgs { tcp: self.tcp, ..Default::default() },
+            network,
             mode,
             etcd: None,
             enrollment,

@@ -7,7 +7,10 @@ async fn nodes_of_different_clusters_refuse_each_other() {
     let cluster = TestCluster::new();
     let (a, _b) = cluster.pair().await;
     let c = cluster.daemon("C", None, JoinMode::Create { prefixes: Vec::new() }).await;
-    let peers = crate::peer::Peers::new("B", crate::peer::Trust::load(&a.paths.root().join("no-identity")).unwrap());
+    let peers = daemon_node::peer::Peers::new(
+        "B",
+        daemon_node::peer::Trust::load(&a.paths.root().join("no-identity")).unwrap(),
+    );
     peers.set_cluster("another");
     let refused = peers.connect(a.peer).await.unwrap_err();
     assert!(refused.to_string().contains("belongs to cluster"), "{refused}");

@@ -1,8 +1,9 @@
 //! A replicated store, with real etcd members.
 
+use daemon_node::peer::protocol::EtcdEndpoint;
+use daemon_node::peer::{Peers, Trust};
+
 use super::*;
-use crate::peer::protocol::EtcdEndpoint;
-use crate::peer::{Peers, Trust};
 
 impl Daemon {
     /// The nodes that hold a replica, as `migd nodes` shows them.
@@ -58,8 +59,10 @@ async fn a_replicated_store_survives_the_loss_of_any_node() {
     d.wait_for_replicas(&["A", "B", "C"]).await;
     // D has no replica, so it can't connect to etcd, and its writes are authorized.
     let peers = || Peers::new("D", Trust::load(d.paths.root()).unwrap());
-    let refused =
-        peers().request(a.peer, crate::peer::request::Replica { endpoint: EtcdEndpoint::Clients }).await.unwrap_err();
+    let refused = peers()
+        .request(a.peer, daemon_node::peer::request::Replica { endpoint: EtcdEndpoint::Clients })
+        .await
+        .unwrap_err();
     assert!(refused.to_string().contains("only nodes with a store replica"), "{refused}");
     let write = Transaction::default().put("replicas", Vec::new());
     let write = PeerRequest::ReplicatedStore(StoreRequest::Transact(write));

@@ -47,8 +47,10 @@ async fn a_job_keeps_running_if_its_record_vanishes_during_a_migration() {
     let job = b.run("web", "never arrives", "B").await.unwrap();
     let forget = async || {
         let delete = StoreRequest::Transact(Transaction::default().delete(format!("job/{}", job.id)));
-        let peers =
-            crate::peer::Peers::new("B", crate::peer::Trust::load(&a.paths.root().join("no-identity")).unwrap());
+        let peers = daemon_node::peer::Peers::new(
+            "B",
+            daemon_node::peer::Trust::load(&a.paths.root().join("no-identity")).unwrap(),
+        );
         let done = peers.exchange::<StoreReply>(a.peer, &PeerRequest::Store(delete), STEP * 1000).await;
         assert!(matches!(done, Ok(Ok(StoreResponse::Transact(Outcome::Done(_))))), "{done:?}");
     };

@@ -1,0 +1,252 @@
+//! Jobs that were lost with their nodes, and other records that no node looks after.
+//!
+//! A lost job is replaced by a new one with its name, addresses and definition. The new ID tells the two apart if the
+//! node was only cut off. `migd node forget` or the job's [witness](super::witness) starts the replacement, and one node
+//! retries those that fail.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{ApiError, ErrorKind, JobView, Recovery, RestartedJob, WaitingJob, unix_ms};
+use cluster_addr::{JobId, JobRecord};
+use daemon_cluster::placement::search;
+use daemon_node::node::Node;
+use daemon_node::node::description::StartOptions;
+use daemon_node::peer::{Feature, request};
+use daemon_node::store::census::{self, Census};
+use daemon_node::store::handle::Store;
+use daemon_node::store::leases;
+use daemon_node::store::manifests::Records;
+use daemon_node::task::boxed;
+use lifecycle::{Custody, Intent};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::context::JobContext;
+use crate::stored_definition::StoredDefinition;
+use crate::{held_addresses, launch};
+
+/// Interval between checks for lost jobs.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between checks of all records, while no job is lost.
+const TIDY_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum delay before a job that failed to start is retried.
+const RETRY_MAX: Duration = Duration::from_secs(600);
+/// How long tombstones are kept, and lost jobs that have neither volumes nor a restart policy.
+const KEPT: Duration = Duration::from_hours(7 * 24);
+
+/// Held while this daemon replaces a lost job, so that no job is tried twice concurrently.
+static LOCK: Mutex<()> = Mutex::const_new(());
+
+/// Prepares `migd node forget`: the jobs that are missing since a restore may have been on that node.
+///
+/// # Errors
+/// If the store is unreachable.
+#[boxed]
+pub async fn before_forget(store: &Store, node: &str) -> Result<(), ApiError> {
+    if Census::read(store).await?.awaits(node) {
+        for records in Records::list(store).await?.iter().filter(|it| it.custody() == Some(Custody::Missing)) {
+            records.release_with(store, &records.lose(false)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Replaces the jobs of a node that has just been forgotten, as their policies say.
+///
+/// # Errors
+/// If the store is unreachable. The next check for lost jobs makes up for that.
+#[boxed]
+pub async fn after_forget(
+    node: &Arc<JobContext>,
+    name: &str,
+) -> Result<(Vec<RestartedJob>, Vec<WaitingJob>), ApiError> {
+    census::set(&node.store, name, None).await?;
+    let (mut restarted, mut waiting, _alone) = (Vec::new(), Vec::new(), LOCK.lock().await);
+    // Other nodes' jobs may have waited for this one to register.
+    for job in tidy(node).await? {
+        match replace(node, &job, None, Recovery::default()).await {
+            Ok(new) => restarted.push(RestartedJob { name: job.name, node: new.node }),
+            Err(_) if job.owner.node != name => {}
+            Err(error) => waiting.push(WaitingJob { name: job.name, reason: error.full_message() }),
+        }
+    }
+    Ok((restarted, waiting))
+}
+
+/// Replaces a lost job now, on node `only` or on the best that accepts it.
+///
+/// # Errors
+/// Why no node has started it.
+pub(crate) async fn start(
+    node: &Arc<JobContext>,
+    job: &JobRecord,
+    only: Option<&str>,
+    recovery: Recovery,
+) -> Result<JobView, ApiError> {
+    let _alone = LOCK.lock().await;
+    replace(node, job, only, recovery).await.map_err(|error| {
+        let (name, former) = (&job.name, &job.owner.node);
+        let message = format!("job {name} was lost with node {former}, and can't be restarted yet: {}", error.message);
+        ApiError { message, ..error }
+    })
+}
+
+/// Replaces a lost job if its policy still says so. Several may be replaced at once; of two attempts for one job, only
+/// one gets its name.
+///
+/// # Errors
+/// Why no node has started it.
+pub(crate) async fn retry(node: &Arc<JobContext>, job: &JobRecord) -> Result<(), ApiError> {
+    let restart = node.store.cluster()?.restart_of(&job.id).await.map_err(|error| node.store.report_error(error))?;
+    if restart.is_none() || Records::read(&node.store, &job.id).await?.lost().is_none() {
+        return Ok(());
+    }
+    replace(node, job, None, Recovery::default()).await.map(drop)
+}
+
+/// Retries the lost jobs that failed to start. Only the first live node by name does this. Never returns.
+#[boxed]
+pub async fn run(node: Arc<JobContext>) {
+    let (mut attempts, mut tidied) = (HashMap::<JobId, (Instant, Duration)>::new(), Instant::now());
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let is_first = !node.members.any(|member| member.is_alive() && member.record.name < node.name);
+        let Some(cluster) = node.store.cluster().ok().filter(|_| is_first) else { continue };
+        if tidied.elapsed() < TIDY_INTERVAL && cluster.lost_jobs().await.is_ok_and(|lost| lost.is_empty()) {
+            continue;
+        }
+        let _alone = LOCK.lock().await;
+        let Ok(due) = tidy(&node).await else { continue };
+        tidied = Instant::now();
+        attempts.retain(|id, _| due.iter().any(|job| job.id == *id));
+        for job in due {
+            let last = attempts.get(&job.id).copied();
+            if last.is_none_or(|(at, delay)| at.elapsed() >= delay)
+                && let Err(error) = replace(&node, &job, None, Recovery::default()).await
+            {
+                let reason = error.full_message();
+                tracing::warn!(job = %job.id, name = job.name, reason, "can't restart the lost job yet");
+                // Only attempts that have reached a node are worth spacing out.
+                let last = last.filter(|_| error.kind != ErrorKind::Unavailable);
+                attempts.insert(job.id, (Instant::now(), last.map_or(INTERVAL, |(_, delay)| RETRY_MAX.min(delay * 2))));
+            }
+        }
+    }
+}
+
+/// Corrects the records that no node looks after. Returns the lost jobs that their policies restart.
+async fn tidy(node: &Node) -> Result<Vec<JobRecord>, ApiError> {
+    let (store, cluster) = (&*node.store, node.store.cluster()?);
+    let explain = |error| store.report_error(error);
+    // In this order, each listing is at least as recent as the conclusions drawn from it need.
+    let is_complete = Census::read(store).await?.require_complete(&node.peers).await.is_ok();
+    let restarts = cluster.restarts().await.map_err(explain)?;
+    let mut all = Records::list(store).await?;
+    let nodes = cluster.nodes().await.map_err(explain)?;
+    let unlisted = restarts.iter().filter(|(id, _)| all.iter().all(|records| records.id != *id));
+    all.extend(Vec::from_iter(unlisted.map(|(id, _)| Records::empty(id.clone()))));
+    let is_old = |since_ms: u64| Duration::from_millis(unix_ms().saturating_sub(since_ms)) > KEPT;
+    let are_all_up = !node.members.any(|member| !member.is_alive());
+    let mut due = Vec::new();
+    for (index, records) in all.iter().enumerate().filter(|(_, records)| records.claim.is_none()) {
+        let manifest = records.manifest();
+        let is_plain = manifest.is_none_or(|it| it.volumes.is_empty() && it.restart_policy == api::RestartPolicy::No);
+        let transaction = match (records.custody(), records.job()) {
+            (Some(Custody::Lost), Some(job)) if restarts.iter().any(|(id, _)| *id == job.id) => {
+                // The later job ends these attempts once it has started.
+                if !all[..index].iter().filter_map(Records::job).any(|later| later.name == job.name) {
+                    due.push(job.clone());
+                }
+                continue;
+            }
+            (Some(Custody::Lost), _) if is_plain && records.lost().is_some_and(|it| is_old(it.since_ms)) => {
+                records.erase()
+            }
+            (Some(Custody::Held), Some(job)) if nodes.iter().all(|node| node.name != job.owner.node) => {
+                let has_only_a_log = is_plain && manifest.is_some_and(|it| it.version.intent != Intent::Stop);
+                if has_only_a_log { records.erase() } else { records.lose(false) }
+            }
+            (Some(Custody::Removed), _) if are_all_up && manifest.is_some_and(|it| is_old(it.updated_ms)) => {
+                records.erase()
+            }
+            (Some(Custody::Missing), _) if is_complete => records.erase(),
+            // The job has exited on a node of an earlier release.
+            (None, _) => records.erase(),
+            _ => continue,
+        };
+        match records.release_with(store, &transaction).await {
+            Ok(()) if matches!(records.custody(), Some(Custody::Lost | Custody::Missing)) => {
+                held_addresses::release(store, &records.id).await?;
+            }
+            Err(error) if error.kind != ErrorKind::Conflict => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(due)
+}
+
+async fn replace(
+    node: &Arc<JobContext>,
+    job: &JobRecord,
+    only: Option<&str>,
+    recovery: Recovery,
+) -> Result<JobView, ApiError> {
+    // The job may have left its node since the store's backup.
+    Census::read(&node.store).await?.require_complete(&node.peers).await?;
+    let stored = StoredDefinition::read(&node.store, &job.id).await?;
+    let Some(StoredDefinition { mut definition, is_whole: true }) = stored else {
+        let message = "that node had its only complete definition, because the job has no restart policy";
+        return Err(ApiError::new(ErrorKind::Conflict, message)
+            .hint(format!("run it again; this prints the command: migd inspect --run-command {}", job.name)));
+    };
+    (definition.replaces, definition.request.name) = (Some(job.id.clone()), Some(job.name.clone()));
+    let only = only.filter(|only| !search::means_best(&node.placement, only));
+    let best = daemon_storage::attach::fallback::best_nodes(&node.storage, &definition, recovery).await?;
+    let (mut failures, is_automatic) = (Vec::new(), !definition.failover.is_manual());
+    for rank in 0..=best.len() {
+        let rank_of = |name: &str| best.iter().take_while(|it| it.nodes.iter().all(|other| other != name)).count();
+        let is_allowed = |name: &str| only.is_none_or(|only| name == only) && rank_of(name) == rank;
+        let mut search = launch::search(node, &definition, is_allowed).await.needing(Feature::Manifests);
+        while let Some(choice) = search.reserve_next().await {
+            let (target, definition) = (&choice.name, definition.clone());
+            let started = async {
+                if *target == node.name {
+                    return launch::run_here(node, definition, StartOptions { recovery, ..StartOptions::default() })
+                        .await;
+                }
+                let request = request::Replace(Box::new(definition), recovery);
+                Ok(node.peers.request_without_timeout(node.members.find(target).await?.peer, request).await?)
+            };
+            match Box::pin(started).await {
+                Ok(new) => {
+                    tracing::warn!(job = new.id, name = new.name, on = target, "restarted a lost job");
+                    if is_automatic {
+                        node.events.emit(failover_event(job, &new, best.get(rank).and_then(|it| it.since_ms)));
+                    }
+                    return Ok(new);
+                }
+                Err(error) => failures.push(format!("node {target}: {}", error.full_message())),
+            }
+        }
+        failures.extend(search.into_obstacles().iter().map(ToString::to_string));
+    }
+    let message = match only {
+        _ if !failures.is_empty() => failures.join("; "),
+        Some(only) => format!("node {only} is unknown, drained or down"),
+        None => "no node takes jobs".to_owned(),
+    };
+    let error = ApiError::new(ErrorKind::Conflict, message);
+    if is_automatic && let Err(error) = leases::set_reason(&node.store, &job.id, &error).await {
+        tracing::debug!(job = %job.id, %error, "can't record why the job waits");
+    }
+    Err(error)
+}
+
+/// `since_ms` is the time of the stale copies on which the job has started.
+fn failover_event(lost: &JobRecord, new: &JobView, since_ms: Option<u64>) -> api::Event {
+    let event = api::Event::of_job("failover", &new.node, &new.name, &new.id);
+    let age_ms = since_ms.map(|since_ms| event.time_ms.saturating_sub(since_ms));
+    event.with("source", &lost.owner.node).with("replaces", lost.id.short()).with_some("data_age_ms", age_ms)
+}

@@ -1,0 +1,74 @@
+//! The jobs on this node, and operations on jobs anywhere in the cluster.
+//!
+//! This crate is an internal part of `daemon`. Its interface may change in any release.
+//!
+//! Only a job's [`driver`] changes the job, as its state machine in the crate `lifecycle` directs.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`driver`] | carries out the state machine's effects |
+//! | [`stored_definition`] | the definition in the store |
+//! | [`supervise`] | follows a run's shim, and reports to the driver |
+//! | [`launch`], [`adopt`] | creates a job; resumes those in the state directory |
+//! | [`commands`] | `migd stop`, `start`, `update` and `rm` |
+//! | [`convert`] | `migd volume convert` |
+//! | `refresh` | `migd refresh` |
+//! | `live_settings` | changes a running job's limits and network policy |
+//! | [`relocate`] | hands a job that doesn't run to another node |
+//! | [`held_addresses`], [`retention`] | a stopped job's addresses; the limits on exited jobs |
+//! | [`sweep`] | corrects the records of jobs that this node lacks |
+//! | [`query`] | a job's details, and queries to its shim |
+//! | [`signals`] | `migd kill` |
+//! | [`attach`] | a job's output and input, across migrations |
+//! | [`log_times`] | when a job wrote its output |
+//! | [`exec`] | additional commands in a job |
+//! | [`capture`] | a job's packets, across migrations |
+//! | [`port_forward`] | connections to a job's loopback |
+//! | [`standby`] | keeps second copies of the jobs' volumes |
+//! | [`failover`] | replaces jobs whose node was lost |
+//! | [`lease`], [`witness`], [`failover_options`] | automatic failover: its two sides, and the options that it needs |
+//! | [`tombstones`] | ends jobs that no node holds |
+//! | [`reassigned_addresses`] | handles jobs whose addresses the cluster has reassigned |
+//! | [`upgrade`] | `migd upgrade` and `migd restart` |
+//! | [`users`] | resolves `--user` |
+//! | [`containers`] | jobs that run from images |
+//! | [`rollback`] | returns a job that a migration's target could not start |
+//! | [`resolve`] | ends a migration that is stuck on an unreachable store |
+//! | [`lost_records`] | recreates the missing records of running jobs |
+
+#![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
+
+pub mod adopt;
+pub mod attach;
+pub mod capture;
+pub mod commands;
+pub mod containers;
+pub mod context;
+mod convert;
+pub mod driver;
+pub mod exec;
+pub mod failover;
+mod failover_options;
+mod held_addresses;
+pub mod launch;
+pub mod lease;
+mod live_settings;
+pub mod log_times;
+pub mod lost_records;
+pub mod port_forward;
+pub mod query;
+pub mod reassigned_addresses;
+mod refresh;
+pub mod relocate;
+pub mod resolve;
+mod retention;
+pub mod rollback;
+pub mod signals;
+pub mod standby;
+pub mod stored_definition;
+pub mod supervise;
+pub mod sweep;
+pub mod tombstones;
+pub mod upgrade;
+mod users;
+pub mod witness;

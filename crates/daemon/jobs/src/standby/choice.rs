@@ -1,0 +1,70 @@
+//! Chooses the node of a job's standby copy.
+
+use std::sync::Arc;
+
+use api::{ApiError, CopyStatus, CopyView, ErrorKind, Reply, Standby};
+use daemon_node::node::registry::LocalJob;
+use daemon_storage::survey;
+use tokio::task::JoinSet;
+
+use crate::context::JobContext;
+use crate::launch;
+
+/// The node, and the time of the copy that it has already. That is the requested node, unless the job runs there.
+/// Otherwise the newest copy wins, so the roles swap after a migration, and then the best node for the job. The node
+/// that has `failed` and drained ones come last.
+///
+/// # Errors
+/// If no other node is up.
+pub async fn choose(
+    node: &Arc<JobContext>,
+    job: &LocalJob,
+    setting: &Standby,
+    failed: Option<&str>,
+) -> Result<(String, Option<u64>), ApiError> {
+    let copies = copies(node, job).await;
+    let since_ms = |name: &str| copies.iter().find(|it| it.node == name && it.state == CopyStatus::Stale)?.since_ms;
+    let chosen = |name: &str| Ok((name.to_owned(), since_ms(name)));
+    if let Some(name) = setting.node.as_ref().filter(|name| **name != node.name) {
+        return chosen(name);
+    }
+    let definition = job.handle.description().require_definition("given a standby copy")?;
+    let is_other = |name: &str| name != node.name && Some(name) != failed;
+    let is_diverged = |name: &str| copies.iter().any(|it| it.node == name && it.state == CopyStatus::Diverged);
+    for copy in copies.iter().filter(|copy| is_other(&copy.node) && !is_diverged(&copy.node)) {
+        if launch::search(node, &definition, |name| name == copy.node).await.plan_next(&Vec::new()).await.is_some() {
+            return chosen(&copy.node);
+        }
+    }
+    let mut search = launch::search(node, &definition, |name| is_other(name) && !is_diverged(name)).await;
+    match search.plan_next(&Vec::new()).await.as_deref().or(copies.first().map(|copy| &*copy.node)).or(failed) {
+        Some(name) => chosen(name),
+        None => {
+            let causes = Vec::from_iter(search.into_obstacles().into_iter().map(|it| format!("; {}", it.message)));
+            Err(ApiError::new(ErrorKind::Conflict, format!("no other node takes the job{}", causes.concat()))
+                .hint("add a node, or undo a drain: migd undrain NODE"))
+        }
+    }
+}
+
+/// Whether the copy is on a drained node that migd has chosen, and another node would take the job.
+pub async fn should_leave(node: &Arc<JobContext>, job: &LocalJob, setting: &Standby, standby: &str) -> bool {
+    let is_drained = node.members.member(standby).is_some_and(|member| member.drained);
+    let is_free = is_drained && setting.node.as_deref() != Some(standby);
+    let Some(definition) = job.definition().filter(|_| is_free) else { return false };
+    launch::search(node, &definition, |name| name != node.name).await.plan_next(&Vec::new()).await.is_some()
+}
+
+/// The old copies of the job's first volume on the nodes that are up, the newest first.
+async fn copies(node: &Arc<JobContext>, job: &LocalJob) -> Vec<CopyView> {
+    let volumes = Vec::from_iter(job.storage().volumes().take(1).cloned());
+    let mut asked = JoinSet::new();
+    for member in node.members.all().into_iter().filter(|it| it.is_alive() && it.record.name != node.name) {
+        let (node, volumes) = (Arc::clone(&node.storage), volumes.clone());
+        asked.spawn(async move { survey::on(&node, &member.record, volumes).await });
+    }
+    let replies = asked.join_all().await.into_iter().flatten().flatten();
+    let mut copies = Vec::from_iter(replies.filter_map(|reply| if let Reply::Ok(copy) = reply { copy } else { None }));
+    copies.sort_by_key(|copy| std::cmp::Reverse(copy.since_ms));
+    copies
+}

@@ -1,0 +1,150 @@
+//! Applies a migration's limits to the daemon's part of it, the file copy, and refuses limits that an older release
+//! would ignore. The job's shim applies them to the rest.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use api::{MigrationLimits, Obstacle};
+use daemon_node::node::registry::{DepartureState, LocalJob};
+use tokio::sync::watch;
+
+/// The longest that the pacer sleeps without checking for a cancellation.
+const SLEEP_MAX: Duration = Duration::from_millis(20);
+/// How far the file copy may catch up after it was slower than the bandwidth limit.
+const BURST: Duration = Duration::from_millis(50);
+
+/// Decides when a migration must stop, because it was cancelled or has run out of time.
+#[derive(Debug, Clone)]
+pub struct Allowance {
+    limits: MigrationLimits,
+    begun: Instant,
+    state: watch::Receiver<DepartureState>,
+}
+
+impl Allowance {
+    /// Starts the clock of the job's current migration.
+    pub fn new(job: &LocalJob, limits: MigrationLimits) -> Self {
+        Self { limits, begun: Instant::now(), state: job.departure_state().subscribe() }
+    }
+
+    /// The time limit of the whole migration.
+    pub fn timeout(&self) -> Option<Duration> {
+        self.limits.timeout
+    }
+
+    /// The limits, with the time that is left as the timeout.
+    pub fn remaining(&self) -> MigrationLimits {
+        let mut limits = self.limits;
+        limits.timeout = limits.timeout.map(|timeout| timeout.saturating_sub(self.begun.elapsed()));
+        limits
+    }
+
+    /// The reason to stop now, if there is one.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        if self.state.borrow().is_cancelled {
+            return Some(Obstacle::cancelled());
+        }
+        self.limits.timeout.filter(|timeout| self.begun.elapsed() >= *timeout).map(Obstacle::time_limit)
+    }
+
+    /// Waits for a reason to stop.
+    pub async fn exhausted(&self) -> Obstacle {
+        let mut state = self.state.clone();
+        loop {
+            if let Some(obstacle) = self.obstacle() {
+                return obstacle;
+            }
+            let left = self.remaining().timeout.unwrap_or(Duration::MAX);
+            if let Ok(Err(_)) = tokio::time::timeout(left, state.changed()).await {
+                return Obstacle::cancelled();
+            }
+        }
+    }
+
+    /// A function to call before each piece of file data, with its length. It sleeps to keep to the bandwidth, and
+    /// fails when the migration must stop. A round that is still running when the job is paused continues at full speed.
+    pub fn pacer(&self) -> impl FnMut(u64) -> io::Result<()> + Send + 'static {
+        let (allowance, mut due) = (self.clone(), Instant::now());
+        move |bytes| {
+            if let Some(rate) = allowance.limits.bandwidth {
+                due = due.max(Instant::now().checked_sub(BURST).unwrap_or(due)) + transfer_time(bytes, rate);
+            }
+            while !allowance.state.borrow().is_paused {
+                if let Some(obstacle) = allowance.obstacle() {
+                    return Err(io::Error::other(obstacle.message));
+                }
+                match due.checked_duration_since(Instant::now()) {
+                    Some(wait) => std::thread::sleep(wait.min(SLEEP_MAX)),
+                    None => return Ok(()),
+                }
+            }
+            due = Instant::now();
+            Ok(())
+        }
+    }
+}
+
+/// The time that `bytes` take at a rate in bytes per second.
+pub fn transfer_time(bytes: u64, rate: u64) -> Duration {
+    let micros = u128::from(bytes) * 1_000_000 / u128::from(rate.max(1));
+    Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
+}
+
+/// The obstacle for a job whose shim is of an older release, if it would ignore one of the limits.
+pub fn refuse_for_old_shim(limits: &MigrationLimits) -> Option<Obstacle> {
+    let (options, lifted) = binding_options(limits)?;
+    let message = format!("the job's shim is of an older release, which doesn't support {options}");
+    Some(Obstacle::new("old_shim", message).remedy(format!("migrate it once with {lifted}, which upgrades its shim")))
+}
+
+/// The obstacle for a source node of an older release, if it would ignore one of the limits.
+pub fn refuse_for_old_node(node: &str, limits: &MigrationLimits) -> Option<Obstacle> {
+    let (options, _) = binding_options(limits)?;
+    let message = format!("node {node} runs an older release of migd, which doesn't support {options}");
+    Some(Obstacle::new("old_source", message).remedy(format!("leave out {options}")))
+}
+
+/// The options in `limits` that must not be ignored, and the options that lift them. An older release never throttles,
+/// and a downtime goal is no promise.
+fn binding_options(limits: &MigrationLimits) -> Option<(String, String)> {
+    let (options, lifted): (Vec<_>, Vec<_>) = [
+        (limits.max_downtime.is_some(), ("--max-downtime", "--max-downtime none")),
+        (limits.bandwidth.is_some(), ("--bandwidth", "--bandwidth none")),
+        (limits.timeout.is_some(), ("--migration-timeout", "--migration-timeout none")),
+        (limits.post_copy, ("--post-copy", "--no-post-copy")),
+    ]
+    .into_iter()
+    .filter_map(|(is_set, options)| is_set.then_some(options))
+    .unzip();
+    (!options.is_empty()).then(|| (options.join(" and "), lifted.join(" ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pacer_keeps_to_the_bandwidth_until_the_pause_or_a_cancellation() {
+        let (state, receiver) = watch::channel(DepartureState::default());
+        let mut limits = MigrationLimits::default();
+        limits.bandwidth = Some(1000);
+        let begun = Instant::now();
+        let mut pace = Allowance { limits, begun, state: receiver }.pacer();
+        pace(30).unwrap();
+        assert!(begun.elapsed() >= Duration::from_millis(30));
+        state.send_modify(|state| state.is_paused = true);
+        pace(1 << 30).unwrap();
+        state.send_replace(DepartureState { is_cancelled: true, ..DepartureState::default() });
+        assert!(pace(1 << 30).is_err());
+    }
+
+    #[test]
+    fn older_releases_are_refused_only_binding_limits() {
+        let mut limits = MigrationLimits::default();
+        (limits.throttle, limits.downtime_goal) = (false, Duration::from_millis(5));
+        assert_eq!(refuse_for_old_shim(&limits), None);
+        (limits.max_downtime, limits.post_copy) = (Some(Duration::from_millis(5)), true);
+        let remedy = refuse_for_old_shim(&limits).unwrap().remedy.unwrap();
+        assert!(remedy.contains("--max-downtime none --no-post-copy"), "{remedy}");
+    }
+}

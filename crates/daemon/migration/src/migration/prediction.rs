@@ -1,0 +1,118 @@
+//! Predicts the duration, size and downtime of a migration, for `--dry-run`. The job's shim predicts the migration of
+//! its processes, and the daemon adds the files.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{ApiError, DowntimeCause, ErrorKind, MigrationCheck, MigrationLimits, MigrationOptions, Prediction};
+use daemon_node::node::locate::{self, Located};
+use daemon_node::node::registry::LocalJob;
+use daemon_node::peer::{Feature, request};
+use daemon_node::task::boxed;
+
+use super::context::MigrationContext;
+use super::limits::transfer_time;
+use super::preflight::{self, Checked};
+
+/// The time that the target takes to sync the last round of files, during the pause.
+const FILE_SYNC_TIME: Duration = Duration::from_millis(15);
+
+/// As [`preflight::dry_run`], with a prediction if the job can migrate.
+///
+/// # Errors
+/// As [`preflight::dry_run`]. A failed prediction only adds a note.
+pub(crate) async fn dry_run(
+    node: &Arc<MigrationContext>,
+    job: &Located,
+    to: &str,
+    options: &MigrationOptions,
+) -> Result<MigrationCheck, ApiError> {
+    if job.node == node.name {
+        return dry_run_here(node, &job.id, to, options).await;
+    }
+    let owner = node.members.find(&job.node).await?;
+    let needed = if options.tcp == Some(api::TcpEngine::Kernel) { Feature::KernelTcp } else { Feature::Limits };
+    if !node.peers.supports(owner.peer, needed).await? {
+        return preflight::dry_run(node, job, to, options).await;
+    }
+    let request = request::PredictMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
+    Ok(node.peers.request_without_timeout(owner.peer, request).await?)
+}
+
+/// As [`dry_run`], for a job of this node.
+///
+/// # Errors
+/// As [`dry_run`].
+#[boxed]
+pub async fn dry_run_here(
+    node: &Arc<MigrationContext>,
+    id: &str,
+    to: &str,
+    options: &MigrationOptions,
+) -> Result<MigrationCheck, ApiError> {
+    let job = locate::local(&node.jobs, id)?;
+    let target = preflight::find_target(node, to).await?;
+    let Checked { mut report, departure, .. } = preflight::check(node, &job, &target, options).await?;
+    if !report.obstacles.is_empty() {
+        return Ok(report);
+    }
+    let file_bytes = match departure {
+        Some(departure) => {
+            departure.with(|planner| planner.file_plan().copied.first().map(|_| planner.estimated_bytes())).await?
+        }
+        None => None,
+    };
+    let limits = node.limits(options);
+    match predict_processes(node, &job, &target, limits).await {
+        Ok(mut prediction) => {
+            if let Some(bytes) = file_bytes {
+                add_files(&mut prediction, bytes);
+            }
+            report.notes.extend(warnings(&prediction, &limits));
+            report.notes.extend(missed_goal(&prediction, limits.downtime_goal));
+            report.prediction = Some(prediction);
+        }
+        Err(error) => report.notes.push(format!("can't predict the migration of job {}: {error}", report.job)),
+    }
+    Ok(report)
+}
+
+async fn predict_processes(
+    node: &MigrationContext,
+    job: &LocalJob,
+    target: &api::NodeAddress,
+    limits: MigrationLimits,
+) -> Result<Prediction, ApiError> {
+    let old = |what: &str| ApiError::new(ErrorKind::Invalid, format!("{what} is of an older release"));
+    if !node.peers.supports(target.peer, Feature::Limits).await? {
+        return Err(old(&format!("the daemon of node {}", target.name)));
+    }
+    let link = node.link_probes().measure(&node.peers, target).await?;
+    job.shim().predict(link, limits).await?.ok_or_else(|| old("its shim"))
+}
+
+fn add_files(prediction: &mut Prediction, bytes: u64) {
+    let last_round = FILE_SYNC_TIME + prediction.rtt;
+    prediction.bytes = prediction.bytes.saturating_add(bytes);
+    prediction.duration += transfer_time(bytes, prediction.link_bytes_per_second) + last_round;
+    if last_round > prediction.downtime {
+        prediction.downtime_cause = Some(DowntimeCause::Files);
+    }
+    prediction.downtime += last_round;
+}
+
+/// Says why the downtime is expected to exceed its goal, which is never above its limit.
+fn missed_goal(prediction: &Prediction, goal: Duration) -> Option<String> {
+    let cause = prediction.downtime_cause.filter(|_| prediction.downtime > goal)?;
+    Some(format!("the predicted downtime exceeds the goal of {goal:?}; its largest part is {cause}"))
+}
+
+/// Notes about the limits that the migration is expected to exceed.
+fn warnings(prediction: &Prediction, limits: &MigrationLimits) -> impl Iterator<Item = String> {
+    [("downtime", prediction.downtime, limits.max_downtime), ("duration", prediction.duration, limits.timeout)]
+        .into_iter()
+        .filter_map(|(what, predicted, limit)| {
+            let limit = limit.filter(|limit| predicted > *limit)?;
+            Some(format!("the predicted {what} exceeds the limit of {limit:?}, so the migration may be aborted"))
+        })
+}

@@ -1,0 +1,60 @@
+//! Chooses a job's TCP engine on the target of a migration.
+//!
+//! Both engines write and read the same image, so a switch changes only the definition that the target is offered. The
+//! source's definition stays as it is, and so an abort has nothing to undo.
+
+use api::{JobDefinition, MigrationOptions, Obstacle, SocketPlacement, TcpEngine};
+use cluster_addr::JobRecord;
+use daemon_node::node::registry::LocalJob;
+use daemon_node::obstacles::{NO_KERNEL_TCP, Participants, Reason};
+use daemon_node::peer::{Feature, Features};
+
+/// The definition that a job has after its migration.
+pub fn on_target(job: &LocalJob, options: &MigrationOptions) -> Option<JobDefinition> {
+    let mut definition = job.definition()?;
+    definition.tcp = options.tcp.or(definition.tcp);
+    Some(definition)
+}
+
+/// The obstacle that the job's engine on either node causes. The target checks its own kernel.
+pub fn obstacle(
+    job: &LocalJob,
+    record: &JobRecord,
+    options: &MigrationOptions,
+    participants: &Participants,
+    target_features: Features,
+) -> Option<Obstacle> {
+    let Participants { job: name, target, .. } = participants;
+    let is_kernel_on_target = options.tcp.unwrap_or(job.tcp_engine()) == TcpEngine::Kernel;
+    if options.sockets == SocketPlacement::Home && (is_kernel_on_target || job.tcp_engine() == TcpEngine::Kernel) {
+        let message = "--sockets home needs the user-space TCP engine both before and after the migration";
+        let switch = options.tcp.map(|engine| format!(" --tcp {engine}")).unwrap_or_default();
+        let remedy = format!("migrate the sockets too: migd move {name} {target}{switch}");
+        return Some(Obstacle::new("home_sockets", message).remedy(remedy));
+    }
+    if !is_kernel_on_target {
+        return None;
+    }
+    if let Some(home) = &record.home {
+        let message = format!("the job's sockets are on its home node {home}, so it can't switch to --tcp kernel");
+        let remedy =
+            format!("reunite it with its sockets, and switch in its next migration: migd move {name} {target}");
+        return Some(Obstacle::new("home_sockets", message).remedy(remedy));
+    }
+    if job.definition().is_none() {
+        let message =
+            "the job comes from an older release of migd, and has no definition that could record --tcp kernel";
+        return Some(Obstacle::new("no_definition", message).remedy(participants.use_user_tcp()));
+    }
+    let remedy = format!("update migd on node {target}, or {}", participants.use_user_tcp());
+    (!target_features.has(Feature::KernelTcp))
+        .then(|| participants.obstacle(Reason::OldTarget(NO_KERNEL_TCP)).remedy(remedy))
+}
+
+/// The obstacle for a source node of an older release, if it would ignore a switch.
+pub fn refuse_for_old_node(node: &str, features: Features, options: &MigrationOptions) -> Option<Obstacle> {
+    (options.tcp == Some(TcpEngine::Kernel) && !features.has(Feature::KernelTcp)).then(|| {
+        Obstacle::new("old_source", format!("node {node} runs an older release of migd, which {NO_KERNEL_TCP}"))
+            .remedy(format!("update migd on node {node}, or leave out --tcp kernel"))
+    })
+}

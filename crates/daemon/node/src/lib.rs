@@ -1,0 +1,28 @@
+//! The state that all subsystems of the daemon share, and its access to peers, the store and the machine.
+//!
+//! This crate is an internal part of `daemon`. Its interface may change in any release.
+//!
+//! The modules form layers: each uses only those below it in this table.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`node`] | the state that all subsystems share |
+//! | [`store`] | access to the cluster store |
+//! | [`machine`] | the operations on the host, behind a trait that tests replace |
+//! | [`peer`] | the protocol and the client for connections between daemons |
+//! | [`topology`] | computes tunnels, carriers and the exit node |
+//! | [`obstacles`] | the reasons why a job can't go to a node, with their remedies |
+//! | [`state_dir`], [`ids`], [`systemd`], [`task`] | small helpers |
+
+#![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
+
+pub mod ids;
+pub mod machine;
+pub mod node;
+pub mod obstacles;
+pub mod peer;
+pub mod state_dir;
+pub mod store;
+pub mod systemd;
+pub mod task;
+pub mod topology;

@@ -1,0 +1,202 @@
+//! The requests to a job's shim that have a single response, each with its type.
+//!
+//! All fail with [`ErrorKind::Unavailable`] if the shim doesn't respond, or with the error in its response.
+
+use std::io;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use api::added_containers::{ContainerAction, ContainerRequest};
+use api::sockets::SocketDescription;
+use api::upgrade::{UpgradeOptions, UpgradeRequest, UpgradeStatus};
+use api::{
+    ApiError, DepartureRequest, ErrorKind, FilePlan, JobNetwork, Lease, LeaseRequest, Limits, LinkQuality,
+    MigrationLimits, OpenFile, Prediction, Reply, ShimReport, ShimRequest, ShimStatus, Survey, frame,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::registry::LocalJob;
+use crate::peer::{Feature, Features};
+use crate::task::boxed;
+
+/// Timeout of an ordinary request.
+pub const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a request for which the shim may mount file systems, start a container, or scan all processes and file
+/// descriptors of its job.
+const WORK_TIMEOUT: Duration = Duration::from_secs(60);
+
+type Response<T> = Result<T, ApiError>;
+/// `None` if the shim is of a release that lacks the request.
+type IfSupported<T> = Response<Option<T>>;
+
+/// Sends requests to one shim. [`ShimRequest`], [`DepartureRequest`] and [`UpgradeRequest`] describe them.
+#[derive(Clone, Copy)]
+pub struct ShimClient<'a>(&'a LocalJob);
+
+impl LocalJob {
+    /// The client of the job's shim.
+    pub fn shim(&self) -> ShimClient<'_> {
+        ShimClient(self)
+    }
+}
+
+impl ShimClient<'_> {
+    pub(crate) async fn report(&self) -> Response<ShimReport> {
+        self.request(&ShimRequest::Status).await
+    }
+
+    #[boxed]
+    pub async fn status(&self) -> Response<ShimStatus> {
+        Ok(self.report().await?.status)
+    }
+
+    #[boxed]
+    pub async fn inspect(&self) -> Response<Value> {
+        self.request(&ShimRequest::Inspect).await
+    }
+
+    #[boxed]
+    pub async fn sockets(&self) -> Response<Vec<SocketDescription>> {
+        self.request(&ShimRequest::Sockets).await
+    }
+
+    #[boxed]
+    pub async fn kill(&self, signal: i32) -> Response<()> {
+        self.request(&ShimRequest::Kill { signal }).await
+    }
+
+    #[boxed]
+    pub async fn repair_links(&self, announce: bool) -> Response<()> {
+        self.request(&ShimRequest::RepairLinks { announce }).await
+    }
+
+    #[boxed]
+    pub async fn give_up_addresses(&self) -> Response<()> {
+        self.request(&ShimRequest::GiveUpAddresses).await
+    }
+
+    #[boxed]
+    pub async fn lease(&self, request: LeaseRequest) -> Response<Lease> {
+        self.request(&request).await
+    }
+
+    #[boxed]
+    pub async fn rebind(&self) -> Response<()> {
+        self.request_within(WORK_TIMEOUT, &api::MountRequest::Rebind).await
+    }
+
+    /// Acts on the added container with this name, or on the first one.
+    #[boxed]
+    pub async fn container(&self, name: Option<&str>, action: ContainerAction) -> Response<()> {
+        self.request_within(WORK_TIMEOUT, &ContainerRequest::Container { name: name.map(str::to_owned), action }).await
+    }
+
+    #[boxed]
+    pub async fn set_limits(&self, limits: Limits) -> IfSupported<()> {
+        self.request_if(Feature::Services, &ShimRequest::SetLimits(limits)).await
+    }
+
+    #[boxed]
+    pub async fn set_network_policy(&self, policy: api::NetworkPolicy) -> IfSupported<()> {
+        self.request_if(Feature::Settings, &api::PolicyRequest::SetNetworkPolicy(policy)).await
+    }
+
+    #[boxed]
+    pub async fn connections(&self) -> IfSupported<Option<u64>> {
+        self.request_if(Feature::Balance, &ShimRequest::Connections).await
+    }
+
+    #[boxed]
+    pub async fn network(&self) -> IfSupported<JobNetwork> {
+        self.request_if(Feature::Network, &ShimRequest::Network).await
+    }
+
+    #[boxed]
+    pub async fn open_files(&self) -> IfSupported<Vec<OpenFile>> {
+        self.request_if(Feature::Checkpoints, &ShimRequest::OpenFiles).await
+    }
+
+    #[boxed]
+    pub async fn survey(&self, plan: FilePlan) -> IfSupported<Survey> {
+        self.request_if(Feature::Storage, &DepartureRequest::Survey(plan)).await
+    }
+
+    #[boxed]
+    pub async fn predict(&self, link: LinkQuality, limits: MigrationLimits) -> IfSupported<Prediction> {
+        self.request_if(Feature::Limits, &DepartureRequest::Predict { link, limits }).await
+    }
+
+    #[boxed]
+    pub async fn cancel_departure(&self) -> IfSupported<()> {
+        self.request_if(Feature::Limits, &DepartureRequest::CancelDeparture).await
+    }
+
+    #[boxed]
+    pub async fn begin_upgrade(&self, options: UpgradeOptions) -> IfSupported<UpgradeStatus> {
+        self.request_if(Feature::Services, &UpgradeRequest::BeginUpgrade(Box::new(options))).await
+    }
+
+    #[boxed]
+    pub async fn follow_upgrade(&self, seen: UpgradeStatus) -> IfSupported<UpgradeStatus> {
+        self.request_if(Feature::Services, &UpgradeRequest::FollowUpgrade(Box::new(seen))).await
+    }
+
+    /// Passes on a client's query without parsing it.
+    #[boxed]
+    pub async fn forward(&self, query: &Value) -> Response<Value> {
+        self.request(query).await
+    }
+
+    /// `None` if the shim doesn't respond.
+    #[boxed]
+    pub async fn features(&self) -> Option<Features> {
+        let reported = self.0.report.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let report = match reported {
+            Some(report) => report,
+            None => self.report().await.ok()?,
+        };
+        Some(Features::of_shim(&report.status))
+    }
+
+    async fn request<R: DeserializeOwned>(&self, request: &impl Serialize) -> Response<R> {
+        self.request_within(SHIM_TIMEOUT, request).await
+    }
+
+    async fn request_within<R: DeserializeOwned>(&self, timeout: Duration, request: &impl Serialize) -> Response<R> {
+        let body = self.exchange(timeout, frame::encode(request)).await?;
+        frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
+    }
+
+    async fn request_if<R: DeserializeOwned>(&self, feature: Feature, request: &impl Serialize) -> IfSupported<R> {
+        let is_supported = self.features().await.map(|features| features.has(feature));
+        if is_supported == Some(false) {
+            return Ok(None);
+        }
+        let exchange = async {
+            let mut connection = api::Connection::connect(&self.0.paths.socket()).await?;
+            connection.send(request).await?;
+            connection.receive::<Reply<R>>().await
+        };
+        match tokio::time::timeout(WORK_TIMEOUT, exchange).await {
+            Ok(Ok(None)) if is_supported.is_some() => Err(self.unavailable("it closed the connection")),
+            Ok(reply) => reply.map_err(|error| self.unavailable(&error.to_string()))?.map(Result::from).transpose(),
+            Err(_) => Err(self.unavailable(&format!("no response within {} s", WORK_TIMEOUT.as_secs()))),
+        }
+    }
+
+    /// Sends an encoded request, and returns the body of its response.
+    async fn exchange(&self, timeout: Duration, request: io::Result<Vec<u8>>) -> Response<impl AsRef<[u8]>> {
+        let exchange = async { api::Connection::connect(&self.0.paths.socket()).await?.exchange(&request?).await };
+        match tokio::time::timeout(timeout, exchange).await {
+            Ok(response) => response.map_err(|error| self.unavailable(&error.to_string())),
+            Err(_) => Err(self.unavailable(&format!("no response within {} s", timeout.as_secs()))),
+        }
+    }
+
+    fn unavailable(&self, reason: &str) -> ApiError {
+        ApiError::new(ErrorKind::Unavailable, format!("the shim of job {} does not respond: {reason}", self.0.label()))
+            .hint(format!("see {}", self.0.paths.shim_log().display()))
+    }
+}

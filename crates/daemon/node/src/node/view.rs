@@ -1,0 +1,171 @@
+//! A job of this node as listings show it.
+//!
+//! A request to each shim would take most of the time of a long listing. So the shim of a job that has been running
+//! for a while sends its report whenever that changes.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use api::{
+    Connection, HealthState, JobEntry, JobState, JobView, ServiceStatus, ShimReport, ShimRequest, ShimState,
+    StorageHealth,
+};
+use lifecycle::Intent;
+
+use super::events::Events;
+use super::handle::Status;
+use super::registry::{JobStatus, LocalJob, Phase};
+use super::shim_client::SHIM_TIMEOUT;
+use crate::task::boxed;
+
+/// How long a job runs before its shim is asked to send its reports, which keeps them out of starts and migrations.
+const FOLLOW_AFTER: Duration = Duration::from_secs(1);
+
+impl LocalJob {
+    /// Waits for the shim's event if a job that is being received already runs. The source learns that first, so
+    /// `migd move` may have returned.
+    #[boxed]
+    pub async fn await_arrival(&self) {
+        if self.status().phase == Phase::Receiving
+            && let Ok(status) = self.shim().status().await
+            && status.state == ShimState::Running
+        {
+            self.wait(SHIM_TIMEOUT, |phase| *phase != Phase::Receiving).await;
+        }
+    }
+
+    /// The job as listings show it; `None` if it is not, or no longer, a job of this node.
+    #[boxed]
+    pub async fn view(&self) -> Option<JobView> {
+        Some(self.entry().await?.base)
+    }
+
+    /// As [`LocalJob::view`], with the status of the job as a service.
+    #[boxed]
+    pub async fn entry(&self) -> Option<JobEntry> {
+        self.await_arrival().await;
+        let JobStatus { phase, epoch } = self.status();
+        let mut service = ServiceStatus::default();
+        (service.constraints, service.tcp) = (self.constraints(), Some(self.tcp_engine()));
+        (service.storage_health, service.standby) = (self.storage_health(), self.standby().clone());
+        let Status { state: job, description, restart_at_ms, start_error, has_exited, .. } =
+            self.handle.status().clone();
+        (service.restart_policy, service.stopped) = (description.policy(), job.version.intent == Intent::Stop);
+        (service.restarts, service.last_exit) = (job.restarts, description.last_exit);
+        service.failover = description.definition.as_ref().map(|it| it.failover).unwrap_or_default();
+        service.containers = super::containers::statuses(self);
+        service.labels = description.definition.as_ref().map(|it| it.labels.clone()).unwrap_or_default();
+        service.witness = self.witness();
+        service.replaced = job.is_retired;
+        service.start_error = start_error.filter(|_| !job.is_retired).map(|error| error.message);
+        let epoch = if has_exited { epoch.max(job.version.epoch) } else { epoch };
+        let (state, moving_to, ended) = match phase {
+            Phase::Ended(ended) if restart_at_ms.is_some() || !has_exited => {
+                (service.restart_at_ms, service.last_exit) = (restart_at_ms, Some(ended.exit));
+                (JobState::Starting, None, None)
+            }
+            Phase::Starting => (JobState::Starting, None, None),
+            Phase::Running => (JobState::Running, None, None),
+            Phase::Moving { to } => (JobState::Moving, Some(to), None),
+            Phase::Unclear => (JobState::Unreachable, None, None),
+            Phase::Ended(ended) => (JobState::Exited, None, Some(ended)),
+            Phase::Receiving | Phase::Unstarted | Phase::Home { .. } | Phase::Failed(_) | Phase::MovedAway { .. } => {
+                return None;
+            }
+        };
+        let has_check = || description.definition.as_ref().is_some_and(|definition| definition.health.is_some());
+        let mut report = match state == JobState::Running || state == JobState::Moving && has_check() {
+            true => match self.known_report(epoch).filter(|_| state == JobState::Running) {
+                None => self.shim().report().await.ok(),
+                known => known,
+            },
+            false => None,
+        };
+        service.health = report.as_mut().and_then(|report| report.health.take());
+        let report = report.filter(|_| state == JobState::Running);
+        let (state, moving_to) = match report.as_ref().is_some_and(|report| report.pages_at.is_some()) {
+            true => (JobState::Moving, Some(self.file.node.name.clone())),
+            false => (state, moving_to),
+        };
+        let status = report.map(|report| report.status);
+        // Shims of release 0.1.0 don't report their release.
+        let release = status.as_ref().map(|status| status.release.clone().unwrap_or_else(|| "0.1.0".into()));
+        let (pid, home) = status.map_or((None, None), |status| (status.pid, status.home));
+        let spec = &self.file.spec;
+        let view = JobView {
+            id: spec.id.clone(),
+            name: spec.name.clone(),
+            argv: self.current_file().spec.argv.clone(),
+            created_ms: spec.created_ms,
+            address: self.file.address,
+            address6: self.file.address6,
+            node: self.file.node.name.clone(),
+            epoch,
+            state,
+            home,
+            moving_to,
+            exit: ended.as_ref().map(|ended| ended.exit),
+            out_of_memory: ended.as_ref().is_some_and(|ended| ended.out_of_memory),
+            finished_ms: ended.map(|ended| ended.finished_ms),
+            pid,
+            cut_off: self.is_cut_off(),
+            shim_release: release.filter(|release| release != env!("CARGO_PKG_VERSION")),
+        };
+        Some(JobEntry::new(view, service))
+    }
+
+    /// The problems of the job's storage, until it exits.
+    pub fn storage_health(&self) -> StorageHealth {
+        match self.ended() {
+            None => self.storage_health.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            Some(_) => StorageHealth::default(),
+        }
+    }
+
+    /// The shim's latest report, unless it has fields that change without notice.
+    fn known_report(&self, epoch: u64) -> Option<ShimReport> {
+        let report = self.report.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let is_steady =
+            report.status.state == ShimState::Running && report.status.home.is_none() && report.pages_at.is_none();
+        (is_steady && report.status.epoch == epoch && !self.is_busy()).then_some(report)
+    }
+}
+
+/// Keeps the report of a job's shim up to date while the job runs, and emits the changes of its health. `is_launched` is
+/// whether the job has no earlier health. Never returns.
+#[boxed]
+pub async fn follow_reports(job: &LocalJob, events: &Events, is_launched: bool) -> Infallible {
+    let mut known = is_launched.then_some(HealthState::Starting);
+    let mut on_report = |report: &ShimReport| {
+        if let Some(health) = &report.health
+            && known.replace(health.state).is_some_and(|before| before != health.state)
+        {
+            events.emit(job.event("health").with("status", health.state));
+        }
+    };
+    loop {
+        job.wait(Duration::MAX, |phase| *phase == Phase::Running).await;
+        tokio::time::sleep(FOLLOW_AFTER).await;
+        if job.status().phase == Phase::Running
+            && let Ok(false) = receive_reports(job, &mut on_report).await
+            && job.status().phase == Phase::Running
+        {
+            // The shim is of an earlier release.
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Receives reports until the job's phase changes. Returns whether there were any.
+async fn receive_reports(job: &LocalJob, on_report: &mut impl FnMut(&ShimReport)) -> io::Result<bool> {
+    let set = |report| std::mem::replace(&mut *job.report.lock().unwrap_or_else(PoisonError::into_inner), report);
+    let mut connection = Connection::connect(&job.paths.socket()).await?;
+    connection.send(&ShimRequest::WatchStatus).await?;
+    while let Ok(Some(report)) = connection.receive::<ShimReport>().await {
+        on_report(&report);
+        set(Some(report));
+    }
+    Ok(set(None).is_some())
+}

@@ -1,0 +1,498 @@
+//! The migration obstacles that daemons detect, with their messages and remedies. Obstacles inside a job's processes
+//! are `checkpoint::Cause`.
+
+use std::path::{Path, PathBuf};
+
+use api::{ApiError, ErrorKind, Finding, Obstacle};
+use balance::placement::Violation;
+use checkpoint::Mismatch;
+use volumes::transfer::Conflict;
+use volumes::{Side, StorageError};
+
+/// The job and the nodes that an obstacle is about.
+#[derive(Debug, Clone)]
+pub struct Participants {
+    /// The job's name.
+    pub job: String,
+    /// The source.
+    pub source: String,
+    /// The target node.
+    pub target: String,
+}
+
+/// Why a job can't migrate to a target.
+#[derive(Debug)]
+pub enum Reason {
+    /// The target runs a release that lacks the described feature.
+    OldTarget(&'static str),
+    /// The target runs a release that lacks this option.
+    UnknownOption(&'static str),
+    /// The source of the mount at this path is no longer the file or directory that the job sees.
+    MountReplaced(PathBuf),
+    /// The job has a directory that must not be copied, and the target doesn't see it.
+    MountNotShared(PathBuf),
+    /// The target can't run the kernel TCP engine.
+    NoKernelTcp {
+        cause: String,
+        /// Whether the job runs, so that its migration could switch the engine.
+        can_switch: bool,
+    },
+    /// The target is drained.
+    Drained,
+    /// A constraint of the job, or of a job on the target, forbids the migration.
+    Constraint(Violation),
+    /// The target is still cleaning up after an earlier migration of the job.
+    Leftovers,
+    /// A fault of the target, as `migd doctor` reports it.
+    Fault(Finding),
+    /// A request to a node failed.
+    Failed(ApiError),
+    /// The target's machine doesn't meet the job's needs.
+    Mismatch(Mismatch),
+    /// The job writes to a file that is not on shared storage.
+    NotShared(PathBuf),
+    /// The job writes to files in a data directory that is not on shared storage, or `--ship` would copy only part of
+    /// it.
+    DataDirectory {
+        /// The directory.
+        directory: PathBuf,
+        /// A file that the job writes to.
+        written: PathBuf,
+        /// A file that it doesn't have open, if there is one.
+        closed: Option<PathBuf>,
+    },
+    /// The job reads a file that the target lacks.
+    FileMissing(PathBuf),
+    /// The job reads a file that differs at the target.
+    FileDiffers(PathBuf),
+    /// The job uses a directory whose entry `path` is missing or differs at the target.
+    DirectoryDiffers {
+        /// The directory.
+        directory: PathBuf,
+        /// The entry.
+        path: PathBuf,
+    },
+    /// The job is in the middle of reading a directory whose order differs at the target.
+    HalfReadDirectory(PathBuf),
+    /// The job writes to a deleted file whose other name is unknown, in this directory.
+    NameNotFound(PathBuf),
+    /// The target has a file of its own at a path of the job's.
+    PathTaken {
+        /// The path.
+        path: PathBuf,
+        /// Whether it is in a directory for temporary files.
+        is_temporary: bool,
+    },
+    /// The target's tree may not be overwritten.
+    Conflict {
+        /// The volume's name or path, or the file.
+        volume: PathBuf,
+        conflict: Conflict,
+    },
+    /// The job writes faster than its files can be copied.
+    FilesTooSlow {
+        /// How long the latest round took, in seconds.
+        round_s: u64,
+    },
+    /// A file can't be read or written.
+    Storage(StorageError),
+    /// The job depends on a part of a file's identity that would change.
+    FileIdentity {
+        /// The file's kind and path.
+        file: String,
+        part: &'static str,
+        loss: IdentityLoss,
+    },
+}
+
+/// Why a file's identity would change.
+#[derive(Debug, PartialEq, Eq)]
+pub enum IdentityLoss {
+    /// It isn't in a managed volume, which this directory could become.
+    Unmanaged(Option<PathBuf>),
+    /// The source still has the device number on the kernel that both nodes share.
+    OneKernel {
+        /// Whether the target could restore a checkpoint of the job.
+        can_restore: bool,
+    },
+    /// The target can't provide this device number.
+    DeviceTaken(u64),
+    /// The job doesn't have the device number that is reserved for its volume.
+    Unreserved,
+    /// It was created after the target had set the birth times.
+    CreatedLate,
+    OldTarget,
+}
+
+/// The code of [`Reason::HalfReadDirectory`], for which a migration waits.
+pub const HALF_READ: &str = "half_read_directory";
+
+impl Participants {
+    /// Builds the obstacle, with its message and remedy.
+    pub fn obstacle(&self, reason: Reason) -> Obstacle {
+        let Participants { job, source, target } = self;
+        let migrate = |option: &str| format!("migd move {job} {target} {option}");
+        let volume = |directory: &Path| migrate(&format!("--volume {}", quoted(directory)));
+        let lasting = |code, message: String, remedy: String| Obstacle::new(code, message).remedy(remedy);
+        let obstacle = match reason {
+            Reason::OldTarget(lack) => lasting(
+                "old_target",
+                format!("node {target} runs an older release of migd, which {lack}"),
+                format!("update migd on node {target}; its jobs keep running"),
+            ),
+            Reason::UnknownOption(option) => lasting(
+                "old_target",
+                format!("node {target} runs an older release of migd, which doesn't support {option}"),
+                format!("update migd on node {target}; its jobs keep running"),
+            ),
+            Reason::MountReplaced(path) => lasting(
+                "mount_replaced",
+                format!("the source of the job's mount at {} was replaced on node {source}", path.display()),
+                format!("mount the new one: migd stop {job} && migd start {job}"),
+            ),
+            Reason::MountNotShared(path) => lasting(
+                "mount_not_shared",
+                format!("node {target} doesn't have the same file system as node {source} at {}", path.display()),
+                "put these files on shared storage, or in a volume".to_owned(),
+            ),
+            Reason::NoKernelTcp { cause, can_switch: false } => no_kernel_tcp(target, &cause),
+            Reason::NoKernelTcp { cause, can_switch: true } => {
+                no_kernel_tcp(target, &cause).remedy(self.use_user_tcp())
+            }
+            Reason::Drained => lasting(
+                "target_drained",
+                format!("node {target} is drained and takes no jobs"),
+                format!("use another node, or let node {target} take jobs again: migd undrain {target}"),
+            ),
+            Reason::Constraint(Violation::Pinned) => return of_violation(job, source, &Violation::Pinned, true),
+            Reason::Constraint(violation) => of_violation(job, target, &violation, true),
+            Reason::Leftovers => {
+                let message = format!("node {target} still has processes or files of job {job}; see `migd ps`");
+                Obstacle::new("leftovers", message).transient(true)
+            }
+            Reason::Fault(finding) => {
+                lasting("node_fault", format!("node {target}: {}", finding.sentence()), finding.remedy)
+            }
+            Reason::Failed(error) => of_error(&error),
+            Reason::Mismatch(mismatch) => {
+                Obstacle::new(mismatch.code(), format!("node {target}: {mismatch}")).remedy(mismatch.remedy())
+            }
+            Reason::NotShared(path) => lasting(
+                "file_not_shared",
+                format!("the job writes to {}, which node {target} doesn't share with node {source}", path.display()),
+                format!("copy the job's open files: {}", migrate("--ship")),
+            ),
+            Reason::DataDirectory { directory, written, closed } => {
+                let message = format!(
+                    "the job writes to {}, which node {target} doesn't share with node {source}",
+                    written.display()
+                );
+                let remedy = format!("make the directory a volume of the job: {}", volume(&directory));
+                match closed {
+                    None => lasting(
+                        "file_not_shared",
+                        message,
+                        format!("{remedy}; or add --ship to copy only its open files"),
+                    ),
+                    Some(closed) => {
+                        let part = format!(
+                            "--ship would copy only part of {}, without {}",
+                            directory.display(),
+                            closed.display()
+                        );
+                        lasting("data_directory", format!("{message}; {part}"), remedy)
+                    }
+                }
+            }
+            Reason::FileMissing(path) => lasting(
+                "file_missing",
+                format!("node {target} has no {}, which the job has open", path.display()),
+                format!("install it on node {target}, or copy the job's open files: {}", migrate("--ship")),
+            ),
+            Reason::FileDiffers(path) => lasting(
+                "file_differs",
+                format!("{}, which the job has open, differs on node {target}", path.display()),
+                format!("replace it on node {target} with the file from node {source}"),
+            ),
+            Reason::DirectoryDiffers { directory, path } => lasting(
+                "directory_differs",
+                format!(
+                    "the job uses the directory {}, and {} is not the same on node {target}",
+                    directory.display(),
+                    path.display()
+                ),
+                format!(
+                    "give node {target} the same files, or make the directory a volume of the job: {}",
+                    volume(&directory)
+                ),
+            ),
+            Reason::HalfReadDirectory(path) => {
+                let message = format!(
+                    "the job is reading the directory {}, whose order differs on node {target}",
+                    path.display()
+                );
+                Obstacle::new(HALF_READ, message).transient(true)
+            }
+            Reason::NameNotFound(directory) => lasting(
+                "hard_link",
+                format!(
+                    "the job writes to a file that was deleted from {} and has another, unknown name",
+                    directory.display()
+                ),
+                "have the program reopen the file by its current name".to_owned(),
+            ),
+            Reason::PathTaken { path, is_temporary } => lasting(
+                "path_taken",
+                format!("{} on node {target} belongs to another program", path.display()),
+                format!(
+                    "if it is not needed, move it aside on node {target}: {}{}",
+                    move_away(&path),
+                    if is_temporary { "; or start the job with --private-tmp or --tmpfs DIR" } else { "" }
+                ),
+            ),
+            Reason::Conflict { volume, conflict } => self.conflict(&volume, conflict),
+            Reason::FilesTooSlow { round_s } => lasting(
+                "files_too_slow",
+                format!("the job changes its files so fast that the last changes would pause it for {round_s} s"),
+                "migrate the job when it writes less".to_owned(),
+            ),
+            Reason::FileIdentity { file, part, loss } => self.identity(&file, part, loss),
+            Reason::Storage(error) => {
+                let node = if matches!(error, StorageError::File { side: Side::Local, .. }) { source } else { target };
+                Obstacle::new("files_not_copied", format!("node {node}: {error}")).transient(error.is_transient())
+            }
+        };
+        obstacle.at(target)
+    }
+
+    /// The remedy for a job that can't have the kernel TCP engine on the target.
+    pub fn use_user_tcp(&self) -> String {
+        format!("use the user-space engine: migd move {} {} --tcp user", self.job, self.target)
+    }
+
+    fn identity(&self, file: &str, part: &str, loss: IdentityLoss) -> Obstacle {
+        let Participants { job, source, target } = self;
+        let restart = format!("restart the job on the target: migd stop {job} && migd start {job} --on {target}");
+        let (cause, remedy) = match loss {
+            IdentityLoss::Unmanaged(directory) => {
+                let remedy = match directory.as_deref().map(quoted) {
+                    Some(directory) => format!(
+                        "make the directory a managed volume, which restarts the job: migd volume convert {job} {directory}"
+                    ),
+                    None => "keep the file in a managed volume: migd run -v NAME:DIR ...".to_owned(),
+                };
+                ("only a managed volume keeps it".to_owned(), remedy)
+            }
+            IdentityLoss::OneKernel { can_restore } => {
+                let through_file = format!(
+                    "move the job through a file: migd checkpoint {job} -o {job}.checkpoint && migd restore \
+                     {job}.checkpoint --node {target} && rm {job}.checkpoint"
+                );
+                (
+                    format!("node {source} holds that number on the same kernel"),
+                    if can_restore { through_file } else { restart },
+                )
+            }
+            IdentityLoss::DeviceTaken(device) => {
+                (format!("its device {}:{} is in use", rustix::fs::major(device), rustix::fs::minor(device)), restart)
+            }
+            IdentityLoss::Unreserved => (format!("the job didn't get its reserved number on node {source}"), restart),
+            IdentityLoss::CreatedLate => ("the file was created during the migration".to_owned(), restart),
+            IdentityLoss::OldTarget => ("that node runs an older release of migd".to_owned(), restart),
+        };
+        let message = format!("the job depends on the {part} of {file}, which would change on node {target}: {cause}");
+        Obstacle::new("file_identity", message)
+            .remedy(format!("{remedy}; or accept the risk: migd move {job} {target} --ignore-file-identity"))
+    }
+
+    fn conflict(&self, volume: &Path, conflict: Conflict) -> Obstacle {
+        let target = &self.target;
+        let on_target = |code, path: &Path, what: &str, remedy: String| {
+            Obstacle::new(code, format!("{} on node {target} {what}", path.display())).remedy(remedy)
+        };
+        let discard = |path: &Path| match (volume.is_absolute(), volume.symlink_metadata()) {
+            (false, _) => format!("to discard that copy: migd volume prune --diverged {}", volume.display()),
+            // A mount point can't be renamed. The target is likely to be laid out as the source is.
+            (true, Ok(found)) if is_mount_point(volume, &found) => {
+                format!("move {} out of {} on node {target}", quoted(path), quoted(volume))
+            }
+            (true, _) => format!("to set that data aside, run on node {target}: {}", move_away(volume)),
+        };
+        let more_space = format!("free space on node {target}; migd volume prune deletes stale copies");
+        match conflict {
+            Conflict::ForeignData(path) => {
+                on_target("foreign_data", &path, "differs from the job's files, and is not overwritten", discard(&path))
+            }
+            Conflict::Changed(path) => {
+                let what = "was modified after the volume left that node, and is not overwritten";
+                on_target("copy_changed", &path, what, discard(&path))
+            }
+            Conflict::OtherVolume(path) => {
+                let remedy = format!(
+                    "use another node; or, if `migd volume ls` shows it as stale: migd volume prune --force {}",
+                    path.display()
+                );
+                on_target("other_volume", &path, "is a copy of another volume", remedy)
+            }
+            Conflict::InUse(path, user) => {
+                let user = user
+                    .map_or("another program".to_owned(), |user| format!("process {} ({})", user.pid, user.command));
+                on_target(
+                    "path_in_use",
+                    &path,
+                    &format!("is in use by {user}"),
+                    format!("stop that program on node {target}"),
+                )
+            }
+            Conflict::MountPoint(path) => {
+                let what = "is a mount point that is not part of the volume";
+                on_target("mount_point", &path, what, format!("run on node {target}: umount {}", quoted(&path)))
+            }
+            Conflict::ReadOnly(path) => on_target(
+                "read_only",
+                &path,
+                "is on a read-only file system",
+                format!("mount it read-write on node {target}"),
+            ),
+            Conflict::NoMarks(path) => {
+                let what = "is on a file system without trusted extended attributes, which migd needs to mark copies";
+                on_target("no_attributes", &path, what, "use a managed volume: migd run -v NAME:DIR".to_owned())
+            }
+            Conflict::Diverted(path) => {
+                let remedy = format!("give the path the same directories on node {target} as on node {}", self.source);
+                on_target("path_diverted", &path, "leads through a symbolic link or a file of another type", remedy)
+            }
+            Conflict::NoSpace { path, needed, free } => {
+                let what = format!(
+                    "needs {} MB of disk space, and {} MB are free",
+                    needed.div_ceil(1_000_000),
+                    free / 1_000_000
+                );
+                on_target("no_space", &path, &what, more_space)
+            }
+            Conflict::NoInodes { path, needed, free } => {
+                on_target("no_space", &path, &format!("needs {needed} inodes, and {free} are free"), more_space)
+            }
+            other => Obstacle::new("conflict", format!("node {target}: {other:?}")),
+        }
+    }
+}
+
+/// What a release without placement constraints lacks.
+pub const NO_CONSTRAINTS: &str = "doesn't support --require, --anti-affinity or --pin";
+
+/// The obstacle of a constraint that keeps a job from `node` or, if it is pinned, on it. A job that `exists` can be
+/// updated.
+pub fn of_violation(job: &str, node: &str, violation: &Violation, exists: bool) -> Obstacle {
+    let or_update = |option: String| if exists { format!("; or: migd update {option} {job}") } else { String::new() };
+    let (code, message, remedy) = match violation {
+        Violation::MissingLabel(label) => (
+            "missing_label",
+            format!("node {node} lacks the label {label}, which the job requires"),
+            format!(
+                "use another node, or label this one: migd node label {node} {label}{}",
+                or_update(format!("--require-rm {}", label.key()))
+            ),
+        ),
+        Violation::Avoids(other) => (
+            "anti_affinity",
+            format!("node {node} has job {other}, to which the job has an anti-affinity"),
+            format!(
+                "use another node, or move that job: migd move {other} best{}",
+                or_update(format!("--anti-affinity-rm {other}"))
+            ),
+        ),
+        Violation::AvoidedBy(other) => (
+            "anti_affinity",
+            format!("node {node} has job {other}, which has an anti-affinity to job {job}"),
+            format!("use another node, or remove that constraint: migd update --anti-affinity-rm {job} {other}"),
+        ),
+        _ => {
+            let obstacle = Obstacle::new("pinned", format!("the job is pinned to node {node}"));
+            return obstacle.remedy(format!("unpin it: migd update --unpin {job}"));
+        }
+    };
+    Obstacle::new(code, message).remedy(remedy).at(node)
+}
+
+/// The obstacle of a job for which there is no other node.
+pub fn no_target() -> Obstacle {
+    Obstacle::new("no_target", "no other node can take jobs: each is drained or does not respond").remedy(
+        "start `migd daemon` on another node, or let a drained one take jobs again: migd undrain NODE".to_owned(),
+    )
+}
+
+/// The obstacle of a job that fits on no other node.
+pub fn no_memory(bytes: u64) -> Obstacle {
+    Obstacle::new("no_memory", format!("no other node has {} MB of memory free", bytes.div_ceil(1_000_000)))
+        .remedy("free memory on another node, or add a node".to_owned())
+}
+
+/// The obstacle of a lent node whose own load has returned.
+pub fn reclaimed(node: &str) -> Obstacle {
+    Obstacle::new("target_reclaimed", format!("node {node} is lent, and takes no jobs while it has load of its own"))
+        .remedy("wait until that node is idle, or add a node".to_owned())
+        .at(node)
+}
+
+/// The feature that a release with only one TCP engine lacks.
+pub const NO_KERNEL_TCP: &str = "doesn't support --tcp kernel";
+pub const NO_STANDBY: &str = "doesn't support --standby or --failover";
+
+/// The obstacle of a node that can't run the kernel TCP engine.
+pub fn no_kernel_tcp(node: &str, cause: &str) -> Obstacle {
+    Obstacle::new("no_kernel_tcp", format!("node {node} can't run jobs with --tcp kernel: {cause}"))
+        .remedy("use a node that has Linux 6.9 or later with BTF, or run the job with --tcp user".to_owned())
+        .at(node)
+}
+
+/// The obstacle of a node whose release would ignore some of a job's options.
+pub fn old_for_options(node: &str) -> Obstacle {
+    let message = format!("node {node} runs an older release of migd, which doesn't support all of the job's options");
+    Obstacle::new("old_target", message).remedy(format!("update migd on node {node}; its jobs keep running")).at(node)
+}
+
+/// Whether an obstacle only says that a node has no place for the job.
+pub fn is_placement(obstacle: &Obstacle) -> bool {
+    ["no_memory", "missing_label", "anti_affinity", "target_reclaimed"].contains(&obstacle.code.as_str())
+}
+
+/// Converts an error into an obstacle, with the error's hint as the remedy.
+pub fn of_error(error: &ApiError) -> Obstacle {
+    let remedy = error.hint.as_deref().map(|hint| hint.trim_start_matches("remedy: ").to_owned());
+    Obstacle::new("node_unavailable", &error.message).remedy(remedy)
+}
+
+/// Joins obstacles into one error, for a command that isn't a migration.
+pub fn into_error(context: &str, obstacles: &[Obstacle]) -> ApiError {
+    let messages: Vec<_> = obstacles.iter().map(|obstacle| obstacle.message.as_str()).collect();
+    let error = ApiError::new(api::ErrorKind::Conflict, format!("{context}: {}", messages.join("; ")));
+    ApiError { hint: obstacles.iter().find_map(|obstacle| obstacle.remedy.clone()), ..error }
+}
+
+/// Quotes a path for the shell.
+pub fn quoted(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:,@=".contains(&byte)) {
+        true => text.into_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+fn move_away(path: &Path) -> String {
+    format!("mv {0} {0}.old", quoted(path))
+}
+
+fn is_mount_point(path: &Path, found: &std::fs::Metadata) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    path.parent().and_then(|parent| parent.metadata().ok()).is_some_and(|parent| parent.dev() != found.dev())
+}
+
+/// The error for a node whose release lacks something.
+pub fn too_old(node: &str, lack: &str) -> ApiError {
+    ApiError::new(ErrorKind::Unavailable, format!("node {node} runs an older release of migd, which {lack}"))
+        .hint("update migd on that node")
+}
+
+/// What a node without images lacks.
+pub const NO_CONTAINERS: &str = "can't run containers";

@@ -1,0 +1,87 @@
+//! Which nodes have registered their jobs in the store since its latest restore from a backup.
+//!
+//! Until all have, the store's silence about a job proves nothing.
+
+use std::collections::HashSet;
+
+use api::{ApiError, ErrorKind};
+use cluster_addr::records::encode;
+use cluster_addr::store::{ClusterStore, Transaction};
+
+use super::handle::Store;
+use super::keys::RESTORED;
+use super::manifests::{Read, commit};
+use crate::peer::protocol::RestoreRecord;
+use crate::peer::{Feature, Peers};
+use crate::task::boxed;
+
+/// The value under a node's name is the [`Census::restore`] after which it has registered.
+const REGISTERED: &str = "registered/";
+
+/// The state of the registrations.
+#[derive(Debug, Clone)]
+pub struct Census {
+    /// The time of the latest restore; 0 if there was none.
+    pub restore: u64,
+    /// The nodes that have not registered. Those of earlier releases never do.
+    pub absent: Vec<cluster_addr::NodeRecord>,
+}
+
+impl Census {
+    /// # Errors
+    /// If the store is unreachable.
+    #[boxed]
+    pub async fn read(store: &Store) -> Result<Census, ApiError> {
+        let (cluster, client) = (store.cluster()?, store.client());
+        let read = async {
+            let restore = Read::<RestoreRecord>::get(&*client, RESTORED).await?.map_or(0, |read| read.value.at_ms);
+            let entries = client.list(REGISTERED).await?.entries.into_iter();
+            let done: HashSet<_> =
+                entries.filter(|it| it.versioned.value == encode(&restore)).map(|it| it.key).collect();
+            let mut absent = cluster.nodes().await?;
+            absent.retain(|node| !done.contains(&key(&node.name)));
+            Ok(Census { restore, absent })
+        };
+        read.await.map_err(|error| store.report_error(error))
+    }
+
+    /// Whether the store's records of this node's jobs may be from a backup.
+    pub fn awaits(&self, node: &str) -> bool {
+        self.restore > 0 && self.absent.iter().any(|absent| absent.name == node)
+    }
+
+    /// Refuses while a node may have jobs that a restored store doesn't know. A node of an earlier release registers
+    /// its running jobs as soon as it is up.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`], with that node's name.
+    #[boxed]
+    pub async fn require_complete(&self, peers: &Peers) -> Result<(), ApiError> {
+        for node in self.absent.iter().filter(|_| self.restore > 0) {
+            if !peers.features(node.peer).await.is_ok_and(|features| !features.has(Feature::Manifests)) {
+                let name = &node.name;
+                let message = format!("node {name} has not registered its jobs since the cluster store was restored");
+                return Err(ApiError::new(ErrorKind::Unavailable, message)
+                    .hint(format!("start its daemon; or, if it is permanently down: migd node forget {name}")));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Records that a node has registered after this restore, or with `None` deletes that record.
+///
+/// # Errors
+/// If the store is unreachable.
+#[boxed]
+pub async fn set(store: &Store, node: &str, restore: Option<u64>) -> Result<(), ApiError> {
+    let transaction = match restore {
+        Some(restore) => Transaction::default().put(key(node), encode(&restore)),
+        None => Transaction::default().delete(key(node)),
+    };
+    commit(store, &transaction).await.map_err(|error| store.report_error(error))
+}
+
+fn key(node: &str) -> String {
+    format!("{REGISTERED}{node}")
+}

@@ -1,0 +1,141 @@
+//! The choices of a job whose volume has no available current copy.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::{ApiError, CopyStatus, ErrorKind, JobDefinition, Recovery, RequestedSource, unix_ms};
+use cluster_addr::VolumeRecord;
+use daemon_node::task::boxed;
+
+use crate::context::StorageContext;
+use crate::copies::Gap;
+use crate::{records, survey};
+
+/// Why the current copy of a volume is unavailable.
+#[derive(Debug)]
+pub struct Absence {
+    pub situation: String,
+    /// Whether its node was forgotten, or doesn't have it. A node that is down has lost nothing.
+    pub is_lost: bool,
+    /// When this node's stale copy was current, if it has one.
+    pub since_ms: Option<u64>,
+    /// The state of this node's directory, if that should be the current copy.
+    pub gap: Option<Gap>,
+}
+
+impl Absence {
+    /// The record that makes the stale copy on `node` the current one, if its age is allowed.
+    pub(crate) fn use_stale(&self, node: &str, volume: &VolumeRecord, allowed_ms: Option<u64>) -> Option<VolumeRecord> {
+        is_allowed(self.since_ms, allowed_ms).then(|| {
+            tracing::warn!(volume = volume.name(), self.since_ms, "a stale copy is to become the current one");
+            let mut record = volume.moved_to(node);
+            record.shared_with.clear();
+            record
+        })
+    }
+
+    /// The refusal, with the remedies for the existing job of this name, or else for a new one.
+    pub(crate) async fn explain(
+        self,
+        node: &Arc<StorageContext>,
+        volume: &VolumeRecord,
+        job: Option<&str>,
+    ) -> ApiError {
+        let (mut message, mut remedies) = (self.situation, Vec::new());
+        if let Some(Gap::Unmounted(_) | Gap::Unexplained) = self.gap {
+            remedies.push(format!("mount its disk on node {}", node.name));
+        } else if !self.is_lost {
+            remedies.push(format!("repair node {0}, or if it is permanently down: migd node forget {0}", volume.node));
+        }
+        let stale = match self.since_ms {
+            Some(since_ms) => Some((node.name.clone(), since_ms)),
+            None => survey::one(node, volume).await.newest_stale().and_then(|it| Some((it.node.clone(), it.since_ms?))),
+        };
+        if let Some((holder, since_ms)) = &stale {
+            let (age, enough) = age(*since_ms);
+            message += &format!(", and the stale copy on node {holder} is {age} old");
+            let command = match (job, *holder == node.name) {
+                (Some(job), true) => format!(": migd start {job} --allow-stale {enough}"),
+                // A job that waits to be restarted can't change its node.
+                (Some(job), false) => {
+                    format!(": migd stop {job} && migd start {job} --allow-stale {enough} --on {holder}")
+                }
+                (None, true) => format!(", add: --allow-stale {enough}"),
+                (None, false) => format!(", add: --allow-stale {enough} --node {holder}"),
+            };
+            remedies.push(format!("to start on that copy and lose all later changes{command}"));
+        } else if self.gap.is_none() {
+            message += &format!(", and node {} has no complete copy", node.name);
+        }
+        if self.is_lost {
+            remedies.push(match job {
+                Some(job) => start_empty(job),
+                None => format!("to discard the volume: migd volume rm --force {}", records::selector(volume)),
+            });
+        }
+        ApiError::new(ErrorKind::Conflict, message).hint(remedies.join("; or "))
+    }
+}
+
+/// The remedy for a job whose volume is lost or removed.
+pub(crate) fn start_empty(job: &str) -> String {
+    format!("to start without the data: migd start {job} --empty-volumes")
+}
+
+/// Whether a copy that was current at `since_ms` has at most the allowed age.
+pub(crate) fn is_allowed(since_ms: Option<u64>, allowed_ms: Option<u64>) -> bool {
+    since_ms.zip(allowed_ms).is_some_and(|(since_ms, allowed_ms)| unix_ms().saturating_sub(since_ms) <= allowed_ms)
+}
+
+/// The age of a copy, and a value for `--allow-stale` with a margin for the time that it takes to repeat the command.
+pub fn age(since_ms: u64) -> (String, String) {
+    match unix_ms().saturating_sub(since_ms) / 1000 {
+        seconds @ ..120 => (format!("{seconds} s"), "5m".to_owned()),
+        seconds @ ..7200 => (format!("{} min", seconds / 60), format!("{}m", seconds / 60 + 5)),
+        seconds => (format!("{} h", seconds / 3600), format!("{}h", seconds / 3600 + 2)),
+    }
+}
+
+/// Nodes that are equally good for a lost job.
+#[derive(Debug)]
+pub struct Rank {
+    pub nodes: Vec<String>,
+    /// When the oldest of their stale copies was current; `None` if they need none.
+    pub since_ms: Option<u64>,
+}
+
+/// The nodes with allowed copies of the volumes that a lost job can't fetch. Those with copies of the most volumes come
+/// first, and among them those with the newest data.
+///
+/// # Errors
+/// If the store doesn't respond.
+#[boxed]
+pub async fn best_nodes(
+    node: &Arc<StorageContext>,
+    definition: &JobDefinition,
+    recovery: Recovery,
+) -> Result<Vec<Rank>, ApiError> {
+    let allowed_ms @ Some(_) = recovery.allow_stale_ms.or(definition.storage.allow_stale_ms) else {
+        return Ok(Vec::new());
+    };
+    let mut volumes = Vec::from_iter(records::list(&node.store).await?.into_iter().map(|stored| stored.record));
+    volumes.retain(|it| {
+        definition.storage.mounts.iter().any(|mount| mount.source == RequestedSource::Volume(it.id.clone()))
+    });
+    let may_fetch = definition.failover.is_manual();
+    let found = if may_fetch { survey::all(node, volumes).await } else { survey::of_live_nodes(node, volumes).await };
+    // For each node: the number of its copies, and the time of the oldest. A current copy is later than any other.
+    let mut sets = BTreeMap::<&str, (usize, u64)>::new();
+    for copy in found.iter().filter(|found| !(may_fetch && found.has_current())).flat_map(|found| &found.copies) {
+        if copy.state == CopyStatus::Current || is_allowed(copy.since_ms, allowed_ms) {
+            let (count, oldest_ms) = sets.entry(&copy.node).or_insert((0, u64::MAX));
+            (*count, *oldest_ms) = (*count + 1, copy.since_ms.unwrap_or(u64::MAX).min(*oldest_ms));
+        }
+    }
+    let mut ranks = BTreeMap::<_, Vec<String>>::new();
+    for (name, set) in sets {
+        ranks.entry(set).or_default().push(name.to_owned());
+    }
+    let rank = |((_, oldest_ms), nodes)| Rank { nodes, since_ms: (oldest_ms < u64::MAX).then_some(oldest_ms) };
+    Ok(ranks.into_iter().rev().map(rank).collect())
+}

@@ -1,0 +1,195 @@
+//! Gives a job its volumes.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | this one | volumes of running and checkpointed jobs |
+//! | `resolved` | the volumes of one start, whose records change together with the job's claim |
+//! | `choice` | which volume each of its mounts gets |
+//! | `request` | validates the requested mounts |
+//! | [`directory`] | which volume a directory of this node is, and jobs that would start on a stale copy |
+//! | `managed` | creates and seeds managed volumes |
+//! | `conversion` | copies a job's directory into a new managed volume |
+//! | [`fetch`] | brings the current copy from another node |
+//! | [`fallback`] | the choices if that copy is unavailable |
+
+mod choice;
+mod conversion;
+pub mod directory;
+pub mod fallback;
+pub mod fetch;
+mod managed;
+mod request;
+mod resolved;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use api::{ApiError, ErrorKind, JobStorage, Mount, RequestedSource, Source, StorageSnapshot};
+use cluster_addr::{JobId, VolumeRecord};
+use daemon_node::node::registry::LocalJob;
+use daemon_node::store::handle::Store;
+use daemon_node::store::restart_record;
+use daemon_node::task::boxed;
+
+pub use self::choice::Start;
+pub use self::conversion::Conversion;
+use self::fetch::Fetched;
+pub(crate) use self::managed::{Size, create, format};
+pub use self::managed::{create_for, own_name};
+use self::request::normalize;
+pub use self::resolved::Resolved;
+pub use super::blocking;
+use crate::binds::provide::{self, Need};
+use crate::binds::{spares, write_back};
+use crate::containers::distribution;
+use crate::context::StorageContext;
+use crate::records::{self, put, refuse_if_used};
+use crate::{copies, inventory, snapshot};
+
+/// The storage of a running job with these directories as further volumes. Nothing is changed: see [`record`].
+///
+/// # Errors
+/// As [`Resolved::resolve`]. A directory of which this node has only a stale copy is refused.
+#[boxed]
+pub async fn with_directories(
+    node: &Arc<StorageContext>,
+    job: &LocalJob,
+    paths: &[String],
+) -> Result<JobStorage, ApiError> {
+    let mut storage = job.storage();
+    let wanted: Vec<_> = paths.iter().map(|path| Mount::new(RequestedSource::Directory(path.clone()), path)).collect();
+    for Mount { target, .. } in normalize(&node.paths, &wanted, false)? {
+        if storage.mounts.iter().any(|mount| Path::new(&target).starts_with(&mount.target)) {
+            continue;
+        }
+        let mut volume = directory::of_running_job(node, &target).await?;
+        volume.job = Some(job.id().parse().map_err(invalid)?);
+        storage.mounts.push(Mount::new(Source::Volume(volume), target));
+    }
+    Ok(storage)
+}
+
+/// Records `storage` as a running job's storage. It has the job's current mounts, and possibly additional volumes.
+///
+/// # Errors
+/// If another job has taken one of them, or the store doesn't respond.
+#[boxed]
+pub async fn record(node: &Arc<StorageContext>, job: &LocalJob, storage: &JobStorage) -> Result<(), ApiError> {
+    let before = job.storage();
+    if *storage == before {
+        return Ok(());
+    }
+    for volume in storage.volumes().filter(|volume| before.volumes().all(|had| had.id != volume.id)) {
+        let stored = records::find(&node.store, &volume.id).await?;
+        if let Some(stored) = stored.as_ref().filter(|stored| stored.record.job != volume.job) {
+            refuse_if_used(&node.store, &stored.record).await?;
+        }
+        put(&node.store, stored.as_ref(), volume).await?;
+        adopt(node, volume).await?;
+    }
+    if job.definition().is_none() {
+        let (id, restart) = (job.handle.description().id, |with: &[u8]| restart_record::with_storage(with, storage));
+        node.store.cluster()?.update_restart(&id, restart).await.map_err(|error| node.store.report_error(error))?;
+    }
+    let storage = storage.clone();
+    job.handle.redefine(lifecycle::Durability::Disk, |description| description.set_storage(storage)).await
+}
+
+/// Brings the volumes of a job in a checkpoint file to this node, and makes that job their user.
+///
+/// # Errors
+/// As [`Resolved::resolve`]; when the job's files aren't as they were.
+#[boxed]
+pub async fn for_restore(
+    node: &Arc<StorageContext>,
+    job: &JobId,
+    mut snapshot: StorageSnapshot,
+    allow_stale_ms: Option<u64>,
+) -> Result<JobStorage, ApiError> {
+    distribution::ensure_all(node, &snapshot.storage).await?;
+    let (mut storage, mut before) = (snapshot.storage.clone(), Vec::new());
+    for volume in volumes_mut(&mut storage) {
+        let stored = records::find(&node.store, &volume.id).await?;
+        let stored = stored.ok_or_else(|| {
+            ApiError::new(ErrorKind::Conflict, format!("the job's volume {} was removed", volume.name()))
+        })?;
+        if stored.record.job.as_ref() != Some(job) {
+            refuse_if_used(&node.store, &stored.record).await?;
+        }
+        let Fetched { stored, current } = fetch::fetch(node, stored, fetch::Reach::AnyNode).await?;
+        *volume = match current {
+            Ok(record) => record,
+            Err(absence) => match absence.use_stale(&node.name, &stored.record, allow_stale_ms) {
+                Some(record) => record,
+                None => return Err(absence.explain(node, &stored.record, None).await),
+            },
+        };
+        volume.job = Some(job.clone());
+        before.push(stored);
+    }
+    // Another mount may take the number between the check below and the restore.
+    let is_in_root =
+        |file: &api::FileIdentity| file.mount.and_then(|at| storage.mounts.get(at)).is_some_and(Mount::is_root);
+    storage.needs_root_devices = !storage.ignore_file_identity
+        && snapshot.identities.iter().any(|file| file.device.is_some() && is_in_root(file));
+    let mut provided = JobStorage::default();
+    let prepared = async {
+        for (mount, saved) in storage.mounts.iter_mut().zip(&mut snapshot.storage.mounts) {
+            let Source::Bind(bind) = &mut mount.source else { continue };
+            let spare = snapshot.definition.as_ref().and_then(|definition| spares::find(definition, &mount.target));
+            *bind =
+                Box::pin(provide::for_restore(node, Need { job: job.as_str(), spare, allow_stale_ms }, bind)).await?;
+            saved.clone_from(mount);
+            provided.mounts.push(mount.clone());
+        }
+        blocking(node, move |node| Ok(snapshot::check(&node.volumes, &node.name, &snapshot))).await??;
+        for (volume, stored) in storage.volumes().zip(&before) {
+            put(&node.store, Some(stored), volume).await?;
+            adopt(node, volume).await?;
+        }
+        Ok(())
+    };
+    match prepared.await {
+        Ok(()) => Ok(storage),
+        Err(error) => write_back::owe(node, &provided).await.and(Err(error)),
+    }
+}
+
+/// Rewrites the records of a running job's volumes, after the store has lost the job's record.
+#[boxed]
+pub async fn restore_records(store: &Store, node_name: &str, storage: &JobStorage) {
+    for volume in storage.volumes() {
+        let restored = async {
+            let stored = records::find(store, &volume.id).await?;
+            put(store, stored.as_ref(), &volume.moved_to(node_name)).await
+        };
+        if let Err(error) = restored.await {
+            tracing::error!(volume = volume.name(), %error, "can't restore the record of a volume");
+        }
+    }
+}
+
+/// The volumes of a job, for changing their records.
+pub fn volumes_mut(storage: &mut JobStorage) -> impl Iterator<Item = &mut VolumeRecord> {
+    storage.mounts.iter_mut().filter_map(|mount| match &mut mount.source {
+        Source::Volume(volume) => Some(volume),
+        _ => None,
+    })
+}
+
+/// Marks this node's copy as the current one.
+pub(crate) async fn adopt(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Result<(), ApiError> {
+    super::standby::receiver::end(node, &volume.id).await;
+    let volume = volume.clone();
+    blocking(node, move |node| {
+        let root = node.volumes.open(&copies::location(&volume))?;
+        root.map_or(Ok(()), |root| copies::adopt(&node.volumes, &volume, &root))?;
+        inventory::note(&node.volumes, &volume);
+        Ok(())
+    })
+    .await
+}
+
+fn invalid(message: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::Invalid, message)
+}

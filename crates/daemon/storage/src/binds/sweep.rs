@@ -1,0 +1,54 @@
+//! Finishes with the copies of binds that no job needs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ApiError;
+use daemon_node::store::manifests::Records;
+use daemon_node::task::boxed;
+use lifecycle::Custody;
+use volumes::{Location, Selection};
+
+use super::copies::{Name, is_owed};
+use super::{copies_in_use, write_back};
+use crate::blocking;
+use crate::context::StorageContext;
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Repeats the write-backs that have failed, and deletes the copies of removed jobs. Never returns.
+#[boxed]
+pub async fn run(node: Arc<StorageContext>) {
+    loop {
+        for name in node.volumes.scratch_names().iter().filter(|name| Name::parse(name).is_some()) {
+            if let Err(error) = sweep_one(&node, name).await {
+                tracing::debug!(copy = name, %error, "the copy of a bind stays");
+            }
+        }
+        let _ = tokio::time::timeout(SWEEP_INTERVAL, node.transfers.job_removed.notified()).await;
+    }
+}
+
+async fn sweep_one(node: &Arc<StorageContext>, name: &str) -> Result<(), ApiError> {
+    if is_owed(&node.volumes, name) {
+        return write_back::send(node, name).await;
+    }
+    let Some(job) = Name::parse(name).and_then(|name| name.job.parse().ok()) else { return Ok(()) };
+    let records = Records::read(&node.store, &job).await?;
+    // The job that replaces a lost one uses its copy. It has saved its description before the lost one is removed.
+    let is_removed = records.job().is_none() || records.custody() == Some(Custody::Removed);
+    if !is_removed
+        || node.jobs.get(job.as_str()).is_some()
+        || is_starting(node, job.as_str())
+        || copies_in_use(node).contains(name)
+    {
+        return Ok(());
+    }
+    let Some(_lock) = Name::parse(name).and_then(|name| node.volumes.try_lock(name.bind)) else { return Ok(()) };
+    let name = name.to_owned();
+    blocking(node, move |node| node.volumes.delete(&Location::Scratch(name), &Selection::all())).await
+}
+
+fn is_starting(node: &StorageContext, job: &str) -> bool {
+    node.jobs.handle(job).is_some_and(|handle| !handle.status().has_exited)
+}

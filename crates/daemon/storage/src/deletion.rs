@@ -1,0 +1,204 @@
+//! Deletes copies of volumes, on this node and on all others.
+
+use std::sync::Arc;
+
+use api::{ApiError, CopyView, ErrorKind, Reply};
+use cluster_addr::{NodeRecord, StoredVolume, VolumeRecord};
+use daemon_node::peer::protocol::storage::{Deletion, Options, Verdict};
+use daemon_node::peer::{Feature, request};
+use daemon_node::store::census::Census;
+use daemon_node::task::boxed;
+use volumes::{Location, Selection};
+
+use crate::context::StorageContext;
+use crate::survey::{self, Found};
+use crate::{blocking, copies, records};
+
+/// Removes a volume with its copies. If it `is_named` by a job, its tombstone stays.
+///
+/// # Errors
+/// If its record has changed, or the store doesn't respond.
+pub(crate) async fn remove(
+    node: &Arc<StorageContext>,
+    volume: StoredVolume,
+    is_named: bool,
+    is_dry_run: bool,
+) -> Result<Found<Verdict>, ApiError> {
+    if !is_dry_run {
+        records::bury(&node.store, &volume).await?;
+    }
+    finish_removal(node, volume.record, is_named, is_dry_run).await
+}
+
+/// As [`remove`], for a volume that has a tombstone already.
+///
+/// # Errors
+/// If the store doesn't respond.
+pub(crate) async fn finish_removal(
+    node: &Arc<StorageContext>,
+    volume: VolumeRecord,
+    is_named: bool,
+    is_dry_run: bool,
+) -> Result<Found<Verdict>, ApiError> {
+    let options = Options { is_dry_run, empties_any_directory: false };
+    let found =
+        everywhere(node, vec![volume], Deletion::Removed, options).await.pop().expect("each volume has a result");
+    if found.unknown.is_empty() && !is_named && !is_dry_run {
+        records::delete_tombstone(&node.store, &found.record).await?;
+    }
+    Ok(found)
+}
+
+/// Deletes copies on all nodes. The caller has checked that they aren't the last.
+pub(crate) async fn everywhere(
+    node: &Arc<StorageContext>,
+    volumes: Vec<VolumeRecord>,
+    deletion: Deletion,
+    options: Options,
+) -> Vec<Found<Verdict>> {
+    survey::gather(node, volumes, move |node, member, volumes| async move {
+        let verdicts = on(&node, &member, volumes, deletion, options).await?;
+        Ok(verdicts.into_iter().map(|verdict| Result::from(verdict).map(Some).into()).collect())
+    })
+    .await
+}
+
+/// Deletes this node's copies.
+///
+/// # Errors
+/// If the store doesn't respond.
+#[boxed]
+pub async fn here(
+    node: &Arc<StorageContext>,
+    volumes: Vec<VolumeRecord>,
+    deletion: Deletion,
+    options: Options,
+) -> Result<Vec<Reply<Verdict>>, ApiError> {
+    let mut verdicts = Vec::new();
+    for volume in volumes {
+        verdicts.push(delete(node, volume, deletion, options).await.into());
+    }
+    if !options.is_dry_run {
+        delete_orphaned_scratch(node).await?;
+    }
+    Ok(verdicts)
+}
+
+/// As [`here`], for a node that doesn't check whether the current copies exist. Returns the deleted copies.
+///
+/// # Errors
+/// If the store doesn't respond, or is incomplete.
+#[boxed]
+pub async fn for_earlier_release(
+    node: &Arc<StorageContext>,
+    volumes: Vec<VolumeRecord>,
+    deletion: Deletion,
+) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
+    Census::read(&node.store).await?.require_complete(&node.peers).await?;
+    let mut deleted = Vec::new();
+    for found in survey::all(node, volumes).await {
+        let verdict = match found.has_current() || deletion == Deletion::Removed && found.record.directory().is_none() {
+            true => delete(node, found.record, deletion, Options::default()).await,
+            false => Ok(Verdict::Kept),
+        };
+        deleted.push(verdict.map(|it| if let Verdict::Deleted(copy) = it { Some(copy) } else { None }).into());
+    }
+    delete_orphaned_scratch(node).await?;
+    Ok(deleted)
+}
+
+async fn on(
+    node: &Arc<StorageContext>,
+    member: &NodeRecord,
+    volumes: Vec<VolumeRecord>,
+    deletion: Deletion,
+    options: Options,
+) -> Result<Vec<Reply<Verdict>>, ApiError> {
+    if member.name == node.name {
+        return here(node, volumes, deletion, options).await;
+    }
+    match node.peers.features(member.peer).await? {
+        features if !features.has(Feature::Storage) => Ok(Vec::new()),
+        features if !features.has(Feature::Manifests) => {
+            on_earlier_release(node, member, volumes, deletion, options).await
+        }
+        _ => {
+            let request = request::DeleteCopies(volumes, deletion, options);
+            Ok(node.peers.request_without_timeout(member.peer, request).await?)
+        }
+    }
+}
+
+/// Such a node knows no options, so it is asked only about the copies that it may delete.
+async fn on_earlier_release(
+    node: &Arc<StorageContext>,
+    member: &NodeRecord,
+    volumes: Vec<VolumeRecord>,
+    deletion: Deletion,
+    options: Options,
+) -> Result<Vec<Reply<Verdict>>, ApiError> {
+    let (mut verdicts, mut allowed) = (Vec::new(), Vec::new());
+    for (index, (volume, copy)) in volumes.iter().zip(survey::on(node, member, volumes.clone()).await?).enumerate() {
+        let is_protected = volume.directory().is_some() && !options.empties_any_directory;
+        let verdict = Result::from(copy).and_then(|copy| match copy.filter(|copy| deletion.selects(volume, copy)) {
+            None => Ok(Verdict::Kept),
+            Some(copy) if !is_protected => Ok(Verdict::Deleted(copy)),
+            Some(copy) if deletion != Deletion::Removed => Ok(Verdict::Protected(copy)),
+            Some(CopyView { node, state, .. }) => Err(ApiError::new(
+                ErrorKind::Unavailable,
+                format!("node {node} keeps its {state} copy; after updating migd on that node, run: migd volume prune"),
+            )),
+        });
+        // A removal also unmarks the directories that it keeps.
+        if matches!((&verdict, deletion), (Ok(Verdict::Deleted(_)), _) | (Ok(Verdict::Kept), Deletion::Removed)) {
+            allowed.push(index);
+        }
+        verdicts.push(Reply::from(verdict));
+    }
+    if !options.is_dry_run {
+        let volumes = allowed.iter().map(|index| volumes[*index].clone()).collect();
+        let request = request::Copies { volumes, deletion: Some(deletion) };
+        let deleted: Vec<Reply<Option<CopyView>>> = node.peers.request_without_timeout(member.peer, request).await?;
+        for (index, copy) in allowed.into_iter().zip(deleted) {
+            verdicts[index] = Result::from(copy).map(|copy| copy.map_or(Verdict::Kept, Verdict::Deleted)).into();
+        }
+    }
+    Ok(verdicts)
+}
+
+async fn delete(
+    node: &Arc<StorageContext>,
+    volume: VolumeRecord,
+    deletion: Deletion,
+    options: Options,
+) -> Result<Verdict, ApiError> {
+    if deletion == Deletion::Removed && !options.is_dry_run {
+        super::standby::receiver::end(node, &volume.id).await;
+    } else if node.transfers.incoming(&volume.id).is_some() {
+        return Ok(Verdict::Kept);
+    }
+    let id = volume.id.clone();
+    let lock = blocking(node, move |node| node.volumes.lock(&id)).await?;
+    // With the lock, no transfer to this node is under way, so a record that is read now says whether the copy is
+    // current.
+    let volume = match (records::find(&node.store, &volume.id).await?, deletion) {
+        (now, Deletion::Removed) if now.is_none() || options.is_dry_run => volume,
+        (Some(now), Deletion::Stale | Deletion::Diverged) if now.record.node == volume.node => now.record,
+        _ => return Ok(Verdict::Kept),
+    };
+    blocking(node, move |node| copies::delete(&node.volumes, &node.name, &volume, deletion, options, &lock)).await
+}
+
+/// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's ID.
+async fn delete_orphaned_scratch(node: &Arc<StorageContext>) -> Result<(), ApiError> {
+    let mut names = node.volumes.scratch_names();
+    let (jobs, _) = node.store.cluster()?.jobs().await.map_err(|error| node.store.report_error(error))?;
+    names.retain(|name| !jobs.iter().any(|job| name.starts_with(job.id.as_str())));
+    names.retain(|name| super::binds::copies::Name::parse(name).is_none());
+    // A restored store may not know them yet.
+    names.retain(|name| !name.split_once('-').is_some_and(|(job, _)| node.jobs.is_here(job)));
+    blocking(node, |node| {
+        names.into_iter().try_for_each(|name| node.volumes.delete(&Location::Scratch(name), &Selection::all()))
+    })
+    .await
+}

@@ -1,0 +1,77 @@
+//! A running job's files as the job sees them. Its symbolic links are resolved inside its root.
+
+use std::fs;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use api::ApiError;
+use api::added_containers::ROOTS;
+use daemon_node::node::registry::LocalJob;
+use daemon_node::task::boxed;
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+use volumes::Status;
+
+/// The root directory of a job's init. It holds no descriptor, which would keep the job's mounts alive.
+#[derive(Debug, Clone)]
+pub struct JobRoot(PathBuf);
+
+/// A file that is held by its path, without having been opened.
+pub(crate) struct Pinned {
+    file: OwnedFd,
+    pub status: Status,
+}
+
+impl JobRoot {
+    /// `None` if the job has no processes.
+    ///
+    /// # Errors
+    /// If its shim doesn't respond.
+    #[boxed]
+    pub async fn of(job: &LocalJob) -> Result<Option<JobRoot>, ApiError> {
+        let shim = job.shim().status().await?.shim_pid.to_string();
+        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/pid")).ok();
+        let threads = fs::read_dir(format!("/proc/{shim}/task")).into_iter().flatten().flatten();
+        let children: String = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
+        let inits = children.split_whitespace().filter(|child| namespace(child) != namespace(&shim));
+        Ok(inits.map(|init| PathBuf::from(format!("/proc/{init}/root"))).find(|root| root.exists()).map(JobRoot))
+    }
+
+    /// Looks up a path; `None` if the job has removed it. It blocks.
+    pub(crate) fn pin(&self, path: &Path) -> Option<Pinned> {
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        let mut root = rustix::fs::open(&self.0, flags, Mode::empty()).ok()?;
+        let mut path = path;
+        // The links of an added container are resolved in its own root.
+        if let Some((name, inner)) = path.strip_prefix(ROOTS).ok().and_then(|rest| Some((rest.iter().next()?, rest))) {
+            let own = Path::new(ROOTS).join(name);
+            root = rustix::fs::openat2(&root, own, flags, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
+            path = inner.strip_prefix(name).ok().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("/"));
+        }
+        let file = loop {
+            match rustix::fs::openat2(&root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
+                // A rename or mount anywhere on the machine has raced with a `..` in the path.
+                Err(rustix::io::Errno::AGAIN) => {}
+                opened => break opened.ok()?,
+            }
+        };
+        Some(Pinned { status: Status::of(&file).ok()?, file })
+    }
+
+    /// A path without its symbolic links.
+    pub(crate) fn resolve(&self, path: &Path) -> PathBuf {
+        self.pin(path).and_then(|found| fs::read_link(found.link()).ok()).unwrap_or_else(|| path.to_owned())
+    }
+}
+
+impl Pinned {
+    /// A path by which this process reaches the file.
+    pub(crate) fn link(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
+    }
+
+    /// Opens the file for reading.
+    pub(crate) fn open(&self) -> Option<fs::File> {
+        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        rustix::fs::open(self.link(), flags, Mode::empty()).ok().map(fs::File::from)
+    }
+}

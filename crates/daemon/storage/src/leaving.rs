@@ -1,0 +1,98 @@
+//! Marks a copy as stale although its transfer was interrupted between the commit and the marking.
+//!
+//! Without a time in the mark, the job's own writes would make that copy look diverged. So the source keeps a deadline
+//! on its disk, and extends it while the transfer lasts. No transfer commits without a last round by this daemon, so
+//! the target has all of the job's writes if it did, and any change after the deadline is a real divergence.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{ApiError, JobStorage, unix_ms};
+use daemon_node::task::{self, boxed};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use crate::context::StorageContext;
+use crate::inventory::{self, LEAVING};
+use crate::{blocking, copies, records};
+
+/// Interval between extensions of the deadline.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// How far ahead the deadline is set.
+const AHEAD_MS: u64 = 15_000;
+
+/// Volumes that may be leaving this node. Dropping this leaves the outcome to [`settle`].
+pub struct Leaving {
+    decided: oneshot::Sender<()>,
+    keeper: JoinHandle<()>,
+}
+
+impl Leaving {
+    /// Sets the first deadline of a job's volumes, whose locks the caller holds.
+    #[boxed]
+    pub async fn begin(node: &Arc<StorageContext>, storage: &JobStorage) -> Leaving {
+        let (node, ids) = (Arc::clone(node), Vec::from_iter(storage.volumes().map(|volume| volume.id.clone())));
+        set(&node, &ids, Some(AHEAD_MS)).await;
+        let (decided, mut outcome) = oneshot::channel();
+        let keeper = task::spawn(async move {
+            loop {
+                match tokio::time::timeout(INTERVAL, &mut outcome).await {
+                    Ok(outcome) => return set(&node, &ids, outcome.is_err().then_some(0)).await,
+                    Err(_) => set(&node, &ids, Some(AHEAD_MS)).await,
+                }
+            }
+        });
+        Leaving { decided, keeper }
+    }
+
+    /// Removes the deadlines, after a commit or an abort.
+    pub async fn end(self) {
+        // A panic of the keeper has already been logged.
+        let _ = (self.decided.send(()), self.keeper.await);
+    }
+}
+
+/// Marks the copies whose interrupted transfers have committed, and completes interrupted refreshes of standby copies.
+/// Call it before a copy's state matters.
+pub(crate) async fn settle(node: &Arc<StorageContext>) {
+    let storage = Arc::clone(&node.volumes);
+    // A panic has already been logged.
+    let _ = tokio::task::spawn_blocking(move || volumes::transfer::recover(&storage)).await;
+    for id in inventory::ids(&node.volumes, LEAVING) {
+        if let Err(error) = settle_one(node, id).await {
+            tracing::warn!(%error, "can't conclude the interrupted transfer of a volume");
+        }
+    }
+}
+
+async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiError> {
+    // A transfer in progress holds the lock.
+    let Some(lock) = node.volumes.try_lock(&id) else { return Ok(()) };
+    let volume = records::find(&node.store, &id).await?.map(|stored| stored.record);
+    // While the store names this node, the commit may yet arrive.
+    let Some(volume) = volume.filter(|volume| volume.node != node.name) else { return Ok(()) };
+    blocking(node, move |node| {
+        let (_lock, deadline_ms) = (lock, inventory::read::<u64>(&node.volumes, &id, LEAVING));
+        // Another job may have failed over to an older copy, and then this one has the only version of the last writes.
+        let former = inventory::entry(&node.volumes, &id).and_then(|entry| entry.record.job);
+        let deadline_ms = deadline_ms.filter(|_| former.is_none() || former == volume.job);
+        if let (Some(deadline_ms), Some(root)) = (deadline_ms, node.volumes.open(&copies::location(&volume))?)
+            && !volume.is_current_on(&node.name)
+            && root.mark()?.is_some_and(|mark| copies::is_completed_by(&mark, &node.name, &volume))
+        {
+            root.mark_stale_since(&id, deadline_ms.min(unix_ms()))?;
+        }
+        inventory::write(&node.volumes, &id, LEAVING, None);
+        Ok(())
+    })
+    .await
+}
+
+async fn set(node: &Arc<StorageContext>, ids: &[String], ahead_ms: Option<u64>) {
+    for id in ids.iter().map(String::to_owned) {
+        let (storage, deadline) =
+            (Arc::clone(&node.volumes), ahead_ms.map(|ms| (unix_ms() + ms).to_string().into_bytes()));
+        // A panic has already been logged.
+        let _ = tokio::task::spawn_blocking(move || inventory::write(&storage, &id, LEAVING, deadline)).await;
+    }
+}

@@ -1,0 +1,90 @@
+//! A job's volumes and files.
+//!
+//! This crate is an internal part of `daemon`. Its interface may change in any release.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`attach`] | attaches volumes to a job, and fetches their current copies |
+//! | [`binds`] | the files and read-only directories that stay on their node |
+//! | [`mounts`] | the mounts that a job's shim sets up |
+//! | [`devices`] | the device numbers that are reserved for a volume |
+//! | [`copies`] | the state of this node's copy of a volume |
+//! | [`records`], [`users`] | the volumes in the store, and the jobs that have them |
+//! | [`inventory`], [`registration`] | this node's own list of its volumes, which corrects a restored store |
+//! | [`commands`] | `migd volume` |
+//! | [`resize`] | grows a managed volume |
+//! | [`survey`], [`deletion`] | finds and deletes copies on all nodes |
+//! | [`leaving`] | marks a copy as stale after an interrupted transfer |
+//! | [`superseded`] | sets aside the newer copies of a job that has failed over |
+//! | [`unclaimed`] | unmarks a directory after an interrupted start |
+//! | [`health`] | full disks, and full or failed volumes |
+//! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
+//! | [`dependents`], [`job_root`] | the files whose identity a job depends on, found through its root |
+//! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
+//! | [`send`], [`receive`] | the two sides of a file transfer; [`transfers`] lists those in progress |
+//! | [`standby`] | the two sides of the transfer that keeps a standby copy |
+//! | [`snapshot`] | the state of a job's files in a checkpoint |
+//! | [`archives`] | exports and imports of volumes, and `migd cp` |
+//! | [`checkpoint_pauses`] | lets an export use the pause of a checkpoint |
+//! | [`containers`] | images and writable layers |
+//!
+//! # Invariants
+//!
+//! * The cluster store names the node with a volume's current copy. While a job uses the volume, that changes only in
+//!   the transaction that changes the job's owner, after the copy is durable at the target.
+//! * A volume has at most one job.
+//! * No job starts on a copy that isn't current, unless `--allow-stale` is given.
+//! * Only `--force` deletes a job's volume, a directory's last copy, or files in a directory that migd didn't create.
+
+#![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
+
+pub mod archives;
+pub mod attach;
+pub mod binds;
+mod checkpoint_pauses;
+pub mod commands;
+pub mod containers;
+pub mod context;
+pub mod copies;
+pub mod deletion;
+mod dependents;
+mod devices;
+pub mod health;
+mod inventory;
+pub mod job_root;
+pub mod leaving;
+pub mod mounts;
+pub mod paths;
+pub mod plan;
+pub mod receive;
+pub mod records;
+pub mod registration;
+pub mod resize;
+pub mod send;
+pub mod snapshot;
+pub mod standby;
+pub mod superseded;
+pub mod survey;
+mod transfers;
+mod unclaimed;
+pub mod users;
+
+use std::sync::Arc;
+
+use api::{ApiError, ErrorKind};
+use volumes::StorageError;
+
+use self::context::StorageContext;
+
+/// Runs file operations on a blocking thread.
+///
+/// # Errors
+/// The error of `work`, prefixed with the node's name.
+pub async fn blocking<T: Send + 'static>(
+    node: &Arc<StorageContext>,
+    work: impl FnOnce(&StorageContext) -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let owned = Arc::clone(node);
+    let done = tokio::task::spawn_blocking(move || work(&owned)).await.map_err(ApiError::internal)?;
+    done.map_err(|error| ApiError::new(ErrorKind::Conflict, format!("node {}: {error}", node.name)))
+}

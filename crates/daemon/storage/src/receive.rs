@@ -1,0 +1,107 @@
+//! The target daemon's side of a file transfer.
+
+use std::io;
+use std::net::TcpStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Reply;
+use daemon_node::node::Node;
+use daemon_node::node::registry::Phase;
+use daemon_node::node::shim_link::Link;
+use daemon_node::peer::PeerStream;
+use daemon_node::peer::protocol::{self, Arriving};
+use daemon_node::task::boxed;
+use identity::LinkEnd;
+use tokio::time::Instant;
+use volumes::transfer::Undecided;
+
+use crate::context::StorageContext;
+
+/// How long to wait for the processes that a job has left on this node. After that their files are obstacles.
+const REMAINS_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay between two checks for them.
+const REMAINS_STEP: Duration = Duration::from_millis(2);
+/// How long the outcome of a migration may be unknown before its copies are simply kept.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Serves a source until its transfer ends.
+///
+/// # Errors
+/// If the stream fails before the transfer begins.
+#[boxed]
+pub async fn take(node: &Arc<StorageContext>, stream: PeerStream, arriving: Arriving) -> io::Result<()> {
+    await_leftovers(node, &arriving).await;
+    let (link, storage) = (accept(stream).await?, Arc::clone(&node.volumes));
+    let served = tokio::task::spawn_blocking(move || volumes::transfer::serve(link, &storage)).await;
+    conclude(node, served.map_err(io::Error::other)?, &arriving).await
+}
+
+/// Waits until nothing that earlier transfers have left stands in the way of a job's files.
+pub(crate) async fn await_leftovers(node: &Arc<StorageContext>, arriving: &Arriving) {
+    if let Some(job) = arriving.job.as_deref().filter(|_| arriving.needs_files_closed) {
+        let deadline = Instant::now() + REMAINS_TIMEOUT;
+        let is_leaving = || {
+            node.jobs.get(job).is_some_and(|job| !matches!(job.status().phase, Phase::Home { .. } | Phase::Ended(_)))
+        };
+        while (is_leaving() || node.transfers.is_busy_with(job)) && Instant::now() < deadline {
+            tokio::time::sleep(REMAINS_STEP).await;
+        }
+    }
+    super::leaving::settle(node).await;
+    super::unclaimed::settle(node).await;
+}
+
+/// Keeps or rolls back the copies of a transfer that has ended without a decision.
+///
+/// # Errors
+/// If the rollback panics.
+pub(crate) async fn conclude(node: &Node, undecided: Option<Undecided>, arriving: &Arriving) -> io::Result<()> {
+    if let Some(copies) = undecided
+        && has_stayed_at_source(node, arriving).await
+    {
+        tokio::task::spawn_blocking(move || copies.roll_back()).await.map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// Serves a source of release 0.2.
+///
+/// # Errors
+/// If the stream fails.
+#[boxed]
+pub async fn take_from_earlier_release(stream: PeerStream) -> io::Result<()> {
+    let link = accept(stream).await?;
+    let taken = tokio::task::spawn_blocking(move || volumes::receive(link, Path::new("/"))).await;
+    taken.map_err(io::Error::other)?.map_err(io::Error::other)
+}
+
+/// Confirms a request that dedicates its connection to files, and returns that connection in blocking mode.
+///
+/// # Errors
+/// If the stream fails.
+pub(crate) async fn accept(mut stream: PeerStream) -> io::Result<identity::Link<TcpStream>> {
+    protocol::write(&mut stream, &Reply::Ok(())).await?;
+    let (socket, key) = Link::of(&stream)?.into_parts();
+    drop(stream);
+    socket.set_nonblocking(false)?;
+    Ok(LinkEnd::new(socket.into(), key).server())
+}
+
+/// Whether the job is certain to have stayed on its source, so that the received copies can be rolled back. Used when
+/// the source sent neither commit nor abort.
+async fn has_stayed_at_source(node: &Node, arriving: &Arriving) -> bool {
+    // Without a job the source's write to the store may still be under way, and a complete copy does no harm.
+    let (Some(id), Ok(cluster)) = (&arriving.job, node.store.cluster()) else { return false };
+    if let Some(job) = node.jobs.get(id) {
+        let is_decided =
+            |phase: &Phase| !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Unstarted | Phase::Unclear);
+        let status = job.wait(OUTCOME_TIMEOUT, is_decided).await;
+        if !status.is_some_and(|status| matches!(status.phase, Phase::Failed(_))) {
+            return false;
+        }
+    }
+    let Ok(id) = id.parse() else { return false };
+    matches!(cluster.job(&id).await, Ok(Some(record)) if record.owner.node != node.name)
+}

@@ -1,0 +1,216 @@
+//! The source daemon's side of a file transfer.
+//!
+//! The transfer has its own connection. Most files reach the target before the shims connect. During the pause the
+//! job's shim requests the last round ([`finish`]), and the target can't run the job until that has succeeded.
+
+use std::io;
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle};
+use daemon_node::node::registry::LocalJob;
+use daemon_node::node::shim_link::Link;
+use daemon_node::peer::client::wait_until_dead;
+use daemon_node::peer::protocol::Arriving;
+use daemon_node::peer::{Feature, Peers, Request, request};
+use daemon_node::task::{self, boxed};
+use identity::LinkEnd;
+use tokio::sync::OwnedRwLockReadGuard;
+use tokio::task::JoinHandle;
+use volumes::transfer::Transfer;
+
+use crate::context::StorageContext;
+use crate::plan::{Planner, Subject};
+use crate::standby::link::{StandbyLink, Turn};
+use crate::transfers::{Shared, Transfers};
+
+/// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
+pub struct Departure {
+    node: Arc<StorageContext>,
+    planner: Shared,
+    /// The job's ID, once its shim may request rounds.
+    registered: Option<String>,
+    socket: TcpStream,
+    /// Closes the connection when the target's machine goes silent; TCP would wait for minutes.
+    watchdog: JoinHandle<()>,
+    /// The link to the target, if that has the job's standby copy, and the turn that [`Departure::take_standby`] has taken.
+    standby: Option<(Arc<StandbyLink>, Option<Turn>)>,
+    _gate: OwnedRwLockReadGuard<()>,
+}
+
+impl Departure {
+    /// Connects to the target.
+    ///
+    /// # Errors
+    /// If the target doesn't respond.
+    #[boxed]
+    pub async fn connect(
+        node: &Arc<StorageContext>,
+        target: &NodeAddress,
+        arriving: Arriving,
+        job: Subject,
+        storage: JobStorage,
+    ) -> Result<Departure, ApiError> {
+        let gate = node.transfers.gate(&job.id, &target.name).read_owned().await;
+        let storage = super::resize::for_transfer(node, target, storage).await?;
+        let is_current = node.peers.supports(target.peer, Feature::FileIdentity).await?;
+        let (link, socket) = open(&node.peers, target, request::Storage(arriving)).await?;
+        let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
+        let watchdog = task::spawn(async move {
+            wait_until_dead(&watched).await;
+            let _ = TcpStream::from(watched).shutdown(Shutdown::Both);
+        });
+        let mut transfer = Transfer::new(link, &node.volumes);
+        if !is_current {
+            transfer.assume_earlier_target();
+        }
+        let standby = node.transfers.standby_link(&job.id).filter(|link| link.leads_to(&target.name));
+        let standby = standby.filter(|standby| storage.volumes().any(|volume| standby.has(volume)));
+        let mut planner = Planner::new(transfer, &node.volumes, job, storage);
+        planner.standby.clone_from(&standby);
+        Ok(Departure {
+            node: Arc::clone(node),
+            planner: Arc::new(Mutex::new(Some(planner))),
+            registered: None,
+            socket,
+            watchdog,
+            standby: standby.map(|standby| (standby, None)),
+            _gate: gate,
+        })
+    }
+
+    /// Refreshes the job's standby copy on the target, if there is one, and suspends its other refreshes. The later rounds
+    /// go to its journal, so it stays consistent if the migration fails.
+    ///
+    /// # Errors
+    /// If its link has failed.
+    #[boxed]
+    pub async fn take_standby(&mut self, job: &LocalJob) -> Result<(), ApiError> {
+        let Some((standby, turn)) = &mut self.standby else { return Ok(()) };
+        let refreshed = standby.refresh(job, turn.insert(standby.turn().await)).await?;
+        // After an earlier point, the last round merely has more to apply.
+        if standby.has_point() { Ok(()) } else { refreshed }
+    }
+
+    /// Runs a step of the planner on a thread that may block.
+    ///
+    /// # Errors
+    /// If the step panics.
+    pub async fn with<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(&mut Planner) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        with(&self.planner, step).await
+    }
+
+    /// Lets the shim of this job ask for rounds.
+    pub fn register(&mut self, job: &str) {
+        self.node.transfers.planners().insert(job.to_owned(), Arc::clone(&self.planner));
+        self.registered = Some(job.to_owned());
+    }
+
+    /// Makes the target's copies the current ones.
+    pub async fn commit(self) {
+        self.end(Planner::commit).await;
+    }
+
+    /// This node's copies stay the current ones. Returns when the target has rolled back.
+    pub async fn abort(mut self) {
+        self.end(Planner::abort).await;
+        self.standby = None;
+    }
+
+    async fn end(&self, end: fn(Planner)) {
+        let planner = Arc::clone(&self.planner);
+        // A panic has already been logged.
+        let _ =
+            tokio::task::spawn_blocking(move || planner.lock().unwrap_or_else(PoisonError::into_inner).take().map(end))
+                .await;
+    }
+}
+
+impl Drop for Departure {
+    fn drop(&mut self) {
+        self.watchdog.abort();
+        // This also ends a step that is still running.
+        let _ = self.socket.shutdown(Shutdown::Both);
+        // Without a decision, the job may run on the standby copy.
+        if let Some((standby, Some(_))) = &self.standby {
+            standby.close();
+        }
+        if let Some(job) = &self.registered {
+            self.node.transfers.planners().remove(job);
+        }
+    }
+}
+
+/// Opens a blocking connection that `request` dedicates to files. Returns it with its socket.
+///
+/// # Errors
+/// If the target doesn't respond.
+pub async fn open(
+    peers: &Peers,
+    target: &NodeAddress,
+    request: impl Request<Response = ()>,
+) -> Result<(identity::Link<TcpStream>, TcpStream), ApiError> {
+    let broken = |error: io::Error| {
+        ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", target.name))
+    };
+    let mut connection = peers.connect(target.peer).await?;
+    Result::from(connection.request_without_timeout(request).await.map_err(broken)?)?;
+    let (socket, key) = Link::of(&connection.stream).map_err(broken)?.into_parts();
+    drop(connection);
+    socket.set_nonblocking(false).map_err(broken)?;
+    Ok((LinkEnd::new(socket.try_clone().map_err(broken)?.into(), key).client(), socket))
+}
+
+/// See [`Planner::catch_up`].
+///
+/// # Errors
+/// If a round fails.
+#[boxed]
+pub async fn catch_up(transfers: &Transfers, job: &str) -> Result<(Duration, u64), ApiError> {
+    with(&planner_of(transfers, job)?, Planner::catch_up).await?.map_err(ApiError::internal)
+}
+
+/// Brings the target up to date with a paused job, which holds the `late` files too.
+///
+/// # Errors
+/// If the job has no transfer, as after a restart of the daemon.
+#[boxed]
+pub async fn finish(transfers: &Transfers, job: &str, late: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
+    with(&planner_of(transfers, job)?, |planner| planner.finish(late)).await
+}
+
+/// As [`finish`], for the request at the start of a pause, which can't return obstacles.
+///
+/// # Errors
+/// [`ErrorKind::Conflict`] for lasting obstacles.
+#[boxed]
+pub async fn last_round(transfers: &Transfers, job: &str) -> Result<(), ApiError> {
+    let obstacles = with(&planner_of(transfers, job)?, Planner::last_round).await?;
+    let kind = if api::are_transient(&obstacles) { ErrorKind::Unavailable } else { ErrorKind::Conflict };
+    match obstacles.first() {
+        Some(obstacle) => Err(ApiError::new(kind, &obstacle.message)),
+        None => Ok(()),
+    }
+}
+
+fn planner_of(transfers: &Transfers, job: &str) -> Result<Shared, ApiError> {
+    transfers.planners().get(job).cloned().ok_or_else(ended)
+}
+
+async fn with<T: Send + 'static>(
+    planner: &Shared,
+    step: impl FnOnce(&mut Planner) -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    let planner = Arc::clone(planner);
+    let done = tokio::task::spawn_blocking(move || planner.lock().ok()?.as_mut().map(step));
+    done.await.map_err(ApiError::internal)?.ok_or_else(ended)
+}
+
+fn ended() -> ApiError {
+    ApiError::new(ErrorKind::NotFound, "the transfer of the job's files has ended")
+}
