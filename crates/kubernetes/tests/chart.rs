@@ -1,13 +1,8 @@
-//! Checks the Helm chart without a cluster. The checks of its output need Helm, and say so if they are skipped.
+//! Checks the Helm chart without a cluster, and the names that earlier releases exported.
 
 use std::path::PathBuf;
-use std::process::{Command, Output};
 
-use k8s_openapi::api::core::v1::PodSpec;
-use k8s_openapi::api::rbac::v1::PolicyRule;
 use serde_json::Value;
-
-const REQUIRED: &str = "--set=network.podCIDRs={10.244.0.0/16}";
 
 fn chart() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../packaging/helm/migd")
@@ -15,18 +10,6 @@ fn chart() -> PathBuf {
 
 fn yaml(file: &str) -> Value {
     serde_saphyr::from_str(&std::fs::read_to_string(chart().join(file)).unwrap()).unwrap()
-}
-
-/// `None` if Helm is not installed.
-fn helm(arguments: &[&str]) -> Option<Output> {
-    let output = Command::new("helm").args(arguments).arg(chart()).output();
-    output.inspect_err(|error| eprintln!("skipped, because Helm can't be run: {error}")).ok()
-}
-
-fn render(values: &[&str]) -> Option<Vec<Value>> {
-    let output = helm(&[&["template", "migd", REQUIRED], values].concat())?;
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Some(serde_saphyr::from_multiple(&String::from_utf8(output.stdout).unwrap()).unwrap())
 }
 
 #[test]
@@ -50,39 +33,102 @@ fn every_value_that_a_template_uses_has_a_default() {
     }
 }
 
-#[test]
-fn the_pod_ranges_are_required() {
-    let Some(output) = helm(&["template", "migd"]) else { return };
-    assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("set network.podCIDRs"));
-}
+/// These tests need Helm.
+mod rendered {
+    use std::process::{Command, Output};
 
-#[test]
-fn the_program_accepts_the_commands_of_all_containers() {
-    let values = "--set=cpuBaseline=x86-64-v2,store.nodeLabel=stable,daemon.replicas=5,image.repository=example/migd";
-    let Some(objects) = render(&[values]) else { return };
-    let pods = objects.iter().filter_map(|object| object.pointer("/spec/template/spec"));
-    let pods = pods.map(|pod| serde_json::from_value::<PodSpec>(pod.clone()).unwrap());
-    let containers: Vec<_> = pods.flat_map(|pod| pod.containers).collect();
-    assert!(containers.iter().any(|container| container.name == "agent"));
-    for container in containers {
-        assert_eq!(container.image.unwrap(), concat!("example/migd:", env!("CARGO_PKG_VERSION")));
-        let words = [container.command.unwrap(), container.args.unwrap_or_default()].concat();
-        assert_eq!(words[0], "migd-kubernetes");
-        let output =
-            Command::new(env!("CARGO_BIN_EXE_migd-kubernetes")).args(&words[1..]).arg("--help").output().unwrap();
-        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+    use k8s_openapi::api::core::v1::PodSpec;
+    use k8s_openapi::api::rbac::v1::PolicyRule;
+    use serde_json::Value;
+
+    const REQUIRED: &str = "--set=network.podCIDRs={10.244.0.0/16}";
+    const RELEASE_0_4: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/0.4.0/kubernetes");
+
+    fn helm(arguments: &[&str]) -> Output {
+        Command::new("helm").args(arguments).arg(super::chart()).output().expect("Helm is installed (make helm)")
+    }
+
+    fn render(values: &[&str]) -> Vec<Value> {
+        let output = helm(&[&["template", "migd", REQUIRED], values].concat());
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        serde_saphyr::from_multiple(&String::from_utf8(output.stdout).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn the_pod_ranges_are_required() {
+        let output = helm(&["template", "migd"]);
+        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("set network.podCIDRs"));
+    }
+
+    #[test]
+    fn the_program_accepts_the_commands_of_all_containers() {
+        let values =
+            "--set=cpuBaseline=x86-64-v2,store.nodeLabel=stable,daemon.replicas=5,image.repository=example/migd";
+        let objects = render(&[values]);
+        let pods = objects.iter().filter_map(|object| object.pointer("/spec/template/spec"));
+        let pods = pods.map(|pod| serde_json::from_value::<PodSpec>(pod.clone()).unwrap());
+        let containers: Vec<_> = pods.flat_map(|pod| pod.containers).collect();
+        assert!(containers.iter().any(|container| container.name == "agent"));
+        for container in containers {
+            assert_eq!(container.image.unwrap(), concat!("example/migd:", env!("CARGO_PKG_VERSION")));
+            let words = [container.command.unwrap(), container.args.unwrap_or_default()].concat();
+            assert_eq!(words[0], "migd-kubernetes");
+            let output =
+                Command::new(env!("CARGO_BIN_EXE_migd-kubernetes")).args(&words[1..]).arg("--help").output().unwrap();
+            assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+        }
+    }
+
+    #[test]
+    fn no_role_has_wildcards_or_reads_other_secrets() {
+        let objects = render(&[]);
+        let rules: Vec<_> = objects.iter().filter_map(|object| object["rules"].as_array()).flatten().collect();
+        assert!(!rules.is_empty());
+        for rule in rules {
+            assert!(!rule.to_string().contains('*'), "{rule}");
+            let rule: PolicyRule = serde_json::from_value(rule.clone()).unwrap();
+            let has_secrets = rule.resources.iter().flatten().any(|resource| resource == "secrets");
+            assert!(!has_secrets || rule.resource_names.is_some() || rule.verbs == ["create"], "{rule:?}");
+        }
+    }
+
+    #[test]
+    fn the_values_of_release_0_4_keep_their_effect() {
+        let objects = render(&["--values", &format!("{RELEASE_0_4}/values.yaml")]);
+        let installed = std::fs::read_to_string(format!("{RELEASE_0_4}/installed.yaml")).unwrap();
+        // The fields that the values set, and those that an upgrade can't change.
+        let of_object =
+            "handler overhead scheduling provisioner reclaimPolicy spec/attachRequired spec/selector spec/replicas";
+        let of_pod =
+            "imagePullSecrets tolerations containers/0/image containers/0/imagePullPolicy containers/0/resources";
+        let command =
+            |object: &Value| object["spec"]["template"]["spec"]["containers"][0]["command"].as_array().cloned();
+        for old in serde_saphyr::from_multiple::<Value>(&installed).unwrap() {
+            let (kind, name) = (&old["kind"], &old["metadata"]["name"]);
+            let new = objects.iter().find(|new| (&new["kind"], &new["metadata"]["name"]) == (kind, name));
+            let new = new.unwrap_or_else(|| panic!("the chart lacks {kind} {name}"));
+            for (parent, fields) in [("", of_object), ("/spec/template/spec", of_pod)] {
+                for path in fields.split(' ').map(|field| format!("{parent}/{field}")) {
+                    assert_eq!(new.pointer(&path), old.pointer(&path), "{path} of {kind} {name}");
+                }
+            }
+            for word in command(&old).unwrap_or_default() {
+                assert!(command(new).unwrap().contains(&word), "{kind} {name} lacks {word}");
+            }
+        }
     }
 }
 
-#[test]
-fn no_role_has_wildcards_or_reads_other_secrets() {
-    let Some(objects) = render(&[]) else { return };
-    let rules: Vec<_> = objects.iter().filter_map(|object| object["rules"].as_array()).flatten().collect();
-    assert!(!rules.is_empty());
-    for rule in rules {
-        assert!(!rule.to_string().contains('*'), "{rule}");
-        let rule: PolicyRule = serde_json::from_value(rule.clone()).unwrap();
-        let has_secrets = rule.resources.iter().flatten().any(|resource| resource == "secrets");
-        assert!(!has_secrets || rule.resource_names.is_some() || rule.verbs == ["create"], "{rule:?}");
-    }
+#[allow(deprecated, unused_imports)]
+mod names_0_4 {
+    use migd_kubernetes::agent::{Options, probe, run, uninstall};
+    use migd_kubernetes::binding::{
+        Binding, FINISHED_ANNOTATION, JOB_ANNOTATION, OBSERVER_ANNOTATION, POD_LABEL, Role, creator_of, describe,
+        job_name,
+    };
+    use migd_kubernetes::controller::{Options as _, run as _};
+    use migd_kubernetes::hooks::{Action, Moment, PROGRAM, decode, encode};
+    use migd_kubernetes::paths::{CNI_PROGRAM, HOME, NodeSettings, RUN, SHIM_PROGRAM, policies, services};
+    use migd_kubernetes::runtime::{cni, shim};
+    use migd_kubernetes::{CSI_DRIVER, RUNTIME_CLASS};
 }
