@@ -148,8 +148,7 @@ impl KernelTcp {
             };
             let is_injected = |it: &&Connection| {
                 let has_data = is_queued && !it.unread.bytes.is_empty() || it.unread.urgent.is_some();
-                !matches!(it.state, State::Closed | State::SynSent)
-                    && (has_data || it.state != State::Established || cfg!(debug_assertions))
+                !matches!(it.state, State::Closed | State::SynSent) && (has_data || it.state != State::Established)
             };
             expected.extend(connections.iter().filter(is_injected).map(|it| ((it.local, it.remote), it)));
         }

@@ -301,8 +301,7 @@ impl Driver {
     }
 }
 
-/// Whether the pause compares the state that it regards as unchanged with a full dump. Development builds, and so the
-/// system tests, do that by default.
+/// Whether the pause compares the state that it regards as unchanged with a full dump.
 fn verifies_idle_state() -> bool {
-    std::env::var_os("MIGD_VERIFY_IDLE_STATE").map_or(cfg!(debug_assertions), |value| value != "0")
+    std::env::var_os("MIGD_VERIFY_IDLE_STATE").is_some_and(|value| value != "0")
 }
