@@ -232,7 +232,9 @@ fn a_checkpoint_with_volumes_restores_its_data_and_keeps_the_newer() {
         head -c -1 job.file >short; fails incomplete migd restore short
         { cat short; echo; } >damaged; fails damaged migd restore damaged
 
-        migd restore job.file
+        # The printed command works at once, although the job's node has yet to update the job's manifest.
+        said=$(migd restore job.file 2>&1)
+        $(grep -o 'migd volume rm [a-z0-9-]*' <<<$said) --dry-run
         equal "$(migd exec job cat /srv/one/file /srv/two/file | xargs)" 'old old'
         equal "$(show $(migd volume ls -q | grep ^one-) file) $(cat two.before-restore-*/file)" 'new new'
         migd volume rm $(migd volume ls -q | grep ^one-)

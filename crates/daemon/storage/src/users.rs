@@ -31,8 +31,10 @@ pub struct User {
 impl User {
     pub fn has(&self, volume: &VolumeRecord) -> bool {
         let is_last = volume.job.as_ref().is_some_and(|job| job.as_str() == self.job.id);
-        // The manifest of a job on a node of an earlier release is missing or outdated.
-        is_last || self.records.as_ref().is_some_and(|records| records.has_volume(&volume.id))
+        // The manifest of a job on a node of an earlier release is missing or outdated. That of a job which has just
+        // been restored still lists the volumes that the checkpoint's have replaced.
+        let current = self.records.as_ref().filter(|records| !records.awaits_manifest());
+        is_last || current.is_some_and(|records| records.has_volume(&volume.id))
     }
 
     /// Whether the job is on this node, and neither runs nor waits to be restarted.

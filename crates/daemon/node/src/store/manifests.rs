@@ -187,6 +187,13 @@ impl Records {
         manifest.is_some_and(|manifest| manifest.volumes.iter().chain(&manifest.own_volumes).any(|volume| volume == id))
     }
 
+    /// Whether the job has arrived on a node that has yet to update its manifest. The transaction of the arrival has
+    /// written the records of all volumes that the job mounts.
+    pub fn awaits_manifest(&self) -> bool {
+        let arrived = self.claim().filter(|claim| !claim.is_in_file());
+        arrived.zip(self.manifest()).is_some_and(|(claim, manifest)| claim.owner.epoch > manifest.version.epoch)
+    }
+
     /// The records as the state machine of node `node` sees them, in a store that was never restored.
     pub fn seen_from(&self, node: &str) -> Stored {
         let claim = self.claim().map(|claim| match claim.owner.epoch {
