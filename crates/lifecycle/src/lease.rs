@@ -17,6 +17,7 @@
 //!
 //! * A [`Witness`] promises not to declare a job lost for [`LEASE_MS`] and [`MARGIN_MS`] after each request that it
 //!   grants. A [`Holder`] counts [`LEASE_MS`] from before it sent that request.
+//! * Labs may shorten the lease. Each term carries its [`Length`], so the two sides can't disagree about it.
 //! * A term that has expired stays so. A witness keeps nothing on its disk: it grants no term of an earlier daemon, and
 //!   these expire once that daemon's last promise has.
 //! * The shim's deadline is the earliest of all terms that the store may have, now or after a delayed write. A term is
@@ -34,20 +35,65 @@ pub const LEASE_MS: u64 = 15_000;
 pub const MARGIN_MS: u64 = 2000;
 /// The interval between renewals.
 pub const RENEW_MS: u64 = 1000;
-/// A witness is replaced if it has granted nothing for this long.
-const SUSPECT_MS: u64 = 3000;
+/// A witness is replaced if it has missed this many renewals.
+const SUSPECT_RENEWALS: u64 = 3;
+
+/// The length of a lease, and of the intervals that depend on it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Length {
+    /// [`LEASE_MS`], [`MARGIN_MS`] and [`RENEW_MS`].
+    #[default]
+    Standard,
+    /// For labs, whose tests wait until leases expire.
+    Short,
+}
+
+impl Length {
+    /// How long a job may run after a renewal.
+    #[must_use]
+    pub const fn lease_ms(self) -> u64 {
+        match self {
+            Length::Standard => LEASE_MS,
+            Length::Short => 6000,
+        }
+    }
+
+    /// How long a witness waits after a renewal.
+    #[must_use]
+    pub const fn expiry_ms(self) -> u64 {
+        self.lease_ms() + MARGIN_MS
+    }
+
+    /// The interval between renewals.
+    #[must_use]
+    pub const fn renew_ms(self) -> u64 {
+        RENEW_MS * self.lease_ms() / LEASE_MS
+    }
+
+    fn is_standard(&self) -> bool {
+        *self == Length::Standard
+    }
+
+    fn is_over(self, since_ms: u64, now_ms: u64) -> bool {
+        now_ms.saturating_sub(since_ms) >= self.expiry_ms()
+    }
+}
 
 /// One series of promises by one witness. No two are equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Term {
     run: u64,
     serial: u64,
+    #[serde(default, skip_serializing_if = "Length::is_standard")]
+    length: Length,
 }
 
 /// The side that makes promises, for any number of jobs. `N` identifies a node.
 #[derive(Debug)]
 pub struct Witness<N> {
     run: u64,
+    length: Length,
     started_ms: u64,
     has_reported_start: bool,
     serials: u64,
@@ -58,20 +104,28 @@ pub struct Witness<N> {
 impl<N: PartialEq> Witness<N> {
     /// The witness of a daemon that has just started. `run` must differ from that of every other daemon, past or present.
     pub fn new(run: u64, now_ms: u64) -> Self {
-        Witness { run, started_ms: now_ms, has_reported_start: false, serials: 0, terms: BTreeMap::new() }
+        let length = Length::Standard;
+        Witness { run, length, started_ms: now_ms, has_reported_start: false, serials: 0, terms: BTreeMap::new() }
+    }
+
+    /// Sets the length of the leases that a new witness grants.
+    #[must_use]
+    pub fn granting(self, length: Length) -> Self {
+        Witness { length, ..self }
     }
 
     /// Begins a term, with its first promise.
     pub fn handle_enlistment(&mut self, holder: N, now_ms: u64) -> Term {
         self.serials += 1;
         self.terms.insert(self.serials, (holder, now_ms));
-        Term { run: self.run, serial: self.serials }
+        Term { run: self.run, serial: self.serials, length: self.length }
     }
 
     /// Returns whether it makes another promise.
     pub fn handle_renewal(&mut self, holder: &N, term: Term, now_ms: u64) -> bool {
+        let is_granted = (term.run, term.length) == (self.run, self.length);
         match self.terms.get_mut(&term.serial) {
-            Some((own, last_ms)) if term.run == self.run && own == holder && !is_over(*last_ms, now_ms) => {
+            Some((own, last_ms)) if is_granted && own == holder && !term.length.is_over(*last_ms, now_ms) => {
                 *last_ms = now_ms;
                 true
             }
@@ -82,22 +136,21 @@ impl<N: PartialEq> Witness<N> {
     /// Whether a job that has appointed this node with this term may be declared lost.
     pub fn has_expired(&self, term: Term, now_ms: u64) -> bool {
         match term.run == self.run {
-            true => self.terms.get(&term.serial).is_none_or(|(_, last_ms)| is_over(*last_ms, now_ms)),
-            false => is_over(self.started_ms, now_ms),
+            // A holder of release 0.4 drops the length, and counts on the standard one.
+            true if term.length != self.length => false,
+            true => self.terms.get(&term.serial).is_none_or(|(_, last_ms)| term.length.is_over(*last_ms, now_ms)),
+            false => term.length.is_over(self.started_ms, now_ms),
         }
     }
 
     /// Whether any term may have expired since the last call.
     pub fn poll_expiry(&mut self, now_ms: u64) -> bool {
         let before = self.terms.len();
-        self.terms.retain(|_, (_, last_ms)| !is_over(*last_ms, now_ms));
-        let ends_earlier = is_over(self.started_ms, now_ms) && !std::mem::replace(&mut self.has_reported_start, true);
+        self.terms.retain(|_, (_, last_ms)| !self.length.is_over(*last_ms, now_ms));
+        let ends_earlier =
+            self.length.is_over(self.started_ms, now_ms) && !std::mem::replace(&mut self.has_reported_start, true);
         ends_earlier || self.terms.len() < before
     }
-}
-
-fn is_over(since_ms: u64, now_ms: u64) -> bool {
-    now_ms.saturating_sub(since_ms) >= LEASE_MS + MARGIN_MS
 }
 
 /// The latest promise of a term.
@@ -127,7 +180,7 @@ impl<N> Default for Holder<N> {
 impl<N> Holder<N> {
     /// When the job must be dead; `None` if no node can declare it lost.
     pub fn deadline_ms(&self) -> Option<u64> {
-        self.promises.iter().map(|promise| promise.asked_ms.saturating_add(LEASE_MS)).min()
+        self.promises.iter().map(|promise| promise.asked_ms.saturating_add(promise.term.length.lease_ms())).min()
     }
 
     /// The terms to renew.
@@ -137,7 +190,8 @@ impl<N> Holder<N> {
 
     /// The latest term whose witness responds. Without one, enlist another witness or appoint none.
     pub fn sound(&self, now_ms: u64) -> Option<&Promise<N>> {
-        self.promises.iter().rfind(|promise| now_ms.saturating_sub(promise.asked_ms) < SUSPECT_MS)
+        let missed = |promise: &Promise<N>| now_ms.saturating_sub(promise.asked_ms) / promise.term.length.renew_ms();
+        self.promises.iter().rfind(|promise| missed(promise) < SUSPECT_RENEWALS)
     }
 
     /// Adds a term that was requested at `asked_ms`. The shim must have the new deadline before the term is appointed.

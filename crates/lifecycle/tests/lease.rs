@@ -6,7 +6,7 @@
 //! `SEEDS` sets the number of runs.
 
 use fastrand::Rng;
-use lifecycle::lease::{Holder, LEASE_MS, RENEW_MS, Term, Witness};
+use lifecycle::lease::{Holder, LEASE_MS, Length, RENEW_MS, Term, Witness};
 
 const NODES: usize = 3;
 /// The store's index, as the end of a link.
@@ -152,7 +152,9 @@ impl World {
 
     fn start_daemon(&mut self, node: usize) {
         let (run, holder) = (self.rng.u64(..), self.nodes[node].shim.clone().unwrap_or_default());
-        let witness = Witness::new(run, self.clock_ms(node));
+        // Witnesses may differ in their leases, also from one daemon to the next.
+        let length = if self.rng.u8(..4) == 0 { Length::Short } else { Length::Standard };
+        let witness = Witness::new(run, self.clock_ms(node)).granting(length);
         let (attempt, attempt_until_ms, is_settled, is_stopped, outgoing, incoming) = Default::default();
         self.nodes[node].daemon = Some(Daemon {
             run,

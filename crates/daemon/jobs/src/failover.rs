@@ -19,6 +19,7 @@ use daemon_node::store::handle::Store;
 use daemon_node::store::leases;
 use daemon_node::store::manifests::Records;
 use daemon_node::task::boxed;
+use daemon_node::timing::TIMING;
 use lifecycle::{Custody, Intent};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -27,8 +28,6 @@ use crate::context::JobContext;
 use crate::stored_definition::StoredDefinition;
 use crate::{held_addresses, launch};
 
-/// Interval between checks for lost jobs.
-const INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks of all records, while no job is lost.
 const TIDY_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum delay before a job that failed to start is retried.
@@ -111,7 +110,7 @@ pub(crate) async fn retry(node: &Arc<JobContext>, job: &JobRecord) -> Result<(),
 pub async fn run(node: Arc<JobContext>) {
     let (mut attempts, mut tidied) = (HashMap::<JobId, (Instant, Duration)>::new(), Instant::now());
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(TIMING.failover_interval).await;
         let is_first = !node.members.any(|member| member.is_alive() && member.record.name < node.name);
         let Some(cluster) = node.store.cluster().ok().filter(|_| is_first) else { continue };
         if tidied.elapsed() < TIDY_INTERVAL && cluster.lost_jobs().await.is_ok_and(|lost| lost.is_empty()) {
@@ -130,7 +129,10 @@ pub async fn run(node: Arc<JobContext>) {
                 tracing::warn!(job = %job.id, name = job.name, reason, "can't restart the lost job yet");
                 // Only attempts that have reached a node are worth spacing out.
                 let last = last.filter(|_| error.kind != ErrorKind::Unavailable);
-                attempts.insert(job.id, (Instant::now(), last.map_or(INTERVAL, |(_, delay)| RETRY_MAX.min(delay * 2))));
+                attempts.insert(
+                    job.id,
+                    (Instant::now(), last.map_or(TIMING.failover_interval, |(_, delay)| RETRY_MAX.min(delay * 2))),
+                );
             }
         }
     }

@@ -2,10 +2,10 @@
 //! [`JobDefinition::check`] can't do it.
 
 use api::{ApiError, ErrorKind, JobDefinition, JobStorage};
-use lifecycle::lease::{LEASE_MS, MARGIN_MS};
+use daemon_node::timing::TIMING;
 
-/// The least time from a node's failure until another node opens the standby copy.
-const DELAY_MS: u64 = LEASE_MS + MARGIN_MS + 3000;
+/// The least time from the expiry of a lease until another node opens the standby copy.
+const DELAY_MS: u64 = 3000;
 
 /// # Errors
 /// [`ErrorKind::Invalid`] if a volume is not on shared storage, and no other node would have an acceptable copy.
@@ -18,7 +18,7 @@ pub fn check(name: &str, node: &str, definition: &JobDefinition, storage: &JobSt
     let copied = storage.volumes().find(|volume| volume.shared_with.is_empty());
     let Some(volume) = copied.filter(|_| !definition.failover.is_manual()) else { return Ok(()) };
     let interval_ms = definition.standby.clone().unwrap_or_default().interval_ms;
-    let least_s = interval_ms.saturating_add(DELAY_MS).div_ceil(1000);
+    let least_s = interval_ms.saturating_add(TIMING.lease.expiry_ms() + DELAY_MS).div_ceil(1000);
     let enough = format!("--allow-stale {}m", (least_s * 2).div_ceil(60));
     let volume = volume.name();
     let (cause, options) = match (&definition.standby, definition.storage.allow_stale_ms) {

@@ -16,14 +16,14 @@ use daemon_node::node::handle::Status;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::peer::{Feature, request};
 use daemon_node::store::leases::{Appointment, Basis};
-use lifecycle::lease::{Holder, Promise, RENEW_MS, Term};
+use daemon_node::timing::TIMING;
+use lifecycle::lease::{Holder, Promise, Term};
 use nix::libc::CLOCK_BOOTTIME;
 use serde::{Deserialize, Serialize};
 use sys::process::clock_ns;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-const RENEW_INTERVAL: Duration = Duration::from_millis(RENEW_MS);
 /// Interval between checks whether the job needs another appointment.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a witness may take to respond.
@@ -71,7 +71,7 @@ impl Keeper {
                     () = self.keep_appointed() => {}
                 }
             } else {
-                sleep(RENEW_INTERVAL).await;
+                sleep(TIMING.renew_interval()).await;
             }
         }
     }
@@ -90,7 +90,7 @@ impl Keeper {
             && node.jobs.get(job.id()).is_some_and(|latest| Arc::ptr_eq(&latest, job))
             && !job.handle.status().is_released
         {
-            tokio::join!(self.renew(), sleep(RENEW_INTERVAL));
+            tokio::join!(self.renew(), sleep(TIMING.renew_interval()));
         }
     }
 
@@ -103,7 +103,7 @@ impl Keeper {
     async fn keep_renewing(&self) -> Infallible {
         let mut is_armed = false;
         loop {
-            let next = Instant::now() + RENEW_INTERVAL;
+            let next = Instant::now() + TIMING.renew_interval();
             self.renew().await;
             let has_terms = self.has_terms();
             if has_terms || is_armed {

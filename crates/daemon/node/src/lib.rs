@@ -12,6 +12,7 @@
 //! | [`peer`] | the protocol and the client for connections between daemons |
 //! | [`topology`] | computes tunnels, carriers and the exit node |
 //! | [`obstacles`] | the reasons why a job can't go to a node, with their remedies |
+//! | [`timing`] | the intervals of leases, heartbeats and probes |
 //! | [`state_dir`], [`ids`], [`systemd`], [`task`] | small helpers |
 
 #![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
@@ -25,4 +26,5 @@ pub mod state_dir;
 pub mod store;
 pub mod systemd;
 pub mod task;
+pub mod timing;
 pub mod topology;

@@ -8,12 +8,13 @@ use daemon_cluster::network::topology_watch;
 use daemon_cluster::replication::restore;
 use daemon_jobs::{lost_records, reassigned_addresses};
 use daemon_node::node::cluster_file::save_cluster_file;
-use daemon_node::node::members::{HEARTBEAT_INTERVAL, Member};
+use daemon_node::node::members::Member;
 use daemon_node::node::ping;
 use daemon_node::peer::protocol::Pong;
 use daemon_node::peer::{PeerError, TlsMode};
 use daemon_node::store::client::Backend;
 use daemon_node::task::boxed;
+use daemon_node::timing::TIMING;
 
 use super::context::MembershipContext;
 use super::node_list::NodeListWatch;
@@ -32,7 +33,7 @@ pub const UNENCRYPTED_WARNING: &str = "traffic between nodes is unencrypted, and
 /// Refreshes the node list and pings the nodes periodically; in a large cluster, only those that [`schedule`] chooses.
 /// Never returns.
 pub async fn run(node: Arc<MembershipContext>) {
-    let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
+    let mut ticks = tokio::time::interval(TIMING.heartbeat_interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut list, mut topology) = (NodeListWatch::default(), topology_watch::Inputs::default());
     let mut moves = node.store.location().changes();

@@ -14,6 +14,7 @@ use daemon_migration::migration::context::MigrationContext;
 use daemon_migration::monitor::context::MonitorContext;
 use daemon_migration::monitor::history::History;
 use daemon_node::node::{Node, extends_node};
+use daemon_node::timing::TIMING;
 use daemon_storage::context::StorageContext;
 
 use crate::membership::backup_source::BackupSource;
@@ -55,7 +56,9 @@ impl Daemon {
             load: load.clone(),
             placement: placement.clone(),
             storage: storage.clone(),
-            witness: lifecycle::lease::Witness::new(daemon_node::ids::number(), daemon_jobs::lease::now_ms()).into(),
+            witness: lifecycle::lease::Witness::new(daemon_node::ids::number(), daemon_jobs::lease::now_ms())
+                .granting(TIMING.lease)
+                .into(),
         });
         let migrations = Arc::new(MigrationContext::new(lifecycle.clone(), monitor.clone(), limits));
         let balancer = Arc::new(BalancerContext {

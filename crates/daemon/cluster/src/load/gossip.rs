@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use balance::gossip::wire::{Report, WireMessage};
 use balance::load::{NodeLoad, PERIOD};
-use daemon_node::node::members::HEARTBEAT_TIMEOUT;
 use daemon_node::peer::{Feature, request};
 use daemon_node::task::{self, boxed};
+use daemon_node::timing::TIMING;
 use tokio::time::timeout;
 
 use super::context::LoadContext;
@@ -72,7 +72,7 @@ async fn exchange(node: &LoadContext, partner: &str) -> Option<()> {
     // This also connects, so that the ages in the request are current when it is sent.
     node.peers.features(peer).await.ok().filter(|features| features.has(Feature::Balance))?;
     let (request, sent) = (request::Gossip(node.gossip.table().request()), Instant::now());
-    let response: WireMessage = node.peers.request_within(peer, request, HEARTBEAT_TIMEOUT).await.ok()?;
+    let response: WireMessage = node.peers.request_within(peer, request, TIMING.heartbeat_timeout).await.ok()?;
     node.gossip.table().handle_response(&response, sent.elapsed());
     Some(())
 }

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{ApiError, ErrorKind};
-use daemon_node::node::members::{HEARTBEAT_INTERVAL, Member};
+use daemon_node::node::members::Member;
 use daemon_node::node::ping;
 use daemon_node::peer::protocol::Pong;
 use daemon_node::peer::protocol::paths::ProbeKind;
 use daemon_node::peer::{PeerError, request};
 use daemon_node::task::boxed;
+use daemon_node::timing::TIMING;
 use daemon_node::topology::{EntryClaim, NodeLinks, Reach};
 use ipnet::IpNet;
 use tokio::time::sleep;
@@ -23,13 +24,8 @@ use super::context::NetworkContext;
 use super::{entry_hook, paths, topology_watch};
 
 const TICK: Duration = Duration::from_millis(500);
-/// The interval at which the entry node checks that the network still routes to it.
-const CONFIRM_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest interval at which the other nodes probe while no entry node is confirmed.
 const SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// How long the role stays with a machine that is up while its daemon doesn't serve. Its kernel keeps forwarding, and
-/// its jobs can't follow a change of the exit node.
-const DAEMON_GRACE: Duration = Duration::from_secs(30);
 /// The delay before a hook that has failed runs again.
 const HOOK_RETRY: Duration = Duration::from_secs(15);
 /// How long the network may take to apply a new route after the hook has exited.
@@ -102,10 +98,11 @@ impl Takeover {
         }
         let holder = node.path_state().entry().node.filter(|name| *name != node.name);
         let response = responses.iter().find(|(member, _)| Some(&member.record.name) == holder.as_ref());
+        // A node forwards packets without its daemon, whereas its jobs can't follow a change of the exit node.
         if matches!(response, Some((_, Ok(_) | Err(PeerError::NotListening { .. }))))
-            && self.unserved.get_or_insert_with(Instant::now).elapsed() < DAEMON_GRACE
+            && self.unserved.get_or_insert_with(Instant::now).elapsed() < TIMING.replace_after
         {
-            return sleep(HEARTBEAT_INTERVAL).await;
+            return sleep(TIMING.heartbeat_interval).await;
         }
         self.failed = run_hook(node, false).await.is_err().then(Instant::now);
     }
@@ -156,10 +153,10 @@ impl Search {
         let interval = match (probe_route(node, paths::ROUNDS).await, self.last) {
             (Some(true), _) if !is_holder => {
                 claim(node, EntryClaim { node: Some(node.name.clone()), ..EntryClaim::default() }).await;
-                CONFIRM_INTERVAL
+                TIMING.probe_interval
             }
             (None, _) if paths::probing_members(node).is_empty() => TICK,
-            _ if is_holder => CONFIRM_INTERVAL,
+            _ if is_holder => TIMING.probe_interval,
             (_, last) => last.map_or(TICK, |(_, interval)| (interval * 2).min(SEARCH_INTERVAL_MAX)),
         };
         self.last = Some((Instant::now(), interval));

@@ -16,10 +16,11 @@ use cluster_addr::NodeRecord;
 use daemon_node::ids;
 use daemon_node::machine::tunnel_check::{self, TunnelState};
 use daemon_node::node::Node;
-use daemon_node::node::members::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Member, PINGS_MAX};
+use daemon_node::node::members::{Member, PINGS_MAX};
 use daemon_node::peer::protocol::paths::{Nonce, ProbeKind};
 use daemon_node::peer::{Feature, request};
 use daemon_node::task::boxed;
+use daemon_node::timing::TIMING;
 use daemon_node::topology::{NodeLinks, Reach};
 use ipnet::IpNet;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -39,8 +40,6 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(100);
 pub const ROUNDS: u32 = 3;
 /// The same for a link that has worked before.
 const ROUNDS_IF_HEARD: u32 = 10;
-/// The delay before a link is probed again that is filtered or gave no result. It doubles up to [`PROBE_INTERVAL`].
-const RETRY: Duration = Duration::from_secs(5);
 /// The interval between probes of a link whose state is settled. In a large cluster it grows with the number of nodes.
 const PROBE_INTERVAL: Duration = Duration::from_mins(30);
 /// How long a migration relies on a link's last successful probe.
@@ -69,7 +68,7 @@ pub async fn watch(node: Arc<NetworkContext>) {
         // Every node receives the broadcast of every probe, so a large cluster whose links work probes one at a time.
         let is_large = node.members.is_large();
         let is_paced = is_large && node.path_state().count_if_all_pass().is_some_and(|count| count >= PINGS_MAX);
-        tick = if is_large && due.is_empty() { HEARTBEAT_INTERVAL } else { TICK };
+        tick = if is_large && due.is_empty() { TIMING.heartbeat_interval } else { TICK };
         let stretch = u32::try_from(names.len().div_ceil(PINGS_MAX).max(1)).unwrap_or(u32::MAX);
         let longest = PROBE_INTERVAL * stretch;
         due.truncate(if is_paced { 1 } else { CONCURRENCY });
@@ -82,10 +81,13 @@ pub async fn watch(node: Arc<NetworkContext>) {
             let delay = match (is_heard, schedule.get(&name)) {
                 (Some(true), _) => longest,
                 (_, Some((_, delay))) => (*delay * 2).min(longest),
-                (_, None) => RETRY * stretch,
+                (_, None) => TIMING.probe_interval * stretch,
             };
             // After a success, the next failure is retried soon.
-            schedule.insert(name, (Instant::now() + delay, if is_heard == Some(true) { RETRY / 2 } else { delay }));
+            schedule.insert(
+                name,
+                (Instant::now() + delay, if is_heard == Some(true) { TIMING.probe_interval / 2 } else { delay }),
+            );
         }
     }
 }
@@ -164,7 +166,7 @@ pub async fn probe(
     needs_broadcast: bool,
     rounds: u32,
 ) -> Option<bool> {
-    if !timeout(HEARTBEAT_TIMEOUT, node.peers.features(other.peer)).await.ok()?.ok()?.has(Feature::Network) {
+    if !timeout(TIMING.heartbeat_timeout, node.peers.features(other.peer)).await.ok()?.ok()?.has(Feature::Network) {
         return None;
     }
     let mut bytes = [0; 4];
@@ -174,7 +176,7 @@ pub async fn probe(
     let mut listener = spawn_blocking(move || Listener::open(nonce, needs_broadcast)).await.ok()?.ok()?;
     let mut has_arrived = Some(false);
     for _ in 0..rounds {
-        if !matches!(node.peers.request_within(other.peer, request.clone(), HEARTBEAT_TIMEOUT).await, Ok(true)) {
+        if !matches!(node.peers.request_within(other.peer, request.clone(), TIMING.heartbeat_timeout).await, Ok(true)) {
             has_arrived = None;
             break;
         }
@@ -219,7 +221,7 @@ pub(crate) async fn announce(node: &Arc<NetworkContext>, peers: Vec<SocketAddr>)
     for peer in peers {
         let request = request::Announce { from: node.name.clone(), links: links.clone() };
         let node = Arc::clone(node);
-        told.spawn(async move { drop(timeout(HEARTBEAT_TIMEOUT, node.peers.request(peer, request)).await) });
+        told.spawn(async move { drop(timeout(TIMING.heartbeat_timeout, node.peers.request(peer, request)).await) });
     }
     told.join_all().await;
 }

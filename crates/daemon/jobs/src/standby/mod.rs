@@ -17,6 +17,7 @@ use api::{ApiError, ErrorKind, NodeAddress, Standby, StandbyStatus};
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::peer::request;
 use daemon_node::task::boxed;
+use daemon_node::timing::TIMING;
 use daemon_storage::containers::distribution;
 use daemon_storage::copies;
 use daemon_storage::standby::sender;
@@ -28,8 +29,6 @@ const TICK: Duration = Duration::from_millis(250);
 /// The delays before a new link is opened after a failure. Each link first compares both copies in full.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// How long a node that migd has chosen may fail before another gets a copy.
-const REPLACE_AFTER: Duration = Duration::from_secs(30);
 /// The least interval between comparisons of a job's binds with their copies, each of which walks both trees.
 const BINDS_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -145,7 +144,7 @@ impl Keeper {
 
     async fn choose(&mut self, setting: &Standby) -> Result<NodeAddress, ApiError> {
         let (name, since_ms) = match &self.failing {
-            Some((name, since)) if since.elapsed() < REPLACE_AFTER => (name.clone(), None),
+            Some((name, since)) if since.elapsed() < TIMING.replace_after => (name.clone(), None),
             failing => choice::choose(&self.node, &self.job, setting, failing.as_ref().map(|it| &*it.0)).await?,
         };
         self.update(|status| {

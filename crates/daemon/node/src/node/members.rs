@@ -12,11 +12,9 @@ use cluster_addr::{MarkedNode, NodeRecord};
 use crate::peer::Peers;
 use crate::store::handle::Store;
 use crate::task::boxed;
+use crate::timing::TIMING;
 use crate::topology::NodeLinks;
 
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a node may take to respond to a heartbeat.
-pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The number of other nodes that a heartbeat pings. A cluster with more is *large*.
 pub const PINGS_MAX: usize = 16;
 
@@ -64,19 +62,19 @@ impl Member {
         let has_expired = unseen > balance::gossip::EXPIRY && !self.is_of_earlier_release();
         Some(match self.pings.unanswered_since {
             _ if !self.pings.is_sampled || has_expired => unseen,
-            Some(since) => unseen.min(since.elapsed() + HEARTBEAT_INTERVAL),
+            Some(since) => unseen.min(since.elapsed() + TIMING.heartbeat_interval),
             None => Duration::ZERO,
         })
     }
 
     /// Whether the node responded to one of the last two heartbeats.
     pub fn is_alive(&self) -> bool {
-        self.silence().is_some_and(|silence| silence < HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT * 2)
+        self.silence().is_some_and(|silence| silence < TIMING.heartbeat_interval + TIMING.heartbeat_timeout * 2)
     }
 
     /// Whether the node responded to the last heartbeat.
     pub fn is_responsive(&self) -> bool {
-        self.silence().is_some_and(|silence| silence < HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT)
+        self.silence().is_some_and(|silence| silence < TIMING.heartbeat_interval + TIMING.heartbeat_timeout)
     }
 
     /// Whether the node is known to run a release without gossip.
@@ -104,7 +102,7 @@ impl Member {
             self.last_seen = self.last_seen.max(Some(at));
         }
         // A node updates the digest in its gossip once per heartbeat.
-        let is_later = self.pings.last.is_some_and(|pinged| at > pinged + HEARTBEAT_INTERVAL);
+        let is_later = self.pings.last.is_some_and(|pinged| at > pinged + TIMING.heartbeat_interval);
         self.pings.has_news |= is_later && !(is_reachable && self.pings.digest == Some(Some(digest)));
     }
 }

@@ -9,11 +9,12 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::Node;
-use super::members::{HEARTBEAT_TIMEOUT, Member};
+use super::members::Member;
 use super::registry::Phase;
 use crate::peer::protocol::{Load, Pong};
 use crate::peer::{PeerError, request};
 use crate::task::boxed;
+use crate::timing::TIMING;
 use crate::topology::NodeLinks;
 
 /// The most pings that one caller has in flight. Each may need a handshake, which must not time out behind the others.
@@ -49,7 +50,7 @@ pub async fn load(node: &Arc<Node>, name: &str) -> Option<Load> {
         return pong(node, None).load;
     }
     let peer = node.members.get(name)?.peer;
-    node.peers.request_within(peer, request::Ping, HEARTBEAT_TIMEOUT).await.ok()?.load
+    node.peers.request_within(peer, request::Ping, TIMING.heartbeat_timeout).await.ok()?.load
 }
 
 /// Pings all nodes. `links` are as for [`pong`].
@@ -71,7 +72,8 @@ pub async fn these(node: &Arc<Node>, members: Vec<Member>, own: &Pong) -> Vec<(M
             let response = if let Some(own) = own {
                 Ok(own)
             } else {
-                let response = node.peers.request_within(member.record.peer, request::Ping, HEARTBEAT_TIMEOUT).await;
+                let response =
+                    node.peers.request_within(member.record.peer, request::Ping, TIMING.heartbeat_timeout).await;
                 // Another node may have taken over the address of a removed node.
                 response.and_then(|pong| {
                     if pong.node == member.record.name { Ok(pong) } else { Err(wrong_node_error(&member, &pong)) }

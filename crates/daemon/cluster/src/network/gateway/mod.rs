@@ -24,10 +24,10 @@ use std::time::{Duration, Instant};
 use api::{ApiError, Finding, NetworkRules};
 use cluster_addr::JobId;
 use daemon_node::node::Node;
-use daemon_node::node::members::HEARTBEAT_INTERVAL;
 use daemon_node::node::registry::Phase;
 use daemon_node::peer::protocol::GatewayHealth;
 use daemon_node::task::boxed;
+use daemon_node::timing::TIMING;
 
 use self::records::node_port;
 use super::context::NetworkContext;
@@ -115,7 +115,7 @@ pub async fn watch(node: Arc<NetworkContext>) {
             }
         }
         apply_changes(&node);
-        if tokio::time::timeout(HEARTBEAT_INTERVAL, node.gateways.outdated.notified()).await.is_ok() {
+        if tokio::time::timeout(TIMING.heartbeat_interval, node.gateways.outdated.notified()).await.is_ok() {
             next_read = Instant::now();
         }
     }

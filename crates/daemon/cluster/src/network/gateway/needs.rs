@@ -1,20 +1,16 @@
 //! Derives the gateway's required configuration from the cached settings and the cluster's nodes.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use api::{GatewayId, NodeAddress};
 use cluster_addr::NodeRecord;
 use daemon_node::machine::gateway::GatewayNeeds;
 use daemon_node::node::members::Member;
 use daemon_node::peer::protocol::PortRecord;
+use daemon_node::timing::TIMING;
 use node_net::gateway::PortForward;
 
 use crate::network::context::NetworkContext;
-
-/// UDP flows move to another gateway when theirs has not responded for this long. That changes their source address, so
-/// a restart of a daemon must not cause it.
-const DOWN_AFTER: Duration = Duration::from_secs(30);
 
 /// The other nodes, and whether each is reached through the tunnel.
 pub fn peers(node: &NetworkContext) -> Vec<(NodeAddress, bool)> {
@@ -35,7 +31,8 @@ pub fn of_gateway(node: &NetworkContext) -> Option<GatewayNeeds> {
         forward.clients = record.clients();
         forward
     };
-    let is_down = |member: &Member| member.silence().unwrap_or_else(|| node.gateways.started.elapsed()) > DOWN_AFTER;
+    let is_down =
+        |member: &Member| member.silence().unwrap_or_else(|| node.gateways.started.elapsed()) > TIMING.replace_after;
     let down = node.members.filter_map(|member| {
         (member.record.name != node.name && is_down(member)).then(|| GatewayId::of_node(member.record.peer.ip()))
     });
