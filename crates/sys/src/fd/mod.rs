@@ -415,7 +415,28 @@ pub fn set_owner_and_mode(node: BorrowedFd<'_>, owner: Option<(u32, u32)>, mode:
     const SYS_FCHMODAT2: libc::c_long = 452;
     // SAFETY: the path is a NUL-terminated literal; an empty path refers to the fd itself.
     let result = unsafe { libc::syscall(SYS_FCHMODAT2, number, c"".as_ptr(), mode & 0o7777, libc::AT_EMPTY_PATH) };
-    check(result).map(drop)
+    match check(result) {
+        Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => set_mode_through_proc(node, mode),
+        result => result.map(drop),
+    }
+}
+
+/// Before Linux 6.6, only its link in proc leads from an O_PATH descriptor to chmod(2). The caller may be in a job's
+/// mount namespace, whose /proc doesn't list it, so this makes a detached mount.
+fn set_mode_through_proc(node: BorrowedFd<'_>, mode: u32) -> io::Result<()> {
+    // linux/mount.h
+    const CLOEXEC: libc::c_uint = 1;
+    const FSCONFIG_CMD_CREATE: libc::c_uint = 6;
+    // SAFETY: the name is a NUL-terminated literal.
+    let context = owned(unsafe { libc::syscall(libc::SYS_fsopen, c"proc".as_ptr(), CLOEXEC) })?;
+    let none = std::ptr::null::<libc::c_char>();
+    // SAFETY: this command takes neither a key nor a value.
+    check(unsafe { libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), FSCONFIG_CMD_CREATE, none, none, 0) })?;
+    // SAFETY: fsmount takes three integers.
+    let proc = owned(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), CLOEXEC, 0) })?;
+    let link = c_string(OsStr::new(&format!("thread-self/fd/{}", node.as_raw_fd())))?;
+    // SAFETY: the path is NUL-terminated.
+    check(unsafe { libc::fchmodat(proc.as_raw_fd(), link.as_ptr(), mode & 0o7777, 0) }).map(drop)
 }
 
 /// Whether the caller may create files in a directory.
