@@ -2,7 +2,7 @@
 
     hooks.py HOOKS_DIRECTORY SCRATCH_DIRECTORY
 
-tests/tests/cloud.rs runs it inside a lab.
+tests/tests/network/cloud.rs runs it inside a lab.
 """
 
 import http.server

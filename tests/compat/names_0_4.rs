@@ -106,3 +106,12 @@ names!(sys::syscall_counter::SyscallCounter);
 names!(volumes::{DiskUsage, SpaceGuard, VolumeState});
 names!(volumes::archive::{ArchiveError, Destination, Packer, pack_path, pack_volumes, unpack_volume});
 names!(volumes::transfer::{recover, serve_standby, TargetIdentity});
+names!(lifecycle::{
+    Cause, Claim, Custody, Definition, Durability, Effect, End, Entry, Event, Failure, Intent, Machine, Operation,
+    Orphan, Outcome, Refusal, Request, Signal, STABLE_AFTER_MS, State, Stored, Termination, Ticket, Transit, Version,
+    Write,
+});
+names!(lifecycle::containers::{Action, Container, Group, Member, Phase});
+names!(lifecycle::lease::{Holder, LEASE_MS, MARGIN_MS, Promise, RENEW_MS, Term, Witness});
+names!(seccomp_profile::{Error, Profile});
+names!(tar_reader::{display, Entries, Entry, EXTENSION_BYTES, EXTENTS_MAX, Kind});

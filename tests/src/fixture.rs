@@ -10,7 +10,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use api::{Exit, JobView, SocketPlacement, request};
-use lab::{Disks, Lab, Moved, Network, Resources, Spec, Storage, call, remove_abandoned, unique_name};
+use lab::{Lab, Moved, call};
 use sys::namespaces::netns::NetNamespace;
 
 use crate::processes;
@@ -22,9 +22,7 @@ pub const REDIS: [&str; 10] =
 /// Where [`REDIS`] listens.
 pub const REDIS_PORT: u16 = 6379;
 
-const PURPOSE: &str = "test";
-
-/// A lab of two nodes and a client, and a temporary directory. Both are removed on drop.
+/// A lab and a temporary directory, from a [`Setup`](crate::Setup). Both are removed on drop.
 #[derive(Debug)]
 pub struct Fixture {
     /// The lab. It is the first field, so that it is dropped before the directory.
@@ -34,130 +32,6 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Brings the lab up.
-    ///
-    /// # Panics
-    /// When that fails, with the reason.
-    #[must_use]
-    #[allow(clippy::new_without_default)]
-    pub fn new() -> Fixture {
-        Fixture::with_nodes(2)
-    }
-
-    /// As [`Fixture::new`] with this number of nodes.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn with_nodes(nodes: usize) -> Fixture {
-        Fixture::of(Spec { nodes, ..Spec::new(unique_name(PURPOSE)).expect("this program has a path") })
-    }
-
-    /// Brings up a lab from `spec`. The fixture chooses the name.
-    ///
-    /// # Panics
-    /// When that fails, with the reason.
-    #[must_use]
-    pub fn of(spec: Spec) -> Fixture {
-        Fixture::of_on(spec, Disks::Separate)
-    }
-
-    /// As [`Fixture::new`] with disks of this kind.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn with_disks(disks: Disks) -> Fixture {
-        Fixture::of_on(Spec::new(unique_name(PURPOSE)).expect("this program has a path"), disks)
-    }
-
-    /// As [`Fixture::of`] with disks of this kind.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn of_on(spec: Spec, disks: Disks) -> Fixture {
-        Fixture::with_binary(Spec { binary: binary(), ..spec }, disks.into(), Network::Routed, directory())
-    }
-
-    /// As [`Fixture::of`] on a network of this kind.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn on_network(spec: Spec, network: Network) -> Fixture {
-        Fixture::with_binary(Spec { binary: binary(), ..spec }, Disks::Separate.into(), network, directory())
-    }
-
-    /// As [`Fixture::new`] with further arguments for the daemons.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn with_daemon_arguments(arguments: &str) -> Fixture {
-        Fixture::of_with(Spec::new(unique_name(PURPOSE)).expect("this program has a path"), arguments)
-    }
-
-    /// As [`Fixture::of`] with further arguments for the daemons.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn of_with(spec: Spec, arguments: &str) -> Fixture {
-        let migd = binary();
-        let migd = migd.display();
-        // Replication must not depend on the speed of an unoptimized daemon on a busy machine.
-        Fixture::of_script(
-            spec,
-            &format!(
-                "command=$1\nshift\n[ \"$command\" = daemon ] && set -- {arguments} \"$@\"\n\
-                 MIGD_SKIP_ETCD_TRIAL=1 exec {migd} \"$command\" \"$@\""
-            ),
-        )
-    }
-
-    /// As [`Fixture::of`] with a shell script in the place of `migd`. The script is in the fixture's directory.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn of_script(spec: Spec, script: &str) -> Fixture {
-        Fixture::of_script_on(spec, script, Disks::Separate)
-    }
-
-    /// As [`Fixture::of_script`] with disks of this kind, or with further shared paths.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn of_script_on(spec: Spec, script: &str, storage: impl Into<Storage>) -> Fixture {
-        Fixture::of_script_on_network(spec, script, storage, Network::Routed)
-    }
-
-    /// As [`Fixture::of_script_on`] on a network of this kind.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn of_script_on_network(spec: Spec, script: &str, storage: impl Into<Storage>, network: Network) -> Fixture {
-        let directory = directory();
-        let program = directory.path().join("migd");
-        std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).expect("the directory is writable");
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(&program, mode).expect("the test owns it");
-        Fixture::with_binary(Spec { binary: program, ..spec }, storage.into(), network, directory)
-    }
-
-    /// As [`Fixture::with_nodes`], with CPUs and memory of its own for each node.
-    ///
-    /// # Panics
-    /// As [`Fixture::new`].
-    #[must_use]
-    pub fn with_resources(nodes: usize, resources: Resources) -> Fixture {
-        let spec = Spec { nodes, binary: binary(), ..Spec::new(PURPOSE).expect("this program has a path") };
-        Fixture::up(spec, Disks::Separate.into(), Network::Routed, resources, directory())
-    }
-
     /// Starts a node's stopped daemon, and waits until it has joined its cluster and all nodes see each other.
     /// [`Lab::restart_daemon`] returns earlier, when the daemon still refuses most commands.
     ///
@@ -178,26 +52,6 @@ impl Fixture {
             }
             Err(format!("node {node} has not rejoined its cluster\n{}", self.state_logs()))
         });
-    }
-
-    fn with_binary(spec: Spec, storage: Storage, network: Network, directory: tempfile::TempDir) -> Fixture {
-        Fixture::up(spec, storage, network, Resources::default(), directory)
-    }
-
-    fn up(
-        spec: Spec,
-        storage: Storage,
-        network: Network,
-        resources: Resources,
-        directory: tempfile::TempDir,
-    ) -> Fixture {
-        // A test that was killed at its timeout could not remove its lab.
-        remove_abandoned(PURPOSE);
-        let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
-        let test = std::env::current_exe().expect("the path of the test");
-        let storage = storage.share(directory.path()).share(checkout).share(binary()).share(test);
-        let lab = Lab::up_limited(&Spec { name: unique_name(PURPOSE), ..spec }, &storage, network, resources);
-        Fixture { lab: lab.unwrap_or_else(|error| panic!("no lab: {error:#}")), directory }
     }
 
     /// Runs a shell script (`sh -e`) with a node's files and network, and returns its standard output.
@@ -476,15 +330,6 @@ impl Fixture {
         }
         all
     }
-}
-
-/// Creates a temporary directory.
-fn directory() -> tempfile::TempDir {
-    let directory = tempfile::Builder::new().prefix("migd-test-").tempdir().expect("a directory for files");
-    // Servers that drop root privileges must be able to read it.
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(directory.path(), mode).expect("the test owns it");
-    directory
 }
 
 /// A child process that is killed on drop.

@@ -3,6 +3,7 @@
 //! The tests need root, and a `migd` to test: `MIGD_BINARY` names it, otherwise the one built beside the tests is
 //! taken.
 
+pub mod cases;
 pub mod counter;
 pub mod datagrams;
 pub mod fixture;
@@ -17,6 +18,7 @@ pub mod processes;
 pub mod programs;
 pub mod python;
 pub mod remote;
+mod setup;
 pub mod signals;
 pub mod stored;
 pub mod terminal;
@@ -25,6 +27,7 @@ pub mod wire;
 
 pub use fixture::Fixture;
 pub use load::Load;
+pub use setup::Setup;
 
 /// How often a test repeats a step: `sample` times, or `full` times if `FULL_LENGTH` is set. The part `repetitions` of
 /// `make test-all` sets it for the test files that call this function.

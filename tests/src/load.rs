@@ -131,8 +131,12 @@ pub fn connect(server: SocketAddr) -> io::Result<TcpStream> {
 /// # Panics
 /// When the writing thread panicked.
 pub fn echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
+    let stream = connect(server)?;
+    verify_echo(&stream, &stream, seed, shared)
+}
+
+fn verify_echo(stream: &TcpStream, mut reader: impl Read, seed: u64, shared: &Shared) -> io::Result<()> {
     const PIECE: usize = 16 << 10;
-    let mut stream = connect(server)?;
     let mut writer = stream.try_clone()?;
     std::thread::scope(|scope| {
         let writing = scope.spawn(move || {
@@ -151,7 +155,7 @@ pub fn echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
         let mut piece = vec![0; PIECE];
         let mut received = 0;
         let outcome = loop {
-            match uninterrupted(|| stream.read(&mut piece)) {
+            match uninterrupted(|| reader.read(&mut piece)) {
                 Ok(0) => break Ok(received),
                 Ok(count) => {
                     if let Err(error) = pattern.check(&piece[..count]) {
@@ -247,33 +251,103 @@ fn expect_line(reader: &mut impl BufRead, expected: &str) -> io::Result<()> {
 /// When a connection broke or a byte was wrong.
 pub fn http(server: SocketAddr, path: &str, seed: u64, size: usize, shared: &Shared) -> io::Result<()> {
     while !shared.stopped() {
-        let mut connection = BufReader::with_capacity(64 << 10, connect(server)?);
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {server}\r\nConnection: close\r\n\r\n");
-        connection.get_mut().write_all(request.as_bytes())?;
-        let mut status = String::new();
-        connection.read_line(&mut status)?;
-        if status.split(' ').nth(1) != Some("200") {
-            return Err(io::Error::other(format!("{path} returned {status:?}")));
-        }
-        let mut header = String::new();
-        while {
-            header.clear();
-            connection.read_line(&mut header)?
-        } > 2
-        {}
-        // In steps, so that a slow download shows progress.
-        let mut pattern = Pattern::new(seed);
-        let mut left = size;
-        while left > 0 {
-            let part = left.min(256 << 10);
-            pattern.check_from(&mut connection, part)?;
-            left -= part;
-            shared.step();
-        }
-        // Read up to the server's FIN: closing with unread data would send a reset.
-        if uninterrupted(|| connection.read(&mut [0]))? != 0 {
-            return Err(io::Error::other("more bytes than the file has"));
-        }
+        let stream = request(connect(server)?, path)?;
+        verify_download(stream, seed, size, 256 << 10, shared)?;
     }
     Ok(())
+}
+
+/// As [`http`] through a [`SlowReader`], so that a response waits in the server's send queue.
+///
+/// # Errors
+/// As [`http`].
+pub fn slow_http(server: SocketAddr, path: &str, seed: u64, size: usize, shared: &Shared) -> io::Result<()> {
+    while !shared.stopped() {
+        let stream = request(connect_slowly(server)?, path)?;
+        verify_download(SlowReader::new(stream, shared), seed, size, 4 << 10, shared)?;
+    }
+    Ok(())
+}
+
+fn request(mut stream: TcpStream, path: &str) -> io::Result<TcpStream> {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", stream.peer_addr()?);
+    stream.write_all(request.as_bytes())?;
+    Ok(stream)
+}
+
+fn verify_download(response: impl Read, seed: u64, size: usize, step_bytes: usize, shared: &Shared) -> io::Result<()> {
+    let mut connection = BufReader::with_capacity(64 << 10, response);
+    let mut status = String::new();
+    connection.read_line(&mut status)?;
+    if status.split(' ').nth(1) != Some("200") {
+        return Err(io::Error::other(format!("the server returned {status:?}")));
+    }
+    let mut header = String::new();
+    while {
+        header.clear();
+        connection.read_line(&mut header)?
+    } > 2
+    {}
+    // In steps, so that a slow download shows progress.
+    let mut pattern = Pattern::new(seed);
+    let mut left = size;
+    while left > 0 {
+        let part = left.min(step_bytes);
+        pattern.check_from(&mut connection, part)?;
+        left -= part;
+        shared.step();
+    }
+    // Read up to the server's FIN: closing with unread data would send a reset.
+    if uninterrupted(|| connection.read(&mut [0]))? != 0 {
+        return Err(io::Error::other("more bytes than the file has"));
+    }
+    Ok(())
+}
+
+/// Sends to an echo server as fast as it can, but reads only about 50 kB/s until it is stopped. So both directions stay
+/// full, and the client's window is mostly closed.
+///
+/// # Errors
+/// As [`echo`].
+pub fn slow_echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<()> {
+    let stream = connect_slowly(server)?;
+    // The writer may wait for long, and the reader notices a connection that is stuck.
+    stream.set_write_timeout(None)?;
+    verify_echo(&stream, SlowReader::new(&stream, shared), seed, shared)
+}
+
+/// Connects with small buffers, so that the data of a slow client waits on the server.
+///
+/// # Errors
+/// As connect(2).
+pub fn connect_slowly(server: SocketAddr) -> io::Result<TcpStream> {
+    const BUFFER_BYTES: usize = 32 << 10;
+    let stream = connect(server)?;
+    let socket = socket2::SockRef::from(&stream);
+    socket.set_recv_buffer_size(BUFFER_BYTES).and_then(|()| socket.set_send_buffer_size(BUFFER_BYTES))?;
+    Ok(stream)
+}
+
+/// Reads about 50 kB/s, and at full speed once its worker is stopped.
+#[derive(Debug)]
+pub struct SlowReader<'a, R> {
+    inner: R,
+    shared: &'a Shared,
+}
+
+impl<'a, R> SlowReader<'a, R> {
+    /// Slows `inner` down.
+    pub fn new(inner: R, shared: &'a Shared) -> Self {
+        SlowReader { inner, shared }
+    }
+}
+
+impl<R: Read> Read for SlowReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.shared.stopped() {
+            return self.inner.read(buffer);
+        }
+        std::thread::sleep(Duration::from_millis(20));
+        self.inner.by_ref().take(1000).read(buffer)
+    }
 }

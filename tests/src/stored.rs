@@ -10,6 +10,7 @@ use std::process::Command;
 use api::{JobView, unix_ms};
 use lab::{Spec, unique_name};
 
+use crate::Setup;
 use crate::fixture::{Fixture, binary, text};
 use crate::wait::eventually;
 
@@ -58,7 +59,7 @@ exec {migd} "$@""#
         );
         assert!(Path::new(FAKETIME).exists(), "install libfaketime");
         let spec = Spec { nodes: nodes.len(), plain: true, ..Spec::new(unique_name("formats")).expect("a path") };
-        let mut fixture = Fixture::of_script(spec, &script);
+        let mut fixture = Setup::of(spec).script(&script).up();
         for node in nodes {
             fixture.lab.kill_daemon(node).expect("the daemon runs");
             run(Command::new("find").arg(fixture.lab.names().state(node)).args(["-mindepth", "1", "-delete"]));

@@ -453,20 +453,15 @@ def page_size(address):
 
 
 def shared_with_a_child(address):
-    """Checks two huge pages at an address. On a machine without a huge page pool, there is nothing to check."""
-    if address == MAP_FAILED:
-        yield
-        return
+    """Checks two huge pages at an address."""
+    assert address != MAP_FAILED, "no huge pages"
     ctypes.memmove(address + HUGE_PAGE + 5, b"before", 6)
     read, write = os.pipe()
     child = fork(lambda: (os.read(read, 1), ctypes.memmove(address, b"child", 5)))
     yield
     os.write(write, b"x")
     os.waitpid(child, 0)
-    # Print only on failure, since only one of the two runs may have got pages from the pool.
-    found = ctypes.string_at(address, 5), ctypes.string_at(address + HUGE_PAGE + 5, 6)
-    if found != (b"child", b"before") or page_size(address) != "2048":
-        print(found, page_size(address))
+    print(ctypes.string_at(address, 5), ctypes.string_at(address + HUGE_PAGE + 5, 6), page_size(address))
 
 
 @state

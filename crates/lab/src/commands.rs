@@ -205,7 +205,7 @@ fn up(
     if metrics {
         lab.serve_metrics()?;
     }
-    lab.shape(shaping)?;
+    lab.shape(shaping, &std::env::current_exe()?)?;
     print(&describe(&lab), json)?;
     if !json && std::io::stdout().is_terminal() {
         let prefix = if spec.name == LabNames::DEFAULT { String::new() } else { format!("{}/", spec.name) };

@@ -59,6 +59,7 @@ pub use layout::{Kind, Layout, Member};
 pub use link::{Bursts, DuplexFaults, EmulatedLink, Faults, Rate};
 pub use network::Network;
 pub use resources::Resources;
+pub use shaping::Shaping;
 
 /// A link in the lab's directory to the `migd` that its nodes run.
 const BINARY_LINK: &str = "migd";

@@ -71,8 +71,9 @@ impl Network {
 
 /// Creates and connects all of the lab's namespaces.
 pub(super) fn build(layout: &Layout, network: Network) -> anyhow::Result<()> {
-    let switch = NetNamespace::create_named(&layout.switch)
-        .with_context(|| format!("can't create the namespace {} (this needs root)", layout.switch))?;
+    let switch = NetNamespace::create_named(&layout.switch).with_context(|| {
+        format!("can't create the namespace {} (this needs root with CAP_SYS_ADMIN)", layout.switch)
+    })?;
     if network == Network::Cloud {
         switch.run(cloud::create_router).context("can't create the cloud's router")?;
     } else {

@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -35,7 +35,8 @@ const QUEUE_MS: u32 = 50;
 
 /// The properties of the links between a lab's nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
-pub(crate) struct Shaping {
+#[non_exhaustive]
+pub struct Shaping {
     /// Limit each node's outgoing traffic, including that to clients, to this many Mbit/s (needs iproute2)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) link_mbit_s: Option<u32>,
@@ -45,6 +46,12 @@ pub(crate) struct Shaping {
 }
 
 impl Shaping {
+    /// Links with this rate and this round-trip time.
+    #[must_use]
+    pub const fn new(link_mbit_s: u32, rtt_ms: u32) -> Shaping {
+        Shaping { link_mbit_s: Some(link_mbit_s), rtt_ms: Some(rtt_ms) }
+    }
+
     /// Takes the properties that are not set from `defaults`.
     pub(crate) fn or(self, defaults: Shaping) -> Shaping {
         Shaping { link_mbit_s: self.link_mbit_s.or(defaults.link_mbit_s), rtt_ms: self.rtt_ms.or(defaults.rtt_ms) }
@@ -67,8 +74,12 @@ impl fmt::Display for Shaping {
 }
 
 impl Lab {
-    /// Shapes the links of a new lab until it is taken down. The current executable must be `migd`.
-    pub(crate) fn shape(&self, shaping: Shaping) -> anyhow::Result<()> {
+    /// Shapes the links of a new lab until it is taken down. The binary `migd` delays the packets; the nodes may run
+    /// a release that can't.
+    ///
+    /// # Errors
+    /// When `tc` is missing or fails, and for a round-trip time in a lab with a router.
+    pub fn shape(&self, shaping: Shaping, migd: &Path) -> anyhow::Result<()> {
         if shaping.is_none() {
             return Ok(());
         }
@@ -76,7 +87,7 @@ impl Lab {
         if let Some(rtt_ms) = shaping.rtt_ms {
             ensure!(self.layout.router.is_none(), "a lab with several subnets can't have a round-trip time");
             ensure!(self.network != network::Network::Cloud, "a lab with --network cloud can't have a round-trip time");
-            self.start_delay(rtt_ms).context("can't start the process that delays packets")?;
+            self.start_delay(rtt_ms, migd).context("can't start the process that delays packets")?;
         }
         fs::write(self.shaping_record(), host::json::to_vec(&shaping)?)?;
         self.apply_shaping()
@@ -125,8 +136,8 @@ impl Lab {
         Ok(commands)
     }
 
-    fn start_delay(&self, rtt_ms: u32) -> anyhow::Result<()> {
-        let mut command = Command::new(std::env::current_exe()?);
+    fn start_delay(&self, rtt_ms: u32, migd: &Path) -> anyhow::Result<()> {
+        let mut command = Command::new(migd);
         command.args(["lab", "delay", &rtt_ms.to_string()]).env(processes::MARK, self.names.lab());
         command.current_dir("/").process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = NetNamespace::open_named(&self.layout.switch)?.run(|| command.spawn())?;

@@ -26,7 +26,6 @@ fn migd(fixture: &Fixture, at: &str, arguments: &[&str], status: i32) -> (String
 }
 
 #[test]
-#[ignore = "slow: takes 15 seconds or more"]
 fn connections_outlive_a_round_of_drains() {
     let fixture = Fixture::with_nodes(3);
     let names = ["one", "two", "three", "four"];

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use api::{Event, JobEntry, JobState, request, unix_ms};
 use lab::{Spec, call, unique_name};
 use serde_json::Value;
-use tests::Fixture;
 use tests::fixture::{REDIS_PORT, text};
 use tests::nodes::nft;
 use tests::postgresql::{self, query};
 use tests::processes;
 use tests::wait::{eventually, wait_until};
+use tests::{Fixture, Setup};
 
 const JOB: &str = "db";
 /// The longest time from a power cut until the job serves again.
@@ -25,6 +25,10 @@ const RECOVERY: Duration = Duration::from_secs(30);
 /// Long enough for a lease to expire, and for a witness to act on that.
 const EXPIRY: Duration = Duration::from_secs(20);
 const REDIS: &str = "redis-server --protected-mode no --appendonly yes --appendfsync always";
+
+fn cluster() -> Fixture {
+    Setup::default().nodes(3).short_timing().up()
+}
 
 fn migd(fixture: &Fixture, node: &str, line: &str) -> String {
     fixture.migd_output(node, &Vec::from_iter(line.split_whitespace()))
@@ -102,7 +106,7 @@ fn fail_over_and_return(fixture: &mut Fixture, volume: &str, directory: &str, is
     assert_eq!(redis(fixture, fixture.lab.layout().member("A").unwrap().address, "EXISTS early"), 1);
     println!("served again after {:?}", cut.elapsed());
     let event = await_events(fixture, "A", "failover", &new.id, 1).remove(0);
-    assert!(event.attributes["data_age_ms"].parse::<u64>().unwrap() > 15_000, "{event:?}");
+    assert!(event.attributes["data_age_ms"].parse::<u64>().unwrap() > 6000, "{event:?}");
 
     fixture.reboot("B");
     let event = await_events(fixture, "A", "set_aside", &old.id, 1).remove(0);
@@ -116,11 +120,11 @@ fn fail_over_and_return(fixture: &mut Fixture, volume: &str, directory: &str, is
 
 #[test]
 fn a_job_fails_over_and_its_node_keeps_the_newer_data() {
-    let mut fixture = Fixture::with_nodes(3);
+    let mut fixture = cluster();
     for (options, remedy) in [
         ("", "--standby auto"),
         ("--standby C", "--allow-stale 2m"),
-        ("--standby C --allow-stale 30s", "may be 50 s old"),
+        ("--standby C --allow-stale 30s", "may be 41 s old"),
     ] {
         let refusal = said(&fixture, "B", &format!("run -d -v data:/mnt --failover auto {options} -- sleep 1000"));
         assert!(refusal.contains(remedy), "{refusal}");
@@ -133,7 +137,7 @@ fn a_job_fails_over_and_its_node_keeps_the_newer_data() {
 #[test]
 #[ignore = "slow: waits for a lease"]
 fn a_replaced_run_is_listed_but_has_lost_its_name() {
-    let mut fixture = Fixture::with_nodes(3);
+    let mut fixture = cluster();
     migd(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
     let old = await_witness(&fixture, "B");
     fixture.lab.cut_power("B").unwrap();
@@ -148,7 +152,7 @@ fn a_replaced_run_is_listed_but_has_lost_its_name() {
 #[test]
 #[ignore = "slow: waits for a lease"]
 fn a_node_that_fails_during_a_migration_keeps_the_newer_data() {
-    let mut fixture = Fixture::with_nodes(3);
+    let mut fixture = cluster();
     let kept = fail_over_and_return(&mut fixture, "data:/mnt", "/mnt", true);
     migd(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
 }
@@ -156,7 +160,7 @@ fn a_node_that_fails_during_a_migration_keeps_the_newer_data() {
 #[test]
 #[ignore = "slow: waits for a lease"]
 fn a_superseded_directory_is_renamed() {
-    let mut fixture = Fixture::with_nodes(3);
+    let mut fixture = cluster();
     let kept = fail_over_and_return(&mut fixture, "/srv/redis", "/srv/redis", false);
     fixture.sh("B", &format!("grep -r late {kept}"));
 }
@@ -164,7 +168,7 @@ fn a_superseded_directory_is_renamed() {
 #[test]
 #[ignore = "slow: waits for a lease"]
 fn a_container_fails_over_with_its_writable_layer() {
-    let mut fixture = Fixture::with_nodes(3);
+    let mut fixture = cluster();
     let script = "echo ran >>/runs; /busybox sync /runs /; exec /busybox sleep 1000";
     fixture.sh("B", &format!("mkdir /srv/root; cp /bin/busybox /srv/root; echo '{script}' >/srv/root/start"));
     let options = "--standby C --standby-interval 1s --allow-stale 5m --failover auto";
@@ -254,7 +258,7 @@ fn pass_packets(fixture: &mut Fixture) {
 
 /// Isolates node B after `prepare` has brought the job there.
 fn never_runs_twice(prepare: fn(&mut Fixture) -> Writer, begin: fn(&mut Fixture), end: fn(&mut Fixture)) {
-    let mut fixture = Fixture::with_nodes(3);
+    let mut fixture = cluster();
     let writer = prepare(&mut fixture);
     let (old, began) = (await_witness(&fixture, "B"), Instant::now());
     begin(&mut fixture);
@@ -282,7 +286,6 @@ fn a_node_that_receives_nothing_stops_its_job() {
 }
 
 #[test]
-#[ignore = "slow: waits for a lease"]
 fn a_node_that_sends_nothing_stops_a_job_that_has_migrated_to_it() {
     let migrated = |fixture: &mut Fixture| {
         let writer = Writer::start(fixture, "C", JOB, "--failover auto --restart=always");
@@ -351,6 +354,7 @@ fn a_job_is_killed_during_a_migration_that_is_stuck() {
 #[test]
 #[ignore = "slow: outlasts three leases"]
 fn a_job_survives_the_loss_of_the_store_or_its_witness_and_a_restart_of_its_daemon() {
+    // A daemon's restart must fit into the lease that users have.
     let mut fixture = Fixture::with_nodes(3);
     let (writer, beside_store) = (on_b(&mut fixture), Writer::start(&fixture, "A", "other", "--failover auto"));
     assert_eq!(await_witness(&fixture, "B").service.witness.as_deref(), Some("C"));
@@ -378,7 +382,7 @@ fn a_job_survives_the_loss_of_the_store_or_its_witness_and_a_restart_of_its_daem
 #[test]
 #[ignore = "slow: waits for a lease"]
 fn a_job_that_was_not_replaced_restarts_on_its_node() {
-    let mut fixture = Fixture::with_nodes(3);
+    let mut fixture = cluster();
     migd(&fixture, "A", "node label B disk=fast");
     let writer = Writer::start(&fixture, "B", JOB, "--failover auto --require disk=fast");
     let old = await_witness(&fixture, "B");
@@ -423,8 +427,9 @@ fn has_standby(fixture: &Fixture, since_ms: u64) -> bool {
 #[ignore = "slow: cuts the power ROUNDS (30) times"]
 fn postgresql_survives_power_cuts_under_pgbench() {
     let rounds: u64 = std::env::var("ROUNDS").map_or(30, |count| count.parse().expect("ROUNDS is a number"));
-    let mut fixture =
-        Fixture::of_with(Spec { nodes: 3, ..Spec::new(unique_name("failover")).unwrap() }, "--replicas 3");
+    let mut fixture = Setup::of(Spec { nodes: 3, ..Spec::new(unique_name("failover")).unwrap() })
+        .daemon_arguments("--replicas 3")
+        .up();
     await_replicas(&fixture);
     postgresql::start(&fixture, "B", JOB, "--standby auto --standby-interval 5s --allow-stale 2m --failover auto");
     let address = await_job(&fixture, "A", |_| true).address;

@@ -7,10 +7,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use lab::{Disks, LabNames, down};
-use tests::Fixture;
 use tests::fixture::{binary, text};
 use tests::processes::{kill, with_argument, with_variable};
 use tests::wait::TIMEOUT;
+use tests::{Fixture, Setup};
 
 /// A lab's resources on the host: namespaces, files, mounts, loop devices, images, and processes with its `MIGD_LAB`.
 fn traces(names: &LabNames) -> Vec<String> {
@@ -272,7 +272,7 @@ stream.sendall(b"web\n\n6\n1\n0\n0\n0\n<3>streamed\n")"#;
 
 #[test]
 fn cloned_disks_have_equal_inodes_and_diverge() {
-    let fixture = Fixture::with_disks(Disks::Cloned);
+    let fixture = Setup::default().disks(Disks::Cloned).up();
     let describe = format!("{UUID}; find /srv /var/lib -xdev -printf '%p %i %T@ %C@\\n'");
     assert_eq!(fixture.sh("A", &describe), fixture.sh("B", &describe));
     let [a, b] = ["A", "B"].map(|node| fixture.file_on(node, "/srv"));
@@ -334,7 +334,7 @@ fn commands_use_a_lab_with_disks_and_no_other_lab_keeps_its_disks() {
     };
     run("lab up --lab LAB --disks separate").expect("a lab");
     // Their mount namespaces begin as copies of the machine's, with the first lab's mounts.
-    let others = [Disks::Shared, Disks::Separate].map(Fixture::with_disks);
+    let others = [Disks::Shared, Disks::Separate].map(|disks| Setup::default().disks(disks).up());
     for other in &others {
         let _ = other.run("A", "sleeper", &["unshare", "--mount", "sleep", "1000"]);
     }
@@ -352,7 +352,7 @@ fn commands_use_a_lab_with_disks_and_no_other_lab_keeps_its_disks() {
 
 #[test]
 fn a_reboot_with_shared_disks_kills_the_node_and_leaves_the_files() {
-    let mut fixture = Fixture::with_disks(Disks::Shared);
+    let mut fixture = Setup::default().disks(Disks::Shared).up();
     let _ = fixture.run("B", "victim", &["sleep", &own_seconds(7)]);
     fixture.sh("B", &format!("echo unsynced > {}", fixture.path("file")));
     fixture.reboot("B");

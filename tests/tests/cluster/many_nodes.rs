@@ -5,9 +5,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use lab::{Network, Spec};
-use tests::Fixture;
 use tests::fixture::{binary, text};
 use tests::wait::wait_until;
+use tests::{Fixture, Setup};
 
 /// The size of the lab with which the large one is compared.
 const SMALL: usize = 10;
@@ -55,7 +55,7 @@ fn connections(pid: u32) -> usize {
 /// Prints the costs of idle daemons, and returns the median and the greatest traffic of those without the store.
 fn measure(nodes: usize, jobs: usize) -> [f64; 2] {
     let began = Instant::now();
-    let fixture = Fixture::of(spec(nodes));
+    let fixture = Setup::of(spec(nodes)).up();
     let (names, lab_time) = (names(&fixture), began.elapsed());
     for (number, node) in names.iter().cycle().take(jobs).enumerate() {
         let _ = fixture.run(node, &format!("job-{number}"), &["sleep", "100000"]);
@@ -111,7 +111,7 @@ fn down(fixture: &Fixture, observer: &str) -> Vec<String> {
 #[test]
 #[ignore = "slow: starts 20 nodes"]
 fn failures_are_noticed_without_pinging_all_nodes() {
-    let mut fixture = Fixture::of(spec(LARGE));
+    let mut fixture = Setup::of(spec(LARGE)).up();
     let daemon = fixture.daemon("K");
     wait_until("K has connections to few nodes", || connections(daemon) < LARGE);
     assert!(!fixture.state_logs().contains("the node does not respond"));
@@ -140,7 +140,7 @@ fn failures_are_noticed_without_pinging_all_nodes() {
 #[ignore = "slow: starts 20 nodes"]
 fn a_large_cluster_replaces_its_carrier() {
     // Nodes alternate between the subnets, and the client shares one with A, C and E.
-    let mut fixture = Fixture::of(Spec { subnets: 2, ..spec(LARGE) });
+    let mut fixture = Setup::of(Spec { subnets: 2, ..spec(LARGE) }).up();
     let _ = fixture.run("T", "web", &["python3", "-m", "http.server", "80"]);
     let job = fixture.lab.jobs("T").expect("a list").remove(0);
     fixture.wait_until_it_serves("web", (job.address, 80).into());
@@ -158,7 +158,7 @@ fn a_large_cluster_replaces_its_carrier() {
 #[test]
 #[ignore = "slow: starts 20 nodes"]
 fn jobs_migrate_in_a_large_cloud() {
-    let fixture = Fixture::on_network(spec(LARGE), Network::Cloud);
+    let fixture = Setup::of(spec(LARGE)).network(Network::Cloud).up();
     let server = fixture.serve("web", &["python3", "-m", "http.server", "80"], 80);
     for (from, to) in [("A", "T"), ("T", "K")] {
         fixture.move_job("web", from, to);

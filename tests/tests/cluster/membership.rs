@@ -6,11 +6,11 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use lab::{Layout, Spec};
-use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{Process, binary, text};
 use tests::processes::{go_on, stop};
 use tests::signals::uninterrupted;
+use tests::{Fixture, Setup};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Uses enough memory that its migration is still running when the target's shim is stopped.
@@ -99,7 +99,7 @@ fn a_home_node_resets_the_connections_of_a_job_on_an_expelled_node() {
 
 #[test]
 fn a_cluster_is_secured_while_jobs_run() {
-    let fixture = Fixture::of(Spec { plain: true, ..Spec::new("secure").expect("a path") });
+    let fixture = Setup::of(Spec { plain: true, ..Spec::new("secure").expect("a path") }).up();
     let warned = |node| text(&fixture.migd(node, &["nodes"]).output().expect("it runs").stderr);
     assert!(warned("A").contains("migd cluster secure"));
     let mut counter = Counter::new(&fixture, fixture.serve_redis());

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use api::{JobState, JobView};
 use lab::{Spec, unique_name};
-use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, text};
 use tests::nodes::on_node;
 use tests::processes::kill_all_in;
+use tests::{Fixture, Setup};
 
 const NODES: [&str; 3] = ["A", "B", "C"];
 /// How many jobs serve.
@@ -58,7 +58,7 @@ struct Scenario {
 impl Scenario {
     fn new() -> Scenario {
         let spec = Spec { nodes: NODES.len(), ..Spec::new(unique_name("outages")).expect("this program has a path") };
-        let fixture = Fixture::of_with(spec, "--replicas 3");
+        let fixture = Setup::of(spec).daemon_arguments("--replicas 3").up();
         let began = Instant::now();
         while NODES.iter().any(|node| replica_count(&fixture, node) < NODES.len()) {
             assert!(

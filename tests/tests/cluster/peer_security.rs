@@ -13,9 +13,9 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
-use tests::Fixture;
 use tests::signals::uninterrupted;
 use tests::wait::TIMEOUT;
+use tests::{Fixture, Setup};
 
 /// A string that occurs many times in a job's memory, and nowhere else.
 const SECRET: &[u8] = b"wjtjcmf!up!opcpez!cvu!uif!kpc";
@@ -66,7 +66,7 @@ impl Wire {
 
 /// Migrates the job with the secret from A to B, and searches both nodes' packets for the secret.
 fn secret_is_seen(plain: bool) -> bool {
-    let fixture = Fixture::of(Spec { plain, ..Spec::new("links").expect("a path") });
+    let fixture = Setup::of(Spec { plain, ..Spec::new("links").expect("a path") }).up();
     let _ = fixture.run("A", "keeper", &["python3", "-c", KEEPER]);
     fixture.wait_for_log("A", "keeper", "ready");
     let wires = ["A", "B"].map(|node| Wire::tap(&fixture, node));

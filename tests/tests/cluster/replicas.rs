@@ -6,9 +6,9 @@
 use std::time::{Duration, Instant};
 
 use lab::{Disks, Spec, Storage};
-use tests::Fixture;
 use tests::counter::Counter;
-use tests::fixture::{binary, text};
+use tests::fixture::text;
+use tests::{Fixture, Setup};
 
 /// An etcd takes a new member only after the others have been connected for a while.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -29,7 +29,7 @@ fn wait_for_replicas(fixture: &Fixture, node: &str, count: usize) {
 #[test]
 fn jobs_move_while_the_first_node_is_dead() {
     let spec = Spec { nodes: 3, ..Spec::new("replicas").expect("a path") };
-    let mut fixture = Fixture::of_with(spec, "--replicas 3");
+    let mut fixture = Setup::of(spec).daemon_arguments("--replicas 3").up();
     let mut counter = Counter::new(&fixture, fixture.serve_redis());
     counter.steps(100);
     wait_for_replicas(&fixture, "A", 3);
@@ -47,11 +47,8 @@ fn jobs_move_while_the_first_node_is_dead() {
 
 /// A lab in which each daemon wants three replicas, and starts after these shell commands. `$3` is the node's name.
 fn lab(nodes: usize, setup: &str, storage: Storage) -> Fixture {
-    let script = format!(
-        "if [ \"$1\" = daemon ]; then\n{setup}\nset -- \"$@\" --replicas 3\nfi\nMIGD_SKIP_ETCD_TRIAL=1 exec {} \"$@\"",
-        binary().display()
-    );
-    Fixture::of_script_on(Spec { nodes, ..Spec::new("replicas").expect("a path") }, &script, storage)
+    let script = format!("if [ \"$1\" = daemon ]; then\n{setup}\nfi");
+    Setup::default().nodes(nodes).script(&script).daemon_arguments("--replicas 3").disks(storage).up()
 }
 
 /// A lab whose nodes match this shell pattern if they have the newer etcd. Node D has no etcd while the file

@@ -5,9 +5,8 @@ use std::io::Read;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use lab::Spec;
-use tests::Fixture;
 use tests::fixture::{binary, text};
+use tests::{Fixture, Setup};
 
 /// Runs a script in a new network namespace, with `$dir/migd.toml` beginning with these lines.
 fn configured(lines: &str, script: &str) -> (Option<i32>, String) {
@@ -52,8 +51,7 @@ fn the_daemon_waits_for_its_address_and_ignores_dockers() {
 
 #[test]
 fn the_descriptor_limit_is_raised_and_its_exhaustion_is_reported() {
-    let script = format!("ulimit -Sn 1024\nexec {} \"$@\"", binary().display());
-    let fixture = Fixture::of_script(Spec::new("service").expect("a path"), &script);
+    let fixture = Setup::default().script("ulimit -Sn 1024").up();
     let daemon = fixture.daemon("A");
     let limits = fixture.sh("A", &format!("prlimit --pid {daemon} --nofile --raw --noheadings --output SOFT,HARD"));
     let (soft, hard) = limits.trim().split_once(' ').expect("two limits");

@@ -13,16 +13,16 @@ use api::JobState;
 use cluster_addr::store::{ClusterStore, Transaction, VALUE_MAX};
 use lab::Spec;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
-use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, binary, text};
 use tests::processes::kill_all_in;
 use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
+use tests::{Fixture, Setup};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 fn lab(nodes: usize, etcd: usize) -> Fixture {
-    Fixture::of(Spec { nodes, etcd, ..Spec::new("unused").expect("this program has a path") })
+    Setup::of(Spec { nodes, etcd, ..Spec::new("unused").expect("this program has a path") }).up()
 }
 
 /// Starts redis on a node and waits until it serves.
@@ -492,7 +492,7 @@ fn a_forgotten_store_node_retires_its_store() {
 #[test]
 #[ignore = "slow: starts two labs"]
 fn no_node_keeps_a_backup_that_is_forbidden_or_needless() {
-    let fixture = Fixture::with_daemon_arguments("--no-store-backup");
+    let fixture = Setup::default().daemon_arguments("--no-store-backup").up();
     for node in ["A", "B"] {
         assert_says(&await_words(&fixture, node, &["status"], "remove no-store-backup"), &["CA key is only on node A"]);
     }

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use api::{Exit, JobEntry, JobState};
 use lab::Spec;
-use tests::Fixture;
 use tests::fixture::{binary, text};
 use tests::processes::kill;
 use tests::python::{Python, assert_says, expect};
 use tests::wait::Poll;
+use tests::{Fixture, Setup};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Prints a line at each start, and exits with status 0 on SIGTERM. Its child outlives it.
@@ -233,7 +233,7 @@ fn a_failing_job_backs_off_and_keeps_its_name() {
 #[test]
 fn a_forgotten_node_that_returns_does_not_restart_its_jobs() {
     // A node with a certificate could not return at all.
-    let mut fixture = Fixture::of(Spec { plain: true, ..Spec::new("test").expect("this program has a path") });
+    let mut fixture = Setup::of(Spec { plain: true, ..Spec::new("test").expect("this program has a path") }).up();
     migd(&fixture, "run -d --node B --name web --restart=always sleep 1000", &[], 0);
     let before = job(&fixture, "web");
     fixture.lab.kill_daemon("B").expect("it runs");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::unix_ms;
 use lab::{Spec, unique_name};
-use tests::Fixture;
+use tests::Setup;
 use tests::counter::Counter;
 use tests::fixture::binary;
 use tests::repetitions;
@@ -24,7 +24,7 @@ fn a_clock_jump_disturbs_no_job_and_no_migration() {
          [ -e \"$FAKETIME_TIMESTAMP_FILE\" ] || echo +0 > \"$FAKETIME_TIMESTAMP_FILE\"\n\
          exec {migd} \"$@\""
     );
-    let fixture = Fixture::of_script(spec, &script);
+    let fixture = Setup::of(spec).script(&script).up();
     let mut counter = Counter::new(&fixture, fixture.serve_redis());
     counter.steps(50);
     for (number, (node, time)) in

@@ -7,12 +7,12 @@ use api::MigrationOutcome;
 use lab::demo::redis::{Connection, Reply, encode};
 use lab::demo::wire::Watch;
 use sys::net::capture::CaptureFilter;
-use tests::load::{echo, http, redis};
+use tests::load::{echo, http, redis, slow_echo};
 use tests::processes::kill;
 use tests::programs::{python_echo, write_pattern};
 use tests::repetitions;
 use tests::wait::TIMEOUT;
-use tests::{Fixture, Load};
+use tests::{Fixture, Load, Setup};
 
 const PORT: u16 = 7000;
 
@@ -28,7 +28,7 @@ fn fill(fixture: &Fixture, server: SocketAddr, megabytes: usize) {
 
 #[test]
 fn migrations_under_load_cause_no_reset_or_icmp_unreachable() {
-    let fixture = Fixture::new();
+    let fixture = Setup::default().unkind().up();
     write_pattern(fixture.path("file"), 9, 1 << 20);
     let script = python_echo(&fixture);
     let server = fixture.serve("echo", &["python3", &script, &PORT.to_string()], PORT);
@@ -37,6 +37,7 @@ fn migrations_under_load_cause_no_reset_or_icmp_unreachable() {
     let watch = Watch::start(&fixture.client(), CaptureFilter::Refusals).expect("a capture");
     let load = Load::start(|| fixture.client(), 2, move |number, shared| echo(server, number + 1, shared));
     let load = load.and(Load::start(|| fixture.client(), 1, move |_, shared| http(web, "/file", 9, 1 << 20, shared)));
+    let load = load.and(Load::start(|| fixture.client(), 2, move |number, shared| slow_echo(server, number, shared)));
     for _ in 0..repetitions(1, 5) {
         for (from, to) in [("A", "B"), ("B", "A")] {
             fixture.move_job("echo", from, to);

@@ -4,9 +4,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use api::{JobState, MigrationCheck};
-use tests::Fixture;
 use tests::fixture::text;
 use tests::python::{Python, assert_says, expect};
+use tests::{Fixture, Setup};
 
 /// The size of the job's memory and of its file. Copying either takes minutes at the nodes' default bandwidth.
 const BYTES: u64 = 12_000_000;
@@ -29,7 +29,7 @@ fn cancel(fixture: &Fixture, options: &[&str], has_begun: impl Fn() -> bool) -> 
 
 #[test]
 fn a_migration_is_predicted_limited_and_cancelled() {
-    let fixture = Fixture::with_daemon_arguments(&format!("--bandwidth {BYTES_PER_SECOND}"));
+    let fixture = Setup::default().daemon_arguments(&format!("--bandwidth {BYTES_PER_SECOND}")).up();
     let mut job = Python::start(&fixture, "A", "job", &[]);
     job.run(&format!("import os; data = os.urandom({BYTES})"));
     let before = job.run("hash(data)");

@@ -13,10 +13,8 @@ def timeout_ms():
     return int(call[4], 16) & 0xffffffff
 timeout_ms()";
 
-#[test]
-fn the_time_between_migrations_counts_for_a_timeout() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn the_time_between_migrations_counts_for_a_timeout(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     job.run(LONG_WAIT);
     fixture.move_job("job", "A", "B");
     job.run("before = timeout_ms(); time.sleep(1)");
@@ -24,29 +22,25 @@ fn the_time_between_migrations_counts_for_a_timeout() {
     assert_eq!(job.run("before - timeout_ms() >= 1000"), "True");
 }
 
-#[test]
-fn a_transient_obstacle_is_retried_until_it_is_gone() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn a_transient_obstacle_is_retried_until_it_is_gone(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     job.run("libc = ctypes.CDLL(None); events = libc.inotify_init(); libc.inotify_add_watch(events, b'/dev/shm', 256)");
     job.run("open('/dev/shm/new', 'w').close()");
-    assert_says(&expect(&fixture, "A", &["move", "job", "B", "--dry-run"], 3), &["unread events"]);
+    assert_says(&expect(fixture, "A", &["move", "job", "B", "--dry-run"], 3), &["unread events"]);
     std::thread::scope(|scope| {
-        scope.spawn(|| expect(&fixture, "A", &["move", "job", "B", "--timeout", "2m"], 0));
+        scope.spawn(|| expect(fixture, "A", &["move", "job", "B", "--timeout", "2m"], 0));
         wait_until("the first attempt has failed", || fixture.state_logs().contains("retrying the migration"));
         job.run("os.read(events, 4096)");
     });
 }
 
-#[test]
-fn a_directory_that_was_read_to_its_end_can_be_rewound() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn a_directory_that_was_read_to_its_end_can_be_rewound(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     job.run("libc, buffer, usr = ctypes.CDLL(None), ctypes.create_string_buffer(9999), os.open('/usr', os.O_RDONLY)");
     let read = "libc.getdents64(usr, buffer, 9999)";
     let bytes = job.run(read);
     assert_eq!(job.run(read), "0");
-    fixture.move_job("job", "A", "B");
+    fixture.back_and_forth("job", 1, |_| ());
     assert_eq!(job.run(&format!("{read}, os.lseek(usr, 0, 0), {read}")), format!("(0, 0, {bytes})"));
 }
 
@@ -63,10 +57,8 @@ if (child := os.fork()) == 0:
     signal.pause()
 change(3, -1)";
 
-#[test]
-fn semaphore_operations_are_undone_at_an_exit_after_a_migration() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn semaphore_operations_are_undone_at_an_exit_after_a_migration(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     job.run(SEMAPHORES);
     fixture.back_and_forth("job", 2, |_| assert_eq!(job.run("values()"), "[0, 1, 705, 2]"));
     assert_eq!(job.run("os.kill(child, 9); os.wait(); values()"), "[1, 30000, 5, 2]");
@@ -90,12 +82,10 @@ def wrong_in_child():
     if os.fork() == 0: os._exit(any(memory[:marked:4096]) or not memory[-1])
     return os.wait()[1]";
 
-#[test]
-fn pages_that_are_marked_during_a_migration_are_wiped_at_a_fork() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn pages_that_are_marked_during_a_migration_are_wiped_at_a_fork(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     job.run(WIPED_PAGES);
-    fixture.move_job("job", "A", "B");
+    fixture.back_and_forth("job", 1, |_| ());
     assert_eq!(job.run("stop.set(); marker.join(); wrong_in_child()"), "0");
 }
 
@@ -115,12 +105,10 @@ locker = threading.Thread(target=lock)
 locker.start()
 def has_all_locks(): return int(open('/proc/self/status').read().split('VmLck:')[1].split()[0]) == locked * 4";
 
-#[test]
-fn a_first_mlock_during_a_migration_is_kept_or_reported() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn a_first_mlock_during_a_migration_is_kept_or_reported(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     job.run(LOCKED_PAGES);
-    let said = expect(&fixture, "A", &["move", "job", "B"], 0);
+    let said = ["B", "A"].map(|target| expect(fixture, "A", &["move", "job", target], 0)).concat();
     let is_kept = job.run("stop.set(); locker.join(); has_all_locks()") == "True";
     assert!(is_kept || said.contains("during pre-copy was lost"), "{said}");
 }
@@ -139,10 +127,8 @@ raw = socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_ICMP)
 large = b'x' * (130 << 20)
 assert libc.mlock(large, 1) == 0";
 
-#[test]
-fn state_that_is_lost_causes_a_warning() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn state_that_is_lost_causes_a_warning(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     let warnings = [
         "qdisc ",
         "NUMA policy",
@@ -154,31 +140,27 @@ fn state_that_is_lost_causes_a_warning() {
         "mlock",
         "raw, packet or ping",
     ];
-    let plain = expect(&fixture, "A", &["move", "job", "B"], 0);
+    let plain = expect(fixture, "A", &["move", "job", "B"], 0);
     assert!(warnings.iter().all(|warning| !plain.contains(warning)), "{plain}");
     job.run(LOST_STATE);
-    assert_says(&expect(&fixture, "A", &["move", "job", "A"], 0), &warnings);
+    assert_says(&expect(fixture, "A", &["move", "job", "A"], 0), &warnings);
 }
 
-#[test]
-fn private_keys_prevent_a_migration_and_others_cause_a_warning() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn private_keys_prevent_a_migration_and_others_cause_a_warning(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     // Keys are machine-wide, so the job has a user of its own. It also joins a new session keyring.
     job.run("libc = ctypes.CDLL(None); os.setuid(54321); libc.syscall(250, 1, None)");
     job.run("for keyring in -2, -3: assert libc.syscall(248, b'user', b'name', b'x', 1, keyring) > 0");
-    assert_says(&expect(&fixture, "A", &["move", "job", "B"], 3), &["process or thread keyring"]);
+    assert_says(&expect(fixture, "A", &["move", "job", "B"], 3), &["process or thread keyring"]);
     job.run("libc.syscall(250, 7, -2)  # KEYCTL_CLEAR");
-    assert_says(&expect(&fixture, "A", &["move", "job", "B"], 0), &["kernel keys of user 54321"]);
+    assert_says(&expect(fixture, "A", &["move", "job", "B"], 0), &["kernel keys of user 54321"]);
 }
 
-#[test]
-fn legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     for change in ["iptables-legacy -A INPUT -p udp -j DROP", "ip6tables-legacy -P FORWARD DROP"] {
         assert_eq!(job.run(&format!("os.system('/usr/sbin/{change}')")), "0");
-        let refusal = expect(&fixture, "A", &["move", "job", "B"], 3);
+        let refusal = expect(fixture, "A", &["move", "job", "B"], 3);
         let remedy = refusal.lines().find_map(|line| line.split_once("run on the job's node: "));
         fixture.sh("A", remedy.unwrap_or_else(|| panic!("{refusal}")).1);
     }
@@ -191,15 +173,30 @@ policy, udp = bytearray(168), socket.socket(type=socket.SOCK_DGRAM)
 policy[40], policy[160] = socket.AF_INET, 1
 udp.setsockopt(socket.IPPROTO_IP, 17, policy)";
 
-#[test]
-fn ipsec_policies_prevent_a_migration() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &[]);
+fn ipsec_policies_prevent_a_migration(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
     let ip = |arguments| format!("assert os.system('ip xfrm policy {arguments}') == 0");
     for (add, remove) in [(&*ip("add dst 10.9.9.9 dir out"), &*ip("flush")), (SOCKET_POLICY, "udp.close()")] {
         job.run(add);
-        assert_says(&expect(&fixture, "A", &["move", "job", "B"], 3), &["IPsec policy"]);
+        assert_says(&expect(fixture, "A", &["move", "job", "B"], 3), &["IPsec policy"]);
         job.run(remove);
     }
     fixture.move_job("job", "A", "B");
+}
+
+#[test]
+fn state_is_kept_refused_or_reported() {
+    tests::cases!(
+        &Fixture::new();
+        the_time_between_migrations_counts_for_a_timeout,
+        a_transient_obstacle_is_retried_until_it_is_gone,
+        a_directory_that_was_read_to_its_end_can_be_rewound,
+        semaphore_operations_are_undone_at_an_exit_after_a_migration,
+        pages_that_are_marked_during_a_migration_are_wiped_at_a_fork,
+        a_first_mlock_during_a_migration_is_kept_or_reported,
+        state_that_is_lost_causes_a_warning,
+        private_keys_prevent_a_migration_and_others_cause_a_warning,
+        legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied,
+        ipsec_policies_prevent_a_migration,
+    );
 }

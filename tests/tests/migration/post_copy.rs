@@ -84,7 +84,6 @@ fn wait_until(fixture: &Fixture, what: &str, mut condition: impl FnMut() -> bool
 }
 
 #[test]
-#[ignore = "slow: takes 15 seconds or more"]
 fn memory_is_exact_although_the_link_breaks() {
     let PostCopy { mut job, command, fixture } = PostCopy::begin();
     let refusal = fixture.migd("B", &["move", "job", "A"]).output().expect("migd starts");

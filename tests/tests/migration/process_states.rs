@@ -93,28 +93,8 @@ const LIKE_A_JOB: &str = "mount -t tmpfs tmpfs /dev/shm; mount -t devpts -o newi
 const UNSHARE: [&str; 9] =
     ["unshare", "--fork", "--kill-child", "--pid", "--mount-proc", "--uts", "--ipc", "--net", "--cgroup"];
 
-/// Lets the kernel allocate huge pages on demand until it is dropped. Without them the states that use huge pages check
-/// nothing.
-struct HugePagePool(Option<String>);
-
-impl HugePagePool {
-    const LIMIT: &str = "/proc/sys/vm/nr_overcommit_hugepages";
-    /// Enough for all copies of all states at once.
-    const PAGES: &str = "48";
-
-    fn allow() -> HugePagePool {
-        let before = std::fs::read_to_string(Self::LIMIT).ok().filter(|limit| limit.trim() == "0");
-        HugePagePool(before.filter(|_| std::fs::write(Self::LIMIT, Self::PAGES).is_ok()))
-    }
-}
-
-impl Drop for HugePagePool {
-    fn drop(&mut self) {
-        if let Some(before) = &self.0 {
-            let _ = std::fs::write(Self::LIMIT, before);
-        }
-    }
-}
+/// The beginning of the names of the states that need hugetlb pages. They have a test of their own.
+const HUGETLB: &str = "memory.shared_huge_pages";
 
 /// How to start each state.
 struct States {
@@ -122,7 +102,7 @@ struct States {
 }
 
 impl States {
-    fn find(fixture: &Fixture, step: usize) -> States {
+    fn find(fixture: &Fixture, step: usize, is_among: fn(&str) -> bool) -> States {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("states");
         // Bypass wrappers that select a Python version on each start.
         let python = output(Command::new("python3").args(["-c", "import sys; print(sys.executable)"]));
@@ -140,7 +120,7 @@ impl States {
         for name in output(Command::new(&native).arg("--list")).lines() {
             commands.insert(format!("native.{name}"), vec![native.clone(), name.to_owned()]);
         }
-        commands.retain(|name, _| is_wanted(name));
+        commands.retain(|name, _| is_among(name) && is_wanted(name));
         let step = std::env::var("STATES_STEP").map_or(step, |step| step.parse().expect("a number"));
         States { commands: commands.into_iter().step_by(step).collect() }
     }
@@ -244,6 +224,7 @@ fn difference(fixture: &Fixture, name: &str, command: &[String]) -> Option<Strin
     });
     match (native, job) {
         (Err(error), _) => Some(format!("fails even without migd: {error}")),
+        (Ok(native), _) if native.contains("no huge pages") => Some(native),
         (_, Err(error)) => Some(error),
         (Ok(native), Ok(job)) if native == job => None,
         (Ok(native), Ok(job)) => {
@@ -255,20 +236,24 @@ fn difference(fixture: &Fixture, name: &str, command: &[String]) -> Option<Strin
 
 #[test]
 fn a_sample_of_process_states_migrates() {
-    migrate_states(if std::env::var_os("STATES").is_some() { 1 } else { 18 });
+    migrate_states(if std::env::var_os("STATES").is_some() { 1 } else { 18 }, |name| !name.starts_with(HUGETLB));
 }
 
 #[test]
 #[ignore = "slow: migrates hundreds of jobs"]
 fn every_process_state_migrates() {
-    migrate_states(1);
+    migrate_states(1, |name| !name.starts_with(HUGETLB));
 }
 
-/// Checks every `step`th state.
-fn migrate_states(step: usize) {
-    let _pool = HugePagePool::allow();
+#[test]
+fn shared_hugetlb_pages_migrate() {
+    migrate_states(1, |name| name.starts_with(HUGETLB));
+}
+
+/// Checks every `step`th of the states whose names `is_among` accepts.
+fn migrate_states(step: usize, is_among: fn(&str) -> bool) {
     let fixture = Fixture::new();
-    let states = States::find(&fixture, step);
+    let states = States::find(&fixture, step, is_among);
     let queue = Mutex::new(states.commands.iter());
     let differences = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {

@@ -4,10 +4,8 @@ use tests::Fixture;
 use tests::python::Python;
 use tests::wait::eventually;
 
-#[test]
-fn ss_shows_listeners_until_they_are_closed() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "server", &[]);
+fn ss_shows_listeners_until_they_are_closed(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "server", &[]);
     let expect_listed = |job: &mut Python, expected: &str| {
         eventually(|| {
             let found = job.run("' '.join(sorted(line.split()[3] for line in os.popen('ss -Hltn')))");
@@ -29,21 +27,18 @@ six = socket.create_server(('::', 84), family=socket.AF_INET6)",
     expect_listed(&mut job, &all);
     job.run("serve(local, '127.0.0.1')");
     expect_listed(&mut job, &all);
-    fixture.move_job("server", "A", "B");
-    expect_listed(&mut job, &all);
+    fixture.back_and_forth("server", 1, |_| expect_listed(&mut job, &all));
     job.run("serve(public, own); serve(dual, own)");
     expect_listed(&mut job, &all);
     job.run("for listener in local, public, dual, six: listener.close()");
     expect_listed(&mut job, "0.0.0.0:7200");
 }
 
-#[test]
-fn standard_streams_keep_their_owner_mode_and_capacity() {
+fn standard_streams_keep_their_owner_mode_and_capacity(fixture: &Fixture) {
     const ATTRIBUTES: &str = "[(s.st_uid, s.st_gid, s.st_mode, os.isatty(n) or fcntl.fcntl(n, fcntl.F_GETPIPE_SZ)) \
                               for n in range(3) for s in [os.fstat(n)]]";
-    let fixture = Fixture::new();
     for (name, options) in [("pipes", &[][..]), ("terminal", &["-t"])] {
-        let mut job = Python::start(&fixture, "A", name, options);
+        let mut job = Python::start(fixture, "A", name, options);
         job.run(
             "import stat
 for n in range(3):
@@ -53,7 +48,15 @@ for n in range(3):
     os.isatty(n) or fcntl.fcntl(n, fcntl.F_SETPIPE_SZ, 8192 << n)",
         );
         let before = job.run(ATTRIBUTES);
-        fixture.move_job(name, "A", "B");
-        assert_eq!(job.run(ATTRIBUTES), before, "{name}");
+        fixture.back_and_forth(name, 1, |_| assert_eq!(job.run(ATTRIBUTES), before, "{name}"));
     }
+}
+
+#[test]
+fn surroundings_are_kept() {
+    tests::cases!(
+        &Fixture::new();
+        ss_shows_listeners_until_they_are_closed,
+        standard_streams_keep_their_owner_mode_and_capacity,
+    );
 }

@@ -6,13 +6,13 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use api::{DoctorReport, NodeRoute, NodeView};
-use lab::{Disks, Network, Spec, require};
-use tests::Fixture;
+use lab::{Network, Spec, require};
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, binary, text};
 use tests::load::{self, Load};
 use tests::nodes::{STATEFUL, harden, nft};
 use tests::programs::python_echo;
+use tests::{Fixture, Setup};
 
 /// Makes the entry hook fail while the file `broken` is beside the script.
 const BREAKABLE_HOOK: &str =
@@ -26,8 +26,7 @@ fn spec(nodes: usize) -> Spec {
 
 /// A cloud whose nodes run `script` before each `migd` command.
 fn cloud(spec: Spec, script: &str) -> Fixture {
-    let script = format!("{script}\nexec {} \"$@\"", binary().display());
-    Fixture::of_script_on_network(spec, &script, Disks::Separate, Network::Cloud)
+    Setup::of(spec).script(script).network(Network::Cloud).up()
 }
 
 fn wait_until(fixture: &Fixture, what: &str, mut holds: impl FnMut() -> bool) {
@@ -123,7 +122,7 @@ fn the_entry_role_moves_at_a_drain_and_connections_survive_the_reboot() {
 
 #[test]
 fn a_range_of_the_lan_is_checked_used_and_removed() {
-    let mut fixture = Fixture::on_network(spec(2), Network::Lan);
+    let mut fixture = Setup::of(spec(2)).network(Network::Lan).up();
     let ethernet = fixture.sh("client1", "ip -br link show eth0 | awk '{ printf $3 }'");
     let conflict = format!("10.99.0.101 belongs to the host with the MAC address {ethernet}");
     assert_refused(&fixture, "A", &["addr", "add", "10.99.0.96/27"], &conflict);
@@ -160,7 +159,7 @@ fn the_providers_hooks_make_the_documented_requests() {
     for program in ["curl", "jq"] {
         require(program, program).unwrap_or_else(|error| panic!("{error:#}"));
     }
-    let fixture = Fixture::on_network(spec(1), Network::Lan);
+    let fixture = Setup::of(spec(1)).network(Network::Lan).up();
     let checkout = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     fixture
         .sh("client1", &format!("python3 {checkout}/tests/hooks.py {checkout}/packaging/hooks {}", fixture.path("")));
@@ -195,7 +194,7 @@ fn without_a_hook_nodes_follow_the_route_table() {
 #[test]
 #[ignore = "slow: waits for probes and timeouts"]
 fn a_node_behind_a_filtering_port_uses_the_tunnel() {
-    let fixture = Fixture::of(spec(3));
+    let fixture = Setup::of(spec(3)).up();
     let servers = serve_redis(&fixture, "B", "redis");
     let mut counters = counters(&fixture, &["client1", "C"], &servers[..1]);
     // Port security on the switch: node A may send from its own address only.
@@ -243,7 +242,7 @@ fn the_entry_role_moves_when_its_node_fails_with_the_store() {
 fn every_node_is_drained_and_rebooted_under_load() {
     const ECHO_PORT: u16 = 9000;
     const NODES: [&str; 3] = ["A", "B", "C"];
-    let mut fixture = Fixture::on_network(spec(NODES.len()), Network::Cloud);
+    let mut fixture = Setup::of(spec(NODES.len())).network(Network::Cloud).up();
     NODES.iter().for_each(|node| harden(&fixture, node, STATEFUL));
     let script = python_echo(&fixture);
     let echo = fixture.serve("echo", &["python3", &script, &ECHO_PORT.to_string()], ECHO_PORT);

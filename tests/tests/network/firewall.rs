@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use sys::namespaces::netns::NetNamespace;
 use sys::net::netlink::Netlink;
-use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
 use tests::nodes::{STATEFUL, WITH_CONTAINERS, add_container, harden, nft, on_node, set, setting};
 use tests::repetitions;
 use tests::wait::TIMEOUT;
+use tests::{Fixture, Setup};
 
 /// How long a host may take to refuse a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -143,7 +143,7 @@ add rule inet stateful forward oifname \"mig*\" accept";
 
 #[test]
 fn a_migration_to_a_node_whose_firewall_blocks_jobs_is_refused() {
-    let fixture = Fixture::with_daemon_arguments("--firewall respect");
+    let fixture = Setup::default().daemon_arguments("--firewall respect").up();
     let server = fixture.serve_redis();
     let mut counter = Counter::new(&fixture, server);
     harden(&fixture, "B", STATEFUL);
@@ -158,7 +158,7 @@ fn a_migration_to_a_node_whose_firewall_blocks_jobs_is_refused() {
 
 #[test]
 fn a_respected_firewall_sees_the_packets_of_jobs_and_nothing_else_is_forwarded() {
-    let fixture = Fixture::with_daemon_arguments("--firewall respect");
+    let fixture = Setup::default().daemon_arguments("--firewall respect").up();
     for node in ["A", "B"] {
         harden(&fixture, node, STATEFUL);
         nft(&fixture, node, ALLOW_JOBS);

@@ -6,11 +6,11 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use lab::{Network, Spec};
-use tests::Fixture;
 use tests::load::{Load, echo};
 use tests::nodes::{STATEFUL, harden, nft};
 use tests::pattern::Pattern;
 use tests::python::{Python, assert_says, expect};
+use tests::{Fixture, Setup};
 
 /// Echoes TCP and UDP on port 7000. For each address among its arguments, it also connects there and echoes, and
 /// exchanges datagrams that need fragmentation with the same port.
@@ -37,7 +37,7 @@ while True: start(echo, listener.accept()[0])
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn lab(network: Network, nodes: usize, clients: usize, subnets: usize) -> Fixture {
-    Fixture::on_network(Spec { nodes, clients, subnets, ..Spec::new("test").unwrap() }, network)
+    Setup::of(Spec { nodes, clients, subnets, ..Spec::new("test").unwrap() }).network(network).up()
 }
 
 fn addresses(fixture: &Fixture, member: &str) -> [IpAddr; 2] {

@@ -12,7 +12,7 @@ use tests::load::echo;
 use tests::programs::python_echo;
 use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
-use tests::{Fixture, Load};
+use tests::{Fixture, Load, Setup};
 
 /// Starts a server on node A with options of `migd run`.
 fn serve(fixture: &Fixture, name: &str, options: &[&str], argv: &[&str], port: u16) -> SocketAddr {
@@ -88,7 +88,7 @@ fn bytes_are_exact_through_migrations_between_nodes_with_different_numbers() {
          esac\nexec {} \"$@\"",
         binary().display()
     );
-    let fixture = Fixture::of_script(Spec { nodes: 3, ..Spec::new("test").unwrap() }, &script);
+    let fixture = Setup::of(Spec { nodes: 3, ..Spec::new("test").unwrap() }).script(&script).up();
     let server = serve(&fixture, "echo", &["-p", "8080:7000"], &["python3", &python_echo(&fixture), "7000"], 7000);
     assert_eq!(net_threads(&fixture).len(), 1, "a job without load needs no workers");
     let published = SocketAddr::from((fixture.lab.layout().member("B").unwrap().address, 8080));
@@ -129,7 +129,7 @@ while True:
     before = exchanges[:]
     time.sleep(0.2)
     if all(map(int.__gt__, exchanges, before)): print('progress', flush=True)";
-    let fixture = Fixture::on_network(Spec::new("test").unwrap(), lab::Network::Lan);
+    let fixture = Setup::of(Spec::new("test").unwrap()).network(lab::Network::Lan).up();
     let client = fixture.client_address().to_string();
     let listener = fixture.client().run(|| TcpListener::bind((fixture.client_address(), 9000))).unwrap();
     expect(&fixture, "A", &["run", "-d", "--name", "job", "--net-threads", "3", "python3", "-c", CLIENT, &client], 0);

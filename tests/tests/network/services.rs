@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use api::{LifecycleRequest, NetworkPolicy, PolicyRule, ServicePort, ServiceTable, Transport, request};
 use lab::{Spec, unique_name};
-use tests::Fixture;
 use tests::nodes::{harden, nft};
 use tests::python::{Python, assert_says, expect};
 use tests::wait::{TIMEOUT, wait_until};
+use tests::{Fixture, Setup};
 
 /// The daemon's options on a Kubernetes node. Over IPv4, client1 stands for a pod.
 const OPTIONS: &str = "--firewall respect --nat-through-firewall --direct-network 10.99.0.101/32 \
@@ -21,7 +21,8 @@ const PROGRAM: &str = include_str!("../../programs/flows.py");
 
 /// A lab whose clients echo TCP and UDP on port 9000, and a job on node A.
 fn start(prepare: impl Fn(&Fixture, &str)) -> (Fixture, Python, SocketAddr) {
-    let fixture = Fixture::of_with(Spec { clients: 2, ..Spec::new(unique_name("services")).unwrap() }, OPTIONS);
+    let fixture =
+        Setup::of(Spec { clients: 2, ..Spec::new(unique_name("services")).unwrap() }).daemon_arguments(OPTIONS).up();
     ["A", "B"].into_iter().for_each(|node| prepare(&fixture, node));
     for client in ["client1", "client2"] {
         let bind = || Ok((TcpListener::bind("[::]:9000")?, UdpSocket::bind("[::]:9000")?));

@@ -63,7 +63,7 @@ fn ping_loses_nothing() {
     let run = ["run", "-d", "--user", "nobody", "--name", "ping", "--", "ping", "-i", "0.2", &client];
     drop(fixture.migd_output("A", &run));
     fixture.wait_for_log("A", "ping", "icmp_seq=3");
-    fixture.move_job("ping", "A", "B");
+    fixture.back_and_forth("ping", 1, |_| ());
     let last = fixture.logs("B", "ping").matches("icmp_seq=").count() + 5;
     fixture.wait_for_log("B", "ping", &format!("icmp_seq={last} "));
     let logs = fixture.logs("B", "ping");

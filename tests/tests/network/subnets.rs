@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use api::{DoctorReport, NodeRoute, NodeView};
 use lab::{Spec, require};
-use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, text};
 use tests::load::{Load, echo};
 use tests::nodes::{STATEFUL, harden, nft, on_node};
 use tests::programs::python_echo;
 use tests::wait::TIMEOUT;
+use tests::{Fixture, Setup};
 
 /// Strict reverse path filtering for IPv6, which has no rp_filter sysctl.
 const STRICT6: &str = "
@@ -32,7 +32,7 @@ insert rule inet stateful forward oifname \"mig*\" accept";
 /// Nodes A and C with client1 in the first subnet, B and D with client2 in the other.
 fn two_subnets(nodes: usize, arguments: &str) -> Fixture {
     let spec = Spec { nodes, clients: 2, subnets: 2, ..Spec::new("test").expect("this program has a path") };
-    let fixture = Fixture::of_with(spec, arguments);
+    let fixture = Setup::of(spec).daemon_arguments(arguments).up();
     nft(&fixture, "router", STRICT6);
     fixture
 }

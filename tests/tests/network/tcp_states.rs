@@ -9,35 +9,33 @@ use std::time::{Duration, Instant};
 use lab::demo::wire::Watch;
 use socket2::{Domain, Socket, Type};
 use sys::net::capture::CaptureFilter;
-use tests::Fixture;
 use tests::pattern::Pattern;
 use tests::remote::Remote;
 use tests::signals::uninterrupted;
 use tests::wait::TIMEOUT;
 use tests::wire::{self, Wire};
+use tests::{Fixture, Setup};
 
-/// A fixture with the server listening.
-fn listening(backlog: u32) -> (Fixture, Remote) {
-    let fixture = Fixture::new();
-    let mut remote = Remote::start(&fixture);
-    remote.listen(backlog);
-    (fixture, remote)
+fn listening(fixture: &Fixture) -> Remote {
+    let mut remote = Remote::start(fixture);
+    remote.listen(8);
+    remote
 }
 
-/// A fixture with an established connection that the server has accepted.
-fn established() -> (Fixture, Remote, TcpStream, String) {
-    let (fixture, mut remote) = listening(8);
+/// A server with an established connection that it has accepted.
+fn established(fixture: &Fixture) -> (Remote, TcpStream, String) {
+    let mut remote = listening(fixture);
     let stream = fixture.connect(remote.server).expect("it listens");
     let number = remote.accept();
-    (fixture, remote, stream, number)
+    (remote, stream, number)
 }
 
-/// Migrates the server to B and back without its sockets, then to B with them. The client's link must see no reset.
+/// Migrates the server to B and back without its sockets, then with them. The client's link must see no reset.
 fn move_without_reset(fixture: &Fixture) {
     let watch = watch(fixture);
     fixture.move_process(Remote::JOB, "A", "B");
     fixture.move_process(Remote::JOB, "B", "A");
-    fixture.move_job(Remote::JOB, "A", "B");
+    fixture.back_and_forth(Remote::JOB, 1, |_| ());
     no_reset(watch);
 }
 
@@ -63,21 +61,19 @@ fn exchange_and_close(remote: &mut Remote, stream: &mut TcpStream, number: &str)
     assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
 }
 
-#[test]
-fn established_and_idle() {
-    let (fixture, mut remote, mut stream, number) = established();
-    move_without_reset(&fixture);
+fn established_and_idle(fixture: &Fixture) {
+    let (mut remote, mut stream, number) = established(fixture);
+    move_without_reset(fixture);
     exchange_and_close(&mut remote, &mut stream, &number);
 }
 
-#[test]
-fn in_the_accept_queue_with_data() {
-    let (fixture, mut remote) = listening(8);
+fn in_the_accept_queue_with_data(fixture: &Fixture) {
+    let mut remote = listening(fixture);
     let mut first = fixture.connect(remote.server).expect("it listens");
     let mut second = fixture.connect(remote.server).expect("it listens");
     first.write_all(&Pattern::new(1).take(50_000)).expect("the connection takes bytes");
     second.write_all(&Pattern::new(2).take(10)).expect("the connection takes bytes");
-    move_without_reset(&fixture);
+    move_without_reset(fixture);
     let number = remote.accept();
     assert_eq!(remote.ask(&format!("name {number}")), first.local_addr().expect("bound").to_string());
     remote.must_receive(&number, &mut Pattern::new(1), 50_000);
@@ -89,7 +85,8 @@ fn in_the_accept_queue_with_data() {
 
 #[test]
 fn in_the_syn_queue() {
-    let (fixture, mut remote) = listening(8);
+    let fixture = Fixture::new();
+    let mut remote = listening(&fixture);
     // Node A sends the client's packets to an unused MAC address: the SYN arrives, but the SYN-ACK is lost.
     let client = fixture.client_address().to_string();
     let wrong_neighbour =
@@ -111,6 +108,8 @@ fn in_the_syn_queue() {
     assert_eq!(before, after, "the initial sequence number changed: the connection request was not migrated");
     let mut stream = connecting.join().expect("no panic").expect("the connection is made after the move");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
+    in_node(&fixture, "A", &["neigh", "del", &client, "dev", "eth0"]);
+    fixture.move_job(Remote::JOB, "B", "A");
     let number = remote.accept();
     exchange_and_close(&mut remote, &mut stream, &number);
 }
@@ -150,13 +149,12 @@ fn syn_ack(fixture: &Fixture, node: &str, server: SocketAddr) -> u32 {
     panic!("no SYN-ACK on node {node}");
 }
 
-#[test]
-fn established_with_full_buffers_in_both_directions_and_stopped_readers() {
-    let (fixture, mut remote, mut stream, number) = established();
+fn established_with_full_buffers_in_both_directions_and_stopped_readers(fixture: &Fixture) {
+    let (mut remote, mut stream, number) = established(fixture);
     let to_client: usize = remote.ask(&format!("fill {number} 31")).parse().expect("a number");
     let to_server = fill(&mut stream, 32);
     assert!(to_client > 64 << 10 && to_server > 64 << 10, "{to_client} {to_server}");
-    move_without_reset(&fixture);
+    move_without_reset(fixture);
     // Both sides resume reading. Every byte must arrive once and in order.
     Pattern::new(31).check_from(&mut stream, to_client).expect("what the server wrote");
     remote.must_receive(&number, &mut Pattern::new(32), to_server);
@@ -186,13 +184,12 @@ fn fill(stream: &mut TcpStream, seed: u64) -> usize {
     taken
 }
 
-#[test]
-fn half_closed_by_the_client() {
-    let (fixture, mut remote, mut stream, number) = established();
+fn half_closed_by_the_client(fixture: &Fixture) {
+    let (mut remote, mut stream, number) = established(fixture);
     stream.write_all(&Pattern::new(41).take(1000)).expect("the connection takes bytes");
     stream.shutdown(Shutdown::Write).expect("it is connected");
     wait_until_acknowledged(&stream);
-    move_without_reset(&fixture);
+    move_without_reset(fixture);
     remote.must_receive(&number, &mut Pattern::new(41), 1000);
     remote.must_be_at_the_end(&number);
     remote.begin(&format!("send {number} 200000 42"));
@@ -202,27 +199,25 @@ fn half_closed_by_the_client() {
     assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
 }
 
-#[test]
-fn half_closed_by_the_server() {
-    let (fixture, mut remote, mut stream, number) = established();
+fn half_closed_by_the_server(fixture: &Fixture) {
+    let (mut remote, mut stream, number) = established(fixture);
     remote.ask(&format!("send {number} 1000 43"));
     remote.ask(&format!("shutdown {number}"));
     Pattern::new(43).check_from(&mut stream, 1000).expect("sent before the end");
     assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
-    move_without_reset(&fixture);
+    move_without_reset(fixture);
     stream.write_all(&Pattern::new(44).take(200_000)).expect("this direction is open");
     stream.shutdown(Shutdown::Write).expect("it is connected");
     remote.must_receive(&number, &mut Pattern::new(44), 200_000);
     remote.must_be_at_the_end(&number);
 }
 
-#[test]
-fn orphaned_in_fin_wait_2() {
-    let (fixture, mut remote, mut stream, number) = established();
-    let watch = watch(&fixture);
+fn orphaned_in_fin_wait_2(fixture: &Fixture) {
+    let (mut remote, mut stream, number) = established(fixture);
+    let watch = watch(fixture);
     remote.ask(&format!("close {number}"));
     assert_eq!(uninterrupted(|| stream.read(&mut [0])).expect("end of file"), 0);
-    fixture.move_job(Remote::JOB, "A", "B");
+    fixture.back_and_forth(Remote::JOB, 1, |_| ());
     // The client closes its direction. The new node must acknowledge the FIN.
     stream.shutdown(Shutdown::Write).expect("it is connected");
     wait_until_acknowledged(&stream);
@@ -237,30 +232,28 @@ fn in_time_wait(fixture: &Fixture, remote: &mut Remote, mut stream: TcpStream, n
     stream.shutdown(Shutdown::Write).expect("it is connected");
     wait_until_acknowledged(&stream);
     drop(stream);
-    fixture.move_job(Remote::JOB, "A", "B");
+    fixture.back_and_forth(Remote::JOB, 1, |_| ());
     own
 }
 
-#[test]
-fn time_wait_acknowledges_a_late_fin() {
-    let (fixture, mut remote, stream, number) = established();
+fn time_wait_acknowledges_a_late_fin(fixture: &Fixture) {
+    let (mut remote, stream, number) = established(fixture);
     let own = stream.local_addr().expect("bound");
-    let link = Wire::open(&fixture, own.port(), remote.server);
-    in_time_wait(&fixture, &mut remote, stream, &number);
+    let link = Wire::open(fixture, own.port(), remote.server);
+    in_time_wait(fixture, &mut remote, stream, &number);
     let fin = link.last_with(wire::FIN, own).expect("the client's FIN passed its link");
     // Retransmit the FIN, as if its ACK had been lost. A stack that had lost the connection would send a reset.
-    link.send_again(&fixture, &fin, "B");
+    link.send_again(fixture, &fin, "A");
     let response = link.next_from(remote.server).expect("a response to the late FIN");
     assert_eq!(wire::flags(&response) & (wire::ACK | wire::RST), wire::ACK, "{response:x?}");
 }
 
-#[test]
-fn time_wait_gives_way_to_a_new_connection_from_the_same_port() {
-    let (fixture, mut remote, stream, number) = established();
-    let watch = watch(&fixture);
-    let own = in_time_wait(&fixture, &mut remote, stream, &number);
+fn time_wait_gives_way_to_a_new_connection_from_the_same_port(fixture: &Fixture) {
+    let (mut remote, stream, number) = established(fixture);
+    let watch = watch(fixture);
+    let own = in_time_wait(fixture, &mut remote, stream, &number);
     // Linux allows this too (RFC 6191).
-    let mut stream = connect_from(&fixture, own, remote.server);
+    let mut stream = connect_from(fixture, own, remote.server);
     let number = remote.accept();
     exchange_and_close(&mut remote, &mut stream, &number);
     no_reset(watch);
@@ -290,4 +283,19 @@ fn wait_until_acknowledged(stream: &TcpStream) {
         assert!(Instant::now() < deadline, "{unsent} bytes are not acknowledged");
         std::thread::sleep(Duration::from_millis(2));
     }
+}
+
+#[test]
+fn connections_continue_in_each_state() {
+    tests::cases!(
+        &Setup::default().unkind().up();
+        established_and_idle,
+        in_the_accept_queue_with_data,
+        established_with_full_buffers_in_both_directions_and_stopped_readers,
+        half_closed_by_the_client,
+        half_closed_by_the_server,
+        orphaned_in_fin_wait_2,
+        time_wait_acknowledges_a_late_fin,
+        time_wait_gives_way_to_a_new_connection_from_the_same_port,
+    );
 }

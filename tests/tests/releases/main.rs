@@ -4,3 +4,5 @@ mod earlier_binaries;
 mod formats_0_1;
 mod formats_0_2;
 mod formats_0_3;
+mod formats_0_4;
+mod stored_cluster;

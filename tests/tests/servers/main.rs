@@ -1,9 +1,9 @@
 //! Unmodified servers and applications under load.
 
 mod container_servers;
-mod databases;
+mod job;
+mod jvm;
 mod mpi;
 mod operator_week;
 mod programs;
-mod stock_programs;
-mod stock_servers;
+mod table;

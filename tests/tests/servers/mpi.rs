@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use lab::Resources;
-use tests::Fixture;
 use tests::fixture::binary;
 use tests::wait::wait_until;
+use tests::{Fixture, Setup};
 
 const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The parts of the guide's commands that the test replaces.
@@ -26,7 +26,8 @@ struct Computation {
 impl Computation {
     /// Builds the program in a lab of two nodes with a CPU and a disk each.
     fn new(library: &'static str) -> Computation {
-        let computation = Computation { fixture: Fixture::with_resources(2, Resources::new(Some(1), None)), library };
+        let computation =
+            Computation { fixture: Setup::default().resources(Resources::new(Some(1), None)).up(), library };
         let source = Path::new(CHECKOUT).join("tests/programs/heat.c");
         fs::copy(source, computation.fixture.path("heat.c")).expect("the directory is writable");
         computation.fixture.sh("A", &computation.script(&computation.command("mpicc")));
@@ -149,8 +150,8 @@ fn open_mpi_ranks_migrate_while_they_compute() {
 #[test]
 fn a_job_has_its_own_interfaces_and_the_cpus_of_its_node() {
     let cpus = sys::process::affinity(sys::process::CALLER).expect("the test has CPUs");
-    let [first, second, ..] = cpus[..] else { return println!("skipped: needs two CPUs") };
-    let fixture = Fixture::with_resources(2, Resources::new(Some(1), None));
+    let [first, second, ..] = cpus[..] else { panic!("this test needs two CPUs") };
+    let fixture = Setup::default().resources(Resources::new(Some(1), None)).up();
     let job = fixture.run(
         "A",
         "bound",

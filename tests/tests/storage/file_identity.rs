@@ -1,7 +1,7 @@
 //! Files keep their inode number, device number and birth time, or the jobs that depend on them don't migrate.
 
-use tests::Fixture;
 use tests::python::{Python, assert_says, expect};
+use tests::{Fixture, Setup};
 
 const REFUSED: i32 = 3;
 const CONNECT: &str = "connect = lambda: sqlite3.connect('/srv/data/db', isolation_level=None); db = connect()";
@@ -73,7 +73,7 @@ fn a_database_that_is_opened_during_the_migration_stops_it() {
 
 #[test]
 fn a_managed_volume_keeps_birth_times() {
-    let (fixture, stat) = (Fixture::new(), "exec app find /srv/data -exec stat -c %n,%i,%w {} +");
+    let (fixture, stat) = (Setup::default().unkind().up(), "exec app find /srv/data -exec stat -c %n,%i,%w {} +");
     let mut job = Python::start(&fixture, "A", "app", &["-v", "data:/srv/data"]);
     for node in ["B", "A", "B"] {
         job.run(&format!("{LOCK}; os.makedirs('/srv/data/{node}', exist_ok=True)"));

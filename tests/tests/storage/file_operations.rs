@@ -8,10 +8,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use api::JobState;
-use tests::Fixture;
 use tests::fixture::text;
 use tests::processes::{go_on, kill, stop};
 use tests::repetitions;
+use tests::{Fixture, Setup};
 
 const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/file_operations.py");
 const DATA: &str = "/srv/data";
@@ -111,7 +111,7 @@ fn compare_with_one_disk(is_managed: bool) {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().expect("a number"));
     let (seed, time) = (number("FILES_SEED", 1).to_string(), Duration::from_secs(number("FILES_SECONDS", 6)));
     println!("FILES_SEED={seed}");
-    let fixture = Fixture::with_daemon_arguments("--log debug");
+    let fixture = Setup::default().unkind().daemon_arguments("--log debug").up();
     let (trace, stop_file) = (fixture.path("trace"), fixture.path("stop"));
     let (volume, kind) = if is_managed { (format!("data:{DATA}"), "managed") } else { (DATA.to_owned(), "plain") };
     match is_managed {

@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use lab::{Spec, unique_name};
-use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, binary, text};
+use tests::{Fixture, Setup};
 
 /// Exit status of a migration that was refused before the pause.
 const REFUSED: i32 = 3;
@@ -24,7 +23,6 @@ struct Scenario {
 
 impl Scenario {
     fn new() -> Scenario {
-        let spec = Spec::new(unique_name("files")).expect("this program has a path");
         // Node B's daemon and its descendants get another directory bind-mounted at that path.
         let script = format!(
             "migd={}\ntop=$(dirname \"$0\")\nmkdir -p \"$top/data\" \"$top/other\"\ncase \"$*\" in\n\
@@ -32,7 +30,7 @@ impl Scenario {
              'mount --bind \"$0/other\" \"$0/data\" && exec \"$@\"' \"$top\" \"$migd\" \"$@\";;\nesac\nexec \"$migd\" \"$@\"",
             binary().display()
         );
-        let fixture = Fixture::of_script(spec, &script);
+        let fixture = Setup::default().script(&script).up();
         let (data, other) = (fixture.directory.path().join("data"), fixture.directory.path().join("other"));
         Scenario { fixture, data, other }
     }

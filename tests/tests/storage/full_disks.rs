@@ -6,10 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use tests::Fixture;
 use tests::fixture::text;
 use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
+use tests::{Fixture, Setup};
 
 /// The file that fills a node's disk.
 fn filler(fixture: &Fixture, node: &str) -> PathBuf {
@@ -70,7 +70,7 @@ fn await_metric(fixture: &Fixture, series: &str) {
 
 /// A lab with the job `db` on node A, whose volume is larger than the disk and is limited to it.
 fn lab() -> Fixture {
-    let fixture = Fixture::with_daemon_arguments("--metrics-listen 0.0.0.0");
+    let fixture = Setup::default().daemon_arguments("--metrics-listen 0.0.0.0").up();
     migd(&fixture, "volume create data --size 64G");
     migd(&fixture, "run -d --name db -v data:/mnt -- sleep infinity");
     eventually(|| in_volume(&fixture, "test $(stat -fc %a .) -lt $((32 << 18))"));
@@ -135,7 +135,7 @@ fn much_unsynced_data_survives_a_program_that_fills_the_disk_repeatedly() {
 
 #[test]
 fn a_job_whose_volume_is_missing_is_shown_as_waiting() {
-    let fixture = Fixture::with_daemon_arguments("--metrics-listen 0.0.0.0");
+    let fixture = Setup::default().daemon_arguments("--metrics-listen 0.0.0.0").up();
     migd(&fixture, "run -d --name db --restart=always -v data:/mnt -- sleep infinity");
     let volumes = fixture.lab.names().state("A").join("volumes");
     fs::rename(&volumes, volumes.with_extension("aside")).expect("it exists");
@@ -198,7 +198,9 @@ fn a_preallocated_volume_is_independent_of_its_disk_and_its_daemon() {
     free(&fixture, "A", 40 << 20);
     assert_says(&expect(&fixture, "B", &["move", "db", "A", "--dry-run"], 3), &["free"]);
     free(&fixture, "A", u64::MAX);
-    migd(&fixture, "move db A");
+    for node in ["A", "B", "A"] {
+        migd(&fixture, &format!("move db {node}"));
+    }
     fill(&fixture, "A");
     await_output(&fixture, "ps", "disk full");
     in_volume(&fixture, "yes | head -c 40M > file; sync -f .; rm file; sync -f .").expect("the volume has room");
@@ -229,5 +231,8 @@ fn the_node_with_the_store_starts_and_can_be_emptied_on_a_full_disk() {
         fill(&fixture, "A");
         migd(&fixture, command);
     }
+    assert_eq!(in_volume(&fixture, "cat file; stat -c %i file"), Ok(format!("kept\n{inode}")));
+    free(&fixture, "A", u64::MAX);
+    migd(&fixture, "move db A");
     assert_eq!(in_volume(&fixture, "cat file; stat -c %i file"), Ok(format!("kept\n{inode}")));
 }

@@ -33,7 +33,9 @@ fn hidden_stale_copies_may_be_removed_or_renamed() {
     assert_says(&expect(&fixture, "A", &["move", "db", "B"], 0), &["/srv/two/audit lose the protection"]);
     expect(&fixture, "A", &["run", "-d", "--name", "other", "sleep", "600"], 0);
     fixture.sh("A", "rm -r /srv/one; mv /srv/two /srv/two.old");
-    expect(&fixture, "A", &["move", "other", "B"], 0);
+    for node in ["B", "A"] {
+        expect(&fixture, "A", &["move", "other", node], 0);
+    }
 }
 
 #[test]

@@ -3,9 +3,9 @@
 
 use lab::Disks;
 use serde_json::Value;
-use tests::Fixture;
 use tests::python::{Python, assert_says, expect};
 use tests::repetitions;
+use tests::{Fixture, Setup};
 
 const REFUSED: i32 = 3;
 
@@ -30,7 +30,7 @@ fn refusal(fixture: &Fixture, options: &[&str]) -> Vec<String> {
 
 #[test]
 fn cloned_disks_are_not_taken_for_shared_ones() {
-    let fixture = Fixture::with_disks(Disks::Cloned);
+    let fixture = Setup::default().disks(Disks::Cloned).up();
     let mut job = Python::start(&fixture, "A", "job", &[]);
     // A file that both nodes have with the same inode number and times.
     let file = fixture.sh("A", "find /var/lib/postgresql -name PG_VERSION | head -n 1");
@@ -68,8 +68,10 @@ fn files_and_directories_that_are_read_must_be_equal() {
     fixture.sh("B", "mkdir /srv/spool; echo liam >/srv/spool/1");
     assert_eq!(refusal(&fixture, &[]), ["directory_differs"]);
     fixture.sh("B", "echo mail >/srv/spool/1");
-    expect(&fixture, "A", &["move", "job", "B"], 0);
-    assert_eq!(job.run("page.read()"), "ours\n");
+    for (node, part) in [("B", "our"), ("A", "s\n")] {
+        expect(&fixture, "A", &["move", "job", node], 0);
+        assert_eq!(job.run("os.read(page.fileno(), 3).decode()"), part);
+    }
 }
 
 #[test]
@@ -84,13 +86,15 @@ fn a_data_directory_is_not_copied_in_part() {
             &[&format!("migd move job B --volume {directory}\n")],
         );
     }
-    expect(&fixture, "A", &["move", "job", "B", "--volume", "/tmp/db"], 0);
-    assert_eq!(job.run("open('table').read()"), "rows");
+    for node in ["B", "A"] {
+        expect(&fixture, "A", &["move", "job", node, "--volume", "/tmp/db"], 0);
+        assert_eq!(job.run("open('table').read()"), "rows");
+    }
 }
 
 #[test]
 fn temporary_files_logs_sockets_and_fifos_need_no_option() {
-    let fixture = Fixture::new();
+    let fixture = Setup::default().unkind().up();
     fixture
         .sh("A", "install -d -o 33 -m 750 /var/log/app /run/app; install -o 33 -m 640 /dev/null /var/log/app/access");
     let mut job = Python::start(&fixture, "A", "job", &[]);
@@ -159,12 +163,14 @@ fn private_directories_move_with_the_job_and_connections_can_be_closed() {
     job.run("client = socket.socket(socket.AF_UNIX); client.connect('/run/nscd.socket')");
     service.run("connection = server.accept()[0]; connection.send(b'queued')");
     assert_says(&expect(&fixture, "A", &["move", "job", "B"], REFUSED), &["--close-socket /run/nscd.socket"]);
-    expect(&fixture, "A", &["move", "job", "B", "--close-socket", "/run/nscd.socket"], 0);
+    for node in ["B", "A"] {
+        expect(&fixture, "A", &["move", "job", node, "--close-socket", "/run/nscd.socket"], 0);
+        assert_eq!(
+            job.run("[open(path).read() for path in ('/tmp/a', '/var/tmp/b', '/run/app/pid')]"),
+            "['/tmp/a', '/var/tmp/b', '/run/app/pid']"
+        );
+    }
     assert_eq!(job.run("client.recv(9), client.recv(9)"), "(b'queued', b'')");
-    assert_eq!(
-        job.run("[open(path).read() for path in ('/tmp/a', '/var/tmp/b', '/run/app/pid')]"),
-        "['/tmp/a', '/var/tmp/b', '/run/app/pid']"
-    );
 }
 
 #[test]

@@ -164,10 +164,6 @@ fn a_failing_standby_is_reported_and_recovers() {
     assert_eq!(job.run("os.path.getsize('/srv/data/large')"), "50000000");
 }
 
-fn with_separate_disks() -> Fixture {
-    Fixture::of_on(lab::Spec::new(lab::unique_name("test")).unwrap(), lab::Disks::Separate)
-}
-
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
@@ -178,7 +174,7 @@ fn median(mut values: Vec<f64>) -> f64 {
 #[ignore = "benchmark: make bench-standby"]
 fn bench_a_large_volume() {
     let files: u64 = std::env::var("FILES").map_or(100_000, |files| files.parse().expect("FILES is a number"));
-    let fixture = with_separate_disks();
+    let fixture = Fixture::new();
     let drain = |node: &str| {
         let begun = Instant::now();
         migd(&fixture, &format!("drain {node}"), 0);
@@ -231,7 +227,7 @@ fn bench_a_large_volume() {
 #[ignore = "benchmark: make bench-standby"]
 fn bench_postgresql() {
     let rounds = std::env::var("ROUNDS").map_or(5, |rounds| rounds.parse().expect("ROUNDS is a number"));
-    let fixture = with_separate_disks();
+    let fixture = Fixture::new();
     postgresql::start(&fixture, "A", "job", "");
     let job: Value = serde_json::from_str(&migd(&fixture, "inspect --json job", 0)).expect("JSON");
     let address = job["address"].as_str().and_then(|it| it.parse().ok()).expect("an address");

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use lab::Disks;
 use serde_json::Value;
-use tests::Fixture;
 use tests::fixture::text;
 use tests::processes::kill_all_in;
 use tests::python::{Python, assert_says, expect};
+use tests::{Fixture, Setup};
 
 const REFUSED: i32 = 3;
 const RUN_FAILED: i32 = 125;
@@ -43,7 +43,7 @@ fn forget(fixture: &Fixture, node: &str) -> String {
 
 #[test]
 fn a_directory_follows_its_job_and_stale_copies_are_not_used() {
-    let mut fixture = Fixture::with_nodes(3);
+    let mut fixture = Setup::default().nodes(3).unkind().up();
     fixture.sh("A", "install -d -o 33 -g 34 -m 750 /srv/app; mkdir /srv/app/db; echo closed >/srv/app/db/closed");
     let mut job = Python::start(&fixture, "A", "db", &["-v", "/srv/app/db"]);
     job.run("data = open('/srv/app/db/data', 'a', buffering=1); data.write('a')\ndata.flush()");
@@ -85,6 +85,50 @@ fn a_directory_follows_its_job_and_stale_copies_are_not_used() {
     assert_eq!(fixture.sh("C", "cat /srv/app/db/data") + &fixture.sh("B", "cat /srv/app/db/notes"), "abcby hand\n");
 }
 
+/// Changes two volumes every millisecond, in each way that a round has to notice. No step repairs an earlier one.
+const KEEP_CHANGING: &str = "import pathlib, threading, time
+class Files:
+    def __init__(self, top):
+        self.top = top = pathlib.Path(top)
+        self.files = [open(top / name, 'w+b', 0) for name in ('appended', 'overwritten', 'mapped')]
+        for file in self.files[1:]: file.truncate(1 << 20)
+        self.memory = mmap.mmap(self.files[2].fileno(), 0)
+        (top / 'renamed0').touch(); (top / 'created0').write_text('0')
+    def change(self):
+        self.files[0].write(b'x'); self.files[1].write(b'x'); self.memory[steps] = ord('x')
+        (self.top / f'renamed{steps}').rename(self.top / f'renamed{steps + 1}')
+        old = self.top / f'created{steps}'
+        assert old.read_text() == str(steps), old
+        old.unlink(); (self.top / f'created{steps + 1}').write_text(str(steps + 1))
+    def check(self):
+        assert len(os.listdir(self.top)) == 5, os.listdir(self.top)
+        for file in self.files: assert os.pread(file.fileno(), steps, 0) == b'x' * steps, file.name
+def keep_changing():
+    global steps
+    while not errors:
+        with lock:
+            try: [volume.change() for volume in volumes]; steps += 1
+            except Exception as error: errors.append(error)
+        time.sleep(0.001)
+def check():
+    goal = steps + 2
+    while steps < goal and not errors: time.sleep(0.001)
+    with lock: assert not errors, errors; [volume.check() for volume in volumes]
+volumes, steps, errors, lock = [Files('/srv/plain'), Files('/srv/managed')], 0, [], threading.Lock()
+threading.Thread(target=keep_changing, daemon=True).start()";
+
+/// The links' delay separates the pause from the preceding round by several steps, which only the last round can copy.
+#[test]
+fn the_last_round_copies_every_change_up_to_the_pause() {
+    let fixture = Setup::default().unkind().up();
+    let mut job = Python::start(&fixture, "A", "db", &["-v", "/srv/plain", "-v", "data:/srv/managed"]);
+    job.run(KEEP_CHANGING);
+    for node in ["B", "A", "B"] {
+        expect(&fixture, "A", &["move", "db", node], 0);
+        job.run("check()");
+    }
+}
+
 #[test]
 fn a_lost_job_restarts_on_a_stale_copy_only_if_that_is_allowed() {
     let fixture = Fixture::new();
@@ -109,7 +153,7 @@ fn a_lost_job_restarts_on_a_stale_copy_only_if_that_is_allowed() {
 
 #[test]
 fn a_managed_volume_keeps_inode_numbers_and_directory_order() {
-    let fixture = Fixture::new();
+    let fixture = Setup::default().unkind().up();
     fixture.sh("A", "install -d -o 33 -m 700 /srv/data; echo seeded >/srv/data/first");
     let mut job = Python::start(&fixture, "A", "db", &["-v", "data:/srv/data"]);
     assert_eq!(job.run("os.stat('/srv/data').st_uid, os.listdir('/srv/data')"), "(33, ['first'])");
@@ -170,7 +214,7 @@ fn invalid_volumes_are_refused() {
 
 #[test]
 fn data_of_the_target_is_never_overwritten() {
-    let fixture = Fixture::with_disks(Disks::Cloned);
+    let fixture = Setup::default().disks(Disks::Cloned).up();
     // Both nodes have this directory of a package.
     let directory = "/var/lib/postgresql";
     let mut job = Python::start(&fixture, "A", "db", &["-v", directory]);
@@ -208,10 +252,12 @@ fn a_volume_on_shared_storage_is_neither_copied_nor_pruned() {
     let mut job = Python::start(&fixture, "A", "db", &["-v", &directory]);
     job.run(&format!("data = open('{directory}/data', 'w')"));
     let inode = job.run("os.fstat(data.fileno()).st_ino");
-    assert!(!expect(&fixture, "A", &["move", "db", "B", "-v"], 0).contains("copy files"));
-    assert_eq!(expect(&fixture, "A", &["volume", "prune"], 0), "");
-    assert_eq!(copies(&fixture, &directory), "B A:current B:current");
-    assert_eq!(job.run(&format!("os.stat('{directory}/data').st_ino")), inode);
+    for node in ["B", "A"] {
+        assert!(!expect(&fixture, "A", &["move", "db", node, "-v"], 0).contains("copy files"));
+        assert_eq!(expect(&fixture, "A", &["volume", "prune"], 0), "");
+        assert_eq!(copies(&fixture, &directory), format!("{node} A:current B:current"));
+        assert_eq!(job.run(&format!("os.stat('{directory}/data').st_ino")), inode);
+    }
 }
 
 #[test]

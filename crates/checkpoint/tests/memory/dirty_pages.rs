@@ -5,7 +5,6 @@ use std::io;
 use checkpoint::memory::{Layout, MemoryChunk, MemorySink};
 use sys::libc::{self, MAP_PRIVATE};
 
-use super::HugePages;
 use super::puppet::{Migration, PAGE};
 use super::support::Scratch;
 
@@ -107,12 +106,9 @@ fn a_page_that_is_dropped_and_then_read_becomes_zero() {
 #[test]
 fn a_write_to_a_hugetlb_page_is_sent() {
     let scratch = Scratch::new();
-    let _pages = HugePages::reserve(8);
-    if std::fs::read_to_string(HugePages::FILE).unwrap_or_default().trim() != "8" {
-        return eprintln!("no huge pages: not tested");
-    }
     let (puppet, mut migration) = Migration::start(&scratch);
-    let address = puppet.allocate(512, MAP_PRIVATE | libc::MAP_HUGETLB);
+    let address = puppet.allocate(1024, MAP_PRIVATE | libc::MAP_HUGETLB);
+    // The second huge page stays absent.
     puppet.fill(address, 512, 1);
     migration.round();
     puppet.fill(address, 1, 2);

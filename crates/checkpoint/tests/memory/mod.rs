@@ -302,7 +302,6 @@ fn assert_same(source: &Source, target: &Target) {
 #[test]
 fn special_mappings_are_restored() {
     let scratch = Scratch::new();
-    let _pages = HugePages::reserve(8);
     let mut source = Source::start(&scratch, "special", &[scratch.path().to_str().unwrap()]);
     // Without pre-copy, and with one round.
     for rounds in 0..2 {
@@ -352,48 +351,23 @@ fn tracking_leaves_no_trace() {
     assert_eq!(before, state());
 }
 
-#[test]
-fn unsupported_memory_is_reported_as_an_obstacle() {
+/// The causes of the obstacles of the program `special` with this addition.
+fn obstacles_with(addition: &str) -> Vec<String> {
     let scratch = Scratch::new();
-    let path = scratch.path().to_str().unwrap();
-    for (what, expected) in [("", None), ("secret", Some("secret memory")), ("own-userfaultfd", Some("userfaultfd"))] {
-        let source = Source::start(&scratch, "special", &[path, what]);
-        if source.output != b"\n" {
-            eprintln!("this kernel has no {what}: not tested");
-            continue;
-        }
-        let obstacles = obstacles(processes(&source.group)[0].pid).unwrap();
-        match expected {
-            None => assert_eq!(obstacles, []),
-            Some(expected) => {
-                assert!(obstacles.len() == 1 && obstacles[0].why.contains(expected), "{what}: {obstacles:?}")
-            }
-        }
-    }
+    let source = Source::start(&scratch, "special", &[scratch.path().to_str().unwrap(), addition]);
+    assert_eq!(source.output, b"\n", "this kernel has no {addition}");
+    obstacles(processes(&source.group)[0].pid).unwrap().iter().map(|obstacle| obstacle.why.to_string()).collect()
 }
 
-/// Reserves huge pages for the duration of a test.
-struct HugePages {
-    before: String,
-    /// The pool is machine-wide, so tests take turns.
-    _lock: fs::File,
+#[test]
+fn a_userfaultfd_of_the_program_is_an_obstacle() {
+    assert_eq!(obstacles_with(""), [""; 0]);
+    let found = obstacles_with("own-userfaultfd");
+    assert!(found.len() == 1 && found[0].contains("userfaultfd"), "{found:?}");
 }
 
-impl HugePages {
-    const FILE: &str = "/proc/sys/vm/nr_hugepages";
-
-    fn reserve(pages: u32) -> HugePages {
-        let lock = fs::File::create(std::env::temp_dir().join("migd-huge-pages.lock")).unwrap();
-        lock.lock().unwrap();
-        let before = fs::read_to_string(HugePages::FILE).unwrap_or_default();
-        // If this fails, the program skips its hugetlb mapping.
-        let _ = fs::write(HugePages::FILE, pages.to_string());
-        HugePages { before, _lock: lock }
-    }
-}
-
-impl Drop for HugePages {
-    fn drop(&mut self) {
-        let _ = fs::write(HugePages::FILE, self.before.trim());
-    }
+#[test]
+fn secret_memory_is_an_obstacle() {
+    let found = obstacles_with("secret");
+    assert!(found.len() == 1 && found[0].contains("secret memory"), "{found:?}");
 }

@@ -352,7 +352,7 @@ fn an_abort_leaves_shared_memory_untracked() {
 fn guard_pages_in_tracked_memory_are_restored() {
     const MADV_GUARD_INSTALL: u64 = 102;
     let scratch = Scratch::new();
-    for rounds in (0..2).filter(|_| vm::has_guard_pages()) {
+    for rounds in 0..2 {
         let (puppet, mut migration) = Migration::start(&scratch);
         let address = puppet.allocate(PAGES, MAP_SHARED);
         puppet.fill(address, FILLED, 1);

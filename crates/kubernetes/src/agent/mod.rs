@@ -20,6 +20,8 @@ mod policies;
 mod roster;
 mod services;
 mod stewardship;
+#[cfg(test)]
+mod tests;
 mod uninstall;
 
 use std::collections::BTreeMap;

@@ -17,6 +17,8 @@ mod pods;
 mod quantity;
 mod reconcile;
 mod resource;
+#[cfg(test)]
+mod tests;
 mod transfers;
 mod webhooks;
 

@@ -95,7 +95,7 @@ impl Testbed {
             spec.binary = binary.canonicalize().with_context(|| format!("can't find {}", binary.display()))?;
         }
         let lab = Lab::up_with(&spec, &Storage::new(setup.disks))?;
-        lab.shape(setup.link)?;
+        lab.shape(setup.link, &std::env::current_exe()?)?;
         let files = tempfile::Builder::new().prefix("migd-bench").tempdir();
         let files = files.context("can't create a directory for the servers' files")?;
         Ok(Testbed { lab, nodes, tcp: setup.tcp, interrupt, criu: Criu::find(), files })

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use api::{DecisionState, Exit, Motive};
 use lab::Resources;
-use tests::Fixture;
 use tests::python::assert_says;
 use tests::wait::{eventually, wait_until};
+use tests::{Fixture, Setup};
 
 use super::{initiators, migd, places, report, wait_for_place};
 
@@ -46,7 +46,7 @@ fn cpus() -> u32 {
 
 /// Two nodes that know each other's load.
 fn lab(memory_bytes: Option<u64>) -> Fixture {
-    let fixture = Fixture::with_resources(2, Resources::new(Some(cpus()), memory_bytes));
+    let fixture = Setup::default().resources(Resources::new(Some(cpus()), memory_bytes)).up();
     sleep(Duration::from_secs(3));
     fixture
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use lab::{Spec, unique_name};
-use tests::Fixture;
+use tests::Setup;
 use tests::wait::eventually;
 
 use cluster::{Cluster, NODES};
@@ -61,7 +61,7 @@ fn play_as_configured(replicas: usize) {
 fn play(replicas: usize, seed: u64, rounds: u64, selection: &str) {
     let spec = Spec { nodes: NODES.len(), ..Spec::new(unique_name("operator")).expect("this program has a path") };
     // The file `migd.NODE` has further options of a node's daemon.
-    let mut fixture = Fixture::of_with(spec, &format!("--replicas {replicas} $(cat $0.$2 2>/dev/null)"));
+    let mut fixture = Setup::of(spec).daemon_arguments(&format!("--replicas {replicas} $(cat $0.$2 2>/dev/null)")).up();
     let (cluster, jobs) = (Cluster::of(&fixture, replicas), Job::all(&fixture));
     eventually(|| cluster.check_whole());
     for (job, node) in jobs.iter().zip(NODES.iter().cycle()) {

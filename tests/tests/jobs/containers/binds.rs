@@ -1,9 +1,9 @@
 //! Files and read-only directories, which stay on their node.
 
 use serde_json::json;
-use tests::Fixture;
 use tests::python::{assert_says, expect};
 use tests::wait::wait_until;
+use tests::{Fixture, Setup};
 
 use super::{REFUSED, RUN_FAILED, exec, image, migd, refused, volumes};
 
@@ -121,7 +121,7 @@ fn a_container_with_a_file_restarts_after_the_loss_of_its_only_node() {
 
 #[test]
 fn a_writable_file_returns_to_its_origin() {
-    let fixture = Fixture::with_nodes(3);
+    let fixture = Setup::default().nodes(3).unkind().up();
     fixture.sh("A", "echo 0 >/srv/state");
     run(&fixture, "box", "-v /srv/state:/state", "exec 3>>/state; echo open; exec sleep 1000");
     fixture.wait_for_log("A", "box", "open");
@@ -177,7 +177,7 @@ fn a_volume_may_be_mounted_twice_or_in_part() {
     fixture.sh("A", "mkdir -p /srv/app/conf; echo 0 >/srv/app/ini");
     let mounts = "-v /srv/app:/app -v /srv/app:/again -v /srv/app/conf:/conf:ro -v /srv/app/ini:/etc/ini:ro -v data:/one -v data:/two";
     run(&fixture, "box", mounts, "sleep 1000");
-    for (number, step) in (1..).zip(["ps", "move box B", "stop box;start box --on A"]) {
+    for (number, step) in (1..).zip(["ps", "move box B", "move box A", "move box B", "stop box;start box --on A"]) {
         step.split(';').for_each(|command| drop(migd(&fixture, command, &[])));
         let script =
             format!("echo {number} | tee /app/conf/x /again/ini /one/x >/dev/null; cat /conf/x /etc/ini /two/x");
@@ -209,6 +209,8 @@ fn a_job_without_an_image_has_the_directory_of_the_commands_node() {
     migd(&fixture, "move plain A", &[]);
     fixture.sh("A", "echo 2 >/srv/conf/x");
     assert_eq!(words(&fixture, "plain", "cat /srv/conf/x"), "2");
+    migd(&fixture, "move plain B", &[]);
+    assert_eq!(words(&fixture, "plain", "cat /srv/conf/x"), "2");
     assert_says(&refused(&fixture, "run -v /srv/conf/x:/x:ro true", RUN_FAILED), &["only a container"]);
 }
 
@@ -218,7 +220,7 @@ fn shared_storage_needs_no_copy() {
     let shared = fixture.path("shared");
     fixture.sh("A", &format!("mkdir {shared}; cd {shared}; echo 0 | tee page state"));
     run(&fixture, "box", &format!("-v {shared}:/www:ro -v {shared}/state:/state"), "sleep 1000");
-    for (number, step) in (1..).zip(["move box B", "restart box", "stop box;start box"]) {
+    for (number, step) in (1..).zip(["move box B", "move box A", "move box B", "restart box", "stop box;start box"]) {
         step.split(';').for_each(|command| drop(migd(&fixture, command, &[])));
         fixture.sh("A", &format!("echo {number} >{shared}/page"));
         assert_eq!(words(&fixture, "box", "cat /www/page >/state; cat /www/state"), number.to_string(), "after {step}");

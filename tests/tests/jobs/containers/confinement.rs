@@ -1,8 +1,8 @@
 //! Seccomp profiles, the device filter and the container's cgroup. The case `confined` of `make machines` has limits.
 
 use serde_json::json;
-use tests::Fixture;
 use tests::python::assert_says;
+use tests::{Fixture, Setup};
 
 use super::{RUN_FAILED, exec, image, migd, refused};
 
@@ -10,7 +10,7 @@ const FILTERS: &str = "echo $(cat /proc/1/status /proc/self/status | sed -n 's/S
 
 #[test]
 fn a_profile_holds_after_a_migration_and_a_restart() {
-    let fixture = Fixture::with_daemon_arguments("--seccomp builtin");
+    let fixture = Setup::default().daemon_arguments("--seccomp builtin").up();
     let (image, file) = (image::build(&fixture, "app", "touch new", json!({})), fixture.path("profile.json"));
     let rule = json!({ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO", "errnoRet": 28 });
     std::fs::write(&file, json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule] }).to_string()).unwrap();
@@ -26,7 +26,7 @@ fn a_profile_holds_after_a_migration_and_a_restart() {
         ),
     ] {
         migd(&fixture, &format!("run -d --name {name} --stop-timeout 0 --image {image} {options} sleep 1000"), &[]);
-        for step in ["ps", "move JOB B", "restart JOB"] {
+        for step in ["ps", "move JOB B", "move JOB A", "move JOB B", "restart JOB"] {
             migd(&fixture, &step.replace("JOB", name), &[]);
             assert_eq!(exec(&fixture, name, &script), expected, "{name} after {step}");
         }

@@ -86,9 +86,11 @@ fn an_upgrade_changes_the_image_without_refusing_a_connection() {
     assert_eq!(exec(&fixture, "web", state), "v2 v2 1 /srv/data/volume\n");
     migd(&fixture, "upgrade web -e OWN=2", &[]);
     exec(&fixture, "web", "touch /layer /run/tmpfs");
-    migd(&fixture, "move web B", &[]);
-    assert_eq!(exec(&fixture, "web", state), "v2 v2 2 /layer /run/tmpfs /srv/data/volume\n");
-    load.must_progress();
+    for node in ["B", "A"] {
+        migd(&fixture, "move web", &[node]);
+        assert_eq!(exec(&fixture, "web", state), "v2 v2 2 /layer /run/tmpfs /srv/data/volume\n");
+        load.must_progress();
+    }
     load.stop().unwrap_or_else(|errors| panic!("{errors}"));
     wait_until("the unused layers are removed", || volumes(&fixture) == ["data", "layer"]);
 }

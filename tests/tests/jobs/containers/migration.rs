@@ -6,7 +6,7 @@ use std::process::Stdio;
 use serde_json::json;
 use tests::fixture::REDIS_PORT;
 use tests::python::{Python, assert_says};
-use tests::{Fixture, Load};
+use tests::{Fixture, Load, Setup};
 
 use super::{REFUSED, exec, image, image_count, json, migd, refused, server};
 
@@ -21,14 +21,16 @@ fn a_mount_namespace_of_the_program_keeps_the_writable_layer() {
     let script = "echo kept >/file; exec 3</etc/old; echo ready; exec sleep 1000";
     migd(&fixture, &format!("run -d --name box --cap-add SYS_ADMIN --image {image} unshare -m sh -c"), &[script]);
     fixture.wait_for_log("A", "box", "ready");
-    migd(&fixture, "move box B", &[]);
-    assert_eq!(exec(&fixture, "box", "cat /proc/1/root/file /proc/1/fd/3"), "kept\nold\n");
+    for node in ["B", "A"] {
+        migd(&fixture, "move box", &[node]);
+        assert_eq!(exec(&fixture, "box", "cat /proc/1/root/file /proc/1/fd/3"), "kept\nold\n");
+    }
 }
 
 #[test]
 #[ignore = "slow: takes 15 seconds or more"]
 fn redis_moves_under_load_with_every_change_of_its_root() {
-    let fixture = Fixture::with_nodes(3);
+    let fixture = Setup::default().nodes(3).unkind().up();
     let command = ["redis-server", "--protected-mode", "no", "--appendonly", "yes", "--logfile", "/dev/stdout"];
     let image = image::build(&fixture, "redis", image::REDIS_LAYER, json!({ "Cmd": command, "WorkingDir": "/data" }));
     migd(&fixture, &format!("run -d --name redis --image {image}"), &[]);
@@ -147,7 +149,7 @@ for thread in threads: thread.start()",
 
 #[test]
 fn open_and_mapped_files_of_the_root_survive() {
-    let fixture = Fixture::new();
+    let fixture = Setup::default().unkind().up();
     let image = image::build(&fixture, "python", image::PYTHON_LAYER, json!({}));
     let mut job = Python::start(&fixture, "A", "python", &["--image", &image]);
     job.run(
@@ -203,11 +205,13 @@ fn a_directory_of_the_root_becomes_a_volume() {
     migd(&fixture, &format!("run -d --name web --stop-timeout 0 --image {}", image::web(&fixture, "v1")), &[]);
     let before = exec(&fixture, "web", "echo new >/srv/data/new; cat /srv/data/seed /srv/data/new");
     assert_eq!(migd(&fixture, "volume convert web /srv/data", &[]), "web-data\n");
-    migd(&fixture, "move web B", &[]);
-    assert_eq!(
-        exec(&fixture, "web", "grep -q '/srv/data ext4' /proc/mounts; cat /srv/data/seed /srv/data/new"),
-        before
-    );
+    for node in ["B", "A"] {
+        migd(&fixture, "move web", &[node]);
+        assert_eq!(
+            exec(&fixture, "web", "grep -q '/srv/data ext4' /proc/mounts; cat /srv/data/seed /srv/data/new"),
+            before
+        );
+    }
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn settings_hold_after_a_migration_a_restart_and_an_upgrade() {
     );
     let newer = image::build(&fixture, "newer", "touch newer", json!({ "Cmd": ["sleep", "2000"] }));
     let upgrade = format!("upgrade box --image {newer}");
-    for step in ["ps", "move box B", "restart box", "stop box;start --on A box", &upgrade] {
+    for step in ["ps", "move box B", "move box A", "move box B", "restart box", "stop box;start --on A box", &upgrade] {
         step.split(';').for_each(|command| drop(migd(&fixture, command, &[])));
         assert_eq!(exec(&fixture, "box", script), expected, "after {step}");
         assert_eq!(json(&fixture, "A", "ps -f label=tier=db -f label=backup")[0]["labels"]["tier"], "db");
@@ -78,7 +78,9 @@ fn a_tmpfs_keeps_its_options_and_is_empty_after_a_restart() {
     let script = "until [ -S /dev/log -a -d /run/lock ]; do usleep 10000; done; cd /run
                   echo $(cat /proc/1/comm keys/one; stat -c '%a %u' .; df -k . /dev/shm | awk 'NR > 1 { print $2 }')
                   echo $(grep ' /run ' /proc/mounts | grep -o noexec; stat -Lc %t:%T /dev/console /dev/null; ls | grep -v pid)";
-    for (step, files) in [("ps", ""), ("move box B", " mark"), ("restart box", "")] {
+    for (step, files) in
+        [("ps", ""), ("move box B", " mark"), ("move box A", " mark"), ("move box B", " mark"), ("restart box", "")]
+    {
         migd(&fixture, step, &[]);
         let expected = format!(".init secret 750 7 1024 2048\nnoexec 88:0 1:3 keys lock{files}\n");
         assert_eq!(exec(&fixture, "box", script), expected, "after {step}");
@@ -98,7 +100,7 @@ fn ports_are_published_in_ranges_and_on_one_address() {
     migd(&fixture, &format!("run -d --name web --image {image} {ports}"), &[]);
     crate::containers::server(&fixture, "web", 80);
     let other = fixture.lab.layout().member("A").unwrap().address;
-    for step in ["ps", "move web B"] {
+    for step in ["ps", "move web B", "move web A"] {
         migd(&fixture, step, &[]);
         let get = |from, url: String| fixture.try_sh(from, &format!("curl -sm 5 http://{url}/")).stdout == b"one";
         let reached = [8080, 9000, 9001].map(|port| {

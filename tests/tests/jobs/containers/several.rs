@@ -2,9 +2,9 @@
 
 use api::added_containers::{ContainerAction, ContainerRequest};
 use serde_json::{Value, json};
-use tests::Fixture;
 use tests::python::{assert_says, expect};
 use tests::wait::wait_until;
+use tests::{Fixture, Setup};
 
 use super::{RUN_FAILED, exec, image, json, migd, refused, volumes};
 
@@ -37,7 +37,7 @@ fn states(fixture: &Fixture) -> String {
 
 #[test]
 fn they_share_and_keep_apart_the_same_things_after_migrations() {
-    let fixture = Fixture::new();
+    let fixture = Setup::default().unkind().up();
     fixture.sh("A", "echo secret >/srv/key");
     let hold = "exec 3</ 4</shared 5>>/tmp/gone 6</proc/self/status; rm /tmp/gone; echo kept >&5; mkdir /cwd; cd /cwd";
     run(&fixture, "pod", "-v shared:/shared", &format!("{hold}; rmdir /cwd; httpd -p 80 -h /shared; {IDLE}"));

@@ -82,8 +82,13 @@ fn volumes_and_files_are_mounted_as_in_docker() {
     let script = "stat -c %u /srv/data; cat /srv/data/seed /srv/node/file /etc/app.conf
                   for path in / /srv/node /srv/data /cache /run; do touch $path/ready 2>&- && echo $path; done";
     assert_eq!(exec(&fixture, "box", script), "100\nseed\nnode\nsetting\n/srv/data\n/cache\n/run\n");
-    migd(&fixture, "move box B", &[]);
-    assert_eq!(exec(&fixture, "box", &format!("test -e /run/ready -a -e /cache/ready; {script}")).lines().count(), 7);
+    for node in ["B", "A", "B"] {
+        migd(&fixture, "move box", &[node]);
+        assert_eq!(
+            exec(&fixture, "box", &format!("test -e /run/ready -a -e /cache/ready; {script}")).lines().count(),
+            7
+        );
+    }
     tests::wait::wait_until("the image's check passes", || migd(&fixture, "ps box", &[]).contains("healthy"));
 
     let id = json(&fixture, "B", "image ls")[0]["id"].as_str().unwrap().to_owned();

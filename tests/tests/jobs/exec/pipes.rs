@@ -63,7 +63,7 @@ fn a_command_is_part_of_its_job() {
     wait_until("the leftover runs", || exec(&["web", "ps", "-eo", "args"], 0).contains("\nsleep 995"));
     let (command, _input, mut output) = start(&fixture, "B", &["exec", "web", "sh", "-c", "echo up; exec sleep 994"]);
     assert_eq!(line(&mut output), "up");
-    fixture.move_job("web", "A", "B");
+    fixture.back_and_forth("web", 1, |_| ());
     assert_says(&exec(&["web", "ps", "-eo", "args"], 0), &["sleep 996", "sleep 995", "sleep 994"]);
     expect(&fixture, "A", &["kill", "web"], 0);
     let _ = fixture.wait_for_end("web");

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use lab::Resources;
-use tests::{Fixture, processes};
+use tests::{Setup, processes};
 
 const PHASE: Duration = Duration::from_secs(1);
 /// A request that takes the server far longer than the client.
@@ -41,7 +41,7 @@ fn cpu_time(pid: u32) -> Duration {
 #[ignore = "benchmark: make monitoring-cost"]
 fn bench_cost_of_monitoring() {
     let rounds: usize = std::env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(50);
-    let fixture = Fixture::with_resources(2, Resources::new(Some(1), None));
+    let fixture = Setup::default().resources(Resources::new(Some(1), None)).up();
     let mut redis = fixture.connect(fixture.serve_redis()).expect("redis accepts");
     let daemon = fixture.daemon("A");
     let own_time = || [daemon].into_iter().chain(fixture.shims("A")).map(cpu_time).sum::<Duration>();

@@ -8,10 +8,10 @@ use std::io::{Read, Write};
 use api::stats::ClusterStats;
 use api::{Cpus, JobLoad};
 use lab::Resources;
-use tests::Fixture;
 use tests::python::{assert_says, expect};
 use tests::terminal::Terminal;
 use tests::wait::eventually;
+use tests::{Fixture, Setup};
 
 const MB: u64 = 1 << 20;
 
@@ -39,7 +39,7 @@ fn wait_for_job(fixture: &Fixture, name: &str, mut holds: impl FnMut(JobLoad, Op
 
 #[test]
 fn stats_show_what_jobs_use_on_any_node() {
-    let fixture = Fixture::with_resources(2, Resources::new(Some(1), Some(512 * MB)));
+    let fixture = Setup::default().resources(Resources::new(Some(1), Some(512 * MB))).up();
     let redis = fixture.serve_redis();
     let _ = fixture.run("B", "writer", &["python3", "-c", WRITER]);
     let mut clients: Vec<_> = (0..3).map(|_| fixture.connect(redis).expect("redis accepts")).collect();

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use lab::Resources;
-use tests::Fixture;
+use tests::Setup;
 use tests::terminal::Terminal;
 use vt100::{Color, Screen};
 
@@ -20,7 +20,7 @@ const PALETTE: [&str; 8] = [BACKGROUND, "#e06c75", "#98c379", "#e5c07b", "#61afe
 #[test]
 #[ignore = "generator: make top-picture"]
 fn generate_picture() {
-    let fixture = Fixture::with_resources(2, Resources::new(Some(1), Some(1024 * MB)));
+    let fixture = Setup::default().resources(Resources::new(Some(1), Some(1024 * MB))).up();
     let redis = fixture.serve_redis();
     let _ = fixture.run("A", "web", &["python3", "-m", "http.server", "80"]);
     let _ = fixture.run("A", "sessions", &["memcached", "-u", "nobody"]);

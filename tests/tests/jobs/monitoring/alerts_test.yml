@@ -1,5 +1,5 @@
 # Node a and its job are fine. Node b and its job have every problem.
-rule_files: [../../../packaging/monitoring/alerts.yml]
+rule_files: [../../../../packaging/monitoring/alerts.yml]
 tests:
   - interval: 1m
     input_series:

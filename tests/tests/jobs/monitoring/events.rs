@@ -5,10 +5,10 @@ use std::process::Stdio;
 use std::sync::mpsc;
 
 use api::Event;
-use tests::Fixture;
 use tests::fixture::Process;
 use tests::python::{assert_says, expect};
 use tests::wait::{TIMEOUT, eventually};
+use tests::{Fixture, Setup};
 
 /// A running `migd events -f`.
 struct Follower {
@@ -82,7 +82,7 @@ fn a_follower_gets_each_event_once_across_restarts() {
 #[ignore = "slow: waits for heartbeats"]
 fn nodes_go_down_come_up_leave_and_join() {
     // Once a node that had the CA key is forgotten, the certificates that the lab issues admit no machine.
-    let mut fixture = Fixture::with_daemon_arguments("--no-store-backup");
+    let mut fixture = Setup::default().daemon_arguments("--no-store-backup").up();
     let mut follower = Follower::start(&fixture, "A");
     follower.expect(&["node start B"]);
     fixture.lab.kill_daemon("B").expect("it runs");

@@ -4,17 +4,17 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use tests::Fixture;
 use tests::fixture::text;
 use tests::python::expect;
 use tests::wait::eventually;
+use tests::{Fixture, Setup};
 
 /// The directory of the packaged rules and dashboard.
 pub const PACKAGED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/monitoring");
 
 /// A lab whose nodes serve metrics.
 fn lab() -> Fixture {
-    Fixture::with_daemon_arguments("--metrics-listen 0.0.0.0")
+    Setup::default().daemon_arguments("--metrics-listen 0.0.0.0").up()
 }
 
 /// Where a node serves metrics.

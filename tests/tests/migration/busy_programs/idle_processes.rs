@@ -1,9 +1,9 @@
 //! Processes that are queried before the pause, and changes after that.
 
-use tests::Fixture;
 use tests::python::Python;
+use tests::{Fixture, Setup};
 
-use super::precopy::{migrate_with_change, unverified};
+use super::precopy::migrate_with_change;
 
 /// The cases of `idle_process.c`.
 const IDLE: [&str; 9] = ["limit", "handler", "barrier", "memory", "name", "slack", "score", "pending", "lock"];
@@ -27,6 +27,7 @@ lines()"
     migrate_with_change(fixture, &mut job, |job| {
         job.run("step(); resource.prlimit(workers[0].pid, resource.RLIMIT_NOFILE, (99, 99))");
     });
+    fixture.move_job("job", "B", "A");
     assert_eq!(job.run("step()"), "{'kept'}");
     let logs = std::io::read_to_string(log.expect("the shim has a log")).expect("it is text");
     assert!(logs.contains(&format!(" {} processes have been idle", IDLE.len())), "{logs}");
@@ -34,10 +35,10 @@ lines()"
 
 #[test]
 fn changes_after_the_query_are_kept() {
-    keeps_every_change(&unverified());
+    keeps_every_change(&Fixture::new());
 }
 
 #[test]
 fn the_early_state_equals_a_full_dump() {
-    keeps_every_change(&Fixture::new());
+    keeps_every_change(&Setup::default().verifying_idle_state().up());
 }

@@ -1,9 +1,9 @@
 //! Connections whose descriptors are restored during pre-copy, and the changes that follow: see `idle_sockets.py`.
 
-use tests::Fixture;
 use tests::python::{Python, expect};
+use tests::{Fixture, Setup};
 
-use super::precopy::{migrate_with_change, unverified};
+use super::precopy::migrate_with_change;
 
 fn start(fixture: &Fixture) -> Python {
     let mut job = Python::start(fixture, "A", "job", &[]);
@@ -20,52 +20,53 @@ fn check(job: &mut Python) -> u32 {
 fn migrate_after(fixture: &Fixture, change: &str) -> Python {
     let mut job = start(fixture);
     migrate_with_change(fixture, &mut job, |job| drop(job.run(&format!("{change}; before = snapshot()"))));
+    fixture.move_job("job", "B", "A");
     check(&mut job);
     job
 }
 
 #[test]
 fn each_change_is_kept() {
-    migrate_after(&unverified(), "change_each()");
-}
-
-#[test]
-fn each_change_equals_a_full_dump() {
     migrate_after(&Fixture::new(), "change_each()");
 }
 
 #[test]
+fn each_change_equals_a_full_dump() {
+    migrate_after(&Setup::default().verifying_idle_state().up(), "change_each()");
+}
+
+#[test]
 fn the_epoll_instance_may_get_another_fd() {
-    migrate_after(&Fixture::new(), "renumber_epoll()");
+    migrate_after(&Setup::default().verifying_idle_state().up(), "renumber_epoll()");
 }
 
 #[test]
 fn the_epoll_instance_may_get_other_flags() {
-    migrate_after(&Fixture::new(), "os.set_blocking(epoll.fileno(), False)");
+    migrate_after(&Setup::default().verifying_idle_state().up(), "os.set_blocking(epoll.fileno(), False)");
 }
 
 #[test]
 fn a_disarmed_watch_takes_no_events_from_others() {
-    migrate_after(&Fixture::new(), "fire_one_shot()");
+    migrate_after(&Setup::default().verifying_idle_state().up(), "fire_one_shot()");
 }
 
 #[test]
 fn a_new_child_shares_them() {
-    let fixture = Fixture::new();
+    let fixture = Setup::default().verifying_idle_state().up();
     let mut job = migrate_after(&fixture, "fork()");
     assert_eq!(job.run("carrier[0].send(b'x') and len(pairs[0][1].recv(9))"), "5");
 }
 
 #[test]
 fn one_may_also_be_in_flight() {
-    let fixture = Fixture::new();
+    let fixture = Setup::default().verifying_idle_state().up();
     let mut job = migrate_after(&fixture, "socket.send_fds(carrier[0], [b'x'], [pairs[0][0].fileno()])");
     assert_eq!(job.run("os.write(socket.recv_fds(carrier[1], 1, 1)[1][0], b'sent') and len(pairs[0][1].recv(9))"), "4");
 }
 
 #[test]
 fn unchanged_ones_report_only_their_pending_events() {
-    let fixture = Fixture::new();
+    let fixture = Setup::default().verifying_idle_state().up();
     let mut job = start(&fixture);
     job.run("before = snapshot()");
     expect(&fixture, "A", &["move", "job", "B", "--dry-run"], 0);

@@ -13,7 +13,7 @@ use api::MigrationOutcome;
 use tests::fixture::text;
 use tests::python::{Python, expect};
 use tests::wait::wait_until;
-use tests::{Fixture, repetitions};
+use tests::{Fixture, Setup, repetitions};
 
 /// Returns the path of the binary.
 fn compile(fixture: &Fixture, name: &str) -> String {
@@ -48,7 +48,7 @@ macro_rules! programs {
     ($($name:ident),*) => {$(
         #[test]
         fn $name() {
-            migrate_busy(&Fixture::new(), stringify!($name));
+            migrate_busy(&Setup::default().unkind().up(), stringify!($name));
         }
     )*};
 }
@@ -60,8 +60,10 @@ fn a_user_of_direct_io_is_pre_copied() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &["-v", "/srv/data"]);
     job.run("memory = os.urandom(16 << 20); os.open('/srv/data/file', os.O_CREAT | os.O_DIRECT)");
-    match serde_json::from_str(&fixture.migd_output("A", &["move", "job", "B", "--json"])) {
-        Ok(MigrationOutcome::Moved(summary)) => assert!(summary.freeze_bytes < 4 << 20, "{summary:?}"),
-        other => panic!("{other:?}"),
+    for target in ["B", "A"] {
+        match serde_json::from_str(&fixture.migd_output("A", &["move", "job", target, "--json"])) {
+            Ok(MigrationOutcome::Moved(summary)) => assert!(summary.freeze_bytes < 4 << 20, "{summary:?}"),
+            other => panic!("{other:?}"),
+        }
     }
 }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use lab::Spec;
 use tests::Fixture;
-use tests::fixture::binary;
 use tests::python::{Python, expect};
 
 /// Keeps enough memory dirty for a second round of about two seconds.
@@ -14,12 +12,6 @@ ballast, is_changed = bytearray(os.urandom(16 << 20)), threading.Event()
 def dirty():
     while not is_changed.wait(0.05): ballast[:8 << 20:4096] = os.urandom(2048)
 threading.Thread(target=dirty).start()";
-
-/// A lab whose pauses trust the idle state, as those of a release build do.
-pub fn unverified() -> Fixture {
-    let spec = Spec::new(lab::unique_name("test")).expect("this program has a path");
-    Fixture::of_script(spec, &format!("MIGD_VERIFY_IDLE_STATE=0 exec {} \"$@\"", binary().display()))
-}
 
 /// Migrates a new job from A to B, and calls `change` in the second round.
 pub fn migrate_with_change(fixture: &Fixture, job: &mut Python, change: impl FnOnce(&mut Python)) {

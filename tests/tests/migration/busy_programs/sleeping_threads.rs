@@ -1,11 +1,10 @@
-//! Threads that are dumped before the pause, and events that end their sleep. The pause doesn't verify them here,
-//! because that stops them.
+//! Threads that are dumped before the pause, and events that end their sleep.
 
-use tests::Fixture;
 use tests::python::{Python, expect};
 use tests::wait::wait_until;
+use tests::{Fixture, Setup};
 
-use super::precopy::{migrate_with_change, unverified};
+use super::precopy::migrate_with_change;
 
 const SLEEPERS: &str = "
 import threading, time
@@ -27,22 +26,23 @@ fn start(fixture: &Fixture) -> Python {
     job
 }
 
-/// Runs `action` in the job's main thread during a migration.
+/// Runs `action` in the job's main thread during a migration, and migrates the job back.
 fn migrate_during(fixture: &Fixture, mut job: Python, action: &str) {
     job.run(&format!("def act(*_): {action}"));
     job.run("import signal; data = os.urandom(8 << 20); signal.signal(signal.SIGUSR1, act)");
     expect(fixture, "A", &["kill", "-s", "USR1", "job"], 0);
     expect(fixture, "A", &["move", "job", "B", "--bandwidth", "10MB/s", "--timeout", "2m"], 0);
+    fixture.move_job("job", "B", "A");
 }
 
 #[test]
-fn changes_by_other_threads_are_kept() {
-    super::migrate_busy(&unverified(), "sleepers");
+fn their_early_state_equals_a_full_dump() {
+    super::migrate_busy(&Setup::default().verifying_idle_state().up(), "sleepers");
 }
 
 #[test]
 fn a_write_to_the_timer_slack_is_kept() {
-    let fixture = unverified();
+    let fixture = Fixture::new();
     let mut job = start(&fixture);
     let thread = job.run("threads[0].native_id");
     let file = |node| {
@@ -51,12 +51,13 @@ fn a_write_to_the_timer_slack_is_kept() {
     };
     let on_source = file("A");
     migrate_with_change(&fixture, &mut job, |_| std::fs::write(on_source, "12345").expect("root may write it"));
-    assert_eq!(std::fs::read_to_string(file("B")).expect("the thread exists"), "12345\n");
+    fixture.move_job("job", "B", "A");
+    assert_eq!(std::fs::read_to_string(file("A")).expect("the thread exists"), "12345\n");
 }
 
 #[test]
 fn the_pause_omits_them() {
-    let fixture = unverified();
+    let fixture = Fixture::new();
     let mut job = start(&fixture);
     let freeze_bytes = |arguments: &[&str]| match serde_json::from_str(&fixture.migd_output("A", arguments)) {
         Ok(api::MigrationOutcome::Moved(summary)) => summary.freeze_bytes,
@@ -70,7 +71,7 @@ fn the_pause_omits_them() {
 
 #[test]
 fn an_abort_and_a_dry_run_release_them() {
-    let fixture = unverified();
+    let fixture = Fixture::new();
     let mut job = start(&fixture);
     let jobs = fixture.lab.jobs("A").expect("the daemon responds");
     let tasks = format!("/proc/{}/task", jobs[0].pid.expect("it runs"));
@@ -88,14 +89,14 @@ fn an_abort_and_a_dry_run_release_them() {
 
 #[test]
 fn an_execve_ends_them() {
-    let fixture = unverified();
+    let fixture = Fixture::new();
     migrate_during(&fixture, start(&fixture), "await_tracking(); os.execv('/bin/sleep', ['sleep', '1000'])");
     assert_eq!(fixture.migd_output("A", &["exec", "job", "sh", "-c", "cat /proc/2/task/*/comm"]), "sleep\n");
 }
 
 #[test]
 fn an_execve_completes_while_they_are_seized() {
-    let fixture = unverified();
+    let fixture = Fixture::new();
     let mut job = start(&fixture);
     job.run("for _ in range(1000): threading.Thread(target=wake.wait).start()");
     migrate_during(&fixture, job, "await_tracing(); os.execv('/bin/sleep', ['sleep', '1000'])");
@@ -105,7 +106,7 @@ fn an_execve_completes_while_they_are_seized() {
 /// Threads that wait for no futex are left to the freezes. The program calls execve(2) in a loop.
 #[test]
 fn an_execve_completes_during_a_freeze() {
-    let fixture = unverified();
+    let fixture = Fixture::new();
     let program = "
 import ctypes, os, sys
 libc = ctypes.CDLL(None)
@@ -123,7 +124,7 @@ os.execv(sys.executable, sys.orig_argv)";
 
 #[test]
 fn they_outlive_the_main_thread() {
-    let fixture = unverified();
+    let fixture = Fixture::new();
     migrate_during(&fixture, start(&fixture), "await_tracking(); ctypes.CDLL(None).syscall(60, 0)");
     let sleeping = "cat /proc/2/task/*/status | grep -c 'State:.[SR]'";
     assert_eq!(fixture.migd_output("A", &["exec", "job", "sh", "-c", sleeping]), "100\n");

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use api::{JobState, MigrationEvent, MigrationOptions, MigrationOutcome, ResolvedMove, request};
 use lab::{Spec, call, unique_name};
-use tests::Fixture;
 use tests::nodes::{nft, on_node};
 use tests::processes::{go_on, kill, stop};
+use tests::{Fixture, Setup};
 
 use super::job::{Job, NAME, Program, SLOW_BANDWIDTH};
 use super::round::{Fault, Moment, Node, Round, Victim};
@@ -46,7 +46,7 @@ pub enum Ending {
 impl Scenario {
     pub fn new(program: Program) -> Scenario {
         let spec = Spec { nodes: 3, ..Spec::new(unique_name("faults")).expect("this program has a path") };
-        let fixture = Fixture::of_with(spec, "--log debug");
+        let fixture = Setup::of(spec).daemon_arguments("--log debug").up();
         let job = Job::start(&fixture, "B", program);
         Scenario { fixture, job, at: ["B", "C"], target_shims: Vec::new() }
     }

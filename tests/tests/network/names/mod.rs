@@ -8,8 +8,8 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use name_server::NameServer;
-use tests::Fixture;
 use tests::python::{Python, assert_says, expect};
+use tests::{Fixture, Setup};
 
 /// The addresses that the nodes' name servers return for every outside name.
 const FROM_A: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
@@ -128,7 +128,7 @@ fn a_job_resolves_what_its_current_node_resolves() {
 
 #[test]
 fn jobs_resolve_each_other_without_a_daemon_and_nodes_serve_the_zone() {
-    let mut fixture = Fixture::with_daemon_arguments("--dns-listen 0.0.0.0:5353");
+    let mut fixture = Setup::default().daemon_arguments("--dns-listen 0.0.0.0:5353").up();
     use_stub_resolver(&fixture, "B", ".");
     let mut job = client(&fixture, "B", "app");
     assert_eq!(job.run("both('db.migd.internal')"), "code 3");

@@ -1,8 +1,8 @@
 //! How a job gets its engine, and keeps it.
 
-use tests::Fixture;
 use tests::python::{Python, assert_says};
 use tests::wait::wait_until;
+use tests::{Fixture, Setup};
 
 use super::{KERNEL, USER, assert_engine, inspect, migd, refused};
 
@@ -87,10 +87,7 @@ fn a_switch_outlasts_the_node() {
 
 #[test]
 fn the_default_of_a_node_applies_only_to_new_jobs() {
-    if std::env::var_os("MIGD_TEST_TCP").is_some() {
-        return eprintln!("skipped: MIGD_TEST_TCP sets the default of all nodes");
-    }
-    let fixture = Fixture::with_daemon_arguments("$([ $2 = A ] || echo --tcp kernel)");
+    let fixture = Setup::default().daemon_arguments("$([ $2 = A ] || echo --tcp kernel)").up();
     migd(&fixture, "run -d --name default --node B sleep 1000");
     migd(&fixture, "run -d --name explicit --node B --tcp user sleep 1000");
     migd(&fixture, "run -d --name arrived sleep 1000");

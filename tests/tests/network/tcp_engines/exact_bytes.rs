@@ -10,7 +10,7 @@ use fastrand::Rng;
 use lab::{DuplexFaults, Faults, Spec, unique_name};
 use tests::load::{self, Shared};
 use tests::pattern::Pattern;
-use tests::{Fixture, Load};
+use tests::{Load, Setup};
 
 use super::{KERNEL, USER, addresses, migd};
 
@@ -39,7 +39,7 @@ fn through_random_switches() {
 
 /// Starts a server with the kernel engine, and migrates it once for each of `engines`.
 fn migrate(seed: u64, engines: impl IntoIterator<Item = &'static str>) {
-    let fixture = Fixture::of(Spec { clients: 2, ..Spec::new(unique_name("engines")).unwrap() });
+    let fixture = Setup::of(Spec { clients: 2, ..Spec::new(unique_name("engines")).unwrap() }).up();
     // The link of client1 keeps its offloads.
     let faults = Faults { loss: 0.01, delay: Duration::from_millis(1), ..Faults::default() };
     let _link = fixture.lab.degrade("client2", DuplexFaults::symmetric(faults), seed).unwrap();

@@ -6,11 +6,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use lab::{Spec, unique_name};
-use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{Process, REDIS, REDIS_PORT};
 use tests::python::{Python, assert_says};
 use tests::wait::{TIMEOUT, wait_until};
+use tests::{Fixture, Setup};
 
 use super::{KERNEL, addresses, migd};
 
@@ -69,7 +69,7 @@ fn outgoing_connections_survive() {
 
 #[test]
 fn published_ports_and_access_rules_apply() {
-    let fixture = Fixture::of(Spec { clients: 2, ..Spec::new(unique_name("engines")).unwrap() });
+    let fixture = Setup::of(Spec { clients: 2, ..Spec::new(unique_name("engines")).unwrap() }).up();
     let rules = format!("-p 8080:{REDIS_PORT} --allow {}:{REDIS_PORT}", fixture.client_address());
     migd(&fixture, &format!("run -d --name job --tcp kernel {rules} -- {}", REDIS.join(" ")));
     let published = |node| SocketAddr::from((fixture.lab.layout().member(node).unwrap().address, 8080));

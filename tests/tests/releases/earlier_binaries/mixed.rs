@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use api::JobView;
 use lab::{Disks, Spec, Storage, unique_name};
-use tests::Fixture;
 use tests::fixture::binary;
 use tests::wait::wait_until;
+use tests::{Fixture, Setup};
 
 /// An earlier release.
 #[derive(Clone, Copy)]
@@ -21,6 +21,7 @@ pub struct Release {
 pub const FIRST: Release = Release { version: "0.1.0", variable: "MIGD_FORMER", has_certificates: false };
 pub const SECOND: Release = Release { version: "0.2.0", variable: "MIGD_SECOND", has_certificates: true };
 pub const THIRD: Release = Release { version: "0.3.0", variable: "MIGD_THIRD", has_certificates: true };
+pub const FOURTH: Release = Release { version: "0.4.0", variable: "MIGD_FOURTH", has_certificates: true };
 
 impl Release {
     pub fn binary(self) -> PathBuf {
@@ -43,7 +44,7 @@ impl Mixed {
             binary().display(),
             release.binary().display()
         );
-        Mixed { fixture: Fixture::of_script_on(spec, &script, Storage::new(disks).share(release.binary())) }
+        Mixed { fixture: Setup::of(spec).script(&script).disks(Storage::new(disks).share(release.binary())).up() }
     }
 
     pub fn upgrade(&mut self, nodes: &[&str]) {

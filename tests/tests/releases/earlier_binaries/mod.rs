@@ -4,6 +4,7 @@
 
 mod files;
 mod mixed;
+mod standby;
 mod states;
 
 use std::net::SocketAddr;
@@ -12,7 +13,7 @@ use lab::Disks;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, binary};
 
-use mixed::{FIRST, Mixed, Release, SECOND, THIRD};
+use mixed::{FIRST, FOURTH, Mixed, Release, SECOND, THIRD};
 
 const NODES: [&str; 3] = ["A", "B", "C"];
 
@@ -78,6 +79,12 @@ fn a_cluster_of_the_second_release_is_upgraded_node_by_node() {
 #[ignore = "slow: needs earlier releases"]
 fn a_cluster_of_the_third_release_is_upgraded_node_by_node() {
     upgrade_node_by_node(THIRD, NODES);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn a_cluster_of_the_fourth_release_is_upgraded_node_by_node() {
+    upgrade_node_by_node(FOURTH, NODES);
 }
 
 #[test]
@@ -193,6 +200,12 @@ fn the_node_with_the_store_of_the_third_release_is_upgraded_last() {
 
 #[test]
 #[ignore = "slow: needs earlier releases"]
+fn the_node_with_the_store_of_the_fourth_release_is_upgraded_last() {
+    upgrade_node_by_node(FOURTH, ["C", "B", "A"]);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
 fn a_shim_of_the_first_release_is_renewed_in_place() {
     renew_shim_in_place(FIRST);
 }
@@ -211,8 +224,24 @@ fn a_shim_of_the_third_release_is_renewed_in_place() {
 
 #[test]
 #[ignore = "slow: needs earlier releases"]
+fn a_shim_of_the_fourth_release_is_renewed_in_place() {
+    renew_shim_in_place(FOURTH);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
 fn images_and_volumes_are_exchanged_with_the_third_release() {
-    let mut lab = Mixed::new(THIRD, 2, Disks::Separate);
+    exchange_images_and_volumes(THIRD);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn images_and_volumes_are_exchanged_with_the_fourth_release() {
+    exchange_images_and_volumes(FOURTH);
+}
+
+fn exchange_images_and_volumes(release: Release) {
+    let mut lab = Mixed::new(release, 2, Disks::Separate);
     lab.upgrade(&["A"]);
     let fixture = &lab.fixture;
     let migd = |line: String| fixture.migd_output("A", &line.split(' ').collect::<Vec<_>>());

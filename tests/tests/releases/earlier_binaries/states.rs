@@ -1,11 +1,11 @@
-//! A cluster of release 0.3 with jobs in every state is upgraded node by node, under an open connection.
+//! A cluster of an earlier release with jobs in every state is upgraded node by node, under an open connection.
 
 use lab::Disks;
 use tests::counter::Counter;
 use tests::python::expect;
 use tests::wait::wait_until;
 
-use super::mixed::{Mixed, THIRD};
+use super::mixed::{FOURTH, Mixed, Release, THIRD};
 
 const JOBS: [&str; 7] = ["running", "stopped", "exited", "moved", "started-on", "restarting", "checkpointed"];
 /// Fails at once while its volume has the file `fail`.
@@ -18,8 +18,18 @@ fn migd(lab: &Mixed, line: &str, more: &[&str]) -> String {
 
 #[test]
 #[ignore = "slow: needs earlier releases"]
-fn every_job_starts_moves_and_has_its_data_afterwards() {
-    let mut lab = Mixed::new(THIRD, 3, Disks::Separate);
+fn every_job_of_the_third_release_starts_moves_and_has_its_data_afterwards() {
+    upgrade_with_jobs(THIRD);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn every_job_of_the_fourth_release_starts_moves_and_has_its_data_afterwards() {
+    upgrade_with_jobs(FOURTH);
+}
+
+fn upgrade_with_jobs(release: Release) {
+    let mut lab = Mixed::new(release, 3, Disks::Separate);
     let mut counter = Counter::new(&lab.fixture, lab.fixture.serve_redis());
     let (root, file) = (lab.fixture.path("root"), lab.fixture.path("job"));
     lab.fixture.sh("A", &format!("mkdir -p {root}/bin; cp /bin/busybox {root}/bin; for p in sh cat sleep; do ln -s busybox {root}/bin/$p; done"));

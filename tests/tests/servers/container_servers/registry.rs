@@ -57,6 +57,19 @@ impl Registry {
         Registry { address, certificate, logins, server: Some(server) }
     }
 
+    /// Copies an image to this registry.
+    pub fn push(&self, fixture: &Fixture, source: &str, tag: &str) {
+        let mut skopeo = Command::new("skopeo");
+        self.authorize(&mut skopeo).args([
+            "copy",
+            "--preserve-digests",
+            source,
+            &format!("docker://{}", self.name(tag)),
+        ]);
+        let output = fixture.client().run(|| skopeo.output()).expect("skopeo starts");
+        assert!(output.status.success(), "{skopeo:?}: {}", text(&output.stderr));
+    }
+
     /// The full name of an image in this registry.
     pub fn name(&self, tag: &str) -> String {
         format!("{}/tests/{tag}:latest", self.address)

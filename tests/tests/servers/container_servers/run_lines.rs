@@ -77,7 +77,7 @@ const LINES: [(&str, &str, &str); 36] = [
 fn run_lines_have_the_same_effects_as_with_podman() {
     let site = Site::with_images(&[]);
     let config = json!({ "Cmd": ["sleep", "1000"], "Volumes": { "/srv/data": {} }, "StopSignal": "SIGKILL" });
-    site.push(&image::build(&site.fixture, "box", "touch new", config), "box");
+    site.registry.push(&site.fixture, &image::build(&site.fixture, "box", "touch new", config), "box");
     let (image, mut differences) = (site.registry.name("box"), Vec::new());
     for (options, change, script) in LINES {
         let (words, script) = (Vec::from_iter(options.split(' ')), format!("{FUNCTIONS}\n{script}"));

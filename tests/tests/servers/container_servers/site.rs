@@ -23,16 +23,9 @@ impl Site {
         let fixture = Fixture::new();
         let site = Site { registry: Registry::start(&fixture), fixture };
         for tag in tags {
-            site.push(&source(tag), tag);
+            site.registry.push(&site.fixture, &source(tag), tag);
         }
         site
-    }
-
-    /// Copies an image to the registry.
-    pub fn push(&self, source: &str, tag: &str) {
-        let mut skopeo = Command::new("skopeo");
-        skopeo.args(["copy", "--preserve-digests", source, &format!("docker://{}", self.registry.name(tag))]);
-        self.succeed("client1", self.registry.authorize(&mut skopeo));
     }
 
     /// The `migd` command for a node, with access to the registry.

@@ -73,8 +73,10 @@ fn equals_umoci(tag: &str) {
     assert!(!expected.contains("replaced/old") && !expected.contains("samples/removed"));
 
     assert_same(&list(&site), &expected, "A");
-    site.move_job(JOB, "B");
-    assert_same(&list(&site), &expected, "B");
+    for node in ["B", "A"] {
+        site.move_job(JOB, node);
+        assert_same(&list(&site), &expected, node);
+    }
 }
 
 /// Starts a job that runs as root and changes no file.

@@ -1,12 +1,12 @@
 //! A client that uses nginx's WebDAV module as a database, with a file for each key.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
-use super::clients::Client;
+use super::clients::{Client, line};
 
 /// One HTTP/1.1 connection.
 pub struct WebDav(BufReader<TcpStream>);
@@ -22,9 +22,9 @@ impl WebDav {
     fn request(&mut self, method: &str, file: &str, body: &str) -> Result<String> {
         let request = format!("{method} /{file} HTTP/1.1\r\nHost: web\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         self.0.get_mut().write_all(request.as_bytes())?;
-        let status = self.line()?;
+        let status = line(&mut self.0)?;
         let (mut length, mut is_chunked) = (0, false);
-        while let Some((name, value)) = self.line()?.split_once(": ") {
+        while let Some((name, value)) = line(&mut self.0)?.split_once(": ") {
             match name {
                 "Content-Length" => length = value.parse()?,
                 "Transfer-Encoding" => is_chunked = true,
@@ -42,9 +42,9 @@ impl WebDav {
     fn chunks(&mut self) -> Result<String> {
         let mut body = String::new();
         loop {
-            let length = usize::from_str_radix(&self.line()?, 16)?;
+            let length = usize::from_str_radix(&line(&mut self.0)?, 16)?;
             body += &self.bytes(length)?;
-            self.line()?;
+            line(&mut self.0)?;
             if length == 0 {
                 return Ok(body);
             }
@@ -55,12 +55,6 @@ impl WebDav {
         let mut bytes = vec![0; length];
         self.0.read_exact(&mut bytes)?;
         Ok(String::from_utf8(bytes)?)
-    }
-
-    fn line(&mut self) -> Result<String> {
-        let mut line = String::new();
-        ensure!(self.0.read_line(&mut line)? > 0, "the connection was closed");
-        Ok(line.trim_end().to_owned())
     }
 
     fn listing(&mut self) -> Result<Vec<Value>> {

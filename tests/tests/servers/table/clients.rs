@@ -1,10 +1,15 @@
 //! Clients that use each database as a map from numbers to words.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 
 use anyhow::{Result, bail, ensure};
+use tests::Fixture;
 use tests::fixture::text;
+use tests::wait::eventually;
+
+/// Begins a session on a new connection.
+pub type Open = fn(TcpStream) -> Result<Box<dyn Client>>;
 
 /// A connection to a database.
 pub trait Client: Send {
@@ -22,7 +27,16 @@ pub trait Client: Send {
     fn check(&mut self) -> Result<()>;
 }
 
-fn line(stream: &mut BufReader<TcpStream>) -> Result<String> {
+/// Connects as soon as the server responds. Returns the client with its socket.
+pub fn connect(fixture: &Fixture, server: SocketAddr, open: Open) -> (Box<dyn Client>, TcpStream) {
+    let attempt = || {
+        let socket = fixture.connect(server)?;
+        anyhow::Ok((open(socket.try_clone()?)?, socket))
+    };
+    eventually(|| attempt().map_err(|error| format!("{server}: {error:#}")))
+}
+
+pub fn line(stream: &mut BufReader<TcpStream>) -> Result<String> {
     let mut line = String::new();
     stream.read_line(&mut line)?;
     ensure!(line.ends_with('\n'), "the connection was closed");
