@@ -1,6 +1,6 @@
 # `make help` lists the main targets, and `make help-all` also those in .ci/make. CI runs `make test`.
 
-CARGO ?= cargo
+export CARGO ?= cargo
 TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
 # The optimized binary, and the one that the demo and the tests share.
 MIGD := $(TARGET_DIR)/release/migd
@@ -12,12 +12,11 @@ COMPILER_MEMORY := MALLOC_CONF=thp:always,metadata_thp:always
 DATASET_MB ?= 0
 
 # Tools that the set-up installs.
-TOOLS := $(TARGET_DIR)/tools
-export PATH := $(PATH):$(TOOLS)/bin
-HAS_NEXTEST := $(shell PATH="$(PATH)" $(CARGO) nextest --version 2>/dev/null)
+export TOOLS ?= $(TARGET_DIR)/tools
+export PATH := $(TOOLS)/first:$(PATH):$(TOOLS)/bin
 # With `--workspace`, dependencies always get the same features and are built once.
-TEST := $(CARGO) test --workspace
-NEXTEST := $(CARGO) nextest run --workspace
+TEST := .ci/cargo test --workspace
+RUN := .ci/tests
 
 # Debian packages. Their services are not started.
 DEMO_PACKAGES := redis-server
@@ -29,6 +28,7 @@ TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk 
 TEST_PACKAGES += etcd-server iptables nftables bird2 libfaketime gdb openssl iproute2 jq prometheus
 # Containers: the transport of images, a reference unpacker, a registry, and the program for --init.
 TEST_PACKAGES += skopeo umoci docker-registry catatonit
+export TEST_PACKAGES
 
 all: build
 
@@ -44,23 +44,26 @@ help: ## List the main targets
 help-all: ## Also list the long test runs, the measurements and the generators
 	@$(call list-targets,$(MAKEFILE_LIST))
 
-demo: quick demo-packages ## Migrate a redis between two nodes under load (needs root)
+demo: demo-requirements demo-packages quick ## Migrate a redis between two nodes under load (needs root)
 	@echo "This is the development build. The optimized one (make build) pauses for less time."
 	$(QUICK) demo --dataset-mb $(DATASET_MB)
 
-kubernetes-demo: quick-kubernetes ## Drain a Kubernetes node under a redis with a connected client (needs root)
+kubernetes-demo: demo-requirements quick-kubernetes ## Drain a Kubernetes node under a redis with a connected client (needs root)
 	BINARIES=$(dir $(QUICK)) tests/kubernetes/demo
 
 # Selecting the package keeps the features that only migd-kubernetes needs out of its dependencies.
 build: ## Build the optimized binary
 	$(COMPILER_MEMORY) $(CARGO) build --release -p migd --bin migd
 
+build-kubernetes:
+	$(COMPILER_MEMORY) $(CARGO) build --release -p migd-kubernetes
+
 # Selecting a test gives the dependencies the features that they have in the tests, which then reuse this build.
 quick: ## Build the development binary for the demo and the tests
-	$(COMPILER_MEMORY) $(CARGO) build --workspace --bin migd --test reference
+	$(COMPILER_MEMORY) .ci/cargo build --workspace --bin migd --test migd
 
 quick-kubernetes:
-	$(COMPILER_MEMORY) $(CARGO) build --workspace --bin migd --bin migd-kubernetes --test reference
+	$(COMPILER_MEMORY) .ci/cargo build --workspace --bin migd --bin migd-kubernetes --test migd
 
 install: build ## Install migd, its man pages and shell completions under PREFIX (default: /usr/local)
 	install -D $(MIGD) $(DESTDIR)$(PREFIX)/bin/migd
@@ -89,22 +92,24 @@ kubernetes-image: dist ## Build the Helm chart's image as the OCI archive target
 check test unit: export PROPTEST_RNG_SEED ?= 1
 check test unit: export PROPTEST_CASES ?= 64
 
-check: quick-lint test-packages ## Run the lints and the unit tests (needs root)
-	$(if $(HAS_NEXTEST),$(NEXTEST) --lib --profile check,$(TEST) --lib)
+check: test-requirements quick-lint test-packages ## Run the lints and the unit tests
+	$(RUN) --lib --profile check
 
 ifndef TESTS
-test: quick-lint test-packages helm demo ## Add the demo and the system tests (needs root); TESTS='FILE [NAME]' runs only those
-	$(COMPILER_MEMORY) $(TEST) --no-run
-	$(if $(HAS_NEXTEST),$(TEST) --doc && $(NEXTEST),$(TEST) --no-fail-fast -- --test-threads=2)
+test: test-requirements text-lint ## Add the demo and the system tests, which need root; TESTS='FILE [NAME]' runs only those
+	@$(MAKE) --no-print-directory test-packages helm & installing=$$!; \
+		$(MAKE) --no-print-directory test-build; status=$$?; wait $$installing && exit $$status
+	@if [ -z "$$(.ci/requirements unmet lab)" ]; then $(QUICK) demo; else echo "The demo is skipped."; fi
+	$(TEST) --doc
+	$(RUN) --promises
 else
-test: quick test-packages
-	$(if $(HAS_NEXTEST),$(NEXTEST) --test $(TESTS) $(if $(SLOW),--profile slow --run-ignored all),\
-		$(TEST) --test $(TESTS) -- --test-threads=2 $(if $(SLOW),--include-ignored --skip bench_ --skip generate_))
+test: test-requirements test-packages quick
+	$(RUN) $(TESTS) $(if $(SLOW),--profile slow --ignored=all)
 endif
 
-test-all: ## Run all other tests, resuming after the parts that have passed (needs root; PARTS='faults releases')
+test-all: demo-requirements ## Run all other tests at a commit with its optimized binaries, resuming after the parts that have passed (needs root; PARTS='faults releases', COMMIT=HEAD)
 	$(if $(filter-out $(ALL_PARTS),$(PARTS)),$(error PARTS must be among: $(ALL_PARTS)))
-	@EXCLUSIVE_PARTS='$(EXCLUSIVE_PARTS)' .ci/test-all $(TARGET_DIR)/test-all $(PARTS)
+	@EXCLUSIVE_PARTS='$(EXCLUSIVE_PARTS)' .ci/test-all $(TARGET_DIR)/test-all $(or $(COMMIT),HEAD) $(PARTS)
 
 lint: quick-lint rustdoc ## Check formatting, links, the benchmark page, Clippy and rustdoc
 
@@ -112,7 +117,7 @@ fmt: ## Format the source
 	$(CARGO) fmt --all
 
 reference: ## Regenerate the command and configuration reference from the source
-	UPDATE_REFERENCE=1 $(TEST) --test reference
+	UPDATE_REFERENCE=1 $(RUN) reference
 	tests/servers/page
 
 text-lint:
@@ -122,8 +127,10 @@ text-lint:
 	docs/benchmarks/update --check
 	tests/servers/page --check
 
-quick-lint: text-lint
-	$(COMPILER_MEMORY) $(CARGO) clippy --workspace --all-targets -- -D warnings
+quick-lint: text-lint test-build
+
+test-build:
+	$(COMPILER_MEMORY) .ci/lint
 
 rustdoc:
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
@@ -131,7 +138,14 @@ rustdoc:
 helm:
 	@command -v helm >/dev/null || { command -v micromamba >/dev/null && mkdir -p $(TOOLS)/bin && \
 		micromamba create --quiet --yes --channel conda-forge --prefix $(TOOLS)/helm kubernetes-helm && \
-		ln -sf ../helm/bin/helm $(TOOLS)/bin/; } || echo "Helm is missing, so the tests don't render the chart"
+		ln -sf ../helm/bin/helm $(TOOLS)/bin/; } || true
+
+demo-requirements:
+	@.ci/requirements demo
+
+test-requirements:
+	@.ci/requirements test
+	@WILL_INSTALL=1 $(RUN) --announce
 
 demo-packages:
 	@.ci/packages $(DEMO_PACKAGES)
@@ -139,5 +153,8 @@ demo-packages:
 bench-packages:
 	@.ci/packages $(BENCH_PACKAGES)
 
+# Nothing is installed on a machine that can't run labs. The tests start Debian's Python, which has their modules, even
+# if a version manager's wrapper precedes it.
 test-packages:
-	@.ci/packages $(TEST_PACKAGES)
+	@[ -n "$$(WILL_INSTALL=1 .ci/requirements unmet lab)" ] || .ci/packages $(TEST_PACKAGES)
+	@mkdir -p $(TOOLS)/first && ln -sf /usr/bin/python3 $(TOOLS)/first/

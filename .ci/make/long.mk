@@ -1,6 +1,8 @@
 # Targets for one subject each: its tests at full length, its measurements, or its generated files. They print their
 # progress and have no timeout.
 
+LIVE := $(RUN) --live
+
 MPI_PACKAGES := gcc mpich libmpich-dev openmpi-bin libopenmpi-dev
 SERVER_PACKAGES := python3-sqlalchemy liblucene8-java dovecot-imapd jupyter-server python3-ipykernel \
 	minetest-server apache2 php-fpm mariadb-server rabbitmq-server python3-requests python3-websocket python3-pymysql python3-celery
@@ -8,18 +10,18 @@ WEEK_PACKAGES := python3-psycopg2 python3-redis logrotate
 
 unit: nextest test-packages ## Run the tests of all crates, without the system tests (needs root)
 	$(TEST) --doc
-	$(NEXTEST) -E 'not package(tests)'
+	$(RUN) -E 'not package(tests)'
 
 system: nextest test-packages ## Run the system tests, and unless SHORT=1 all process states and databases (needs root)
-	$(NEXTEST) -E 'package(tests)'
-	$(if $(filter 1,$(SHORT)),,$(NEXTEST) --profile slow --run-ignored only -E '$(FILTER_states) | $(FILTER_databases)')
+	$(RUN) -E 'package(tests)'
+	$(if $(filter 1,$(SHORT)),,$(RUN) --profile slow --ignored=only -E '$(FILTER_states) | $(FILTER_databases)')
 
 differential: ## Send the same packets to Linux's TCP and to netstack, and compare the responses (needs root)
-	$(CARGO) build --workspace --example netplane
-	$(TEST) --test differential
+	.ci/cargo build --workspace --example netplane
+	$(LIVE) differential
 
 compliance: ## List each RFC requirement with the code that meets it and its test
-	$(TEST) --test compliance -- --nocapture --test-threads=1
+	$(LIVE) compliance --threads=1
 
 libraries: ## Package netstack, handoff and cluster-addr, and build each from its archive
 	$(CARGO) package --allow-dirty --package netstack --package handoff --package cluster-addr
@@ -30,87 +32,84 @@ SOAK_FILES_SEED ?= $(shell date +%s)
 SOAK_FILES = FILES_SEED=$(SOAK_FILES_SEED) FILES_SECONDS=$(or $(SOAK_FILES_SECONDS),300)
 
 soak: quick test-packages ## Run the simulations and property tests at length, with new seeds (needs root)
-	SIMULATOR_WORLDS=$(or $(SOAK_WORLDS),30000) $(CARGO) test --release --package netstack --test stack -- --nocapture simulator::
-	SIMULATED_MOVES=$(or $(SOAK_MOVES),1000000) $(CARGO) test --release --package handoff --test simulation
+	SIMULATOR_WORLDS=$(or $(SOAK_WORLDS),30000) $(CARGO) test --release --package netstack --test netstack -- --nocapture simulator::
+	SIMULATED_MOVES=$(or $(SOAK_MOVES),1000000) $(CARGO) test --release --package handoff --test handoff -- simulation::
 	$(MAKE) histories
-	CUTS=$(or $(SOAK_CUTS),100000) $(CARGO) test --release --package netstack --test stack -- --nocapture cuts::
+	CUTS=$(or $(SOAK_CUTS),100000) $(CARGO) test --release --package netstack --test netstack -- --nocapture cuts::
 	PROPTEST_CASES=$(or $(SOAK_CASES),20000) $(CARGO) test --workspace --exclude tests
-	$(TEST) --test whole -- --ignored post_copy
-	$(SOAK_FILES) $(TEST) --test transfer -- --nocapture random_operations
-	$(SOAK_FILES) $(TEST) --test file_operations -- --include-ignored --nocapture
+	$(LIVE) whole --ignored=only post_copy
+	$(SOAK_FILES) $(LIVE) transfer random_operations
+	$(SOAK_FILES) $(LIVE) file_operations --ignored=all
 
 histories: ## Simulate a million histories of commands and failures on three nodes (HISTORIES=N; HISTORY=SEED prints one)
-	HISTORIES=$(or $(HISTORIES),1000000) $(CARGO) test --release --package lifecycle --test simulation -- --nocapture
+	HISTORIES=$(or $(HISTORIES),1000000) $(CARGO) test --release --package lifecycle --test lifecycle -- --nocapture simulation::
 
 random-operator: quick test-packages ## Issue random commands in a lab while nodes, disks and the store fail, for 100 rounds on each store (needs root; ROUNDS=N, SEED=N)
-	ROUNDS=$(or $(ROUNDS),100) SEED=$(or $(SEED),$$(date +%s)) $(TEST) --test random_operator -- \
-		--ignored --nocapture --test-threads=1
+	ROUNDS=$(or $(ROUNDS),100) SEED=$(or $(SEED),$$(date +%s)) $(LIVE) random_operator --ignored=only --threads=1
 
 soak-addresses: ## Simulate 200 nodes that allocate addresses under crashes and partitions (SEEDS=N, FIRST=N)
 	SIM_SEEDS=$(or $(SEEDS),1000) SIM_FIRST=$(or $(FIRST),1) SIM_NODES=200 SIM_TAKES=60000 \
-		$(CARGO) test --release --package cluster-addr --test simulation -- --nocapture no_address_is_given_out_twice
+		$(CARGO) test --release --package cluster-addr --test cluster-addr -- --nocapture no_address_is_given_out_twice
 
 net-threads: build test-packages ## Test the socket calls, floods and migrations with four net threads, and measure their scaling (needs root, 20 minutes; THREAD_MIGRATIONS=N)
-	$(CARGO) build --workspace --example netplane
-	NETPLANE_THREADS=4 $(TEST) --test net_plane --test differential -- --include-ignored --test-threads=1
+	.ci/cargo build --workspace --example netplane
+	NETPLANE_THREADS=4 $(LIVE) netplane --ignored=all --threads=1
 	$(MIGD) bench flood --net-threads 4
-	MIGD_BINARY=$(MIGD) MIGRATIONS=$(or $(THREAD_MIGRATIONS),1000) $(TEST) --test net_threads -- \
-		--include-ignored --test-threads=1 --nocapture
+	MIGD_BINARY=$(MIGD) MIGRATIONS=$(or $(THREAD_MIGRATIONS),1000) $(LIVE) net_threads --ignored=all --threads=1
 
 tcp-engines: build test-packages ## Migrate 1,000 times under bulk transfers, churn and packet loss, switching TCP engines at random (needs root; ENGINE_MIGRATIONS=N, SEED=N)
-	MIGD_BINARY=$(MIGD) MIGRATIONS=$(or $(ENGINE_MIGRATIONS),1000) SEED=$(or $(SEED),$$(date +%s)) $(TEST) --test tcp_engines -- \
-		--ignored --nocapture through_random_switches
+	MIGD_BINARY=$(MIGD) MIGRATIONS=$(or $(ENGINE_MIGRATIONS),1000) SEED=$(or $(SEED),$$(date +%s)) $(LIVE) tcp_engines --ignored=only through_random_switches
 
 # FAULT_SECONDS is the duration of each SIGSTOP or partition. FAULT_TESTS selects tests by name: survives_every_fault,
 # cancel, throttling, post_copy, or a step such as freeze.
 faults: quick test-packages ## Inject kill -9, SIGSTOP, partitions and cancels at each step of a migration (needs root, 20 minutes; FAULT_TESTS=NAME)
-	FAULT_SECONDS=$(or $(FAULT_SECONDS),20) $(TEST) --test faults -- \
-		--ignored --nocapture --test-threads=4 $(FAULT_TESTS)
+	FAULT_SECONDS=$(or $(FAULT_SECONDS),20) $(LIVE) faults --ignored=only --threads=4 $(FAULT_TESTS)
 
 # DATABASE_MIGRATIONS is how often each database migrates by `move`, and again by `drain`.
 databases: quick test-packages ## Migrate PostgreSQL, redis, SQLite and LMDB 40 times each between separate and between cloned disks, and check every write (needs root)
-	MIGRATIONS=$(or $(DATABASE_MIGRATIONS),20) $(TEST) --test databases -- --ignored --test-threads=2 --nocapture
+	MIGRATIONS=$(or $(DATABASE_MIGRATIONS),20) $(LIVE) databases --ignored=all --threads=2
 
 mpi: quick ## Run the guide "MPI programs": move and balance the ranks of MPICH and Open MPI (needs root and two CPUs)
 	@.ci/packages $(MPI_PACKAGES)
-	$(TEST) --test mpi -- --ignored --test-threads=1 --nocapture
+	$(LIVE) mpi --ignored=only --threads=1
 
 upgrades: quick test-packages ## Upgrade a Python, a Go and an nginx server 200 times each under wrk (needs root, ten minutes; UPGRADES=N)
-	$(TEST) --test upgrade -- --ignored --test-threads=1 --nocapture
+	$(LIVE) upgrade --ignored=only --threads=1
 
 monitoring: quick test-packages ## Let Prometheus scrape a lab during migrations, and run the dashboard's queries (needs root, two minutes)
-	$(TEST) --test monitoring -- --include-ignored --test-threads=2 --nocapture
+	$(LIVE) monitoring --ignored=all --threads=2
 
 examples: quick test-packages ## Run the examples of the help and the manual in labs (needs root, five minutes; EXAMPLES=TEXT selects by source)
-	EXAMPLES='$(EXAMPLES)' $(TEST) --test command_line -- --ignored --nocapture
+	EXAMPLES='$(EXAMPLES)' $(LIVE) command_line --ignored=only
 
 week: quick test-packages ## Run the guide "Running services" under load: crashes, power cuts, drains and an upgrade (needs root)
 	@.ci/packages $(WEEK_PACKAGES)
-	$(TEST) --test operator_week -- --ignored --nocapture
+	$(LIVE) operator_week --ignored=only
 
 outages: quick test-packages ## Kill one of three nodes permanently while 20 jobs serve and two migrate (needs root, half an hour; ROUNDS=N)
-	ROUNDS=$(or $(ROUNDS),50) $(TEST) --test outages -- --ignored --nocapture
+	ROUNDS=$(or $(ROUNDS),50) $(LIVE) outages --ignored=only
 
 replicas: quick test-packages ## Test failing members of the store (needs root, 3 minutes); with OTHER_ETCD=DIR of the next version, also both together
-	$(TEST) --test replicas -- --ignored --test-threads=2 $(if $(OTHER_ETCD),,--skip _etcd_)
+	$(LIVE) replicas --ignored=only --threads=2 $(if $(OTHER_ETCD),,--skip _etcd_)
 
 cloud: quick test-packages ## Drain, reboot and cut off the nodes of an imitated cloud under load (needs root)
-	$(TEST) --test cloud -- --include-ignored --test-threads=2 --nocapture
+	$(LIVE) cloud --ignored=all --threads=2
 
 # The binaries of the earlier releases. By default they are built from their commits.
 BUILT_RELEASE := $(TARGET_DIR)/releases/%/migd
 MIGD_FORMER ?= $(TARGET_DIR)/releases/4a4840d/migd
 MIGD_SECOND ?= $(TARGET_DIR)/releases/b9b7d21/migd
 MIGD_THIRD ?= $(TARGET_DIR)/releases/3acf429/migd
-RELEASES := $(MIGD_FORMER) $(MIGD_SECOND) $(MIGD_THIRD)
+MIGD_FOURTH ?= $(TARGET_DIR)/releases/dcb752f/migd
+RELEASES := $(MIGD_FORMER) $(MIGD_SECOND) $(MIGD_THIRD) $(MIGD_FOURTH)
 MISSING_RELEASES := $(patsubst $(BUILT_RELEASE),%,$(filter $(BUILT_RELEASE),$(filter-out $(wildcard $(RELEASES)),$(RELEASES))))
-WITH_RELEASES := $(foreach name,MIGD_FORMER MIGD_SECOND MIGD_THIRD,$(name)=$(abspath $($(name))))
+WITH_RELEASES := $(foreach name,MIGD_FORMER MIGD_SECOND MIGD_THIRD MIGD_FOURTH,$(name)=$(abspath $($(name))))
 
 $(BUILT_RELEASE):
 	$(COMPILER_MEMORY) .ci/earlier-release $* $(TARGET_DIR)/releases
 
 releases: quick test-packages $(RELEASES) ## Upgrade clusters of the earlier releases under running jobs (needs root; builds each once)
-	$(WITH_RELEASES) $(TEST) --test releases -- --ignored --nocapture --test-threads=2
+	$(WITH_RELEASES) $(LIVE) releases --ignored=only --threads=2
 
 # Seconds per fuzz target, and the targets (default: all).
 FUZZ_SECONDS ?= 300
@@ -130,8 +129,7 @@ CONTAINER_TESTS ?=
 containers: build test-packages ## Migrate five servers from container images, compare with umoci and podman, and measure (needs root, 20 minutes; ROUND_TRIPS=N, CONTAINER_TESTS=figures)
 	@.ci/packages $(CONTAINER_PACKAGES)
 	tests/images/build $(IMAGES) redis nginx postgresql jvm static $(if $(filter figures%,$(or $(CONTAINER_TESTS),figures)),large)
-	MIGD_BINARY=$(MIGD) IMAGES=$(abspath $(IMAGES)) $(TEST) --test container_servers -- \
-		--ignored --test-threads=1 --nocapture $(CONTAINER_TESTS)
+	MIGD_BINARY=$(MIGD) IMAGES=$(abspath $(IMAGES)) $(LIVE) container_servers --ignored=only --threads=1 $(CONTAINER_TESTS)
 
 # The directory of the VM image, and the cases to run (default: all).
 MACHINES ?= $(HOME)/.cache/migd/machines
@@ -147,48 +145,54 @@ machines: deb $(if $(filter kubernetes,$(or $(CASES),kubernetes)),kubernetes-ima
 	IMAGES=$(IMAGES) BINARIES=$(TARGET_DIR)/$(PACKAGE_PROFILE:dev=debug) \
 		tests/machines/run $(MACHINES) $(PACKAGE_DIR)/migd_$(PACKAGE_VERSION)_amd64.deb $(CASES)
 
+# The directory of Debian 12's kernel and of the disk that it boots.
+OLD_KERNEL ?= $(TARGET_DIR)/old-kernel
+
+old-kernel: test-packages ## Run the tests that depend on the kernel in a VM with Linux 6.1 and huge pages (needs root; TESTS='FILE [NAME]')
+	@.ci/packages qemu-system-x86 e2fsprogs kmod cpio rsync
+	tests/machines/old-kernel $(OLD_KERNEL) $(TESTS)
+
 stack: build test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)
-	MIGD_BINARY=$(MIGD) $(TEST) --test names -- --ignored --test-threads=1 --nocapture
+	MIGD_BINARY=$(MIGD) $(LIVE) names --ignored=only --threads=1
 
 balancing: build test-packages ## Measure the balancer on nodes with CPUs of their own (needs root, an idle machine and 10 minutes; BALANCING="too_many memory batch")
-	MIGD_BINARY=$(MIGD) $(TEST) --test balancing -- --ignored --test-threads=1 --nocapture $(BALANCING)
+	MIGD_BINARY=$(MIGD) $(LIVE) balancing --ignored=only --threads=1 $(BALANCING)
 
 many-jobs: build ## Time `migd ps` and the completion of job names with 1,000 jobs on three nodes (needs root and 4 GB; JOBS=N)
-	MIGD_BINARY=$(MIGD) JOBS=$(JOBS) $(TEST) --test lifecycle -- --ignored --nocapture
+	MIGD_BINARY=$(MIGD) JOBS=$(JOBS) $(LIVE) lifecycle --ignored=only
 
 many-nodes: build test-packages ## Measure idle daemons in labs of 10 and 100 nodes with ten jobs each, and fail nodes of a large lab (needs root, 12 GB and 20 minutes; NODES=N)
-	MIGD_BINARY=$(MIGD) $(TEST) --test many_nodes -- --ignored --test-threads=1 --nocapture
+	MIGD_BINARY=$(MIGD) $(LIVE) many_nodes --ignored=only --threads=1
 
 monitoring-cost: build test-packages ## Measure how much measuring and `migd stats` slow down a job (needs root, two minutes; ROUNDS=N)
-	MIGD_BINARY=$(MIGD) ROUNDS=$(or $(ROUNDS),50) $(TEST) --test load -- --ignored --nocapture cost::
+	MIGD_BINARY=$(MIGD) ROUNDS=$(or $(ROUNDS),50) $(LIVE) load --ignored=only cost::
 
 measure-allocation: test-packages ## Measure address allocation, from a leased block and with a new lease in etcd
 	$(CARGO) test --release --package cluster-addr --lib -- --nocapture every_address_of_a_block_is_allocated
-	$(CARGO) test --release --package cluster-addr --test conformance -- --ignored --nocapture bench_
+	$(CARGO) test --release --package cluster-addr --test cluster-addr -- --ignored --nocapture bench_
 
 bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync (needs root, five minutes; ROUNDS=N)
 	@.ci/packages rsync python3 e2fsprogs
-	MIGD_BINARY=$(MIGD) $(TEST) --test volume_speed -- --ignored --nocapture
+	MIGD_BINARY=$(MIGD) $(LIVE) volume_speed --ignored=only
 
 bench-standby: build test-packages ## Measure standby copies of 10 GB in 100,000 files, and of PostgreSQL under pgbench (needs root, 15 minutes; FILES=N)
-	MIGD_BINARY=$(MIGD) $(TEST) --test standby -- --ignored --nocapture --test-threads=1 bench_
+	MIGD_BINARY=$(MIGD) $(LIVE) standby --ignored=only --threads=1 bench_
 
-bench-kubernetes: build ## Measure pod starts, client stall, memory and a drain of 30 pods (needs root)
-	$(CARGO) build --release -p migd-kubernetes
-	MIGD_BINARY=$(MIGD) $(TEST) --test kubernetes -- --ignored --nocapture bench_
+bench-kubernetes: build build-kubernetes ## Measure pod starts, client stall, memory and a drain of 30 pods (needs root)
+	MIGD_BINARY=$(MIGD) $(LIVE) kubernetes --ignored=only bench_
 
 bench-memory: ## Measure how fast memory is tracked and copied (needs root)
-	$(CARGO) test --release --package checkpoint --test memory -- --ignored --nocapture bench_
+	$(CARGO) test --release --package checkpoint --test checkpoint -- --ignored --nocapture memory::bench_
 
 bench-idle: ## Measure the cost of 100,000 idle connections in the stack
 	$(CARGO) bench --package netstack --bench idle
 
 top-picture: quick test-packages ## Redraw the README's picture of `migd top` from a lab under load (needs root)
-	$(TEST) --test load -- --ignored picture::
+	$(LIVE) load --ignored=only picture::
 
 golden-images: ## Record netstack's current image format as test data (FORMAT=v2)
 	NETSTACK_WRITE_IMAGES=$(or $(FORMAT),$(error set FORMAT to the name of the new format)) \
-		$(TEST) --test stack -- --ignored generate_images
+		$(LIVE) stack --ignored=only generate_images
 
 fuzz-seeds: ## Regenerate the seeds of the fuzz corpus
-	$(TEST) --test corpus -- --ignored generate_seeds
+	$(LIVE) corpus --ignored=only generate_seeds

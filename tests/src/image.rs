@@ -10,7 +10,7 @@ use crate::fixture::text;
 /// Fills the current directory with the base layer.
 const BASE: &str = "
     mkdir -p bin etc/conf.d run srv/data tmp var; chmod 1777 tmp; ln -s /run var/run
-    cp /bin/busybox bin; for applet in $(bin/busybox --list); do [ -e bin/$applet ] || ln -s busybox bin/$applet; done
+    cp /bin/busybox bin; bin/busybox --list | perl -nle 'symlink q(busybox), qq(bin/$_)'
     printf 'root:x:0:0::/root:/bin/sh\\napp:x:100:101::/srv:/bin/sh\\n' >etc/passwd
     printf 'root:x:0:\\napp:x:101:\\nadm:x:4:app\\n' >etc/group
     echo one >etc/conf.d/one; echo old >etc/old; echo seed >srv/data/seed; chown -R 100:101 srv/data

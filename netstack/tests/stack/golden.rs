@@ -1,7 +1,7 @@
 //! Images written by earlier releases still thaw and run.
 //!
 //! The files in `tests/images` are named after their format version and are never regenerated. For a new format, add
-//! files with `NETSTACK_WRITE_IMAGES=v2 cargo test -p netstack --test stack -- --ignored generate_images`.
+//! files with `make golden-images FORMAT=v2`.
 
 use std::path::PathBuf;
 use std::time::Duration;
