@@ -52,6 +52,7 @@ impl Features {
             None => Features::default(),
             Some(release) if release.starts_with("0.2.") => Features::up_to(Feature::Checkpoints),
             Some(release) if release.starts_with("0.3.") => Features::up_to(Feature::Images),
+            Some(release) if release.starts_with("0.4.") => Features::up_to(Feature::Settings),
             Some(_) => Features::OWN,
         }
     }
