@@ -8,6 +8,8 @@ QUICK := $(TARGET_DIR)/debug/migd
 PREFIX ?= /usr/local
 # Huge pages save the compiler most of its page faults.
 COMPILER_MEMORY := MALLOC_CONF=thp:always,metadata_thp:always
+# With one codegen unit, the compiler's threads take turns, and one arena lets them reuse each other's memory.
+RELEASE_MEMORY := $(COMPILER_MEMORY),narenas:1
 # `make demo DATASET_MB=1024` migrates a redis that holds a gigabyte.
 DATASET_MB ?= 0
 
@@ -53,10 +55,10 @@ kubernetes-demo: demo-requirements quick-kubernetes ## Drain a Kubernetes node u
 
 # Selecting the package keeps the features that only migd-kubernetes needs out of its dependencies.
 build: ## Build the optimized binary
-	$(COMPILER_MEMORY) $(CARGO) build --release -p migd --bin migd
+	$(RELEASE_MEMORY) $(CARGO) build --release -p migd --bin migd
 
 build-kubernetes:
-	$(COMPILER_MEMORY) $(CARGO) build --release -p migd-kubernetes
+	$(RELEASE_MEMORY) $(CARGO) build --release -p migd-kubernetes
 
 # Selecting a test gives the dependencies the features that they have in the tests, which then reuse this build.
 quick: ## Build the development binary for the demo and the tests
