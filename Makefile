@@ -101,7 +101,7 @@ ifndef TESTS
 test: test-requirements text-lint ## Add the demo and the system tests, which need root; TESTS='FILE [NAME]' runs only those
 	@$(MAKE) --no-print-directory test-packages helm & installing=$$!; \
 		$(MAKE) --no-print-directory test-build; status=$$?; wait $$installing && exit $$status
-	@if [ -z "$$(.ci/requirements unmet lab)" ]; then $(QUICK) demo; else echo "The demo is skipped."; fi
+	@if [ -z "$$(.ci/requirements unmet lab)" ]; then $(QUICK) demo --dataset-mb $(DATASET_MB); else echo "The demo is skipped."; fi
 	$(TEST) --doc
 	$(RUN) --promises
 else

@@ -148,9 +148,9 @@ machines: deb $(if $(filter kubernetes,$(or $(CASES),kubernetes)),kubernetes-ima
 # The directory of Debian 12's kernel and of the disk that it boots.
 OLD_KERNEL ?= $(TARGET_DIR)/old-kernel
 
-old-kernel: test-packages ## Run the tests that depend on the kernel in a VM with Linux 6.1 and huge pages (needs root; TESTS='FILE [NAME]')
+old-kernel: test-packages ## Run the tests of `make test` in a VM with Linux 6.1 and huge pages (needs root, takes hours; TESTS='FILE [NAME]')
 	@.ci/packages qemu-system-x86 e2fsprogs kmod cpio rsync
-	tests/machines/old-kernel $(OLD_KERNEL) $(TESTS)
+	tests/machines/old-kernel $(OLD_KERNEL) $(or $(TESTS),--promises --profile slow)
 
 stack: build test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)
 	MIGD_BINARY=$(MIGD) $(LIVE) names --ignored=only --threads=1
