@@ -35,10 +35,12 @@ fn main() -> ExitCode {
     if std::env::args().nth(1).as_deref() == Some("init") {
         return checkpoint::init::main();
     }
-    // The labs of other tests unmount their disks. A job's nested namespace would keep one, which is an obstacle.
-    sys::namespaces::unshare(sys::namespaces::Namespaces::MOUNT).expect("the tests run as root");
-    node::shell("mount --make-rprivate /").expect("mount is installed");
     let mut arguments = Arguments::from_args();
+    if !arguments.list {
+        // The labs of other tests unmount their disks. A job's nested namespace would keep one, which is an obstacle.
+        sys::namespaces::unshare(sys::namespaces::Namespaces::MOUNT).expect("the tests run as root");
+        node::shell("mount --make-rprivate /").expect("mount is installed");
+    }
     // Every test runs several processes, so more parallelism only distorts timing on a small machine.
     arguments.test_threads.get_or_insert(2);
     let all = [
