@@ -54,6 +54,8 @@ class Selection(NamedTuple):
         targets, prefix = ["--workspace", *["--lib"] * options.lib], ""
         if options.subject in SERVER_SECTIONS:
             targets, prefix = [*targets, "--test=servers"], f"*{SERVER_SECTIONS[options.subject]}::"
+        elif options.subject == "formats":
+            targets, prefix = [*targets, "--test=releases"], "formats_"
         elif options.subject:
             owners = binaries_with_module(options.subject)
             targets += [f"--test={binary}" for binary in owners or [options.subject]]
