@@ -336,6 +336,8 @@ pub(super) fn to_gateways(own: GatewayId, peers: &[(GatewayId, Hop)]) -> Assembl
                     redirect_to_neighbour(&mut code);
                     code.patch_jumps([other_version]);
                 }
+                // Otherwise the verifier of Linux 6.1 follows each peer's ID through all later comparisons.
+                code.finish(TC_ACT_SHOT);
             }
         }
         code.patch_jumps([other_peer]);
