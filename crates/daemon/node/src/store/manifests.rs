@@ -348,3 +348,43 @@ pub(crate) fn reason_key(id: &JobId) -> String {
 pub fn definition_key(id: &JobId) -> String {
     format!("definition/{id}")
 }
+
+#[cfg(test)]
+mod tests {
+    use cluster_addr::records::{IN_FILE, Owner};
+
+    use super::*;
+
+    #[test]
+    fn an_arrived_job_awaits_the_manifest_of_its_epoch() {
+        let id = JobId::from_entropy([1; 12]);
+        let job = |(node, epoch): (&str, u64)| JobRecord {
+            id: id.clone(),
+            name: "db".to_owned(),
+            address: [10, 77, 0, 1].into(),
+            address6: None,
+            reservation: None,
+            owner: Owner { node: node.to_owned(), epoch },
+            home: None,
+            command: Vec::new(),
+            started_ms: 0,
+        };
+        let manifest = |epoch| {
+            let mut manifest = Manifest::new(job(("a", epoch)), Status::Claimed);
+            manifest.version.epoch = epoch;
+            Read::written(manifest)
+        };
+        for (case, owner, written_at, awaits) in [
+            ("migrated", Some(("b", 2)), Some(1), true),
+            ("restored on the same node", Some(("a", 3)), Some(1), true),
+            ("updated", Some(("a", 3)), Some(3), false),
+            ("migrated between the two reads", Some(("b", 2)), Some(3), false),
+            ("in a checkpoint", Some((IN_FILE, 2)), Some(1), false),
+            ("stopped", None, Some(1), false),
+            ("of an earlier release", Some(("b", 2)), None, false),
+        ] {
+            let (claim, manifest) = (owner.map(job).map(Read::written), written_at.map(manifest));
+            assert_eq!(Records { claim, manifest, ..Records::empty(id.clone()) }.awaits_manifest(), awaits, "{case}");
+        }
+    }
+}
