@@ -11,8 +11,9 @@ use crate::v1::protocol::{receive, send};
 
 /// Size of the write buffer.
 pub(super) const BUFFER_BYTES: usize = 256 << 10;
-/// Changes aren't acknowledged, so the source pings the target after this many bytes to detect failures.
-const PING_BYTES: u64 = 64 << 20;
+/// Changes aren't acknowledged, so the source pings the target after this many bytes to detect failures. It reads
+/// the response only before the next ping, so that the link stays busy.
+const PING_BYTES: u64 = 32 << 20;
 /// The most that [`Connection::hold_back`] keeps in memory.
 const HELD_BYTES_MAX: usize = 32 << 20;
 /// Time between two progress reports.
@@ -31,6 +32,8 @@ pub(super) type Pacer = Box<dyn FnMut(u64) -> io::Result<()> + Send>;
 pub(super) struct Connection {
     stream: BufWriter<Counted>,
     pinged_at: u64,
+    /// Whether the response to the latest ping is unread.
+    is_ping_open: bool,
     pub progress: Progress,
     reported: Instant,
     pub pacer: Pacer,
@@ -54,6 +57,7 @@ impl Connection {
         Connection {
             stream,
             pinged_at: 0,
+            is_ping_open: false,
             progress: Box::new(drop),
             reported: Instant::now(),
             pacer: Box::new(|_| Ok(())),
@@ -102,8 +106,11 @@ impl Connection {
         self.change(Change::Write { at, length: data.len() as u64 })?;
         self.stream.write_all(data).map_err(StorageError::Connection)?;
         if self.bytes() - self.pinged_at >= PING_BYTES && self.stream.get_ref().held.is_none() {
-            self.confirm(&Request::Ping)?;
-            self.pinged_at = self.bytes();
+            if std::mem::take(&mut self.is_ping_open) {
+                self.response()?;
+            }
+            self.begin(&Request::Ping)?;
+            (self.pinged_at, self.is_ping_open) = (self.bytes(), true);
         }
         Ok(())
     }
@@ -115,6 +122,10 @@ impl Connection {
     }
 
     pub fn response(&mut self) -> Result<Response> {
+        if std::mem::take(&mut self.is_ping_open) {
+            // The target repeats a failure in its next response.
+            receive::<Response>(self.stream.get_mut()).map_err(StorageError::Connection)?;
+        }
         let response = receive(self.stream.get_mut()).map_err(StorageError::Connection)?;
         match response.ok_or_else(|| StorageError::Connection(io::ErrorKind::UnexpectedEof.into()))? {
             Response::Failed(Failure { path, message, is_transient }) => {
@@ -161,5 +172,32 @@ impl Write for Counted {
 impl Read for Counted {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.stream.read(buffer).inspect(|count| self.bytes += *count as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[test]
+    fn data_follows_a_ping_before_its_response() {
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        // A wait for the target fails at once.
+        ours.set_nonblocking(true).unwrap();
+        let mut connection = Connection::new(Box::new(ours));
+        let write_much = |connection: &mut Connection| {
+            connection.stream.get_mut().bytes += PING_BYTES;
+            connection.write(0, b"data")
+        };
+        write_much(&mut connection).unwrap();
+        let failure = Failure { path: Vec::new().into(), message: "the disk is full".to_owned(), is_transient: false };
+        for response in [Response::Done, Response::User(None), Response::Failed(failure)] {
+            send(&mut theirs, &response).unwrap();
+        }
+        assert!(matches!(connection.call(&Request::FindUser(Vec::new())), Ok(Response::User(None))));
+        write_much(&mut connection).unwrap();
+        assert!(matches!(write_much(&mut connection), Err(StorageError::File { side: Side::Remote, .. })));
     }
 }
