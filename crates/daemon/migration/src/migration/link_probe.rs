@@ -1,22 +1,29 @@
 //! Measures the round-trip time and throughput to another node, for dry runs.
 //!
-//! After the request, the prober sends single bytes, which the other node echoes, and then a stream of data. The other
-//! node responds with the rate at which the second half of the stream arrived, which leaves out TCP's slow start.
+//! After the request, the prober sends single bytes, which the other node echoes, and then a stream of data. It takes
+//! the rate from TCP's acknowledgements, once slow start is over. The other node also responds with the rate at which
+//! the start of the stream arrived, which probers of earlier releases use.
 
 use std::collections::HashMap;
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, LinkQuality, NodeAddress, Reply};
 use daemon_node::peer::{PeerStream, Peers, protocol, request};
 use daemon_node::task::boxed;
+use sys::socket::tcp;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// The number of echoes, of which the fastest counts.
 const ECHOES: usize = 3;
-/// How long the stream is measured.
+/// Each sample of the rate takes two round trips, and at least this long.
+const SAMPLE_TIME_MIN: Duration = Duration::from_millis(100);
+/// No sample begins after this time, even if the rate still grows.
+const SAMPLING_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long the other node measures the stream.
 const STREAM_TIME: Duration = Duration::from_millis(250);
 /// Bytes in each write and read.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -64,19 +71,46 @@ async fn probe(mut stream: PeerStream) -> io::Result<LinkQuality> {
         stream.read_u8().await?;
         rtt = rtt.min(sent.elapsed());
     }
-    let (mut reader, mut writer) = tokio::io::split(stream);
+    let socket = stream.socket().as_fd().try_clone_to_owned()?;
     let send = async {
         let chunk = vec![0; CHUNK_BYTES];
         loop {
-            if let Err(error) = writer.write_all(&chunk).await {
+            if let Err(error) = stream.write_all(&chunk).await {
                 return error;
             }
             tokio::task::yield_now().await;
         }
     };
     tokio::select! {
-        rate = reader.read_u64() => Ok(LinkQuality::new(rate?.max(1), rtt)),
+        rate = steady_rate(socket.as_fd(), rtt) => Ok(LinkQuality::new(rate?.max(1), rtt)),
         error = send => Err(error),
+    }
+}
+
+/// Samples the rate at which a busy socket delivers data, until that stops growing. Returns bytes per second.
+async fn steady_rate(socket: BorrowedFd<'_>, rtt: Duration) -> io::Result<u64> {
+    let (begun, mut samples) = (Instant::now(), Vec::new());
+    loop {
+        let (since, before) = (Instant::now(), tcp::sender_info(socket)?.bytes_delivered);
+        tokio::time::sleep(SAMPLE_TIME_MIN.max(2 * rtt)).await;
+        let bytes = tcp::sender_info(socket)?.bytes_delivered.saturating_sub(before);
+        let latest = (bytes as f64 / since.elapsed().as_secs_f64()) as u64;
+        samples.push(latest);
+        if let Some(rate) = plateau(&samples).or((begun.elapsed() >= SAMPLING_TIME_MAX).then_some(latest)) {
+            return Ok(rate);
+        }
+    }
+}
+
+/// The link's rate, if the latest sample shows that slow start is over. Until then, each is four times the one before.
+fn plateau(samples: &[u64]) -> Option<u64> {
+    match *samples {
+        [.., before, latest] if latest == 0 || latest > before + before / 2 => None,
+        // The first sample includes the burst that a traffic shaper allows.
+        [_, latest] => Some(latest),
+        // The losses at the end of slow start can lower the latest.
+        [.., before, latest] => Some(latest.max(before)),
+        _ => None,
     }
 }
 
@@ -124,4 +158,17 @@ async fn receive(stream: &mut PeerStream) -> io::Result<u64> {
         }
     }
     Ok(rate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_probe_ends_with_slow_start() {
+        let end = |samples: &[u64]| (0..=samples.len()).find_map(|count| Some((count, plateau(&samples[..count])?)));
+        assert_eq!(end(&[150, 120, 120]), Some((2, 120)), "a near link");
+        assert_eq!(end(&[1, 6, 24, 75, 120, 90, 120]), Some((6, 120)), "a distant link");
+        assert_eq!(end(&[3, 0, 2, 2]), Some((4, 2)), "a retransmission timeout");
+    }
 }

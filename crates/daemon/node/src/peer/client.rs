@@ -477,7 +477,7 @@ pub fn other_cluster(one: &str, its_cluster: &str, other: &str, cluster_of_other
 }
 
 /// Sets TCP_NODELAY, and enables keepalive so that a read from a machine that lost power fails. TCP_USER_TIMEOUT is not
-/// used, because it also closes connections whose reader merely pauses.
+/// used, because it also closes connections whose reader merely pauses. Selects BBR for a distant node.
 pub fn set_options(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
@@ -485,5 +485,21 @@ pub fn set_options(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(2))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1))?;
     sockopt::set_tcp_keepcnt(stream, 5)?;
+    if socket::tcp::sender_info(stream.as_fd()).is_ok_and(|info| info.is_distant()) {
+        prefer_bbr(stream);
+    }
     Ok(())
+}
+
+/// Selects BBR if the kernel has it. With other congestion controls, Linux shrinks the window of a connection that
+/// sends little (`tcp_slow_start_after_idle`), so a migration's pause would begin with slow start. BBR also keeps the
+/// link's queue short.
+fn prefer_bbr(stream: &TcpStream) {
+    // Each failed attempt makes the kernel run modprobe.
+    static FAILED: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+    if FAILED.get().is_none()
+        && let Err(error) = rustix::net::sockopt::set_tcp_congestion(stream, "bbr")
+    {
+        FAILED.get_or_init(|| tracing::warn!(%error, "can't use BBR; migrations to distant nodes may pause longer"));
+    }
 }
