@@ -1,14 +1,17 @@
 # The benchmarks. All but `simulation` need root and an idle machine. docs/benchmarks.md describes them.
 
-.PHONY: bench bench-flood bench-loss compare criu results scenarios simulation soak-migrations
+.PHONY: bench bench-flood bench-links bench-loss compare criu results scenarios simulation soak-migrations
 
 # Approximate time limit of `make results` and `make compare`, which drop rounds to meet it.
 MINUTES ?= 20
-# `make scenarios SCENARIOS=redis,jvm-1g` replaces only those rows. All of them take an hour.
+# `make scenarios SCENARIOS=redis,jvm-1g` replaces only those rows. All of them take an hour and a half.
 SCENARIOS ?= all
 SCENARIO_OPTIONS ?= --rounds 9 --baseline-rounds 3
+# The same for `make bench-links`.
+LINKS ?= links
+LINK_OPTIONS ?= --rounds 1
 MIGRATIONS ?= 10000
-# BASELINE=PATH makes `compare` and `scenarios` measure another migd binary too. The manual doesn't show its figures.
+# BASELINE=PATH makes `bench-links`, `compare` and `scenarios` measure another migd binary too. The manual doesn't show its figures.
 WITH_BASELINE = $(if $(BASELINE),--with-release $(BASELINE))
 
 # The benchmarks compare with the CRIU that `make criu` builds, or else with the one on the PATH.
@@ -19,7 +22,7 @@ unexport MIGD_CRIU
 endif
 
 # Runs the command that follows, and puts its results into the data set and the manual.
-RECORD = docs/benchmarks/update --output $(TARGET_DIR)/$@ --record $@ --
+RECORD = docs/benchmarks/update --output $(TARGET_DIR)/$@ --record $(@:bench-links=scenarios) --
 
 bench: build bench-packages ## Measure throughput, latency and connections against the kernel's TCP (needs root)
 	$(MIGD) bench throughput
@@ -27,6 +30,10 @@ bench: build bench-packages ## Measure throughput, latency and connections again
 
 bench-flood: build
 	$(MIGD) bench flood
+
+bench-links: build bench-packages ## Measure migrations between distant nodes and with slow clients (needs root; PUBLISH=1 updates the benchmark page)
+	@.ci/packages iproute2
+	$(if $(PUBLISH),$(RECORD)) $(MIGD) bench downtime --scenario $(LINKS) $(WITH_BASELINE) $(LINK_OPTIONS)
 
 bench-loss: build
 	$(MIGD) bench loss

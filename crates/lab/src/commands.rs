@@ -113,9 +113,9 @@ enum LabCommand {
     /// Serve a node's /dev/log and journald's sockets
     #[command(hide = true)]
     Syslog,
-    /// Delay the packets between nodes
+    /// Delay and drop the packets between nodes
     #[command(hide = true)]
-    Delay { rtt_ms: u32 },
+    Delay { rtt_ms: u32, loss_ppm: Option<u32> },
     /// Show the lab's members and the state of its daemons
     Status {
         /// Print as JSON
@@ -182,7 +182,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
         LabCommand::Reboot { node } => reboot(&args.lab, &node),
         LabCommand::Route { node, prefixes, json } => route(&args.lab, node.as_deref(), &prefixes, json),
         LabCommand::Syslog => syslog::serve().map(|()| ExitCode::SUCCESS),
-        LabCommand::Delay { rtt_ms } => match shaping::delay(rtt_ms)? {},
+        LabCommand::Delay { rtt_ms, loss_ppm } => match shaping::delay(rtt_ms, loss_ppm)? {},
         LabCommand::Status { json } => status(&args.lab, json),
         LabCommand::Down => take_down(&args.lab),
     }

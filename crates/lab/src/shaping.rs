@@ -1,14 +1,14 @@
-//! A rate limit on the nodes' uplinks, and a round-trip time between the nodes.
+//! A rate limit on the nodes' uplinks, and a round-trip time and packet loss between the nodes.
 //!
 //! The rate is a tbf qdisc on each node's uplink, so a job's responses share the queue with a migration, as they do on
 //! a network interface. For the round-trip time, the switch redirects IP packets between nodes to a TAP device, whose
-//! reader writes them back later; not every kernel has netem. Packets from and to clients are not delayed.
+//! reader writes them back later or drops them; not every kernel has netem. The clients' packets bypass it.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -19,12 +19,14 @@ use serde::{Deserialize, Serialize};
 use sys::fd::epoll::{Epoll, Events, Interest};
 use sys::namespaces::netns::NetNamespace;
 use sys::net::netlink::Netlink;
+use sys::net::tun::{self, Tap};
 use sys::process::{CALLER, SchedulingAttributes};
 
 use super::{Lab, network, processes, require};
 
 /// The TAP device in the switch's namespace.
 const DELAY_DEVICE: &str = "delay";
+const DELAY_ETHERNET: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const DELAY_QUEUE_PACKETS: u32 = 10_000;
 /// Maximum number of frames in flight; excess frames are dropped.
 const IN_FLIGHT_MAX: usize = 200_000;
@@ -32,9 +34,10 @@ const IN_FLIGHT_MAX: usize = 200_000;
 const BATCH_FRAMES: usize = 64;
 /// How long a packet may wait in an uplink's queue.
 const QUEUE_MS: u32 = 50;
+const PPM_PER_PERCENT: f64 = 1e4;
 
 /// The properties of the links between a lab's nodes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, clap::Args)]
 #[non_exhaustive]
 pub struct Shaping {
     /// Limit each node's outgoing traffic, including that to clients, to this many Mbit/s (needs iproute2)
@@ -43,18 +46,39 @@ pub struct Shaping {
     /// Round-trip time between nodes in milliseconds; clients are not delayed (needs iproute2)
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u32).range(1..=2000))]
     pub(crate) rtt_ms: Option<u32>,
+    /// Drop this percentage of the packets between nodes at random, in each direction
+    #[arg(long = "loss-percent", value_name = "PERCENT", requires = "rtt_ms", value_parser = parse_loss)]
+    #[serde(default)]
+    pub(crate) loss_ppm: Option<u32>,
+}
+
+fn parse_loss(text: &str) -> Result<u32, &'static str> {
+    let percent = text.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
+    percent
+        .map(|percent| (percent * PPM_PER_PERCENT).round() as u32)
+        .ok_or("expected a number from 0 to 100, such as 0.1")
 }
 
 impl Shaping {
     /// Links with this rate and this round-trip time.
     #[must_use]
     pub const fn new(link_mbit_s: u32, rtt_ms: u32) -> Shaping {
-        Shaping { link_mbit_s: Some(link_mbit_s), rtt_ms: Some(rtt_ms) }
+        Shaping { link_mbit_s: Some(link_mbit_s), rtt_ms: Some(rtt_ms), loss_ppm: None }
+    }
+
+    /// Makes links that have a round-trip time drop this many of a million packets.
+    #[must_use]
+    pub const fn losing(self, ppm: u32) -> Shaping {
+        Shaping { loss_ppm: if ppm > 0 { Some(ppm) } else { None }, ..self }
     }
 
     /// Takes the properties that are not set from `defaults`.
     pub(crate) fn or(self, defaults: Shaping) -> Shaping {
-        Shaping { link_mbit_s: self.link_mbit_s.or(defaults.link_mbit_s), rtt_ms: self.rtt_ms.or(defaults.rtt_ms) }
+        Shaping {
+            link_mbit_s: self.link_mbit_s.or(defaults.link_mbit_s),
+            rtt_ms: self.rtt_ms.or(defaults.rtt_ms),
+            loss_ppm: self.loss_ppm.or(defaults.loss_ppm),
+        }
     }
 
     pub(crate) fn is_none(self) -> bool {
@@ -69,7 +93,8 @@ impl fmt::Display for Shaping {
             _ => format!("{mbit_s} Mbit/s"),
         });
         let rtt = self.rtt_ms.map(|ms| format!("{ms} ms round-trip time"));
-        f.write_str(&rate.into_iter().chain(rtt).collect::<Vec<_>>().join(", "))
+        let loss = self.loss_ppm.map(|ppm| format!("{}% loss", f64::from(ppm) / PPM_PER_PERCENT));
+        f.write_str(&rate.into_iter().chain(rtt).chain(loss).collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -87,7 +112,7 @@ impl Lab {
         if let Some(rtt_ms) = shaping.rtt_ms {
             ensure!(self.layout.router.is_none(), "a lab with several subnets can't have a round-trip time");
             ensure!(self.network != network::Network::Cloud, "a lab with --network cloud can't have a round-trip time");
-            self.start_delay(rtt_ms, migd).context("can't start the process that delays packets")?;
+            self.start_delay(rtt_ms, shaping.loss_ppm, migd).context("can't start the process that delays packets")?;
         }
         fs::write(self.shaping_record(), host::json::to_vec(&shaping)?)?;
         self.apply_shaping()
@@ -136,9 +161,10 @@ impl Lab {
         Ok(commands)
     }
 
-    fn start_delay(&self, rtt_ms: u32, migd: &Path) -> anyhow::Result<()> {
+    fn start_delay(&self, rtt_ms: u32, loss_ppm: Option<u32>, migd: &Path) -> anyhow::Result<()> {
         let mut command = Command::new(migd);
         command.args(["lab", "delay", &rtt_ms.to_string()]).env(processes::MARK, self.names.lab());
+        command.args(loss_ppm.map(|ppm| ppm.to_string()));
         command.current_dir("/").process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = NetNamespace::open_named(&self.layout.switch)?.run(|| command.spawn())?;
         let mut line = String::new();
@@ -165,10 +191,22 @@ fn tc(namespace: &str, commands: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Creates the TAP device. Offloads save most of the CPU time of a fast link, but a loss must hit a single segment.
+fn delay_device(is_lossy: bool) -> io::Result<OwnedFd> {
+    if is_lossy {
+        return tun::create_plain_tap(DELAY_DEVICE);
+    }
+    let tap = Tap::create(DELAY_DEVICE, DELAY_ETHERNET)?;
+    // Linux 6.1 refuses this, and segments the packets instead.
+    let _ = tap.offload_tcp();
+    Ok(tap.into())
+}
+
 /// Creates the TAP device, prints a line, and then writes each frame back after half the round-trip time.
-pub(super) fn delay(rtt_ms: u32) -> anyhow::Result<std::convert::Infallible> {
+pub(super) fn delay(rtt_ms: u32, loss_ppm: Option<u32>) -> anyhow::Result<std::convert::Infallible> {
     let delay = Duration::from_millis(rtt_ms.into()) / 2;
-    let mut device = File::from(sys::net::tun::create_plain_tap(DELAY_DEVICE)?);
+    let mut device = File::from(delay_device(loss_ppm.is_some())?);
+    let is_lost = || loss_ppm.is_some_and(|ppm| fastrand::u32(..1_000_000) < ppm);
     let mut netlink = Netlink::open()?;
     let index = netlink.link(DELAY_DEVICE)?.index;
     netlink.set_up(index, None, Some(DELAY_QUEUE_PACKETS))?;
@@ -185,7 +223,7 @@ pub(super) fn delay(rtt_ms: u32) -> anyhow::Result<std::convert::Infallible> {
         epoll.wait(&mut events, in_flight.front().map(|(due, _)| due.saturating_duration_since(Instant::now())))?;
         for _ in 0..BATCH_FRAMES {
             match device.read(&mut buffer) {
-                Ok(_) if in_flight.len() >= IN_FLIGHT_MAX => {}
+                Ok(_) if in_flight.len() >= IN_FLIGHT_MAX || is_lost() => {}
                 Ok(length) => in_flight.push_back((Instant::now() + delay, buffer[..length].into())),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => return Err(error.into()),

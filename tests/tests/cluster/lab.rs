@@ -229,6 +229,22 @@ fn scenarios_run_on_shaped_links_and_their_results_are_merged() {
     assert!(table.contains("`smallest-rtt`") && table.contains("`copy-1g`"), "{table}");
 }
 
+#[test]
+#[ignore = "slow: runs several benchmarks"]
+fn link_scenarios_have_the_rate_of_plain_tcp_even_if_they_fail() {
+    let rows = |options: &str| {
+        let line = format!("bench downtime --json --tcp user --memory-mb 16 --volume-mb 4 --scenario {options}");
+        let output = Command::new(binary()).args(line.split(' ')).output().expect("migd starts");
+        let measured: serde_json::Value =
+            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output.stderr)));
+        let rows = measured["scenarios"].as_array().expect("a list").clone();
+        assert!(rows.iter().all(|row| row["plain_tcp_mb_s"].as_f64() > Some(0.0)), "{measured}");
+        Vec::from_iter(rows.iter().map(|row| (row["predictions"].as_u64(), row["failure"].is_string())))
+    };
+    assert_eq!(rows("volume-lossy,redis-distant,slow-downloads,slow-uploads --rounds 2"), [(Some(2), false); 4]);
+    assert_eq!(rows("memory-continent,volume-continent --time-limit 1"), [(Some(0), true); 2]);
+}
+
 /// Prints the UUID of the node's file system.
 const UUID: &str = "blkid -p -o value -s UUID $(findmnt -n -o SOURCE --nofsroot /srv | tail -n 1)";
 

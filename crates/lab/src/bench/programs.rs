@@ -7,6 +7,10 @@ use anyhow::Context;
 use super::resident::Size;
 use crate::require;
 
+const TRANSFER_DIRECTIVES: &str = "keepalive_requests 1000000000; send_timeout 1h; location /download { sendfile on; }
+    location /upload { client_max_body_size 0; client_body_timeout 1h; proxy_send_timeout 1h;
+        proxy_request_buffering off; proxy_pass http://$remote_addr:$server_port; }";
+
 /// A server that is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Program {
@@ -18,6 +22,8 @@ pub(super) enum Program {
     Redis,
     /// The distribution's nginx, as a single process with a short fixed response.
     Nginx,
+    /// The same nginx, which also serves the file `/download` and passes `/upload` to its own port on the client's host.
+    NginxTransfers,
     /// The distribution's iperf3.
     Iperf3,
 }
@@ -29,7 +35,7 @@ impl Program {
             Program::Peer | Program::Resident(_) => lab_servers::PEER_PORT,
             Program::Redis => 6379,
             Program::Iperf3 => 5201,
-            Program::Nginx => lab_servers::HTTP_PORT,
+            Program::Nginx | Program::NginxTransfers => lab_servers::HTTP_PORT,
         }
     }
 
@@ -57,18 +63,19 @@ impl Program {
                 require("iperf3", "iperf3")?;
                 words(&["iperf3", "--server", "--version4", "--port", &port, "--interval", "0"])
             }
-            Program::Nginx => {
+            Program::Nginx | Program::NginxTransfers => {
                 require("nginx", "nginx-light")?;
-                let configuration = nginx_configuration(files, self.port())?;
+                let directives = if self == Program::Nginx { "" } else { TRANSFER_DIRECTIVES };
+                let configuration = nginx_configuration(files, self.port(), directives)?;
                 words(&["nginx", "-c", &configuration, "-g", "daemon off; master_process off;"])
             }
         })
     }
 }
 
-/// Writes an nginx configuration that keeps all files in `files` and returns three bytes for every request. Returns its
-/// path.
-fn nginx_configuration(files: &Path, port: u16) -> anyhow::Result<String> {
+/// Writes an nginx configuration that keeps all files in `files` and returns three bytes for every request that the
+/// server's `directives` don't handle. Returns its path.
+fn nginx_configuration(files: &Path, port: u16, directives: &str) -> anyhow::Result<String> {
     let root = files.display().to_string();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("    {kind}_temp_path {root}/nginx-{kind};\n"))
@@ -76,7 +83,7 @@ fn nginx_configuration(files: &Path, port: u16) -> anyhow::Result<String> {
     let text = format!(
         "user root;\npid {root}/nginx.pid;\nerror_log /dev/null;\nevents {{ worker_connections 1024; }}\nhttp {{\n    \
          access_log off;\n{temporary}    server {{ listen {port} backlog=4096; location / {{ return 200 \"ok\\n\"; }} \
-         }}\n}}\n"
+         root {root}; {directives} }}\n}}\n"
     );
     let path = files.join("nginx.conf");
     std::fs::write(&path, text).with_context(|| format!("can't write {}", path.display()))?;

@@ -15,12 +15,12 @@ use super::bridge::Bridge;
 use super::criu::{Criu, CriuMigration, CriuServer, Endpoints};
 use super::programs::Program;
 use super::stack::Stack;
-use super::stream::connect_within;
+use super::stream::{Bulk, Direction, connect_within};
 use super::{pasta, procfs};
 use crate::demo::Interrupt;
 use crate::shaping::Shaping;
 use crate::{Disks, Lab, Layout, Spec, Storage, remove_abandoned, require, unique_name};
-use api::{MigrationOutcome, MovePhase, TcpEngine};
+use api::{MigrationOutcome, MovePhase, Prediction, TcpEngine};
 
 /// Prefix of the names of benchmark labs; the PID follows.
 const NAME: &str = "bench";
@@ -94,7 +94,7 @@ impl Testbed {
         if let Some(binary) = &setup.binary {
             spec.binary = binary.canonicalize().with_context(|| format!("can't find {}", binary.display()))?;
         }
-        let lab = Lab::up_with(&spec, &Storage::new(setup.disks))?;
+        let lab = Lab::up_with(&spec, &Storage::new(setup.disks).share(std::env::current_exe()?))?;
         lab.shape(setup.link, &std::env::current_exe()?)?;
         let files = tempfile::Builder::new().prefix("migd-bench").tempdir();
         let files = files.context("can't create a directory for the servers' files")?;
@@ -141,6 +141,14 @@ impl Testbed {
         let devices = self.node(node)?.run(|| std::fs::read_to_string("/proc/thread-self/net/dev"))?;
         let counters = devices.lines().find_map(|line| line.trim_start().strip_prefix("eth0:"));
         Ok(counters.and_then(|line| line.split_ascii_whitespace().nth(8)).context("no uplink")?.parse()?)
+    }
+
+    /// The rate in MB/s of a new kernel TCP connection on the path of the first migration, including its slow start.
+    pub(super) fn plain_tcp_mb_s(&self, interval: Duration) -> anyhow::Result<f64> {
+        let sender = self.start_plain(Program::Peer)?;
+        let stream = Bulk::start(&self.node(self.nodes[1])?, sender.address, Direction::Send, 1)?;
+        stream.wait_for_data()?;
+        Ok(stream.measure(interval)? * 1e3 / 8.0)
     }
 
     /// The nodes' own `migd` as a client of a node's daemon. Only the command line works with every release.
@@ -223,9 +231,9 @@ impl Testbed {
         }
     }
 
-    /// Starts a plain process with kernel TCP on node A.
+    /// Starts a plain process with kernel TCP on the first node.
     fn start_plain(&self, program: Program) -> anyhow::Result<Server<'_>> {
-        let node = self.lab.layout().member(SOURCE).context("the lab has no node A")?;
+        let node = self.lab.layout().member(self.nodes[0]).context("the lab lacks its first node")?;
         let child = self.spawn(&program.argv(self.files.path())?)?;
         Ok(Server {
             address: address(node.address, program),
@@ -300,7 +308,7 @@ impl Testbed {
     fn spawn(&self, argv: &[String]) -> anyhow::Result<Child> {
         let mut command = Command::new(&argv[0]);
         command.args(&argv[1..]).stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
-        let child = self.lab.namespace(SOURCE)?.run(|| command.spawn());
+        let child = self.node(self.nodes[0])?.run(|| command.spawn());
         child.with_context(|| format!("can't start {}", argv[0]))
     }
 
@@ -377,6 +385,10 @@ pub(super) struct Migration {
     pub(super) phases: Vec<(String, f64)>,
     /// The bytes sent in the pre-copy phase, if there was one.
     pub(super) precopy_bytes: Option<u64>,
+    /// The bytes that migd sent in the pause.
+    pub(super) paused_bytes: Option<u64>,
+    /// The rate of migd's phase that sent the most.
+    pub(super) bulk_mb_s: Option<f64>,
 }
 
 impl Server<'_> {
@@ -399,14 +411,14 @@ impl Server<'_> {
         )
     }
 
-    /// The downtime that a dry run predicts for a job, if it makes a prediction.
-    pub(super) fn predict_downtime_ms(&self, options: &MoveOptions) -> Option<f64> {
+    /// The prediction of a dry run for a job, if it makes one.
+    pub(super) fn predict(&self, options: &MoveOptions) -> Option<Prediction> {
         let Process::Job { testbed, name, nodes: [from, to], .. } = &self.process else { return None };
         let mut command = testbed.migd(from);
         command.args(["move", name, to, "--json", "--dry-run"]).args(&options.arguments);
         let output = testbed.finish(command, options.time_limit).ok()?;
         let check: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
-        check["prediction"]["downtime_us"].as_u64().map(milliseconds)
+        serde_json::from_value(check["prediction"].clone()).ok()
     }
 
     /// Migrates the server to the other node.
@@ -432,12 +444,15 @@ impl Server<'_> {
                     bail!("the job has not moved: {}", String::from_utf8_lossy(&output.stdout));
                 };
                 nodes.reverse();
+                let bulk = summary.phases.iter().max_by_key(|phase| phase.bytes);
                 let phase = |phase: MovePhase| (phase.name, milliseconds(phase.duration_us));
                 Ok(Migration {
                     began,
                     ended,
                     downtime_ms: milliseconds(summary.downtime_us),
                     precopy_bytes: summary.phases.iter().find(|phase| phase.name == PRECOPY).map(|phase| phase.bytes),
+                    paused_bytes: Some(summary.freeze_bytes),
+                    bulk_mb_s: bulk.map(|phase| phase.bytes as f64 / phase.duration_us as f64),
                     phases: summary.basic.phases.into_iter().map(phase).collect(),
                 })
             }
@@ -449,6 +464,8 @@ impl Server<'_> {
                     downtime_ms: (ended - began).as_secs_f64() * 1e3,
                     phases,
                     precopy_bytes: None,
+                    paused_bytes: None,
+                    bulk_mb_s: None,
                 })
             }
         }

@@ -22,6 +22,10 @@ pub(super) struct Sample {
     pub(super) during_per_s: f64,
     pub(super) longest_before_ms: f64,
     pub(super) p99_during_ms: f64,
+    pub(super) predicted_total_ms: Option<f64>,
+    pub(super) paused_mb: Option<f64>,
+    pub(super) bulk_mb_s: Option<f64>,
+    pub(super) larger_shim_mb: Option<f64>,
 }
 
 /// What migrations cost beside the client stall. An MB is a million bytes here.
@@ -52,6 +56,18 @@ pub(super) struct Costs {
     pub(super) longest_before_ms: Option<Spread>,
     /// The 99th percentile of the client's round trips during the migration.
     pub(super) p99_during_ms: Option<Spread>,
+    /// The total time that `--dry-run` predicted.
+    pub(super) predicted_total_ms: Option<Spread>,
+    /// The bytes sent in the pause.
+    pub(super) paused_mb: Option<Spread>,
+    /// The bytes of the phase that sent the most, divided by its duration.
+    pub(super) bulk_mb_s: Option<Spread>,
+    /// The larger of the two peaks in `shim_mb`.
+    pub(super) larger_shim_mb: Option<Spread>,
+    /// The migrations that had a prediction, and those whose downtime and whose total time were close to it.
+    pub(super) predictions: usize,
+    pub(super) close_downtimes: usize,
+    pub(super) close_totals: usize,
 }
 
 impl Costs {
@@ -71,6 +87,13 @@ impl Costs {
             throughput_percent: of(|one| Some(one.during_per_s / one.before_per_s * 100.0)),
             longest_before_ms: of(|one| Some(one.longest_before_ms)),
             p99_during_ms: of(|one| Some(one.p99_during_ms)),
+            predicted_total_ms: of(|one| one.predicted_total_ms),
+            paused_mb: of(|one| one.paused_mb),
+            bulk_mb_s: of(|one| one.bulk_mb_s),
+            larger_shim_mb: of(|one| one.larger_shim_mb),
+            predictions: samples.iter().filter(|one| one.predicted_ms.is_some()).count(),
+            close_downtimes: samples.iter().filter(|one| is_close(one.predicted_ms, one.downtime_ms)).count(),
+            close_totals: samples.iter().filter(|one| is_close(one.predicted_total_ms, one.total_ms)).count(),
         }
     }
 
@@ -88,11 +111,18 @@ impl Costs {
             ("during", self.during_per_s, "/s"),
             ("longest request before", self.longest_before_ms, " ms"),
             ("p99 during", self.p99_during_ms, " ms"),
+            ("sent in the pause", self.paused_mb, " MB"),
+            ("predicted total", self.predicted_total_ms, " ms"),
         ];
         let show =
             |(name, spread, unit): (_, Option<Spread>, _)| Some(format!("{name} {}{unit}", figure(spread?.median)));
         parts.into_iter().filter_map(show).collect::<Vec<_>>().join(", ")
     }
+}
+
+/// Whether a prediction is within a factor of two, or 20 ms.
+fn is_close(predicted_ms: Option<f64>, measured_ms: f64) -> bool {
+    predicted_ms.is_some_and(|ms| (ms - measured_ms).abs() <= ms.min(measured_ms).max(20.0))
 }
 
 /// The spread of a figure over the samples in which it is a finite number.
@@ -116,4 +146,17 @@ pub(super) fn phases_ms(samples: &[Sample]) -> Vec<(String, f64)> {
 /// Describes the phases that take a noticeable time, such as "dump 3.0".
 pub(super) fn describe_phases(phases_ms: &[(String, f64)]) -> impl Iterator<Item = String> {
     phases_ms.iter().filter(|(_, ms)| *ms >= 0.05).map(|(name, ms)| format!("{name} {ms:.1}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_close_prediction_is_within_a_factor_of_two_or_20_ms() {
+        for (low, high, expected) in [(2.0, 22.0, true), (2.0, 23.0, false), (50.0, 100.0, true), (50.0, 101.0, false)]
+        {
+            assert_eq!([is_close(Some(low), high), is_close(Some(high), low)], [expected; 2], "{low} and {high}");
+        }
+    }
 }

@@ -59,13 +59,14 @@ pub(super) struct Args {
     /// threads=N, mappings=N, processes=N, or active=PERCENT of the connections, threads and processes (repeatable)
     #[arg(long = "point", value_name = "MB,MB/S,N", value_parser = parse_point)]
     points: Vec<Point>,
-    /// Measure this named workload instead, by migrating one server back and forth (repeatable)
+    /// Measure this named workload instead, by migrating one server back and forth (repeatable); `links` selects
+    /// those with distant nodes or slow clients, which run beside plain TCP and with both TCP engines
     #[arg(long = "scenario", value_name = "NAME", value_delimiter = ',', conflicts_with = "points", value_parser = scenario_names())]
     scenarios: Vec<String>,
     /// Memory of the scenarios' large servers in MB, instead of their own
     #[arg(long, value_name = "N", requires = "scenarios", value_parser = clap::value_parser!(u32).range(16..))]
     memory_mb: Option<u32>,
-    /// Size of PostgreSQL's volume in MB, instead of 5120
+    /// Size of the scenarios' volumes in MB, instead of their own
     #[arg(long, value_name = "N", requires = "scenarios")]
     volume_mb: Option<u32>,
     /// Rounds of each scenario for CRIU and the other migd binary [default: as --rounds]
@@ -82,7 +83,7 @@ pub(super) struct Args {
     /// Requests per second of the client; 0 sends them back to back [default: 0, or the scenario's]
     #[arg(long, value_name = "N")]
     client_rate: Option<u32>,
-    /// Pass --tcp to `migd run`, except for the other migd binary
+    /// Pass --tcp to `migd run`, except for the other migd binary outside the scenarios of `links`
     #[arg(long, value_name = "ENGINE", conflicts_with = "save")]
     tcp: Option<api::TcpEngine>,
     /// Pass --post-copy to `migd move`
@@ -112,7 +113,9 @@ pub(super) struct Args {
 }
 
 fn scenario_names() -> PossibleValuesParser {
-    PossibleValuesParser::new(workload::scenarios().into_iter().map(|(name, _)| name).chain([scenarios::ALL]))
+    PossibleValuesParser::new(
+        workload::scenarios().into_iter().map(|(name, _)| name).chain([scenarios::LINKS, scenarios::ALL]),
+    )
 }
 
 impl Args {

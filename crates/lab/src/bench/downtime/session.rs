@@ -60,27 +60,28 @@ impl<'testbed> Session<'testbed> {
 
     /// Migrates the server once, and verifies it afterwards.
     pub(super) fn measure(&mut self, options: &MoveOptions, predict: bool) -> anyhow::Result<Sample> {
+        self.service.prepare(self.server.node())?;
         let request = self.service.connect()?;
         let memory_bytes = self.server.memory_bytes();
         let (testbed, rate) = (self.testbed, self.workload.client_rate);
         let daemons = testbed.daemons();
         let stop = AtomicBool::new(false);
         let watch = Watch::start();
-        let (predicted_ms, observed, operations, shim_bytes) = std::thread::scope(|scope| {
+        let (prediction, observed, operations, shim_bytes) = std::thread::scope(|scope| {
             let client = scope.spawn(|| calls(request, rate, &stop));
             let shims = scope.spawn(|| shim_memory(&daemons, &stop));
-            let predicted_ms = if predict { self.server.predict_downtime_ms(options) } else { None };
+            let prediction = if predict { self.server.predict(options) } else { None };
             let observed = self.observe(options);
             stop.store(true, Ordering::Relaxed);
-            (predicted_ms, observed, client.join(), shims.join())
+            (prediction, observed, client.join(), shims.join())
         });
         let pauses = watch.and_then(Watch::stop);
         let Observed { migration, baseline_began, work_per_s, sent_bytes } = observed?;
         let (operations, result) = operations.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         result.context("the client's connection broke")?;
-        self.service.verify()?;
+        self.service.verify(self.server.node())?;
 
-        let Migration { began, ended, downtime_ms, mut phases, precopy_bytes } = migration;
+        let Migration { began, ended, downtime_ms, mut phases, precopy_bytes, paused_bytes, bulk_mb_s } = migration;
         let stall = longest_operation(&operations, began, Instant::now()).context("the client exchanged nothing")?;
         let stall_ms = milliseconds(stall.duration());
         let precopy_ms = phases.iter().find(|(name, _)| name == PRECOPY).map(|(_, ms)| *ms);
@@ -96,6 +97,7 @@ impl<'testbed> Session<'testbed> {
             work_per_s.unwrap_or([per_s(&before, began - baseline_began), per_s(&during, ended - began)]);
         // CRIU's image is not sent.
         let sent_mb = memory_bytes.map(|_| sent_bytes as f64 / MB);
+        let shim_bytes = memory_bytes.and(shim_bytes.ok());
         Ok(Sample {
             stall_ms,
             total_ms: milliseconds(ended - began),
@@ -103,10 +105,14 @@ impl<'testbed> Session<'testbed> {
             precopy_mb: precopy_bytes.map(|bytes| bytes as f64 / MB),
             phases,
             downtime_ms,
-            predicted_ms,
+            predicted_ms: prediction.as_ref().map(|prediction| milliseconds(prediction.downtime)),
+            predicted_total_ms: prediction.map(|prediction| milliseconds(prediction.duration)),
+            paused_mb: paused_bytes.map(|bytes| bytes as f64 / MB),
+            bulk_mb_s,
             memory_mb: memory_bytes.map(|bytes| bytes as f64 / MB),
             sent_mb,
-            shim_mb: memory_bytes.and(shim_bytes.ok()).map(|bytes| bytes as f64 / MB),
+            shim_mb: shim_bytes.as_ref().map(|peaks| peaks.iter().sum::<u64>() as f64 / MB),
+            larger_shim_mb: shim_bytes.into_iter().flatten().max().map(|bytes| bytes as f64 / MB),
             before_per_s,
             during_per_s,
             longest_before_ms: f64::from(quantile(&before, 1.0)) / 1e3,
@@ -121,7 +127,9 @@ impl<'testbed> Session<'testbed> {
         let source = self.server.node();
         let sent_before = self.testbed.sent_bytes(source)?;
         let second = (self.service.work_done()?, Instant::now());
-        let migration = self.server.migrate_with(options)?;
+        let migration = self.server.migrate_with(options);
+        let sent_mb = self.testbed.sent_bytes(source)?.saturating_sub(sent_before) as f64 / MB;
+        let migration = migration.with_context(|| format!("after sending {sent_mb:.0} MB"))?;
         let third = (self.service.work_done()?, Instant::now());
         self.testbed.sleep(SETTLE)?;
         self.testbed.wait_until_vacated(source)?;
@@ -145,9 +153,9 @@ fn times_us(operations: &[Operation], from: Instant, to: Instant) -> Vec<u32> {
     times
 }
 
-/// The sum of the peak resident memory of the daemons' shims, in bytes. Mapped files, such as their program, and shared
+/// The peak resident memory of each of the daemons' shims, in bytes. Mapped files, such as their program, and shared
 /// memory, which belongs to the job, are not counted.
-fn shim_memory(daemons: &[u32], stop: &AtomicBool) -> u64 {
+fn shim_memory(daemons: &[u32], stop: &AtomicBool) -> Vec<u64> {
     let mut peaks_kb: BTreeMap<u32, [u64; 2]> = BTreeMap::new();
     while !stop.load(Ordering::Relaxed) {
         for shim in daemons.iter().flat_map(|&daemon| procfs::shims(daemon)) {
@@ -157,7 +165,7 @@ fn shim_memory(daemons: &[u32], stop: &AtomicBool) -> u64 {
         }
         std::thread::sleep(SHIM_INTERVAL);
     }
-    peaks_kb.values().map(|[resident, mapped]| resident.saturating_sub(*mapped) << 10).sum()
+    peaks_kb.values().map(|[resident, mapped]| resident.saturating_sub(*mapped) << 10).collect()
 }
 
 fn milliseconds(duration: Duration) -> f64 {

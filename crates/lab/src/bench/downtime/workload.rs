@@ -33,7 +33,7 @@ const fn sized(size: Size) -> Point {
     Point { size, connections: 1 }
 }
 
-const SMALLEST: Point = point(1, 0, 1);
+pub(super) const SMALLEST: Point = point(1, 0, 1);
 const THREADS: Point = sized(Size { threads: 2000, ..SMALLEST.size });
 const PROCESSES: Point = sized(Size { processes: 50, ..SMALLEST.size });
 
@@ -114,6 +114,10 @@ pub(super) enum Application {
     Jvm { heap_mb: u32 },
     Mariadb { pool_mb: u32 },
     Postgresql { buffers_mb: u32, volume_mb: u32 },
+    Volume { volume_mb: u32 },
+    PacedRedis { data_mb: u32 },
+    Downloads { clients: u32 },
+    Uploads { clients: u32 },
 }
 
 /// A server and the conditions under which it migrates.
@@ -138,7 +142,12 @@ impl Workload {
         let memory = match &mut self.application {
             Application::Synthetic(point) if point.size.resident_mb == SMALLEST.size.resident_mb => return,
             Application::Synthetic(point) => &mut point.size.resident_mb,
-            Application::Redis { data_mb } => data_mb,
+            Application::Redis { data_mb } | Application::PacedRedis { data_mb } => data_mb,
+            Application::Downloads { .. } | Application::Uploads { .. } => return,
+            Application::Volume { volume_mb } => {
+                *volume_mb = new_volume_mb.unwrap_or(*volume_mb);
+                return;
+            }
             Application::Jvm { heap_mb } => heap_mb,
             Application::Mariadb { pool_mb } => pool_mb,
             Application::Postgresql { buffers_mb, volume_mb } => {
@@ -162,6 +171,10 @@ impl fmt::Display for Workload {
             Application::Postgresql { buffers_mb, volume_mb } => {
                 write!(f, "PostgreSQL under pgbench, {buffers_mb} MB of buffers, {volume_mb} MB of files")
             }
+            Application::Volume { volume_mb } => write!(f, "a volume of {volume_mb} MB"),
+            Application::PacedRedis { data_mb } => write!(f, "redis with {data_mb} MB, overwritten at random"),
+            Application::Downloads { clients } => write!(f, "nginx with {clients} downloads at 10 KB/s"),
+            Application::Uploads { clients } => write!(f, "nginx with {clients} uploads at 10 KB/s"),
         }?;
         if !self.link.is_none() {
             write!(f, "; {}", self.link)?;
@@ -176,15 +189,18 @@ impl fmt::Display for Workload {
 /// The scenarios with their names, in the order in which they are shown.
 pub(super) fn scenarios() -> Vec<(&'static str, Workload)> {
     let paced = |application| Workload { application, client_rate: PACED, ..Workload::of(SMALLEST) };
-    let gigabit = |workload| Workload { link: Shaping { link_mbit_s: Some(1000), rtt_ms: None }, ..workload };
+    let gigabit = |workload| Workload { link: Shaping { link_mbit_s: Some(1000), ..Shaping::default() }, ..workload };
     let synthetic = |size| paced(Application::Synthetic(sized(size)));
     let idle = point(1024, 0, 1).size;
     let steady = |random| synthetic(Size { dirty_mb_s: 500, random, ..idle });
     let full_speed = |random| synthetic(Size { full_speed: true, random, ..idle });
     let rewritten = synthetic(Size { resident_mb: 2048, full_speed: true, ..idle });
-    vec![
+    let local = vec![
         ("smallest", Workload::of(SMALLEST)),
-        ("smallest-rtt", Workload { link: Shaping { link_mbit_s: None, rtt_ms: Some(20) }, ..Workload::of(SMALLEST) }),
+        (
+            "smallest-rtt",
+            Workload { link: Shaping { rtt_ms: Some(20), ..Shaping::default() }, ..Workload::of(SMALLEST) },
+        ),
         ("connections", Workload::of(point(1, 0, 10_000))),
         ("threads", Workload::of(THREADS)),
         ("processes", Workload::of(PROCESSES)),
@@ -203,6 +219,31 @@ pub(super) fn scenarios() -> Vec<(&'static str, Workload)> {
         ("jvm-1g", gigabit(paced(Application::Jvm { heap_mb: 1024 }))),
         ("postgresql", paced(Application::Postgresql { buffers_mb: 1024, volume_mb: 5120 })),
         ("mariadb", paced(Application::Mariadb { pool_mb: 1024 })),
+    ];
+    [local, link_scenarios()].concat()
+}
+
+/// The scenarios that are measured beside plain TCP, and with both TCP engines.
+pub(super) fn link_scenarios() -> Vec<(&'static str, Workload)> {
+    const DATA_CENTER: Shaping = Shaping::new(1000, 1);
+    const REGION: Shaping = Shaping::new(200, 30);
+    const CONTINENT: Shaping = Shaping::new(100, 80);
+    const LOSSY: Shaping = CONTINENT.losing(1000);
+    let on = |link, application| Workload { application, link, client_rate: 500, post_copy: false };
+    let memory = |resident_mb| Application::Synthetic(point(resident_mb, 0, 1));
+    let volume = |volume_mb| Application::Volume { volume_mb };
+    vec![
+        ("memory-data-center", on(DATA_CENTER, memory(512))),
+        ("memory-region", on(REGION, memory(160))),
+        ("memory-continent", on(CONTINENT, memory(96))),
+        ("memory-lossy", on(LOSSY, memory(96))),
+        ("volume-data-center", on(DATA_CENTER, volume(512))),
+        ("volume-region", on(REGION, volume(160))),
+        ("volume-continent", on(CONTINENT, volume(96))),
+        ("volume-lossy", on(LOSSY, volume(96))),
+        ("redis-distant", on(Shaping::new(200, 80), Application::PacedRedis { data_mb: 40 })),
+        ("slow-downloads", on(DATA_CENTER, Application::Downloads { clients: 500 })),
+        ("slow-uploads", on(DATA_CENTER, Application::Uploads { clients: 200 })),
     ]
 }
 

@@ -33,6 +33,19 @@ pub(super) struct Table {
     pub(super) words: usize,
 }
 
+impl Table {
+    /// The table with aligned columns, for a terminal.
+    pub(super) fn text(&self) -> String {
+        let lines = || [&self.header].into_iter().chain(&self.rows);
+        let cell = |(index, text): (usize, &String)| {
+            let width = lines().map(|line| line[index].len()).max().unwrap_or(0);
+            let text = text.trim_matches('`');
+            if index < self.words { format!("{text:<width$}") } else { format!("{text:>width$}") }
+        };
+        lines().map(|line| Vec::from_iter(line.iter().enumerate().map(cell)).join("  ") + "\n").collect()
+    }
+}
+
 /// Writes `report.html` and every chart as SVG and PNG into a directory.
 pub(super) fn write(directory: &Path, title: &str, machine: &str, sections: &[Section]) -> anyhow::Result<()> {
     pictures(directory, sections)?;

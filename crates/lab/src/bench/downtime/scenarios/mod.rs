@@ -5,27 +5,34 @@
 
 mod show;
 
+use std::collections::HashMap;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use api::TcpEngine;
 use serde::{Deserialize, Serialize};
 
 use super::figures::{Costs, Sample, phases_ms, spread};
 use super::session::Session;
-use super::workload::{Application, Workload, scenarios};
+use super::workload::{Application, Workload, link_scenarios, scenarios};
 use super::{Args, Engine};
 use crate::Disks;
 use crate::bench::machine::Machine;
 use crate::bench::output::Results;
 use crate::bench::report;
+use crate::bench::stack::Stack;
 use crate::bench::statistics::{Spread, rounded};
 use crate::bench::testbed::{Setup, Testbed};
 use crate::demo::Interrupt;
 
 /// The name that selects every scenario.
 pub(super) const ALL: &str = "all";
+/// The name that selects the [`link_scenarios`].
+pub(super) const LINKS: &str = "links";
+/// About as long as their transfers take, so that slow start has the same weight.
+const PLAIN_TCP_INTERVAL: Duration = Duration::from_secs(7);
 
 /// The output of `--json`, and the content of the file of `--save`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -53,21 +60,37 @@ struct Row {
     /// The error that ended the measurement early.
     failure: Option<String>,
     date: String,
+    #[serde(default)]
+    tcp: TcpEngine,
+    /// The rate of plain TCP on the same link in the same run. Only the [`link_scenarios`] have it.
+    #[serde(default)]
+    plain_tcp_mb_s: Option<f64>,
 }
 
 pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let interrupt = Interrupt::watch()?;
     let mut results = args.save.as_deref().map(Scenarios::load).transpose()?.flatten();
     let mut status = ExitCode::SUCCESS;
-    let selected = |name: &str| args.scenarios.iter().any(|wanted| wanted == name || wanted == ALL);
+    let selected = |name: &str| {
+        args.scenarios
+            .iter()
+            .any(|wanted| wanted == name || wanted == ALL || (wanted == LINKS && is_link_scenario(name)))
+    };
+    let mut plain_tcp = HashMap::new();
     for (scenario, mut workload) in scenarios().into_iter().filter(|(name, _)| selected(name)) {
         workload.resize(args.memory_mb, args.volume_mb);
         let workload = args.adjust(workload);
-        for engine in args.engines().into_iter().filter(|engine| applies(*engine, workload)) {
-            let (testbed, conditions) = testbed(args, engine, workload)?;
-            if let Some(reason) = testbed.unavailable(engine.stack()) {
+        for (engine, tcp) in variants(args, scenario, workload) {
+            let (testbed, conditions) = testbed(args, engine, tcp, workload)?;
+            let tcp = tcp.unwrap_or_default();
+            let stack = if tcp == TcpEngine::Kernel { Stack::MigdKernel } else { engine.stack() };
+            if let Some(reason) = testbed.unavailable(stack) {
                 eprintln!("not available: {}: {reason}", engine.name());
                 continue;
+            }
+            if is_link_scenario(scenario) && !plain_tcp.contains_key(&workload.link) {
+                let mb_s = testbed.plain_tcp_mb_s(PLAIN_TCP_INTERVAL).context("can't measure plain TCP")?;
+                plain_tcp.insert(workload.link, rounded(mb_s));
             }
             let mut samples = Vec::new();
             let failure = measure(args, &testbed, engine, (scenario, workload), &mut samples).err();
@@ -91,6 +114,8 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
                 phases_ms: phases_ms(&samples),
                 failure,
                 date: machine.date.clone(),
+                tcp,
+                plain_tcp_mb_s: is_link_scenario(scenario).then(|| plain_tcp[&workload.link]),
             };
             let results = results.get_or_insert_with(|| Scenarios { scenarios: Vec::new(), machine: machine.clone() });
             let versions = std::mem::take(&mut results.machine.versions).into_iter().chain(machine.versions).collect();
@@ -101,6 +126,21 @@ pub(super) fn main(args: &Args) -> anyhow::Result<ExitCode> {
     }
     args.output.emit(&results.context("no engine can run these scenarios")?)?;
     Ok(status)
+}
+
+fn is_link_scenario(name: &str) -> bool {
+    link_scenarios().iter().any(|(known, _)| *known == name)
+}
+
+/// The engine and the `--tcp` option of each row of a scenario.
+fn variants(args: &Args, scenario: &str, workload: Workload) -> Vec<(Engine, Option<TcpEngine>)> {
+    let engines = args.engines().into_iter().filter(|engine| applies(*engine, workload));
+    if !is_link_scenario(scenario) {
+        return engines.map(|engine| (engine, args.setup(engine, workload.link).tcp)).collect();
+    }
+    // Releases with one TCP engine lack the option.
+    let both = engines.flat_map(|engine| [(engine, None), (engine, Some(TcpEngine::Kernel))]);
+    both.filter(|(_, tcp)| args.tcp.is_none_or(|wanted| wanted == tcp.unwrap_or_default())).collect()
 }
 
 /// Whether an engine can run a workload.
@@ -115,8 +155,16 @@ fn applies(engine: Engine, workload: Workload) -> bool {
 }
 
 /// Creates the lab for an engine, and returns it with the engine's special conditions.
-fn testbed(args: &Args, engine: Engine, workload: Workload) -> anyhow::Result<(Testbed, Vec<String>)> {
-    let mut setup = Setup { separate_store: true, ..args.setup(engine, workload.link) };
+fn testbed(
+    args: &Args,
+    engine: Engine,
+    tcp: Option<TcpEngine>,
+    workload: Workload,
+) -> anyhow::Result<(Testbed, Vec<String>)> {
+    let mut setup = Setup { separate_store: true, tcp, ..args.setup(engine, workload.link) };
+    if let Application::Volume { .. } = workload.application {
+        setup.disks = Disks::Separate;
+    }
     let mut conditions = Vec::new();
     let database_load = match workload.application {
         Application::Postgresql { .. } => {
@@ -162,7 +210,7 @@ fn measure(
             drop(session);
             session = start()?;
         }
-        let sample = session.measure(&options, !engine.is_baseline())?;
+        let sample = session.measure(&options, !engine.is_baseline() || is_link_scenario(scenario))?;
         let Sample { stall_ms, total_ms, .. } = sample;
         let costs = Costs::of(std::slice::from_ref(&sample)).line();
         eprintln!(
@@ -189,15 +237,19 @@ impl Scenarios {
         }
     }
 
-    /// Adds a row, in place of an earlier one of the same scenario and engine.
+    /// Adds a row, in place of an earlier one of the same scenario and engines.
     fn insert(&mut self, row: Row) {
         // Rows of one scenario are only comparable at the same size.
-        let kept =
-            |old: &Row| old.scenario != row.scenario || (old.engine != row.engine && old.workload == row.workload);
+        let kept = |old: &Row| {
+            old.scenario != row.scenario
+                || ((old.engine, old.tcp) != (row.engine, row.tcp) && old.workload == row.workload)
+        };
         self.scenarios.retain(kept);
         self.scenarios.push(row);
         let order = scenarios();
-        self.scenarios.sort_by_key(|row| (order.iter().position(|(name, _)| *name == row.scenario), row.engine));
+        self.scenarios.sort_by_key(|row| {
+            (order.iter().position(|(name, _)| *name == row.scenario), row.engine, row.tcp == TcpEngine::Kernel)
+        });
     }
 
     fn save(&self, path: &Path) -> anyhow::Result<()> {

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use api::TcpEngine;
+
 use super::{Row, Scenarios};
 use crate::bench::chart::{figure, with_range};
 use crate::bench::downtime::figures::describe_phases;
@@ -27,6 +29,15 @@ const COSTS: [Column; 9] = [
     ("Predicted, ms", "predicted_ms", |row| Some(row.costs.predicted_ms?.median)),
 ];
 
+/// The additional columns of the scenarios that run beside plain TCP.
+const LINK_COSTS: [Column; 5] = [
+    ("Predicted, s", "predicted_total_s", |row| Some(row.costs.predicted_total_ms?.median / 1e3)),
+    ("Plain TCP, MB/s", "plain_tcp_mb_s", |row| row.plain_tcp_mb_s),
+    ("Copy / TCP", "bulk_per_plain_tcp", |row| Some(row.costs.bulk_mb_s?.median / row.plain_tcp_mb_s?)),
+    ("In the pause, MB", "paused_mb", |row| Some(row.costs.paused_mb?.median)),
+    ("Larger shim, MB", "larger_shim_mb", |row| Some(row.costs.larger_shim_mb?.max)),
+];
+
 const METHOD: &str = "A server migrates back and forth between two nodes, and the cluster store is on a third. The \
     client stall is the longest round trip of a client during the whole migration, including throttling and \
     post-copy. The client sends its requests back to back unless a rate is given. A link rate also limits the \
@@ -35,7 +46,8 @@ const METHOD: &str = "A server migrates back and forth between two nodes, and th
 const COLUMNS: &str = "*Sent* is every byte that left the source's uplink, including files; *MB/s* divides it by the \
     total time. *Job's throughput* compares the pages written, objects allocated, commands or transactions per second \
     during the migration with those just before; for an idle server, it compares the client's requests. *Shims* is the \
-    largest sum of both shims' peak resident memory, without mapped files. *Predicted* is the downtime from `migd move --dry-run`.";
+    largest sum of both shims' peak resident memory, without mapped files. *Predicted* comes from `migd move --dry-run`. \
+    *Copy / TCP* divides the rate of the phase that sent the most by that of plain TCP.";
 
 impl Results for Scenarios {
     fn machine(&self) -> &Machine {
@@ -48,7 +60,8 @@ impl Results for Scenarios {
             let _ = writeln!(out, "\n{}: {}", rows[0].scenario, rows[0].workload);
             for row in rows {
                 let total = row.total_ms.map_or_else(|| "-".to_owned(), with_range);
-                let _ = writeln!(out, "  {:<10}  stall {}; total {total} ms", row.engine.name(), row.stall());
+                let _ =
+                    writeln!(out, "  {:<10}  stall {}; total {total} ms", row.with_tcp(row.engine.name()), row.stall());
                 let phases = describe_phases(&row.phases_ms).collect::<Vec<_>>().join(", ");
                 for line in [row.costs.line(), phases].into_iter().chain(row.remarks()).filter(|line| !line.is_empty())
                 {
@@ -57,27 +70,30 @@ impl Results for Scenarios {
             }
         }
         let _ = writeln!(out, "\nstall in ms: median (range) of n migrations, on {}", self.machine.line());
-        out
+        out.extend(self.links().map(|table| format!("\n{}", table.text())));
+        out + &self.predictions() + "\n"
     }
 
     fn csv(&self) -> String {
         let first = ["scenario", "engine", "workload", "rounds", "median_ms", "min_ms", "max_ms"];
-        let header: Vec<String> = first.into_iter().chain(COSTS.map(|column| column.1)).map(str::to_owned).collect();
+        let columns = || COSTS.into_iter().chain(LINK_COSTS);
+        let header: Vec<String> =
+            first.into_iter().chain(columns().map(|column| column.1)).chain(["tcp"]).map(str::to_owned).collect();
         let line = |row: &Row| {
             let words =
                 [&row.scenario, row.engine.name(), &row.workload, &row.stalls_ms.len().to_string()].map(str::to_owned);
             let stall = row.stall_ms.map_or([None; 3], |Spread { median, min, max }| [median, min, max].map(Some));
-            let figures = stall.into_iter().chain(COSTS.map(|column| column.2(row)));
+            let figures = stall.into_iter().chain(columns().map(|column| column.2(row)));
             let figures = figures.map(|figure| figure.map_or_else(String::new, |figure| figure.to_string()));
-            csv_line(&words.into_iter().chain(figures).collect::<Vec<_>>())
+            csv_line(&words.into_iter().chain(figures).chain([row.tcp.to_string()]).collect::<Vec<_>>())
         };
         csv_line(&header) + &self.scenarios.iter().map(line).collect::<String>()
     }
 
     fn sections(&self) -> Vec<Section> {
-        let mut notes = vec![COLUMNS.to_owned()];
+        let mut notes = vec![COLUMNS.to_owned(), self.predictions()];
         for row in &self.scenarios {
-            notes.extend(row.remarks().map(|remark| format!("`{}`, {}: {remark}.", row.scenario, row.engine.label())));
+            notes.extend(row.remarks().map(|remark| format!("`{}`, {}: {remark}.", row.scenario, row.label())));
         }
         if self.scenarios.iter().any(|row| row.engine == Engine::Criu) {
             notes.extend(CRIU_CONDITIONS.map(str::to_owned));
@@ -86,13 +102,21 @@ impl Results for Scenarios {
             title: "Scenarios".to_owned(),
             intro: format!("{METHOD}\n\nMeasured on {}.", self.machine.line()),
             charts: Vec::new(),
-            tables: vec![self.stalls(), self.costs()],
+            tables: [self.stalls(), self.costs()].into_iter().chain(self.links()).collect(),
             notes,
         }]
     }
 }
 
 impl Row {
+    fn with_tcp(&self, engine: &str) -> String {
+        if self.tcp == TcpEngine::Kernel { format!("{engine} --tcp kernel") } else { engine.to_owned() }
+    }
+
+    fn label(&self) -> String {
+        self.with_tcp(self.engine.label())
+    }
+
     fn stall(&self) -> String {
         self.stall_ms
             .map_or_else(|| "failed".to_owned(), |stall| format!("{}, n={}", with_range(stall), self.stalls_ms.len()))
@@ -110,11 +134,12 @@ impl Scenarios {
     }
 
     fn stalls(&self) -> Table {
-        let engines: BTreeSet<Engine> = self.scenarios.iter().map(|row| row.engine).collect();
-        let header = ["Scenario", "Workload"].into_iter().chain(engines.iter().map(|engine| engine.label()));
+        let engines: BTreeSet<_> = self.scenarios.iter().map(|row| (row.engine, row.label())).collect();
+        let header = ["Scenario", "Workload"].into_iter().chain(engines.iter().map(|(_, label)| label.as_str()));
         let line = |rows: &[Row]| {
-            let cell =
-                |engine: &Engine| rows.iter().find(|row| row.engine == *engine).map_or("-".to_owned(), Row::stall);
+            let cell = |(_, label): &(Engine, String)| {
+                rows.iter().find(|row| row.label() == *label).map_or("-".to_owned(), Row::stall)
+            };
             [format!("`{}`", rows[0].scenario), rows[0].workload.clone()]
                 .into_iter()
                 .chain(engines.iter().map(cell))
@@ -129,16 +154,41 @@ impl Scenarios {
     }
 
     fn costs(&self) -> Table {
-        let line = |row: &Row| {
-            let figures = COSTS.map(|column| column.2(row).map_or_else(|| "-".to_owned(), figure));
-            [format!("`{}`", row.scenario), row.engine.label().to_owned()].into_iter().chain(figures).collect()
-        };
         let shown = self.scenarios.iter().filter(|row| row.engine != Engine::Criu && row.stall_ms.is_some());
-        Table {
-            title: "The cost of a migration: medians".to_owned(),
-            header: ["Scenario", "Engine"].into_iter().chain(COSTS.map(|column| column.0)).map(str::to_owned).collect(),
-            rows: shown.map(line).collect(),
-            words: 2,
-        }
+        table("The cost of a migration: medians", &COSTS, shown)
+    }
+
+    fn links(&self) -> Option<Table> {
+        let [total, .., downtime, predicted] = COSTS;
+        let columns = [&[downtime, predicted, total][..], &LINK_COSTS].concat();
+        let shown = self.scenarios.iter().filter(|row| row.plain_tcp_mb_s.is_some());
+        Some(table("Distant nodes and slow clients: medians", &columns, shown)).filter(|table| !table.rows.is_empty())
+    }
+
+    fn predictions(&self) -> String {
+        let sum = |count: fn(&Row) -> usize| {
+            self.scenarios.iter().filter(|row| !row.engine.is_baseline()).map(count).sum::<usize>()
+        };
+        format!(
+            "Of migd's {} predictions, {} were within a factor of two, or 20 ms, of the downtime, and {} of the total time.",
+            sum(|row| row.costs.predictions),
+            sum(|row| row.costs.close_downtimes),
+            sum(|row| row.costs.close_totals)
+        )
+    }
+}
+
+fn table<'a>(title: &str, columns: &[Column], rows: impl Iterator<Item = &'a Row>) -> Table {
+    let line = |row: &Row| {
+        let figures = columns.iter().map(|column| column.2(row).map_or_else(|| "-".to_owned(), figure));
+        let engine = row.label() + if row.failure.is_some() { " (failed)" } else { "" };
+        [format!("`{}`", row.scenario), engine].into_iter().chain(figures).collect()
+    };
+    let header = ["Scenario", "Engine"].into_iter().chain(columns.iter().map(|column| column.0));
+    Table {
+        title: title.to_owned(),
+        header: header.map(str::to_owned).collect(),
+        rows: rows.map(line).collect(),
+        words: 2,
     }
 }

@@ -88,7 +88,7 @@ impl Service for Echo<'_> {
         Ok(self.works.then(|| self.query(WORK_DONE)).transpose()?)
     }
 
-    fn verify(&mut self) -> anyhow::Result<()> {
+    fn verify(&mut self, _node: &str) -> anyhow::Result<()> {
         self.idle.iter().try_for_each(echo::once).context("an idle connection broke during the migration")?;
         ensure!(self.active.as_ref().is_none_or(Traffic::works), "an active connection broke during the migration");
         let errors = self.query(VERIFY)?;
@@ -124,7 +124,7 @@ impl Traffic {
     }
 }
 
-fn open(server: SocketAddr) -> io::Result<TcpStream> {
+pub(super) fn open(server: SocketAddr) -> io::Result<TcpStream> {
     let socket = connect(server)?;
     socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;

@@ -86,7 +86,7 @@ impl Service for Mariadb<'_> {
         Ok(Some(self.control.query(commits)?.parse()?))
     }
 
-    fn verify(&mut self) -> anyhow::Result<()> {
+    fn verify(&mut self, _node: &str) -> anyhow::Result<()> {
         // Each transaction deletes a row and inserts it again.
         let rows = self.control.query("select count(*) from sbtest1")?;
         ensure!(rows == self.rows.to_string(), "the table has {rows} rows instead of {}", self.rows);

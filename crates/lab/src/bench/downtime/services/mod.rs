@@ -2,8 +2,11 @@
 
 mod echo;
 mod mariadb;
+mod nginx;
+mod paced_redis;
 mod postgresql;
 mod redis;
+mod volume;
 
 use std::fs::File;
 use std::io;
@@ -14,6 +17,7 @@ use anyhow::{Context, ensure};
 
 use super::workload::Application;
 use crate::bench::stack::Stack;
+use crate::bench::stream::Direction;
 use crate::bench::testbed::{KillOnDrop, Server, Testbed};
 
 /// Sends one request on an open connection, and checks the response.
@@ -27,8 +31,13 @@ pub(super) trait Service {
     /// The units of work that the server has done so far; `None` if it only responds to the measuring client.
     fn work_done(&mut self) -> anyhow::Result<Option<u64>>;
 
-    /// Checks the server's data, and that no connection broke.
-    fn verify(&mut self) -> anyhow::Result<()>;
+    /// Establishes the conditions for a migration from this node.
+    fn prepare(&mut self, _node: &str) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    /// Checks the server's data on its new node, and that no connection broke.
+    fn verify(&mut self, node: &str) -> anyhow::Result<()>;
 }
 
 /// Starts a server and its load, and returns when both have reached their steady state.
@@ -44,6 +53,10 @@ pub(super) fn start<'testbed>(
         Application::Redis { data_mb } => redis::start(testbed, name, data_mb),
         Application::Mariadb { pool_mb } => mariadb::start(testbed, name, pool_mb),
         Application::Postgresql { buffers_mb, volume_mb } => postgresql::start(testbed, name, buffers_mb, volume_mb),
+        Application::Volume { volume_mb } => volume::start(testbed, name, volume_mb),
+        Application::PacedRedis { data_mb } => paced_redis::start(testbed, name, data_mb),
+        Application::Downloads { clients } => nginx::start(testbed, name, Direction::Send, clients),
+        Application::Uploads { clients } => nginx::start(testbed, name, Direction::Receive, clients),
     }
 }
 
@@ -68,6 +81,13 @@ impl Load {
         ensure!(!failed, "the load generator failed: {}", log.trim());
         Ok(())
     }
+}
+
+/// Incompressible data, the same for the same seed.
+fn random_bytes(seed: u64, count: usize) -> Vec<u8> {
+    let mut bytes = vec![0; count];
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
+    bytes
 }
 
 /// Runs a command to its end.

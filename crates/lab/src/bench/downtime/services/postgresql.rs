@@ -144,7 +144,7 @@ impl Service for Postgresql<'_> {
         Ok(Some(self.control.query("select count(*) from pgbench_history")?.parse()?))
     }
 
-    fn verify(&mut self) -> anyhow::Result<()> {
+    fn verify(&mut self, _node: &str) -> anyhow::Result<()> {
         ensure!(self.control.query(BALANCED)? == "t", "the balances of pgbench's tables differ");
         self.load.check()
     }

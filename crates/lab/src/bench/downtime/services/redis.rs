@@ -14,8 +14,8 @@ use crate::demo::redis::{Connection, Reply, encode};
 use crate::require;
 
 /// With its key and overhead, a value takes about 1 KiB.
-const VALUE_BYTES: usize = 880;
-const KEYS_PER_MB: u32 = 1024;
+pub(super) const VALUE_BYTES: usize = 880;
+pub(super) const KEYS_PER_MB: u32 = 1024;
 const COUNTER: &str = "counter";
 
 struct Redis<'testbed> {
@@ -73,7 +73,7 @@ impl Service for Redis<'_> {
         Ok(Some(count.context("INFO has no count of commands")?.parse()?))
     }
 
-    fn verify(&mut self) -> anyhow::Result<()> {
+    fn verify(&mut self, _node: &str) -> anyhow::Result<()> {
         let keys = self.control.command(&[b"DBSIZE"])?;
         ensure!(keys == Reply::Integer(self.keys), "redis has {keys:?} keys instead of {}", self.keys);
         self.load.check()
