@@ -21,6 +21,7 @@ pub mod remote;
 mod setup;
 pub mod signals;
 pub mod stored;
+pub mod streams;
 pub mod terminal;
 pub mod wait;
 pub mod wire;

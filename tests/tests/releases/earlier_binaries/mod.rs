@@ -4,6 +4,7 @@
 
 mod files;
 mod mixed;
+mod queued_data;
 mod standby;
 mod states;
 
