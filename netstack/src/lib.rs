@@ -52,8 +52,10 @@
 //! * [`stack`]: the host: socket calls, demultiplexing, timers, loopback, freeze and thaw.
 //! * [`tcp`]: one connection: states, buffers, loss recovery and congestion control.
 //! * [`ip`], [`icmp`], [`fragments`]: the network layer, using smoltcp's wire types.
+//! * [`budget`]: the limit on the memory of all connections.
 //! * [`hash`]: the keyed hashes for sequence numbers, ports and SYN cookies.
 
+mod budget;
 #[doc(hidden)]
 mod compat;
 mod config;
@@ -70,14 +72,15 @@ mod stack;
 mod tcp;
 mod time;
 
+pub use budget::{Charge, MemoryBudget};
 pub use config::{Config, Offload, Secrets};
 pub use info::TcpInfo;
 pub use options::{Congestion, TcpOption, TcpOptions};
 pub use packet::{Checksum, Gso, Handled, PartialChecksum, RxPacket, TxPacket};
 pub use socket::{Reuse, Shutdown, SocketError, SocketId, State, Status, Urgent};
 pub use stack::{
-    CookieOffer, DelegatedConnection, DivertedPacket, ImageError, Party, PrecopiedSockets, SocketCopy, Stack,
-    StackImage,
+    CookieOffer, DelegatedConnection, Direction, DivertedPacket, ImageError, Party, PrecopiedSockets, Queue, QueueCopy,
+    QueueId, SocketCopy, Stack, StackImage,
 };
 pub use time::Instant;
 

@@ -30,6 +30,8 @@ pub struct Buffered {
     pub bytes: Vec<u8>,
     /// The index of the urgent byte.
     pub urgent: Option<usize>,
+    /// Instead of `bytes`, the length of data that [`crate::StackImage::fill`] adds later.
+    pub omitted: usize,
 }
 
 impl Buffered {
@@ -131,7 +133,8 @@ impl Connection {
     /// The sequence number of the first unread byte.
     #[must_use]
     pub fn first_unread(&self) -> u32 {
-        self.rcv_nxt.wrapping_sub(self.unread.bytes.len() as u32 + u32::from(self.has_received_fin))
+        self.rcv_nxt
+            .wrapping_sub((self.unread.bytes.len() + self.unread.omitted) as u32 + u32::from(self.has_received_fin))
     }
 
     /// An IP packet as the peer would send it, with a window of this many bytes. Its timestamp echo is one round trip old.

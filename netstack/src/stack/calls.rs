@@ -50,7 +50,7 @@ impl Stack {
     }
 
     fn env<'a>(&'a self, now: Instant, socket: &'a Socket) -> Env<'a> {
-        Env { now, config: &self.config, options: &socket.options }
+        Env { now, config: &self.config, is_lean: self.is_lean, options: &socket.options }
     }
 
     /// `socket(2)`: creates an unbound TCP socket.
@@ -208,7 +208,7 @@ impl Stack {
         };
         let slot = id.index();
         let socket = self.sockets.get_mut(slot).ok_or(SocketError::NoSuchSocket)?;
-        let env = Env { now, config: &self.config, options: &socket.options };
+        let env = Env { now, config: &self.config, is_lean: self.is_lean, options: &socket.options };
         socket.kind = Kind::Connection(Box::new(Connection::connect(&env, parameters)));
         socket.error = None;
         socket.counted = bound.is_none();

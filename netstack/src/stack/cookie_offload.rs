@@ -93,7 +93,8 @@ impl Stack {
     }
 
     fn offer_with(&self, now: Instant, options: &TcpOptions, tuple: &Tuple) -> CookieOffer {
-        let offer = offer(&Env { now, config: &self.config, options }, &self.keys, tuple, false, 0);
+        let offer =
+            offer(&Env { now, config: &self.config, is_lean: self.is_lean, options }, &self.keys, tuple, false, 0);
         let [cookie_key, timestamp_key] = self.keys.of_cookies();
         CookieOffer {
             cookie_key,

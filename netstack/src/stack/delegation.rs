@@ -99,6 +99,7 @@ impl Stack {
     pub fn new_shard(&self) -> Stack {
         let mut shard = Stack::with_keys(self.config.clone(), self.keys.clone(), self.clock.clone());
         shard.delegation.is_shard = true;
+        (shard.budget, shard.is_lean) = (self.budget.clone(), self.is_lean);
         shard
     }
 

@@ -1,7 +1,7 @@
 //! Builds a stack from [portable] sockets, and reads them from an image.
 
 use super::socket::{Kind, Socket};
-use super::{Flow, SocketCopy, Stack, StackImage};
+use super::{Direction, Flow, SocketCopy, Stack, StackImage};
 use crate::fragments::Fragments;
 use crate::portable::{self, Endpoint};
 use crate::tcp::connection::{Connection, Parameters, mss_of, path_mtu};
@@ -52,7 +52,11 @@ impl Stack {
             looped: self.is_looped(tuple.remote),
         };
         let socket = self.sockets.get_mut(slot).expect("the caller has inserted it");
-        let connection = Connection::import(&Env { now, config: &self.config, options: &socket.options }, from, fresh);
+        let connection = Connection::import(
+            &Env { now, config: &self.config, is_lean: self.is_lean, options: &socket.options },
+            from,
+            fresh,
+        );
         let (id, has_work) = (socket.id, !connection.is_idle() || from.owes_ack);
         socket.kind = Kind::Connection(Box::new(connection));
         (socket.waits_at, socket.error, socket.counted) = (listener, from.error, from.state != State::Closed);
@@ -203,6 +207,18 @@ impl StackImage {
             Kind::Connection(_) | Kind::Delegated(_) => Endpoint::Connection(socket.export(self.frozen_at)?),
         };
         Some((socket.options.clone(), endpoint))
+    }
+
+    /// [Exports](StackImage::export) a socket for the last time, which saves copying its send queue.
+    pub fn take(&mut self, id: SocketId) -> Option<(TcpOptions, Endpoint)> {
+        let socket = self.sockets.get_mut(id.index()).filter(|socket| socket.id == id)?;
+        if !socket.connection().is_some_and(Connection::is_consistent) {
+            return self.export(id);
+        }
+        let bytes = socket.ring_mut(Direction::Send)?.take_content().into_vec();
+        let mut connection = socket.connection()?.export(self.frozen_at);
+        (connection.error, connection.written.bytes, connection.written.omitted) = (socket.error, bytes, 0);
+        Some((socket.options.clone(), Endpoint::Connection(connection)))
     }
 
     /// The connections that their programs have closed, except those in TIME-WAIT.

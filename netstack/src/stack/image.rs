@@ -105,6 +105,8 @@ impl Stack {
     fn image(&self, now: Instant, copied: Slab<Socket>, rest: Option<PartialSlab<Socket>>) -> StackImage {
         let Stack {
             config: _,
+            budget: _,
+            is_lean: _,
             keys,
             clock,
             sockets: _,

@@ -8,7 +8,7 @@
 //! * [`takeover`]: two versions of a program on the same ports;
 //! * [`delegation`]: connections that other threads serve;
 //! * [`image`], [`idle_acks`]: freeze and thaw;
-//! * [`precopied`]: pre-copy of idle sockets;
+//! * [`precopied`], [`queues`]: pre-copy of idle sockets and of queued data;
 //! * [`exchange`], [`foreign_tcp`]: handoff to and from another TCP implementation;
 //! * [`socket`], [`ports`], [`clock`], [`rate_limit`], [`slab`], [`timer_queue`]: data structures.
 
@@ -22,6 +22,7 @@ mod idle_acks;
 mod image;
 mod ports;
 mod precopied;
+mod queues;
 mod rate_limit;
 mod receive;
 mod reply;
@@ -40,6 +41,7 @@ pub use self::cookie_offload::CookieOffer;
 pub use self::delegation::{DelegatedConnection, DivertedPacket};
 pub use self::image::{ImageError, StackImage};
 pub use self::precopied::{PrecopiedSockets, SocketCopy};
+pub use self::queues::{Direction, Queue, QueueCopy, QueueId};
 pub use self::socket::Party;
 
 use self::clock::Clock;
@@ -57,7 +59,7 @@ use crate::tcp::connection::{Connection, Verdict};
 use crate::tcp::half_open::{HalfOpen, OnTimeout};
 use crate::tcp::time_wait::TimeWait;
 use crate::tcp::{Env, Tuple};
-use crate::{Config, Instant, Secrets, SocketId, State, TcpOptions};
+use crate::{Config, Instant, MemoryBudget, Secrets, SocketId, State, TcpOptions};
 
 /// The owner of a 4-tuple, to which its segments are delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +75,8 @@ const AFTER_THAW: std::time::Duration = std::time::Duration::from_millis(500);
 /// The TCP/IP stack of one host. See the [crate documentation](crate) for how to drive it.
 pub struct Stack {
     config: Config,
+    budget: MemoryBudget,
+    is_lean: bool,
     keys: Keys,
     clock: Clock,
     sockets: Slab<Socket>,
@@ -120,6 +124,8 @@ impl Stack {
     fn with_keys(config: Config, keys: Keys, clock: Clock) -> Stack {
         Stack {
             config,
+            budget: MemoryBudget::default(),
+            is_lean: false,
             clock,
             sockets: Slab::default(),
             half_open: Slab::default(),
@@ -153,6 +159,23 @@ impl Stack {
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.config
+    }
+
+    /// The budget of the connections' buffers. It is not part of an image.
+    #[must_use]
+    pub fn memory_budget(&self) -> &MemoryBudget {
+        &self.budget
+    }
+
+    /// Replaces the budget, also for the shards that are created from now on.
+    pub fn set_memory_budget(&mut self, budget: MemoryBudget) {
+        self.budget = budget;
+    }
+
+    /// Limits autotuned send buffers to the data that the peer can take in the next round trip, plus 32 KiB. This suits a
+    /// driver that buffers the program's writes itself. New shards inherit the setting, and images don't have it.
+    pub fn set_lean_sending(&mut self, is_lean: bool) {
+        self.is_lean = is_lean;
     }
 
     /// When [`Stack::handle_timeout`] is to be called next.
@@ -252,8 +275,10 @@ impl Stack {
         let Kind::Connection(connection) = kind else {
             return None;
         };
-        let env = Env { now, config: &self.config, options };
-        Some(act(connection, &env))
+        let env = Env { now, config: &self.config, is_lean: self.is_lean, options };
+        let result = act(connection, &env);
+        connection.account(&self.budget);
+        Some(result)
     }
 
     /// Adds the connection in `slot` to the transmit queue and schedules its timers.
@@ -341,7 +366,10 @@ impl Stack {
         };
         match &mut socket.kind {
             Kind::Connection(connection) if connection.state == State::Closed => {}
-            Kind::Connection(connection) => connection.end(),
+            Kind::Connection(connection) => {
+                connection.end();
+                connection.account(&self.budget);
+            }
             placeholder => {
                 *placeholder = Kind::Idle;
                 self.delegation.delegated -= 1;

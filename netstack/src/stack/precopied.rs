@@ -35,13 +35,14 @@ impl Stack {
     /// Copies a socket and marks it as unchanged until its next modification. Returns `None` unless the socket
     /// [is idle](Stack::is_idle).
     pub fn precopy(&mut self, id: SocketId) -> Option<SocketCopy> {
-        let socket = self.socket_mut(id)?;
+        let socket = self.sockets.get_mut(id.index()).filter(|socket| socket.id == id)?;
         let Kind::Connection(connection) = &mut socket.kind else { return None };
         if !connection.is_idle() {
             return None;
         }
         // Free the buffers now, or the release timer would soon invalidate the copy.
         connection.release_idle();
+        connection.account(&self.budget);
         let copy = SocketCopy(Box::new(socket.clone()));
         self.sockets.mark_precopied(id.index());
         Some(copy)
@@ -57,6 +58,12 @@ impl Stack {
     #[must_use]
     pub fn is_unchanged(&self, id: SocketId) -> bool {
         id.stack() == 0 && self.sockets.precopied(id.index()) == Some(id.generation())
+    }
+
+    /// The sockets that aren't [unchanged](Stack::is_unchanged).
+    pub fn changed_sockets(&self) -> impl Iterator<Item = SocketId> + '_ {
+        let slots = self.sockets.indices().filter(|slot| self.sockets.precopied(*slot).is_none());
+        slots.filter_map(|slot| Some(self.sockets.get(slot)?.id))
     }
 
     /// Invalidates all copies made by [`Stack::precopy`].

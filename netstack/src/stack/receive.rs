@@ -258,8 +258,10 @@ impl Stack {
         };
         let outcome = self.with_connection(now, slot, |connection, env| {
             let (before, queued) = (visible(connection), connection.unacked() + connection.unsent());
+            let was_full = queued > 0 && connection.send_space(env) == 0;
             let verdict = connection.handle_segment(env, segment, &mut |parts| deliver(id, parts));
-            let freed = connection.unacked() + connection.unsent() < queued;
+            let freed =
+                connection.unacked() + connection.unsent() < queued || was_full && connection.send_space(env) > 0;
             (verdict, visible(connection) != before || freed, connection.looped)
         });
         let Some((verdict, changed, looped)) = outcome else {
@@ -389,7 +391,7 @@ impl Stack {
             queue.overflows += 1;
             return;
         }
-        let env = Env { now, config: &self.config, options };
+        let env = Env { now, config: &self.config, is_lean: self.is_lean, options };
         let mss = segment.options.mss.unwrap_or(default_mss(tuple.local));
         let iss = match isn {
             //= https://www.rfc-editor.org/rfc/rfc4987#section-3.6
@@ -443,7 +445,7 @@ impl Stack {
         let (irs, iss) = (segment.seq.wrapping_sub(1), segment.ack.wrapping_sub(1));
         let Some(mss) = cookie::check(&self.keys, tuple, irs, iss, now) else { return false };
         queue.half_open += 1;
-        let env = Env { now, config: &self.config, options };
+        let env = Env { now, config: &self.config, is_lean: self.is_lean, options };
         let offer = offer(&env, &self.keys, tuple, arrival.looped, iss);
         let entry = HalfOpen::from_cookie(*tuple, listener, now, segment, offer, mss);
         let index = self.half_open.insert(|_, _| entry);
@@ -540,7 +542,7 @@ impl Stack {
         let Some(socket) = self.sockets.get_mut(slot) else {
             return;
         };
-        let env = Env { now, config: &self.config, options: &socket.options };
+        let env = Env { now, config: &self.config, is_lean: self.is_lean, options: &socket.options };
         let connection = Connection::accept(&env, &entry, flow_label, arrival.looped);
         socket.kind = Kind::Connection(Box::new(connection));
         socket.waits_at = Some(listener);

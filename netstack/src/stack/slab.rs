@@ -50,6 +50,12 @@ impl<T> Slot<T> {
     }
 }
 
+impl<T> PartialSlab<T> {
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.others.iter_mut().filter_map(|(_, place)| place.value.as_mut())
+    }
+}
+
 impl<T> Default for Copies<T> {
     fn default() -> Self {
         Copies { places: Vec::new(), far: BTreeMap::new(), added: 0 }
@@ -112,6 +118,16 @@ impl<T> Slab<T> {
     pub(crate) fn get_mut(&mut self, index: u32) -> Option<&mut T> {
         self.unmark(index);
         self.places.get_mut(index as usize)?.value.as_mut()
+    }
+
+    /// The values that aren't marked as pre-copied.
+    pub(crate) fn changed_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        let marks = self.precopied.iter().chain(std::iter::repeat(&None));
+        self.places
+            .iter_mut()
+            .zip(marks)
+            .filter(|(_, mark)| mark.is_none())
+            .filter_map(|(place, _)| place.value.as_mut())
     }
 
     /// Marks a value as pre-copied, until it is next borrowed mutably.

@@ -105,9 +105,10 @@ impl Stack {
             let Socket { options, kind: Kind::Connection(connection), .. } = socket else {
                 continue;
             };
-            let env = Env { now, config: &self.config, options };
+            let env = Env { now, config: &self.config, is_lean: self.is_lean, options };
             connection.update_deferred_ack(self.more_queued);
             let Some(emission) = connection.poll_output(&env) else {
+                connection.account(&self.budget);
                 if connection.is_ack_pending() {
                     self.held.push(slot);
                 }

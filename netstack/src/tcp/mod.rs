@@ -51,6 +51,8 @@ impl Tuple {
 pub(crate) struct Env<'a> {
     pub(crate) now: Instant,
     pub(crate) config: &'a Config,
+    /// See [`crate::Stack::set_lean_sending`].
+    pub(crate) is_lean: bool,
     pub(crate) options: &'a TcpOptions,
 }
 

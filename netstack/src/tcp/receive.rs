@@ -19,6 +19,8 @@ use crate::time::is_measurable;
 const RANGES_MAX: usize = 2048;
 /// The receive buffer's limit before autotuning raises it. It holds several GSO packets.
 pub(crate) const INITIAL_LIMIT: usize = 256 << 10;
+/// The size that a buffer may reach even if the memory budget is exhausted.
+pub(crate) const CAPPED_BYTES: usize = 32 << 10;
 /// The maximum window scale (RFC 7323).
 pub(crate) const SCALE_MAX: u8 = 14;
 
@@ -52,7 +54,7 @@ pub(crate) struct Inserted {
 pub(crate) struct Receiver {
     irs: Seq,
     nxt: Seq,
-    ring: Ring,
+    pub(super) ring: Ring,
     ranges: Vec<Range>,
     stamp: u64,
     fin: Option<Seq>,
@@ -66,6 +68,12 @@ pub(crate) struct Receiver {
     urgent: Option<Urgent>,
     /// `SO_OOBINLINE`
     urgent_inline: bool,
+    /// The host's memory budget is exhausted, so the connection's buffers must not grow.
+    #[serde(skip)]
+    pub(super) is_capped: bool,
+    /// The last segment advertised a zero window instead of `edge`. The ACK after a thaw ends that.
+    #[serde(skip)]
+    is_withheld: bool,
 }
 
 /// Dynamic right-sizing: the buffer limit grows with the amount that the program reads per round trip.
@@ -100,6 +108,8 @@ impl Receiver {
             autotune: Autotune { enabled: limit.is_none(), ..Autotune::default() },
             urgent: None,
             urgent_inline: false,
+            is_capped: false,
+            is_withheld: false,
         }
     }
 
@@ -118,7 +128,7 @@ impl Receiver {
 
     /// The unread data, without an urgent byte that was read out of band.
     pub(crate) fn export(&self) -> Buffered {
-        let mut unread = Buffered { bytes: self.ring.parts(0, self.ring.len()).concat(), urgent: None };
+        let mut unread = self.ring.export();
         match self.urgent.map(|urgent| (urgent.at.since(self.base()), urgent.byte)) {
             Some((at, UrgentByte::Taken)) if at < self.ring.len() => _ = unread.bytes.remove(at),
             Some((at, _)) if at < self.ring.len() => unread.urgent = Some(at),
@@ -131,8 +141,11 @@ impl Receiver {
     pub(crate) fn import(&mut self, unread: &Buffered, has_fin: bool, window: usize) {
         self.urgent = unread.urgent.map(|at| Urgent { at: self.nxt + at, byte: UrgentByte::Held(unread.bytes[at]) });
         self.ring.append(&unread.bytes);
-        (self.fin, self.finished) = (has_fin.then(|| self.nxt + unread.bytes.len()), has_fin);
-        self.nxt += unread.bytes.len() + usize::from(has_fin);
+        if unread.omitted > 0 {
+            self.ring = Ring::omitted(unread.omitted);
+        }
+        (self.fin, self.finished) = (has_fin.then(|| self.nxt + self.ring.len()), has_fin);
+        self.nxt += self.ring.len() + usize::from(has_fin);
         self.edge = self.nxt + window;
     }
 
@@ -198,7 +211,7 @@ impl Receiver {
     }
 
     /// The first byte the program has not read.
-    fn base(&self) -> Seq {
+    pub(super) fn base(&self) -> Seq {
         self.nxt.back(self.ring.len() + usize::from(self.finished))
     }
 
@@ -226,7 +239,8 @@ impl Receiver {
 
     /// Records a read by the program, for autotuning.
     pub(crate) fn note_read(&mut self, now: Instant, bytes: usize, rtt: Option<Duration>) {
-        if self.autotune.enabled {
+        // The first reads may only fill a buffer of the driver.
+        if self.autotune.enabled && self.base().since(self.irs) > INITIAL_LIMIT {
             self.adjust_limit(now, bytes, rtt);
         }
     }
@@ -370,7 +384,7 @@ impl Receiver {
             payload = &payload[skip..];
             start = self.nxt;
         }
-        let room = self.edge.since(start);
+        let room = self.edge.since(start).min(self.memory_from(start));
         if payload.len() > room {
             payload = &payload[..room];
             fin = false;
@@ -522,7 +536,21 @@ impl Receiver {
     pub(crate) fn window_to_offer(&self) -> usize {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6.1
         //# A TCP implementation MAY keep its offered receive window closed indefinitely (MAY-8).
-        self.limit.saturating_sub(self.ring.len()).min(usize::from(u16::MAX) << self.scale)
+        let free = self.limit.saturating_sub(self.ring.len()).min(self.memory_from(self.nxt));
+        free.min(usize::from(u16::MAX) << self.scale)
+    }
+
+    /// The bytes from `start` on that the memory budget allows. A program that has read everything isn't slowed down.
+    fn memory_from(&self, start: Seq) -> usize {
+        match start.since(self.base()) {
+            offset @ 1.. if self.is_capped => self.ring.capacity().max(CAPPED_BYTES).saturating_sub(offset),
+            _ => usize::MAX,
+        }
+    }
+
+    /// Whether the window was closed for lack of memory, and a read has made enough room since.
+    pub(crate) fn can_reopen(&self) -> bool {
+        self.is_withheld && self.memory_from(self.nxt) >= CAPPED_BYTES / 2
     }
 
     /// Returns the value for a segment's window field, and records it as advertised.
@@ -530,6 +558,11 @@ impl Receiver {
     /// The right edge never moves left (RFC 9293, 3.8.6), and moves right only in steps large enough to avoid silly
     /// window syndrome (RFC 1122, 4.2.3.3).
     pub(crate) fn advertise(&mut self, segment: usize) -> u16 {
+        // Like Linux, close the window while data within it must be dropped. The peer would otherwise time out.
+        self.is_withheld = self.memory_from(self.nxt) == 0;
+        if self.is_withheld {
+            return 0;
+        }
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6
         //# A TCP receiver SHOULD NOT shrink the window, i.e., move the right window edge to the left (SHLD-14).
         let current = self.window();
@@ -584,6 +617,7 @@ impl Receiver {
             && marked
             && beyond
             && held
+            && !self.ring.is_omitted()
             && self.scale <= SCALE_MAX
             && self.irs < self.nxt.max(self.irs + 1)
             && self.window() <= usize::from(u16::MAX) << SCALE_MAX

@@ -3,14 +3,20 @@
 //! It grows by doubling, and exposes its content and its free space as two slices each. Out-of-order data can be
 //! written beyond the content without becoming part of it. An empty ring can be freed, so that an idle connection uses
 //! no buffer memory.
+//!
+//! In an image, a ring can be *omitted*: it has a length, but no content.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::portable::Buffered;
+
+/// The greatest length of an omitted ring.
+const OMITTED_MAX: usize = 1 << 30;
 /// Smallest allocation.
 const MINIMUM: usize = 4096;
 
 /// A growable byte ring. Content is `0..len`; bytes up to `extent` may have been written ahead of it.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(crate) struct Ring {
     data: Box<[u8]>,
     head: usize,
@@ -19,6 +25,43 @@ pub(crate) struct Ring {
 }
 
 impl Ring {
+    pub(crate) fn omitted(len: usize) -> Ring {
+        Ring { len, ..Ring::default() }
+    }
+
+    pub(crate) const fn is_omitted(&self) -> bool {
+        self.extent < self.len
+    }
+
+    /// Leaves an omitted ring of the same length.
+    pub(crate) fn take_content(&mut self) -> Ring {
+        std::mem::replace(self, Ring::omitted(self.len))
+    }
+
+    pub(crate) fn export(&self) -> Buffered {
+        let held = self.len.min(self.extent);
+        Buffered { bytes: self.span(0, held).concat(), urgent: None, omitted: self.len - held }
+    }
+
+    /// The content, in the ring's own memory.
+    pub(crate) fn into_vec(self) -> Vec<u8> {
+        let mut bytes = self.data.into_vec();
+        if self.head + self.len > bytes.len() {
+            bytes.rotate_left(self.head);
+        } else if self.head > 0 {
+            bytes.copy_within(self.head..self.head + self.len, 0);
+        }
+        bytes.truncate(self.len);
+        bytes
+    }
+
+    /// Removes and returns the content from `at` on.
+    pub(crate) fn split_off(&mut self, at: usize) -> Vec<u8> {
+        let tail = self.parts(at, self.len - at).concat();
+        (self.len, self.extent) = (at, at);
+        tail
+    }
+
     pub(crate) const fn len(&self) -> usize {
         self.len
     }
@@ -38,16 +81,24 @@ impl Ring {
 
     /// Grows the ring to a total capacity of at least `bytes`.
     pub(crate) fn reserve(&mut self, bytes: usize) {
-        if bytes <= self.data.len() {
-            return;
+        if bytes > self.data.len() {
+            *self = self.resized(bytes);
         }
-        let capacity = bytes.max(MINIMUM).next_power_of_two();
-        let mut grown = vec![0; capacity].into_boxed_slice();
+    }
+
+    /// Frees the capacity that neither `bytes` nor the data need.
+    pub(crate) fn shrink_to(&mut self, bytes: usize) {
+        if capacity_for(bytes.max(self.extent)) < self.data.len() {
+            *self = self.resized(bytes);
+        }
+    }
+
+    fn resized(&self, bytes: usize) -> Ring {
+        let mut data = vec![0; capacity_for(bytes.max(self.extent))].into_boxed_slice();
         let [first, second] = self.span(0, self.extent);
-        grown[..first.len()].copy_from_slice(first);
-        grown[first.len()..first.len() + second.len()].copy_from_slice(second);
-        self.data = grown;
-        self.head = 0;
+        data[..first.len()].copy_from_slice(first);
+        data[first.len()..self.extent].copy_from_slice(second);
+        Ring { data, head: 0, len: self.len, extent: self.extent }
     }
 
     /// Frees the ring if it holds no data. Returns whether no memory remains allocated.
@@ -131,6 +182,17 @@ impl Ring {
     }
 }
 
+/// The capacity of a ring for this many bytes.
+fn capacity_for(bytes: usize) -> usize {
+    if bytes == 0 { 0 } else { bytes.max(MINIMUM).next_power_of_two() }
+}
+
+impl Clone for Ring {
+    fn clone(&self) -> Ring {
+        self.resized(0)
+    }
+}
+
 impl std::fmt::Debug for Ring {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "Ring({}/{} of {})", self.len, self.extent, self.data.len())
@@ -149,6 +211,9 @@ impl<'de> Deserialize<'de> for Ring {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (len, bytes) = <(u64, serde_bytes::ByteBuf)>::deserialize(deserializer)?;
         let len = usize::try_from(len).unwrap_or(usize::MAX);
+        if bytes.is_empty() && len <= OMITTED_MAX {
+            return Ok(Ring::omitted(len));
+        }
         if len > bytes.len() {
             return Err(serde::de::Error::custom("ring buffer length exceeds its data"));
         }
@@ -171,6 +236,7 @@ mod tests {
         Ahead(usize, Vec<u8>),
         Consume(usize),
         Release,
+        Shrink(usize),
     }
 
     fn step() -> impl Strategy<Value = Step> {
@@ -180,6 +246,7 @@ mod tests {
                 .prop_map(|(gap, bytes)| Step::Ahead(gap, bytes)),
             (0usize..12_000).prop_map(Step::Consume),
             Just(Step::Release),
+            (0usize..9000).prop_map(Step::Shrink),
         ]
     }
 
@@ -210,6 +277,7 @@ mod tests {
                         ring.consume(bytes);
                         model.drain(..bytes);
                     }
+                    Step::Shrink(bytes) => ring.shrink_to(bytes),
                     Step::Release => {
                         ring.forget_ahead();
                         prop_assert_eq!(ring.release(), model.is_empty());
@@ -217,6 +285,7 @@ mod tests {
                 }
                 prop_assert_eq!(ring.parts(0, ring.len()).concat(), model.clone());
             }
+            prop_assert_eq!(ring.into_vec(), model);
         }
     }
 }

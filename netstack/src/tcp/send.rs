@@ -49,7 +49,7 @@ pub(crate) struct Sender {
     nxt: Seq,
     /// Sequence number of the ring's first byte.
     base: Seq,
-    ring: Ring,
+    pub(super) ring: Ring,
     /// A FIN follows the queued data.
     fin: bool,
     chunks: VecDeque<Chunk>,
@@ -87,6 +87,10 @@ impl Sender {
 
     pub(crate) const fn iss(&self) -> Seq {
         self.iss
+    }
+
+    pub(crate) const fn base(&self) -> Seq {
+        self.base
     }
 
     pub(crate) const fn una(&self) -> Seq {

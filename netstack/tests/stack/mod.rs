@@ -1,5 +1,6 @@
 //! Tests of whole stacks in virtual time.
 
+mod buffers;
 mod chaos;
 mod cuts;
 mod datagrams;

@@ -8,8 +8,6 @@ use super::super::urgent::NoUrgent;
 use super::{Connection, DELAYED_ACK_MAX, KEEP_SMALL, QUICK_ACKS, receive_limit};
 use crate::State;
 
-/// The autotuned send buffer's initial limit, which applies until cwnd calls for more.
-const INITIAL_SEND_LIMIT: usize = 256 << 10;
 /// The most send buffer space offered in one call. This keeps the ring close to the size of the queued data, and a
 /// smaller ring is more likely to stay in the CPU cache.
 const SEND_SPACE_PER_CALL: usize = 256 << 10;
@@ -19,14 +17,6 @@ const SEND_SPACE_PER_CALL: usize = 256 << 10;
 const NOTSENT_LOWAT_MIN: usize = 64 << 10;
 
 impl Connection {
-    /// The current size limit of the send buffer.
-    fn send_limit(&self, env: &Env<'_>) -> usize {
-        match env.options.send_buffer {
-            Some(limit) => limit.max(4096),
-            None => (2 * self.congestion.cwnd()).max(INITIAL_SEND_LIMIT).min(env.config.send_buffer),
-        }
-    }
-
     /// Whether the program may still send.
     pub(crate) const fn can_send(&self) -> bool {
         matches!(self.state, State::Established | State::CloseWait | State::SynSent | State::SynReceived)
@@ -154,7 +144,8 @@ impl Connection {
         }
         let possible = self.rcv.window_to_offer();
         let segment = usize::from(self.size.own).min(self.rcv.limit() / 2);
-        if possible >= 2 * advertised_window && possible >= advertised_window + segment {
+        let can_double = possible >= 2 * advertised_window && possible >= advertised_window + segment;
+        if can_double || self.rcv.can_reopen() {
             self.acking.now = true;
         }
         if self.acking.owed && !self.acking.interactive && self.rcv.readable() == 0 {

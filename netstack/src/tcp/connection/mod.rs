@@ -6,6 +6,7 @@
 //! * [`parts`]: the state other than the sender and receiver.
 //! * [`open`]: construction and MSS negotiation.
 //! * [`calls`]: send, receive, shutdown and socket options.
+//! * [`buffers`]: buffer sizes and memory accounting.
 //! * [`input`]: segment processing.
 //! * [`acknowledge`]: ACK processing and loss recovery.
 //! * [`output`]: the choice of the next segment.
@@ -17,6 +18,7 @@
 //! A connection is plain data and contains all of its state, so it is frozen by serializing it.
 
 mod acknowledge;
+mod buffers;
 mod calls;
 mod input;
 mod inspect;
@@ -44,11 +46,11 @@ use super::send::Sender;
 use super::seq::Seq;
 use super::timers::Timers;
 use super::{Agreed, Tuple};
-use crate::{Instant, SocketError, State};
+use crate::{Charge, Instant, SocketError, State};
 
 /// Empty buffers up to this size are freed at once, larger ones when the connection has been idle for a while.
 const KEEP_SMALL: usize = 16 << 10;
-/// Idle time after which empty buffers are freed.
+/// Idle time after which unused buffer space is freed.
 const RELEASE_AFTER: Duration = Duration::from_secs(2);
 /// The number of undelayed ACKs at the start, which let the peer's cwnd grow quickly (Linux: `TCP_MAX_QUICKACKS`).
 const QUICK_ACKS: u8 = 16;
@@ -104,4 +106,6 @@ pub(crate) struct Connection {
     flow_label: u32,
     identification: u16,
     statistics: Statistics,
+    #[serde(skip)]
+    charge: Charge,
 }

@@ -107,6 +107,7 @@ impl Connection {
             flow_label,
             identification: (iss >> 8) as u16,
             statistics: Statistics::default(),
+            charge: crate::Charge::default(),
         };
         connection.small_end = connection.snd.iss();
         connection.rcv.set_urgent_inline(env.options.oob_inline);

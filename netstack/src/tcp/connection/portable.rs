@@ -2,6 +2,7 @@
 
 use super::{Connection, Parameters};
 use crate::portable::{self, Buffered};
+use crate::tcp::ring::Ring;
 use crate::tcp::seq::Seq;
 use crate::tcp::{Env, MSS_MIN, timestamp};
 use crate::{Instant, State};
@@ -12,8 +13,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 impl Connection {
     pub(crate) fn export(&self, now: Instant) -> portable::Connection {
         let narrow = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        let mut written = Buffered::default();
-        written.append(&self.snd.payload(0, self.snd.queued()).concat(), self.snd.urgent_index());
+        let written = Buffered { urgent: self.snd.urgent_index(), ..self.snd.ring.export() };
         portable::Connection {
             local: self.tuple.local_address(),
             remote: self.tuple.remote_address(),
@@ -64,6 +64,9 @@ impl Connection {
             new.snd.mark_urgent();
         }
         new.snd.append(rest);
+        if from.written.omitted > 0 {
+            new.snd.ring = Ring::omitted(from.written.omitted);
+        }
         if from.is_write_shut() {
             new.snd.queue_fin();
         }

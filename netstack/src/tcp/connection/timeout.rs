@@ -6,7 +6,7 @@ use super::super::Env;
 use super::super::recovery::{Frto, Phase};
 use super::super::rtt::{RTO_MAX, RTO_MIN};
 use super::super::timers::Timer;
-use super::{Connection, ProbeKind, RELEASE_AFTER, Verdict};
+use super::{Connection, ProbeKind, Verdict};
 use crate::{Instant, SocketError, State};
 
 /// The retransmission limit, which Linux converts into a time limit (`tcp_retries2`).
@@ -61,7 +61,7 @@ impl Connection {
                     }
                 }
                 Timer::Cork => self.uncorked = self.snd.end(),
-                Timer::Release => self.on_release(env.now),
+                Timer::Release => self.on_release(env),
             }
         }
         Ok(())
@@ -88,6 +88,7 @@ impl Connection {
         if self.window.size == 0 {
             // A peer that still sends ACKs with a zero window is alive (RFC 9293, 3.8.6.1).
             since = since.max(self.last_ack_received);
+            self.recovery.retransmitting_since = self.recovery.retransmitting_since.map(|_| since);
         }
         if self.recovery.timeouts > 0 && self.has_timed_out(env, since) {
             return Err(Verdict::Closed(Some(self.timeout_error())));
@@ -263,28 +264,6 @@ impl Connection {
         self.probing.due = Some(ProbeKind::Empty);
         self.timers.set(Timer::KeepAlive, env.now + options.keep_interval.max(KEEPALIVE_INTERVAL_MIN));
         Ok(())
-    }
-
-    /// Frees empty buffers without waiting for the release timer.
-    pub(crate) fn release_idle(&mut self) {
-        let sent = self.snd.release();
-        if self.rcv.release() && sent {
-            self.timers.stop(Timer::Release);
-        }
-    }
-
-    /// Frees the empty buffers of a connection that has been idle for `RELEASE_AFTER`.
-    fn on_release(&mut self, now: Instant) {
-        let idle = now.since(self.last_data_sent.max(self.last_data_received)) >= RELEASE_AFTER;
-        let mut done = false;
-        if idle {
-            let sent = self.snd.release();
-            let received = self.rcv.release();
-            done = sent && received;
-        }
-        if !done && self.snd.memory() + self.rcv.memory() > 0 {
-            self.timers.set(Timer::Release, now + RELEASE_AFTER);
-        }
     }
 }
 
