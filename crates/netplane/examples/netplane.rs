@@ -15,6 +15,7 @@
 //! discarded.
 //!
 //! `NETPLANE_THREADS=N` gives the plane that many net threads, and delegates every established connection to them.
+//! `NETPLANE_MEMORY=BYTES` limits the memory of its sockets.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -92,6 +93,9 @@ fn run() -> Result<u8, Failure> {
         eth0,
     };
     let mut plane = NetPlane::start(net.config()?, tun.into(), listener)?;
+    if let Ok(bytes) = std::env::var("NETPLANE_MEMORY") {
+        plane.memory_budget().set_limit(bytes.parse()?);
+    }
     set_threads(&plane)?;
     let mut control = None;
     let mut stdin = std::io::stdin().as_fd().try_clone_to_owned()?;

@@ -14,6 +14,7 @@ use crate::bridge::pair_pool::THREAD_NAME;
 use crate::filters::seccomp;
 use crate::kernel::KernelTcp;
 use crate::pump::Start;
+use crate::queues::Copies;
 use crate::{
     HomeConnection, NetConfig, NetError, NetImage, NetPlane, NetPreview, Precopied, SocketKey, SocketPairPool,
 };
@@ -78,7 +79,9 @@ impl Engine {
     /// Prepares for a job that migrates here, from either engine.
     pub fn expect(self) -> io::Result<Arrival> {
         let pool = SocketPairPool::new(Some(self.namespace.as_fd().try_clone_to_owned()?))?;
-        Ok(Arrival { engine: self, pool, precopied: Precopied::default(), previews: Vec::new() })
+        // The job's memory needs the other half.
+        let queues = Copies::new(usize::try_from(sys::proc::available_memory() / 2).unwrap_or(0));
+        Ok(Arrival { engine: self, pool, queues, precopied: Precopied::default(), previews: Vec::new() })
     }
 }
 
@@ -88,6 +91,7 @@ pub struct Arrival {
     engine: Engine,
     pool: SocketPairPool,
     precopied: Precopied,
+    queues: Copies,
     /// Previews that wait for their socket pairs.
     previews: Vec<NetPreview>,
 }
@@ -102,6 +106,11 @@ impl Arrival {
             self.previews.push(preview);
         }
         Ok(())
+    }
+
+    /// Takes a message of a [`crate::QueueBatch`].
+    pub fn add_queues(&mut self, message: &[u8]) -> Result<(), NetError> {
+        self.queues.apply_message(message)
     }
 
     /// Returns non-blocking sockets, in order, that the process with this host PID gets as these fds. Returns fewer near the fd limit.
@@ -122,11 +131,14 @@ impl Arrival {
         self.previews.drain(..).for_each(|preview| self.precopied.add_to_pool(preview, &mut self.pool));
     }
 
-    /// Adds the pre-copied sockets to the final image. `is_placed` tells which of the created sockets a process has.
+    /// Adds the pre-copied sockets and data to the final image. `is_placed` tells which of the created sockets a process has.
     pub fn complete(&mut self, image: &mut NetImage, is_placed: impl Fn(SocketKey) -> bool) -> Result<(), NetError> {
         if let Some(kernel) = &mut self.engine.kernel {
             kernel.unchanged = image.bridge.omitted().to_vec();
             kernel.set_placed(&is_placed);
+        }
+        if let Some(stack) = &mut image.stack {
+            image.bridge.fill(stack, &mut self.queues)?;
         }
         self.build_previews();
         self.pool.retain(is_placed);

@@ -23,7 +23,9 @@
 //! | `resolver` | intercepts the job's DNS queries |
 //! | `port_forward` | connections from outside the job to its loopback |
 //! | `capture` | packet capture |
-//! | `image` | the state that a migration transfers |
+//! | `image`, `freeze` | the state that a migration transfers, and the parameters for taking it |
+//! | `queues` | pre-copy of queued data |
+//! | `load` | measures the connections for a prediction |
 //!
 //! Invariants: a connection and its pair belong to one thread at a time. The plane keeps a duplicate of a program's end
 //! for no longer than one call; otherwise it would miss the program's close. While the plane is *parked* (suspended for
@@ -42,12 +44,15 @@ mod engine;
 mod error;
 mod eth0;
 mod filters;
+mod freeze;
 mod home;
 mod image;
 mod kernel;
+mod load;
 mod plane;
 mod port_forward;
 mod pump;
+mod queues;
 mod random;
 mod resolver;
 mod stack;
@@ -70,8 +75,11 @@ pub use filters::seccomp::filter;
 pub use home::{HomeConnection, HomeState, PeerNode, RelayStats, RemoteStackImage, SharedHomeState};
 pub use image::NetImage;
 pub use image::preview::{NetPreview, Precopied};
+pub use load::SocketLoad;
+pub use netstack::MemoryBudget;
 pub use plane::{NetPlane, Observations, PacketInlet, PendingFreeze, PortForwarder};
 pub use port_forward::ForwardError;
+pub use queues::QueueBatch;
 pub use resolver::{DnsQuery, RESOLVER};
 pub use workers::ThreadSetting;
 

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 
 use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
 use identity::LinkEnd;
+use netstack::MemoryBudget;
 use sys::fd::epoll::EventFd;
 use sys::helper_thread::Spare;
 
@@ -35,6 +36,7 @@ pub struct NetPlane {
     commands: Sender<Command>,
     wake: Arc<EventFd>,
     thread: Option<JoinHandle<()>>,
+    budget: MemoryBudget,
 }
 
 /// Passes packets to a plane from any thread. See [`NetPlane::inlet`].
@@ -163,15 +165,16 @@ impl NetPlane {
         let thread = thread
             .run(move || match Pump::new(config, start, tun, listener, mailbox) {
                 Ok((pump, programs_ends)) => {
-                    if ready.send(Ok(programs_ends)).is_ok() {
+                    if ready.send(Ok((programs_ends, pump.memory_budget()))).is_ok() {
                         pump.run();
                     }
                 }
                 Err(error) => _ = ready.send(Err(error)),
             })
             .map_err(NetError::io("start the net thread"))?;
-        let plane = NetPlane { commands: sender, wake, thread: Some(thread) };
-        let programs_ends = started.recv().map_err(|_| NetError::Stopped)??;
+        let mut plane = NetPlane { commands: sender, wake, thread: Some(thread), budget: MemoryBudget::default() };
+        let programs_ends;
+        (programs_ends, plane.budget) = started.recv().map_err(|_| NetError::Stopped)??;
         Ok((plane, programs_ends))
     }
 
@@ -195,6 +198,35 @@ impl NetPlane {
     /// [`NetError::Stopped`].
     pub fn preview(&self, keys: Vec<SocketKey>, reset: bool) -> Result<NetPreview, NetError> {
         self.request(|reply| Command::Precopy { keys, reset, reply })
+    }
+
+    /// Takes the next step of a round that pre-copies the queued data. The first round follows a [`NetPlane::preview`]
+    /// with `reset`. A freeze with `changed_only` then omits that data, so all messages must reach the target.
+    ///
+    /// # Errors
+    /// [`NetError::Stopped`].
+    pub fn copy_queues(&self) -> Result<crate::QueueBatch, NetError> {
+        self.request(Command::CopyQueues)
+    }
+
+    /// Makes the next freeze fail if it lasts beyond `deadline`. Resuming the plane cancels that.
+    pub fn set_deadline(&self, deadline: std::time::Instant) {
+        self.command(Command::SetDeadline(deadline));
+    }
+
+    /// Samples the connections. The first sample counts all of them as active.
+    pub fn load(&self) -> crate::SocketLoad {
+        self.request(Command::Load).unwrap_or_default()
+    }
+
+    /// The memory of the TCP connections' buffers, in bytes. For kernel sockets, it is the data that they hold.
+    pub fn socket_memory(&self) -> u64 {
+        self.request(Command::SocketMemory).unwrap_or_default()
+    }
+
+    /// The budget of the stack's and the pairs' buffers, at first without a limit. Linux limits kernel sockets.
+    pub fn memory_budget(&self) -> &MemoryBudget {
+        &self.budget
     }
 
     /// A socket that keeps the job from migrating.

@@ -14,10 +14,11 @@ use sys::process::seccomp::Notification;
 use sys::socket;
 use sys::socket::unix::{self, Receive, Timeout};
 
+use super::buffers::Size;
 use super::notify::{Reply, resource_errno};
 use super::sockaddr::{Given, Purpose};
 use super::socket::{Connected, Connecting, End, Ended, Phase, Socket};
-use super::{Bridge, PAIR_BUFFER, errno};
+use super::{Bridge, errno};
 use api::sockets::SocketKey;
 
 /// The outcome of a connect call: return now, or block the caller.
@@ -205,7 +206,7 @@ impl Bridge {
         if fill > 0 {
             // Restore the buffer size before draining, so that the whole buffer is available when the program wakes.
             match self.program_end(key) {
-                Some(end) => drop(unix::set_send_buffer(end.as_fd(), PAIR_BUFFER / 2)),
+                Some(end) => Size::Default.apply(end.as_fd(), None),
                 None => tracing::debug!(%key, "the program's end of a socket can't be found; its buffer stays small"),
             }
         }

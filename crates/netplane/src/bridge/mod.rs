@@ -12,6 +12,7 @@
 //! * `abi`, `sockaddr` and `info` define the constants and structures of the socket API.
 //! * `native`, `pending_error` and `close_detection` manage native sockets; `listing` shows listeners in ss(8).
 //! * `stream` copies data, EOF and resets between pair and stack; `zero_copy` avoids one copy for bulk data.
+//! * `buffers` sizes the pairs and accounts for their memory.
 //! * `socket` is the state of one socket; `processes` and `keys` locate sockets among the job's fds.
 //! * `packet_sockets` tracks whether the job has packet or raw sockets.
 //! * `lost_options` notices options of kernel sockets that a migration can't keep.
@@ -20,6 +21,7 @@
 //! * `image`, `queued_data`, `pair_pool` and `prepared` implement freeze and thaw; `table` tracks changes for them.
 
 pub(super) mod abi;
+mod buffers;
 mod close_detection;
 mod connect;
 pub(crate) mod delegation;
@@ -59,7 +61,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::rc::Rc;
 
-use netstack::{Instant, SocketError, SocketId, State};
+use netstack::{Instant, MemoryBudget, SocketError, SocketId, State};
 use rustc_hash::{FxHashMap, FxHashSet};
 use sys::fd::epoll::{Epoll, Interest};
 use sys::process::seccomp::Listener;
@@ -76,14 +78,11 @@ pub use api::sockets::SocketKey;
 pub use image::BridgeImage;
 pub(super) use image::SocketImage;
 pub(super) use image::portable::{Connect, ProgramSocket, socket_error};
+pub(super) use image::queues::Copied;
 pub use keys::DescriptorKeys;
 pub(super) use keys::Scan;
 pub(super) use sockaddr::Family;
 
-/// Maximum buffer size of a pair in each direction. It includes the kernel's overhead, so about half is payload. Memory
-/// is used only while data is queued. A pair starts with `net.core.wmem_default` and grows to this size after it has
-/// been full once.
-const PAIR_BUFFER: usize = 512 << 10;
 /// Maximum number of terminated sockets that are remembered; see [`Phase::Gone`].
 const GONE_MAX: usize = 4096;
 /// Maximum number of events per epoll_wait(2).
@@ -128,6 +127,8 @@ pub struct RefusedAsyncIo {
 /// The bridge of one job, together with the stack that it feeds.
 pub(super) struct Bridge {
     pub(super) stack: Stack,
+    /// Shared by the pairs and the stacks.
+    pub(super) budget: MemoryBudget,
     listener: Listener,
     epoll: Rc<Epoll>,
     now: Instant,
@@ -179,6 +180,7 @@ impl Bridge {
             |error| tracing::warn!(%error, "/proc is unavailable, so reading an unconnected socket will block instead of failing"),
         );
         Bridge {
+            budget: stack.budget.clone(),
             stack,
             listener,
             epoll,
@@ -327,6 +329,9 @@ impl Bridge {
     /// Creates a socket pair. Returns our end, the program's end, and the inode of the program's end.
     fn make_pair(&self, nonblocking: bool) -> io::Result<(OwnedFd, OwnedFd, u64)> {
         let Pair { ours, theirs, inode } = Pair::new(nonblocking)?;
+        if self.budget.is_exhausted() {
+            buffers::Size::Small.apply(theirs.as_fd(), None);
+        }
         Ok((ours, theirs, inode))
     }
 

@@ -6,7 +6,7 @@ use std::os::fd::BorrowedFd;
 use sys::socket::unix::{self, Receive};
 use sys::{fd, socket};
 
-use super::PAIR_BUFFER;
+use super::buffers::Size;
 use crate::error::NetError;
 
 /// A copy of the unread data of one end of a pair.
@@ -45,7 +45,7 @@ pub(super) fn peek_from_start(end: BorrowedFd<'_>, offset: &mut i32) -> Result<Q
     waiting
 }
 
-/// Writes all bytes into an end, whose buffer is enlarged meanwhile if necessary.
+/// Writes all bytes into an end, and enlarges its buffer if necessary. The caller sizes it afterwards.
 pub(super) fn write_queued(end: BorrowedFd<'_>, waiting: &QueuedData) -> std::io::Result<()> {
     let QueuedData { bytes, mark } = waiting;
     match *mark {
@@ -63,8 +63,7 @@ fn write_all_with(
     mut bytes: &[u8],
     send: &dyn Fn(&[u8]) -> std::io::Result<usize>,
 ) -> std::io::Result<()> {
-    let mut room = PAIR_BUFFER / 2;
-    let grown = !bytes.is_empty();
+    let mut room = Size::Large.bytes() / 2;
     while !bytes.is_empty() {
         match send(bytes) {
             Ok(count) => bytes = &bytes[count..],
@@ -75,5 +74,5 @@ fn write_all_with(
             Err(error) => return Err(error),
         }
     }
-    if grown { unix::set_send_buffer(end, PAIR_BUFFER / 2) } else { Ok(()) }
+    Ok(())
 }

@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 use std::os::fd::AsFd;
 
 use api::sockets::SocketKey;
-use netstack::{Instant, RxPacket, SocketId, State};
+use netstack::{Instant, MemoryBudget, RxPacket, SocketId, State};
 use rustc_hash::FxHashMap;
 use sys::fd::epoll::{Epoll, Interest};
 
 use super::delegation::{Delegated, Returned};
-use super::socket::{Connected, End, ProgramBuffer};
+use super::socket::{Connected, End};
 use super::stream::{Verdict, move_bytes};
 use super::zero_copy::ZeroCopySender;
 use crate::stack::Stack;
@@ -19,6 +19,7 @@ use crate::stack::Stack;
 /// See the module documentation.
 pub(crate) struct Shard {
     stack: Stack,
+    budget: MemoryBudget,
     epoll: Epoll,
     connections: FxHashMap<SocketKey, Adopted>,
     by_id: FxHashMap<SocketId, SocketKey>,
@@ -41,7 +42,16 @@ impl Shard {
     /// Creates a shard that adds our ends of the pairs to `epoll`, with their keys as tokens.
     pub(crate) fn new(stack: netstack::Stack, epoll: Epoll) -> Shard {
         let (connections, by_id, queue, zero_copy_sockets, released) = Default::default();
-        Shard { stack: Stack::here(stack), epoll, connections, by_id, queue, zero_copy_sockets, released }
+        Shard {
+            budget: stack.memory_budget().clone(),
+            stack: Stack::here(stack),
+            epoll,
+            connections,
+            by_id,
+            queue,
+            zero_copy_sockets,
+            released,
+        }
     }
 
     pub(crate) fn epoll(&self) -> &Epoll {
@@ -77,14 +87,17 @@ impl Shard {
 
     /// Like [`super::Bridge::handle_packet`].
     pub(crate) fn handle_packet(&mut self, now: Instant, packet: RxPacket<'_>, zero_copy: &ZeroCopySender) {
-        let Shard { stack, epoll, connections, by_id, zero_copy_sockets, .. } = self;
+        let Shard { stack, budget, epoll, connections, by_id, zero_copy_sockets, .. } = self;
         stack.handle_packet_with(now, packet, &mut |id, parts| {
             let Some((key, connection)) = by_id.get(&id).and_then(|key| Some((*key, connections.get_mut(key)?))) else {
                 return 0;
             };
             connection.end.uses = 1;
             let zero_copy = connection.allows_zero_copy.then_some((zero_copy, &mut *zero_copy_sockets));
-            connection.end.deliver(epoll, key, parts, packet.data.len(), zero_copy)
+            let before = connection.end.written;
+            let count = connection.end.deliver(epoll, key, parts, packet.data.len(), zero_copy);
+            connection.end.note_pushed(now, before, budget);
+            count
         });
     }
 
@@ -115,7 +128,7 @@ impl Shard {
         end.watch_for_room(&self.epoll, key);
         let pulled = std::mem::take(&mut end.pulled);
         let is_closing = end.read_hung_up || self.stack.status(*id).state != State::Established;
-        if verdict != Verdict::Open || is_closing || end.program_buffer == ProgramBuffer::NeedsGrowth {
+        if verdict != Verdict::Open || is_closing || end.from_program.needs_resize() {
             self.release_with(key, verdict);
         }
         Some(pulled)

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use api::sockets::SocketKey;
-use netstack::{Instant, SocketId, TcpOptions};
+use netstack::{Instant, MemoryBudget, SocketId, TcpOptions};
 use serde::{Deserialize, Serialize};
 use sys::fd::epoll::{Epoll, Interest};
 use sys::process::seccomp::Notification;
@@ -15,6 +15,7 @@ use sys::socket;
 use sys::socket::unix;
 
 use super::WATCHED;
+use super::buffers::{Buffer, Size};
 use super::recorded::RecordedOptions;
 use super::sockaddr::Family;
 use super::zero_copy::{InFlightSlot, ZeroCopySender};
@@ -121,17 +122,6 @@ pub(super) enum Ended {
     Finished,
 }
 
-/// The size state of the send buffer of a program's end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ProgramBuffer {
-    /// The buffer has the kernel's default size.
-    Small,
-    /// The program sends in bulk, so the buffer should be enlarged.
-    NeedsGrowth,
-    /// The buffer has grown, or can't grow.
-    Settled,
-}
-
 /// Our end of the pair, with the state that epoll's edges last reported.
 pub(super) struct End {
     pub(super) fd: OwnedFd,
@@ -147,12 +137,14 @@ pub(super) struct End {
     pub(super) hung_up: bool,
     /// A hang-up was reported since the last check whether the program closed its end.
     pub(super) perhaps_closed: bool,
-    /// The send buffer of our end, which holds the program's unread data, still has the default size.
-    pub(super) small: bool,
+    /// The send buffer of our end, which holds the program's unread data.
+    pub(super) to_program: Buffer,
+    /// The send buffer of the program's end.
+    pub(super) from_program: Buffer,
     /// Bytes read from the pair since the bridge last counted them.
     pub(super) pulled: usize,
-    /// Whether the program's send buffer has been enlarged.
-    pub(super) program_buffer: ProgramBuffer,
+    /// The pair has carried an urgent byte to the program.
+    pub(super) has_written_urgent: bool,
     /// Total bytes written to the pair.
     pub(super) written: u64,
     /// Zero-copy slots whose pages are queued in the pair, oldest first.
@@ -166,16 +158,18 @@ pub(super) struct End {
 /// Our end of a pair on its way to another thread.
 pub(super) struct DetachedEnd {
     fd: OwnedFd,
-    small: bool,
-    program_buffer: ProgramBuffer,
+    to_program: Buffer,
+    from_program: Buffer,
+    written: u64,
+    has_written_urgent: bool,
     marks: bool,
 }
 
 impl DetachedEnd {
     /// The end for the new thread, which must add it to its epoll instance. That reports its state again.
     pub(super) fn attach(self) -> End {
-        let DetachedEnd { fd, small, program_buffer, marks } = self;
-        End { readable: true, small, program_buffer, marks, ..End::new(fd) }
+        let DetachedEnd { fd, to_program, from_program, written, has_written_urgent, marks } = self;
+        End { readable: true, to_program, from_program, written, has_written_urgent, marks, ..End::new(fd) }
     }
 }
 
@@ -189,9 +183,10 @@ impl End {
             read_hung_up: false,
             hung_up: false,
             perhaps_closed: false,
-            small: true,
+            to_program: Buffer::default(),
+            from_program: Buffer::default(),
             pulled: 0,
-            program_buffer: ProgramBuffer::Small,
+            has_written_urgent: false,
             written: 0,
             in_flight: VecDeque::new(),
             marks: false,
@@ -201,10 +196,10 @@ impl End {
 
     /// Removes the end from this thread's epoll instance. Its slots in flight get new pages.
     pub(super) fn detach(self, epoll: &Epoll) -> DetachedEnd {
-        let End { fd, small, program_buffer, marks, .. } = self;
+        let End { fd, to_program, from_program, written, has_written_urgent, marks, .. } = self;
         // This fails only if the end was never added.
         let _ = epoll.remove(fd.as_fd());
-        DetachedEnd { fd, small, program_buffer, marks }
+        DetachedEnd { fd, to_program, from_program, written, has_written_urgent, marks }
     }
 
     /// Records an epoll event.
@@ -243,10 +238,20 @@ impl End {
         };
         // The data stays in the stack, so an error recurs when the socket is served, and is handled then.
         written.unwrap_or_else(|error| {
-            self.writable &= error.kind() != io::ErrorKind::WouldBlock || self.small;
+            self.writable &= error.kind() != io::ErrorKind::WouldBlock || self.to_program.size < Size::Large;
             self.watch_for_room(epoll, key);
             0
         })
+    }
+
+    /// Accounts for the writes to the pair since [`End::written`] was `before`.
+    pub(super) fn note_pushed(&mut self, now: Instant, before: u64, budget: &MemoryBudget) {
+        self.to_program.note_pushed(now, self.fd.as_fd(), before..self.written, budget);
+    }
+
+    /// The memory of the pair, as last measured.
+    pub(super) fn memory(&self) -> usize {
+        self.to_program.memory() + self.from_program.memory()
     }
 
     /// Enables EPOLLOUT if the pair is full. It stays enabled, because a pair that was full once is likely to fill
@@ -276,6 +281,7 @@ impl End {
     pub(super) fn write_urgent(&mut self, byte: u8) -> io::Result<usize> {
         unix::send_urgent(self.fd.as_fd(), byte)?;
         self.written += 1;
+        self.has_written_urgent = true;
         Ok(1)
     }
 

@@ -12,10 +12,11 @@ use sys::process::seccomp::Notification;
 use sys::socket::unix::{self, Timeout};
 use sys::socket::{self, interfaces};
 
+use super::buffers::Size;
 use super::notify::Reply;
 use super::processes::has_capability;
 use super::socket::{BridgeOptions, Ended, Phase, Socket};
-use super::{Bridge, PAIR_BUFFER, abi, errno, recorded};
+use super::{Bridge, abi, errno, recorded};
 
 /// `IFNAMSIZ`
 const DEVICE_NAME_MAX: usize = 16;
@@ -144,7 +145,7 @@ impl Bridge {
                 // The pair counts towards the send buffer, so it must shrink too. Skip this while connecting or
                 // listening, when the pair is deliberately unwritable.
                 if !matches!(socket.phase, Phase::Connecting { .. } | Phase::Listening { .. }) {
-                    drop(unix::set_send_buffer(end.as_fd(), bytes.min(PAIR_BUFFER / 2)));
+                    Size::Default.apply(end.as_fd(), Some(bytes));
                 }
                 socket.options.lock_buffer(SEND_BUFFER_LOCK);
                 TcpOption::SendBuffer(bytes)
@@ -152,7 +153,7 @@ impl Bridge {
             libc::SO_RCVBUF | libc::SO_RCVBUFFORCE => {
                 let bytes = clamp(value, RECEIVE_BUFFER_MIN, buffer_max("rmem_max"));
                 if let Some(end) = socket.end() {
-                    drop(unix::set_send_buffer(end.fd.as_fd(), bytes.min(PAIR_BUFFER / 2)));
+                    Size::Default.apply(end.fd.as_fd(), Some(bytes));
                 }
                 socket.options.lock_buffer(RECEIVE_BUFFER_LOCK);
                 TcpOption::ReceiveBuffer(bytes)

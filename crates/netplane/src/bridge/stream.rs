@@ -10,14 +10,11 @@ use netstack::{Handled, Instant, RxPacket, Shutdown, SocketError, SocketId, Stat
 use sys::fd;
 use sys::socket::unix::{self, Half, Receive};
 
-use super::socket::{Connected, End, Ended, Phase, ProgramBuffer, Socket};
+use super::socket::{Connected, End, Ended, Phase, Socket};
 use super::zero_copy::ZeroCopySender;
-use super::{Bridge, PAIR_BUFFER, errno};
+use super::{Bridge, errno};
 use crate::stack::Stack;
 use api::sockets::SocketKey;
-
-/// A single read of this size from a pair indicates that the program sends in bulk.
-const BULK: usize = 64 << 10;
 
 /// The result of reading from the pair.
 #[derive(Debug, PartialEq, Eq)]
@@ -55,7 +52,7 @@ pub(super) enum Verdict {
 impl Bridge {
     /// Handles a received packet. In-order data is written directly from the packet to the pair, if the pair has space.
     pub(crate) fn handle_packet(&mut self, packet: RxPacket<'_>, zero_copy: &ZeroCopySender) -> Handled {
-        let Bridge { stack, now, sockets, by_id, zero_copy_sockets, spliced, epoll, delegation, .. } = self;
+        let Bridge { stack, budget, now, sockets, by_id, zero_copy_sockets, spliced, epoll, delegation, .. } = self;
         stack.handle_packet_with(*now, packet, &mut |id, parts| {
             let Some(&key) = by_id.get(&id) else { return 0 };
             let Some(Socket { phase: Phase::Connected { end, .. }, shut_read: false, .. }) = sockets.get_mut(&key)
@@ -63,13 +60,16 @@ impl Bridge {
                 return 0;
             };
             delegation.note_use(key, end);
-            end.deliver(
+            let before = end.written;
+            let count = end.deliver(
                 epoll,
                 key,
                 parts,
                 packet.data.len(),
                 (!*spliced).then_some((zero_copy, &mut *zero_copy_sockets)),
-            )
+            );
+            end.note_pushed(*now, before, budget);
+            count
         })
     }
 
@@ -119,8 +119,8 @@ impl Bridge {
         };
         match verdict {
             Verdict::Open => {
-                if end.program_buffer == ProgramBuffer::NeedsGrowth {
-                    self.enlarge_program_buffer(key);
+                if end.from_program.needs_resize() {
+                    self.resize_program_buffer(key);
                 }
             }
             Verdict::Closed { reset } => {
@@ -145,20 +145,31 @@ impl Bridge {
         }
     }
 
-    /// Enlarges the send buffer of a program that writes in bulk, unless the program chose the size itself.
-    fn enlarge_program_buffer(&mut self, key: SocketKey) {
-        let Some(socket) = self.sockets.get_mut(&key) else {
-            return;
-        };
-        let Phase::Connected { id, end, .. } = &mut socket.phase else {
-            return;
-        };
-        end.program_buffer = ProgramBuffer::Settled;
-        if self.stack.tcp_options(*id).send_buffer.is_none()
-            && let Some(end) = self.program_end(key)
+    /// Gives the program's end the size that its rate calls for.
+    fn resize_program_buffer(&mut self, key: SocketKey) {
+        let Some(Socket { phase: Phase::Connected { id, end, .. }, .. }) = self.sockets.get_mut(&key) else { return };
+        let (size, chosen) = (end.from_program.resize(), self.stack.tcp_options(*id).send_buffer);
+        // The search for a closed end would scan all descriptors.
+        if !end.read_hung_up
+            && let Some(theirs) = self.program_end(key)
         {
-            drop(unix::set_send_buffer(end.as_fd(), PAIR_BUFFER / 2));
+            size.apply(theirs.as_fd(), chosen);
         }
+    }
+
+    /// Measures the pairs that had data, because a program's reads cause no event.
+    pub(crate) fn measure_pairs(&mut self) {
+        let holding = self.sockets.iter().filter(|(_, socket)| socket.end().is_some_and(|end| end.memory() > 0));
+        for key in Vec::from_iter(holding.map(|(key, _)| *key)) {
+            let Some(end) = self.sockets.get_mut(&key).and_then(Socket::end_mut) else { continue };
+            end.to_program.measure_unread(end.fd.as_fd(), &self.budget);
+            end.from_program.measure_unsent(end.fd.as_fd(), &self.budget);
+        }
+    }
+
+    /// The memory of a connection's pair, as last measured.
+    pub(crate) fn pair_memory(&self, id: SocketId) -> usize {
+        self.key_of(id).and_then(|key| self.sockets.get(&key)?.end()).map_or(0, End::memory)
     }
 
     /// Closes our end so that the program gets an error after reading the remaining data. This relies on Unix sockets
@@ -203,8 +214,12 @@ pub(super) fn move_bytes(
     shut_read: bool,
     shut_write: bool,
 ) -> Verdict {
+    let (written, taken) = (end.written, end.pulled);
     let pushed = push(stack, now, id, end, shut_read);
+    end.note_pushed(now, written, &stack.budget);
     let pulled = if end.readable && !connected.finished { pull(stack, now, id, end) } else { Pulled::Pending };
+    let is_behind = end.readable && !connected.finished && pulled == Pulled::Pending;
+    end.from_program.note_pulled(now, end.pulled - taken, is_behind, &stack.budget, || stack.is_looped(id));
     match pulled {
         Pulled::Pending => {}
         Pulled::Reset => return Verdict::Closed { reset: true },
@@ -264,9 +279,6 @@ fn pull(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End) -> Pulled 
             return if end.hung_up { discard(end) } else { Pulled::Pending };
         }
         end.pulled += sent.unwrap_or(0);
-        if sent.is_ok_and(|count| count >= BULK) && end.program_buffer == ProgramBuffer::Small {
-            end.program_buffer = ProgramBuffer::NeedsGrowth;
-        }
         match outcome {
             Ok(0) => return Pulled::End,
             // A short read means that the pair is empty and the next write causes an edge. This doesn't hold with
@@ -361,15 +373,12 @@ fn push(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End, shut_read:
         match outcome {
             Ok(_) => {}
             Err(error) => match error.kind() {
-                ErrorKind::WouldBlock if end.small => {
-                    end.small = false;
-                    if stack.tcp_options(id).receive_buffer.is_none() {
-                        drop(unix::set_send_buffer(end.fd.as_fd(), PAIR_BUFFER / 2));
-                    }
-                }
                 ErrorKind::WouldBlock => {
-                    end.writable = false;
-                    return Pushed::Pending;
+                    let Some(size) = end.to_program.grow(now, &stack.budget, || stack.is_looped(id)) else {
+                        end.writable = false;
+                        return Pushed::Pending;
+                    };
+                    size.apply(end.fd.as_fd(), stack.tcp_options(id).receive_buffer);
                 }
                 ErrorKind::Interrupted => {}
                 // The program has closed its end, which `pull` notices. The bytes that remain in the stack show that

@@ -7,7 +7,9 @@ use netstack::State;
 use netstack::portable::Connection;
 use sys::net::kernel_tcp::{Inspector, Record, Role};
 
+use super::queues;
 use crate::bridge::socket_error;
+use crate::queues::Ledger;
 
 const STATES: [State; 11] = [
     State::Established,
@@ -47,8 +49,13 @@ pub(super) fn queued(record: &Record) -> (u32, u32) {
     }
 }
 
-/// The connection with its data. `now_ms` is from [`clock_ms`].
-pub(super) fn connection(inspector: &Inspector, record: &Record, now_ms: u64) -> io::Result<Connection> {
+/// The connection with its data, except what `ledger` takes. `now_ms` is from [`clock_ms`].
+pub(super) fn connection(
+    inspector: &Inspector,
+    record: &Record,
+    now_ms: u64,
+    mut ledger: Option<&mut Ledger>,
+) -> io::Result<Connection> {
     let at = &record.variables;
     let mut new = Connection::new(record.local, record.remote, state(record));
     if new.state == State::SynReceived && record.role != Role::Request {
@@ -57,12 +64,20 @@ pub(super) fn connection(inspector: &Inspector, record: &Record, now_ms: u64) ->
     let (unread, written) = queued(record);
     let index =
         |seq: u32, first: u32, len: u32| Some(seq.wrapping_sub(first)).filter(|at| *at < len).map(|at| at as usize);
-    new.unread.bytes = inspector.unread(record, unread)?;
+    if ledger.as_mut().is_some_and(|ledger| queues::copy_unread(inspector, record, unread, ledger)) {
+        new.unread.omitted = unread as usize;
+    } else {
+        new.unread.bytes = inspector.unread(record, unread)?;
+    }
     new.unread.urgent = at.urgent.and_then(|seq| index(seq, at.copied_seq, unread));
     if let Some(skipped) = at.skipped.and_then(|seq| index(seq, at.copied_seq, unread)) {
         new.unread.bytes.remove(skipped);
     }
-    new.written.bytes = inspector.unacknowledged(record, written)?;
+    if ledger.is_some_and(|ledger| queues::copy_written(inspector, record, written, ledger)) {
+        new.written.omitted = written as usize;
+    } else {
+        new.written.bytes = inspector.unacknowledged(record, written)?;
+    }
     new.written.urgent = index(at.snd_up.wrapping_sub(1), at.snd_una, written);
     if new.state == State::Closed {
         new.error = socket_error(at.error);

@@ -10,10 +10,11 @@ use sys::net::kernel_tcp::{Record, Role};
 use super::descriptors::Descriptors;
 use super::{KernelTcp, decode};
 use crate::bridge::{info, state_name};
+use crate::load::Traffic;
 
 impl KernelTcp {
     /// The listeners and full connections.
-    fn records(&self) -> impl Iterator<Item = Record> + use<> {
+    pub(super) fn records(&self) -> impl Iterator<Item = Record> + use<> {
         let records =
             self.inspector.sockets().inspect_err(|error| tracing::warn!(%error, "can't list the job's TCP sockets"));
         records
@@ -28,6 +29,17 @@ impl KernelTcp {
             .filter(|record| record.remote.port() != 0)
             .map(|record| (record.local.port(), record.remote))
             .collect()
+    }
+
+    pub(crate) fn traffic(&self) -> impl Iterator<Item = Traffic> + use<> {
+        self.records().filter(|record| record.remote.port() != 0).map(|record| {
+            let ((unread, written), at) = (decode::queued(&record), &record.variables);
+            Traffic {
+                flow: (record.local.port(), record.remote),
+                queued_bytes: u64::from(unread) + u64::from(written),
+                passed_bytes: at.bytes_acked + at.bytes_received,
+            }
+        })
     }
 
     /// The kernel's `CurrEstab`, which is cheaper than a listing.

@@ -15,10 +15,12 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use sys::net::kernel_tcp::{Record, Role};
 
 use super::descriptors::Descriptors;
-use super::{KernelTcp, decode};
+use super::{KernelTcp, decode, queues};
 use crate::bridge::kernel_options::SocketOptions;
 use crate::bridge::{BridgeImage, Connect, Family, ProgramSocket, SocketImage};
+use crate::freeze::Freeze;
 use crate::image::preview::NetPreview;
+use crate::queues::Ledger;
 
 const ATTEMPTS: usize = 8;
 
@@ -79,7 +81,7 @@ impl KernelTcp {
         for key in keys {
             let Some((record, sent @ None)) = precopy.idle.get_mut(&key.0) else { continue };
             let Ok(options) = self.options(record, &self.descriptors, &mut precopy.options) else { continue };
-            let Ok(connection) = decode::connection(&self.inspector, record, now_ms) else { continue };
+            let Ok(connection) = decode::connection(&self.inspector, record, now_ms, None) else { continue };
             let image = SocketImage::import(
                 held(*key, record, options, Endpoint::Connection(connection)),
                 &mut precopy.mirror,
@@ -93,17 +95,40 @@ impl KernelTcp {
         preview
     }
 
+    /// The connections that the target doesn't have as they are.
+    pub(crate) fn changed_connections(&self) -> Vec<Record> {
+        let is_sent = |record: &Record| match (record.role, &self.precopy) {
+            (Role::Open(inode), Some(precopy)) => {
+                matches!(precopy.idle.get(&inode), Some((sent, Some(_))) if sent == record)
+            }
+            _ => false,
+        };
+        self.records().filter(|record| record.remote.port() != 0 && !is_sent(record)).collect()
+    }
+
+    /// Updates the target's copies of the queues of a socket that was listed some time ago.
+    pub(crate) fn copy_queues(&self, listed: &Record, ledger: &mut Ledger) {
+        if decode::queued(listed) != (0, 0)
+            && let Ok(record) = self.inspector.socket(listed.address)
+            && (record.local, record.remote) == (listed.local, listed.remote)
+        {
+            let (unread, written) = decode::queued(&record);
+            queues::copy_unread(&self.inspector, &record, unread, ledger);
+            queues::copy_written(&self.inspector, &record, written, ledger);
+        }
+    }
+
     /// Adds the sockets to `bridge`, and returns their stack's image. `stack` is the pump's. The descriptors must have been scanned since the job stopped.
     pub(crate) fn freeze(
         &mut self,
-        changed_only: bool,
+        freeze: &mut Freeze,
         stack: &Stack,
         bridge: &mut BridgeImage,
         now: Instant,
     ) -> io::Result<StackImage> {
-        let now_ms = decode::clock_ms();
+        let (now_ms, changed_only) = (decode::clock_ms(), freeze.changed_only);
         let mut precopy = self.precopy.take().filter(|_| changed_only).unwrap_or_else(|| Precopy::new(stack));
-        let mut attempts = (0..ATTEMPTS).map(|_| self.read(&self.descriptors, &mut precopy, now_ms));
+        let mut attempts = (0..ATTEMPTS).map(|_| self.read(&self.descriptors, &mut precopy, now_ms, freeze));
         let read = attempts.find(|read| !matches!(read, Err(error) if error.kind() == io::ErrorKind::Interrupted));
         let Sockets { mut unchanged, held, unowned, in_flight } = read.ok_or_else(inconsistent)??;
         self.descriptors.in_flight.get_or_init(|| in_flight);
@@ -112,8 +137,8 @@ impl KernelTcp {
         unchanged.sort_unstable();
         let outdated = idle.iter().filter(|(inode, _)| unchanged.binary_search(&SocketKey(**inode)).is_err());
         outdated.filter_map(|(_, (_, sent))| *sent).for_each(|id| mirror.discard(id));
-        bridge
-            .set_sockets(held.into_iter().map(|socket| SocketImage::import(socket, mirror, now)).collect(), unchanged);
+        let import = |socket| freeze.check_time().map(|()| SocketImage::import(socket, mirror, now));
+        bridge.set_sockets(held.into_iter().map(import).collect::<io::Result<_>>()?, unchanged);
         unowned.iter().for_each(|connection| mirror.import_unowned(now, connection));
         self.cookies.last_sent().into_iter().for_each(|sent_at| mirror.expect_cookies(sent_at));
         mirror.copy_unowned(stack);
@@ -123,7 +148,13 @@ impl KernelTcp {
         Ok(image)
     }
 
-    fn read(&self, descriptors: &Descriptors, precopy: &mut Precopy, now_ms: u64) -> io::Result<Sockets> {
+    fn read(
+        &self,
+        descriptors: &Descriptors,
+        precopy: &mut Precopy,
+        now_ms: u64,
+        freeze: &mut Freeze,
+    ) -> io::Result<Sockets> {
         let mut records = self.inspector.sockets()?;
         // The iterator may skip a socket when it resumes in a hash bucket that has changed.
         if records.iter().filter(|record| !matches!(record.role, Role::Request | Role::Remnant)).count()
@@ -137,7 +168,10 @@ impl KernelTcp {
         }
         let queued = records.iter().filter(|record| record.role == Role::Queued);
         let mut queued: FxHashMap<_, _> = queued.map(|record| (record.address, record.clone())).collect();
-        let connection = |record: &Record| decode::connection(&self.inspector, record, now_ms);
+        let mut connection = |record: &Record| {
+            freeze.check_time()?;
+            decode::connection(&self.inspector, record, now_ms, freeze.ledger.as_mut())
+        };
         let (mut sockets, mut changed) = (Sockets::default(), Vec::new());
         for record in &records {
             if let Some(obstacle) = self.obstacle_of(record) {

@@ -6,6 +6,7 @@
 //! | `cookies` | makes SYN cookies independent of the node |
 //! | `descriptors`, `decode`, `describe` | find and read the sockets |
 //! | `dump`, `restore` | the two conversions |
+//! | `queues` | copies queued data before the pause |
 //! | `takeover` | passes the listeners' ports to a new version of the job |
 //!
 //! The pump still has a bridge and a stack, both without sockets. They serve the remaining trapped calls, ICMP and fragments, and
@@ -17,6 +18,7 @@ mod describe;
 mod descriptors;
 mod dump;
 pub(crate) mod path;
+mod queues;
 mod restore;
 pub(crate) mod takeover;
 

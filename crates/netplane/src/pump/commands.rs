@@ -28,6 +28,10 @@ pub(crate) enum Command {
         reset: bool,
         reply: Sender<NetPreview>,
     },
+    CopyQueues(Sender<crate::QueueBatch>),
+    SetDeadline(std::time::Instant),
+    Load(Sender<crate::SocketLoad>),
+    SocketMemory(Sender<u64>),
     /// Park the plane and take its image. With `stays`, a local stack remains on this node, which becomes the job's
     /// home. With `changed_only`, sockets that are unchanged since pre-copy are omitted.
     Freeze {

@@ -10,14 +10,11 @@ use sys::fd::epoll::{Events, Interest};
 use super::commands::Command;
 use super::resolving::from_home;
 use super::{EVENTS_PER_ROUND, Pump, TOKEN_LISTENER, TOKEN_RELAYS, TOKEN_TAKEOVER, open_flows};
-use crate::error::NetError;
+use crate::DescriptorKeys;
 use crate::eth0::forwarder::Amount;
 use crate::home::HomeServer;
-use crate::image::NetImage;
-use crate::image::preview::NetPreview;
 use crate::kernel::KernelTcp;
 use crate::kernel::takeover::Takeover;
-use crate::{DescriptorKeys, SocketKey};
 
 impl Pump {
     /// Handles all queued commands. Sending a reply fails only if the caller has stopped waiting for it.
@@ -26,6 +23,10 @@ impl Pump {
         while let Ok(command) = self.mailbox.commands.try_recv() {
             match command {
                 Command::Precopy { keys, reset, reply } => _ = reply.send(self.precopy(&keys, reset)),
+                Command::CopyQueues(reply) => _ = reply.send(self.copy_queues()),
+                Command::SetDeadline(deadline) => self.departure.freeze.deadline = Some(deadline),
+                Command::Load(reply) => _ = reply.send(self.load()),
+                Command::SocketMemory(reply) => _ = reply.send(self.socket_memory()),
                 Command::Obstacle(reply) => _ = reply.send(self.kernel.as_ref().and_then(KernelTcp::obstacle)),
                 Command::Freeze { stays, changed_only, parked, reply } => {
                     self.park();
@@ -169,51 +170,15 @@ impl Pump {
         std::ops::ControlFlow::Continue(())
     }
 
-    fn precopy(&mut self, keys: &[SocketKey], reset: bool) -> NetPreview {
-        let now = self.clock.now();
-        if let (Some(kernel), Some(stack)) = (&mut self.kernel, self.bridge.stack.as_here()) {
-            return kernel.precopy(keys, reset, stack, now);
-        }
-        if reset {
-            self.bridge.reset_precopied();
-        }
-        let (stack, sockets) = self.bridge.precopy(keys);
-        NetPreview { stack, sockets, clock: self.bridge.stack.as_here().map(|stack| stack.own_time(now)) }
-    }
-
-    fn freeze(&mut self, stays: bool, changed_only: bool) -> Result<NetImage, NetError> {
-        let now = self.clock.now();
-        self.bridge.set_now(now);
-        self.note_all().map_err(NetError::io("read the events of the sockets"))?;
-        let changed_only = changed_only && !stays;
-        let mut bridge = self.bridge.freeze(changed_only)?;
-        bridge.resolver = self.freeze_resolver(now);
-        bridge.edge = self.edge.freeze(now);
-        bridge.threads = self.workers.freeze();
-        let stack = match (&mut self.kernel, self.bridge.stack.as_here()) {
-            (Some(kernel), Some(stack)) => {
-                let image = kernel.freeze(changed_only, stack, &mut bridge, self.clock.now());
-                Some(Box::new(image.map_err(NetError::io("dump the kernel sockets"))?))
-            }
-            _ if stays => None,
-            _ if changed_only => self.bridge.stack.freeze_changed(now),
-            _ => self.bridge.stack.freeze(now),
-        };
-        let remote = if stack.is_none() { Some(self.bridge.stack.remote_image(&self.bridge.ids())?) } else { None };
-        let packets = self.bridge.stack.as_home().map(|(home, _)| home.recent_packets()).unwrap_or_default();
-        let inner = self.bridge.stack.freeze_inner(now);
-        Ok(NetImage { stack, away: remote, inner, bridge, recordings: self.captures.freeze(), packets })
-    }
-
     /// Takes all connections back from the workers. Those that stay busy are delegated again.
-    fn recall_connections(&mut self) {
+    pub(super) fn recall_connections(&mut self) {
         let now = self.clock.now();
         self.bridge.set_now(now);
         self.workers.recall_all(&mut self.bridge, now);
     }
 
     /// Collects all pending epoll events.
-    fn note_all(&mut self) -> io::Result<()> {
+    pub(super) fn note_all(&mut self) -> io::Result<()> {
         let mut events = Events::with_capacity(EVENTS_PER_ROUND);
         loop {
             self.epoll.wait(&mut events, Some(Duration::ZERO))?;
@@ -258,6 +223,7 @@ impl Pump {
     }
 
     fn unpark(&mut self) {
+        self.departure = Default::default();
         if self.parked {
             self.prepare_resume();
             self.is_resume_prepared = false;

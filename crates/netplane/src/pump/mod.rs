@@ -7,12 +7,15 @@
 //! * [`packets`] is the packet path; [`busy_poll`], [`cpu_pinning`] and [`packet_steering`] tune it.
 //! * [`resolving`] diverts the packets to and from the job's resolver.
 //! * [`shortcut`] controls the kernel engine's packet path.
+//! * [`departure`] copies and freezes the sockets, and [`memory`] measures them.
 //! * [`commands`] defines the commands from other threads, and [`control`] executes them.
 
 mod busy_poll;
 pub(crate) mod commands;
 mod control;
 mod cpu_pinning;
+mod departure;
+mod memory;
 mod packet_steering;
 mod packets;
 mod resolving;
@@ -99,6 +102,9 @@ pub(crate) struct Pump {
     late_packets: Vec<Packet>,
     /// Packets that were taken from a TUN device during a pause. They precede those in this one.
     delivered: VecDeque<Vec<u8>>,
+    departure: departure::Departure,
+    memory_review: memory::MemoryReview,
+    load_meter: crate::load::LoadMeter,
     busy_poll: BusyPoll,
     packet_steering: PacketSteering,
     cpu_pinning: CpuPinning,
@@ -250,6 +256,9 @@ impl Pump {
             takeover: None,
             late_packets,
             delivered: VecDeque::new(),
+            departure: Default::default(),
+            memory_review: Default::default(),
+            load_meter: Default::default(),
             busy_poll: BusyPoll::new(),
             packet_steering,
             cpu_pinning: CpuPinning::default(),
@@ -266,6 +275,10 @@ impl Pump {
         };
         pump.mirror_edge();
         Ok((pump, programs_ends))
+    }
+
+    pub(crate) fn memory_budget(&self) -> netstack::MemoryBudget {
+        self.bridge.budget.clone()
     }
 
     /// Runs until [`commands::Command::Stop`].
@@ -432,6 +445,7 @@ impl Pump {
         if self.edge.sweep(|| open_flows(self.kernel.as_ref(), &mut self.bridge)) {
             self.mirror_edge();
         }
+        self.review_memory(now);
         self.update_shortcut(now);
         self.update_flood_filter(now);
         self.packet_steering.note_sockets(self.bridge.sockets_made());
@@ -491,6 +505,7 @@ impl Pump {
             self.cookies.due(),
             self.resolver.due(),
             self.workers.due(),
+            self.memory_review.due,
         ];
         let due = due.into_iter().flatten().min()?;
         Some(due.since(self.clock.now()))

@@ -28,13 +28,16 @@ pub(super) enum Role {
 }
 
 impl Backend {
-    pub(super) fn here(stack: netstack::Stack) -> Backend {
+    pub(super) fn here(mut stack: netstack::Stack) -> Backend {
+        stack.set_lean_sending(true);
         Backend::Here(Box::new(stack), Role::Programs)
     }
 
     /// Makes the local stack serve a process on another node.
     pub(super) fn become_home(&mut self, home: HomeServer) {
-        if let Backend::Here(_, serves) = self {
+        if let Backend::Here(stack, serves) = self {
+            // The send buffers must also cover the relay's round trip.
+            stack.set_lean_sending(false);
             *serves = Role::Home(Box::new(home));
         }
     }
@@ -107,14 +110,6 @@ impl Backend {
     pub(super) fn freeze(&self, now: Instant) -> Option<Box<StackImage>> {
         match self {
             Backend::Here(stack, _) => Some(Box::new(stack.freeze(now))),
-            Backend::Remote(_) => None,
-        }
-    }
-
-    /// Like `freeze`, but omits the sockets that are unchanged since pre-copy.
-    pub(super) fn freeze_changed(&self, now: Instant) -> Option<Box<StackImage>> {
-        match self {
-            Backend::Here(stack, _) => Some(Box::new(stack.freeze_changed(now))),
             Backend::Remote(_) => None,
         }
     }

@@ -11,8 +11,8 @@ mod backend;
 use std::net::SocketAddr;
 
 use netstack::{
-    DivertedPacket, Handled, Instant, Reuse, RxPacket, Shutdown, SocketCopy, SocketError, SocketId, StackImage, Status,
-    TcpInfo, TcpOption, TcpOptions, TxPacket,
+    DivertedPacket, Handled, Instant, MemoryBudget, Reuse, RxPacket, Shutdown, SocketCopy, SocketError, SocketId,
+    StackImage, Status, TcpInfo, TcpOption, TcpOptions, TxPacket,
 };
 
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,8 @@ pub(crate) struct Stack {
     /// The stack of the job's own network namespace.
     main: Backend,
     inner: Vec<Inner>,
+    /// Shared by all of them.
+    pub budget: MemoryBudget,
 }
 
 /// The stack of a nested network namespace.
@@ -52,11 +54,22 @@ pub struct InnerImage {
 
 impl Stack {
     pub(crate) fn here(stack: netstack::Stack) -> Stack {
-        Stack { main: Backend::here(stack), inner: Vec::new() }
+        Stack { budget: stack.memory_budget().clone(), main: Backend::here(stack), inner: Vec::new() }
     }
 
     pub(crate) fn remote(stack: RemoteStack) -> Stack {
-        Stack { main: Backend::Remote(Box::new(stack)), inner: Vec::new() }
+        Stack { budget: MemoryBudget::default(), main: Backend::Remote(Box::new(stack)), inner: Vec::new() }
+    }
+
+    fn sharing_budget(&self, mut stack: netstack::Stack) -> Backend {
+        stack.set_memory_budget(self.budget.clone());
+        Backend::here(stack)
+    }
+
+    /// Whether both ends of a connection belong to the job.
+    pub(crate) fn is_looped(&self, id: SocketId) -> bool {
+        let (local, remote) = self.tcp_endpoints(id);
+        local.zip(remote).is_some_and(|(local, remote)| remote.ip().is_loopback() || remote.ip() == local.ip())
     }
 
     fn of(&self, id: SocketId) -> &Backend {
@@ -96,7 +109,7 @@ impl Stack {
         let full = || NetError::io("create another TCP stack")(std::io::ErrorKind::OutOfMemory.into());
         let number = number.ok_or_else(full)?;
         let stack = netstack::Stack::new(inner_config(), netstack::Secrets(random()?), now);
-        self.inner.push(Inner { number, network: Some(network), stack: Backend::here(stack) });
+        self.inner.push(Inner { number, network: Some(network), stack: self.sharing_budget(stack) });
         Ok(number)
     }
 
@@ -109,7 +122,7 @@ impl Stack {
     /// Restores the inner stacks from the images of [`Stack::freeze_inner`].
     pub(crate) fn thaw_inner(&mut self, now: Instant, images: Vec<InnerImage>) -> std::result::Result<(), NetError> {
         for InnerImage { number, stack } in images {
-            let stack = Backend::here(netstack::Stack::thaw(*stack, now, inner_config())?);
+            let stack = self.sharing_budget(netstack::Stack::thaw(*stack, now, inner_config())?);
             self.inner.push(Inner { number, network: None, stack });
         }
         Ok(())
@@ -160,16 +173,6 @@ impl Stack {
             sockets.extend(inner.stack.sockets().into_iter().map(|id| id.of_stack(inner.number)));
         }
         sockets
-    }
-
-    /// The image of the main stack, if it is local.
-    pub(crate) fn freeze(&self, now: Instant) -> Option<Box<StackImage>> {
-        self.main.freeze(now)
-    }
-
-    /// Like `freeze`, but omits the sockets that are unchanged since pre-copy.
-    pub(crate) fn freeze_changed(&self, now: Instant) -> Option<Box<StackImage>> {
-        self.main.freeze_changed(now)
     }
 
     /// Pre-copies an idle socket. Sockets of inner stacks are never pre-copied.

@@ -224,6 +224,20 @@ fn run_readers(lab: &Lab, kinds: &[&str]) {
     assert_eq!(said, expected);
 }
 
+/// Without the limit, each connection holds 450 KB.
+#[test]
+fn the_limit_on_socket_memory_holds_senders_back_and_loses_nothing() {
+    let script = program("hoard.py");
+    for lab in [Lab::new("hoard"), Lab::with_four_threads("hoard")] {
+        let mut job = lab.job(&["python3", &script, "serve", "7200"]);
+        job.env("NETPLANE_MEMORY", "2000000");
+        let _server = serving(job);
+        let drive = lab.command(&lab.client, Path::new("python3"), &[&script, "drive", "10.77.0.5", "7200"]);
+        let held: usize = text(&finish(drive, Duration::from_secs(120))).trim().parse().expect("a number");
+        assert!(held < 220_000, "{held} bytes per connection");
+    }
+}
+
 /// Stress test against kernel TCP in both roles: every byte is echoed intact.
 #[test]
 fn every_byte_comes_back() {

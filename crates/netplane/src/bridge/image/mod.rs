@@ -10,6 +10,7 @@
 //! A thaw recreates each pair with the same content and state, so that programs see no difference.
 
 pub(super) mod portable;
+pub(super) mod queues;
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -26,20 +27,27 @@ use sys::process::seccomp::Listener;
 use sys::socket::unix::{self, Half};
 use sys::{fd, socket};
 
+use self::queues::{Copied, OmittedPair};
+use super::Bridge;
+use super::buffers::{Buffer, Size};
 use super::connect::fill_up;
 use super::delegation::ThreadsImage;
 use super::native::NativeImage;
 use super::prepared::{Prepared, Reserved};
 use super::sockaddr::Family;
 use super::socket::{BridgeOptions, Connected, Connecting, End, Ended, Listening, Phase, Socket, Undelivered};
-use super::{Bridge, PAIR_BUFFER};
 use crate::edge::EdgeImage;
 use crate::error::NetError;
+use crate::freeze::Freeze;
+use crate::queues::Update;
 
 use super::queued_data::{QueuedData, peek, peek_from_start, write_queued};
 use crate::resolver::ResolverImage;
 use crate::stack::Stack;
 use api::sockets::SocketKey;
+
+/// A kernel socket with less data is writable, whatever its `SO_SNDBUF`.
+const BACKLOG_BYTES: usize = 1024;
 
 /// The bridge's state, without the stack's.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -58,6 +66,9 @@ pub struct BridgeImage {
     /// The job's number of net threads.
     #[serde(default)]
     pub(crate) threads: ThreadsImage,
+    /// The data that was queued after the last round of pre-copy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) queue_updates: Vec<Update>,
 }
 
 /// The bridge's state of one socket.
@@ -96,6 +107,8 @@ pub(crate) struct SocketImage {
     /// The native socket of the processes that haven't used the pair yet.
     #[serde(default)]
     native: Option<NativeImage>,
+    #[serde(default, skip_serializing_if = "OmittedPair::is_empty")]
+    omitted: OmittedPair,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -115,11 +128,12 @@ impl Bridge {
     /// Handles all pending work and returns the bridge's image. The job must be paused, its connections must have been
     /// recalled from the workers, and all epoll events must have been passed to the bridge.
     ///
-    /// With `changed_only`, sockets that haven't changed since pre-copy are omitted.
-    pub(crate) fn freeze(&mut self, changed_only: bool) -> Result<BridgeImage, NetError> {
+    /// Also returns the queues that the stack's image must omit.
+    pub(crate) fn freeze(&mut self, freeze: &mut Freeze) -> Result<(BridgeImage, Copied), NetError> {
+        let check_time = |freeze: &Freeze| freeze.check_time().map_err(NetError::io("freeze the sockets"));
         self.take_hooked_options();
         self.sweep();
-        if !changed_only {
+        if !freeze.changed_only {
             self.sockets.reset_precopied();
         }
         let keys = self.changed_keys();
@@ -127,6 +141,7 @@ impl Bridge {
             self.enqueue(key);
         }
         while self.has_work() {
+            check_time(freeze)?;
             self.serve();
         }
         self.finish_resets();
@@ -137,19 +152,31 @@ impl Bridge {
         self.pending_peeks.clear();
         let places = SocketLocations::default();
         self.drop_closed(&places);
+        let mut copied = Copied::default();
+        for id in self.changed_sockets() {
+            check_time(freeze)?;
+            let Some(ledger) = &mut freeze.ledger else { break };
+            self.copy_queues(id, ledger, &mut copied);
+        }
         // Serving one socket may have changed another.
         let keys = self.changed_keys();
         let precopied = Vec::from_iter(self.sockets.precopied().keys().copied());
         self.verify(&precopied, &places)?;
-        let sockets = keys.into_iter().map(|key| self.image(key, &places)).collect::<Result<Vec<_>, _>>()?;
-        Ok(BridgeImage {
+        let image = |key| {
+            check_time(freeze)?;
+            self.image(key, &places, copied.in_pairs.remove(&key).unwrap_or_default())
+        };
+        let sockets = keys.into_iter().map(image).collect::<Result<Vec<_>, _>>()?;
+        let image = BridgeImage {
             next_key: self.next_key,
             sockets: sockets.into_iter().flatten().collect(),
             precopied,
             resolver: ResolverImage::default(),
             edge: EdgeImage::default(),
             threads: ThreadsImage::default(),
-        })
+            queue_updates: Vec::new(),
+        };
+        Ok((image, copied))
     }
 
     /// Returns images of the sockets in `keys` that have no data queued in the stack or the pair, and marks them as
@@ -178,7 +205,9 @@ impl Bridge {
         for &key in unchanged {
             let copy = self.sockets.get(&key).and_then(Socket::id).and_then(|id| self.stack.precopy(id));
             let (sent_copy, sent_image) = sent.get(&key).map(|(copy, image)| (copy, image)).unzip();
-            if encode(copy.as_ref()) != encode(sent_copy) || self.image(key, places)?.as_ref() != sent_image {
+            if encode(copy.as_ref()) != encode(sent_copy)
+                || self.image(key, places, OmittedPair::default())?.as_ref() != sent_image
+            {
                 return Err(NetError::Corrupt(format!("socket {key} has changed unnoticed since it was pre-copied")));
             }
         }
@@ -221,14 +250,19 @@ impl Bridge {
         }
     }
 
-    fn image(&mut self, key: SocketKey, places: &SocketLocations) -> Result<Option<SocketImage>, NetError> {
+    fn image(
+        &mut self,
+        key: SocketKey,
+        places: &SocketLocations,
+        omitted: OmittedPair,
+    ) -> Result<Option<SocketImage>, NetError> {
         let Some(socket) = self.sockets.get(&key) else {
             return Ok(None);
         };
         let inode = socket.inode;
         // Locating the program's end is expensive, so do it only if the socket has unread data.
         let waits = match &socket.phase {
-            Phase::Connected { end, .. } => {
+            Phase::Connected { end, .. } if omitted.unread == 0 => {
                 socket::send_memory(end.fd.as_fd()).map_err(NetError::io("query the unread bytes of a socket pair"))?
                     > 0
             }
@@ -261,11 +295,13 @@ impl Bridge {
         };
         let written = match &socket.phase {
             Phase::Connecting { end, connecting, .. } if connecting.fill == 0 => peek(end.fd.as_fd())?,
-            Phase::Connected { end, connected, .. } if !connected.finished => peek(end.fd.as_fd())?,
+            Phase::Connected { end, connected, .. } if !connected.finished && omitted.written == 0 => {
+                peek(end.fd.as_fd())?
+            }
             _ => QueuedData::default(),
         };
         let mut image = socket_image(key, socket, error_pending, unread, written);
-        image.options.peek_offset = peek_offset;
+        (image.options.peek_offset, image.omitted) = (peek_offset, omitted);
         if left {
             let refused = matches!(socket.phase, Phase::Gone { ended: Ended::Failed, .. });
             image.error = image.error.or(Some(if refused { libc::ECONNREFUSED } else { libc::ECONNRESET }));
@@ -295,6 +331,7 @@ impl Bridge {
         let mut bridge = Bridge::new(stack, listener, epoll, init_pid);
         let mut programs_ends = BTreeMap::new();
         bridge.next_key = image.next_key;
+        image.check_filled()?;
         prepared.reconcile(&mut image)?;
         let Prepared { mut pairs, sockets, by_inode, by_id, images: _ } = prepared;
         (bridge.sockets, bridge.by_inode, bridge.by_id) = (sockets, by_inode, by_id);
@@ -336,14 +373,23 @@ impl Bridge {
     fn thaw_socket(&mut self, mut image: SocketImage, reserved: Option<Reserved>) -> std::io::Result<Option<OwnedFd>> {
         if let Some(reserved) = reserved
             && let PhaseImage::Connected { id, reported, end_passed, finished } = image.phase
-            && image.needs_only_our_end(self.stack.tcp_options(id))
+            && image.fits_reserved_pair(self.stack.tcp_options(id))
+            && let is_writing = (!image.written.is_empty() || self.has_backlog(id))
+            && let theirs =
+                reserved.place.filter(|_| is_writing).and_then(|at| self.duplicate_checked(at, reserved.inode))
+            && theirs.is_some() == is_writing
         {
+            let written = QueuedData { bytes: std::mem::take(&mut image.written), mark: image.written_mark };
+            theirs.iter().try_for_each(|theirs| write_queued(theirs.as_fd(), &written))?;
             let unread = QueuedData { bytes: std::mem::take(&mut image.unread), mark: image.unread_mark };
             write_queued(reserved.ours.as_fd(), &unread)?;
             if end_passed {
                 unix::shutdown(reserved.ours.as_fd(), Half::Write)?;
             }
-            self.insert(image.key, image.into_connection(id, Connected { reported, end_passed, finished }, reserved));
+            let key = image.key;
+            let mut socket = image.into_connection(id, Connected { reported, end_passed, finished }, reserved);
+            self.note_queued(&mut socket, theirs.as_ref().map(AsFd::as_fd), &unread, &written);
+            self.insert(key, socket);
             return Ok(None);
         }
         let SocketImage {
@@ -365,6 +411,7 @@ impl Bridge {
             unread_mark,
             written_mark,
             native: _,
+            omitted: _,
         } = image;
         let unread = QueuedData { bytes: unread, mark: unread_mark };
         let written = QueuedData { bytes: written, mark: written_mark };
@@ -408,9 +455,6 @@ impl Bridge {
             }
         };
         let mut socket = Socket::new(family, inode, phase);
-        if let Some(end) = socket.end_mut() {
-            end.marks = written.mark.is_some();
-        }
         socket.options = options;
         socket.undelivered = undelivered;
         socket.error = error;
@@ -425,9 +469,40 @@ impl Bridge {
             self.watch_for_close(key, theirs.as_fd());
         }
         self.size_pair(&socket, theirs.as_fd());
+        self.note_queued(&mut socket, Some(theirs.as_fd()), &unread, &written);
         self.insert(key, socket);
         self.signal(key);
         Ok(Some(theirs))
+    }
+
+    /// Whether a connection has so much to send that its program may be waiting for room.
+    fn has_backlog(&self, id: SocketId) -> bool {
+        let status = self.stack.status(id);
+        status.unsent + status.unacked >= BACKLOG_BYTES
+    }
+
+    /// Adapts a thawed socket to the data that was written into its pair.
+    fn note_queued(
+        &self,
+        socket: &mut Socket,
+        theirs: Option<BorrowedFd<'_>>,
+        unread: &QueuedData,
+        written: &QueuedData,
+    ) {
+        let is_connected = matches!(socket.phase, Phase::Connected { .. });
+        let (Some(id), Some(end)) = (socket.id(), socket.end_mut()) else { return };
+        let options = self.stack.tcp_options(id);
+        (end.marks, end.has_written_urgent) = (written.mark.is_some(), unread.mark.is_some());
+        if !unread.bytes.is_empty() {
+            Size::Default.apply(end.fd.as_fd(), options.receive_buffer);
+            end.to_program.measure_unread(end.fd.as_fd(), &self.budget);
+        }
+        if let Some(theirs) = theirs.filter(|_| is_connected && (!written.bytes.is_empty() || self.has_backlog(id))) {
+            let is_full = self.stack.status(id).send_space == 0 && !self.stack.is_looped(id);
+            end.from_program = Buffer::new(if is_full { Size::Minimal } else { Size::Default });
+            // This also wakes a writer whose full kernel socket has become an empty pair.
+            end.from_program.size.apply(theirs, options.send_buffer);
+        }
     }
 
     /// Applies the program's SO_SNDBUF and SO_RCVBUF to the pair.
@@ -439,10 +514,10 @@ impl Bridge {
         if let Some(bytes) = options.send_buffer
             && !matches!(socket.phase, Phase::Connecting { .. } | Phase::Listening { .. })
         {
-            drop(unix::set_send_buffer(program_end, bytes.min(PAIR_BUFFER / 2)));
+            Size::Default.apply(program_end, Some(bytes));
         }
         if let Some(bytes) = options.receive_buffer {
-            drop(unix::set_send_buffer(end.fd.as_fd(), bytes.min(PAIR_BUFFER / 2)));
+            Size::Default.apply(end.fd.as_fd(), Some(bytes));
         }
     }
 }
@@ -480,7 +555,8 @@ impl Prepared {
         if let PhaseImage::Connected { id, reported, end_passed: end_passed @ false, finished } = image.phase
             && id == copy.id()
             && image.unread.is_empty()
-            && image.needs_only_our_end(copy.options())
+            && image.written.is_empty()
+            && image.fits_reserved_pair(copy.options())
             && let Some(reserved) = self.pairs.remove(&key)
         {
             self.insert(key, id, image.into_connection(id, Connected { reported, end_passed, finished }, reserved));
@@ -512,15 +588,10 @@ impl Prepared {
 }
 
 impl SocketImage {
-    /// Whether a connected socket can be thawed without its program's end, as most can.
-    fn needs_only_our_end(&self, options: &TcpOptions) -> bool {
+    /// Whether a connected socket needs no setting on its program's end, like most.
+    fn fits_reserved_pair(&self, options: &TcpOptions) -> bool {
         let is_default = options.send_buffer.is_none() && options.receive_buffer.is_none();
-        is_default
-            && self.native.is_none()
-            && self.written.is_empty()
-            && !self.shut_write
-            && !self.shut_read
-            && self.options.is_in_bridge_only()
+        is_default && self.native.is_none() && !self.shut_write && !self.shut_read && self.options.is_in_bridge_only()
     }
 
     /// Builds such a socket, without its queued data.
@@ -582,6 +653,7 @@ fn socket_image(
         unread_mark: unread.mark,
         written_mark: written.mark,
         native: socket.native.as_ref().map(|native| native.image()),
+        omitted: OmittedPair::default(),
     }
 }
 

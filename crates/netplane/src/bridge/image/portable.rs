@@ -117,11 +117,15 @@ impl SocketImage {
             unread_mark: unread.urgent,
             written_mark: None,
             native: None,
+            omitted: Default::default(),
         }
     }
 
     /// Joins the socket with its part in the stack, which `in_stack` exports. `None` if the two don't fit.
-    pub(crate) fn export(self, in_stack: impl Fn(SocketId) -> Option<(TcpOptions, Endpoint)>) -> Option<ProgramSocket> {
+    pub(crate) fn export(
+        self,
+        mut in_stack: impl FnMut(SocketId) -> Option<(TcpOptions, Endpoint)>,
+    ) -> Option<ProgramSocket> {
         let (tcp, mut endpoint) = match self.phase {
             PhaseImage::Gone { local, ended, error_pending } => {
                 (self.kept.as_deref().cloned().unwrap_or_default(), self.terminated(local, ended, error_pending))
@@ -159,9 +163,11 @@ impl SocketImage {
 
     /// Adds the data and the EOF that wait in the socket pair.
     fn add_pair(&self, connection: &mut Connection) {
-        let later = std::mem::take(&mut connection.unread);
-        connection.unread.append(&self.unread, self.unread_mark);
-        connection.unread.append(&later.bytes, later.urgent);
+        if !self.unread.is_empty() {
+            let later = std::mem::take(&mut connection.unread);
+            connection.unread.append(&self.unread, self.unread_mark);
+            connection.unread.append(&later.bytes, later.urgent);
+        }
         if connection.state != State::Closed {
             connection.written.append(&self.written, self.written_mark);
         }

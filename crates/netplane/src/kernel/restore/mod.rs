@@ -47,7 +47,7 @@ impl KernelTcp {
         thaw: impl FnOnce(StackImage) -> io::Result<Stack>,
     ) -> io::Result<(Stack, BTreeMap<SocketKey, OwnedFd>)> {
         let mut ends = BTreeMap::new();
-        let (sockets, unchanged) = self.export(&image, bridge)?;
+        let (sockets, unchanged) = self.export(&mut image, bridge)?;
         self.cookies.set_last_sent(image.last_cookie());
         image.remove_sockets();
         let mut stack = thaw(image)?;
@@ -101,7 +101,7 @@ impl KernelTcp {
     /// Returns the sockets to rebuild in the order of doing so, and takes the early ones that are current.
     fn export(
         &mut self,
-        image: &StackImage,
+        image: &mut StackImage,
         bridge: &mut BridgeImage,
     ) -> io::Result<(Vec<ProgramSocket>, Vec<early::Early>)> {
         let is_restored = |key: &&SocketKey| self.early.get(key).is_some_and(|early| early.socket.is_some());
@@ -114,7 +114,7 @@ impl KernelTcp {
             .filter_map(|key| self.early.remove(key))
             .collect();
         let held = bridge.take_sockets().into_iter().filter(|socket| !current.contains(&socket.key()));
-        let held = held.map(|socket| socket.export(|id| image.export(id))).collect::<Option<Vec<_>>>();
+        let held = held.map(|socket| socket.export(|id| image.take(id))).collect::<Option<Vec<_>>>();
         let mut sockets = held.ok_or_else(|| io::Error::other("a socket's image is corrupt"))?;
         sockets.extend(image.export_orphans().map(|connection| ProgramSocket {
             key: ORPHAN,

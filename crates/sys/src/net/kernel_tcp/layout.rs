@@ -61,6 +61,7 @@ groups! {
         srtt: "tcp_sock.srtt_us",
         segs_out: "tcp_sock.segs_out",
         bytes_acked: "tcp_sock.bytes_acked",
+        bytes_received: "tcp_sock.bytes_received",
         window_clamp: "tcp_sock.window_clamp",
         nonagle: "tcp_sock.nonagle",
         ts_offset: "tcp_sock.tsoffset",

@@ -29,6 +29,12 @@ const SS_CONNECTED: u64 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SocketAddress(pub(super) u64);
 
+impl From<SocketAddress> for u64 {
+    fn from(address: SocketAddress) -> u64 {
+        address.0
+    }
+}
+
 /// The holder of a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -71,6 +77,7 @@ pub struct Variables {
     pub srtt_us: u32,
     pub segs_out: u32,
     pub bytes_acked: u64,
+    pub bytes_received: u64,
     /// The sequence number of the urgent byte, if the program has yet to read it.
     pub urgent: Option<u32>,
     /// The sequence number of an urgent byte that was read out of band, and is still queued.
@@ -180,6 +187,7 @@ fn variables(Layout { full, .. }: &Layout, bytes: &[u8], file_state: u64) -> Var
         srtt_us: word(full.srtt) >> 3,
         segs_out: word(full.segs_out),
         bytes_acked: full.bytes_acked.read(bytes),
+        bytes_received: full.bytes_received.read(bytes),
         urgent: (urgent & URG_VALID != 0).then(|| word(full.urg_seq)),
         skipped: (urgent == URG_READ && flags & SOCK_URGINLINE == 0).then(|| word(full.urg_seq)),
         has_received_fin: flags & SOCK_DONE != 0,
