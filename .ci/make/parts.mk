@@ -1,11 +1,11 @@
 # The parts of `make test-all`. They cover every case, with fewer repetitions than the targets in long.mk.
 
 ALL_PARTS := dependencies optimized faults states programs servers repetitions databases outages system etcd-versions net-threads simulations \
-	faults-kernel servers-kernel tcp-engines histories random-operator balancing mpi containers kubernetes releases rustdoc libraries \
+	faults-kernel servers-kernel tcp-engines random-links histories random-operator balancing mpi containers kubernetes releases rustdoc libraries \
 	unprivileged old-kernel machines
 PARTS ?= $(ALL_PARTS)
 # These need the CPUs to themselves.
-EXCLUSIVE_PARTS := states balancing mpi system kubernetes optimized old-kernel machines
+EXCLUSIVE_PARTS := states random-links balancing mpi system kubernetes optimized old-kernel machines
 
 # The slow tests that have a part of their own. `system` runs all others, so a new one needs no entry.
 FILTER_faults := test(/^faults::/)
@@ -15,6 +15,7 @@ FILTER_servers := binary(servers) & test(/\bstock_servers::/)
 FILTER_faults-kernel := $(FILTER_faults)
 FILTER_servers-kernel := $(FILTER_servers)
 FILTER_tcp-engines := test(/^tcp_engines::/)
+FILTER_random-links := test(/^random_links::/)
 FILTER_net-threads := (package(netplane) & test(/threads$$/)) | test(/^net_threads::/)
 FILTER_databases := binary(servers) & test(/\bdatabases::/)
 FILTER_outages := test(/^outages::/)
@@ -93,6 +94,9 @@ part-net-threads:
 
 part-tcp-engines:
 	MIGRATIONS=$(or $(ENGINE_MIGRATIONS),100) $(SLOW_TESTS)
+
+part-random-links:
+	MIGRATIONS=$(or $(LINK_MIGRATIONS),200) NEXTEST_SUCCESS_OUTPUT=final $(SLOW_TESTS)
 
 # The property tests and the file operations get new seeds.
 SEEDED := package(/^(netstack|handoff|codec)$$/) | (kind(lib) - package(daemon*)) | test(/^(simulation|file_operations)::/) \

@@ -25,6 +25,14 @@ pub enum DowntimeCause {
     Latency,
     /// The last round of files.
     Files,
+    /// Transferring the data that is queued in sockets.
+    SocketData,
+    /// Mounting the roots of containers.
+    Containers,
+    /// Waiting for threads to stop.
+    Freeze,
+    /// Waiting for a target that hasn't reported its steps.
+    Restore,
     /// A cause that a later release reports.
     #[serde(other)]
     Other,
@@ -36,11 +44,15 @@ impl fmt::Display for DowntimeCause {
             Self::DirtyMemory => "copying the memory that the job keeps dirtying, which --post-copy avoids",
             Self::UntrackedMemory => "copying memory whose writes the kernel can't track, which --post-copy avoids",
             Self::SharedMemory => "comparing shared memory whose writes can't be tracked",
-            Self::PageTables => "scanning the page tables of the job's memory",
+            Self::PageTables => "scanning the job's memory for changes",
             Self::Processes => "dumping and restoring the job's processes and threads",
             Self::Sockets => "transferring the job's sockets",
             Self::Latency => "the round trips to the target and the cluster store",
             Self::Files => "copying and syncing the last changes of the job's files",
+            Self::SocketData => "transferring the data that is queued in the job's sockets",
+            Self::Containers => "mounting the roots of the job's containers",
+            Self::Freeze => "waiting for the job's threads to stop",
+            Self::Restore => "waiting for the target to restore the job",
             Self::Other => "work that this release of migd can't name",
         })
     }

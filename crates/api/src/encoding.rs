@@ -69,6 +69,8 @@ pub enum AnyShimRequest {
     Pause(PauseRequest),
     /// A request about the job's mounts.
     Mount(MountRequest),
+    /// A request for a measurement.
+    Usage(crate::stats::UsageRequest),
     /// A request about one of the job's containers.
     Container(crate::added_containers::ContainerRequest),
     /// A request about the job's network policy.
@@ -92,6 +94,7 @@ impl AnyShimRequest {
             .or_else(|_| frame::decode(body).map(Self::Mount))
             .or_else(|_| frame::decode(body).map(Self::Container))
             .or_else(|_| frame::decode(body).map(Self::Policy))
+            .or_else(|_| frame::decode(body).map(Self::Usage))
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "unknown or malformed request"))
     }
 }

@@ -29,6 +29,10 @@ pub struct MigrationLimits {
     pub post_copy: bool,
     /// The number of connections over which memory is copied; `None` lets the shim choose.
     pub connections: Option<u8>,
+    /// The part of the downtime that is reserved for the commit: the cluster store's response time, if the target has
+    /// measured it.
+    #[serde(rename = "store_latency_us", with = "micros::optional", skip_serializing_if = "Option::is_none")]
+    pub store_latency: Option<Duration>,
 }
 
 impl Default for MigrationLimits {
@@ -41,6 +45,7 @@ impl Default for MigrationLimits {
             throttle: true,
             post_copy: false,
             connections: None,
+            store_latency: None,
         }
     }
 }
@@ -84,6 +89,7 @@ impl RequestedLimits {
             throttle: self.throttle.or(defaults.throttle).unwrap_or(built_in.throttle),
             post_copy: self.post_copy.or(defaults.post_copy).unwrap_or(built_in.post_copy),
             connections: self.connections.or(defaults.connections).filter(|count| *count > 0),
+            store_latency: None,
         }
     }
 }

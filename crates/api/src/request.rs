@@ -230,6 +230,8 @@ requests! {
         DaemonRequest::OpenChannel { job, node, channel };
     /// For a shim: copies another round of files, and returns its duration and bytes.
     MoreFiles(job: String) -> Option<(Duration, u64)> = DaemonRequest::MoreFiles { job };
+    /// For a shim: returns the bytes that the connections for its job's files have carried.
+    FilesProgress(job: String) -> u64 = DaemonRequest::Volumes(VolumeRequest::Progress { job });
     /// For a shim: copies the last round of files.
     LastFiles(job: String) -> () = DaemonRequest::LastFiles { job };
     /// For a shim: copies the last round, with files that its plan lacks.

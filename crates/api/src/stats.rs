@@ -38,6 +38,15 @@ impl NodeStats {
     }
 }
 
+/// A request to a shim. An older shim responds by closing the connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum UsageRequest {
+    /// See [`JobStats::socket_memory_bytes`]. Reply: `u64`.
+    SocketMemory,
+}
+
 /// The load of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -57,6 +66,8 @@ pub struct JobStats {
     pub load: Option<JobLoad>,
     /// Its TCP connections, except those on its loopback and in TIME-WAIT; `None` if they can't be counted now.
     pub connections: Option<u64>,
+    /// The memory of its TCP connections' buffers, in bytes; `None` if it can't be measured now.
+    pub socket_memory_bytes: Option<u64>,
 }
 
 impl JobStats {

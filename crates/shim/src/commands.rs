@@ -148,6 +148,8 @@ pub enum Command {
         api::added_containers::ContainerAction,
         oneshot::Sender<Result<(), ApiError>>,
     ),
+    /// Measure the memory of the job's sockets.
+    SocketMemory(oneshot::Sender<Result<u64, ApiError>>),
     /// Mount the job's binds again.
     Rebind(oneshot::Sender<Result<(), ApiError>>),
     /// Replace the job's network policy.

@@ -147,6 +147,9 @@ impl Server {
                 let command = |reply| Command::SetPolicy(policy, reply);
                 return connection.send(&Reply::from(self.request_main(command).await)).await;
             }
+            AnyShimRequest::Usage(api::stats::UsageRequest::SocketMemory) => {
+                return connection.send(&Reply::from(self.request_main(Command::SocketMemory).await)).await;
+            }
             AnyShimRequest::Mount(api::MountRequest::Rebind) => {
                 return connection.send(&Reply::from(self.request_main(Command::Rebind).await)).await;
             }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use handoff::Ownership;
 use handoff::message::Claim;
 use identity::{Fingerprint, LinkEnd, LinkKey};
+use nix::poll::{PollFd, PollFlags, ppoll};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use serde::de::DeserializeOwned;
 
@@ -41,6 +42,33 @@ pub fn request_with_timeout<Q: Request>(control: &Path, request: &Q, limit: Dura
     let stream = UnixStream::connect(control)?;
     send(&stream, request.message(), limit)?;
     receive(&stream)
+}
+
+/// A request whose response may take long.
+pub struct Pending<Q>(UnixStream, std::marker::PhantomData<Q>);
+
+impl<Q: Request> Pending<Q> {
+    /// Sends a request to the daemon that serves `control`.
+    ///
+    /// # Errors
+    /// The daemon doesn't accept it.
+    pub fn send(control: &Path, request: &Q) -> io::Result<Self> {
+        let stream = UnixStream::connect(control)?;
+        send(&stream, request.message(), RESPONSE_TIMEOUT)?;
+        Ok(Pending(stream, std::marker::PhantomData))
+    }
+
+    /// Waits for the response for at most `limit`.
+    ///
+    /// # Errors
+    /// The daemon has exited, or returns an error.
+    pub fn wait(&self, limit: Duration) -> io::Result<Option<Q::Response>> {
+        match ppoll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], Some(limit.into()), None) {
+            Ok(0) | Err(nix::Error::EINTR) => Ok(None),
+            Ok(_) => receive(&self.0).map(Some),
+            Err(error) => Err(error.into()),
+        }
+    }
 }
 
 fn send(mut stream: &UnixStream, request: &DaemonRequest, limit: Duration) -> io::Result<()> {

@@ -166,6 +166,7 @@ impl Home {
                     | Command::Signal { .. }
                     | Command::Pause(_)
                     | Command::Rebind(_)
+                    | Command::SocketMemory(_)
                     | Command::SetPolicy(..)
                     | Command::Container(..)
                     | Command::Cancel => {}

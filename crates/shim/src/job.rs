@@ -252,6 +252,7 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     shared.limit()?;
     let plane = engine.start(config, tun, listener).context("can't start the job's network")?;
     shared.services.attach(&plane);
+    shared.socket_memory.attach(&plane);
     let rules = NetworkRules::read(&shared.paths).context("can't read the job's published ports and access rules")?;
     plane.set_rules(rules);
     plane.set_threads(net_threads.map_or(ThreadSetting::Node(shared.net_threads), ThreadSetting::Job));

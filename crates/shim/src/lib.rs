@@ -45,6 +45,7 @@ mod peers;
 mod queries;
 mod serve;
 mod services;
+mod socket_memory;
 mod stdio;
 mod upgrade;
 
@@ -103,6 +104,7 @@ struct Shared {
     firewall: Option<Firewall>,
     packet_max: Option<u32>,
     net_threads: api::NetThreads,
+    socket_memory: socket_memory::SocketMemoryLimit,
     /// The last event for watchers; `None` until the launch has succeeded or failed.
     event: watch::Sender<Option<ShimEvent>>,
     /// The job's standard streams, once they exist.
@@ -114,6 +116,7 @@ struct Shared {
     home: Mutex<Option<(String, RelayStats)>>,
     /// The connection of the current outgoing migration, if any.
     transfer: Mutex<Option<TcpStream>>,
+    liveness: migration::liveness::Liveness,
     /// The job's cgroup, if the daemon manages cgroups.
     group: OnceLock<JobCgroup>,
     /// The connections to other nodes' shims.
@@ -150,6 +153,7 @@ impl Shared {
         let (home, transfer, group, peers) = (Mutex::default(), Mutex::default(), OnceLock::new(), Peers::default());
         Shared {
             health: health::Health::new(&paths),
+            socket_memory: socket_memory::SocketMemoryLimit::new(file.spec.isolation.limits.memory_bytes),
             file,
             paths,
             firewall: args.firewall,
@@ -165,6 +169,7 @@ impl Shared {
             peers,
             channels: Channels::default(),
             paging: migration::Paging::default(),
+            liveness: migration::liveness::Liveness::default(),
             services: services::Services::default(),
             upgrades: upgrade::state::Upgrades::default(),
             lease: lease::Enforcer::default(),
@@ -216,7 +221,9 @@ impl Shared {
     fn set_limits(&self, limits: Limits) -> Result<(), ApiError> {
         let set = self.group.get().ok_or_else(|| std::io::Error::other("it has no cgroup"));
         set.and_then(|group| group.set_limits(limits))
-            .map_err(|error| ApiError::new(ErrorKind::Conflict, error.to_string()))
+            .map_err(|error| ApiError::new(ErrorKind::Conflict, error.to_string()))?;
+        self.socket_memory.set_job_limit(limits.memory_bytes);
+        Ok(())
     }
 
     /// Refuses a restored job that already exceeds its memory limit.

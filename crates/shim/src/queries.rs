@@ -64,6 +64,7 @@ fn describe(job: &Job) -> serde_json::Value {
         "memory_bytes": memory(job.sandbox.init_pid().as_raw()),
         "net_threads": net_threads,
         "pages_at": job.shared.pages_at(),
+        "socket_memory_bytes": job.plane.socket_memory(),
         "sockets": socket_counts(&job.plane.describe()),
         "stay_reasons": obstacles.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "obstacles": obstacles,

@@ -102,6 +102,7 @@ impl Job {
                         // The client may have disconnected.
                         let _ = reply.send(migration::predict(&self, link, limits).map_err(api::ApiError::internal));
                     }
+                    Command::SocketMemory(reply) => drop(reply.send(Ok(self.plane.socket_memory()))),
                     Command::Rebind(reply) => {
                         drop(reply.send(super::mounts::rebind(&self.shared, &self.sandbox, None)))
                     }

@@ -58,7 +58,7 @@ fn a_missed_downtime_goal_is_explained() {
     let _job = Python::start(&fixture, "A", "job", &[]);
     let command = ["move", "job", "B", "--downtime-goal", "1ms", "--dry-run"];
     assert_says(&expect(&fixture, "A", &command, 0), &["exceeds the goal of 1ms; its largest part is"]);
-    assert_says(&expect(&fixture, "A", &command[..5], 0), &["exceeded the goal of 1ms", "the largest predicted part"]);
+    assert_says(&expect(&fixture, "A", &command[..5], 0), &["exceeded the goal of 1ms", "the largest measured part"]);
 }
 
 /// Keeps writing to a shared file through short-lived mappings that leave its access time unchanged.

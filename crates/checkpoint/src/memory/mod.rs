@@ -8,6 +8,7 @@
 //! | `layout`, `ranges` | the layout format, and sets of address ranges |
 //! | `tracker`, `policy`, `stop` | pre-copy rounds, and the decision to freeze |
 //! | `address_space`, `reader`, `clean_ranges`, `pte_markers`, `direct_io` | finding and reading dirty pages |
+//! | `excerpt` | sampling pages for a prediction |
 //! | `areas`, `flags`, `files` | classifying mappings, their flags and their files |
 //! | `shared_objects`, `hugetlb`, `cow` | shared memory, huge pages, and pages shared since a fork |
 //! | `filler`, `placement`, `mapping`, `deferred`, `stubs` | creating and filling the mappings on the target |
@@ -33,6 +34,7 @@ mod clean_ranges;
 mod cow;
 mod deferred;
 mod direct_io;
+mod excerpt;
 mod files;
 mod filler;
 mod flags;
@@ -123,6 +125,14 @@ pub trait MemorySink {
     /// # Errors
     /// Any error aborts the migration.
     fn await_reads(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Called between the steps of a pass, including those that find nothing to send.
+    ///
+    /// # Errors
+    /// Any error aborts the migration.
+    fn check_deadline(&self) -> io::Result<()> {
         Ok(())
     }
 }

@@ -138,6 +138,7 @@ impl Reading<'_> {
         if std::mem::take(&mut self.queued) == 0 {
             return Ok(());
         }
+        self.sink.check_deadline()?;
         let (outcome, receiver) = mpsc::channel();
         self.outcomes.push_back(receiver);
         let batch = UnreadBatch { origin: self.origin.clone(), runs: std::mem::take(&mut self.queue), outcome };

@@ -14,6 +14,7 @@ use sys::memory::vm::{self, DetailedMapping};
 
 use super::address_space::{AddressSpace, Listing};
 use super::cow::Parent;
+use super::excerpt::Excerpt;
 use super::flags::SMAPS_MAX_BYTES;
 use super::layout::{Layout, ObjectKind, ProcessLayout};
 use super::ranges::SpanSet;
@@ -200,6 +201,21 @@ impl Tracker {
         Ok(Sample { resident_bytes, dirty_bytes, interval, untracked: self.untracked()? })
     }
 
+    /// Reads one in every `stride` pages.
+    pub(crate) fn read_spread_pages(&mut self, stride: usize) -> io::Result<Vec<u8>> {
+        let mut excerpt = Excerpt::new(stride);
+        for space in self.spaces.values_mut() {
+            unless_exited(space.process(), "scan its memory", space.add_to(&mut excerpt))?;
+        }
+        self.objects.add_to(&mut excerpt)?;
+        Ok(excerpt.pages)
+    }
+
+    /// The number of mappings in all processes.
+    pub(crate) fn mapping_count(&self) -> usize {
+        self.spaces.values().map(|space| space.layout().areas.len()).sum()
+    }
+
     /// Starts or resumes the tracking of shared objects.
     fn track_objects(&mut self, inject: Inject<'_>) -> io::Result<()> {
         let inject = &mut |pid| {
@@ -336,6 +352,7 @@ impl Tracker {
         let (mut required, mut optional) = (Vec::new(), Vec::new());
         let pids: Vec<Pid> = self.spaces.values().map(|space| space.process().pid).collect();
         for ((number, space), listing) in self.spaces.iter_mut().zip(parallel::map(&pids, |pid| Listing::read(*pid))) {
+            sink.check_deadline()?;
             let process = space.process();
             let surveyed = listing.and_then(|listing| space.survey_frozen(listing, &mut self.objects));
             match surveyed.map_err(|error| explain(process, "list its mappings", error))? {
@@ -527,6 +544,7 @@ impl Tracker {
         is_due: impl Fn(u32) -> bool,
         is_last: bool,
     ) -> io::Result<Layout> {
+        sink.check_deadline()?;
         let mapped = self.spaces.values().flat_map(|space| space.layout().objects()).collect();
         self.objects.note_mapped(&mapped);
         let layout = Layout {
@@ -585,6 +603,7 @@ fn copy_rest(
     parent: Option<&Parent>,
     sink: &mut dyn MemorySink,
 ) -> io::Result<u64> {
+    sink.check_deadline()?;
     let process = space.process();
     space.copy_rest(reader, objects, parent, sink).map_err(|error| explain(process, "copy its memory", error))
 }

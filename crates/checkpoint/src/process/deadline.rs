@@ -12,10 +12,13 @@ pub(crate) struct Deadline(pub Option<Instant>);
 impl Deadline {
     /// Fails if the deadline has passed.
     pub fn check(self) -> Result<()> {
+        self.check_io().map_err(|error| Error::system("dumping the job by its deadline", error))
+    }
+
+    /// Like [`Deadline::check`], for a step whose caller describes the error.
+    pub fn check_io(self) -> io::Result<()> {
         match self.0 {
-            Some(deadline) if Instant::now() >= deadline => {
-                Err(Error::system("dumping the job by its deadline", io::Error::from(io::ErrorKind::TimedOut)))
-            }
+            Some(deadline) if Instant::now() >= deadline => Err(io::ErrorKind::TimedOut.into()),
             _ => Ok(()),
         }
     }

@@ -154,7 +154,7 @@ fn stop_all(
     if only.is_some() && stopped.iter().any(|thread| !own.contains(&thread.thread())) {
         listed = list(inside, None)?;
     }
-    Ok(listed)
+    deadline.check().map(|()| listed)
 }
 
 /// Whether all listed threads are stopped and no others exist. Counting thousands of threads is faster than listing

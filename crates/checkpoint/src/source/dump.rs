@@ -35,6 +35,8 @@ use crate::sysv;
 
 /// The limit for single-stepping a thread out of the vDSO. Reading the clock takes about 50 steps of 3 µs each.
 const VDSO_STEPS_MAX: u32 = 2000;
+/// The processes that get their injection regions between two checks of the deadline.
+const PROCESSES_PER_STEP: usize = 64;
 
 /// The result of [`Source::dump_memory`], to be passed to [`Source::dump_rest`].
 #[derive(Debug)]
@@ -64,6 +66,7 @@ impl Source {
         )?;
         self.leave_vdso()?;
         self.find_idle_processes()?;
+        self.deadline.check()?;
         let living = self.inside.living()?;
         let zombies = self.note_lineage(&living)?;
         let namespaces =
@@ -80,6 +83,7 @@ impl Source {
             zombies,
             exit_signals,
             scan: Box::new(|| Ok(namespaces.clone())),
+            deadline: self.deadline,
         };
         let finished = self.tracker.finish(&living, &mut sink);
         drop(sink);
@@ -91,6 +95,7 @@ impl Source {
     /// Single-steps threads out of the vDSO, whose code may differ on the target.
     fn leave_vdso(&mut self) -> Result<()> {
         for held in &mut self.frozen {
+            self.deadline.check()?;
             let Frozen { process, pid, threads, .. } = &mut held.frozen;
             let code = match self.tracker.code(*process) {
                 Some(code) => code,
@@ -126,7 +131,10 @@ impl Source {
         layout: &Layout,
         reader: Reader,
     ) -> Result<TreeImage> {
-        install_regions(self.frozen.iter_mut().filter(|held| !self.unchanged.contains(held.frozen.process)))?;
+        for some in self.frozen.chunks_mut(PROCESSES_PER_STEP) {
+            install_regions(some.iter_mut().filter(|held| !self.unchanged.contains(held.frozen.process)))?;
+            self.deadline.check()?;
+        }
         let mut by_pid: BTreeMap<_, _> = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
         let facts = reader.facts(self.unchanged.clone(), self.spares.pop().unwrap_or_default())?;
         let processes: Vec<descriptors::Process> =
@@ -154,11 +162,11 @@ impl Source {
         self.deadline.check()?;
         let system_v = sysv::dump(self.inside.init)?;
         self.early_files.forget(&self.tracker.objects());
-        let (shm, tmpfs) = tmpfs::dump::dump(&self.tmpfs, layout, &self.early_files)?;
+        let (shm, tmpfs) = tmpfs::dump::dump(&self.tmpfs, layout, &self.early_files, self.deadline)?;
         let pid_of = |process: u32| {
             processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid)
         };
-        let memory_files = nested::files::dump(&layout.namespaces, layout, &pid_of)
+        let memory_files = nested::files::dump(&layout.namespaces, layout, &pid_of, self.deadline)
             .map_err(|error| Error::system("reading tmpfs files", error))?;
         self.deadline.check()?;
         let init = self.inside.proc.status(Task::Process(1));
@@ -172,13 +180,14 @@ impl Source {
             namespaces: unshared::DumpedNamespaces::new(self.inside.init)
                 .map_err(|error| Error::system("reading the job's namespaces", error))?,
         };
-        let mut queried = query_all(&mut by_pid, &facts, &self.unchanged)?;
+        let mut queried = query_all(&mut by_pid, &facts, &self.unchanged, self.deadline)?;
         self.clocks = self.inside.clocks();
         let expired = queried.iter().map(|(process, queried)| (*process, queried.expired_timers()));
         self.timers.extend(expired.filter(|(_, timers)| !timers.is_empty()));
         let mut images = Vec::new();
         let (mut last_pid, mut unchanged_threads) = (1, BTreeMap::new());
         for process in self.inside.processes()? {
+            self.deadline.check()?;
             let image = match by_pid.get_mut(&process) {
                 Some(held) => {
                     // The entry is missing if the process was killed meanwhile.
@@ -231,6 +240,7 @@ impl Source {
         let profiles = Labels::read(&self.inside.proc, by_pid.keys().copied())?.profiles;
         let mut adjustments = Vec::new();
         for (image, pid) in images.iter().filter_map(|image| Some((image, pid_of(image.process)?))) {
+            self.deadline.check()?;
             let (pids, sets) = ((pid, self.inside.init), (&system_v, namespaces.as_slice()));
             adjustments.extend(semaphore_undo::dump(image, pids, sets, &mut SourceInjector(&mut by_pid))?);
         }

@@ -11,6 +11,7 @@ use sys::libc;
 use crate::descriptors::SyscallInjector;
 use crate::error::{Error, Result};
 use crate::memory::REGION_AT;
+use crate::process::deadline::Deadline;
 use crate::process::dump::{PendingQuery, ProcessInfo, QueryResults, Unchanged};
 use crate::process::freeze::Frozen;
 use crate::process::state::robust_futexes;
@@ -110,9 +111,12 @@ pub(super) fn query_all(
     all: &mut BTreeMap<u32, &mut FrozenWithRegion>,
     facts: &Receiver<(u32, Result<ProcessInfo>)>,
     unchanged: &Unchanged,
+    deadline: Deadline,
 ) -> Result<BTreeMap<u32, QueryResults>> {
     let (mut queried, mut queries, mut batches) = (BTreeMap::new(), Vec::new(), Vec::new());
     for (process, facts) in facts {
+        // Once the queries have run, their results are needed to rearm the timers.
+        deadline.check()?;
         let (held, facts) = (all.get_mut(&process).ok_or(Error::Gone)?, facts?);
         if unchanged.suffices(process, &facts) {
             queried.insert(process, unchanged.results(&mut held.frozen, facts)?);

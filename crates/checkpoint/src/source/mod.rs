@@ -2,9 +2,10 @@
 //!
 //! `dump` builds the image, `files` describes the job's files, `frozen` injects syscalls into the frozen processes, and
 //! `userfaultfd` and `brief_stops` serve dirty page tracking. `idle` sends state ahead, and `postcopy` leaves pages
-//! behind.
+//! behind. `census` measures the job for a prediction.
 
 mod brief_stops;
+mod census;
 mod dump;
 mod files;
 mod frozen;
@@ -60,6 +61,7 @@ use brief_stops::BriefStops;
 use files::Files;
 use frozen::FrozenWithRegion;
 
+pub use census::Census;
 pub use dump::DumpedMemory;
 
 /// Scans that must agree before an obstacle is reported.
@@ -333,6 +335,7 @@ impl Source {
             zombies,
             exit_signals: FxHashMap::default(),
             scan: Box::new(|| scanner.scan(inside)),
+            deadline: Deadline::default(),
         };
         let mut inject = |process| self.stops.inject(process);
         self.tracker
@@ -506,6 +509,7 @@ struct WithCloneAttributes<'a> {
     /// The exit signals that are known already, by PID.
     exit_signals: FxHashMap<u32, i32>,
     scan: Box<dyn FnMut() -> io::Result<Namespaces> + 'a>,
+    deadline: Deadline,
 }
 
 impl MemorySink for WithCloneAttributes<'_> {
@@ -534,5 +538,9 @@ impl MemorySink for WithCloneAttributes<'_> {
 
     fn await_reads(&mut self) -> io::Result<()> {
         self.sink.await_reads()
+    }
+
+    fn check_deadline(&self) -> io::Result<()> {
+        self.deadline.check_io().and_then(|()| self.sink.check_deadline())
     }
 }

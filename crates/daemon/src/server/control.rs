@@ -182,6 +182,9 @@ async fn handle(
                 .send(&Reply::from(daemon_migration::balancer::commands::handle(&node.balancer, *request).await))
                 .await
         }
+        DaemonRequest::Volumes(api::VolumeRequest::Progress { job }) => {
+            reply::<request::FilesProgress>(&mut connection, send::carried_bytes(&node.storage.transfers, &job)).await
+        }
         DaemonRequest::Volumes(request) => {
             reply::<request::Volumes>(&mut connection, commands::handle(&node.storage, request).await).await
         }

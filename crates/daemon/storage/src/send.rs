@@ -24,7 +24,7 @@ use volumes::transfer::Transfer;
 use crate::context::StorageContext;
 use crate::plan::{Planner, Subject};
 use crate::standby::link::{StandbyLink, Turn};
-use crate::transfers::{Shared, Transfers};
+use crate::transfers::{Outgoing, Shared, Transfers};
 
 /// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
 pub struct Departure {
@@ -32,7 +32,7 @@ pub struct Departure {
     planner: Shared,
     /// The job's ID, once its shim may request rounds.
     registered: Option<String>,
-    socket: TcpStream,
+    socket: Arc<TcpStream>,
     /// Closes the connection when the target's machine goes silent; TCP would wait for minutes.
     watchdog: JoinHandle<()>,
     /// The link to the target, if that has the job's standby copy, and the turn that [`Departure::take_standby`] has taken.
@@ -74,7 +74,7 @@ impl Departure {
             node: Arc::clone(node),
             planner: Arc::new(Mutex::new(Some(planner))),
             registered: None,
-            socket,
+            socket: Arc::new(socket),
             watchdog,
             standby: standby.map(|standby| (standby, None)),
             _gate: gate,
@@ -107,7 +107,9 @@ impl Departure {
 
     /// Lets the shim of this job ask for rounds.
     pub fn register(&mut self, job: &str) {
-        self.node.transfers.planners().insert(job.to_owned(), Arc::clone(&self.planner));
+        let standby = self.standby.as_ref().map(|(link, _)| Arc::clone(link));
+        let outgoing = Outgoing { planner: Arc::clone(&self.planner), socket: Arc::clone(&self.socket), standby };
+        self.node.transfers.planners().insert(job.to_owned(), outgoing);
         self.registered = Some(job.to_owned());
     }
 
@@ -198,8 +200,20 @@ pub async fn last_round(transfers: &Transfers, job: &str) -> Result<(), ApiError
     }
 }
 
+/// The bytes that the connections of a job's transfer have carried in both directions.
+///
+/// # Errors
+/// If the job has no transfer.
+pub fn carried_bytes(transfers: &Transfers, job: &str) -> Result<u64, ApiError> {
+    let planners = transfers.planners();
+    let Outgoing { socket, standby, .. } = planners.get(job).ok_or_else(ended)?;
+    let sockets = standby.iter().map(|link| link.socket()).chain([&**socket]);
+    let states = sockets.filter_map(|socket| sys::socket::tcp::sender_info(socket.as_fd()).ok());
+    Ok(states.map(|info| info.bytes_acked + info.bytes_received).sum())
+}
+
 fn planner_of(transfers: &Transfers, job: &str) -> Result<Shared, ApiError> {
-    transfers.planners().get(job).cloned().ok_or_else(ended)
+    transfers.planners().get(job).map(|outgoing| Arc::clone(&outgoing.planner)).ok_or_else(ended)
 }
 
 async fn with<T: Send + 'static>(

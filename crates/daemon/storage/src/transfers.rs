@@ -16,6 +16,14 @@ pub(crate) type Shared = Arc<Mutex<Option<Planner>>>;
 /// each could wait for the locks that the other has taken on that node's copies.
 pub(crate) type Gate = RwLock<()>;
 
+/// A transfer whose job's shim may request rounds.
+pub(crate) struct Outgoing {
+    pub planner: Shared,
+    /// Its connection, and that of the standby copy if the target has it.
+    pub socket: Arc<TcpStream>,
+    pub standby: Option<Arc<StandbyLink>>,
+}
+
 /// A link to a standby copy on this node.
 pub(crate) struct Incoming {
     pub volumes: Vec<String>,
@@ -42,7 +50,7 @@ impl Incoming {
 /// The transfers from this node.
 #[derive(Default)]
 pub struct Transfers {
-    planners: Mutex<HashMap<String, Shared>>,
+    planners: Mutex<HashMap<String, Outgoing>>,
     /// The IDs of jobs that have migrated away but whose stopped processes still hold their files, one entry per shim.
     remains: Mutex<Vec<String>>,
     standby_links: Mutex<HashMap<String, Weak<StandbyLink>>>,
@@ -54,7 +62,7 @@ pub struct Transfers {
 
 impl Transfers {
     /// The planners.
-    pub(crate) fn planners(&self) -> MutexGuard<'_, HashMap<String, Shared>> {
+    pub(crate) fn planners(&self) -> MutexGuard<'_, HashMap<String, Outgoing>> {
         self.planners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -25,6 +25,8 @@ pub struct Features {
     pub baseline: bool,
     /// Signal actions may be sent during pre-copy, and be omitted from the image.
     pub signal_actions: bool,
+    /// Queued socket data may be sent during pre-copy, and be omitted from the image.
+    pub queued_data: bool,
 }
 
 impl Features {
@@ -39,6 +41,7 @@ impl Features {
             sleepers: true,
             baseline: true,
             signal_actions: true,
+            queued_data: true,
         }
     }
 

@@ -8,20 +8,22 @@
 use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use api::{ApiError, Checker, ErrorKind, FilePlan, HeldFile, JobFile, Obstacle, Survey, Usage, request};
+use api::{ApiError, Checker, ErrorKind, FilePlan, HeldFile, JobFile, Obstacle, Request, Survey, Usage, request};
 use checkpoint::{Source, TreeImage};
+use handoff::message::{Message, SectionKind};
 
+use super::connection::Peer;
 use super::{error_chain, pack};
 use crate::job::Job;
 use crate::{daemon, obstacles};
 
-/// How long the daemon may take during the pause. It is bounded by the target's timeout for a paused job.
-const PAUSED_TIMEOUT: Duration = Duration::from_secs(9);
-/// How long a round may take while the job runs. It is bounded by the target's timeout during pre-copy.
-const RUNNING_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a round may take without any traffic on its connections.
+const STALL_TIMEOUT: Duration = Duration::from_secs(9);
+/// How often the traffic of a long round is checked, and a waiting target is told that the pause continues.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Describes the running job for a daemon that plans its migration.
 ///
@@ -43,7 +45,10 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     survey.files = convert(tree.held_files()?);
     settle_all_but_libraries(&mut tree, &survey.files);
     match offer(job, &mut tree) {
-        Ok(offer) => (survey.memory_bytes, survey.offer) = (offer.memory_bytes, pack(&offer)?),
+        Ok(offer) => {
+            survey.memory_bytes = offer.memory_bytes + job.plane.socket_memory();
+            survey.offer = pack(&offer)?;
+        }
         Err(error) => survey.obstacles.extend(obstacles::of_error(&error, || error_chain(&error))),
     }
     Ok(survey)
@@ -74,7 +79,7 @@ pub struct Files {
     plan: FilePlan,
     control: PathBuf,
     job: String,
-    last_round: Option<JoinHandle<io::Result<()>>>,
+    last_round: Option<Receiver<io::Result<()>>>,
     deadline: Option<Instant>,
 }
 
@@ -98,10 +103,10 @@ impl Files {
     /// Makes the daemon copy the file changes made during memory pre-copy, so that less is left for the pause. The
     /// thread returns the daemon's latest round, which predicts the round in the pause.
     pub fn begin_catch_up(&self) -> std::thread::JoinHandle<FileRound> {
-        let (control, request) = (self.control.clone(), request::MoreFiles::new(self.job.clone()));
+        let run = self.round(request::MoreFiles::new(self.job.clone()));
         std::thread::spawn(move || {
             let begun = Instant::now();
-            let round = daemon::request_with_timeout(&control, &request, RUNNING_TIMEOUT).unwrap_or_else(|error| {
+            let round = run().unwrap_or_else(|error| {
                 // Not fatal: the last round either copies these changes or reports the error.
                 tracing::warn!(%error, "the extra round of file copying before the pause failed");
                 None
@@ -117,19 +122,38 @@ impl Files {
         self.deadline = Some(deadline);
     }
 
-    fn paused_timeout(&self) -> Duration {
-        let left = self.deadline.map_or(PAUSED_TIMEOUT, |deadline| deadline.saturating_duration_since(Instant::now()));
-        // Zero is not a valid timeout.
-        left.clamp(Duration::from_micros(1), PAUSED_TIMEOUT)
+    /// Returns a function that requests a round, and waits for as long as the round makes progress.
+    fn round<Q: Request>(&self, request: Q) -> impl FnOnce() -> io::Result<Q::Response> + use<Q> {
+        let (control, deadline) = (self.control.clone(), self.deadline);
+        let progress = request::FilesProgress::new(self.job.clone());
+        move || {
+            let (mut carried, mut advanced) = (None, Instant::now());
+            let left = |advanced: Instant| {
+                let end = deadline.into_iter().fold(advanced + STALL_TIMEOUT, Instant::min);
+                end.saturating_duration_since(Instant::now()).min(CHECK_INTERVAL)
+            };
+            let pending = daemon::Pending::send(&control, &request)?;
+            loop {
+                if let Some(response) = pending.wait(left(advanced))? {
+                    return Ok(response);
+                }
+                if left(advanced).is_zero() {
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
+                // Daemons of earlier releases reject this request.
+                if let Ok(bytes) = daemon::request_with_timeout(&control, &progress, left(advanced))
+                    && carried.replace(bytes) != Some(bytes)
+                {
+                    advanced = Instant::now();
+                }
+            }
+        }
     }
 
     /// Begins the last round. The job is paused.
     pub fn begin_last_round(&mut self) {
         if self.plan.has_last_round {
-            let (control, request) = (self.control.clone(), request::LastFiles::new(self.job.clone()));
-            let timeout = self.paused_timeout();
-            self.last_round =
-                Some(std::thread::spawn(move || daemon::request_with_timeout(&control, &request, timeout)));
+            self.last_round = Some(in_background(self.round(request::LastFiles::new(self.job.clone()))));
         }
     }
 
@@ -155,15 +179,35 @@ impl Files {
     ///
     /// # Errors
     /// The obstacles that prevented it.
-    pub fn finish(&mut self, late: Option<Vec<HeldFile>>) -> Result<(), Vec<Obstacle>> {
+    pub fn finish(&mut self, late: Option<Vec<HeldFile>>, target: &mut Peer) -> Result<(), Vec<Obstacle>> {
         if let Some(round) = self.last_round.take() {
-            round.join().unwrap_or_else(|_| Err(io::Error::other("its thread panicked"))).map_err(unconfirmed)?;
+            await_round(&round, target)?;
         }
         let Some(files) = late else { return Ok(()) };
-        let request = request::LateFiles::new(self.job.clone(), files);
-        let obstacles: Vec<Obstacle> =
-            daemon::request_with_timeout(&self.control, &request, self.paused_timeout()).map_err(unconfirmed)?;
+        let round = in_background(self.round(request::LateFiles::new(self.job.clone(), files)));
+        let obstacles = await_round(&round, target)?;
         if obstacles.is_empty() { Ok(()) } else { Err(obstacles) }
+    }
+}
+
+fn in_background<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> Receiver<T> {
+    let (sender, result) = mpsc::channel();
+    // The migration may have been aborted meanwhile.
+    std::thread::spawn(move || drop(sender.send(run())));
+    result
+}
+
+/// Waits for a round in the pause. The target's shim doesn't see its traffic, so empty frames restart its timer.
+fn await_round<T>(round: &Receiver<io::Result<T>>, target: &mut Peer) -> Result<T, Vec<Obstacle>> {
+    loop {
+        match round.recv_timeout(CHECK_INTERVAL) {
+            Ok(result) => return result.map_err(unconfirmed),
+            Err(RecvTimeoutError::Disconnected) => return Err(unconfirmed(io::Error::other("its thread panicked"))),
+            Err(RecvTimeoutError::Timeout) => {
+                let empty = Message::Section { kind: SectionKind::Tree, data: &[] };
+                target.send(&empty).and_then(|()| target.flush()).map_err(unconfirmed)?;
+            }
+        }
     }
 }
 
@@ -171,7 +215,7 @@ fn unconfirmed(error: io::Error) -> Vec<Obstacle> {
     let refusal = error.get_ref().and_then(|error| error.downcast_ref::<ApiError>());
     vec![match (refusal, error.kind()) {
         (None, io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-            let message = format!("the last changes of the job's files took more than {} s", PAUSED_TIMEOUT.as_secs());
+            let message = format!("the last round of the job's files sent nothing for {} s", STALL_TIMEOUT.as_secs());
             Obstacle::new("files_too_slow", message).remedy("migrate the job when it writes less".to_owned())
         }
         (refusal, _) => Obstacle::new("files_not_copied", format!("the last round of the job's files failed: {error}"))

@@ -6,7 +6,7 @@
 //! * On the source, [`files`] coordinates file copying, and [`queued_packets`] passes on the pause's packets.
 //! * On the target, [`sections`] assembles the image, and [`network`] rebuilds the job's network.
 //! * [`postcopy`] transfers the pages that are still missing after the commit.
-//! * [`stats`] measures the phases.
+//! * [`stats`] measures the phases, and [`time_limit`] bounds the pause.
 //!
 //! All I/O is blocking: ptrace is bound to the thread, which has nothing else to do during a migration.
 
@@ -22,6 +22,7 @@ mod sections;
 mod source;
 mod stats;
 mod target;
+mod time_limit;
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -77,6 +78,7 @@ pub fn receive(shared: &std::sync::Arc<Shared>, queue: &mut Commands) -> anyhow:
                 | Command::Predict { .. }
                 | Command::Pause(_)
                 | Command::Rebind(_)
+                | Command::SocketMemory(_)
                 | Command::SetPolicy(..)
                 | Command::Container(..)
                 | Command::Exec(_)

@@ -110,6 +110,7 @@ impl Parts<'_> {
         let (sockets, relay) = find_sockets(origin, &mut image, shared.file.epoch + 1, steps)?;
         let (plane, ends) = arrival.thaw(config, image, tun, listener, relay)?;
         shared.services.attach(&plane);
+        shared.socket_memory.attach(&plane);
         plane.set_gateways(shared.gateways());
         plane.set_threads(netplane::ThreadSetting::Node(shared.net_threads));
         steps.end("thaw");

@@ -5,6 +5,7 @@
 //! the job's resources. `handoff`'s state machine decides when a step is due, and [`Driver`] performs it.
 
 use std::io;
+use std::net::Shutdown;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -21,6 +22,7 @@ use super::postcopy::Paging;
 use super::queued_packets::PacketReceiver;
 use super::sections::{OutputCopy, Sections};
 use super::stats::Steps;
+use super::time_limit::TimeLimit;
 use super::{SocketsOffer, error_chain, undecodable, unpack, unpack_image};
 use crate::containers::table::ContainersOffer;
 use crate::job::{Announced, Job, JobEnvironment};
@@ -162,7 +164,7 @@ fn take(
         obstacles: Vec::new(),
         packets: PacketReceiver::default(),
         acknowledged: Instant::now(),
-        deadline: None,
+        limit: None,
     }
     .run(event)
 }
@@ -249,6 +251,7 @@ impl Receiving<'_> {
             }
             Message::Section { kind: SectionKind::EarlyFiles, data } => tree.take_early_files(data)?,
             Message::Pages { process: extension::SLEEPERS, data, .. } => tree.take_sleepers(data)?,
+            Message::Pages { process: extension::QUEUED_DATA, data, .. } => self.parts.arrival.add_queues(data)?,
             Message::Pages { process: extension::BASELINE, data, .. } => tree.take_baseline(data)?,
             Message::Pages { process: extension::SIGNAL_ACTIONS, data, .. } => tree.take_signal_actions(data)?,
             Message::Section { kind: SectionKind::NetPreview, data } => {
@@ -468,8 +471,8 @@ struct Driver<'a> {
     packets: PacketReceiver,
     /// When the last `RoundAck` was sent.
     acknowledged: Instant,
-    /// The time from which ownership must not be requested.
-    deadline: Option<Instant>,
+    /// The time from which ownership must not be requested. It is removed before that request.
+    limit: Option<TimeLimit>,
 }
 
 impl Driver<'_> {
@@ -499,6 +502,10 @@ impl Driver<'_> {
     fn wait(&mut self) {
         let accept = || self.shared.channels.accept(api::Channel::Bulk, Limits::default().hello);
         let arrival = self.lanes.next(&mut self.peer, accept);
+        if self.limit.as_ref().is_some_and(TimeLimit::has_passed) {
+            let actions = self.machine.handle_event(withdraw(&mut self.peer));
+            return self.perform_all(actions, None);
+        }
         let arrival = match self.place_in_parallel(arrival) {
             Ok(Some(arrival)) => arrival,
             Ok(None) => return,
@@ -598,15 +605,18 @@ impl Driver<'_> {
                     None
                 }
                 Some(Extension::TimeLimit(limit)) => {
-                    self.deadline = self.acknowledged.checked_add(limit);
-                    None
+                    let left = limit.saturating_sub(self.acknowledged.elapsed());
+                    let limit = self.peer.connection().and_then(|it| TimeLimit::begin(left, it, Shutdown::Read));
+                    limit.map(|limit| self.limit = Some(limit)).err().and_then(broken)
                 }
                 _ => self.advance(&action, message),
             },
-            Action::Prepare => self.overdue().or_else(|| match self.advance(&action, message) {
-                Some(Event::Prepared) => self.overdue().or(Some(Event::Prepared)),
-                other => other,
-            }),
+            Action::Prepare => {
+                let event = self.advance(&action, message);
+                let deadline = self.limit.take().map(|limit| limit.deadline);
+                let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+                if is_late { Some(withdraw(&mut self.peer)) } else { event }
+            }
             Action::Transfer => {
                 tracing::debug!(?action, "target");
                 let Phase::Restored(restored) = &mut self.phase else { return self.advance(&action, message) };
@@ -630,21 +640,24 @@ impl Driver<'_> {
         }
     }
 
-    /// The event that aborts the migration, if the limit on the downtime has passed.
-    fn overdue(&mut self) -> Option<Event<'static>> {
-        self.deadline.filter(|deadline| Instant::now() >= *deadline)?;
-        let reason = "the job could not be restored within the limit on its downtime".to_owned();
-        self.obstacles = vec![Obstacle::new(Obstacle::DOWNTIME_LIMIT, &reason)];
-        Some(Event::Failed(reason))
-    }
-
     /// Performs the phase's next step. Returns the resulting event for the state machine.
     fn advance(&mut self, action: &Action, message: Option<&Message<'_>>) -> Option<Event<'static>> {
         if !matches!(action, Action::Apply) {
             tracing::debug!(?action, "target");
         }
         let phase = std::mem::replace(&mut self.phase, Phase::Discarded);
-        let error = match phase.step(action, message, &self.shared) {
+        let step = || phase.step(action, message, &self.shared);
+        let is_long = matches!(
+            message,
+            Some(Message::Layout(_) | Message::Section { kind: SectionKind::Net, data: [] } | Message::ResidualEnd(_))
+        );
+        let stepped = match self.limit.as_ref().filter(|_| is_long) {
+            Some(limit) => {
+                limit.watch(step, || drop(withdraw(&mut self.peer))).unwrap_or_else(|error| Err(error.into()))
+            }
+            None => step(),
+        };
+        let error = match stepped {
             Ok((next, event)) => {
                 self.phase = next;
                 return match self.request_files(action) {
@@ -688,6 +701,16 @@ impl Driver<'_> {
         }
         self.peer.send(&Message::Wanted(wanted))
     }
+}
+
+/// Promises the source never to run the job, so that it can resume the job before this side has cleaned up. The
+/// [`Driver::limit`] must have passed. Returns the event that aborts the migration.
+fn withdraw(peer: &mut Peer) -> Event<'static> {
+    let reason = "the job could not be restored within the limit on its downtime";
+    let obstacles = [Obstacle::new(Obstacle::DOWNTIME_LIMIT, reason)];
+    // Without the message, the source fences the job.
+    let _ = peer.send_with_obstacles(&Message::abort(reason), &obstacles).and_then(|()| peer.flush());
+    Event::Failed(reason.to_owned())
 }
 
 /// CLOCK_REALTIME in nanoseconds.

@@ -13,7 +13,7 @@ use crate::cli::shared::table::print_table;
 pub const STATS_HELP: &str = "\
 The figures are those of the last second. 100% is one CPU. LOAD is the number of runnable tasks. DIRTY is an estimate of \
 how fast a job changes its memory, and PRESSURE is the share of the time in which tasks wait for a CPU, for memory and \
-for I/O.";
+for I/O. SOCKMEM is the memory of a job's TCP buffers.";
 
 /// Arguments of `migd stats`.
 #[derive(Debug, clap::Args)]
@@ -43,7 +43,8 @@ pub async fn stats(target: &Target, args: StatsArgs) -> anyhow::Result<ExitCode>
         let header = ["NAME", "STATE", "CPUS", "CPU", "LOAD", "MEMORY", "TOTAL", "PRESSURE", "JOBS", "RX/S", "TX/S"];
         print_table(header.map(str::to_owned), stats.nodes.iter().map(node_row))?;
     } else {
-        print_table(JOB_HEADER.map(str::to_owned), stats.jobs.iter().map(job_row))?;
+        let row = |job| appended(job_row(job), or_dash(job.socket_memory_bytes.map(size)));
+        print_table(appended(JOB_HEADER.map(str::to_owned), "SOCKMEM".to_owned()), stats.jobs.iter().map(row))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -74,6 +75,12 @@ pub fn job_row(job: &JobStats) -> [String; 9] {
         or_dash(load.map(|load| size(load.receive_bytes_per_second))),
         or_dash(load.map(|load| size(load.transmit_bytes_per_second))),
     ]
+}
+
+/// Adds a column to those that `migd top` also has.
+fn appended(shared: [String; 9], last: String) -> [String; 10] {
+    let mut cells = shared.into_iter().chain([last]);
+    std::array::from_fn(|_| cells.next().unwrap_or_default())
 }
 
 fn node_row(node: &NodeStats) -> [String; 11] {

@@ -72,7 +72,7 @@ fn stats_show_what_jobs_use_on_any_node() {
     expect(&fixture, "A", &["rm", "-f", "writer"], 0);
     fixture.move_job("redis", "A", "B");
     wait_for_job(&fixture, "redis", &mut is_receiving);
-    assert_says(&expect(&fixture, "A", &["stats", "redis"], 0), &["DIRTY/S", "redis  B"]);
+    assert_says(&expect(&fixture, "A", &["stats", "redis"], 0), &["DIRTY/S", "SOCKMEM", "redis  B"]);
     assert_says(&expect(&fixture, "A", &["stats", "--nodes"], 0), &["PRESSURE", "536.9 MB"]);
     assert_says(&expect(&fixture, "A", &["stats", "writer"], 1), &["no running job \"writer\""]);
     assert_says(&expect(&fixture, "A", &["top"], 1), &["needs a terminal", "migd stats --json"]);

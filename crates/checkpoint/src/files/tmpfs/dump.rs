@@ -24,6 +24,7 @@ use crate::memory::{Layout, TrackedProcess};
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
 use crate::preflight::offer::{Offer, OfferedTmpfs};
+use crate::process::deadline::Deadline;
 use crate::sandbox::INIT;
 use crate::sandbox::mount::TMPFS_RESERVED_INODES;
 
@@ -101,11 +102,16 @@ pub(crate) fn offer(systems: &[OwnTmpfs], offer: &mut Offer) -> Result<()> {
 }
 
 /// Dumps `/dev/shm` and the other tmpfs mounts of a frozen job.
-pub(crate) fn dump(systems: &[OwnTmpfs], layout: &Layout, sent: &Sent) -> Result<(Vec<Entry>, Vec<TmpfsImage>)> {
+pub(crate) fn dump(
+    systems: &[OwnTmpfs],
+    layout: &Layout,
+    sent: &Sent,
+    deadline: Deadline,
+) -> Result<(Vec<Entry>, Vec<TmpfsImage>)> {
     let mut known = layout.objects.iter().map(|object| (object.device, object.inode)).collect();
     let (mut shm, mut given) = (Vec::new(), Vec::new());
     for own in systems {
-        let entries = entries(own, &mut known, sent).map_err(unreadable(own))?;
+        let entries = entries(own, &mut known, sent, deadline).map_err(unreadable(own))?;
         match own.is_shm() {
             true => shm = entries,
             false => given.push(TmpfsImage { device: fd::device_numbers(own.device), entries }),
@@ -114,7 +120,7 @@ pub(crate) fn dump(systems: &[OwnTmpfs], layout: &Layout, sent: &Sent) -> Result
     Ok((shm, given))
 }
 
-fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent) -> io::Result<Vec<Entry>> {
+fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent, deadline: Deadline) -> io::Result<Vec<Entry>> {
     let details = |full: &Path, metadata: &Metadata| (!own.is_shm()).then(|| details(full, metadata)).transpose();
     let mut entries = Vec::new();
     // The trailing slash makes system calls follow the magic link in /proc.
@@ -127,6 +133,7 @@ fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent) -> io::Re
         });
     }
     walk(&top, Path::new(""), &mut |path, full, metadata| {
+        deadline.check_io()?;
         // Sockets in /dev/shm are skipped: bind(2) recreates the file of a bound socket.
         if !(own.is_shm() && metadata.file_type().is_socket()) {
             let entry = read(path, full, metadata, known, &|file, size, content| sent.has(file, size, content))?;

@@ -9,6 +9,7 @@ use super::pages::{content_query, extent, not_inherited, only_dirty, queue, span
 use super::{AddressSpace, is_anonymous};
 use crate::memory::clean_ranges::{NO_ADDRESS_SPACE, NOT_TRACKED, TABLE};
 use crate::memory::cow::Parent;
+use crate::memory::excerpt::Excerpt;
 use crate::memory::layout::{Area, Backing};
 use crate::memory::ranges::{Span, SpanSet};
 use crate::memory::reader::{Outcome, Reader};
@@ -172,6 +173,14 @@ impl AddressSpace {
     /// The size of all private pages in bytes.
     pub fn populated(&mut self) -> io::Result<u64> {
         self.count(|content| content)
+    }
+
+    /// Offers all private pages to `excerpt`.
+    pub fn add_to(&mut self, excerpt: &mut Excerpt) -> io::Result<()> {
+        let mut pages = SpanSet::new();
+        self.visit(|_| true, |content| content, &mut |span| pages.push(span))?;
+        excerpt.offer(&pages, |address, page| self.memory.read(address, page));
+        Ok(())
     }
 
     /// The dirty pages of private anonymous memory.

@@ -98,6 +98,7 @@ impl Content {
             if some.is_empty() {
                 return Ok(bytes);
             }
+            sink.check_deadline()?;
             for piece in self.read_pieces(original, &some)? {
                 bytes += self.send(original.process, &piece, sink)?;
             }

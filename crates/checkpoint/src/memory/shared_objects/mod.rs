@@ -14,7 +14,7 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -22,8 +22,9 @@ use sys::memory::memfd;
 use sys::{Pid, fd, libc};
 
 use super::areas::FoundObject;
+use super::excerpt::Excerpt;
 use super::layout::{AreaFlags, Backing, ObjectKind, ProcessLayout, SharedObject};
-use super::ranges::SpanSet;
+use super::ranges::{Span, SpanSet};
 use super::stop::StopProcess;
 use super::{MemorySink, PAGE, Untracked};
 use crate::files::hard_links::LinkFinder;
@@ -323,6 +324,15 @@ impl Objects {
             .sum()
     }
 
+    /// Offers the pages of all objects to `excerpt`.
+    pub fn add_to(&self, excerpt: &mut Excerpt) -> io::Result<()> {
+        for Object { file, description, .. } in &self.objects {
+            let pages = content::data_within(file, Span { start: 0, end: description.size }, PAGE)?;
+            excerpt.offer(&pages, |offset, page| file.read_exact_at(page, offset));
+        }
+        Ok(())
+    }
+
     /// Removes the tripwires, which a dump of the files would record. Write protection stays until the drop, because
     /// removing it is slow.
     pub fn end_tracking(&mut self) {
@@ -431,8 +441,6 @@ impl Object {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::FileExt;
-
     use super::super::{Layout, MemoryChunk};
     use super::*;
 

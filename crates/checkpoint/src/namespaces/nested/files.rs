@@ -23,6 +23,7 @@ use crate::image::MemoryFiles;
 use crate::memory::Layout;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
+use crate::process::deadline::Deadline;
 
 /// The limit on the total size of unmapped files, which are read during the pause.
 const UNMAPPED_BYTES: u64 = 64 << 20;
@@ -110,6 +111,7 @@ pub(crate) fn dump(
     found: &Namespaces,
     layout: &Layout,
     pid_of: &dyn Fn(u32) -> Option<Pid>,
+    deadline: Deadline,
 ) -> io::Result<Vec<MemoryFiles>> {
     let mut all = Vec::new();
     let mut known: HashSet<_> = layout.objects.iter().map(|object| (object.device, object.inode)).collect();
@@ -131,6 +133,7 @@ pub(crate) fn dump(
                 continue;
             }
             tmpfs::walk(&part.top(), Path::new(""), &mut |below, full, metadata| {
+                deadline.check_io()?;
                 entries.push(tmpfs::read(&path.join(below), full, metadata, &mut known, &|_, _, _| false)?);
                 Ok(())
             })?;

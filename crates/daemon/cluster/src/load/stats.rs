@@ -78,15 +78,16 @@ pub async fn of_node(node: &LoadContext) -> ClusterStats {
     let mut counted = JoinSet::new();
     for job in node.jobs.all() {
         if matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {
-            counted.spawn(async move { (connections(&job).await, job) });
+            counted.spawn(async move { (tokio::join!(connections(&job), socket_memory(&job)), job) });
         }
     }
     let mut stats = ClusterStats::default();
-    for (connections, job) in counted.join_all().await {
+    for ((connections, socket_memory), job) in counted.join_all().await {
         let mut entry = JobStats::new(job.id().to_owned(), job.file.spec.name.clone(), node.name.clone());
         entry.command = truncated(&job.current_file().spec.argv);
         entry.load = sample.as_ref().and_then(|sample| Some(sample.jobs.get(job.id())?.load));
         (entry.moving_to, entry.connections) = (job.destination(), connections);
+        entry.socket_memory_bytes = socket_memory;
         stats.jobs.push(entry);
     }
     let mut own = NodeStats::new(node.name.clone());
@@ -100,6 +101,10 @@ pub async fn of_node(node: &LoadContext) -> ClusterStats {
 #[boxed]
 pub async fn connections(job: &LocalJob) -> Option<u64> {
     timeout(COUNT_TIMEOUT, job.shim().connections()).await.ok()?.ok()??
+}
+
+async fn socket_memory(job: &LocalJob) -> Option<u64> {
+    timeout(COUNT_TIMEOUT, job.shim().socket_memory()).await.ok()?.ok()
 }
 
 fn truncated(argv: &[String]) -> Vec<String> {

@@ -32,6 +32,11 @@ impl Allowance {
         self.limits.timeout
     }
 
+    /// Sets [`MigrationLimits::store_latency`].
+    pub fn reserve_for_store(&mut self, latency: Option<Duration>) {
+        self.limits.store_latency = latency;
+    }
+
     /// The limits, with the time that is left as the timeout.
     pub fn remaining(&self) -> MigrationLimits {
         let mut limits = self.limits;

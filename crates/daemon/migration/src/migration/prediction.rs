@@ -2,7 +2,7 @@
 //! its processes, and the daemon adds the files.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::{ApiError, DowntimeCause, ErrorKind, MigrationCheck, MigrationLimits, MigrationOptions, Prediction};
 use daemon_node::node::locate::{self, Located};
@@ -16,6 +16,8 @@ use super::preflight::{self, Checked};
 
 /// The time that the target takes to sync the last round of files, during the pause.
 const FILE_SYNC_TIME: Duration = Duration::from_millis(15);
+/// The round trips of the files' transfer before the pause: locking the copies, TCP's slow start and the rounds.
+const FILE_ROUND_TRIPS: u32 = 12;
 
 /// As [`preflight::dry_run`], with a prediction if the job can migrate.
 ///
@@ -52,7 +54,9 @@ pub async fn dry_run_here(
 ) -> Result<MigrationCheck, ApiError> {
     let job = locate::local(&node.jobs, id)?;
     let target = preflight::find_target(node, to).await?;
-    let Checked { mut report, departure, .. } = preflight::check(node, &job, &target, options).await?;
+    let begun = Instant::now();
+    let Checked { mut report, departure, store_latency, .. } = preflight::check(node, &job, &target, options).await?;
+    let checking = begun.elapsed();
     if !report.obstacles.is_empty() {
         return Ok(report);
     }
@@ -62,9 +66,12 @@ pub async fn dry_run_here(
         }
         None => None,
     };
-    let limits = node.limits(options);
+    let mut limits = node.limits(options);
+    limits.store_latency = store_latency;
     match predict_processes(node, &job, &target, limits).await {
         Ok(mut prediction) => {
+            // A migration begins with the same checks.
+            prediction.duration += checking;
             if let Some(bytes) = file_bytes {
                 add_files(&mut prediction, bytes);
             }
@@ -94,7 +101,8 @@ async fn predict_processes(
 fn add_files(prediction: &mut Prediction, bytes: u64) {
     let last_round = FILE_SYNC_TIME + prediction.rtt;
     prediction.bytes = prediction.bytes.saturating_add(bytes);
-    prediction.duration += transfer_time(bytes, prediction.link_bytes_per_second) + last_round;
+    prediction.duration +=
+        transfer_time(bytes, prediction.link_bytes_per_second) + prediction.rtt * FILE_ROUND_TRIPS + last_round;
     if last_round > prediction.downtime {
         prediction.downtime_cause = Some(DowntimeCause::Files);
     }

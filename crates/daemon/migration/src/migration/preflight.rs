@@ -59,6 +59,8 @@ pub(crate) struct Checked {
     pub shim: Shim,
     /// The file transfer and its plan, if the job's files need one.
     pub departure: Option<Departure>,
+    /// How long the cluster store takes to respond to the target.
+    pub store_latency: Option<Duration>,
 }
 
 /// Looks up the target of a migration from this node.
@@ -145,7 +147,7 @@ pub(crate) async fn check(
             .obstacles
             .push(Obstacle::new("restarting", "the job has exited and waits to be restarted").remedy(remedy));
         let record = locate::record(&node.store, job.id()).await?;
-        return Ok(Checked { report, record, storage, shim: Shim::Current, departure: None });
+        return Ok(Checked { report, record, storage, shim: Shim::Current, departure: None, store_latency: None });
     }
     let (record, surveyed) = tokio::join!(locate::record(&node.store, job.id()), survey(job, &storage, &target.name));
     let (record, (survey, shim)) = (record?, surveyed?);
@@ -158,7 +160,7 @@ pub(crate) async fn check(
     if !survey.applies_limits {
         report.obstacles.extend(limits::refuse_for_old_shim(&node.limits(options)));
     }
-    let mut checked = Checked { report, record, storage, shim, departure: None };
+    let mut checked = Checked { report, record, storage, shim, departure: None, store_latency: None };
     if constraints.pin || awaits_pages(&checked.report.obstacles) {
         return Ok(checked);
     }
@@ -256,7 +258,8 @@ pub(crate) async fn check(
         Ok::<_, ApiError>(Some((departure, planned)))
     };
     let (admission, plan) = tokio::join!(admission, plan);
-    let Admission { obstacles, mut mismatches, avoided_by } = admission?;
+    let Admission { obstacles, mut mismatches, avoided_by, store_latency } = admission?;
+    checked.store_latency = store_latency;
     if let Some(other) = avoided_by {
         node.placement.note_avoided(&participants.job, &target.name, &other);
     }

@@ -155,7 +155,7 @@ pub async fn depart(
             Destination::Node(_, options) => node.limits(options),
             Destination::File { .. } => MigrationLimits::default(),
         };
-        let migration = Migration {
+        let mut migration = Migration {
             node: &node,
             job: &local,
             target: to.address(),
@@ -166,7 +166,7 @@ pub async fn depart(
         let end = match to {
             Destination::Node(target, options) => {
                 let recording = Recording::start(&node.monitor, &local, &target.name, &options);
-                let end = last_event(migration.to_node(&options, recording.record()).await);
+                let end = last_event(migration.move_to_node(&options, recording.record()).await);
                 recording.finish(&node.monitor, &end).await;
                 if matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))) {
                     returns::note_migration(&node.store, local.id(), &target.name, &options.initiator).await;
@@ -174,7 +174,7 @@ pub async fn depart(
                 end
             }
             Destination::File { at, ticket } => {
-                let outcome = migration.to_file(&at, ticket).await;
+                let outcome = migration.move_to_file(&at, ticket).await;
                 let cause = match &outcome {
                     Ok(outcome) => outcome.obstacles().first().map(|obstacle| obstacle.message.as_str()),
                     Err(error) => Some(error.message.as_str()),
@@ -205,8 +205,8 @@ struct Migration<'a> {
 }
 
 impl Migration<'_> {
-    async fn to_node(
-        &self,
+    async fn move_to_node(
+        &mut self,
         options: &MigrationOptions,
         started: &MigrationRecord,
     ) -> Result<MigrationOutcome, ApiError> {
@@ -242,20 +242,21 @@ impl Migration<'_> {
     }
 
     async fn attempt(
-        &self,
+        &mut self,
         options: &MigrationOptions,
         started: &MigrationRecord,
         begun: Instant,
         retries: &mut Retries,
     ) -> Result<MigrationOutcome, ApiError> {
         let _for_shim = self.node.peers.connect_ahead(self.target.peer);
-        let Checked { report, record, storage, shim, departure } = tokio::select! {
+        let Checked { report, record, storage, shim, departure, store_latency } = tokio::select! {
             checked = preflight::check(self.node, self.job, &self.target, options) => checked?,
             obstacle = self.allowance.exhausted() => return Ok(MigrationOutcome::aborted("check", vec![obstacle])),
         };
         if !report.obstacles.iter().all(preflight::is_momentary) || preflight::awaits_pages(&report.obstacles) {
             return Ok(MigrationOutcome::refused(report.obstacles));
         }
+        self.allowance.reserve_for_store(store_latency);
         attach::record(&self.node.storage, self.job, &storage).await?;
         if !report.notes.is_empty() {
             // The balancer has no client to show them to.
@@ -413,7 +414,7 @@ impl Migration<'_> {
         }
     }
 
-    async fn to_file(&self, at: &NodeAddress, ticket: u64) -> Result<MigrationOutcome, ApiError> {
+    async fn move_to_file(&self, at: &NodeAddress, ticket: u64) -> Result<MigrationOutcome, ApiError> {
         let record = locate::record(&self.node.store, self.job.id()).await?;
         if let Some(obstacle) = checkpoint_link::obstacle(self.job, &record) {
             return Ok(MigrationOutcome::refused(vec![obstacle]));

@@ -43,6 +43,7 @@ pub async fn admit(node: &Arc<MigrationContext>, offer: &MoveOffer, needs: Vec<u
     // A job that returns to its home node is accepted even if the node is drained: its sockets are already there.
     let is_home = offer.record.home.as_ref() == Some(&node.name);
     let refusal = if is_home { None } else { judge(node, offer).await.err() };
+    let store_latency = if refusal.is_none() { store_latency(node).await } else { None };
     let refusal = match refusal {
         None if !is_home => admission::check(&node.placement, &applicant(offer)).await?.err().map(Reason::Constraint),
         refusal => refusal,
@@ -61,7 +62,19 @@ pub async fn admit(node: &Arc<MigrationContext>, offer: &MoveOffer, needs: Vec<u
         obstacles: refusal.into_iter().map(|reason| obstacle(node, offer, reason)).collect(),
         mismatches,
         avoided_by,
+        store_latency,
     })
+}
+
+/// Times two requests to the cluster store. The faster one counts, because a request may have to connect first.
+async fn store_latency(node: &Node) -> Option<Duration> {
+    let (cluster, mut fastest) = (node.store.cluster().ok()?, Duration::MAX);
+    for _ in 0..2 {
+        let begun = tokio::time::Instant::now();
+        cluster.drain_mark(&node.name).await.ok()?;
+        fastest = fastest.min(begun.elapsed());
+    }
+    Some(fastest)
 }
 
 /// Starts a shim, accepts the offer, and hands the connection to the shim.

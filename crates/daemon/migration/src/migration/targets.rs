@@ -21,7 +21,10 @@ pub fn applicant(inspection: &JobEntry<JobInspection>) -> Applicant {
     Applicant {
         name: inspection.job.name.clone(),
         constraints: inspection.service.constraints.clone(),
-        demand: Demand::new(cpu, detail["memory_bytes"].as_u64().unwrap_or(0)),
+        demand: Demand::new(
+            cpu,
+            ["memory_bytes", "socket_memory_bytes"].iter().filter_map(|key| detail[key].as_u64()).sum(),
+        ),
         tcp: inspection.service.tcp.unwrap_or_default(),
         standby: inspection.service.standby.as_ref().and_then(|standby| standby.node.clone()),
     }

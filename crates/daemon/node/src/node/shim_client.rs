@@ -109,6 +109,11 @@ impl ShimClient<'_> {
     }
 
     #[boxed]
+    pub async fn socket_memory(&self) -> Response<u64> {
+        self.request(&api::stats::UsageRequest::SocketMemory).await
+    }
+
+    #[boxed]
     pub async fn network(&self) -> IfSupported<JobNetwork> {
         self.request_if(Feature::Network, &ShimRequest::Network).await
     }

@@ -86,6 +86,11 @@ impl StandbyLink {
         self.has_point.load(Ordering::Relaxed)
     }
 
+    /// The socket of its connection.
+    pub(crate) fn socket(&self) -> &TcpStream {
+        &self.channel.socket
+    }
+
     /// Whether it copies this volume.
     pub(crate) fn has(&self, volume: &VolumeRecord) -> bool {
         self.volumes.contains(&copies::location(volume))

@@ -85,17 +85,18 @@ impl Compressor {
             return None;
         }
         let (table, pages) = batch.bytes.split_at(batch.runs * ENTRY_BYTES);
-        let room = table.len() + lz4_flex::block::get_maximum_output_size(pages.len());
-        self.output.resize(room.max(self.output.len()), 0);
-        self.output[..table.len()].copy_from_slice(table);
-        let length = lz4_flex::block::compress_into(pages, &mut self.output[table.len()..]).ok()?;
-        if length > pages.len() - pages.len() / SAVING_MIN {
+        // `compress_into` would be compiled with this crate, and in a development build be slower than most links.
+        let block = lz4_flex::block::compress(pages);
+        if block.len() > pages.len() - pages.len() / SAVING_MIN {
             self.skip = self.backoff;
             self.backoff = (2 * self.backoff + 1).min(SKIP_MAX);
             return None;
         }
         self.backoff = 0;
-        Some(&self.output[..table.len() + length])
+        self.output.clear();
+        self.output.extend_from_slice(table);
+        self.output.extend_from_slice(&block);
+        Some(&self.output)
     }
 }
 

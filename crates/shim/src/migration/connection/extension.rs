@@ -18,5 +18,7 @@ pub const SLEEPERS: u32 = u32::MAX - 4;
 pub const BASELINE: u32 = u32::MAX - 5;
 /// See [`checkpoint::Source::signal_actions`].
 pub const SIGNAL_ACTIONS: u32 = u32::MAX - 6;
+/// The data in the queues of sockets: see [`netplane::QueueBatch`].
+pub const QUEUED_DATA: u32 = u32::MAX - 7;
 /// A notice about the pages that [post-copy](crate::migration::postcopy) leaves on the source.
 pub const POST_COPY: u32 = u32::MAX - 16;

@@ -32,10 +32,12 @@ const DEPTH: usize = 1;
 const LANE_BYTES_MIN: usize = 128 << 10;
 /// How often a wait for a lane checks whether the main connection has ended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// Several BBR flows overflow a short queue, so an idle connection beside them loses many keepalive probes.
+const DISTANT_KEEPALIVE_PROBES: u32 = 15;
 
 /// Shuts a lane's connection down when it is dropped, which ends the lane's thread.
 #[derive(Debug)]
-struct Closer(TcpStream);
+struct Closer(Arc<TcpStream>);
 
 impl Drop for Closer {
     fn drop(&mut self) {
@@ -74,9 +76,8 @@ impl Outgoing {
     /// As write(2), or a thread can't be started.
     pub fn open(links: Vec<LinkEnd>, main: &mut Peer) -> io::Result<Outgoing> {
         let mut lanes = Vec::new();
-        for (index, link) in (0..).zip(links) {
-            let peer = Peer::new(link.client(), Limits::default())?;
-            let closer = Closer(peer.connection()?);
+        let peers = links.into_iter().map(|link| Peer::new(link.client(), Limits::default()));
+        for (index, (peer, closer)) in (0..).zip(join(peers.collect::<io::Result<_>>()?, main)?) {
             let ((queue, batches), (recycle, spent)) = (channel::bounded(DEPTH), channel::unbounded());
             let (sent_bytes, (has_read, reads)) = (Arc::clone(&main.lane_bytes), channel::unbounded());
             thread::Builder::new().name("lane".into()).spawn(move || {
@@ -198,7 +199,7 @@ impl Incoming {
                 other => return other,
             };
             let result = match (frame.pages_address(LANES), frame.pages_address(ON_LANE)) {
-                (Some(count), _) => self.open(count, &accept).map(|()| None),
+                (Some(count), _) => self.open(count, main, &accept).map(|()| None),
                 (_, Some(index)) => self.take(index, main).map(Some),
                 _ => return Arrival::Frame(frame),
             };
@@ -240,7 +241,7 @@ impl Incoming {
         }
     }
 
-    fn open(&mut self, count: u64, accept: &dyn Fn() -> Option<LinkEnd>) -> io::Result<()> {
+    fn open(&mut self, count: u64, main: &mut Peer, accept: &dyn Fn() -> Option<LinkEnd>) -> io::Result<()> {
         if count > LANES_MAX || !self.lanes.is_empty() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "too many parallel connections"));
         }
@@ -251,11 +252,10 @@ impl Incoming {
             peers.push((first.pages_address(LANES), peer));
         }
         peers.sort_by_key(|(index, _)| *index);
-        for (expected, (index, peer)) in (0..).zip(peers) {
-            if index != Some(expected) {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "a parallel connection has the wrong index"));
-            }
-            let closer = Closer(peer.connection()?);
+        if (0..).zip(&peers).any(|(expected, (index, _))| *index != Some(expected)) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a parallel connection has the wrong index"));
+        }
+        for (peer, closer) in join(peers.into_iter().map(|(_, peer)| peer).collect(), main)? {
             let ((queue, frames), (recycle, spent)) = (channel::bounded(DEPTH), channel::unbounded());
             thread::Builder::new().name("lane".into()).spawn(move || receive_all(peer, &queue, &spent))?;
             self.placers.add_lane(recycle.clone())?;
@@ -264,7 +264,7 @@ impl Incoming {
         Ok(())
     }
 
-    fn take(&mut self, index: u64, main: &Peer) -> io::Result<Frame> {
+    fn take(&mut self, index: u64, main: &mut Peer) -> io::Result<Frame> {
         let index = usize::try_from(index).ok().filter(|index| *index < self.lanes.len()).ok_or_else(broken)?;
         loop {
             match self.lanes[index].0.recv_timeout(CHECK_INTERVAL) {
@@ -272,7 +272,7 @@ impl Incoming {
                     self.origin = Some(index);
                     return Ok(frame);
                 }
-                Err(RecvTimeoutError::Timeout) if !has_ended(main) && main.deadline > std::time::Instant::now() => {}
+                Err(RecvTimeoutError::Timeout) if !has_ended(main) && !main.has_timed_out() => {}
                 Err(_) => return Err(broken()),
             }
         }
@@ -306,6 +306,18 @@ impl Frame {
             _ => None,
         }
     }
+}
+
+/// Makes the progress of any lane count for all connections. Returns each lane with its closer.
+fn join(mut lanes: Vec<Peer>, main: &mut Peer) -> io::Result<Vec<(Peer, Closer)>> {
+    let closers = lanes.iter().map(|lane| Ok(Closer(Arc::new(lane.connection()?)))).collect::<io::Result<Vec<_>>>()?;
+    for peer in lanes.iter_mut().chain([main]) {
+        if peer.is_distant() {
+            rustix::net::sockopt::set_tcp_keepcnt(peer.link.get_ref(), DISTANT_KEEPALIVE_PROBES)?;
+        }
+        peer.traffic.lanes.0 = closers.iter().map(|closer| Arc::downgrade(&closer.0)).collect();
+    }
+    Ok(lanes.into_iter().zip(closers).collect())
 }
 
 /// Whether either side has shut the main connection down, in either direction.
@@ -355,7 +367,7 @@ mod tests {
                 assert!(frame.payload().ends_with(&vec![number; size(number)]), "frame {number}");
             }
             drop(sender.join().unwrap());
-            assert!(lanes.take(0, &target).is_err() && lanes.take(3, &target).is_err());
+            assert!(lanes.take(0, &mut target).is_err() && lanes.take(3, &mut target).is_err());
         });
     }
 }

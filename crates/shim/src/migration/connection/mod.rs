@@ -1,4 +1,5 @@
-//! The connection between the two shims of a migration: blocking and framed, with a timeout on every wait.
+//! The connection between the two shims of a migration: blocking and framed, with a timeout on every wait
+//! without [`traffic`].
 //!
 //! Memory is sent as [`batch`]es, one of the [`extension`]s of the protocol. [`send_queue`] keeps it from crowding out
 //! other traffic, and [`lanes`] spreads it over several connections.
@@ -8,6 +9,9 @@ pub mod extension;
 pub mod lanes;
 mod placers;
 mod send_queue;
+#[cfg(test)]
+mod tests;
+mod traffic;
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::TcpStream;
@@ -23,23 +27,24 @@ use handoff::message::{Message, SectionKind};
 use handoff::{DecodeError, Header, Limits, Timer, authentic_pages_prefix, encode, pages_prefix};
 use identity::Link;
 use nix::poll::{PollFd, PollFlags, ppoll};
-use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
+use sys::libc;
 
 use super::features::Features;
 use batch::{Batch, Compressor};
 use send_queue::SendQueue;
+pub use traffic::LaneTraffic;
+use traffic::Traffic;
 
 /// Outgoing frames are buffered up to this size.
 const GATHER_BYTES: usize = 128 << 10;
 /// The receive buffer grows in steps of this size as the payload arrives.
 const GROW_BYTES: usize = 1 << 20;
-/// Size of the socket's send and receive buffers.
-const SOCKET_BYTES: usize = 4 << 20;
-/// The read timeout is changed only if it is off by more than this fraction, which saves a system call per read.
-const TIMEOUT_TOLERANCE: u32 = 16;
+/// The receive buffer holds at least this much, if `net.ipv4.tcp_rmem` allows.
+const RECEIVE_BYTES: i32 = 4 << 20;
+/// How often a blocked read or write checks the connection's [`traffic`].
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Shortest read timeout, since zero would mean no timeout.
 const SHORTEST: Duration = Duration::from_millis(1);
 /// How long each read waits on a broken connection.
@@ -143,6 +148,7 @@ pub struct Peer {
     /// The socket's read timeout.
     read_timeout: Duration,
     queue: SendQueue,
+    traffic: Traffic,
     compressor: Compressor,
     /// Buffers for the batch being sent, and for decompression.
     batch: Batch,
@@ -158,13 +164,14 @@ impl Peer {
         let stream = link.get_ref();
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
-        enlarge_buffers(stream);
+        enlarge_receive_buffer(stream)?;
+        let queue = SendQueue::new(stream)?;
         enable_keepalive(stream)?;
         let timer = Timer::Hello;
         let duration = limits.duration(timer);
-        stream.set_write_timeout(Some(duration))?;
+        stream.set_write_timeout(Some(PROGRESS_INTERVAL))?;
         // The first write of an encrypted link also reads.
-        stream.set_read_timeout(Some(duration))?;
+        stream.set_read_timeout(Some(PROGRESS_INTERVAL))?;
         Ok(Peer {
             link,
             limits,
@@ -178,8 +185,9 @@ impl Peer {
             ended: false,
             own_features: None,
             features: Features::default(),
-            read_timeout: duration,
-            queue: SendQueue::default(),
+            read_timeout: PROGRESS_INTERVAL,
+            queue,
+            traffic: Traffic::default(),
             compressor: Compressor::default(),
             batch: Batch::default(),
             spare: Vec::new(),
@@ -204,21 +212,21 @@ impl Peer {
         self.link.get_ref().try_clone()
     }
 
-    /// Starts the timer.
+    /// Starts the timer. It restarts whenever data arrives, or data that was written before this call is delivered.
     ///
     /// # Errors
-    /// As setsockopt(2).
+    /// As getsockopt(2).
     pub fn arm(&mut self, timer: Timer) -> io::Result<()> {
-        let duration = self.limits.duration(timer);
-        self.deadline = Instant::now() + duration;
-        if self.timer != timer {
-            self.timer = timer;
-            // Writes get the same timeout as reads, except for the retry delay, which applies only to reads.
-            if timer != Timer::Retry {
-                self.link.get_ref().set_write_timeout(Some(duration))?;
-            }
+        (self.timer, self.deadline) = (timer, Instant::now() + self.limits.duration(timer));
+        self.traffic.await_written(self.link.get_ref())
+    }
+
+    /// Whether the timer has expired. Any progress restarts it, unless it is the retry delay.
+    fn has_timed_out(&mut self) -> bool {
+        if self.timer != Timer::Retry && self.traffic.has_advanced(self.link.get_ref()) {
+            self.deadline = Instant::now() + self.limits.duration(self.timer);
         }
-        Ok(())
+        Instant::now() >= self.deadline
     }
 
     /// Raises the commit timeout to `at_least`.
@@ -283,7 +291,7 @@ impl Peer {
             return if self.outgoing.len() >= GATHER_BYTES { self.flush() } else { Ok(()) };
         }
         self.flush()?;
-        self.link.write_all(frame)
+        self.write(&[], frame)
     }
 
     /// Sends a section in chunks.
@@ -333,7 +341,7 @@ impl Peer {
         self.sent_bytes += (prefix.len() + data.len()) as u64;
         if data.len() >= GATHER_BYTES {
             self.flush()?;
-            return write_all_vectored(&mut self.link, &prefix, data);
+            return self.write(&prefix, data);
         }
         self.outgoing.extend_from_slice(&prefix);
         self.outgoing.extend_from_slice(data);
@@ -345,7 +353,7 @@ impl Peer {
     /// # Errors
     /// As setsockopt(2).
     pub fn limit_rate(&mut self, bytes_per_second: Option<u64>) -> io::Result<()> {
-        sys::socket::tcp::limit_rate(self.link.get_ref().as_fd(), bytes_per_second)
+        self.queue.limit_rate(self.link.get_ref(), bytes_per_second)
     }
 
     /// Sends as fast as the link allows from now on, for the pause.
@@ -353,8 +361,7 @@ impl Peer {
     /// # Errors
     /// As setsockopt(2).
     pub fn lift_limits(&mut self) -> io::Result<()> {
-        self.queue.lift(self.link.get_ref());
-        self.limit_rate(None)
+        self.queue.lift(self.link.get_ref())
     }
 
     /// The shortest round-trip time seen on the connection.
@@ -362,14 +369,64 @@ impl Peer {
         sys::socket::tcp::sender_info(self.link.get_ref().as_fd()).map_or(Duration::ZERO, |info| info.min_rtt)
     }
 
+    /// The bytes per second that the connection carries when it is busy, after compression. `None` if it has never been
+    /// the bottleneck, or shares the link with lanes.
+    pub fn link_rate(&self) -> Option<u64> {
+        self.queue.rate().filter(|_| self.traffic.lanes.0.is_empty())
+    }
+
+    /// A handle with which another thread can watch the lanes.
+    pub fn lane_traffic(&self) -> LaneTraffic {
+        self.traffic.lanes.clone()
+    }
+
+    /// Whether the other node is outside the data center, judging by the round-trip time.
+    pub fn is_distant(&self) -> bool {
+        sys::socket::tcp::sender_info(self.link.get_ref().as_fd()).is_ok_and(|info| info.is_distant())
+    }
+
     /// Writes the buffered frames.
     ///
     /// # Errors
     /// As write(2); [`io::ErrorKind::WouldBlock`] if the peer read nothing before the timeout.
     pub fn flush(&mut self) -> io::Result<()> {
-        let result = self.link.write_all(&self.outgoing).and_then(|()| self.link.flush());
+        let outgoing = std::mem::take(&mut self.outgoing);
+        let result = self.write(&[], &outgoing).and_then(|()| self.until_stalled(Write::flush));
+        self.outgoing = outgoing;
         self.outgoing.clear();
         result
+    }
+
+    fn write(&mut self, head: &[u8], body: &[u8]) -> io::Result<()> {
+        let mut parts = &mut [IoSlice::new(head), IoSlice::new(body)][..];
+        while parts.iter().any(|part| !part.is_empty()) {
+            match self.until_stalled(|link| link.write_vectored(parts))? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                count => IoSlice::advance_slices(&mut parts, count),
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats a blocked write until the connection has made no progress for the timer's duration.
+    fn until_stalled<T>(&mut self, write: impl Fn(&mut Link<TcpStream>) -> io::Result<T>) -> io::Result<T> {
+        // The retry delay is no timeout.
+        let timeout = self.limits.duration(if self.timer == Timer::Retry { Timer::Commit } else { self.timer });
+        let mut advanced = Instant::now();
+        loop {
+            match write(&mut self.link) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.traffic.await_written(self.link.get_ref())?;
+                    if self.traffic.has_advanced(self.link.get_ref()) {
+                        advanced = Instant::now();
+                    } else if advanced.elapsed() >= timeout {
+                        return Err(error);
+                    }
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Waits for the next frame. [`Peer::recycle`] reuses its buffer. After the end of the connection this only waits
@@ -379,22 +436,25 @@ impl Peer {
             std::thread::sleep(self.deadline.saturating_duration_since(Instant::now()));
             return Arrival::Timeout(self.timer);
         }
-        let deadline = self.deadline;
-        let received = self.receive(|| deadline.saturating_duration_since(Instant::now()));
-        self.arrival(received)
+        loop {
+            let left = self.deadline.saturating_duration_since(Instant::now());
+            let received = self.receive(left.clamp(SHORTEST, PROGRESS_INTERVAL));
+            if !matches!(received, Ok(None)) || self.has_timed_out() {
+                return self.arrival(received);
+            }
+        }
     }
 
     /// Like [`Peer::next`], but returns `None` once `other` is readable or `until` has passed. Frames that have already
     /// arrived come first.
     pub fn next_unless(&mut self, other: Option<BorrowedFd<'_>>, until: Option<Instant>) -> Option<Arrival> {
-        let end = until.map_or(self.deadline, |until| until.min(self.deadline));
         let mut is_due = false;
         loop {
             let received = if self.ended { Ok(None) } else { self.receive_without_blocking() };
-            if !matches!(received, Ok(None)) || Instant::now() >= self.deadline {
+            if !matches!(received, Ok(None)) || self.has_timed_out() {
                 return Some(self.arrival(received));
             }
-            let left = end.saturating_duration_since(Instant::now());
+            let left = until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
             if is_due || left.is_zero() {
                 return None;
             }
@@ -402,15 +462,14 @@ impl Peer {
             let mut fds: Vec<_> =
                 other.into_iter().chain(socket).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
             // The loop handles an interruption like a spurious wake-up.
-            let _ = ppoll(&mut fds, Some(left.into()), None);
+            let _ = ppoll(&mut fds, Some(left.min(PROGRESS_INTERVAL).into()), None);
             is_due = other.is_some() && fds[0].any() == Some(true);
         }
     }
 
     fn receive_without_blocking(&mut self) -> io::Result<Option<Frame>> {
         self.link.get_ref().set_nonblocking(true)?;
-        let timeout = self.read_timeout;
-        let received = self.receive(|| timeout);
+        let received = self.receive(self.read_timeout);
         self.link.get_ref().set_nonblocking(false)?;
         received
     }
@@ -439,7 +498,7 @@ impl Peer {
         let is_final = |frame: &Frame| {
             matches!(frame.message(), Ok(Message::Abort(_) | Message::Refuse(_) | Message::Committed(_)))
         };
-        std::iter::from_fn(|| self.receive(|| BROKEN_READ_TIMEOUT).ok().flatten()).find(is_final)
+        std::iter::from_fn(|| self.receive(BROKEN_READ_TIMEOUT).ok().flatten()).find(is_final)
     }
 
     /// Closes the connection once the other node has acknowledged all that was sent.
@@ -468,8 +527,11 @@ impl Peer {
         matches!(self.link, Link::Encrypted(_))
     }
 
-    /// Receives one frame. Returns `None` on timeout, and keeps a partial frame for the next call.
-    fn receive(&mut self, time_left: impl Fn() -> Duration) -> io::Result<Option<Frame>> {
+    /// Receives one frame. Returns `None` if nothing arrives for `timeout`, and keeps a partial frame for the next call.
+    fn receive(&mut self, timeout: Duration) -> io::Result<Option<Frame>> {
+        if std::mem::replace(&mut self.read_timeout, timeout) != timeout {
+            self.link.get_ref().set_read_timeout(Some(timeout))?;
+        }
         loop {
             let header = match self.incoming.get(..self.received).and_then(|bytes| bytes.first_chunk::<HEADER_LEN>()) {
                 Some(header) => Some(Header::decode(header).map_err(|error| invalid(&error))?),
@@ -490,14 +552,6 @@ impl Peer {
             if self.incoming.len() < upto {
                 self.incoming.resize(upto, 0);
             }
-            let left = time_left();
-            if left.is_zero() {
-                return Ok(None);
-            }
-            if self.read_timeout.abs_diff(left) > left / TIMEOUT_TOLERANCE {
-                self.read_timeout = left.max(SHORTEST);
-                self.link.get_ref().set_read_timeout(Some(self.read_timeout))?;
-            }
             match self.link.read(&mut self.incoming[self.received..upto]) {
                 Ok(0) => {
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the other side closed the connection"));
@@ -513,14 +567,14 @@ impl Peer {
     }
 }
 
-/// Enlarges the socket buffers, so that the sender can continue while the receiver is busy. Autotuning grows them too
+/// Enlarges the receive buffer, so that the sender can continue while the receiver is busy. Autotuning grows it too
 /// slowly, because it sees a reader that pauses.
-fn enlarge_buffers(stream: &TcpStream) {
-    for result in [setsockopt(stream, RcvBufForce, &SOCKET_BYTES), setsockopt(stream, SndBufForce, &SOCKET_BYTES)] {
-        if let Err(error) = result {
-            tracing::debug!(%error, "can't enlarge the buffers of the migration connection");
-        }
-    }
+///
+/// Linux grows the buffer and the window to fit `SO_RCVLOWAT`, and keeps tuning them. `SO_RCVBUF` would end that, and
+/// freeze the window of an established connection.
+fn enlarge_receive_buffer(stream: &TcpStream) -> io::Result<()> {
+    let set_mark = |bytes| sys::socket::set_int_option(stream.as_fd(), libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes);
+    set_mark(RECEIVE_BYTES).and_then(|()| set_mark(1))
 }
 
 /// Enables TCP keepalive, which works even while both shims are busy. An idle connection fails after five seconds
@@ -534,80 +588,4 @@ fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
 
 fn invalid(error: &DecodeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error.to_string())
-}
-
-fn write_all_vectored(stream: &mut impl Write, head: &[u8], body: &[u8]) -> io::Result<()> {
-    let total = head.len() + body.len();
-    let mut done = 0;
-    while done < total {
-        let written = if done < head.len() {
-            stream.write_vectored(&[IoSlice::new(&head[done..]), IoSlice::new(body)])
-        } else {
-            stream.write(&body[done - head.len()..])
-        };
-        match written {
-            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(count) => done += count,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::TcpListener;
-
-    use handoff::message::Round;
-    use identity::LinkKey;
-
-    use super::*;
-
-    fn connect(key: Option<&LinkKey>) -> (Peer, Peer) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let source = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let peer = |link| Peer::new(link, Limits::default()).unwrap();
-        (peer(Link::client(source, key)), peer(Link::server(listener.accept().unwrap().0, key)))
-    }
-
-    #[test]
-    fn memory_is_compressed_while_the_link_is_the_limit() {
-        let data: Vec<u8> = (0..MAX_CHUNK).map(|index| (index % 251) as u8).collect();
-        let chunks = [0, 1 << 30].map(|address| MemoryChunk { process: 2, address, data: &data[..MAX_CHUNK / 2] });
-        let (mut source, mut target) = connect(None);
-        source.features = Features::supported();
-        source.limit_rate(Some(2 << 20)).unwrap();
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                (0..16).for_each(|_| source.send_memory(&chunks).unwrap());
-                source.flush().unwrap();
-            });
-            for _ in 0..16 {
-                let Arrival::Frame(frame) = target.next() else { panic!("a frame is missing") };
-                let Ok(Message::Pages { process: extension::BATCH, address, data }) = frame.message() else { panic!() };
-                assert!(batch::chunks(address, data).unwrap() == chunks);
-            }
-        });
-        assert!(source.sent_bytes() < 15 << 20, "{} bytes", source.sent_bytes());
-    }
-
-    #[test]
-    fn the_reason_reaches_a_source_that_is_still_sending() {
-        let key: LinkKey = serde_json::from_value(serde_json::json!(vec![7; 32])).unwrap();
-        for key in [None, Some(&key)] {
-            let (mut source, mut target) = connect(key);
-            let aborting = std::thread::spawn(move || {
-                assert!(matches!(target.next(), Arrival::Frame(_)));
-                target.send(&Message::RoundAck(Round { number: 1 })).unwrap();
-                target.send(&Message::abort("the disk is full")).unwrap();
-                target.flush().unwrap();
-                target.close();
-            });
-            while source.send_pages(2, 0, &vec![1; 1 << 20]).is_ok() {}
-            aborting.join().unwrap();
-            let frame = source.final_frame().expect("the reason");
-            assert!(matches!(frame.message(), Ok(Message::Abort(abort)) if abort.reason == "the disk is full"));
-        }
-    }
 }

@@ -10,6 +10,7 @@ use api::{ApiError, Channel, ErrorKind, Obstacle};
 use checkpoint::postcopy::{Pager, Priority, Progress};
 use handoff::message::Claim;
 
+use super::window::Window;
 use super::wire::{Connection, Request};
 use crate::{Shared, daemon};
 
@@ -22,11 +23,6 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const COMPLETION_ATTEMPTS: u32 = 5;
 /// How long an exiting shim waits for that report.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The bounds of the number of open requests on a connection.
-const WINDOW_MIN: usize = 2;
-const WINDOW_MAX: usize = 128;
-/// The delay that background requests may add to the round-trip time. Faults and the job's clients share the link.
-const QUEUE_DELAY: Duration = Duration::from_millis(2);
 
 /// The post-copy phase of the latest migration to this shim, if it had one.
 #[derive(Debug, Default)]
@@ -147,15 +143,17 @@ impl Lane {
 
     /// Fetches pages until the pager ends.
     fn fetch(&mut self, mut connection: Connection) -> io::Result<()> {
-        let mut window = Window::new(self.priority);
+        let mut window = Window::new(self.priority, connection.rtt()?);
+        self.open.iter().for_each(|(request, _)| window.open(request.bytes()));
         // The requests of a broken connection are repeated.
         let mut sent = 0;
         loop {
-            while self.open.len() < window.size {
+            while window.has_room() {
                 let timeout = if self.open.is_empty() { PING_INTERVAL } else { Duration::ZERO };
                 let Some(pages) = self.pager.next_request(self.priority, timeout) else { break };
                 let is_fault = self.priority == Priority::Fault;
                 let request = if is_fault { Request::Fault(pages) } else { Request::Background(pages) };
+                window.open(request.bytes());
                 self.open.push_back((request, Instant::now()));
             }
             let Some(&(request, since)) = self.open.front() else {
@@ -170,37 +168,13 @@ impl Lane {
             };
             connection.send(self.open.range(sent..).map(|(request, _)| *request))?;
             let data = connection.receive_response(request)?.ok_or_else(refused)?;
-            window.adapt(since.elapsed());
+            window.close(request.bytes(), since.elapsed());
             if let Some(pages) = request.pages() {
                 self.pager.supply(pages, data);
             }
             self.open.pop_front();
             sent = self.open.len();
         }
-    }
-}
-
-/// The number of open requests. For the background, it is as small as keeps the link busy.
-#[derive(Debug)]
-struct Window {
-    size: usize,
-    /// The shortest response time so far; `None` if the size is fixed.
-    fastest: Option<Duration>,
-}
-
-impl Window {
-    fn new(priority: Priority) -> Window {
-        match priority {
-            Priority::Fault => Window { size: WINDOW_MAX, fastest: None },
-            _ => Window { size: WINDOW_MIN, fastest: Some(Duration::MAX) },
-        }
-    }
-
-    fn adapt(&mut self, response_time: Duration) {
-        let Some(fastest) = &mut self.fastest else { return };
-        *fastest = response_time.min(*fastest);
-        let size = if response_time > *fastest + QUEUE_DELAY { self.size - 1 } else { self.size + 1 };
-        self.size = size.clamp(WINDOW_MIN, WINDOW_MAX);
     }
 }
 
@@ -218,19 +192,4 @@ fn refused() -> io::Error {
 fn certain_loss(error: &io::Error) -> Option<&ApiError> {
     let error = error.get_ref()?.downcast_ref::<ApiError>()?;
     matches!(error.kind, ErrorKind::NotFound | ErrorKind::Conflict).then_some(error)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_background_window_fills_a_long_link_but_not_its_queue() {
-        let (round_trip, per_request) = (Duration::from_millis(20), Duration::from_millis(1));
-        let mut window = Window::new(Priority::Background);
-        for _ in 0..1000 {
-            window.adapt((round_trip + per_request).max(per_request * u32::try_from(window.size).unwrap()));
-        }
-        assert!((21..=25).contains(&window.size), "{window:?}");
-    }
 }

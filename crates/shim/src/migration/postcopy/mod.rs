@@ -19,6 +19,7 @@
 
 mod fetch;
 mod serve;
+mod window;
 mod wire;
 
 pub use fetch::Paging;

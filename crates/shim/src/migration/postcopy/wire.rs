@@ -139,6 +139,11 @@ impl Connection {
         sys::socket::tcp::limit_rate(self.link.get_ref().as_fd(), Some(bytes_per_second))
     }
 
+    /// The shortest round-trip time seen.
+    pub fn rtt(&self) -> io::Result<Duration> {
+        Ok(sys::socket::tcp::sender_info(self.link.get_ref().as_fd())?.min_rtt)
+    }
+
     fn checksum(&self, request: Request, pages: &[u8]) -> u32 {
         if matches!(self.link, Link::Encrypted(_)) {
             return 0;

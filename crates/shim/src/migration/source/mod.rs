@@ -1,19 +1,23 @@
 //! The source's side of a migration.
 //!
 //! [`Driver`] performs the actions of `handoff`'s state machine: [`precopy`] while the job runs, and [`pause`] once it
-//! is stopped. [`sink`] sends memory in both phases, and [`time_limit`] bounds the pause.
-//! [`postcopy`] leaves some memory for after the commit.
+//! is stopped. [`sink`] sends memory in both phases, and [`postcopy`] leaves some for after the commit.
+//! [`shape`] and [`convergence`] predict the downtime, also for a dry run's [`prediction`], and [`explanation`] measures it.
 
+mod breakdown;
 mod convergence;
 mod explanation;
 mod file_rounds;
+mod last_pass;
+mod pace;
 mod pause;
 mod postcopy;
 mod precopy;
 mod prediction;
 mod progress;
+mod shape;
 mod sink;
-mod time_limit;
+mod sockets;
 mod watchdog;
 
 use std::io;
@@ -43,7 +47,7 @@ use api::{
 };
 use host::job_log::Reader;
 use precopy::Precopy;
-use prediction::Shape;
+use shape::Shape;
 use watchdog::Watchdog;
 
 pub use prediction::predict;
@@ -192,7 +196,7 @@ impl Driver {
             outputs,
             output_bytes: 0,
             frozen: None,
-            pause: pause::Pause::new(limits.max_downtime),
+            pause: pause::Pause::default(),
             wants_early_files: false,
             precopied: false,
             page_server: None,
@@ -400,7 +404,10 @@ impl Driver {
             Ok(offer) => offer,
             Err(error) => return blocked(&error),
         };
-        self.precopy.shape = Shape::of(&offer, self.job.externals().socket_count());
+        self.precopy.shape = Shape::of(&self.job, &offer);
+        if let Err(done) = self.check_latency() {
+            return done;
+        }
         let packed = pack(&offer).and_then(|process| {
             let Job { shared, sandbox, stdio, .. } = &self.job;
             let spec =
@@ -469,6 +476,7 @@ impl Driver {
             tracing::error!(error = error_chain(&error), "the job did not resume cleanly after an aborted migration");
         }
         self.job.stdio.resume();
+        tracing::info!(downtime = ?self.stats.downtime(), "the job runs on the source");
         if let Err(error) = self.job.shared.limit() {
             tracing::error!(
                 error = format!("{error:#}"),
@@ -484,12 +492,9 @@ impl Driver {
         let outcome = self.outcome.take().expect("the loop ends with an outcome");
         let done = match outcome {
             Ended::Moved { epoch, committed } => {
-                if let Some(committed) = committed {
-                    for (name, duration_us) in committed.steps {
-                        self.stats.target_step(&name, duration_us);
-                    }
-                }
-                return self.depart(epoch).map(Outcome::Left);
+                let steps = committed.map(|committed| committed.steps).unwrap_or_default();
+                steps.iter().for_each(|(name, duration_us)| self.stats.target_step(name, *duration_us));
+                return self.depart(epoch, &steps).map(Outcome::Left);
             }
             Ended::Refused { reason } => MigrationOutcome::refused(self.take_obstacles(reason)),
             Ended::Aborted { reason, epoch } => {
@@ -513,13 +518,14 @@ impl Driver {
 
     /// Finishes a committed migration on the source: reroutes the job's address or becomes its home, and reports the
     /// result.
-    fn depart(self, epoch: u64) -> anyhow::Result<Left> {
+    fn depart(self, epoch: u64, steps: &[(String, u64)]) -> anyhow::Result<Left> {
+        let over = self.over.unwrap_or_else(Instant::now);
+        let measured = self.measured_downtime(over, steps);
         let Job { shared, sandbox, mut links, plane, stdio, home, relays, .. } = self.job;
         let target = self.target;
         // Before the processes are killed, and without waiting for post-copy.
         stdio.leave(&target.name);
         let tree = self.tree.map(Stopped::new);
-        let over = self.over.unwrap_or_else(Instant::now);
         let (left, stopped) = match (home, self.sockets) {
             // The sockets migrated with the job, so forward its packets to the target.
             (None, SocketPlacement::Along) => {
@@ -551,8 +557,9 @@ impl Driver {
         let sent = self.peer.sent_bytes();
         let summary = self.stats.summary(&shared.file.node.name, &target.name, epoch, over, sent);
         let mut summary = api::MigrationSummary::from(summary);
-        (summary.throttled, summary.predicted_downtime) = (self.precopy.throttled, self.precopy.predicted_downtime);
-        let missed = explanation::missed_goal(&summary, self.limits.downtime_goal, self.precopy.largest_part);
+        (summary.throttled, summary.predicted_downtime) =
+            (self.precopy.throttled, Some(self.precopy.predicted.total()));
+        let missed = explanation::missed_goal(&measured, self.limits.downtime_goal);
         let tree = match &left {
             Left::Gone(Some(leftovers)) => leftovers.tree.as_ref(),
             _ => stopped.as_ref().and_then(|(tree, _)| tree.as_ref()),

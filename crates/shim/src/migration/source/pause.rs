@@ -1,20 +1,24 @@
 //! The pause: stops the job and sends its remaining state (the residual), and then the packets that arrive for it.
 
 use std::io;
+use std::net::Shutdown;
 use std::time::{Duration, Instant};
 
+use checkpoint::source::DumpedMemory;
 use handoff::message::{Message, SectionKind};
 use handoff::source::{Event, Extension};
 
-use super::time_limit::{self, TimeLimit};
+use super::breakdown::Breakdown;
+use super::explanation::Timeline;
 use super::{Done, Driver, blocked, explanation, failed, gone};
 use crate::daemon;
 use crate::job::Externals;
 use crate::migration::connection::{Arrival, Peer};
 use crate::migration::queued_packets::PacketSender;
+use crate::migration::time_limit::TimeLimit;
 use crate::migration::{error_chain, pack_image};
 use crate::stdio::StdioImage;
-use api::{Obstacle, SocketPlacement};
+use api::{DowntimeCause, Obstacle, SocketPlacement};
 use netplane::{NetPlane, PendingFreeze};
 
 /// The commit timeout is at least this multiple of the downtime so far. PostgreSQL takes three times as long to restore
@@ -22,6 +26,11 @@ use netplane::{NetPlane, PendingFreeze};
 const COMMIT_TIME_FACTOR: u32 = 8;
 /// Sending an image of up to this size takes less time than starting a thread for it.
 const SMALL_IMAGE_BYTES: usize = 64 << 10;
+/// The source waits for this fraction of a round trip beyond the limit, because the target's abort is due by then, and
+/// a fence takes at least a whole one.
+const GRACE_DIVISOR: u32 = 4;
+/// With more bytes per active connection, the data takes longer than the connections' state.
+const STATE_BYTES_MAX: u64 = 4 << 10;
 
 /// The sockets' image, which the net thread takes and encodes.
 pub(super) type PendingNet = PendingFreeze<Result<Vec<u8>, codec::Error>>;
@@ -34,19 +43,19 @@ enum Unsent {
 }
 
 /// The state of the pause, other than the job's.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Pause {
-    max_downtime: Option<Duration>,
+    timeline: Timeline,
+    /// The size of the sockets' image, once it has been sent.
+    net_bytes: Option<u64>,
+    /// If the image isn't complete by then, the round trips that follow would exceed the limit.
+    image_due: Option<Instant>,
     /// Set from the freeze until the target requests ownership.
     limit: Option<TimeLimit>,
     packets: Option<PacketSender>,
 }
 
 impl Pause {
-    pub fn new(max_downtime: Option<Duration>) -> Pause {
-        Pause { max_downtime, limit: None, packets: None }
-    }
-
     /// Ends the pause on the source. Call this before the plane is resumed.
     pub fn abort(&mut self, plane: &NetPlane) {
         self.limit = None;
@@ -57,6 +66,10 @@ impl Pause {
 
     fn is_overdue(&self) -> bool {
         self.limit.as_ref().is_some_and(TimeLimit::has_passed)
+    }
+
+    fn is_image_late(&self) -> bool {
+        self.image_due.is_some_and(|due| Instant::now() >= due)
     }
 }
 
@@ -105,41 +118,58 @@ impl Driver {
 
     /// The obstacles for a pause that has exceeded its limit.
     pub(super) fn overdue(&self) -> Vec<Obstacle> {
-        let limit = self.pause.max_downtime.unwrap_or_default();
-        // The limit begins slightly before the freeze.
-        let used = self.stats.downtime().max(if self.pause.is_overdue() { limit } else { Duration::ZERO });
-        let mut obstacle = time_limit::exceeded(limit, used, self.stats.phase());
-        obstacle.message += &explanation::predicted(self.precopy.largest_part);
-        vec![obstacle]
+        let (limit, measured) =
+            (self.limits.max_downtime.unwrap_or_default(), self.measured_downtime(Instant::now(), &[]));
+        vec![explanation::aborted(&measured, limit, self.stats.phase())]
     }
 
-    /// Replaces the result of a step if the limit has passed, which may be why the step failed. A permanent obstacle of
+    /// See [`Timeline::finish`].
+    pub(super) fn measured_downtime(&self, end: Instant, steps: &[(String, u64)]) -> Breakdown {
+        self.pause.timeline.finish(end, self.path(), steps, self.socket_cause())
+    }
+
+    /// Whether the work on the sockets is mostly for their data, which is sent or written into kernel sockets.
+    fn socket_cause(&self) -> DowntimeCause {
+        let (sockets, predicted) = (self.precopy.shape.connections, &self.precopy.predicted);
+        let state_bytes = STATE_BYTES_MAX * u64::from(sockets.active_connections) + SMALL_IMAGE_BYTES as u64;
+        let is_data = self.pause.net_bytes.is_some_and(|bytes| bytes > state_bytes && sockets.queued_bytes > 0)
+            || predicted.part(DowntimeCause::SocketData) > predicted.part(DowntimeCause::Sockets);
+        if is_data { DowntimeCause::SocketData } else { DowntimeCause::Sockets }
+    }
+
+    /// Replaces the result of a step if the image is late, which may be why the step failed. A permanent obstacle of
     /// the job's is kept.
     fn unless_overdue(&self, done: Done) -> Done {
         let may_be_timeout =
             |obstacle: &Obstacle| obstacle.transient || ["failed", "files_too_slow"].contains(&obstacle.code.as_str());
         match done {
             Done::Failed(obstacles) if !obstacles.iter().all(may_be_timeout) => Done::Failed(obstacles),
-            _ if self.pause.is_overdue() => Done::Failed(self.overdue()),
+            _ if self.pause.is_image_late() => Done::Failed(self.overdue()),
             done => done,
         }
     }
 
-    /// Starts the limit on the downtime. `acknowledged` is no earlier than the arrival of the last `RoundAck`.
-    fn begin_limit(&mut self, acknowledged: Instant) -> io::Result<()> {
-        let Some(max_downtime) = self.pause.max_downtime else { return Ok(()) };
-        let limit = TimeLimit::begin(max_downtime, self.peer.connection()?)?;
-        let deadline = self.pause.limit.insert(limit).deadline;
-        self.files.set_deadline(deadline);
-        self.tree.iter_mut().for_each(|tree| tree.set_deadline(deadline));
+    /// Starts the limit on the downtime. Each side's deadline leaves time for the round trips that follow its work.
+    fn begin_limit(&mut self) -> io::Result<()> {
+        let Some(max_downtime) = self.limits.max_downtime else { return Ok(()) };
+        let (begun, rtt) = (Instant::now(), self.peer.rtt());
+        let grace = rtt / GRACE_DIVISOR;
+        let limit = TimeLimit::begin(max_downtime.saturating_add(grace), self.peer.connection()?, Shutdown::Write)?;
+        let until_request =
+            (limit.deadline - begun).saturating_sub(grace + self.limits.store_latency.unwrap_or_default());
+        let image_due = begun + until_request.saturating_sub(rtt);
+        (self.pause.limit, self.pause.image_due) = (Some(limit), Some(image_due));
+        self.files.set_deadline(image_due);
+        self.job.plane.set_deadline(image_due);
+        self.tree.iter_mut().for_each(|tree| tree.set_deadline(image_due));
         if self.peer.features().takes_packets {
-            self.peer.send(&Extension::TimeLimit(deadline - acknowledged).message())?;
+            // The target counts from sending its acknowledgement, which leaves half a round trip for its response.
+            self.peer.send(&Extension::TimeLimit(begun - self.precopy.acknowledged + until_request).message())?;
         }
         Ok(())
     }
 
     fn stop_job(&mut self) -> Done {
-        let acknowledged = Instant::now();
         if let Err(reason) = daemon::check(&self.job.shared.file.control) {
             let remedy = "repeat the command when the daemon and the cluster store respond again; see migd doctor";
             return Done::Failed(vec![Obstacle::new("store_unavailable", reason).remedy(remedy.to_owned())]);
@@ -148,24 +178,30 @@ impl Driver {
             // Without it, the packets are forwarded after the commit.
             self.pause.packets = self.job.plane.tun().ok().map(PacketSender::new);
         }
-        if let Err(error) = self.begin_limit(acknowledged).and_then(|()| self.peer.flush()) {
+        if let Err(error) = self.begin_limit().and_then(|()| self.peer.flush()) {
             return Done::Broken(error);
         }
         self.stats.enter("freeze", self.peer.sent_bytes());
         self.job.shared.each_cgroup(host::cgroups::JobCgroup::lift_cpu_limit);
         self.stats.stop(self.peer.sent_bytes());
+        self.pause.timeline.enter(DowntimeCause::Freeze);
         let Some(tree) = &mut self.tree else { return gone() };
         if let Err(error) = tree.freeze() {
             return blocked(&error);
         }
         self.files.begin_last_round();
         // Query the net thread first: it can't respond while it freezes the sockets.
+        self.pause.timeline.enter(DowntimeCause::Sockets);
         let externals = self.job.externals();
+        if self.pause.is_image_late() {
+            return Done::Failed(self.overdue());
+        }
         let stays = self.sockets == SocketPlacement::Home;
         let net = match self.job.plane.begin_freeze_with(stays, self.precopied, |image| image.to_bytes()) {
             Ok(net) => net,
             Err(error) => return failed(error_chain(&error)),
         };
+        self.pause.timeline.enter(DowntimeCause::Processes);
         let frozen = self.job.stdio.freeze(&self.job.sandbox).and_then(|mut image| {
             image.containers = self.job.shared.containers.freeze(&self.job.sandbox)?;
             Ok(image)
@@ -176,6 +212,24 @@ impl Driver {
         };
         self.frozen = Some((net, stdio, externals));
         Done::With(Event::Frozen)
+    }
+
+    fn send_last_pages(&mut self, tree: &mut checkpoint::Source) -> Result<DumpedMemory, Done> {
+        let larger = |one, other| std::cmp::max_by_key(other, one, |cause| self.precopy.predicted.part(*cause));
+        let copying = larger(DowntimeCause::DirtyMemory, DowntimeCause::UntrackedMemory);
+        // The pass alternates between finding and reading pages, so they can't be timed separately.
+        self.pause.timeline.enter(larger(larger(DowntimeCause::PageTables, DowntimeCause::SharedMemory), copying));
+        let before = self.peer.sent_bytes();
+        let mut sink = self.sink(None);
+        let memory = tree.dump_memory(&mut sink);
+        let (sending, broken) = (sink.sending, sink.broken);
+        self.pause.timeline.reassign(copying, sending);
+        self.pause.timeline.note_sent(copying, self.peer.sent_bytes() - before);
+        if let Some(error) = broken {
+            return Err(Done::Broken(error));
+        }
+        let memory = memory.map_err(|error| blocked(&error))?;
+        self.leave_pages(tree, &memory).map(|()| memory)
     }
 
     fn send_residual_of(
@@ -189,18 +243,11 @@ impl Driver {
         if externals.fork_advice_calls != self.precopy.fork_advice_calls {
             tree.forget_mapping_flags();
         }
-        let mut sink = self.sink(None);
-        let memory = tree.dump_memory(&mut sink);
-        if let Some(error) = sink.broken.take() {
-            return Done::Broken(error);
-        }
-        let memory = match memory {
+        let memory = match self.send_last_pages(tree) {
             Ok(memory) => memory,
-            Err(error) => return blocked(&error),
+            Err(done) => return done,
         };
-        if let Err(done) = self.leave_pages(tree, &memory) {
-            return done;
-        }
+        self.pause.timeline.enter(DowntimeCause::Processes);
         // All output must arrive before the image of the standard streams, from which the target continues the log.
         if let Err(error) = self.send_output() {
             return Done::Broken(error);
@@ -215,16 +262,22 @@ impl Driver {
             let image = ready.or_else(|| pending.map(encoded)).expect("the image is ready or pending")?;
             send_network(peer, &image, stdio, sends_sockets)
         };
+        let mut dumped = None;
         let (sent, image) = if is_quick {
             (send(), tree.dump_rest(externals, memory))
         } else {
             std::thread::scope(|scope| {
                 let sent = scope.spawn(send);
                 let image = tree.dump_rest(externals, memory);
+                dumped = Some(Instant::now());
                 let panicked = |_| Err(Unsent::NotEncoded("the thread that sends the sockets panicked".to_owned()));
                 (sent.join().unwrap_or_else(panicked), image)
             })
         };
+        self.pause.net_bytes = sent.as_ref().ok().map(|[_, (_, bytes)]| *bytes);
+        let sockets = self.socket_cause();
+        self.pause.timeline.reassign(sockets, dumped.map_or(Duration::ZERO, |dumped| dumped.elapsed()));
+        self.pause.timeline.note_sent(sockets, self.pause.net_bytes.unwrap_or(0));
         if image.is_ok() {
             self.stats.enter("residual", self.peer.sent_bytes());
         }
@@ -233,25 +286,31 @@ impl Driver {
             Err(Unsent::Broken(error)) => return Done::Broken(error),
             Err(Unsent::NotEncoded(reason)) => return failed(reason),
         };
+        if image.is_ok() && self.pause.is_image_late() {
+            return Done::Failed(self.overdue());
+        }
         let image = image.and_then(|mut image| tree.add_pending_events(&mut image).map(|()| image));
         let (late, image) = match image.and_then(|image| Ok((self.files.late(tree, &image)?, image.to_bytes()))) {
             Ok((late, Ok(image))) => (late, image),
             Ok((_, Err(error))) => return failed(error.to_string()),
             Err(error) => return blocked(&error),
         };
+        self.pause.timeline.note_sent(DowntimeCause::Processes, image.len() as u64);
         let sent = self.peer.send_section(SectionKind::Tree, &image);
         if let Err(error) = sent.and_then(|()| self.peer.flush()) {
             return Done::Broken(error);
         }
         sections.extend([(SectionKind::Tree, image.len() as u64), (SectionKind::Output, self.output_bytes)]);
         if self.files.are_copied() || late.is_some() {
+            self.pause.timeline.enter(DowntimeCause::Files);
             self.stats.enter("files", self.peer.sent_bytes());
-            if let Err(obstacles) = self.files.finish(late) {
+            if let Err(obstacles) = self.files.finish(late, &mut self.peer) {
                 return Done::Failed(obstacles);
             }
         }
         // A slow dump predicts a slow restore. Timing out then would only lengthen the pause.
         self.peer.allow_commit(COMMIT_TIME_FACTOR * self.stats.downtime());
+        self.pause.timeline.enter(DowntimeCause::Restore);
         self.stats.enter("commit", self.peer.sent_bytes());
         Done::With(Event::ResidualSent { sections })
     }

@@ -2,16 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use api::{Channel, DowntimeCause, MigrationEvent, MigrationLimits, Obstacle};
+use api::{Channel, DowntimeCause, MigrationEvent, MigrationLimits};
 use checkpoint::ExternalKey;
 use handoff::message::{Message, SectionKind};
 use handoff::source::Event;
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::breakdown::Breakdown;
 use super::convergence::{Convergence, Round, Step};
 use super::file_rounds::FileRounds;
-use super::prediction::{self, Part, Shape};
 use super::progress::{Outlook, Progress};
+use super::shape::{Path, Shape};
 use super::watchdog::Watchdog;
 use super::{Done, Driver, blocked, explanation, failed, gone};
 use crate::daemon;
@@ -29,6 +30,8 @@ const LANES_DEFAULT_MAX: usize = 4;
 /// The bounds of a throttled thread's longest pause, which is otherwise a third of the downtime goal.
 const THROTTLE_PAUSE_MIN: Duration = Duration::from_millis(2);
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(20);
+/// The last round of files may be shorter than the one before it by this fraction.
+const FILES_UNCERTAINTY: f64 = 0.75;
 
 /// The state of pre-copy.
 pub(super) struct Precopy {
@@ -36,16 +39,16 @@ pub(super) struct Precopy {
     pub lanes: Outgoing,
     pub progress: Progress,
     pub watchdog: Watchdog,
-    convergence: Convergence,
+    pub convergence: Convergence,
     /// The round that the target has yet to acknowledge.
     sent: Option<SentRound>,
     /// When throttling began, and for how long it lasted.
     throttled_since: Option<Instant>,
     pub throttled: Option<Duration>,
     /// The downtime that was predicted when pre-copy ended.
-    pub predicted_downtime: Option<Duration>,
-    /// The largest part of the downtime, as predicted after the latest round.
-    pub largest_part: Option<Part>,
+    pub predicted: Breakdown,
+    /// When the latest `RoundAck` arrived.
+    pub acknowledged: Instant,
     files: FileRounds,
     /// The job's count before the first round.
     pub fork_advice_calls: u64,
@@ -74,8 +77,8 @@ impl Precopy {
             sent: None,
             throttled_since: None,
             throttled: None,
-            predicted_downtime: None,
-            largest_part: None,
+            predicted: Breakdown::default(),
+            acknowledged: Instant::now(),
             fork_advice_calls: 0,
             files: FileRounds::new(limits.downtime_goal),
         }
@@ -107,8 +110,9 @@ impl Driver {
                 tree.dump_sleepers().map_err(|error| blocked(&error))?;
             }
         }
-        // After the switch to post-copy, a round only waits for the target to free its stale pages.
+        // After the switch to post-copy, a round sends no memory, and waits for the target to free its stale pages.
         if self.page_server.is_some() {
+            self.precopy.shape.connections = self.copy_socket_data()?;
             return Ok(());
         }
         let Precopy { progress, convergence, shape, .. } = &mut self.precopy;
@@ -116,49 +120,61 @@ impl Driver {
         let bytes = (bytes as f64 / (1.0 - convergence.expected_ratio())) as u64;
         progress.begin_round(Outlook { round: number, bytes, dirty_bytes_per_second: convergence.dirty_rate() });
         let begun = Instant::now();
-        let mut sink = self.sink(Some(number));
+        let (bytes, sending) = self.copy_memory(tree, Some(number))?;
+        if number == 1 {
+            self.precopy.shape.count(&self.job, tree).map_err(|error| blocked(&error))?;
+            self.send_preview(tree)?;
+            if self.wants_early_files {
+                self.send_early_files(tree)?;
+            }
+        }
+        self.precopy.shape.connections = self.copy_socket_data()?;
+        self.precopy.sent = Some(SentRound { begun, ended: Instant::now(), bytes, sending });
+        Ok(())
+    }
+
+    /// Sends the dirty pages. Returns their size, and the time spent sending.
+    pub(super) fn copy_memory(
+        &mut self,
+        tree: &mut checkpoint::Source,
+        round: Option<u32>,
+    ) -> Result<(u64, Duration), Done> {
+        let mut sink = self.sink(round);
         let result = tree.copy_round(&mut sink);
         let sending = sink.sending;
         if let Some(error) = sink.broken.take() {
             return Err(Done::Broken(error));
         }
         let bytes = result.map_err(|error| blocked(&error))?.bytes;
-        self.peer.flush().map_err(Done::Broken)?;
-        if number == 1 {
-            self.send_preview(tree)?;
-            if self.wants_early_files {
-                self.send_early_files(tree)?;
-            }
-        }
-        self.precopy.sent = Some(SentRound { begun, ended: Instant::now(), bytes, sending });
-        Ok(())
+        self.peer.flush().map(|()| (bytes, sending)).map_err(Done::Broken)
     }
 
     /// Decides what follows the round that the target has just acknowledged. Returns whether that is another round.
     pub(super) fn after_round(&mut self) -> Result<bool, Done> {
+        self.precopy.acknowledged = Instant::now();
+        let (path, sockets) = (self.path(), self.precopy.shape.connections);
         if self.page_server.is_some() {
-            let again = self.files_are_behind() | self.switch_to_post_copy()?;
+            let awaits_sockets = self.precopy.convergence.awaits_sockets(sockets);
+            let again = awaits_sockets | self.files_are_behind() | self.switch_to_post_copy()?;
             return if again { Ok(true) } else { self.end_precopy().map(|()| false) };
         }
         // The state machine rejects an unexpected acknowledgement.
         let (Some(sent), Some(tree)) = (self.precopy.sent.take(), &mut self.tree) else { return Ok(true) };
-        let rtt = self.peer.rtt();
-        let sending = sent.sending + sent.ended.elapsed().saturating_sub(rtt);
-        let dirty = tree.dirty_bytes().map_err(|error| blocked(&error))?;
-        let untracked = tree.untracked_memory().map_err(|error| blocked(&error))?;
-        self.precopy.shape.sleepers = u32::try_from(tree.sleeper_count()).unwrap_or(0);
+        let sending = sent.sending + sockets.sending + sent.ended.elapsed().saturating_sub(path.rtt);
+        let shape = &mut self.precopy.shape;
+        let dirty = shape.scan(tree).map_err(|error| blocked(&error))?;
         let round = Round {
             sent: sent.bytes,
             duration: sent.begun.elapsed(),
             sending,
-            dirty: dirty + untracked.private_bytes,
-            fixed: self.precopy.shape.fixed_downtime(rtt, untracked),
-            avoidable: prediction::hash_time(untracked.interrupted_bytes),
+            dirty: dirty + shape.untracked.private_bytes,
+            sockets,
+            path,
+            fixed: shape.fixed_downtime(path).total(),
+            avoidable: shape.avoidable_downtime(),
         };
         let step = self.precopy.convergence.after_round(round);
         tracing::info!(?round, ?step, "round copied");
-        let copying = if step == Step::PostCopy { Duration::ZERO } else { self.precopy.convergence.transfer_time() };
-        self.precopy.largest_part = Some(self.precopy.shape.largest_part(rtt, untracked, dirty, copying));
         match step {
             Step::Copy => Ok(true),
             Step::Throttle { bytes_per_second } => {
@@ -168,24 +184,31 @@ impl Driver {
                 Ok(true)
             }
             Step::Pause if self.files_are_behind() => Ok(true),
-            Step::Pause => self.end_precopy().map(|()| false),
+            Step::Pause => self.last_pass().and_then(|()| self.end_precopy()).map(|()| false),
             Step::PostCopy => self.switch_to_post_copy().map(|_| true),
-            Step::Refuse => Err(Done::Failed(vec![self.too_slow()])),
+            Step::Refuse => Err(self.refusal(&self.predict_downtime())),
         }
     }
 
     fn end_precopy(&mut self) -> Result<(), Done> {
+        let mut predicted = self.predict_downtime();
+        // The last round of files runs beside the dump, which is about half of the work on the processes.
+        let dump = predicted.part(DowntimeCause::Processes) / 2;
+        let least = if self.files.are_copied() { self.peer.rtt() } else { Duration::ZERO };
+        let files = self.precopy.files.predicted().max(least).saturating_sub(dump);
+        predicted.add(DowntimeCause::Files, files);
+        // The time of a sync varies too much to refuse a migration by one sample.
+        let uncertain = files.saturating_sub(least).mul_f64(FILES_UNCERTAINTY);
+        if self.precopy.convergence.exceeds_limit(predicted.total() - uncertain) {
+            return Err(self.refusal(&predicted));
+        }
+        tracing::info!(shape = ?self.precopy.shape, ?predicted, "pre-copy ends");
         let precopy = &mut self.precopy;
         if let Some(reason) = precopy.watchdog.stop() {
             return Err(Done::Failed(vec![reason]));
         }
         precopy.throttled = precopy.throttled_since.map(|since| since.elapsed());
-        // The last round of files runs beside the dump.
-        let convergence = &precopy.convergence;
-        let downtime = if self.page_server.is_some() { convergence.latest().fixed } else { convergence.downtime() };
-        precopy.predicted_downtime = Some(downtime.max(precopy.files.predicted()));
-        let files = (precopy.files.predicted(), DowntimeCause::Files);
-        precopy.largest_part = precopy.largest_part.map(|part| prediction::larger(part, files));
+        precopy.predicted = predicted;
         self.peer.lift_limits().map_err(Done::Broken)
     }
 
@@ -201,28 +224,41 @@ impl Driver {
         are_behind
     }
 
-    /// The obstacle for a predicted downtime above the limit.
-    fn too_slow(&self) -> Obstacle {
-        let (convergence, limit) = (&self.precopy.convergence, self.limits.max_downtime.unwrap_or_default());
-        let (downtime, cause, remedy) = match convergence.latest().fixed {
-            fixed if fixed > limit => (fixed, "even with no memory left to copy", "raise --max-downtime"),
-            _ => {
-                let remedy = match self.limits.throttle {
-                    true => "raise --max-downtime or --bandwidth, or use --post-copy",
-                    false => "raise --max-downtime, omit --no-throttle, or use --post-copy",
-                };
-                (convergence.downtime(), "because it dirties memory faster than it is copied", remedy)
-            }
-        };
-        let part = explanation::predicted(self.precopy.largest_part);
-        let message = format!("it would be paused for about {downtime:.0?}, {cause}; the limit is {limit:.0?}{part}");
-        Obstacle::new(Obstacle::DOWNTIME_LIMIT, message).remedy(remedy.to_owned())
+    /// The path as the pause will find it.
+    pub(super) fn path(&self) -> Path {
+        // A limited connection says nothing about the link.
+        let bytes_per_second = self.peer.link_rate().filter(|_| self.limits.bandwidth.is_none());
+        Path { rtt: self.peer.rtt(), store_latency: self.limits.store_latency, bytes_per_second }
+    }
+
+    /// The downtime if the job were paused after the latest round, without its files.
+    fn predict_downtime(&self) -> Breakdown {
+        let Precopy { shape, convergence, .. } = &self.precopy;
+        let fixed = shape.fixed_downtime(self.path());
+        if convergence.exceeds_limit(fixed.total()) {
+            // The refusal comes before further rounds have shortened the rest.
+            return fixed;
+        }
+        convergence.downtime(fixed, shape.untracked.private_bytes, self.page_server.is_some())
+    }
+
+    /// Refuses the migration before anything is copied if its round trips alone exceed the limit.
+    pub(super) fn check_latency(&self) -> Result<(), Done> {
+        let is_too_far = self.limits.max_downtime.is_some_and(|limit| self.path().latency() > limit);
+        if is_too_far { Err(self.refusal(&self.predict_downtime())) } else { Ok(()) }
+    }
+
+    fn refusal(&self, predicted: &Breakdown) -> Done {
+        let limit = self.limits.max_downtime.unwrap_or_default();
+        Done::Failed(vec![explanation::refused(predicted, limit, self.limits.throttle)])
     }
 
     /// Opens parallel connections for memory, where they can help.
     fn open_lanes(&mut self) -> std::io::Result<()> {
         let default = || match self.precopy.shape.memory_bytes {
             ..LANES_MIN_BYTES => 1,
+            // Lanes would leave the main connection in slow start until the pause.
+            _ if self.peer.is_distant() => 1,
             _ => (std::thread::available_parallelism().map_or(1, usize::from) / 2).min(LANES_DEFAULT_MAX),
         };
         let count = self.limits.connections.map_or_else(default, usize::from);
@@ -236,6 +272,7 @@ impl Driver {
             link.inspect_err(|error| tracing::warn!(%error, "can't open a parallel connection; using fewer")).ok()
         };
         self.precopy.lanes = Outgoing::open((0..count).map_while(connect).collect(), &mut self.peer)?;
+        self.job.shared.liveness.watch_lanes(self.peer.lane_traffic());
         Ok(())
     }
 

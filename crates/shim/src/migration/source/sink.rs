@@ -17,7 +17,7 @@ use crate::migration::pack;
 pub(super) struct PeerSink<'a> {
     peer: &'a mut Peer,
     lanes: &'a mut Outgoing,
-    /// `None` in the pause.
+    /// `None` after the last round.
     progress: Option<&'a mut Progress>,
     /// The connection's error, stored because the errors of `checkpoint` don't distinguish it from a failure of the
     /// job.

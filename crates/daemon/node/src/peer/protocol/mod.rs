@@ -100,6 +100,9 @@ pub struct Admission {
     /// The job on that node whose anti-affinity is among the obstacles.
     #[serde(default)]
     pub avoided_by: Option<String>,
+    /// How long the cluster store takes to respond to that node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store_latency: Option<std::time::Duration>,
 }
 
 /// Response to [`Ping`](super::request::Ping).
