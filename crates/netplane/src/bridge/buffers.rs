@@ -170,7 +170,7 @@ mod tests {
         let (budget, mut buffer, mut now) = (MemoryBudget::default(), Buffer::new(Size::Minimal), Instant::ZERO);
         let mut size_at = |bytes_per_second: usize| {
             for _ in 0..30 {
-                now = now + PERIOD / 10;
+                now += PERIOD / 10;
                 buffer.note_pulled(now, bytes_per_second / 10, true, &budget, || false);
                 buffer.size = buffer.wanted;
             }
