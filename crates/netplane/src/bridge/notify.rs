@@ -157,7 +157,7 @@ impl Bridge {
                 }
                 result.into()
             }
-            libc::SYS_shutdown => self.call_shutdown(call, key, end).into(),
+            libc::SYS_shutdown => self.call_shutdown(call, key, end).unwrap_or_else(|number| Reply::Done(Err(number))),
             libc::SYS_setsockopt => self.call_setsockopt(call, key, end),
             libc::SYS_getsockopt => self.call_getsockopt(call, key, end),
             libc::SYS_ioctl => self.call_ioctl(call, key),
@@ -416,7 +416,7 @@ impl Bridge {
         self.write_sized(call, call.args[1], call.args[2], &bytes, bytes.len())
     }
 
-    fn call_shutdown(&mut self, call: &Notification, key: SocketKey, end: &OwnedFd) -> Result<(), i32> {
+    fn call_shutdown(&mut self, call: &Notification, key: SocketKey, end: &OwnedFd) -> Result<Reply, i32> {
         let (half, read, write) = match int(call.args[1]) {
             libc::SHUT_RD => (Half::Read, true, false),
             libc::SHUT_WR => (Half::Write, false, true),
@@ -425,7 +425,7 @@ impl Bridge {
         };
         let is_native = self.is_native(key, end);
         let socket = self.sockets.get_mut(&key).ok_or(libc::EBADF)?;
-        match &mut socket.phase {
+        let result = match &mut socket.phase {
             Phase::Connected { id, connected, .. } => {
                 let id = *id;
                 // A later connect(2) must not report the connection as new.
@@ -440,8 +440,9 @@ impl Bridge {
                 if socket.shut_read && socket.shut_write {
                     self.watch_for_close(key, end.as_fd());
                 }
-                // Shut the pair down in the kernel, so that EOF follows the data written so far.
-                unix::shutdown(end.as_fd(), half).map_err(|error| error.raw_os_error().unwrap_or(libc::ENOTCONN))
+                // The caller shuts the pair down itself, so that EOF follows the data written so far. If the bridge did,
+                // a call that a signal or a migration restarts could find its connection finished, and fail.
+                return Ok(Reply::Proceed);
             }
             Phase::Listening { .. } => {
                 if read {
@@ -462,7 +463,8 @@ impl Bridge {
                 unix::shutdown(end.as_fd(), half).map_err(|error| error.raw_os_error().unwrap_or(libc::ENOTCONN))
             }
             _ => Err(libc::ENOTCONN),
-        }
+        };
+        Ok(result.into())
     }
 
     fn call_ioctl(&mut self, call: &Notification, key: SocketKey) -> Reply {

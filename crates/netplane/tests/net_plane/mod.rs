@@ -224,6 +224,13 @@ fn run_readers(lab: &Lab, kinds: &[&str]) {
     assert_eq!(said, expected);
 }
 
+#[test]
+fn a_restarted_shutdown_succeeds() {
+    let lab = Lab::new("restart");
+    let job = lab.job(&["python3", &program("restarted_shutdown.py")]);
+    assert_eq!(text(&finish(job, Duration::from_secs(120))), "0\n");
+}
+
 /// Without the limit, each connection holds 450 KB.
 #[test]
 fn the_limit_on_socket_memory_holds_senders_back_and_loses_nothing() {

@@ -634,6 +634,9 @@ fn socket_image(
     unread: QueuedData,
     written: QueuedData,
 ) -> SocketImage {
+    // A shutdown(2) that was interrupted before it reached the pair will be restarted.
+    let is_writing =
+        matches!(&socket.phase, Phase::Connected { end, connected, .. } if !end.read_hung_up && !connected.finished);
     SocketImage {
         key,
         family: socket.family,
@@ -643,7 +646,7 @@ fn socket_image(
         error: socket.error,
         kept: socket.kept.clone(),
         bound: socket.bound,
-        shut_write: socket.shut_write,
+        shut_write: socket.shut_write && !is_writing,
         shut_read: socket.shut_read,
         former_port: socket.former_port,
         former_peer: socket.former_peer,
