@@ -15,7 +15,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The bytes per period for which a buffer gets the default size, and the large one.
 const MODERATE_BYTES: usize = 256 << 10;
 const FAST_BYTES: usize = 1 << 20;
-/// The unread data of a pair is measured whenever this much has been written.
+/// The unread data of a slow pair is measured whenever this much has been written.
 const MEASURE_BYTES: u64 = 64 << 10;
 /// See [`Size::Minimal`].
 pub(super) const MINIMAL_BYTES: usize = 8 << 10;
@@ -139,8 +139,9 @@ impl Buffer {
 
     /// Records that this part of the stream was written to our end.
     pub fn note_pushed(&mut self, now: Instant, ours: BorrowedFd<'_>, offsets: Range<u64>, budget: &MemoryBudget) {
-        self.count(now, (offsets.end - offsets.start) as usize);
-        if offsets.start / MEASURE_BYTES != offsets.end / MEASURE_BYTES {
+        let is_fast = self.count(now, (offsets.end - offsets.start) as usize) >= FAST_BYTES;
+        let step = if is_fast { Size::Large.bytes() as u64 } else { MEASURE_BYTES };
+        if offsets.start / step != offsets.end / step {
             self.measure_unread(ours, budget);
         }
     }

@@ -129,8 +129,8 @@ pub(super) struct End {
     pub(super) readable: bool,
     /// The pair has space. After clearing this, call [`End::watch_for_room`].
     pub(super) writable: bool,
-    /// EPOLLOUT is enabled for this end.
-    room_watched: bool,
+    /// While EPOLLOUT is enabled for this end, the value of `written` when the pair was last full.
+    last_full: Option<u64>,
     /// EPOLLRDHUP: the program shut down writing or closed its end.
     pub(super) read_hung_up: bool,
     /// EPOLLHUP: the program closed its end, or both directions are shut down.
@@ -179,7 +179,7 @@ impl End {
             fd,
             readable: false,
             writable: true,
-            room_watched: false,
+            last_full: None,
             read_hung_up: false,
             hung_up: false,
             perhaps_closed: false,
@@ -254,15 +254,24 @@ impl End {
         self.to_program.memory() + self.from_program.memory()
     }
 
-    /// Enables EPOLLOUT if the pair is full. It stays enabled, because a pair that was full once is likely to fill
-    /// again.
+    /// Enables EPOLLOUT if the pair is full. It stays enabled for a while, because the pair is likely to fill again.
     pub(super) fn watch_for_room(&mut self, epoll: &Epoll, key: SocketKey) {
-        if self.writable || self.room_watched {
+        /// After this much data without a full pair, the program's reads stop causing events.
+        const WATCH_BYTES: u64 = 2 << 20;
+        if self.writable {
+            if self.last_full.take_if(|at| self.written - *at > WATCH_BYTES).is_some() {
+                // Further events would be harmless.
+                let _ = epoll.modify(self.fd.as_fd(), key.0, WATCHED);
+            }
+            return;
+        }
+        if let Some(at) = &mut self.last_full {
+            *at = self.written;
             return;
         }
         // If there is room already, that causes an event as well.
         match epoll.modify(self.fd.as_fd(), key.0, WATCHED | Interest::OUT) {
-            Ok(()) => self.room_watched = true,
+            Ok(()) => self.last_full = Some(self.written),
             Err(error) => {
                 tracing::error!(%error, %key, "can't watch a socket pair for room; trying again with the next packet");
                 self.writable = true;

@@ -375,6 +375,7 @@ fn push(stack: &mut Stack, now: Instant, id: SocketId, end: &mut End, shut_read:
             Err(error) => match error.kind() {
                 ErrorKind::WouldBlock => {
                     let Some(size) = end.to_program.grow(now, &stack.budget, || stack.is_looped(id)) else {
+                        end.to_program.measure_unread(end.fd.as_fd(), &stack.budget);
                         end.writable = false;
                         return Pushed::Pending;
                     };
