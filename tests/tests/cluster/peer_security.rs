@@ -19,9 +19,11 @@ use tests::{Fixture, Setup};
 
 /// A string that occurs many times in a job's memory, and nowhere else.
 const SECRET: &[u8] = b"wjtjcmf!up!opcpez!cvu!uif!kpc";
-/// Computes the secret at run time, so that the command line doesn't contain it.
+/// Computes the secret at run time, so that the command line doesn't contain it. The memory around it is random,
+/// because a migration may compress it.
 const KEEPER: &str = "secret = bytes(b + 1 for b in b'visible to nobody but the job')\n\
-    memory = secret * 200000\n\
+    import os\n\
+    memory = b''.join(secret + os.urandom(4096) for _ in range(2000))\n\
     print('ready', flush=True)\n\
     import time\n\
     while True: time.sleep(1)";
@@ -72,7 +74,7 @@ fn secret_is_seen(plain: bool) -> bool {
     let wires = ["A", "B"].map(|node| Wire::tap(&fixture, node));
     let _ = fixture.move_job("keeper", "A", "B");
     let seen = wires.map(Wire::finish);
-    let least = 200_000 * SECRET.len() as u64;
+    let least = 2000 * 4096;
     assert!(seen.iter().any(|(bytes, _)| *bytes >= least), "the memory did not pass: {seen:?}");
     seen.iter().any(|(_, found)| *found)
 }

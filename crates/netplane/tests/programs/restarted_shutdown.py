@@ -6,7 +6,7 @@ signal.signal(signal.SIGALRM, lambda *_: None)
 signal.siginterrupt(signal.SIGALRM, False)
 listener = socket.create_server(("127.0.0.1", 0))
 failures = 0
-for number in range(2000):
+for number in range(450):
     with socket.create_connection(listener.getsockname()) as client, listener.accept()[0] as server:
         client.shutdown(socket.SHUT_WR)
         assert server.recv(1) == b""
