@@ -1,5 +1,7 @@
 //! The serializer for packed images.
 
+use std::time::Instant;
+
 use serde::ser::{self, Serialize};
 
 use crate::failure::Failure;
@@ -7,6 +9,8 @@ use crate::{Error, HEADER_LEN, MAGIC, marker};
 
 /// Slots in the shape cache, which is indexed by a hash of a struct's name and field count.
 const SHAPE_CACHE_SLOTS: usize = 256;
+/// The clock is read whenever this much has been written.
+const CLOCK_STEP_BYTES: usize = 64 << 10;
 
 /// Builds an image.
 pub(crate) struct Encoder {
@@ -15,14 +19,27 @@ pub(crate) struct Encoder {
     variants: Vec<&'static str>,
     /// The shape cache. An entry is only a hint: every field name is still compared.
     shape_cache: Box<[u16; SHAPE_CACHE_SLOTS]>,
+    deadline: Option<Instant>,
+    /// The length of `out` at which the deadline is checked next.
+    check_at: usize,
 }
 
 impl Encoder {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(deadline: Option<Instant>) -> Self {
         let mut out = Vec::with_capacity(4096);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&[0; 8]);
-        Encoder { out, shapes: Vec::new(), variants: Vec::new(), shape_cache: Box::new([0; SHAPE_CACHE_SLOTS]) }
+        let shape_cache = Box::new([0; SHAPE_CACHE_SLOTS]);
+        Encoder { out, shapes: Vec::new(), variants: Vec::new(), shape_cache, deadline, check_at: CLOCK_STEP_BYTES }
+    }
+
+    #[cold]
+    fn check_time(&mut self) -> Result<(), Failure> {
+        self.check_at = self.out.len() + CLOCK_STEP_BYTES;
+        match self.deadline {
+            Some(deadline) if Instant::now() >= deadline => Err(Error::Custom("the deadline has passed".into()).into()),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the image: header, body and tables.
@@ -155,6 +172,9 @@ impl Counted<'_> {
     }
 
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Failure> {
+        if self.encoder.out.len() >= self.encoder.check_at {
+            self.encoder.check_time()?;
+        }
         self.count += 1;
         value.serialize(&mut *self.encoder)
     }

@@ -29,6 +29,8 @@ mod failure;
 mod marker;
 mod unknown_fields;
 
+use std::time::Instant;
+
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
@@ -100,7 +102,15 @@ pub fn is_packed(bytes: &[u8]) -> bool {
 /// # Errors
 /// The format doesn't support the type, or its `Serialize` implementation fails.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, Error> {
-    let mut encoder = encode::Encoder::new();
+    encode_before(value, None)
+}
+
+/// Writes `value` as an image, unless `deadline` passes first.
+///
+/// # Errors
+/// As [`to_vec`], or [`Error::Custom`] between two elements of a collection once the deadline has passed.
+pub fn encode_before<T: Serialize + ?Sized>(value: &T, deadline: Option<Instant>) -> Result<Vec<u8>, Error> {
+    let mut encoder = encode::Encoder::new(deadline);
     value.serialize(&mut encoder)?;
     Ok(encoder.finish())
 }

@@ -238,3 +238,10 @@ fn depth_is_limited() {
     from_slice::<serde::de::IgnoredAny>(&bytes).expect("the value is skipped");
     assert_eq!(from_slice::<Vec<u8>>(b"").expect_err("no image"), Error::Magic);
 }
+
+#[test]
+fn a_long_image_is_abandoned_at_its_deadline() {
+    let (value, now) = (vec!["x".repeat(1000); 1000], std::time::Instant::now());
+    assert!(codec::encode_before(&value, Some(now)).is_err());
+    assert_eq!(codec::encode_before(&value, Some(now + std::time::Duration::from_secs(3600))), codec::to_vec(&value));
+}

@@ -99,7 +99,22 @@ impl Stack {
     /// them.
     #[must_use]
     pub fn freeze_changed(&self, now: Instant) -> StackImage {
-        self.image(now, Slab::default(), Some(self.sockets.rest()))
+        self.image(now, Slab::default(), self.sockets.rest(|| true))
+    }
+
+    /// [`Stack::freeze_changed`] if `changed_only`, and otherwise [`Stack::freeze`], for a caller with a deadline. Returns
+    /// `None` as soon as `may_continue`, which is called before each socket is copied, returns false.
+    #[must_use]
+    pub fn try_freeze(
+        &self,
+        now: Instant,
+        changed_only: bool,
+        may_continue: impl FnMut() -> bool,
+    ) -> Option<StackImage> {
+        Some(match changed_only {
+            true => self.image(now, Slab::default(), Some(self.sockets.rest(may_continue)?)),
+            false => self.image(now, self.sockets.clone_while(may_continue)?, None),
+        })
     }
 
     fn image(&self, now: Instant, copied: Slab<Socket>, rest: Option<PartialSlab<Socket>>) -> StackImage {

@@ -103,13 +103,8 @@ impl Stack {
         })
     }
 
-    /// Calls `freeze`, which is [`Stack::freeze`] or [`Stack::freeze_changed`], so that its image omits the content of
-    /// these [queues](Stack::queue).
-    pub fn omitting(
-        &mut self,
-        queues: &[(SocketId, Direction)],
-        freeze: impl FnOnce(&Stack) -> StackImage,
-    ) -> StackImage {
+    /// Calls `freeze`, such as [`Stack::freeze`], so that its image omits the content of these [queues](Stack::queue).
+    pub fn omitting<T>(&mut self, queues: &[(SocketId, Direction)], freeze: impl FnOnce(&Stack) -> T) -> T {
         let take = |&(id, direction): &(SocketId, Direction)| {
             self.queue(id, direction)?;
             Some((id, direction, self.socket_mut(id)?.ring_mut(direction)?.take_content()))

@@ -156,18 +156,24 @@ impl<T> Slab<T> {
         0..u32::try_from(self.places.len()).unwrap_or(u32::MAX)
     }
 
-    /// Clones the slab without its pre-copied values.
-    pub(crate) fn rest(&self) -> PartialSlab<T>
+    /// Clones the slab, unless `may_continue` returns false before one of the slots.
+    pub(crate) fn clone_while(&self, mut may_continue: impl FnMut() -> bool) -> Option<Slab<T>>
+    where
+        T: Clone,
+    {
+        let places = self.places.iter().map(|place| may_continue().then(|| place.clone())).collect::<Option<_>>()?;
+        Some(Slab { places, free: self.free.clone(), precopied: self.precopied.clone() })
+    }
+
+    /// Like [`Slab::clone_while`], without the pre-copied values.
+    pub(crate) fn rest(&self, mut may_continue: impl FnMut() -> bool) -> Option<PartialSlab<T>>
     where
         T: Clone,
     {
         let (precopied, others): (Vec<_>, Vec<_>) = self.indices().partition(|index| self.precopied(*index).is_some());
-        PartialSlab {
-            places: self.indices().end,
-            precopied,
-            others: others.into_iter().map(|index| (index, self.places[index as usize].clone())).collect(),
-            free: self.free.clone(),
-        }
+        let copy = |index| may_continue().then(|| (index, self.places[index as usize].clone()));
+        let others = others.into_iter().map(copy).collect::<Option<_>>()?;
+        Some(PartialSlab { places: self.indices().end, precopied, others, free: self.free.clone() })
     }
 
     /// Rebuilds a slab from `rest` and the copies that it refers to, which are marked as pre-copied. Fails with the
@@ -239,9 +245,9 @@ mod tests {
         copies.add(4000, 0, 1);
         copies.add(u32::MAX, 0, 1);
         assert!(copies.places.is_empty());
-        assert_eq!(Slab::complete(slab.rest(), copies.clone()).err(), Some(0));
+        assert_eq!(Slab::complete(slab.rest(|| true).unwrap(), copies.clone()).err(), Some(0));
         (0..5000).rev().filter(|index| *index != 4000).chain([4000]).for_each(|index| copies.add(index, 0, index));
-        let whole = Slab::complete(slab.rest(), copies).expect("all are there");
+        let whole = Slab::complete(slab.rest(|| true).unwrap(), copies).expect("all are there");
         assert!(whole.iter().eq(slab.iter()));
     }
 }

@@ -106,3 +106,16 @@ fn an_image_with_omitted_queues_thaws_only_with_their_copies() {
     }
     finish(&mut pair, &mut uploads, &data);
 }
+
+#[test]
+fn a_freeze_is_abandoned_between_two_sockets() {
+    let mut pair = Pair::new(3, Link::default());
+    open(&mut pair, 5);
+    let (now, stack) = (pair.now, pair.stack(Side::A));
+    for changed_only in [false, true] {
+        let mut allowed = 0..2;
+        assert!(stack.try_freeze(now, changed_only, || allowed.next().is_some()).is_none());
+        let whole = if changed_only { stack.freeze_changed(now) } else { stack.freeze(now) };
+        assert_eq!(codec::to_vec(&stack.try_freeze(now, changed_only, || true)), codec::to_vec(&whole));
+    }
+}
