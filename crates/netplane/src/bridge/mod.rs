@@ -49,7 +49,7 @@ mod recorded;
 pub(crate) mod shard;
 pub(crate) mod sockaddr;
 mod socket;
-mod socket_level;
+pub(super) mod socket_level;
 mod stream;
 mod table;
 pub(crate) mod takeover;

@@ -7,6 +7,8 @@
 //! | `descriptors`, `decode`, `describe` | find and read the sockets |
 //! | `dump`, `restore` | the two conversions |
 //! | `queues` | copies queued data before the pause |
+//! | `unsent` | keeps the send queues of slow clients short |
+//! | `trapped` | finds the socket of a trapped call |
 //! | `takeover` | passes the listeners' ports to a new version of the job |
 //!
 //! The pump still has a bridge and a stack, both without sockets. They serve the remaining trapped calls, ICMP and fragments, and
@@ -21,6 +23,8 @@ pub(crate) mod path;
 mod queues;
 mod restore;
 pub(crate) mod takeover;
+mod trapped;
+mod unsent;
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -38,6 +42,7 @@ use sys::net::kernel_tcp::{Inspector, Loopback};
 use self::cookies::Cookies;
 use self::descriptors::Descriptors;
 use self::path::{Mode, Path, Selector};
+use self::trapped::NamespaceCookie;
 use crate::bridge::Scan;
 use crate::error::NetError;
 use crate::eth0::namespace;
@@ -48,6 +53,7 @@ pub(crate) struct KernelTcp {
     pub(crate) cookies: Cookies,
     inspector: Inspector,
     loopback: Loopback,
+    namespace: NamespaceCookie,
     /// The PID of the job's init.
     pub(crate) init: Option<i32>,
     /// The job's UID.
@@ -91,9 +97,15 @@ impl KernelTcp {
             // A repaired socket would ignore the congestion marks that it has promised to echo.
             std::fs::write("/proc/sys/net/ipv4/tcp_ecn", "0")?;
             let orphan_retries = File::create("/proc/sys/net/ipv4/tcp_orphan_retries")?;
-            Ok((Inspector::new()?, Loopback::attach()?, Cookies::attach()?, orphan_retries))
+            Ok((
+                Inspector::new()?,
+                Loopback::attach()?,
+                Cookies::attach()?,
+                NamespaceCookie::current()?,
+                orphan_retries,
+            ))
         });
-        let (inspector, loopback, cookies, orphan_retries) =
+        let (inspector, loopback, cookies, namespace, orphan_retries) =
             inside.map_err(NetError::io("start the kernel TCP engine"))?;
         loopback.set_blocked(true);
         let engine = KernelTcp {
@@ -101,6 +113,7 @@ impl KernelTcp {
             cookies,
             inspector,
             loopback,
+            namespace,
             init: None,
             user,
             descriptors: Arc::default(),

@@ -407,6 +407,7 @@ impl Pump {
             self.calls_waiting = false;
             self.serve(now);
             self.bridge.handle_next_call(|seccomp, call| {
+                self.kernel.iter().for_each(|kernel| kernel.limit_unsent_data(call));
                 self.takeover.as_mut().is_some_and(|it| it.handle_call(seccomp, call))
             });
         }

@@ -95,6 +95,10 @@ impl Repair<'_> {
             }
             _ => {}
         }
+        if !it.written.bytes.is_empty() {
+            // The socket's or the namespace's limit on unsent data would keep the queue from being filled.
+            self.set(libc::TCP_NOTSENT_LOWAT, i32::MAX)?;
+        }
         self.size_buffers(2 * it.unread.bytes.len(), it.written.bytes.len() + RECEIVE_BUFFER)?;
         let first = it.snd_una.wrapping_sub((it.state == State::FinWait2).into());
         self.establish(first, connect)?;
@@ -125,13 +129,16 @@ impl Repair<'_> {
         self.set_windows(it.rcv_nxt, (it.snd_wnd, it.snd_wnd.max(WINDOW)), it.rcv_wnd)
     }
 
-    /// Queues the segments that the source has never sent. The socket must have left repair mode.
+    /// Queues the segments that the source has never sent. The socket must have left repair mode, and needs its options afterwards.
     pub fn resume(&self) -> io::Result<()> {
         let it = self.connection;
         if it.state == State::SynSent {
             self.connect()?;
         }
-        self.write(self.sent()..it.written.bytes.len())?;
+        if !it.written.bytes.is_empty() {
+            self.write(self.sent()..it.written.bytes.len())?;
+            self.set(libc::TCP_NOTSENT_LOWAT, 0)?;
+        }
         if it.is_write_shut() && it.state != State::FinWait2 && it.outstanding <= it.written.bytes.len() {
             unix::shutdown(self.fd, Half::Write)?;
         }

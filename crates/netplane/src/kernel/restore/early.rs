@@ -34,7 +34,7 @@ impl Early {
         let fits = |earlier: &ProgramSocket| {
             // Options can't be unset, and these would keep the queues from being filled.
             let tcp = &socket.options.tcp;
-            let is_plain = !tcp.cork && tcp.notsent_lowat == 0 && tcp.receive_buffer.is_none();
+            let is_plain = !tcp.cork && tcp.receive_buffer.is_none();
             let is_bound =
                 matches!(&earlier.endpoint, Endpoint::Connection(earlier) if earlier.local == connection.local);
             earlier.options == socket.options && is_plain && is_bound

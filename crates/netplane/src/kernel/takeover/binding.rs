@@ -19,7 +19,7 @@ use crate::bridge::sockaddr::{Family, Given, Purpose};
 pub(super) const SHARED: Reuse = Reuse { address: true, port: true };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Binding {
+pub(in crate::kernel) struct Binding {
     pub address: SocketAddr,
     family: Family,
     is_v6_only: bool,

@@ -2,12 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 
-use libc::SOL_SOCKET;
-use sys::Pid;
 use sys::process::seccomp::{self, Notification};
-use sys::process::{pidfd_getfd, pidfd_open_thread};
 use sys::socket::{self, unix};
 
 use super::binding::Binding;
@@ -15,18 +12,17 @@ use super::listeners::Listeners;
 use super::owners::Owners;
 use crate::bridge::notify::{int, may_bind};
 use crate::bridge::sockaddr;
+use crate::kernel::trapped::NamespaceCookie;
 
 pub(super) struct Calls {
-    /// Identifies the job's network namespace.
-    namespace: u64,
+    namespace: NamespaceCookie,
     /// The inodes of the sockets whose bind(2) succeeded, but was interrupted by a signal and will be restarted.
     undelivered: BTreeSet<u64>,
 }
 
 impl Calls {
     pub fn new() -> io::Result<Calls> {
-        let own = socket::socket(libc::AF_INET, libc::SOCK_STREAM, 0)?;
-        Ok(Calls { namespace: socket::namespace_cookie(own.as_fd())?, undelivered: BTreeSet::new() })
+        Ok(Calls { namespace: NamespaceCookie::current()?, undelivered: BTreeSet::new() })
     }
 
     /// Returns whether the call was handled. The kernel executes all others, including those with invalid arguments.
@@ -37,7 +33,8 @@ impl Calls {
         listeners: &mut Listeners,
         owners: &Owners,
     ) -> bool {
-        let Some((inode, duplicate)) = self.socket_of(call) else { return false };
+        let Some(duplicate) = self.namespace.socket_of(call) else { return false };
+        let Ok(inode) = unix::inode(duplicate.as_fd()) else { return false };
         let (socket, party) = (duplicate.as_fd(), owners.lineage.party(call.thread.cast_unsigned()));
         let is_bind = call.number == libc::SYS_bind;
         let address =
@@ -64,17 +61,6 @@ impl Calls {
             self.undelivered.insert(inode);
         }
         true
-    }
-
-    /// The inode and a duplicate of the socket, if the call binds a TCP socket of this namespace or makes it a listener.
-    fn socket_of(&self, call: &Notification) -> Option<(u64, OwnedFd)> {
-        let (libc::SYS_bind | libc::SYS_listen) = call.number else { return None };
-        let thread = pidfd_open_thread(Pid::from_raw(call.thread)).ok()?;
-        let socket = pidfd_getfd(thread.as_fd(), int(call.args[0])).ok()?;
-        let has = |name, value| socket::int_option(socket.as_fd(), SOL_SOCKET, name).ok() == Some(value);
-        let is_tcp = has(libc::SO_TYPE, libc::SOCK_STREAM) && has(libc::SO_PROTOCOL, libc::IPPROTO_TCP);
-        let is_here = socket::namespace_cookie(socket.as_fd()).ok()? == self.namespace;
-        (is_tcp && is_here && has(libc::SO_ACCEPTCONN, 0)).then_some((unix::inode(socket.as_fd()).ok()?, socket))
     }
 }
 

@@ -14,7 +14,7 @@
 //! | `owners` | finds the descriptors of sockets |
 //! | `probes` | tests whether the new version accepts connections |
 
-mod binding;
+pub(super) mod binding;
 mod calls;
 mod listeners;
 mod local_clients;
