@@ -104,3 +104,11 @@ impl SocketPairPool {
         self.create_pairs(keys)
     }
 }
+
+impl crate::NetImage {
+    #[doc(hidden)]
+    #[deprecated(note = "use `fetch_stack`")]
+    pub fn fetch_sockets(&mut self, home: &HomeConnection, epoch: u64, limit: std::time::Duration) -> io::Result<()> {
+        self.fetch_stack(home, epoch, limit, &mut || Ok(()))
+    }
+}

@@ -3,6 +3,8 @@
 use std::io;
 use std::time::Instant;
 
+use netstack::{Stack, StackImage};
+
 use crate::queues::Ledger;
 
 #[derive(Debug, Default)]
@@ -21,5 +23,10 @@ impl Freeze {
             Some(deadline) if Instant::now() >= deadline => Err(io::ErrorKind::TimedOut.into()),
             _ => Ok(()),
         }
+    }
+
+    /// Takes a stack's image, or fails at the deadline.
+    pub fn image_of(&self, stack: &Stack, now: netstack::Instant) -> io::Result<StackImage> {
+        stack.try_freeze(now, self.changed_only, || self.check_time().is_ok()).ok_or(io::ErrorKind::TimedOut.into())
     }
 }

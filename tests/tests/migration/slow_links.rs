@@ -5,6 +5,7 @@ use std::time::Duration;
 use lab::Shaping;
 use tests::Setup;
 use tests::python::{Python, expect};
+use tests::streams::{JOB, Pace, Streams, Transfer};
 
 /// Moves a job that keeps overwriting `store` with as much as the link carries in 12 seconds.
 fn move_while_rewriting(store: &str, options: &[&str]) {
@@ -40,4 +41,21 @@ fn the_commit_waits_for_memory_that_is_still_being_sent() {
 #[ignore = "slow: the pause must outlast the timeouts of both shims"]
 fn the_pause_waits_for_files_that_are_still_being_sent() {
     move_while_rewriting("open('/srv/data/file', 'w+b')", &["-v", "/srv/data"]);
+}
+
+#[test]
+#[ignore = "slow: the fetch must outlast the timeouts of both shims"]
+fn the_pause_waits_for_sockets_that_are_still_being_fetched_from_their_home() {
+    const CLIENTS: u64 = 64;
+    let fixture = Setup::default().nodes(3).up();
+    let streams = Streams::start(&fixture, "user");
+    let download = Transfer { download: 0..1 << 20, client_reads: Pace::steady(0), ..Transfer::default() };
+    streams.verify_after(&fixture, streams.load(&fixture, CLIENTS, download), || {
+        streams.wait_until_queued(&fixture, CLIENTS * 32_000);
+        fixture.move_process(JOB, "A", "B");
+        fixture.sh("A", "tc qdisc replace dev eth0 root tbf rate 3mbit burst 16kb latency 20ms");
+        let downtime = Duration::from_micros(fixture.move_job(JOB, "B", "C").summary.downtime_us);
+        assert!(downtime > Duration::from_secs(8), "the pause took only {downtime:?}");
+        fixture.sh("A", "tc qdisc del dev eth0 root");
+    });
 }

@@ -50,21 +50,29 @@ impl HomeConnection {
     /// buffered non-TCP packets from sequence number `packet` on, with their numbers.
     ///
     /// # Errors
-    /// The home refuses, the connection fails, or `limit` expires.
+    /// The home refuses, the connection fails, or nothing arrives for `limit`.
     pub fn fetch(&self, epoch: u64, packet: u64, limit: Duration) -> io::Result<(StackImage, Vec<(u64, Packet)>)> {
-        self.fetch_with_flows(epoch, packet, limit).map(|(stack, packets, _)| (stack, packets))
+        self.fetch_all(epoch, packet, limit, &mut || Ok(())).map(|(stack, packets, _)| (stack, packets))
     }
 
-    /// Like [`HomeConnection::fetch`], and also returns the job's translated flows.
-    pub(crate) fn fetch_with_flows(&self, epoch: u64, packet: u64, limit: Duration) -> io::Result<Fetched> {
+    /// Also returns the job's translated flows. See [`crate::NetImage::fetch_stack`].
+    pub(crate) fn fetch_all(
+        &self,
+        epoch: u64,
+        packet: u64,
+        stall_timeout: Duration,
+        on_progress: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<Fetched> {
         let mut relay = self.relay.lock().unwrap_or_else(PoisonError::into_inner);
         relay.outgoing.push(&Frame::Call { number: 0, call: Call::Image { epoch, packet } });
         let (mut image, mut flows) = (Vec::new(), Vec::new());
         let mut packets = Vec::new();
-        let deadline = Instant::now() + limit;
+        let mut deadline = Instant::now() + stall_timeout;
         loop {
             relay.flush();
             while relay.fill() {
+                on_progress()?;
+                deadline = Instant::now() + stall_timeout;
                 while let Some(frame) = relay.incoming.next() {
                     match frame.map_err(invalid)? {
                         Frame::Piece { bytes } => image.extend_from_slice(bytes),

@@ -24,7 +24,7 @@ use crate::error::NetError;
 
 type Result<T> = std::result::Result<T, SocketError>;
 
-/// How long to wait for a response before the home node is considered lost. This detects a crashed machine.
+/// How long to wait for a response, while the connection carries nothing, before the home node is considered lost. This detects a crashed machine.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum bytes read from the relay connection before sockets are served.
 const READ_BYTES_PER_ROUND: usize = 4 << 20;
@@ -353,13 +353,17 @@ impl RemoteStack {
         self.next_call += 1;
         self.report_taken();
         self.relay.outgoing.push(&Frame::Call { number, call });
-        let deadline = Time::now() + CALL_TIMEOUT;
+        let (mut deadline, mut carried) = (Time::now() + CALL_TIMEOUT, self.relay.totals());
         loop {
             self.relay.flush();
             while self.relay.fill() {
                 if let Some(response) = self.handle_frames(Some(number)) {
                     return Some(response);
                 }
+            }
+            // On a slow link, the call and its response wait behind the sockets' data.
+            if std::mem::replace(&mut carried, self.relay.totals()) != carried {
+                deadline = Time::now() + CALL_TIMEOUT;
             }
             let left = deadline.saturating_duration_since(Time::now());
             if left.is_zero() {

@@ -3,7 +3,7 @@
 pub(crate) mod preview;
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
@@ -38,13 +38,19 @@ impl NetImage {
     }
 
     /// Completes the image of a home-routed job with the sockets from its home node, which freezes them for the owner
-    /// with `epoch`.
+    /// with `epoch`. `on_progress` is called whenever a part has arrived, and ends the fetch by failing.
     ///
     /// # Errors
     /// As [`HomeConnection::fetch`].
-    pub fn fetch_sockets(&mut self, home: &HomeConnection, epoch: u64, limit: Duration) -> io::Result<()> {
+    pub fn fetch_stack(
+        &mut self,
+        home: &HomeConnection,
+        epoch: u64,
+        stall_timeout: Duration,
+        on_progress: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<()> {
         let packet = self.away.as_ref().map_or(0, RemoteStackImage::packet);
-        let (stack, packets, flows) = home.fetch_with_flows(epoch, packet, limit)?;
+        let (stack, packets, flows) = home.fetch_all(epoch, packet, stall_timeout, on_progress)?;
         (self.stack, self.packets, self.bridge.edge.flows) = (Some(Box::new(stack)), packets, flows);
         Ok(())
     }
@@ -54,7 +60,15 @@ impl NetImage {
     /// # Errors
     /// A value can't be encoded.
     pub fn to_bytes(&self) -> Result<Vec<u8>, codec::Error> {
-        codec::to_vec(self)
+        self.encode_before(None)
+    }
+
+    /// Encodes the image, unless `deadline` passes first.
+    ///
+    /// # Errors
+    /// As [`codec::encode_before`].
+    pub fn encode_before(&self, deadline: Option<Instant>) -> Result<Vec<u8>, codec::Error> {
+        codec::encode_before(self, deadline)
     }
 
     /// Decodes the output of [`NetImage::to_bytes`].

@@ -142,7 +142,7 @@ impl KernelTcp {
         unowned.iter().for_each(|connection| mirror.import_unowned(now, connection));
         self.cookies.last_sent().into_iter().for_each(|sent_at| mirror.expect_cookies(sent_at));
         mirror.copy_unowned(stack);
-        let image = if changed_only { mirror.freeze_changed(now) } else { mirror.freeze(now) };
+        let image = freeze.image_of(mirror, now)?;
         // Freeing thousands of sockets can wait for the end of the pause.
         self.spent = Some(precopy);
         Ok(image)

@@ -1,6 +1,6 @@
 //! Pre-copy and freeze of the sockets, for either engine.
 
-use netstack::{SocketId, Stack};
+use netstack::SocketId;
 use sys::net::kernel_tcp::Record;
 
 use super::Pump;
@@ -78,8 +78,8 @@ impl Pump {
                 Some(Box::new(image.map_err(NetError::io("dump the kernel sockets"))?))
             }
             (None, Some(stack)) if !stays => {
-                let image = if freeze.changed_only { Stack::freeze_changed } else { Stack::freeze };
-                Some(Box::new(stack.omitting(&copied.in_stack, |stack| image(stack, now))))
+                let image = stack.omitting(&copied.in_stack, |stack| freeze.image_of(stack, now));
+                Some(Box::new(image.map_err(NetError::io("freeze the sockets"))?))
             }
             _ => None,
         };

@@ -27,6 +27,8 @@ pub struct Features {
     pub signal_actions: bool,
     /// Queued socket data may be sent during pre-copy, and be omitted from the image.
     pub queued_data: bool,
+    /// The source waits for a target that reports progress.
+    pub heartbeats: bool,
 }
 
 impl Features {
@@ -42,6 +44,7 @@ impl Features {
             baseline: true,
             signal_actions: true,
             queued_data: true,
+            heartbeats: true,
         }
     }
 

@@ -4,7 +4,8 @@
 //!   file.
 //! * [`connection`] frames the messages, [`features`] negotiates extensions, and [`liveness`] detects a dead target.
 //! * On the source, [`files`] coordinates file copying, and [`queued_packets`] passes on the pause's packets.
-//! * On the target, [`sections`] assembles the image, and [`network`] rebuilds the job's network.
+//! * On the target, [`sections`] assembles the image, and [`network`] rebuilds the job's network, with a
+//!   [`heartbeat`] for the source.
 //! * [`postcopy`] transfers the pages that are still missing after the commit.
 //! * [`stats`] measures the phases, and [`time_limit`] bounds the pause.
 //!
@@ -14,6 +15,7 @@ mod connection;
 mod features;
 pub mod file;
 pub mod files;
+mod heartbeat;
 pub mod liveness;
 mod network;
 mod postcopy;

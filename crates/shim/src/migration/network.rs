@@ -18,8 +18,11 @@ use super::{SocketsOffer, error_chain, undecodable};
 use crate::Shared;
 use crate::stdio::{Stdio, StdioImage};
 
-/// How long a home node may take to send the stack's image while the job is paused.
+/// How long a home node may send nothing of the stack's image while the job is paused.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Called whenever a part of that image has arrived. An error ends the fetch.
+pub type OnProgress<'a> = &'a mut dyn FnMut() -> io::Result<()>;
 
 /// The location of the job's sockets at the start of the pause.
 pub enum Origin<'a> {
@@ -97,6 +100,7 @@ impl Parts<'_> {
         tree: &mut checkpoint::Target,
         shared: &Shared,
         steps: &mut Steps,
+        on_progress: OnProgress<'_>,
     ) -> anyhow::Result<(Network, ProgramEnds)> {
         let Parts { config, links, tun, listener, mut arrival, output, origin } = self;
         let mut image = NetImage::from_bytes(image).map_err(undecodable("the sockets' image"))?;
@@ -107,7 +111,7 @@ impl Parts<'_> {
         let (stdio, streams) =
             Stdio::restore(output.finish(), &shared.paths, shared.file.spec.user.as_ref(), streams, tree)?;
         let stdio = scopeguard::guard(stdio, |stdio| stdio.finish());
-        let (sockets, relay) = find_sockets(origin, &mut image, shared.file.epoch + 1, steps)?;
+        let (sockets, relay) = find_sockets(origin, &mut image, shared.file.epoch + 1, steps, on_progress)?;
         let (plane, ends) = arrival.thaw(config, image, tun, listener, relay)?;
         shared.services.attach(&plane);
         shared.socket_memory.attach(&plane);
@@ -126,6 +130,7 @@ fn find_sockets(
     image: &mut NetImage,
     epoch: u64,
     steps: &mut Steps,
+    on_progress: OnProgress<'_>,
 ) -> anyhow::Result<(Sockets, Option<(HomeConnection, u64)>)> {
     match origin {
         Origin::Here(plane) => {
@@ -136,7 +141,7 @@ fn find_sockets(
         Origin::Source => anyhow::bail!("there is no relay connection to the job's sockets"),
         Origin::Home { node, relay } => Ok((Sockets::Home(node, relay.stats()), Some((relay, epoch)))),
         Origin::Former { node, relay } => {
-            let fetched = image.fetch_sockets(&relay, epoch, FETCH_TIMEOUT);
+            let fetched = image.fetch_stack(&relay, epoch, FETCH_TIMEOUT, on_progress);
             fetched.with_context(|| format!("node {node} did not send the job's sockets"))?;
             steps.end("fetch");
             Ok((Sockets::Fetched(relay), None))

@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::Shutdown;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use anyhow::Context;
@@ -17,7 +17,8 @@ use handoff::{Limits, Target};
 use scopeguard::ScopeGuard;
 
 use super::connection::{Arrival, Peer, batch, extension, lanes};
-use super::network::{Network, Origin, Parts, ProgramEnds, Sockets};
+use super::heartbeat::Heartbeat;
+use super::network::{Network, OnProgress, Origin, Parts, ProgramEnds, Sockets};
 use super::postcopy::Paging;
 use super::queued_packets::PacketReceiver;
 use super::sections::{OutputCopy, Sections};
@@ -58,6 +59,7 @@ impl<'a> Phase<'a> {
         action: &Action,
         message: Option<&Message<'_>>,
         shared: &Arc<Shared>,
+        on_progress: OnProgress<'_>,
     ) -> anyhow::Result<(Phase<'a>, Option<Event<'static>>)> {
         Ok(match (self, action, message) {
             (Phase::Greeting(greeting), Action::Judge, Some(Message::Offer(offer))) => {
@@ -68,7 +70,7 @@ impl<'a> Phase<'a> {
                 Phase::Receiving(receiving),
                 Action::Apply,
                 Some(Message::Section { kind: SectionKind::Net, data: [] }),
-            ) => (Phase::Networked(receiving.make_network(shared)?), None),
+            ) => (Phase::Networked(receiving.make_network(shared, on_progress)?), None),
             (
                 Phase::Receiving(mut receiving),
                 Action::Apply,
@@ -87,7 +89,7 @@ impl<'a> Phase<'a> {
             // home-routed.
             (Phase::Receiving(receiving), Action::Prepare, Some(Message::ResidualEnd(end))) => {
                 receiving.sections.check(&end.sections)?;
-                let restored = receiving.make_network(shared)?.restore(end)?;
+                let restored = receiving.make_network(shared, on_progress)?.restore(end)?;
                 shared.check_memory()?;
                 (Phase::Restored(restored), Some(Event::Prepared))
             }
@@ -265,11 +267,16 @@ impl Receiving<'_> {
     }
 
     /// Builds the job's network from the received images.
-    fn make_network(mut self: Box<Self>, shared: &Shared) -> anyhow::Result<Box<Networked>> {
+    fn make_network(
+        mut self: Box<Self>,
+        shared: &Shared,
+        on_progress: OnProgress<'_>,
+    ) -> anyhow::Result<Box<Networked>> {
         let mut steps = Steps::begin();
         let image = self.sections.take(SectionKind::Net)?;
         let streams: StdioImage = unpack_image("the streams' image", &self.sections.take(SectionKind::Shim)?)?;
-        let (network, ends) = self.parts.thaw(&image, &streams, &mut self.processes.tree, shared, &mut steps)?;
+        let (network, ends) =
+            self.parts.thaw(&image, &streams, &mut self.processes.tree, shared, &mut steps, on_progress)?;
         let Processes { tree, sandbox } = self.processes;
         let mut parked = scopeguard::guard(Parked { tree, sandbox, network }, Parked::discard as _);
         parked.network.add_routes()?;
@@ -646,14 +653,17 @@ impl Driver<'_> {
             tracing::debug!(?action, "target");
         }
         let phase = std::mem::replace(&mut self.phase, Phase::Discarded);
-        let step = || phase.step(action, message, &self.shared);
+        // The thread that watches the limit also writes to the source.
+        let (peer, mut heartbeat) = (Mutex::new(&mut self.peer), Heartbeat::new());
+        let source = || peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let step = || phase.step(action, message, &self.shared, &mut || heartbeat.note_progress(&mut source()));
         let is_long = matches!(
             message,
             Some(Message::Layout(_) | Message::Section { kind: SectionKind::Net, data: [] } | Message::ResidualEnd(_))
         );
         let stepped = match self.limit.as_ref().filter(|_| is_long) {
             Some(limit) => {
-                limit.watch(step, || drop(withdraw(&mut self.peer))).unwrap_or_else(|error| Err(error.into()))
+                limit.watch(step, || drop(withdraw(&mut source()))).unwrap_or_else(|error| Err(error.into()))
             }
             None => step(),
         };

@@ -20,5 +20,7 @@ pub const BASELINE: u32 = u32::MAX - 5;
 pub const SIGNAL_ACTIONS: u32 = u32::MAX - 6;
 /// The data in the queues of sockets: see [`netplane::QueueBatch`].
 pub const QUEUED_DATA: u32 = u32::MAX - 7;
+/// From the target, without data: see [`crate::migration::heartbeat`]. The source's state machine never sees it.
+pub const HEARTBEAT: u32 = u32::MAX - 8;
 /// A notice about the pages that [post-copy](crate::migration::postcopy) leaves on the source.
 pub const POST_COPY: u32 = u32::MAX - 16;

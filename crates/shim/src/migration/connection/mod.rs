@@ -385,6 +385,14 @@ impl Peer {
         sys::socket::tcp::sender_info(self.link.get_ref().as_fd()).is_ok_and(|info| info.is_distant())
     }
 
+    /// Whether nothing more can arrive, because either side has shut that direction down.
+    ///
+    /// # Errors
+    /// As poll(2).
+    pub fn is_shut_down(&self) -> io::Result<bool> {
+        Ok(sys::fd::readiness(self.link.get_ref().as_fd(), libc::POLLRDHUP)? != 0)
+    }
+
     /// Writes the buffered frames.
     ///
     /// # Errors

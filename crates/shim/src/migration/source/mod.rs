@@ -33,7 +33,7 @@ use crate::commands::Departure;
 use crate::exec::command::Phase;
 use crate::home::{Home, Left};
 use crate::job::{Announced, Externals, Job, Leftovers, Stopped};
-use crate::migration::connection::{Arrival, Frame, Peer};
+use crate::migration::connection::{Arrival, Frame, Peer, extension};
 use crate::migration::files::{self, Files};
 use crate::migration::forward_queued_packets;
 use crate::migration::postcopy::PageServer;
@@ -239,6 +239,8 @@ impl Driver {
                             }
                             Vec::new()
                         }
+                        // Its arrival has restarted the timer.
+                        Ok(Message::Pages { process: extension::HEARTBEAT, .. }) => Vec::new(),
                         Ok(message @ Message::RoundAck(_)) => match self.after_round() {
                             Ok(again) => {
                                 self.machine.copy_again(again);

@@ -196,8 +196,8 @@ impl Driver {
         if self.pause.is_image_late() {
             return Done::Failed(self.overdue());
         }
-        let stays = self.sockets == SocketPlacement::Home;
-        let net = match self.job.plane.begin_freeze_with(stays, self.precopied, |image| image.to_bytes()) {
+        let (stays, due) = (self.sockets == SocketPlacement::Home, self.pause.image_due);
+        let net = match self.job.plane.begin_freeze_with(stays, self.precopied, move |image| image.encode_before(due)) {
             Ok(net) => net,
             Err(error) => return failed(error_chain(&error)),
         };
