@@ -38,7 +38,7 @@ pub struct LimitArgs {
     #[arg(long, help_heading = HEADING)]
     post_copy: bool,
     /// Number of connections over which memory is copied, from 1 to 16; always 1 with --bandwidth [default: one per two
-    /// CPUs, at most 4]
+    /// CPUs, at most 4, or 1 if the nodes are 4 ms or more apart]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=16), help_heading = HEADING)]
     connections: Option<u8>,
 }
