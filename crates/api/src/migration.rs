@@ -419,6 +419,8 @@ pub struct Survey {
     pub offer: Vec<u8>,
     /// Its memory in bytes.
     pub memory_bytes: u64,
+    /// The part of that memory that its TCP connections hold.
+    pub socket_memory_bytes: u64,
     /// Whether the shim applies [`MigrationLimits`], and can predict and cancel a migration.
     pub applies_limits: bool,
     /// Whether the job has published ports, access rules or translated connections.

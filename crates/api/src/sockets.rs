@@ -7,6 +7,12 @@ use std::time::Duration;
 use netstack::TcpInfo;
 use serde::{Deserialize, Serialize};
 
+/// How many bytes of socket data a migration's target takes. The job's memory needs the other half of what is available.
+#[must_use]
+pub const fn memory_max(available_bytes: u64) -> u64 {
+    available_bytes / 2
+}
+
 /// The bridge's identifier for one of a job's sockets. It is preserved by migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -79,8 +79,8 @@ impl Engine {
     /// Prepares for a job that migrates here, from either engine.
     pub fn expect(self) -> io::Result<Arrival> {
         let pool = SocketPairPool::new(Some(self.namespace.as_fd().try_clone_to_owned()?))?;
-        // The job's memory needs the other half.
-        let queues = Copies::new(usize::try_from(sys::proc::available_memory() / 2).unwrap_or(0));
+        let room = api::sockets::memory_max(sys::proc::available_memory());
+        let queues = Copies::new(usize::try_from(room).unwrap_or(0));
         Ok(Arrival { engine: self, pool, queues, precopied: Precopied::default(), previews: Vec::new() })
     }
 }

@@ -20,7 +20,7 @@ impl SocketMemoryLimit {
     pub fn new(job_bytes: Option<u64>) -> SocketMemoryLimit {
         let setting = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_mem").unwrap_or_default();
         let pages = setting.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok());
-        let default = || rustix::system::sysinfo().totalram / DEFAULT_SHARE;
+        let default = || sys::proc::total_memory() / DEFAULT_SHARE;
         let node_bytes = pages.map_or_else(default, |pages| pages.saturating_mul(PAGE_BYTES));
         SocketMemoryLimit { node_bytes, job: Mutex::new((job_bytes, MemoryBudget::default())) }
     }

@@ -447,8 +447,17 @@ fn parse_timers(text: &str) -> Option<Vec<Timer>> {
 
 /// `MemAvailable` of /proc/meminfo, in bytes.
 pub fn available_memory() -> u64 {
+    memory_figure("MemAvailable:")
+}
+
+/// `MemTotal` of /proc/meminfo, in bytes.
+pub fn total_memory() -> u64 {
+    memory_figure("MemTotal:")
+}
+
+fn memory_figure(label: &str) -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
+    let line = text.lines().find_map(|line| line.strip_prefix(label));
     let kilobytes = line.and_then(|line| line.split_ascii_whitespace().next()?.parse::<u64>().ok());
     kilobytes.unwrap_or(0) * 1024
 }

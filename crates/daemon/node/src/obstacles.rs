@@ -37,6 +37,8 @@ pub enum Reason {
         /// Whether the job runs, so that its migration could switch the engine.
         can_switch: bool,
     },
+    /// The job's sockets hold more data than the target has memory for.
+    SocketMemory { bytes: u64, max_bytes: u64 },
     /// The target is drained.
     Drained,
     /// A constraint of the job, or of a job on the target, forbids the migration.
@@ -159,6 +161,15 @@ impl Participants {
             Reason::NoKernelTcp { cause, can_switch: true } => {
                 no_kernel_tcp(target, &cause).remedy(self.use_user_tcp())
             }
+            Reason::SocketMemory { bytes, max_bytes } => lasting(
+                "no_memory",
+                format!(
+                    "the job's sockets hold {} MB, but node {target} has memory for only {} MB of socket data",
+                    bytes.div_ceil(1_000_000),
+                    max_bytes / 1_000_000
+                ),
+                format!("free memory on node {target}, or use another node"),
+            ),
             Reason::Drained => lasting(
                 "target_drained",
                 format!("node {target} is drained and takes no jobs"),

@@ -46,7 +46,8 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     settle_all_but_libraries(&mut tree, &survey.files);
     match offer(job, &mut tree) {
         Ok(offer) => {
-            survey.memory_bytes = offer.memory_bytes + job.plane.socket_memory();
+            survey.socket_memory_bytes = job.plane.socket_memory();
+            survey.memory_bytes = offer.memory_bytes + survey.socket_memory_bytes;
             survey.offer = pack(&offer)?;
         }
         Err(error) => survey.obstacles.extend(obstacles::of_error(&error, || error_chain(&error))),

@@ -258,12 +258,16 @@ pub(crate) async fn check(
         Ok::<_, ApiError>(Some((departure, planned)))
     };
     let (admission, plan) = tokio::join!(admission, plan);
-    let Admission { obstacles, mut mismatches, avoided_by, store_latency } = admission?;
+    let Admission { obstacles, mut mismatches, avoided_by, store_latency, socket_memory_max } = admission?;
     checked.store_latency = store_latency;
     if let Some(other) = avoided_by {
         node.placement.note_avoided(&participants.job, &target.name, &other);
     }
     checked.report.obstacles.extend(obstacles);
+    if let Some(max_bytes) = socket_memory_max.filter(|max| survey.socket_memory_bytes > *max) {
+        let reason = Reason::SocketMemory { bytes: survey.socket_memory_bytes, max_bytes };
+        checked.report.obstacles.push(participants.obstacle(reason));
+    }
     if let Some((departure, (mut obstacles, disk_bytes, notes, copied))) = plan? {
         if is_half_read(&obstacles) {
             obstacles = resurvey(job, &departure, &checked.storage, &target.name).await?;

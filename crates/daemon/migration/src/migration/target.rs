@@ -63,6 +63,7 @@ pub async fn admit(node: &Arc<MigrationContext>, offer: &MoveOffer, needs: Vec<u
         mismatches,
         avoided_by,
         store_latency,
+        socket_memory_max: Some(api::sockets::memory_max(sys::proc::available_memory())),
     })
 }
 

@@ -494,7 +494,9 @@ impl Bridge {
         let options = self.stack.tcp_options(id);
         (end.marks, end.has_written_urgent) = (written.mark.is_some(), unread.mark.is_some());
         if !unread.bytes.is_empty() {
-            Size::Default.apply(end.fd.as_fd(), options.receive_buffer);
+            // It grows again if the budget allows. Otherwise each migration would let the pair take more.
+            end.to_program = Buffer::new(Size::Small);
+            end.to_program.size.apply(end.fd.as_fd(), options.receive_buffer);
             end.to_program.measure_unread(end.fd.as_fd(), &self.budget);
         }
         if let Some(theirs) = theirs.filter(|_| is_connected && (!written.bytes.is_empty() || self.has_backlog(id))) {

@@ -103,6 +103,9 @@ pub struct Admission {
     /// How long the cluster store takes to respond to that node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_latency: Option<std::time::Duration>,
+    /// How many bytes of socket data that node would take.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub socket_memory_max: Option<u64>,
 }
 
 /// Response to [`Ping`](super::request::Ping).
