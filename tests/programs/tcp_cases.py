@@ -219,17 +219,20 @@ def in_a_unix_message(job, peer):
 
 CLOSES = [("shut",), ("close",), ("fin", "shut"), ("shut", "fin"), ("fin", "close")]
 CASES = [idle_with_options, full_in_both_directions, accept_queue, syn_queue_with_connected_peer, connected_but_not_reported,
-         unconnected, close_wait, fin_wait_2, orphan_in_fin_wait_2, reset_with_unread_data, finished_with_unread_data, urgent_data,
+         unconnected, close_wait, fin_wait_2, reset_with_unread_data, finished_with_unread_data, urgent_data,
          in_a_unix_message] + [with_data(*steps) for steps in CLOSES]
 # These lose packets with a socket filter.
 LOSSY = [with_data("lost", size, *steps) for size in ("short", "long") for steps in CLOSES]
-LOSSY += [syn_cookies, blocked_in_connect, time_wait_with_lost_ack]
 REMOTE = [(ADDRESS, "AF_INET"), (ADDRESS6, "AF_INET6"), (ADDRESS, "AF_INET6")]
 LOCAL = [("127.0.0.1", "AF_INET"), ("::1", "AF_INET6")]
+LASTING = [*itertools.product(CASES, REMOTE + LOCAL), *itertools.product(LOSSY, REMOTE)]
+# These states end after about a minute, so they are set up last and checked first.
+EXPIRING = [*itertools.product([syn_cookies, blocked_in_connect, time_wait_with_lost_ack], REMOTE),
+            *itertools.product([orphan_in_fin_wait_2], REMOTE + LOCAL)]
 
 in_job(f"cases = {{}}; exec({PRELUDE!r}, cases)")
 running, before_checks = {}, []
-for port, (case, way) in enumerate([*itertools.product(CASES, REMOTE + LOCAL), *itertools.product(LOSSY, REMOTE)], 10_000):
+for port, (case, way) in enumerate(LASTING + EXPIRING, 10_000):
     job, peer = [lambda code, scope=scope: in_job(f"repr(cases['run']({scope}, {code!r}))") for scope in (port, -port)]
     if way in REMOTE:
         peer = lambda code, scope=port: here["run"](scope, code)
@@ -242,7 +245,8 @@ input()
 for step in filter(None, before_checks):
     step()
 failures = []
-for name, steps in running.items():
+in_order = list(running.items())
+for name, steps in in_order[len(LASTING):] + in_order[:len(LASTING)]:
     try:
         next(steps, None)
     except Exception as error:
