@@ -629,6 +629,7 @@ async fn updates_preserve_unknown_fields() {
         created_ms: 1,
         preallocated: false,
         group_inodes: None,
+        generation: 0,
     };
     store.transact(&Transaction::default().put(volume.key(), crate::records::encode(&volume))).await.expect("written");
     let keys = [job_key(&record.id), node_key("a"), CLUSTER_KEY.to_owned(), volume.key()];

@@ -22,6 +22,10 @@ pub trait Definition: Clone + Debug {
     fn remove_after_ms(&self) -> Option<u64>;
     /// How the job is terminated by default.
     fn termination(&self) -> Termination;
+    /// Whether other nodes replace the job without an operator when they can't reach its node.
+    fn fails_over(&self) -> bool {
+        false
+    }
     /// Makes a change.
     fn apply(&mut self, edit: Self::Edit);
 }

@@ -32,8 +32,8 @@ impl Standing {
     }
 
     /// For a job that has no processes on this node.
-    pub(crate) fn of_idle(state: &State, stored: &Stored, may_lack_mark: bool) -> Standing {
-        let awaits_census = may_lack_mark && stored.restore != state.restore && !stored.is_complete;
+    pub(crate) fn of_idle(state: &State, stored: &Stored, may_be_elsewhere: bool) -> Standing {
+        let awaits_census = may_be_elsewhere && stored.restore != state.restore && !stored.is_complete;
         match (state.transit, tombstone(state, stored)) {
             (_, Some(entry)) if entry.is_own => Standing::Retired,
             (_, Some(_)) => Standing::Superseded,

@@ -12,5 +12,6 @@ mod peer_security;
 mod placement;
 mod random_operator;
 mod replicas;
+mod returning_nodes;
 mod service;
 mod store;

@@ -1,10 +1,11 @@
 //! No command or failure deletes or hides a volume's data, and the printed remedies work.
 
-use tests::Fixture;
+use lab::Shaping;
 use tests::fixture::text;
 use tests::processes::kill_all_in;
 use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
+use tests::{Fixture, Setup};
 
 const RUN_FAILED: i32 = 125;
 
@@ -320,4 +321,37 @@ fn a_backup_revives_no_checkpoint_that_was_restored_or_removed() {
     migd(&fixture, "start stopped", 0);
     migd(&fixture, &format!("restore {}", fixture.path("kept")), 0);
     assert_eq!(["kept", "running", "stopped"].map(|job| files(&fixture, job)), ["file\n"; 3]);
+}
+
+#[test]
+fn prune_keeps_the_standby_copy_of_a_stopped_job() {
+    let fixture = Fixture::with_nodes(3);
+    migd(&fixture, "run --rm --node B -v data:/srv/mnt true", 0);
+    start(&fixture, "db", "-v data:/srv/mnt --standby C --standby-interval 1s");
+    wait_until("node C has a copy", || migd(&fixture, "volume ls", 0).contains("C (standby, "));
+    migd(&fixture, "stop -t 0 db", 0);
+    wait_until("the refreshes have ended", || !migd(&fixture, "volume ls", 0).contains("C (standby"));
+    let said = migd(&fixture, "volume prune --diverged", 0);
+    assert_says(&said, &["data on node B", "the standby copy of data on node C is kept"]);
+    assert!(migd(&fixture, "volume ls", 0).contains("C (stale"));
+    follow(&fixture, &said, "to release it");
+    migd(&fixture, "volume prune", 0);
+    assert!(!migd(&fixture, "volume ls", 0).contains("C (stale"));
+}
+
+#[test]
+fn a_repeated_fetch_waits_for_the_running_one() {
+    let fixture = Setup::default().links(Shaping::new(16, 2)).up();
+    migd(&fixture, "run --rm -v data:/srv/mnt dd if=/dev/urandom of=/srv/mnt/file bs=1M count=4", 0);
+    let sum = migd(&fixture, "run --rm -v data:/srv/mnt cksum /srv/mnt/file", 0);
+    let line = ["run", "--rm", "-w", "/", "-v", "data:/srv/mnt", "cksum", "/srv/mnt/file"];
+    let outputs = std::thread::scope(|scope| {
+        [(); 3].map(|()| scope.spawn(|| fixture.migd("B", &line).output().unwrap())).map(|run| run.join().unwrap())
+    });
+    for output in outputs {
+        let error = text(&output.stderr);
+        assert!(text(&output.stdout) == sum || error.contains("in use") || error.contains("meanwhile"), "{error}");
+    }
+    assert_says(&migd(&fixture, "volume ls", 0), &["A (stale"]);
+    assert_eq!(retry(&fixture, "run --rm --node B -w / -v data:/srv/mnt cksum /srv/mnt/file"), sum);
 }

@@ -20,6 +20,7 @@ use daemon_node::peer::{Feature, Features, request};
 use daemon_node::store::handle::Store;
 use daemon_node::store::manifests::Records;
 use daemon_node::store::restart_record;
+use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
 use daemon_storage::containers::own_volumes;
 use lifecycle::{Durability, Intent, Operation, Request, Termination};
@@ -29,7 +30,6 @@ use tokio::time::Instant;
 use crate::containers::added;
 use crate::context::JobContext;
 use crate::live_settings::{self, Setting};
-use crate::stored_definition::StoredDefinition;
 use crate::{convert, failover, failover_options, launch, query, refresh, relocate, signals, tombstones};
 
 /// How long a killed job may take to be gone. Its shim delivers the job's last data for up to 20 seconds.

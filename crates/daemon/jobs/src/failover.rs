@@ -18,6 +18,7 @@ use daemon_node::store::census::{self, Census};
 use daemon_node::store::handle::Store;
 use daemon_node::store::leases;
 use daemon_node::store::manifests::Records;
+use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
 use daemon_node::timing::TIMING;
 use lifecycle::{Custody, Intent};
@@ -25,7 +26,6 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::context::JobContext;
-use crate::stored_definition::StoredDefinition;
 use crate::{held_addresses, launch};
 
 /// Interval between checks of all records, while no job is lost.

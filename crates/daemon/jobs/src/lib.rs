@@ -7,7 +7,6 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`driver`] | carries out the state machine's effects |
-//! | [`stored_definition`] | the definition in the store |
 //! | [`supervise`] | follows a run's shim, and reports to the driver |
 //! | [`launch`], [`adopt`] | creates a job; resumes those in the state directory |
 //! | [`commands`] | `migd stop`, `start`, `update` and `rm` |
@@ -65,7 +64,6 @@ mod retention;
 pub mod rollback;
 pub mod signals;
 pub mod standby;
-pub mod stored_definition;
 pub mod supervise;
 pub mod sweep;
 pub mod tombstones;

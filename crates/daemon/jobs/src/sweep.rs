@@ -14,11 +14,11 @@ use daemon_node::node::handle::Status as JobStatus;
 use daemon_node::node::registry::Phase;
 use daemon_node::store::census::{self, Census};
 use daemon_node::store::manifests::{self, Records, Status};
+use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::{self, Backoff, boxed};
 use lifecycle::{Claim, Custody, Event, Orphan};
 
 use crate::context::JobContext;
-use crate::stored_definition::StoredDefinition;
 use crate::tombstones;
 
 /// Interval between checks whether a job without files still runs.

@@ -63,7 +63,7 @@ pub(crate) async fn release_ended_checkpoint(node: &Node, records: &Records) -> 
 }
 
 /// Buries a job that another has replaced. If its node has returned first, the job stays, because it may run. One with
-/// automatic failover can't without its claim.
+/// automatic failover can't without its claim, nor on a claim from a backup while this node has yet to register.
 ///
 /// # Errors
 /// As [`bury`].
@@ -72,7 +72,9 @@ pub(crate) async fn bury_replaced(node: &Node, job: &JobId) -> Result<(), ApiErr
         let records = Records::read(&node.store, job).await?;
         let Some(last) = records.job() else { return Ok(()) };
         let may_run = records.custody() == Some(Custody::Held) && (records.claim.is_some() || !records.has_failover());
-        if !may_run || Census::read(&node.store).await?.awaits(&last.owner.node) {
+        let is_from_backup =
+            |census: Census| census.awaits(&last.owner.node) || records.has_failover() && census.awaits(&node.name);
+        if !may_run || is_from_backup(Census::read(&node.store).await?) {
             // A write without a response may have been applied.
             let buried = bury(node, &records).await;
             let has_returned = records.custody() == Some(Custody::Held) && records.has_failover();

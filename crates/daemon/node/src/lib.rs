@@ -13,7 +13,7 @@
 //! | [`topology`] | computes tunnels, carriers and the exit node |
 //! | [`obstacles`] | the reasons why a job can't go to a node, with their remedies |
 //! | [`timing`] | the intervals of leases, heartbeats and probes |
-//! | [`state_dir`], [`ids`], [`systemd`], [`task`] | small helpers |
+//! | [`state_dir`], [`ids`], [`systemd`], [`task`], [`truncate`] | small helpers |
 
 #![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
 
@@ -28,3 +28,4 @@ pub mod systemd;
 pub mod task;
 pub mod timing;
 pub mod topology;
+pub mod truncate;

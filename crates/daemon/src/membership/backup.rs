@@ -12,7 +12,6 @@ use cluster_addr::records::{CLUSTER_KEY, LOST, LostJob, decode, job_key, restart
 use cluster_addr::store::{ClusterStore, Transaction};
 use cluster_addr::{ClusterRecord, Embedded};
 use daemon_cluster::replication::{migrate, restore};
-use daemon_jobs::stored_definition::StoredDefinition;
 use daemon_node::node::cluster_file::{self, ClusterFile};
 use daemon_node::peer::Peers;
 use daemon_node::peer::trust::IDENTITY_DIR;
@@ -20,6 +19,7 @@ use daemon_node::state_dir;
 use daemon_node::store::etcd_member::{program, salvage};
 use daemon_node::store::handle::Store;
 use daemon_node::store::manifests::definition_key;
+use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::store::{keys, restart_record, restore_record};
 use daemon_node::task::boxed;
 use host::paths::StatePaths;

@@ -1,12 +1,14 @@
 //! `migd volume`, and the rules for what it may delete.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{ApiError, CopyView, ErrorKind, VolumeList, VolumeRequest, VolumeView};
+use api::{ApiError, CopyStatus, CopyView, ErrorKind, VolumeList, VolumeRequest, VolumeView};
 use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
 use daemon_node::node::Node;
 use daemon_node::peer::protocol::storage::{Deletion, Options, Verdict};
 use daemon_node::store::handle::Store;
+use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
 
 use crate::containers::own_volumes;
@@ -83,7 +85,8 @@ async fn prune(
                 .add_deleted(deletion::finish_removal(node, volume, is_named, flags.dry_run).await?, Deletion::Removed);
         }
     }
-    let (mut used, mut confirmed) = (Vec::new(), Vec::new());
+    // The volumes whose current copies exist, by the nodes that keep their standby copies.
+    let (mut used, mut confirmed) = (Vec::new(), BTreeMap::from([(Vec::new(), Vec::new())]));
     for stored in volumes {
         match own_volumes::is_unused_layer(node, &report.users, &stored.record).await {
             true => report.add_deleted(deletion::remove(node, stored, false, flags.dry_run).await?, Deletion::Removed),
@@ -92,7 +95,8 @@ async fn prune(
     }
     for mut found in survey::all(node, used).await {
         if found.has_current() {
-            confirmed.push(found.record);
+            let spared = report.spare_standby(&node.store, &found).await?;
+            confirmed.entry(spared).or_default().push(found.record);
             continue;
         }
         let (name, holder) = (found.record.name(), &found.record.node);
@@ -109,8 +113,10 @@ async fn prune(
         report.add(found);
     }
     let options = Options { is_dry_run: flags.dry_run, empties_any_directory: flags.force };
-    for found in deletion::everywhere(node, confirmed, deletion, options).await {
-        report.add_deleted(found, deletion);
+    for (spared, volumes) in confirmed {
+        for found in deletion::everywhere(node, volumes, deletion, options, &spared).await {
+            report.add_deleted(found, deletion);
+        }
     }
     Ok(report.list)
 }
@@ -200,6 +206,32 @@ impl Report {
     fn add(&mut self, found: Found) {
         self.list.volumes.push(view(&found.record, &self.users.of(&found.record), found.copies));
         found.unknown.into_iter().for_each(|(_, warning)| self.warn(warning));
+    }
+
+    /// The nodes whose copies protect a job that asks for a standby, whether or not they are being refreshed: the one that
+    /// the job names, and the one with the newest copy, on which it would restart.
+    async fn spare_standby(&mut self, store: &Store, found: &Found) -> Result<Vec<String>, ApiError> {
+        let (mut spared, mut warnings) = (Vec::new(), Vec::new());
+        let usable = || found.copies.iter().filter(|it| matches!(it.state, CopyStatus::Stale | CopyStatus::Partial));
+        let newest = usable().filter(|copy| copy.since_ms.is_some()).max_by_key(|copy| copy.since_ms);
+        for user in self.users.of(&found.record) {
+            let Some(records) = &user.records else { continue };
+            let stored = StoredDefinition::read(store, &records.id).await?;
+            let Some(standby) = stored.and_then(|stored| stored.definition.standby) else { continue };
+            for copy in usable().filter(|copy| Some(*copy) == newest || standby.node.as_ref() == Some(&copy.node)) {
+                spared.push(copy.node.clone());
+                warnings.extend((!copy.standby).then(|| {
+                    format!(
+                        "the standby copy of {} on node {} is kept; to release it: migd update --standby none {}",
+                        found.record.name(),
+                        copy.node,
+                        user.job.name
+                    )
+                }));
+            }
+        }
+        warnings.into_iter().for_each(|warning| self.warn(warning));
+        Ok(spared)
     }
 
     fn add_deleted(&mut self, Found { record, copies: verdicts, unknown }: Found<Verdict>, deletion: Deletion) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api::{ApiError, CopyView, ErrorKind, Reply};
 use cluster_addr::{NodeRecord, StoredVolume, VolumeRecord};
+use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::peer::protocol::storage::{Deletion, Options, Verdict};
 use daemon_node::peer::{Feature, request};
 use daemon_node::store::census::Census;
@@ -41,24 +42,28 @@ pub(crate) async fn finish_removal(
     is_dry_run: bool,
 ) -> Result<Found<Verdict>, ApiError> {
     let options = Options { is_dry_run, empties_any_directory: false };
-    let found =
-        everywhere(node, vec![volume], Deletion::Removed, options).await.pop().expect("each volume has a result");
+    let found = everywhere(node, vec![volume], Deletion::Removed, options, &[]).await.pop();
+    let found = found.expect("each volume has a result");
     if found.unknown.is_empty() && !is_named && !is_dry_run {
         records::delete_tombstone(&node.store, &found.record).await?;
     }
     Ok(found)
 }
 
-/// Deletes copies on all nodes. The caller has checked that they aren't the last.
+/// Deletes copies on all nodes but the `spared` ones. The caller has checked that they aren't the last.
 pub(crate) async fn everywhere(
     node: &Arc<StorageContext>,
     volumes: Vec<VolumeRecord>,
     deletion: Deletion,
     options: Options,
+    spared: &[String],
 ) -> Vec<Found<Verdict>> {
-    survey::gather(node, volumes, move |node, member, volumes| async move {
-        let verdicts = on(&node, &member, volumes, deletion, options).await?;
-        Ok(verdicts.into_iter().map(|verdict| Result::from(verdict).map(Some).into()).collect())
+    survey::gather(node, volumes, |node, member, volumes| {
+        let is_spared = spared.contains(&member.name);
+        async move {
+            let verdicts = if is_spared { Vec::new() } else { on(&node, &member, volumes, deletion, options).await? };
+            Ok(verdicts.into_iter().map(|verdict| Result::from(verdict).map(Some).into()).collect())
+        }
     })
     .await
 }
@@ -186,7 +191,20 @@ async fn delete(
         (Some(now), Deletion::Stale | Deletion::Diverged) if now.record.node == volume.node => now.record,
         _ => return Ok(Verdict::Kept),
     };
+    if deletion == Deletion::Removed || !volume.is_current_on(&node.name) {
+        refuse_if_mounted(node, &volume)?;
+    }
     blocking(node, move |node| copies::delete(&node.volumes, &node.name, &volume, deletion, options, &lock)).await
+}
+
+/// The store doesn't know that a job uses the copy if the job is cut off, or the store is from a backup.
+fn refuse_if_mounted(node: &StorageContext, volume: &VolumeRecord) -> Result<(), ApiError> {
+    let has_it = |job: &Arc<LocalJob>| job.storage().volumes().any(|own| own.id == volume.id);
+    let Some(job) = node.jobs.all().into_iter().find(|job| job.status().phase == Phase::Running && has_it(job)) else {
+        return Ok(());
+    };
+    let message = format!("node {} keeps its copy, because job {} is running on it", node.name, job.label());
+    Err(ApiError::new(ErrorKind::Conflict, message))
 }
 
 /// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's ID.

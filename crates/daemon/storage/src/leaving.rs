@@ -74,8 +74,10 @@ async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiErr
     blocking(node, move |node| {
         let (_lock, deadline_ms) = (lock, inventory::read::<u64>(&node.volumes, &id, LEAVING));
         // Another job may have failed over to an older copy, and then this one has the only version of the last writes.
-        let former = inventory::entry(&node.volumes, &id).and_then(|entry| entry.record.job);
-        let deadline_ms = deadline_ms.filter(|_| former.is_none() || former == volume.job);
+        let is_replaced = inventory::entry(&node.volumes, &id).is_some_and(|inventory::Entry { record, .. }| {
+            record.generation < volume.generation || record.job.is_some() && record.job != volume.job
+        });
+        let deadline_ms = deadline_ms.filter(|_| !is_replaced);
         if let (Some(deadline_ms), Some(root)) = (deadline_ms, node.volumes.open(&copies::location(&volume))?)
             && !volume.is_current_on(&node.name)
             && root.mark()?.is_some_and(|mark| copies::is_completed_by(&mark, &node.name, &volume))

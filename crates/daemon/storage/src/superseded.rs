@@ -16,7 +16,7 @@ use host::durable;
 use volumes::{Location, StorageError};
 
 use crate::context::StorageContext;
-use crate::{blocking, copies, devices, inventory, leaving, records};
+use crate::{blocking, copies, devices, inventory, leaving, records, registration};
 
 /// A file in the job's directory, which exists once no copy is left to set aside.
 const DONE: &str = "copies-set-aside";
@@ -47,6 +47,8 @@ pub async fn set_aside(node: Arc<StorageContext>, job: Arc<LocalJob>) {
 }
 
 async fn set_aside_one(node: &Arc<StorageContext>, job: &LocalJob, id: &str) -> Result<(), ApiError> {
+    // A restored store may not know the replacement's copy yet.
+    registration::require_complete(node).await?;
     leaving::settle(node).await;
     // The lock comes first, so that no transfer is about to change the record.
     let locked = id.to_owned();

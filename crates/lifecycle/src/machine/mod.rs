@@ -49,8 +49,8 @@ pub struct Machine<D: Definition> {
     /// Whether the last run ended unobserved. It may have been migrating with a mark that couldn't be saved, so the next
     /// run or version needs a new epoch, which keeps that target from taking the claim.
     needs_fence: bool,
-    /// Whether that run may have migrated, without a transit mark. A stopped job can't have.
-    may_lack_mark: bool,
+    /// Whether that run may have migrated without a transit mark, or may have been replaced. A stopped job can't have.
+    may_be_elsewhere: bool,
     /// The effect in progress, with the state at its beginning.
     in_flight: Option<(Effect, State)>,
     save_retry: Retry,
@@ -168,7 +168,7 @@ impl<D: Definition> Machine<D> {
             signalled: None,
             is_disowned: false,
             needs_fence: false,
-            may_lack_mark: false,
+            may_be_elsewhere: false,
             in_flight: None,
             save_retry: Retry::default(),
             signal_retry: Retry::default(),
@@ -243,7 +243,7 @@ impl<D: Definition> Machine<D> {
 
     /// Whether the job may have left this node. Only then does [`Stored::is_complete`] matter.
     pub fn may_have_left(&self) -> bool {
-        self.state.transit.is_some() || self.may_lack_mark
+        self.state.transit.is_some() || self.may_be_elsewhere
     }
 
     /// Whether a client or a restart waits for the next effect.
@@ -311,7 +311,7 @@ impl<D: Definition> Machine<D> {
         match self.run {
             _ if self.operation == Some(Operation::Relocation) => None,
             Run::Running => Some(Standing::of_running(&self.state, stored)),
-            Run::Never | Run::Ended { .. } => Some(Standing::of_idle(&self.state, stored, self.may_lack_mark)),
+            Run::Never | Run::Ended { .. } => Some(Standing::of_idle(&self.state, stored, self.may_be_elsewhere)),
             _ => None,
         }
     }

@@ -99,7 +99,7 @@ impl<D: Definition> Machine<D> {
             }
             (Effect::Claim(_), Some(Claim::Own(epoch))) => {
                 (self.state.version.epoch, self.state.restore) = (epoch, stored.restore);
-                (self.needs_fence, self.may_lack_mark) = (false, false);
+                (self.needs_fence, self.may_be_elsewhere) = (false, false);
             }
             // The claim must not be mistaken for a permission to restart without the store.
             _ if self.standing(&stored) == Some(Standing::Superseded) && self.link.is_outdated => self.stored = None,
@@ -204,7 +204,7 @@ impl<D: Definition> Machine<D> {
 
     fn end(&mut self, end: End<D::Exit>) {
         self.needs_fence = matches!(self.run, Run::Unknown);
-        self.may_lack_mark = self.needs_fence && self.intent() < Intent::Stop;
+        self.may_be_elsewhere = (self.needs_fence || self.definition.fails_over()) && self.intent() < Intent::Stop;
         self.link.is_outdated |= self.state.transit.is_some();
         (self.link.retry, self.save_retry) = Default::default();
         (self.state.stop_signal, self.signalled) = (None, None);

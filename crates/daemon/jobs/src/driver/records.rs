@@ -6,7 +6,7 @@ use api::{ApiError, ErrorKind};
 use cluster_addr::cluster::JobChange;
 use cluster_addr::records::{encode, encode_over, job_key, lost_key, restart_key};
 use cluster_addr::store::Transaction;
-use cluster_addr::{ClusterError, JobId, JobRecord, Owner};
+use cluster_addr::{ClusterError, JobId, JobRecord, Owner, VolumeRecord};
 use daemon_cluster::network::gateway;
 use daemon_node::node::Node;
 use daemon_node::node::description::Description;
@@ -16,12 +16,12 @@ use daemon_node::store::handle::Store;
 use daemon_node::store::keys::RESTORED;
 use daemon_node::store::manifests::{self, Manifest, Read, Records, Status, definition_key, lease_key, manifest_key};
 use daemon_node::store::restart_record;
-use daemon_storage::attach;
+use daemon_node::store::stored_definition::StoredDefinition;
+use daemon_storage::registration::Reclaim;
 use lifecycle::{Intent, Stored, Version, Write};
 
 use super::{Failure, Step};
 use crate::context::JobContext;
-use crate::stored_definition::StoredDefinition;
 use crate::{held_addresses, reassigned_addresses, tombstones};
 
 /// A job's records as its driver last read or wrote them.
@@ -100,7 +100,7 @@ impl Writer {
         }
         // No node sweeps a checkpointed job. A job that doesn't run would find its name taken at its next start.
         if self.restore() != step.state.restore && self.records.claim.is_none() && write == Write::Publish {
-            evict_outdated_rivals(node, &job, JobRecord::is_in_file).await.map_err(Failure::Store)?;
+            evict_outdated_rivals(node, &job, Rivals::Checkpoints).await.map_err(Failure::Store)?;
         }
         let change = match (write, self.own_claim(&node.name).cloned()) {
             (Write::Erase | Write::Bury, _) => {
@@ -199,7 +199,16 @@ impl Writer {
     ) -> Result<Stored, Failure> {
         let description = &step.description;
         let running = node.jobs.get(job.id.as_str()).filter(|_| step.exit.is_none());
-        let rival = evict_outdated_rivals(node, &job, |_| true).await.map_err(Failure::Store)?;
+        let storage = &description.storage.storage;
+        let reclaim = Reclaim { is_running: running.is_some(), is_after_restore: self.restore() != step.state.restore };
+        if !reclaim.is_running
+            && let Some(volume) = reclaim.find_taken(&node.store, storage).await.map_err(Failure::Store)?
+        {
+            return Err(Failure::Other(volume_taken(&description.name, &node.name, &volume)));
+        }
+        let is_replacement = description.definition.as_ref().is_some_and(|it| it.replaces.is_some());
+        let rivals = if is_replacement && reclaim.is_running { Rivals::Predecessors } else { Rivals::All };
+        let rival = evict_outdated_rivals(node, &job, rivals).await.map_err(Failure::Store)?;
         match (&running, rival) {
             (Some(run), _) => {
                 let status = run.shim().status().await.ok();
@@ -219,7 +228,7 @@ impl Writer {
         }
         let job = job?;
         tracing::warn!(name = job.name, "restored the job's record, which the store had lost");
-        attach::restore_records(&node.store, &node.name, &description.storage.storage).await;
+        reclaim.restore_records(&node.store, &node.name, storage).await;
         if let Some(definition) = &description.definition
             && let Err(error) = gateway::commands::publish(&node.network, &job, &definition.network).await
         {
@@ -249,24 +258,39 @@ fn definition_writes(description: &Description, restarts: bool) -> Transaction {
     Transaction { conditions: Vec::new(), writes }
 }
 
+fn volume_taken(job: &str, node: &str, volume: &VolumeRecord) -> ApiError {
+    let (name, holder) = (volume.name(), &volume.node);
+    let message = format!(
+        "job {job} is not restarted: while node {node} counted as lost, another job has got volume {name} on node {holder}"
+    );
+    ApiError::new(ErrorKind::Conflict, message)
+        .hint(format!("to continue with that job's data, stop it, and then run: migd start {job} --on {holder}"))
+}
+
+/// The claims that a job contests after a restore.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rivals {
+    Checkpoints,
+    All,
+    /// The job runs in the place of a lost one, so an older claim is outdated even if its node has confirmed it.
+    Predecessors,
+}
+
 /// Releases the claims from a backup that have the name or an address of `job`, which got them later. Returns a job
 /// whose claim to them is current.
-async fn evict_outdated_rivals(
-    node: &Node,
-    job: &JobRecord,
-    among: fn(&JobRecord) -> bool,
-) -> Result<Option<JobId>, ApiError> {
+async fn evict_outdated_rivals(node: &Node, job: &JobRecord, among: Rivals) -> Result<Option<JobId>, ApiError> {
     let store = &*node.store;
     let (mut rivals, _) = store.cluster()?.jobs().await.map_err(|error| store.report_error(error))?;
     let shares = |other: &JobRecord| other.addresses().any(|address| job.addresses().any(|own| own == address));
-    rivals.retain(|other| among(other) && other.id != job.id && (other.name == job.name || shares(other)));
+    rivals.retain(|other| among != Rivals::Checkpoints || other.is_in_file());
+    rivals.retain(|other| other.id != job.id && (other.name == job.name || shares(other)));
     for rival in rivals {
         let (census, records) = (Census::read(store).await?, Records::read(store, &rival.id).await?);
         let is_from_backup = records.manifest().map_or(rival.started_ms, |it| it.updated_ms) < census.restore;
-        if !is_from_backup
-            || rival.started_ms > job.started_ms
-            || !census.awaits(&rival.owner.node) && !rival.is_in_file()
-        {
+        let is_unconfirmed = is_from_backup && (census.awaits(&rival.owner.node) || rival.is_in_file());
+        let is_replaced =
+            among == Rivals::Predecessors && census.awaits(&node.name) && rival.started_ms < census.restore;
+        if rival.started_ms > job.started_ms || !is_unconfirmed && !is_replaced {
             return Ok(Some(rival.id));
         }
         records.release_with(store, &records.mark(Status::Missing, |_| {})).await?;

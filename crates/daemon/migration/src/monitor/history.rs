@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use api::{HistoryQuery, Initiator, MigrationRecord, RecordedOutcome};
-use daemon_node::node::truncate::shorten;
+use daemon_node::truncate::shorten;
 
 use super::journal::{self, Journal};
 
@@ -119,7 +119,7 @@ fn shorten_texts(record: &mut MigrationRecord) {
 
 #[cfg(test)]
 mod tests {
-    use daemon_node::node::truncate::TEXT_BYTES;
+    use daemon_node::truncate::TEXT_BYTES;
 
     use super::*;
 

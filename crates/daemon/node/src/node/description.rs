@@ -10,7 +10,7 @@ use api::{
 use cluster_addr::{JobId, JobRecord, Owner};
 use lifecycle::{End, Termination};
 
-use super::truncate;
+use crate::truncate;
 
 /// A job's definition, and the data that was derived from it for the job's latest run.
 #[derive(Debug, Clone)]
@@ -185,6 +185,10 @@ impl lifecycle::Definition for Description {
     fn termination(&self) -> Termination {
         let lifecycle = self.lifecycle();
         Termination { signal: lifecycle.stop_signal, timeout_ms: lifecycle.stop_timeout_ms }
+    }
+
+    fn fails_over(&self) -> bool {
+        self.has_failover()
     }
 
     fn apply(&mut self, edit: Edit) {

@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 use api::{Event, unix_ms};
 use tokio::sync::watch;
 
-use super::truncate::shorten;
 use crate::ids;
 use crate::peer::protocol::monitor::{Page, Position};
 use crate::task::boxed;
+use crate::truncate::shorten;
 
 /// Maximum number of events that a node keeps.
 const EVENTS_MAX: usize = 1000;

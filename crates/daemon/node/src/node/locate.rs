@@ -11,10 +11,10 @@ use cluster_addr::{JobId, JobRecord, NodeRecord};
 use lifecycle::{Custody, Intent, Operation, Request};
 use tokio::task::JoinSet;
 
+use super::Node;
 use super::containers::{Part, qualify};
 use super::handle::Reservation;
 use super::registry::{LocalJob, Phase, Registry};
-use super::{Node, truncate};
 use crate::peer::{Feature, request};
 use crate::store::census::Census;
 use crate::store::handle::Store;
@@ -22,6 +22,7 @@ use crate::store::job_cache::JobCache;
 use crate::store::leases;
 use crate::store::manifests::Records;
 use crate::task::{Backoff, boxed};
+use crate::truncate;
 
 /// How long another node may take to list its jobs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);

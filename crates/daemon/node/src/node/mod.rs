@@ -11,7 +11,6 @@
 //! | [`shim_client`], [`pause`] | the requests to a shim; a pause of its job |
 //! | [`shim_link`] | hands a connection between nodes to a shim |
 //! | [`events`] | this node's latest events |
-//! | [`truncate`] | shortens texts for records and listings |
 
 pub mod cluster_file;
 mod compat;
@@ -27,7 +26,6 @@ pub mod ping;
 pub mod registry;
 pub mod shim_client;
 pub mod shim_link;
-pub mod truncate;
 pub mod view;
 
 use std::net::{IpAddr, SocketAddr};

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`handle`] | this daemon's handle: the store's location and health |
 //! | [`manifests`], [`census`] | the records of jobs; which nodes have registered theirs since a restore |
+//! | [`stored_definition`] | the definition of a job |
 //! | [`leases`] | the records of automatic failover |
 //! | [`client`] | sends requests to the current backend, and serves those of other nodes |
 //! | [`job_cache`] | the job records as last read |
@@ -27,3 +28,4 @@ pub mod manifests;
 pub(crate) mod membership_access;
 pub mod restart_record;
 pub mod restore_record;
+pub mod stored_definition;

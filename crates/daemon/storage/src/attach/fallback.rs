@@ -28,9 +28,7 @@ impl Absence {
     pub(crate) fn use_stale(&self, node: &str, volume: &VolumeRecord, allowed_ms: Option<u64>) -> Option<VolumeRecord> {
         is_allowed(self.since_ms, allowed_ms).then(|| {
             tracing::warn!(volume = volume.name(), self.since_ms, "a stale copy is to become the current one");
-            let mut record = volume.moved_to(node);
-            record.shared_with.clear();
-            record
+            volume.forked_on(node, unix_ms())
         })
     }
 

@@ -1,6 +1,7 @@
 //! Brings the current copy of a volume that no running job uses to this node.
 //!
-//! The node with the current copy sends it as in a migration, and then changes the volume's record.
+//! The node with the current copy sends it as in a migration, and then changes the volume's record. On both nodes, a
+//! request waits for the earlier ones, and then reads the record, so that none copies over the result of another.
 
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use volumes::transfer::Conflict;
 
 use super::adopt;
 use super::fallback::Absence;
+use super::turns::Turns;
 use crate::context::StorageContext;
 use crate::leaving::Leaving;
 use crate::plan::{Planner, Subject};
@@ -23,6 +25,9 @@ use crate::records::{self, list, put, user_of};
 use crate::send::{self, Departure};
 use crate::standby::receiver;
 use crate::{blocking, copies, inventory};
+
+static FETCHING: Turns = Turns::new();
+static SENDING: Turns = Turns::new();
 
 /// The result of [`fetch`].
 pub(crate) struct Fetched {
@@ -45,6 +50,13 @@ pub(crate) enum Reach {
 /// # Errors
 /// If it is available but can't be copied, or the store doesn't respond.
 pub(crate) async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume, reach: Reach) -> Result<Fetched, ApiError> {
+    let turn = FETCHING.take(&stored.record.id).await;
+    let stored = match turn.has_waited {
+        true => records::find(&node.store, &stored.record.id).await?.ok_or_else(|| {
+            ApiError::new(ErrorKind::Conflict, format!("volume {} was removed meanwhile", stored.record.name()))
+        })?,
+        false => stored,
+    };
     let (name, holder) = (stored.record.name().to_owned(), stored.record.node.clone());
     receiver::end(node, &stored.record.id).await;
     let (mut situation, mut is_lost) = (
@@ -165,6 +177,7 @@ async fn request(node: &Node, holder: std::net::SocketAddr, volume: &VolumeRecor
 #[boxed]
 pub async fn send(node: &Arc<StorageContext>, id: &str, target: &NodeAddress) -> Result<Vec<Obstacle>, ApiError> {
     let missing = || ApiError::new(ErrorKind::NotFound, format!("node {} doesn't have it", node.name));
+    let _turn = SENDING.take(id).await;
     let stored = list(&node.store)
         .await?
         .into_iter()

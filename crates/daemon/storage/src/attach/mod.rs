@@ -10,6 +10,7 @@
 //! | `managed` | creates and seeds managed volumes |
 //! | `conversion` | copies a job's directory into a new managed volume |
 //! | [`fetch`] | brings the current copy from another node |
+//! | `turns` | makes a repeated fetch wait for the running one |
 //! | [`fallback`] | the choices if that copy is unavailable |
 
 mod choice;
@@ -20,6 +21,7 @@ pub mod fetch;
 mod managed;
 mod request;
 mod resolved;
+mod turns;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,7 +29,6 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind, JobStorage, Mount, RequestedSource, Source, StorageSnapshot};
 use cluster_addr::{JobId, VolumeRecord};
 use daemon_node::node::registry::LocalJob;
-use daemon_node::store::handle::Store;
 use daemon_node::store::restart_record;
 use daemon_node::task::boxed;
 
@@ -152,20 +153,6 @@ pub async fn for_restore(
     match prepared.await {
         Ok(()) => Ok(storage),
         Err(error) => write_back::owe(node, &provided).await.and(Err(error)),
-    }
-}
-
-/// Rewrites the records of a running job's volumes, after the store has lost the job's record.
-#[boxed]
-pub async fn restore_records(store: &Store, node_name: &str, storage: &JobStorage) {
-    for volume in storage.volumes() {
-        let restored = async {
-            let stored = records::find(store, &volume.id).await?;
-            put(store, stored.as_ref(), &volume.moved_to(node_name)).await
-        };
-        if let Err(error) = restored.await {
-            tracing::error!(volume = volume.name(), %error, "can't restore the record of a volume");
-        }
     }
 }
 

@@ -3,12 +3,13 @@
 use api::{ApiError, HIDDEN_VALUE, JobDefinition, Probe};
 use cluster_addr::JobId;
 use cluster_addr::store::{ClusterStore, VALUE_MAX};
-use daemon_node::node::truncate;
-use daemon_node::store::handle::Store;
-use daemon_node::store::manifests::definition_key;
-use daemon_node::store::restart_record;
-use daemon_node::task::boxed;
 use serde::{Deserialize, Serialize};
+
+use super::handle::Store;
+use super::manifests::definition_key;
+use super::restart_record;
+use crate::task::boxed;
+use crate::truncate;
 
 /// The value of `definition/ID`.
 #[derive(Debug, Serialize, Deserialize)]
