@@ -28,6 +28,8 @@ TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk 
 	python3 python3-lmdb golang-go default-jdk-headless iputils-ping tcpdump bubblewrap procps passt busybox-static
 # The tests' infrastructure: store, firewalls, BGP, clock jumps, a debugger, certificates.
 TEST_PACKAGES += etcd-server iptables nftables bird2 libfaketime gdb openssl iproute2 jq prometheus
+# Programs that make archives.
+TEST_PACKAGES += acl libarchive-tools xz-utils zstd
 # Containers: the transport of images, a reference unpacker, a registry, and the program for --init.
 TEST_PACKAGES += skopeo umoci docker-registry catatonit
 export TEST_PACKAGES

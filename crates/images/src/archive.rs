@@ -8,8 +8,8 @@ use std::path::Path;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tar_reader::Compression;
 
-use crate::compression::Compression;
 use crate::limits::Limits;
 use crate::name::normalize_name;
 
@@ -42,7 +42,7 @@ struct OciImage {
 }
 
 impl Indexes {
-    /// Reads a layout directory, or a tar archive that may be compressed with gzip or zstd.
+    /// Reads a layout directory, or a tar archive that may be compressed with gzip, zstd or xz.
     pub(crate) fn read(path: &Path) -> io::Result<Indexes> {
         if path.is_dir() {
             return Ok(Indexes { docker: None, oci: parse(File::open(path.join("index.json"))?) });

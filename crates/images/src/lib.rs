@@ -12,7 +12,7 @@
 //! | `layer` | verification and unpacking of a layer into a directory in overlayfs format |
 //! | [`Config`] | the defaults that an image sets for its containers |
 //! | [`Limits`] | the largest image that a store accepts |
-//! | `archive`, `compression`, `overlay`, `xattrs` | file formats and file system access |
+//! | `archive`, `overlay`, `xattrs` | file formats and file system access |
 //!
 //! The receiver trusts nothing that the sender says: it verifies every digest, and no entry of a layer can write
 //! outside the image's root. A failed transfer leaves the store as it was.
@@ -20,7 +20,6 @@
 //! This crate doesn't depend on jobs or nodes. The caller says which images are in use.
 
 mod archive;
-mod compression;
 mod config;
 mod digest;
 mod error;

@@ -42,14 +42,20 @@ pub(crate) fn number<T: TryFrom<i128>>(field: &[u8]) -> io::Result<T> {
     value.and_then(|value| value.try_into().ok()).ok_or_else(invalid_number)
 }
 
-/// Parses records of the form `LENGTH KEY=VALUE\n`.
+/// Parses records of the form `LENGTH KEY=VALUE\n`. The repeated records of sparse format 0.0 become the list of 0.1.
 pub(crate) fn parse_records(mut data: &[u8], extensions: &mut Extensions) -> Option<()> {
     while !data.is_empty() {
         let space = data.iter().position(|&byte| byte == b' ')?;
         let (record, rest) = data.split_at_checked(str::from_utf8(&data[..space]).ok()?.parse().ok()?)?;
         let record = record.get(space + 1..)?.strip_suffix(b"\n")?;
         let equals = record.iter().position(|&byte| byte == b'=')?;
-        extensions.insert(record[..equals].into(), record[equals + 1..].into());
+        match (&record[..equals], &record[equals + 1..]) {
+            (b"GNU.sparse.offset" | b"GNU.sparse.numbytes", value) => {
+                let list = extensions.entry(b"GNU.sparse.map".into()).or_default();
+                list.extend((!list.is_empty()).then_some(&b',').into_iter().chain(value));
+            }
+            (key, value) => drop(extensions.insert(key.into(), value.into())),
+        }
         data = rest;
     }
     Some(())

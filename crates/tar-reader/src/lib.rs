@@ -1,28 +1,33 @@
-//! Reads the entries of a tar stream in the ustar, PAX and GNU formats.
+//! Reads the entries of a tar stream in the ustar, PAX and GNU formats, and decompresses such streams.
 //!
 //! The tar crate's reader isn't used, because it buffers extension headers of any size and splits PAX records at
 //! newlines, which binary attributes such as `security.capability` can contain.
 //!
 //! A faulty archive gives errors of the kind [`io::ErrorKind::InvalidData`]. Paths are returned unchecked.
 
+mod compression;
 mod fields;
 mod sparse;
+mod xattrs;
 
 use std::io::{self, BufRead, Write};
 
 use rustix::fs::{Dev, FileType, Timespec};
 use tar::Header;
 
+pub use compression::Compression;
 use fields::{
     BLOCK_BYTES, Extensions, fill, invalid_data, invalid_number, number, parse_records, parse_time, read_block,
     truncated,
 };
 pub use sparse::EXTENTS_MAX;
-use sparse::Extents;
+use sparse::{Extents, Map};
 
 /// The total size of the PAX and GNU extension headers of one entry.
 pub const EXTENSION_BYTES: u64 = 1 << 20;
 
+/// The zeros after the end-of-archive marker. Programs pad their output to a record of a few megabytes at most.
+const TRAILER_BYTES_MAX: usize = 256 << 20;
 const DISPLAYED_BYTES: usize = 300;
 const CHECKSUM: std::ops::Range<usize> = 148..156;
 const DEVICE_MAJOR: std::ops::Range<usize> = 329..337;
@@ -48,6 +53,10 @@ pub struct Entry {
     pub mtime: Timespec,
     /// The names and values of its extended attributes.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Whether it is a directory of an incremental archive (`tar -g`) that lacks some of its files.
+    pub is_incomplete: bool,
+    /// The size of its extension headers and content in the archive.
+    pub stored_bytes: u64,
     others: Extensions,
 }
 
@@ -106,11 +115,13 @@ impl<R: BufRead> Entries<R> {
         let mut extension_bytes = 0u64;
         while let Some(header) = self.next_header()? {
             let flag = header.as_old().linkflag[0];
-            if !matches!(flag, b'x' | b'g' | b'L' | b'K') {
-                return self.entry(&header, extensions).map(Some);
+            // `X` is Solaris's `x`, and `V` is the archive's label.
+            if !(matches!(flag, b'x' | b'g' | b'L' | b'K') || matches!(flag, b'X' | b'V') && !self.is_layer) {
+                return self.entry(&header, extensions, extension_bytes).map(Some);
             }
-            let size = number(&header.as_old().size)?;
-            extension_bytes = extension_bytes.saturating_add(size);
+            let size: u64 = number(&header.as_old().size)?;
+            // Empty headers count too, so that their number is bounded.
+            extension_bytes = extension_bytes.saturating_add(size.max(BLOCK_BYTES as u64));
             if extension_bytes > EXTENSION_BYTES {
                 let limit = EXTENSION_BYTES;
                 return Err(invalid_data(format!("an entry's extension headers exceed the limit of {limit} bytes")));
@@ -120,7 +131,9 @@ impl<R: BufRead> Entries<R> {
             self.copy_content(&mut data)?;
             let name = || data.split(|&byte| byte == 0).next().unwrap_or_default().to_vec();
             match flag {
-                b'x' => parse_records(&data, &mut extensions).ok_or_else(|| invalid_data("invalid PAX header"))?,
+                b'x' | b'X' => {
+                    parse_records(&data, &mut extensions).ok_or_else(|| invalid_data("invalid PAX header"))?
+                }
                 b'L' => drop(extensions.insert(b"path".into(), name())),
                 b'K' => drop(extensions.insert(b"linkpath".into(), name())),
                 _ => {}
@@ -164,21 +177,20 @@ impl<R: BufRead> Entries<R> {
         self.padding_bytes = (size.wrapping_neg() % BLOCK_BYTES as u64) as usize;
     }
 
-    /// Reads the map of a sparse file that takes `stored` bytes in the archive, and returns the file's length.
-    /// `length` is that of the PAX format.
-    fn start_sparse(&mut self, header: &Header, stored: u64, length: Option<u64>) -> io::Result<u64> {
-        let (extents, map_bytes, length) = match length {
-            Some(length) => sparse::read_pax(&mut self.input).map(|(extents, bytes)| (extents, bytes, length))?,
-            None => {
-                sparse::read_gnu(header.as_bytes(), &mut self.input).map(|(extents, length)| (extents, 0, length))?
+    /// Reads the list of a directory's files, from its PAX record or else its content, and returns whether the archive
+    /// lacks one (the GNU tar manual, "Dumpdir").
+    fn lacks_files(&mut self, record: &[u8]) -> io::Result<bool> {
+        let (mut previous, mut lacks) = (0, false);
+        let mut examine = |_: u64, list: &[u8]| -> io::Result<()> {
+            for &byte in list {
+                lacks |= previous == 0 && byte == b'N';
+                previous = byte;
             }
+            Ok(())
         };
-        let data_bytes = extents.iter().map(|extent| extent.end - extent.start).sum();
-        if stored.checked_sub(map_bytes) != Some(data_bytes) || extents.back().is_some_and(|last| last.end > length) {
-            return Err(sparse::invalid());
-        }
-        self.content = extents;
-        Ok(length)
+        examine(0, record)?;
+        self.read_content(&mut examine)?;
+        Ok(lacks)
     }
 
     /// Consumes the input after the first block of the end-of-archive marker.
@@ -188,7 +200,10 @@ impl<R: BufRead> Entries<R> {
         }
         let mut block = [0; BLOCK_BYTES];
         read_block(&mut self.input, &mut block)?;
-        while block == [0; BLOCK_BYTES] {
+        for _ in 0..TRAILER_BYTES_MAX / BLOCK_BYTES {
+            if block != [0; BLOCK_BYTES] {
+                break;
+            }
             if fill(&mut self.input, &mut block)? == 0 {
                 return Ok(());
             }
@@ -212,18 +227,18 @@ impl<R: BufRead> Entries<R> {
         let unsigned = block.iter().map(|&byte| i64::from(byte)).sum();
         if stated != Some(unsigned) && stated != Some(block.iter().map(|byte| i64::from(byte.cast_signed())).sum()) {
             return Err(invalid_data(match self.is_layer {
-                true => "wrong header checksum (a layer is a tar archive: plain, gzip or zstd)",
-                false => "wrong header checksum: the input is damaged, compressed, or not a tar archive",
+                true => "wrong header checksum (a layer is a tar archive: plain, gzip, zstd or xz)",
+                false => "wrong header checksum: the input is damaged, or not a tar archive",
             }));
         }
         Ok(Some(header))
     }
 
-    fn entry(&mut self, header: &Header, mut extensions: Extensions) -> io::Result<Entry> {
+    fn entry(&mut self, header: &Header, mut extensions: Extensions, extension_bytes: u64) -> io::Result<Entry> {
         let fields = header.as_old();
         let is_sparse = fields.linkflag == *b"S" || extensions.keys().any(|key| key.starts_with(b"GNU.sparse."));
         let mut take = |key: &str| extensions.remove(key.as_bytes()).filter(|value| !value.is_empty());
-        let is_pax_sparse = take("GNU.sparse.major").is_some_and(|major| major == b"1");
+        let (major, list, files) = (take("GNU.sparse.major"), take("GNU.sparse.map"), take("GNU.dumpdir"));
         let path = take("GNU.sparse.name").or(take("path")).unwrap_or_else(|| header.path_bytes().into_owned());
         let target = take("linkpath").unwrap_or_else(|| header.link_name_bytes().unwrap_or_default().into_owned());
         let mut numeric = |key: &str, field: &[u8]| match take(key) {
@@ -231,9 +246,21 @@ impl<R: BufRead> Entries<R> {
             None => number::<u64>(field),
         };
         let mut size = numeric("size", &fields.size)?;
-        let sparse_size = Some(numeric("GNU.sparse.realsize", &[])?).filter(|_| is_pax_sparse);
-        // chown(2) treats -1 as "unchanged".
-        let id = |id: u64| u32::try_from(id).ok().filter(|&id| id != u32::MAX).ok_or_else(invalid_number);
+        let map = match (fields.linkflag[0], major.as_deref(), list) {
+            _ if self.is_layer => None,
+            (b'S', ..) => Some(Map::Header),
+            (0 | b'0', Some(b"1"), _) => Some(Map::Content { length: numeric("GNU.sparse.realsize", &[])? }),
+            (0 | b'0', None | Some(b"0"), Some(list)) => {
+                Some(Map::Record { list, length: numeric("GNU.sparse.size", &[])? })
+            }
+            _ => None,
+        };
+        // chown(2) treats -1 as "unchanged", so tar(1) leaves such a file to root.
+        let id = |id: u64| match u32::try_from(id) {
+            Ok(u32::MAX) if !self.is_layer => Ok(0),
+            Ok(u32::MAX) | Err(_) => Err(invalid_number()),
+            Ok(id) => Ok(id),
+        };
         let (uid, gid) = (id(numeric("uid", &fields.uid)?)?, id(numeric("gid", &fields.gid)?)?);
         let mtime = match take("mtime") {
             Some(text) => parse_time(&text).ok_or_else(invalid_number)?,
@@ -245,10 +272,11 @@ impl<R: BufRead> Entries<R> {
         };
         let unsupported = |what: &str| invalid_data(format!("{}: unsupported {what}", display(&path)));
         let kind = match fields.linkflag[0] {
-            b'S' if !self.is_layer => Kind::File,
-            0 | b'0' if is_pax_sparse && !self.is_layer => Kind::File,
+            _ if map.is_some() => Kind::File,
             _ if is_sparse => return Err(unsupported("sparse file")),
             0 if path.ends_with(b"/") => Kind::Directory,
+            b'0' if path.ends_with(b"/") && size == 0 && !self.is_layer => Kind::Directory,
+            b'D' if !self.is_layer => Kind::Directory,
             0 | b'0' | b'7' => Kind::File,
             b'1' => Kind::HardLink(target),
             b'2' => Kind::Symlink(target),
@@ -258,33 +286,15 @@ impl<R: BufRead> Entries<R> {
             b'6' => Kind::Node(FileType::Fifo, 0),
             flag => return Err(unsupported(&format!("entry type {:?}", char::from(flag)))),
         };
-        self.start_content(if matches!(kind, Kind::File) { size } else { 0 });
-        if is_sparse {
-            size = self.start_sparse(header, size, sparse_size)?;
+        let content_bytes = if kind == Kind::File || fields.linkflag == *b"D" { size } else { 0 };
+        self.start_content(content_bytes);
+        if let Some(map) = map {
+            (self.content, size) = map.read(header.as_bytes(), content_bytes, &mut self.input)?;
         }
-        let mut xattrs = Vec::new();
-        extensions.retain(|key, value| {
-            let Some(name) = key.strip_prefix(b"SCHILY.xattr.") else { return true };
-            xattrs.push((if self.is_layer { name.to_vec() } else { unquote(name) }, std::mem::take(value)));
-            false
-        });
-        let mode = number::<u32>(&fields.mode)? & 0o7777;
-        Ok(Entry { path, kind, size, uid, gid, mode, mtime, xattrs, others: extensions })
-    }
-}
-
-/// Undoes GNU tar's quoting of the name of an extended attribute.
-fn unquote(mut name: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::new();
-    loop {
-        let (byte, rest) = match name {
-            [b'%', b'2', b'5', rest @ ..] => (b'%', rest),
-            [b'%', b'3', b'D', rest @ ..] => (b'=', rest),
-            [byte, rest @ ..] => (*byte, rest),
-            [] => return plain,
-        };
-        plain.push(byte);
-        name = rest;
+        let is_incomplete = kind == Kind::Directory && self.lacks_files(&files.unwrap_or_default())?;
+        let stored_bytes = extension_bytes.saturating_add(content_bytes);
+        let (xattrs, mode) = (xattrs::take(&mut extensions, self.is_layer)?, number::<u32>(&fields.mode)? & 0o7777);
+        Ok(Entry { path, kind, size, uid, gid, mode, mtime, xattrs, is_incomplete, stored_bytes, others: extensions })
     }
 }
 

@@ -1,4 +1,4 @@
-//! The maps of sparse files: PAX format 1.0 and the old GNU format (the GNU tar manual, "Storing Sparse Files").
+//! The maps of sparse files: the PAX formats and the old GNU format (the GNU tar manual, "Storing Sparse Files").
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -12,9 +12,49 @@ pub const EXTENTS_MAX: usize = 1 << 21;
 /// The parts of a file that an archive has, in order.
 pub(crate) type Extents = VecDeque<Range<u64>>;
 
+/// Where an entry has its map.
+pub(crate) enum Map {
+    /// The old GNU format.
+    Header,
+    /// The PAX formats 0.0 and 0.1: offsets and lengths, separated by commas.
+    Record { list: Vec<u8>, length: u64 },
+    /// The PAX format 1.0.
+    Content { length: u64 },
+}
+
+impl Map {
+    /// Returns the extents and the length of a file that takes `stored` bytes in the archive.
+    pub(crate) fn read(
+        self,
+        header: &[u8; BLOCK_BYTES],
+        stored: u64,
+        input: &mut dyn Read,
+    ) -> io::Result<(Extents, u64)> {
+        let (extents, map_bytes, length) = match self {
+            Map::Header => read_gnu(header, input).map(|(extents, length)| (extents, 0, length))?,
+            Map::Record { list, length } => (parse_list(&list)?, 0, length),
+            Map::Content { length } => read_pax(input).map(|(extents, bytes)| (extents, bytes, length))?,
+        };
+        let data_bytes: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
+        let is_consistent =
+            stored.checked_sub(map_bytes) == Some(data_bytes) && extents.back().is_none_or(|last| last.end <= length);
+        if is_consistent { Ok((extents, length)) } else { Err(invalid()) }
+    }
+}
+
+fn parse_list(list: &[u8]) -> io::Result<Extents> {
+    let text = str::from_utf8(list).map_err(|_| invalid())?;
+    let mut numbers = text.split_terminator(',').map(|digits| digits.parse::<u64>().map_err(|_| invalid_number()));
+    let mut extents = Extents::new();
+    while let Some(offset) = numbers.next() {
+        push(&mut extents, offset?, numbers.next().ok_or_else(invalid)??)?;
+    }
+    Ok(extents)
+}
+
 /// Reads the decimal lines at the start of an entry's content: a count, then offsets and lengths. Returns the extents
 /// and the bytes read.
-pub(crate) fn read_pax(input: &mut dyn Read) -> io::Result<(Extents, u64)> {
+fn read_pax(input: &mut dyn Read) -> io::Result<(Extents, u64)> {
     let (mut block, mut read_bytes) = ([0; BLOCK_BYTES], 0_usize);
     let mut next = || {
         let mut digits = String::new();
@@ -38,7 +78,7 @@ pub(crate) fn read_pax(input: &mut dyn Read) -> io::Result<(Extents, u64)> {
 }
 
 /// Reads the map in a header and in the blocks that continue it. Returns the extents and the file's length.
-pub(crate) fn read_gnu(header: &[u8; BLOCK_BYTES], input: &mut dyn Read) -> io::Result<(Extents, u64)> {
+fn read_gnu(header: &[u8; BLOCK_BYTES], input: &mut dyn Read) -> io::Result<(Extents, u64)> {
     let (mut extents, mut block, mut map) = (Extents::new(), *header, 386..482);
     loop {
         for pair in block[map.clone()].chunks_exact(24).take_while(|pair| pair[0] != 0) {
@@ -58,6 +98,6 @@ fn push(extents: &mut Extents, offset: u64, length: u64) -> io::Result<()> {
     Ok(())
 }
 
-pub(crate) fn invalid() -> io::Error {
+fn invalid() -> io::Error {
     invalid_data("invalid map of a sparse file")
 }

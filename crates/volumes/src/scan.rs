@@ -10,10 +10,12 @@ use serde_bytes::ByteBuf;
 
 use crate::error::{At, Result, is_gone};
 use crate::status::{FileKind, Status};
-use crate::tree::{DirHandle, join};
+use crate::tree::{DirHandle, check_length, join};
 
-/// linux/limits.h. A longer path can't be opened in one call.
-const PATH_MAX: usize = 4096;
+/// Deeper directories are closed while their subdirectories are listed, which bounds the number of descriptors.
+const OPEN_LEVELS_MAX: usize = 64;
+/// How much of an overlong path a message shows.
+const SHOWN_BYTES: usize = 200;
 
 /// An entry of a tree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +59,9 @@ pub(crate) fn scan(folder: &DirHandle, selection: &Selection) -> Result<Vec<Item
         Selection::AllExcept(skipped) => {
             let status = Status::of(folder).at(|| folder.shown(&[]))?;
             items.push(Item { path: Vec::new(), status });
-            Walk { folder, skipped, items: &mut items }.enter(folder.as_fd(), b".", &[], status.is_mount_root)?;
+            let mut walk = Walk { folder, skipped, items: &mut items };
+            let top = walk.enter(folder.as_fd(), b".", Vec::new(), status.is_mount_root)?;
+            walk.descend(top)?;
         }
     }
     Ok(items)
@@ -72,7 +76,9 @@ pub(crate) fn subtree(folder: &DirHandle, selection: &Selection, path: &[u8]) ->
         opened => opened.at(|| folder.shown(path))?,
     };
     let is_in_mount_root = Status::of(&directory).at(|| folder.shown(path))?.is_mount_root;
-    Walk { folder, skipped, items: &mut items }.visit(directory.as_fd(), name, path.to_vec(), is_in_mount_root)?;
+    let mut walk = Walk { folder, skipped, items: &mut items };
+    let top = walk.visit(directory.as_fd(), name, path.to_vec(), is_in_mount_root)?;
+    walk.descend(top)?;
     Ok(items)
 }
 
@@ -107,36 +113,68 @@ struct Walk<'a> {
     items: &'a mut Vec<Item>,
 }
 
+/// A directory that is being listed.
+struct Level {
+    path: Vec<u8>,
+    directory: Option<Dir>,
+    /// The entries that are still to be visited.
+    names: std::vec::IntoIter<Vec<u8>>,
+    is_mount_root: bool,
+}
+
 impl Walk<'_> {
-    /// Lists the directory `name` of `above`, whose path in the tree is `path`.
-    fn enter(&mut self, above: BorrowedFd<'_>, name: &[u8], path: &[u8], is_mount_root: bool) -> Result<()> {
-        let (directory, names) = match read(above, name) {
-            Err(error) if is_gone(&error) => return Ok(()),
-            read => read.at(|| self.folder.shown(path))?,
-        };
-        let directory = directory.fd().at(|| self.folder.shown(path))?;
-        names.iter().try_for_each(|name| self.visit(directory, name, join(path, name), is_mount_root))
+    /// Lists everything beneath a directory. Recursion would overflow the stack in a deep tree.
+    fn descend(&mut self, top: Option<Level>) -> Result<()> {
+        let mut levels = Vec::from_iter(top);
+        while let Some(mut level) = levels.pop() {
+            let Some(name) = level.names.next() else { continue };
+            let reopen = || Ok(Dir::new(self.folder.open_beneath(&level.path, OFlags::DIRECTORY, 0)?)?);
+            let opened: io::Result<Dir> = level.directory.take().map_or_else(reopen, Ok);
+            let directory = match opened {
+                Err(error) if is_gone(&error) => continue,
+                opened => opened.at(|| self.folder.shown(&level.path))?,
+            };
+            let fd = directory.fd().at(|| self.folder.shown(&level.path))?;
+            let below = self.visit(fd, &name, join(&level.path, &name), level.is_mount_root)?;
+            level.directory = (below.is_none() || levels.len() < OPEN_LEVELS_MAX).then_some(directory);
+            levels.push(level);
+            levels.extend(below);
+        }
+        Ok(())
     }
 
-    /// Lists the entry `name` of `directory`, and everything beneath it.
-    fn visit(&mut self, directory: BorrowedFd<'_>, name: &[u8], path: Vec<u8>, is_in_mount_root: bool) -> Result<()> {
-        if path.len() >= PATH_MAX {
-            return Err(rustix::io::Errno::NAMETOOLONG).at(|| self.folder.shown(&path));
-        }
+    /// Opens the directory `name` of `above`, whose path in the tree is `path`.
+    fn enter(&self, above: BorrowedFd<'_>, name: &[u8], path: Vec<u8>, is_mount_root: bool) -> Result<Option<Level>> {
+        let (directory, names) = match read(above, name) {
+            Err(error) if is_gone(&error) => return Ok(None),
+            read => read.at(|| self.folder.shown(&path))?,
+        };
+        Ok(Some(Level { path, directory: Some(directory), names: names.into_iter(), is_mount_root }))
+    }
+
+    /// Lists the entry `name` of `directory`, and opens it if it is a directory.
+    fn visit(
+        &mut self,
+        directory: BorrowedFd<'_>,
+        name: &[u8],
+        path: Vec<u8>,
+        is_in_mount_root: bool,
+    ) -> Result<Option<Level>> {
+        check_length(&path).at(|| self.folder.shown(&[&path[..path.len().min(SHOWN_BYTES)], b"..."].concat()))?;
         if self.skipped.contains(serde_bytes::Bytes::new(&path)) {
-            return Ok(());
+            return Ok(None);
         }
-        let Some(status) = present(directory, name).at(|| self.folder.shown(&path))? else { return Ok(()) };
+        let Some(status) = present(directory, name).at(|| self.folder.shown(&path))? else { return Ok(None) };
         if status.kind != FileKind::Directory {
             self.items.push(Item { path, status });
-            return Ok(());
+            return Ok(None);
         }
         // An empty lost+found belongs to the file system, not to the data.
         if is_in_mount_root && name == b"lost+found" && read(directory, name).is_ok_and(|(_, names)| names.is_empty()) {
-            return Ok(());
+            return Ok(None);
         }
         self.items.push(Item { path: path.clone(), status });
-        self.enter(directory, name, &path, status.is_mount_root)
+        self.enter(directory, name, path, status.is_mount_root)
     }
 }
 

@@ -1,7 +1,8 @@
 //! File access confined to a directory.
 //!
 //! Every path is resolved with `openat2(2)`, which guarantees that it stays beneath the directory and contains no
-//! symbolic link, even if other programs modify the directory concurrently.
+//! symbolic link, even if other programs modify the directory concurrently. A path that is too long for one call is
+//! resolved in parts.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -25,6 +26,11 @@ pub use crate::compat::Folder;
 pub const MARK: &str = "trusted.migd.copy";
 /// Longest list of extended attributes, and longest value (xattr(7)).
 pub(crate) const ATTRIBUTE_MAX: usize = 64 << 10;
+/// linux/limits.h. The longest path for one call, with its terminating zero.
+const PATH_MAX: usize = 4096;
+/// The limits of a path in a tree. The paths that lead to it take memory in proportion to the product of both.
+const PATH_BYTES_MAX: usize = 64 << 10;
+const DEPTH_MAX: usize = 4096;
 /// The mode bits that chmod(2) sets.
 const PERMISSION_BITS: u32 = 0o7777;
 
@@ -96,12 +102,22 @@ impl DirHandle {
     }
 
     pub(crate) fn open_beneath(&self, path: &[u8], flags: OFlags, mode: u32) -> io::Result<OwnedFd> {
-        let path: &[u8] = if path.is_empty() { b"." } else { path };
+        check_length(path)?;
+        let mut path: &[u8] = if path.is_empty() { b"." } else { path };
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+        let open = |above: &Option<OwnedFd>, path: &[u8], flags: OFlags, mode: u32| {
+            let (above, flags) = (above.as_ref().unwrap_or(&self.fd), flags | OFlags::CLOEXEC | OFlags::NOFOLLOW);
+            rustix::fs::openat2(above, path, flags, Mode::from_raw_mode(mode), resolve)
+        };
+        let mut above = None;
+        while path.len() >= PATH_MAX {
+            let slash = path[..PATH_MAX].iter().rposition(|byte| *byte == b'/').ok_or(Errno::NAMETOOLONG)?;
+            above = Some(open(&above, &path[..slash], OFlags::PATH | OFlags::DIRECTORY, 0)?);
+            path = &path[slash + 1..];
+        }
         // Opening a FIFO must not block.
         let wait = if flags.contains(OFlags::PATH) { OFlags::empty() } else { OFlags::NONBLOCK };
-        let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | wait;
-        Ok(rustix::fs::openat2(&self.fd, path, flags, Mode::from_raw_mode(mode), resolve)?)
+        Ok(open(&above, path, flags | wait, mode)?)
     }
 
     /// Opens an entry's parent directory, and returns it with the entry's name.
@@ -303,15 +319,20 @@ impl DirHandle {
     /// # Errors
     /// As unlink(2).
     pub fn remove(&self, path: &[u8]) -> io::Result<()> {
-        let Some(existing) = self.status(path)? else { return Ok(()) };
-        let is_directory = FileType::from_raw_mode(existing.st_mode) == FileType::Directory;
-        if is_directory {
-            for name in self.names(path)? {
-                self.remove(&join(path, &name))?;
+        // Each with whether its content has been removed. Recursion would overflow the stack in a deep tree.
+        let mut waiting = vec![(path.to_vec(), false)];
+        while let Some((path, is_emptied)) = waiting.pop() {
+            let Some(existing) = self.status(&path)? else { continue };
+            let is_directory = FileType::from_raw_mode(existing.st_mode) == FileType::Directory;
+            if is_directory && !is_emptied {
+                waiting.push((path.clone(), true));
+                waiting.extend(self.names(&path)?.iter().map(|name| (join(&path, name), false)));
+                continue;
             }
+            let (folder, name) = self.open_parent(&path)?;
+            rustix::fs::unlinkat(&folder, name, if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() })?;
         }
-        let (folder, name) = self.open_parent(path)?;
-        Ok(rustix::fs::unlinkat(&folder, name, if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() })?)
+        Ok(())
     }
 }
 
@@ -334,6 +355,16 @@ pub(crate) fn proc_path(file: impl AsFd) -> PathBuf {
 /// The path of an entry in a directory.
 pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
     if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
+}
+
+/// Refuses a path that no tree may have.
+pub(crate) fn check_length(path: &[u8]) -> io::Result<()> {
+    let is_too_deep = || path.split(|byte| *byte == b'/').count() > DEPTH_MAX;
+    if path.len() > PATH_BYTES_MAX || path.len() >= PATH_MAX && is_too_deep() {
+        let message = format!("a path has over {PATH_BYTES_MAX} bytes or {DEPTH_MAX} components; shorten or remove it");
+        return Err(io::Error::new(io::ErrorKind::InvalidFilename, message));
+    }
+    Ok(())
 }
 
 /// Generates a unique file name.

@@ -1,4 +1,5 @@
 //! The integration tests of `volumes`.
 
+mod archive;
 mod transfer;
 mod v1;

@@ -130,13 +130,17 @@ fn an_export_keeps_every_attribute_and_is_one_point_in_time() {
         for volume in one /srv/two; do migd volume import $volume both.tar --replace; done
         equal "$(show one count)" "$(tar -xOf both.tar one/count)"
         equal "$(show /srv/two count)" "$(tar -xOf both.tar srv/two/count)"
-        migd volume import data both.tar --replace --from one
+        migd volume import data both.tar --replace --from one 2>said
         migd start writer
         equal "$(migd exec writer ls /srv/data)" count
+        migd volume prune
+        migd run --rm -v $(migd volume ls -q | grep ^data-):/srv/old -- sh -c 'cd /srv/old; python3 -c "$0"' "$LISTING" | diff - expected
+        $(grep -o 'migd volume rm .*' said)
         migd move writer A
     "#;
     run(&fixture, "A", script);
     run(&fixture, "B", r#"equal "$(ls -A . $VOLUMES/exports | grep -c migd-import)$(ls $VOLUMES/exports)" 0"#);
+    run(&fixture, "B", "test -s two.before-import-*/count");
 }
 
 #[test]
@@ -147,17 +151,22 @@ fn a_bad_archive_changes_nothing() {
         migd volume create data --size 16m; migd volume import data good.tar
         kept >before
         refused() { fails "$1" migd volume import data --replace $2; }
-        for bytes in 0 700 1536 2048; do head -c $bytes good.tar | refused 'is truncated'; done
-        gzip <good.tar | cat - good.tar | refused compressed
+        for bytes in 700 1536 2048; do head -c $bytes good.tar | refused 'is truncated'; done
+        refused 'is empty' /dev/null; tar -cT /dev/null | refused 'is empty'
+        gzip <good.tar | cat - good.tar | refused 'gzip data is damaged'
+        xz <good.tar | head -c -1 | refused 'xz data is truncated'
+        truncate -s 20M zeros; tar --zstd -cf bomb zeros; refused 'too large' bomb
         cat good.tar good.tar | refused 'follows its end marker'
         head -c 20M /dev/urandom >tree/large; tar -cf large.tar -C tree .
         refused 'too large' large.tar
         python3 -c "$ESCAPES"
-        for name in parent absolute hard; do refused 'must be relative' $name.tar; done
+        refused 'must not contain' parent.tar; refused 'No such file' hard.tar
         for name in symlink both; do refused 'symbolic link' $name.tar; done
         refused "can't replace" directory.tar
         kept | diff - before
         equal $(show data file) old
+        migd volume import data absolute.tar --replace; show data srv/outside/victim
+        equal $(show $(migd volume ls -q | grep ^data-) file) old
         migd volume import data overwrite.tar --replace
         equal "$(cat outside/*) $(stat -c '%h %a' outside/*)" 'safe 1 644'
 
@@ -205,6 +214,13 @@ fn cp_follows_the_rules_of_docker() {
         migd cp box:/new - | migd cp - plain:/srv/data
         equal $(show data new/sub/file) one
         tar -c tree | head -c 1000 | fails truncated migd cp - plain:/srv/data
+        tar -cz tree | head -c -1 | fails 'nothing was changed' migd cp - plain:/srv/data
+        equal "$(migd exec plain ls -A /srv/data)" new
+        tar -cz tree | migd cp - plain:/srv/data; equal $(show data tree/sub/file) one
+
+        migd cp box:/ whole; migd cp -a box:/ exact
+        equal $(cat whole/kept) one; [ ! -e whole/dev/null ]; [ -c exact/dev/null ]
+        fails 'only -a' migd cp box:/dev/null null
 
         # Jobs that don't run.
         migd stop -t 0 plain box
@@ -214,6 +230,49 @@ fn cp_follows_the_rules_of_docker() {
     "#;
     run(&fixture, "B", &format!("migd run -d --name box --image {image} -- sleep 999"));
     run(&fixture, "A", script);
+}
+
+#[test]
+fn cp_writes_a_mounted_file_in_place_or_refuses() {
+    let fixture = Fixture::new();
+    let image = image::build(&fixture, "box", "", json!({}));
+    let script = r#"
+        echo 'the first text' | tee writable >fixed; chown 7 writable; mkdir new; ln -s x link
+        migd run -d --name box --image $image --read-only -v /srv/writable:/etc/writable -v /srv/fixed:/etc/fixed:ro -- sleep 999
+        copy() {
+            echo $1 | tee new/writable >new/fixed
+            migd cp new/writable box:/etc
+            fails read-only migd cp new/fixed box:/etc/fixed
+            fails 'mount point' migd cp - box:/etc < <(tar -c --transform s/link/writable/ link)
+            echo other >new/writable; tar -cz -C new writable | head -c -1 | fails truncated migd cp - box:/etc
+        }
+        check() { equal "$(migd exec box cat /etc/writable /etc/fixed | xargs)" "$1 the first text"; }
+        copy running; check running; equal $(cat writable) running
+        migd move box B; copy moved; check moved
+        migd move box A; equal $(cat writable) moved
+        migd stop -t 0 box; copy stopped
+        migd start box; check stopped
+        equal "$(stat -c %u writable) $(cat writable fixed | xargs)" '7 stopped the first text'
+    "#;
+    run(&fixture, "A", &format!("image={image}{script}"));
+}
+
+#[test]
+fn a_long_path_is_exported_imported_and_migrated() {
+    let script = r#"
+        migd run -d --name job -v data:/srv/data sleep 999
+        deep() { migd exec $1 python3 -c "if True:
+            import os; os.chdir('/srv/data')
+            for _ in range(30): os.makedirs('d' * 200, exist_ok=True); os.chdir('d' * 200)
+            file = open('file', 'a+'); file.write('x'); file.seek(0); print(file.read())"; }
+        equal $(deep job) x
+        migd volume export data | migd volume import copy
+        equal "$(ls $VOLUMES/exports)" ''
+        migd run -d --name other -v copy:/srv/data sleep 999; equal $(deep other) xx
+        migd move job B; equal $(deep job) xx
+        migd move job A; equal $(deep job) xxx
+    "#;
+    run(&Fixture::new(), "A", script);
 }
 
 #[test]
@@ -309,10 +368,12 @@ fn a_power_cut_leaves_nothing_behind_and_a_lost_volume_is_replaced() {
         until_ "migd nodes | grep '^B .* down'"
         fails 'node B' migd volume export data >/dev/null
         fails --replace migd volume import data $SHARED/old.tar
-        migd volume import data $SHARED/old.tar --replace
-        equal $(show data file) old
+        echo new >file; tar -c ./file | migd volume import data --replace
+        equal $(show data file) new
     "#;
     run(&fixture, "A", replace);
+    fixture.lab.restart_daemon("B").expect("it starts");
+    run(&fixture, "A", r#"until_ '[ "$(show $(migd volume ls -q | grep ^data-) file)" = old ]'"#);
 }
 
 #[test]

@@ -194,6 +194,9 @@ async fn delete(
     if deletion == Deletion::Removed || !volume.is_current_on(&node.name) {
         refuse_if_mounted(node, &volume)?;
     }
+    if deletion == Deletion::Removed && crate::archives::replaced::keep(node, &volume.id, options.is_dry_run).await? {
+        return Ok(Verdict::Kept);
+    }
     blocking(node, move |node| copies::delete(&node.volumes, &node.name, &volume, deletion, options, &lock)).await
 }
 

@@ -25,10 +25,10 @@ use std::sync::mpsc::SyncSender;
 use std::thread;
 
 use rustix::fs::Advice;
+use tar_reader::Compression;
 
 use self::attributes::Attributes;
 use self::pipe::Reader;
-use crate::compression::{Compression, MAGIC_BYTES};
 use crate::digest::{Digest, Hasher};
 use crate::error::{Context, Error, Result};
 use crate::limits::Limits;
@@ -183,7 +183,7 @@ impl NewLayer<'_> {
         let corrupt =
             |error: io::Error| Error::invalid(format!("the compressed data is corrupt or truncated: {error}"));
         let mut magic = Vec::new();
-        input.by_ref().take(MAGIC_BYTES).read_to_end(&mut magic).map_err(corrupt)?;
+        input.by_ref().take(Compression::MAGIC_BYTES).read_to_end(&mut magic).map_err(corrupt)?;
         let compression = Compression::detect(&magic);
         if compression == Compression::None {
             let passed = [magic].into_iter().chain(input.into_chunks()).try_for_each(|chunk| output.send(chunk));

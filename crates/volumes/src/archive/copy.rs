@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
-use tar_reader::{Entries, Kind, display};
+use tar_reader::{Kind, display};
 
 use super::error::{ArchiveError, InFile, Result};
+use super::input::Input;
 use super::pack::Packer;
-use super::unpack::{Unpacker, clean};
+use super::unpack::{Purpose, Unpacker, clean, is_device};
 use crate::status::{FileKind, Status};
 use crate::tree::DirHandle;
 
@@ -62,14 +63,16 @@ impl Destination {
     }
 
     /// Unpacks the archive of [`pack_path`]. Unless it `preserves` them, the files belong to the caller, and lose their
-    /// extended attributes and set-user-ID bits.
+    /// extended attributes and set-user-ID bits, and devices are left out. A file that is a mount point is overwritten
+    /// in place.
     ///
     /// # Errors
     /// If the source doesn't fit the destination, or a file can't be written. Complete files stay.
     pub fn receive(self, input: &mut dyn BufRead, preserves: bool) -> Result<()> {
-        let mut entries = Entries::new(input);
-        let first = entries.next_entry().map_err(ArchiveError::of_input)?;
-        let top = first.as_ref().ok_or_else(|| ArchiveError::Invalid("the archive is empty".into()))?;
+        let (input, top) = Input::open(input)?;
+        if is_device(&top) && !preserves {
+            return Err(ArchiveError::of_entry(&top.path, "it is a device, which only -a copies"));
+        }
         let name = clean(&top.path)?;
         let to = match (self.place.kind, top.kind == Kind::Directory) {
             (Some(FileKind::Directory), _) => &name,
@@ -77,22 +80,21 @@ impl Destination {
             (None, false) if self.path.ends_with(b"/") => return Err(invalid(&self.path, "is not a directory")),
             _ => &self.place.name,
         };
-        let mut unpacker = Unpacker::new(&self.place.folder, &name, to, preserves);
-        unpacker.keeps_root = true;
-        unpacker.run(first, &mut entries)
+        let mut unpacker = Unpacker::new(&self.place.folder, input, Purpose::Copy, preserves);
+        (unpacker.to, unpacker.from) = (to.clone(), name);
+        unpacker.run(top)
     }
 
-    /// Unpacks any archive in the destination.
+    /// Unpacks any archive in the destination. It may be compressed with gzip, zstd or xz.
     ///
     /// # Errors
-    /// If that is no directory, or as [`Destination::receive`].
+    /// If that is no directory, or as [`Destination::receive`]. A faulty archive changes no file.
     pub fn extract(self, input: &mut dyn BufRead, preserves: bool) -> Result<()> {
         if self.place.kind != Some(FileKind::Directory) {
             return Err(invalid(&self.path, "is not a directory"));
         }
-        let (mut entries, mut unpacker) = (Entries::new(input), Unpacker::new(&self.place.folder, &[], &[], preserves));
-        unpacker.keeps_root = true;
-        unpacker.run(entries.next_entry().map_err(ArchiveError::of_input)?, &mut entries)
+        let (input, first) = Input::open(input)?;
+        Unpacker::new(&self.place.folder, input, Purpose::Extraction, preserves).run(first)
     }
 }
 

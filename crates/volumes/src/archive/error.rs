@@ -32,6 +32,11 @@ impl ArchiveError {
         matches!(self, Self::File { cause, .. } if matches!(cause.kind(), StorageFull | QuotaExceeded | FileTooLarge))
     }
 
+    /// Says why the entry with this path can't be created.
+    pub(super) fn of_entry(path: &[u8], why: &str) -> ArchiveError {
+        Self::Invalid(format!("{}: {why}", shown(path)))
+    }
+
     /// Classifies an error of `tar_reader`.
     pub(super) fn of_input(error: io::Error) -> ArchiveError {
         if error.kind() == io::ErrorKind::InvalidData { Self::Invalid(error.to_string()) } else { Self::Stream(error) }
@@ -47,7 +52,10 @@ pub(super) trait InFile<T> {
 
 impl<T, E: Into<io::Error>> InFile<T> for std::result::Result<T, E> {
     fn in_file(self, path: &[u8]) -> Result<T> {
-        let shown = || tar_reader::display(if path.is_empty() { b"." } else { path });
-        self.map_err(|error| ArchiveError::File { path: shown(), cause: error.into() })
+        self.map_err(|error| ArchiveError::File { path: shown(path), cause: error.into() })
     }
+}
+
+fn shown(path: &[u8]) -> String {
+    tar_reader::display(if path.is_empty() { b"." } else { path })
 }

@@ -22,8 +22,8 @@ use crate::tree::{DirHandle, join, proc_path};
 
 /// The headers of a typical entry.
 const HEADER_BYTES: u64 = 1536;
-/// The file systems whose files are views of the kernel: proc and sysfs (linux/magic.h).
-const KERNEL_VIEWS: [i64; 2] = [0x9fa0, 0x6265_6572];
+/// The file systems whose files are views of the kernel: proc, sysfs, devpts, mqueue, cgroup and cgroup2.
+const KERNEL_VIEWS: [i64; 6] = [0x9fa0, 0x6265_6572, 0x1cd1, 0x1980_0202, 0x0027_e0eb, 0x6367_7270];
 
 /// The entries of an archive that is yet to be written.
 #[derive(Debug, Default)]

@@ -1,47 +1,75 @@
 //! Creates the entries of a tar stream beneath a directory.
 //!
-//! No symbolic link is followed. An existing file is replaced rather than written to, once the new one is complete.
-//! Directories get their metadata last, so that their mtimes stay and their default ACLs aren't inherited.
+//! No symbolic link is followed. An existing file is replaced rather than written to, once the new one is complete; the
+//! exception is a mount point. Directories get their metadata last, so that their mtimes stay and their default ACLs
+//! aren't inherited.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
-use std::io::{self, BufRead};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
-use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Timestamps, Uid, XattrFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
-use tar_reader::{Entries, Entry, Kind, display};
+use tar_reader::{Entry, Kind, display};
 
+use super::attributes::Attributes;
+use super::budget::Budget;
 use super::error::{ArchiveError, InFile, Result};
+use super::input::Input;
 use super::pack::below;
+use super::staging::{Staged, Staging};
 use crate::image::InodeGoal;
-use crate::metadata::LABEL;
-use crate::tree::{DirHandle, MARK, is_within, parent, proc_path, random_name};
+use crate::status::{FileKind, Status};
+use crate::tree::{DirHandle, check_length, is_within, parent, proc_path, random_name};
 
 /// A block of this many zeros becomes a hole.
 const HOLE_BYTES: usize = 4096;
-/// The set-user-ID and set-group-ID bits.
-const SET_ID_BITS: u32 = 0o6000;
+
+/// What an archive is unpacked for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// It is the whole content of an empty tree, and has the metadata of its root.
+    Volume,
+    /// Each file takes its place as soon as it is complete.
+    Copy,
+    /// No file takes its place before the whole archive is verified.
+    Extraction,
+}
 
 pub(super) struct Unpacker<'a> {
     folder: &'a DirHandle,
-    /// Only the entries at this path of the archive are created, at the path `to`.
-    from: Vec<u8>,
-    to: Vec<u8>,
-    /// Whether files get their owners and extended attributes, and may be devices.
+    input: Input<'a>,
+    purpose: Purpose,
+    /// Whether files get their owners and extended attributes, and devices are created.
     preserves: bool,
-    /// Whether `folder` itself keeps its metadata.
-    pub keeps_root: bool,
+    /// Only the entries at this path of the archive are created, at the path `to`.
+    pub from: Vec<u8>,
+    pub to: Vec<u8>,
     /// Temporary names of empty files, by the path that each is to get.
     reserved: HashMap<Vec<u8>, Vec<u8>>,
-    directories: BTreeMap<Vec<u8>, Entry>,
+    omitted_devices: HashSet<Vec<u8>>,
+    directories: BTreeMap<Vec<u8>, Attributes>,
+    staging: Staging<'a>,
+    budget: Budget,
 }
 
 impl<'a> Unpacker<'a> {
-    pub fn new(folder: &'a DirHandle, from: &[u8], to: &[u8], preserves: bool) -> Unpacker<'a> {
-        let (from, to, reserved, directories) = (from.to_vec(), to.to_vec(), HashMap::new(), BTreeMap::new());
-        Unpacker { folder, from, to, preserves, keeps_root: false, reserved, directories }
+    pub fn new(folder: &'a DirHandle, input: Input<'a>, purpose: Purpose, preserves: bool) -> Unpacker<'a> {
+        Unpacker {
+            folder,
+            budget: Budget::new(input.is_compressed),
+            input,
+            purpose,
+            preserves,
+            from: Vec::new(),
+            to: Vec::new(),
+            reserved: HashMap::new(),
+            omitted_devices: HashSet::new(),
+            directories: BTreeMap::new(),
+            staging: Staging::new(folder),
+        }
     }
 
     /// Gives the regular file at `path` this inode number, if it is free.
@@ -53,18 +81,22 @@ impl<'a> Unpacker<'a> {
     }
 
     /// Creates `first` and all further entries.
-    pub fn run(mut self, first: Option<Entry>, entries: &mut Entries<&mut dyn BufRead>) -> Result<()> {
-        let mut next = first;
+    pub fn run(mut self, first: Entry) -> Result<()> {
+        let mut next = Some(first);
         while let Some(entry) = next {
             if let Some(path) = self.place(&entry.path)? {
-                self.create(path, entry, entries)?;
+                self.create(path, &entry)?;
             }
-            next = entries.next_entry().map_err(ArchiveError::of_input)?;
+            if self.purpose != Purpose::Extraction {
+                self.staging.commit()?;
+            }
+            next = self.input.next_entry()?;
         }
+        self.staging.commit()?;
         self.reserved.values().try_for_each(|name| self.folder.remove(name).in_file(name))?;
-        self.directories.iter().rev().try_for_each(|(path, entry)| {
+        self.directories.iter().rev().try_for_each(|(path, attributes)| {
             let directory = self.folder.open_beneath(path, OFlags::PATH | OFlags::DIRECTORY, 0);
-            directory.and_then(|directory| self.set_metadata(directory, entry)).in_file(&entry.path)
+            directory.and_then(|directory| attributes.apply(directory)).in_file(path)
         })
     }
 
@@ -75,86 +107,128 @@ impl<'a> Unpacker<'a> {
         Ok(rest.map(|rest| below(&self.to, rest.strip_prefix(b"/").unwrap_or(rest))))
     }
 
-    fn create(&mut self, path: Vec<u8>, entry: Entry, entries: &mut Entries<&mut dyn BufRead>) -> Result<()> {
-        self.check(&entry)?;
-        let (directory, name) = self.open_parent(&path, &entry)?;
-        let existing = match rustix::fs::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW) {
-            Err(Errno::NOENT) => None,
-            found => Some(FileType::from_raw_mode(found.in_file(&entry.path)?.st_mode)),
+    fn create(&mut self, path: Vec<u8>, entry: &Entry) -> Result<()> {
+        let refuse = |why| Err(ArchiveError::of_entry(&entry.path, why));
+        check_length(&path).in_file(&entry.path)?;
+        if entry.is_incomplete && self.purpose == Purpose::Volume {
+            return refuse(
+                "this incremental archive lacks some of its files, which were unchanged or excluded; \
+                 extract all levels with tar -G, and archive the result",
+            );
+        }
+        if self.omits(entry)? {
+            self.budget.take_memory(path.len()).in_file(&entry.path)?;
+            self.omitted_devices.insert(path);
+            return Ok(());
+        }
+        self.omitted_devices.remove(&path);
+        let (directory, name) = self.open_parent(&path, entry)?;
+        let existing = match Status::at(&directory, name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            found => Some(found.in_file(&entry.path)?),
         };
-        match (existing.map(FileType::is_dir), entry.kind == Kind::Directory) {
-            (Some(true), false) => return Err(refuse(&entry.path, "can't replace a directory with a file")),
-            (Some(false), true) => return Err(refuse(&entry.path, "can't replace a file or link with a directory")),
-            (_, false) => {}
-            (_, true) => {
-                if existing.is_none() {
-                    rustix::fs::mkdirat(&directory, name, Mode::RWXU).in_file(&entry.path)?;
-                }
-                if !(path.is_empty() && self.keeps_root) {
-                    self.directories.insert(path, entry);
-                }
-                return Ok(());
+        let is_directory = existing.is_some_and(|found| found.kind == FileKind::Directory);
+        let is_file = existing.is_some() && !is_directory || self.staging.has_file(&path);
+        match entry.kind == Kind::Directory {
+            true if is_file => return refuse("can't replace a file or link with a directory"),
+            false if is_directory => return refuse("can't replace a directory with a file"),
+            false if existing.is_some_and(|found| found.is_mount_root) => return self.stage_in_place(&path, entry),
+            _ => self.budget.take_space(directory.as_fd(), entry.stored_bytes).in_file(&entry.path)?,
+        }
+        if entry.kind == Kind::Directory {
+            if existing.is_none() {
+                self.make_directory(&directory, name, &path, Mode::RWXU).in_file(&entry.path)?;
             }
+            if !path.is_empty() || self.purpose == Purpose::Volume {
+                let attributes = Attributes::of(entry, self.preserves)?;
+                self.budget.take_memory(path.len() + attributes.heap_bytes()).in_file(&entry.path)?;
+                self.directories.insert(path, attributes);
+            }
+            return Ok(());
         }
-        let temporary = existing.map(|_| random_name(".migd-")).transpose().in_file(&entry.path)?;
+        if self.purpose == Purpose::Extraction {
+            self.budget.take_memory(path.len()).in_file(&entry.path)?;
+        }
+        let is_staged = is_file || self.purpose == Purpose::Extraction;
+        let temporary = is_staged.then(|| random_name(".migd-")).transpose().in_file(&entry.path)?;
         let new = temporary.as_deref().unwrap_or(name);
-        let created = self.create_file(&directory, new, &path, &entry, entries).and_then(|()| match temporary {
-            Some(_) => rustix::fs::renameat(&directory, new, &directory, name).in_file(&entry.path),
-            None => Ok(()),
-        });
-        // rename(2) keeps both names if they are links to one file.
-        if created.is_err() || temporary.is_some() {
+        self.create_file(&directory, new, &path, entry).inspect_err(|_| {
             let _ = rustix::fs::unlinkat(&directory, new, AtFlags::empty());
+        })?;
+        if let Some(temporary) = temporary {
+            self.staging.add_file(&path, Staged::Beside(temporary));
         }
-        created
+        Ok(())
     }
 
-    fn check(&self, entry: &Entry) -> Result<()> {
-        if !self.preserves {
-            let is_device = matches!(entry.kind, Kind::Node(kind, _) if kind != FileType::Fifo);
-            return if is_device { Err(refuse(&entry.path, "it is a device, which only -a copies")) } else { Ok(()) };
-        }
-        // Without its ACL, the file's group would get the permissions of the mask.
-        let is_extended = |text: &[u8]| text.windows(6).any(|word| word == b"mask::");
-        let has_xattr = entry.xattrs.iter().any(|(name, _)| name.starts_with(b"system.posix_acl_"));
-        match ["SCHILY.acl.access", "SCHILY.acl.default"].iter().filter_map(|key| entry.record(key)).any(is_extended) {
-            true if !has_xattr => Err(refuse(&entry.path, "its ACL is stored only as text; add --xattrs to tar")),
-            _ => Ok(()),
-        }
+    /// Whether an entry is a device that isn't to be created, or another name of one.
+    fn omits(&self, entry: &Entry) -> Result<bool> {
+        Ok(match &entry.kind {
+            Kind::HardLink(target) => self.place(target)?.is_some_and(|target| self.omitted_devices.contains(&target)),
+            _ => is_device(entry) && !self.preserves,
+        })
     }
 
     /// Opens the directory of an entry, and creates those that the archive lacks.
-    fn open_parent<'p>(&self, path: &'p [u8], entry: &Entry) -> Result<(OwnedFd, &'p [u8])> {
-        let opened = self.folder.open_parent(path).or_else(|error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                return Err(error);
+    fn open_parent<'p>(&mut self, path: &'p [u8], entry: &Entry) -> Result<(OwnedFd, &'p [u8])> {
+        let opened = match self.folder.open_parent(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.make_ancestors(path).and_then(|()| self.folder.open_parent(path))
             }
-            for end in (0..path.len()).filter(|end| path[*end] == b'/') {
-                let (directory, name) = self.folder.open_parent(&path[..end])?;
-                match rustix::fs::mkdirat(directory, name, Mode::from_raw_mode(0o755)) {
-                    Ok(()) | Err(Errno::EXIST) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            self.folder.open_parent(path)
-        });
+            opened => opened,
+        };
         match opened.as_ref().err().and_then(Errno::from_io_error) {
             Some(Errno::LOOP | Errno::NOTDIR) => {
-                Err(refuse(&entry.path, &format!("{} leads through a symbolic link or a file", display(parent(path)))))
+                let why = format!("{} leads through a symbolic link or a file", display(parent(path)));
+                Err(ArchiveError::of_entry(&entry.path, &why))
             }
             _ => opened.in_file(&entry.path),
         }
     }
 
+    fn make_ancestors(&mut self, path: &[u8]) -> io::Result<()> {
+        for ancestor in (0..path.len()).filter(|end| path[*end] == b'/').map(|end| &path[..end]) {
+            if self.staging.has_file(ancestor) {
+                return Err(Errno::NOTDIR.into());
+            }
+            let (directory, name) = self.folder.open_parent(ancestor)?;
+            match self.make_directory(&directory, name, ancestor, Mode::from_raw_mode(0o755)) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                made => made?,
+            }
+        }
+        Ok(())
+    }
+
+    fn make_directory(&mut self, above: &OwnedFd, name: &[u8], path: &[u8], mode: Mode) -> io::Result<()> {
+        rustix::fs::mkdirat(above, name, mode)?;
+        self.staging.add_directory(path);
+        if self.purpose == Purpose::Extraction { self.budget.take_memory(path.len()) } else { Ok(()) }
+    }
+
+    /// Receives the new content of the file that is mounted at `path`.
+    fn stage_in_place(&mut self, path: &[u8], entry: &Entry) -> Result<()> {
+        let refuse = |why| Err(ArchiveError::of_entry(path, why));
+        // Opening a device can have effects, so the type is checked first.
+        let pinned = self.folder.open_beneath(path, OFlags::PATH, 0).in_file(path)?;
+        if entry.kind != Kind::File || Status::of(&pinned).in_file(path)?.kind != FileKind::Regular {
+            return refuse("it is a mount point, so only a regular file's content can be replaced");
+        }
+        let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let mounted = match rustix::fs::open(proc_path(&pinned), flags, Mode::empty()) {
+            Err(Errno::ROFS) => return refuse("it is mounted read-only; change its origin, and run `migd refresh`"),
+            opened => File::from(opened.in_file(path)?),
+        };
+        // The directory of a writable file may be read-only.
+        let content = tempfile::tempfile().in_file(std::env::temp_dir().as_os_str().as_encoded_bytes())?;
+        self.budget.take_space(content.as_fd(), entry.stored_bytes).in_file(path)?;
+        self.fill(&content, entry)?;
+        self.staging.add_file(path, Staged::InPlace { mounted, content });
+        Ok(())
+    }
+
     /// Creates anything but a directory as `name` in `directory`.
-    fn create_file(
-        &mut self,
-        directory: &OwnedFd,
-        name: &[u8],
-        path: &[u8],
-        entry: &Entry,
-        entries: &mut Entries<&mut dyn BufRead>,
-    ) -> Result<()> {
+    fn create_file(&mut self, directory: &OwnedFd, name: &[u8], path: &[u8], entry: &Entry) -> Result<()> {
         let open = |flags| {
             let mode = if flags == OFlags::PATH { Mode::empty() } else { Mode::RUSR | Mode::WUSR };
             rustix::fs::openat(directory, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, mode)
@@ -167,12 +241,12 @@ impl<'a> Unpacker<'a> {
                     None => open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL),
                 };
                 let file = File::from(opened.in_file(&entry.path)?);
-                fill(&file, entry, entries)?;
+                self.fill(&file, entry)?;
                 Ok(file.into())
             }
             Kind::HardLink(target) => {
-                let outside = || refuse(&entry.path, "it is a hard link to a file outside the copy");
-                let target = self.place(target)?.ok_or_else(outside)?;
+                let outside = || ArchiveError::of_entry(&entry.path, "it is a hard link to a file outside the copy");
+                let target = self.staging.locate(&self.place(target)?.ok_or_else(outside)?);
                 let (from, first) = self.open_parent(&target, entry)?;
                 return rustix::fs::linkat(from, first, directory, name, AtFlags::empty()).in_file(&entry.path);
             }
@@ -182,53 +256,31 @@ impl<'a> Unpacker<'a> {
             }
             _ => Err(Errno::OPNOTSUPP),
         };
-        self.set_metadata(created.in_file(&entry.path)?, entry).in_file(&entry.path)
+        Attributes::of(entry, self.preserves)?.apply(created.in_file(&entry.path)?).in_file(&entry.path)
     }
 
-    /// The order matters: chown(2) clears set-user-ID bits and capabilities.
-    fn set_metadata(&self, file: impl AsFd, entry: &Entry) -> io::Result<()> {
-        let (path, mut mode) = (proc_path(&file), entry.mode);
-        if self.preserves {
-            rustix::fs::chown(&path, Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid)))?;
-            for (name, value) in entry.xattrs.iter().filter(|(name, _)| name != MARK.as_bytes() && name != LABEL) {
-                rustix::fs::setxattr(&path, &name[..], value, XattrFlags::empty()).map_err(|error| {
-                    io::Error::new(error.kind(), format!("can't set the attribute {}: {error}", display(name)))
-                })?;
-            }
-        } else if entry.kind != Kind::Directory {
-            // They would now grant the privileges of another owner.
-            mode &= !SET_ID_BITS;
+    /// Writes the content of an entry to a new file.
+    fn fill(&mut self, file: &File, entry: &Entry) -> Result<()> {
+        let mut is_file_error = false;
+        let mut write = |at: u64, data: &[u8]| write_sparsely(file, at, data).inspect_err(|_| is_file_error = true);
+        match self.input.entries.read_content(&mut write) {
+            Err(error) if !is_file_error => Err(ArchiveError::of_input(error)),
+            written => written.and_then(|()| file.set_len(entry.size)).in_file(&entry.path),
         }
-        if !matches!(entry.kind, Kind::Symlink(_)) {
-            rustix::fs::chmod(&path, Mode::from_raw_mode(mode))?;
-        }
-        let times = Timestamps { last_access: entry.mtime, last_modification: entry.mtime };
-        Ok(rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty())?)
     }
 }
 
-/// A path of an archive without empty and `.` components.
+pub(super) fn is_device(entry: &Entry) -> bool {
+    matches!(entry.kind, Kind::Node(kind, _) if kind != FileType::Fifo)
+}
+
+/// A path of an archive without empty and `.` components. As in tar(1), an absolute one becomes relative.
 pub(super) fn clean(path: &[u8]) -> Result<Vec<u8>> {
     let parts = Vec::from_iter(path.split(|byte| *byte == b'/').filter(|part| !matches!(part, [] | [b'.'])));
-    if path.starts_with(b"/") || parts.contains(&&b".."[..]) {
-        return Err(refuse(path, "a path in the archive must be relative, and must not contain \"..\""));
+    if parts.contains(&&b".."[..]) {
+        return Err(ArchiveError::of_entry(path, "a path in the archive must not contain \"..\""));
     }
     Ok(parts.join(&b'/'))
-}
-
-fn refuse(path: &[u8], why: &str) -> ArchiveError {
-    ArchiveError::Invalid(format!("{}: {why}", display(path)))
-}
-
-/// Writes the content of an entry to a new file.
-fn fill(file: &File, entry: &Entry, entries: &mut Entries<&mut dyn BufRead>) -> Result<()> {
-    let mut is_file_error = false;
-    let read =
-        entries.read_content(&mut |at, data| write_sparsely(file, at, data).inspect_err(|_| is_file_error = true));
-    match read {
-        Err(error) if !is_file_error => Err(ArchiveError::of_input(error)),
-        written => written.and_then(|()| file.set_len(entry.size)).in_file(&entry.path),
-    }
 }
 
 /// Writes data to a new file, except for the blocks that get only zeros.

@@ -5,11 +5,12 @@
 
 use std::io::BufRead;
 
-use tar_reader::{Entries, Entry};
+use tar_reader::Entry;
 
 use super::error::{ArchiveError, InFile, Result};
+use super::input::Input;
 use super::pack::Packer;
-use super::unpack::Unpacker;
+use super::unpack::{Purpose, Unpacker};
 use crate::root::Root;
 
 /// The first line of the comment. Each further one is the name of a volume.
@@ -30,21 +31,21 @@ pub fn pack_volumes(volumes: &[(&str, Root)]) -> Result<Packer> {
     Ok(packer)
 }
 
-/// Durably fills an empty tree. If the archive has several volumes, it takes the one called `name`; `is_required` demands
-/// such an archive. In a managed volume, the regular files of `inodes` get these inode numbers.
+/// Durably fills an empty tree from an archive, which may be compressed with gzip, zstd or xz. If that has several
+/// volumes, it takes the one called `name`; `is_required` demands such an archive. In a managed volume, the regular files
+/// of `inodes` get these inode numbers.
 ///
 /// # Errors
-/// If the archive is faulty or doesn't fit. The tree is then incomplete.
+/// If the archive is empty, faulty or doesn't fit. The tree is then incomplete.
 pub fn unpack_volume(
     root: &Root,
     input: &mut dyn BufRead,
     (name, is_required): (&str, bool),
     inodes: &[(Vec<u8>, u64)],
 ) -> Result<()> {
-    let mut entries = Entries::new(input);
-    let first = entries.next_entry().map_err(ArchiveError::of_input)?;
+    let (input, first) = Input::open(input)?;
     let directory = name.trim_matches('/');
-    let from = match first.as_ref().and_then(names) {
+    let from = match names(&first) {
         Some(names) if names.iter().any(|name| name.trim_matches('/') == directory) => directory,
         Some(names) => return Err(ArchiveError::SeveralVolumes(names)),
         None if is_required => {
@@ -54,12 +55,13 @@ pub fn unpack_volume(
         }
         None => "",
     };
-    let mut unpacker = Unpacker::new(&root.folder, from.as_bytes(), &[], true);
+    let mut unpacker = Unpacker::new(&root.folder, input, Purpose::Volume, true);
+    unpacker.from = from.into();
     if let Some(image) = root.image().filter(|_| !inodes.is_empty()) {
         let goal = image.inode_goal().in_file(&[])?;
         inodes.iter().try_for_each(|(path, inode)| unpacker.reserve(&goal, path, *inode).in_file(path))?;
     }
-    unpacker.run(first, &mut entries)?;
+    unpacker.run(first)?;
     rustix::fs::syncfs(&root.folder).in_file(&[])
 }
 

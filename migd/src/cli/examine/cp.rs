@@ -24,7 +24,7 @@ if SOURCE ends with /. Otherwise the copy is named DEST. The job is not paused."
 /// Arguments of `migd cp`.
 #[derive(Debug, clap::Args)]
 pub struct CpArgs {
-    /// File or directory to copy, or - to extract a tar stream from standard input
+    /// File or directory to copy, or - to extract a tar stream (plain, gzip, zstd or xz) from standard input
     #[arg(value_name = "SOURCE", value_hint = clap::ValueHint::AnyPath)]
     source: OsString,
     /// Destination, or - to write a tar stream to standard output

@@ -152,7 +152,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     (
         "migd volume import",
         "migd volume import copy data.tar
-         gzip -dc both.tar.gz | migd volume import wal --replace",
+         migd volume import wal both.tar.gz --replace",
     ),
     (
         "migd cp",

@@ -20,8 +20,8 @@ The archive is what a power cut would leave if all writes had reached the disk; 
 Several volumes of one job are taken at the same point, each in a directory with its name.";
 
 pub const IMPORT_HELP: &str = "\
-A volume that doesn't exist is created as a managed volume on the local node. The volume changes only once the whole archive has arrived, \
-so its node needs space for both the old and the new data. Stop its job first.";
+A volume that doesn't exist is created as a managed volume on the local node. The volume changes only once the whole archive has arrived \
+and its checksums are verified. Its node needs space for both the old and the new data. Stop its job first.";
 
 /// Arguments of `migd volume export`.
 #[derive(Debug, clap::Args)]
@@ -40,10 +40,10 @@ pub struct ImportArgs {
     /// Volume name or path
     #[arg(value_name = "VOLUME")]
     volume: String,
-    /// Uncompressed tar archive [default: standard input]
+    /// Tar archive, plain or compressed with gzip, zstd or xz [default: standard input]
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Delete the data that the volume has
+    /// Replace the data that the volume has, and keep that under another name
     #[arg(long)]
     replace: bool,
     /// Volume to take from an archive of several [default: the one with the same name]

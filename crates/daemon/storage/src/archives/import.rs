@@ -1,17 +1,23 @@
 //! `migd volume import`.
 //!
 //! A managed volume is replaced by a new one with its name, which stopped jobs then use. That needs no copy of the old
-//! one, so it also works after the loss of its node.
+//! one, so it also works after the loss of its node. The old data is kept under another name or path.
+
+use std::fs;
+use std::path::PathBuf;
 
 use api::archive::{ArchiveEvent, ArchiveOutcome};
 use api::{ApiError, ErrorKind};
 use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
 use daemon_node::node::Node;
 use daemon_node::peer::request;
+use volumes::StorageError;
 
 use super::incoming::Incoming;
+use super::replaced;
 use super::session::Session;
 use crate::attach::Size;
+use crate::context::StorageContext;
 use crate::users::Users;
 use crate::{commands, copies, deletion, records};
 
@@ -46,7 +52,12 @@ pub fn import(
         }
         let incoming = Incoming::directory(session, &action, old.clone())?;
         incoming.fill(from, &[])?;
-        incoming.commit_directory(before.as_ref(), None)?;
+        let kept = PathBuf::from(format!("{name}.before-import-{}", api::unix_ms()));
+        // Only an empty directory can be removed.
+        if incoming.commit_directory(before.as_ref(), &kept)? && fs::remove_dir(&kept).is_err() {
+            let place = format!("{} on node {}", kept.display(), node.name);
+            session.tell(&ArchiveEvent::Note(format!("the previous data of volume {name} is kept in {place}")))?;
+        }
         return Ok(session.outcome(vec![old.clone()]));
     }
     let old_bytes = old.and_then(|old| match old.kind {
@@ -57,20 +68,59 @@ pub fn import(
     let mut incoming = Incoming::image(session, &action, name, size)?;
     incoming.fill(from, &[])?;
     incoming.volume.job = old.and_then(|old| old.job.clone());
-    let transaction = incoming.volume.replace(before.as_ref());
-    let volume = incoming.commit_image(&old.into_iter().fold(transaction, records::with_tombstone))?;
-    if let Some(old) = old {
-        let deleted = session.wait(async {
-            let is_named = !Users::read(node).await?.of(old).is_empty();
-            deletion::finish_removal(node, old.clone(), is_named, false).await
-        });
-        if !deleted.is_ok_and(|found| found.unknown.is_empty()) {
-            let note =
-                "a node that doesn't respond may have a copy of the old data; to delete it later: migd volume prune";
-            session.tell(&ArchiveEvent::Note(note.into()))?;
+    let transaction = old.into_iter().fold(incoming.volume.replace(before.as_ref()), records::with_tombstone);
+    // `migd cp` may have written to an empty volume meanwhile.
+    let content = old.map(|old| (old, Content::of(node, old)));
+    let has_data = |(_, content): &&(&VolumeRecord, Content)| !matches!(content, Content::Empty | Content::Missing);
+    let kept = content.as_ref().filter(has_data).map(|(old, _)| replaced::record(old));
+    let volume = incoming.commit_image(&kept.iter().fold(transaction, |all, kept| all.and(&kept.replace(None))))?;
+    let mut notes = Vec::from_iter(kept.map(|kept| {
+        let place = format!("volume {} on node {}", kept.name(), kept.node);
+        format!("the previous data of volume {name} is kept as {place}; to delete it: migd volume rm {}", kept.name())
+    }));
+    // Without the current copy, one of the others may be the last.
+    if let Some((old, content)) = content
+        && (matches!(content, Content::Missing | Content::Unreachable) || !remove(session, old).unwrap_or(false))
+    {
+        notes.push("other nodes may have older copies of the previous data; to delete them: migd volume prune".into());
+    }
+    notes.into_iter().try_for_each(|note| session.tell(&ArchiveEvent::Note(note)))?;
+    Ok(session.outcome(vec![volume]))
+}
+
+/// The state of the current copy of a volume that is to be replaced.
+enum Content {
+    Empty,
+    Files,
+    Missing,
+    Unreadable(StorageError),
+    /// It is on a node that doesn't respond.
+    Unreachable,
+}
+
+impl Content {
+    fn of(node: &StorageContext, volume: &VolumeRecord) -> Content {
+        if volume.node != node.name {
+            return Content::Unreachable;
+        }
+        let root = node.volumes.open(&copies::location(volume));
+        match root.and_then(|root| root.map(|root| root.is_empty()).transpose()) {
+            Ok(Some(true)) => Content::Empty,
+            Ok(Some(false)) => Content::Files,
+            Ok(None) => Content::Missing,
+            Err(error) => Content::Unreadable(error),
         }
     }
-    Ok(session.outcome(vec![volume]))
+}
+
+/// Deletes the copies of a replaced volume, except the one that is kept. Returns whether all nodes have responded.
+fn remove(session: &Session, old: &VolumeRecord) -> Result<bool, ApiError> {
+    let node = &session.node;
+    let lock = node.volumes.lock(&old.id).map_err(ApiError::internal)?;
+    session.wait(replaced::keep(node, &old.id, false))?;
+    drop(lock);
+    let is_named = !session.wait(Users::read(node))?.of(old).is_empty();
+    Ok(session.wait(deletion::finish_removal(node, old.clone(), is_named, false))?.unknown.is_empty())
 }
 
 /// The volume with this name or path. Only a directory is selected by its ID too, so that no new name is taken for one.
@@ -96,21 +146,15 @@ fn check(session: &Session, action: &str, volume: &VolumeRecord, replace: bool) 
             .failed(action, "it is a container's own, which would start with an empty one instead")
             .hint("import under another name, and give that to migd run -v"));
     }
-    let cause = if volume.node == node.name {
-        let root = node.volumes.open(&copies::location(volume));
-        match root.and_then(|root| root.map(|root| root.is_empty()).transpose()) {
-            Ok(Some(true)) => return Ok(()),
-            Ok(Some(false)) => "it exists and is not empty".to_owned(),
-            Ok(None) => "its current copy is missing, and other nodes may have older ones".to_owned(),
-            Err(error) => format!("its files can't be read ({error})"),
-        }
-    } else {
-        format!("it exists on node {}, which doesn't respond", volume.node)
-    };
-    match replace {
-        true => Ok(()),
-        false => {
-            Err(session.failed(action, cause).hint("import under another name, or add --replace to delete its data"))
-        }
+    if replace {
+        return Ok(());
     }
+    let cause = match Content::of(node, volume) {
+        Content::Empty => return Ok(()),
+        Content::Files => "it exists and is not empty".to_owned(),
+        Content::Missing => "its current copy is missing, and other nodes may have older ones".to_owned(),
+        Content::Unreadable(error) => format!("its files can't be read ({error})"),
+        Content::Unreachable => format!("it exists on node {}, which doesn't respond", volume.node),
+    };
+    Err(session.failed(action, cause).hint("import under another name, or add --replace to set its data aside"))
 }

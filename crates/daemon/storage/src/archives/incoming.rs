@@ -79,9 +79,9 @@ impl<'a> Incoming<'a> {
         Ok(volume)
     }
 
-    /// Puts the directory in the volume's place, provided that its record is still `before`. The old content is deleted,
-    /// unless it is to be `kept` at another path. Returns whether it was.
-    pub fn commit_directory(self, before: Option<&StoredVolume>, kept: Option<&Path>) -> Result<bool, ApiError> {
+    /// Puts the directory in the volume's place, provided that its record is still `before`. Returns whether there was
+    /// an old one, which then has the path `kept`.
+    pub fn commit_directory(self, before: Option<&StoredVolume>, kept: &Path) -> Result<bool, ApiError> {
         let (session, path) = (self.session, Path::new(self.volume.name()));
         let storage = &session.node.volumes;
         // These keep this node's jobs from starting on the directory, and other nodes from fetching it. Any start that
@@ -90,7 +90,7 @@ impl<'a> Incoming<'a> {
         let _lock = storage.lock(&self.volume.id).map_err(|error| self.failed(error))?;
         let exists = self.check_directory()?;
         session.wait(records::put(&session.node.store, before, &self.volume))?;
-        let kept = kept.filter(|_| exists);
+        let kept = exists.then_some(kept);
         let rename = |from: &Path, to: &Path, flags| rustix::fs::renameat_with(CWD, from, CWD, to, flags);
         let swap = || {
             let mut new = self.sibling();

@@ -10,7 +10,7 @@ use daemon_node::node::Node;
 use daemon_node::node::containers::Part;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::{JobStatus, LocalJob, Phase};
-use volumes::archive::{self, Destination};
+use volumes::archive::{self, ArchiveError, Destination};
 
 use super::idle_root::IdleRoot;
 use super::session::Session;
@@ -49,7 +49,10 @@ pub fn receive(
     files.require_settled(session)?;
     let destination = Destination::find(&files.root(), path).map_err(failed)?;
     let unpack = if extracts { Destination::extract } else { Destination::receive };
-    unpack(destination, &mut session.input()?, preserves).map_err(failed)?;
+    unpack(destination, &mut session.input()?, preserves).map_err(|error| match error {
+        ArchiveError::Invalid(_) if extracts => failed(error).hint("nothing was changed"),
+        _ => failed(error),
+    })?;
     files.require_settled(session)?;
     Ok(session.outcome(Vec::new()))
 }

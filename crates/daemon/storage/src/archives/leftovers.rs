@@ -12,6 +12,7 @@ use cluster_addr::VolumeRecord;
 use daemon_node::task::Backoff;
 use volumes::Storage;
 
+use super::replaced;
 use crate::context::StorageContext;
 use crate::{attach, blocking, copies, inventory, records};
 
@@ -40,7 +41,7 @@ pub(crate) fn delete_tree(path: &Path) {
     }
 }
 
-/// Starts deleting the leftovers of the previous daemon. Call it before any request is served.
+/// Starts settling the leftovers of the previous daemon. Call it before any request is served.
 pub fn start(node: &Arc<StorageContext>) {
     let trees = Vec::from_iter(fs::read_dir(copies(&node.volumes)).into_iter().flatten().flatten().map(|it| it.path()));
     let (imports, owner) = (inventory::ids(&node.volumes, IMPORTING), Arc::clone(node));
@@ -53,6 +54,11 @@ pub fn start(node: &Arc<StorageContext>) {
                 tracing::debug!(import, %error, "can't clean up after an import yet");
                 backoff.wait().await;
             }
+        }
+        let mut backoff = Backoff::default();
+        while let Err(error) = replaced::keep_all(&owner).await {
+            tracing::debug!(%error, "can't keep the data from before an import yet");
+            backoff.wait().await;
         }
     });
 }

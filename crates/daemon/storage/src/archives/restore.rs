@@ -123,7 +123,7 @@ impl Restore<'_> {
         let incoming = Incoming::directory(session, &self.action, volume.clone())?;
         incoming.fill((&self.saved.id, false), &[])?;
         let kept = PathBuf::from(format!("{path}.before-restore-{}", api::unix_ms()));
-        if incoming.commit_directory(present.as_ref(), Some(&kept))? {
+        if incoming.commit_directory(present.as_ref(), &kept)? {
             self.note(&format!("in {} on node {}", kept.display(), node.name))?;
         }
         if let Some(stored) = elsewhere {
