@@ -73,6 +73,7 @@ pub use sandbox::auxiliary::Auxiliary;
 pub use sandbox::container::Container;
 pub use sandbox::mount::{COVER_DIRECTORY, Mount, TmpfsSettings, mount_ext4};
 pub use sandbox::name_server::NameServer;
+pub use sandbox::pause::Pauser;
 pub use sandbox::versions::{NewVersion, Version, Versions};
 pub use sandbox::{ClockOffsets, Event, ExitStatus, Sandbox, SandboxSpec};
 pub use source::Source;

@@ -131,6 +131,7 @@ struct Shared {
     health: health::Health,
     upgrades: upgrade::state::Upgrades,
     lease: lease::Enforcer,
+    pauses: pause::MigrationPauses,
     containers: containers::table::Containers,
 }
 
@@ -173,6 +174,7 @@ impl Shared {
             services: services::Services::default(),
             upgrades: upgrade::state::Upgrades::default(),
             lease: lease::Enforcer::default(),
+            pauses: pause::MigrationPauses::default(),
             containers: containers::table::Containers::default(),
         }
     }

@@ -114,7 +114,7 @@ impl Job {
                     Command::Container(member, action, reply) => {
                         drop(reply.send(self.act(&member, &action, &mut status)))
                     }
-                    Command::Pause(pause) => super::pause::hold(&self.sandbox, pause),
+                    Command::Pause(pause) => super::pause::hold(&self.sandbox, &pause),
                     Command::Exec(start) => self.start_exec(*start),
                     Command::Upgrade(start) if kill_at.is_none() => {
                         upgrade = Upgrade::begin(&mut self, *start).or(upgrade);
@@ -158,11 +158,14 @@ impl Job {
                 return self.end(status).map(|()| Left::Gone(None));
             }
             self.repeat_announcement();
+            let timeout = self.sandbox.expire_timeouts();
             let late = sys::ptrace::detach_pending().then(|| Instant::now() + LATE_STEP);
             let announcement = self.announced.next().filter(|_| self.home.is_none());
             let step = upgrade.as_ref().map(Upgrade::next_step);
-            let wake_at =
-                [announcement, kill_at, late, step, self.shared.containers.next_step()].into_iter().flatten().min();
+            let wake_at = [announcement, kill_at, late, timeout, step, self.shared.containers.next_step()]
+                .into_iter()
+                .flatten()
+                .min();
             let mains = self.shared.containers.mains();
             let mut watched = vec![self.sandbox.events(), queue.as_fd()];
             watched.extend(mains.iter().map(AsFd::as_fd));

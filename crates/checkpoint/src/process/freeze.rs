@@ -21,6 +21,7 @@ use crate::memory::TrackedProcess;
 use crate::process::deadline::Deadline;
 use crate::process::interruption;
 use crate::process::state::partial_syscalls;
+use crate::process::tracers::Share;
 use crate::process::watched::Barrier;
 use crate::sandbox::SandboxView;
 
@@ -34,6 +35,7 @@ pub(crate) struct Frozen {
     /// Its threads other than the [watched](super::watched) ones, by TID in the job.
     pub threads: BTreeMap<u32, Stopped>,
     _barrier: Barrier,
+    _share: Share,
 }
 
 impl Frozen {
@@ -65,7 +67,7 @@ pub(crate) fn stop_by(
     idle: &FxHashSet<u32>,
     deadline: Deadline,
 ) -> Result<Vec<Frozen>> {
-    let start = Instant::now();
+    let (_share, start) = (inside.tracers.share(), Instant::now());
     loop {
         let stuck = match try_stop(inside, only, idle, deadline) {
             Err(error @ Error::Stuck { .. }) => error,
@@ -295,8 +297,9 @@ fn collect(inside: &SandboxView, listed: &[Listed], stopped: Vec<Stopped>) -> Re
         for &(number, tid) in numbers {
             if let Some(mut thread) = by_thread.remove(&tid) {
                 inside
-                    .calls
-                    .note(number, &mut thread, now_ns, &mut filters)
+                    .timeouts
+                    .note(number, &mut thread)
+                    .and_then(|()| inside.calls.note(number, &mut thread, now_ns, &mut filters))
                     .map_err(|error| Error::process(process, "reading registers", error))?;
                 threads.insert(number, thread);
             }
@@ -312,7 +315,7 @@ fn collect(inside: &SandboxView, listed: &[Listed], stopped: Vec<Stopped>) -> Re
                 tracing::debug!(process, thread = number, %error, "failed to arrange the completion of a partial system call");
             }
         }
-        all.push(Frozen { process, pid, threads, _barrier: inside.watched.barrier() });
+        all.push(Frozen { process, pid, threads, _barrier: inside.watched.barrier(), _share: inside.tracers.share() });
     }
     Ok(all)
 }

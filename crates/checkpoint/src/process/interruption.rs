@@ -39,6 +39,7 @@ pub(crate) fn await_detached() {
 fn continue_call(inside: &SandboxView, stopped: &mut Stopped) -> io::Result<()> {
     let thread = inside.pids.inside(stopped.thread())?;
     let filters = || Ok(inside.proc.status(Task::Process(INIT))?.seccomp_filters as usize);
+    inside.timeouts.note(thread, stopped)?;
     inside.calls.note(thread, stopped, inside.clocks().monotonic_ns, filters)?;
     if stopped.registers()?.call().is_none() {
         return Ok(());

@@ -6,6 +6,7 @@
 //! | `interruption` | hides a stop from the thread that it interrupts |
 //! | `dump` | saves a frozen process |
 //! | `sleepers`, `watched` | dump sleeping threads before the pause, and exempt them from a freeze |
+//! | `tracers` | keeps a pause apart from a migration's stops |
 //! | `exec_guard` | keeps an execve(2) from deadlocking with a tracer |
 //! | `lineage` | reads the parents and sessions of the job's processes |
 //! | `fork_order` | plans the forks that reproduce these parents and sessions |
@@ -30,6 +31,7 @@ pub(crate) mod restore;
 pub(crate) mod sleepers;
 pub mod state;
 pub(crate) mod stubs;
+pub(crate) mod tracers;
 pub(crate) mod vdso;
 pub(crate) mod vdso_proxy;
 pub(crate) mod watched;

@@ -5,7 +5,7 @@ pub(crate) mod container;
 pub(crate) mod exit_status;
 pub(crate) mod mount;
 pub(crate) mod name_server;
-mod pause;
+pub(crate) mod pause;
 mod programs;
 mod remount;
 mod settings;
@@ -35,7 +35,9 @@ use crate::init::protocol::{Begin, Notice, Reply, Request, Root, Setup, Watch, r
 use crate::obstacles::mounts::InitialMounts;
 pub use crate::preflight::offer::ClockOffsets;
 use crate::preflight::offer::Clocks;
+use crate::process::state::restarted_timeouts::RestartedTimeouts;
 use crate::process::state::timed_syscalls::InterruptedCalls;
+use crate::process::tracers::Tracers;
 use crate::process::watched::Watched;
 use crate::sandbox::auxiliary::Auxiliary;
 pub use crate::sandbox::exit_status::ExitStatus;
@@ -119,6 +121,9 @@ pub(crate) struct SandboxView {
     pub owner: i32,
     /// The known deadlines of its threads' interrupted system calls.
     pub calls: InterruptedCalls,
+    /// The deadlines of the calls whose timeouts a pause restarts.
+    pub timeouts: RestartedTimeouts,
+    pub tracers: Tracers,
     /// The threads that a freeze skips.
     pub watched: Watched,
     /// The offsets of its time namespace.
@@ -248,6 +253,8 @@ impl Sandbox {
                     init,
                     owner,
                     calls: InterruptedCalls::default(),
+                    timeouts: RestartedTimeouts::default(),
+                    tracers: Tracers::default(),
                     watched: Watched::default(),
                     clock_offsets: spec.clock_offsets.unwrap_or_default(),
                     chooses_timer_ids,

@@ -9,6 +9,7 @@ use sys::Pid;
 use sys::ptrace::{Progress, Seized, Stopped};
 
 use crate::process::interruption;
+use crate::process::tracers::Share;
 use crate::sandbox::SandboxView;
 
 /// A pause of one thread. Dropping it resumes the thread.
@@ -18,6 +19,7 @@ pub struct Hold {
     pid: Pid,
     until: Instant,
     state: State,
+    _share: Share,
 }
 
 #[derive(Debug)]
@@ -29,10 +31,10 @@ enum State {
 impl Hold {
     /// Interrupts a thread. It fails if the thread has exited or has another tracer.
     pub fn begin(inside: &SandboxView, process: u32, thread: u32, duration: Duration) -> io::Result<Hold> {
-        let pid = inside.pids.outside(process)?;
+        let (pid, share) = (inside.pids.outside(process)?, inside.tracers.share());
         let seized = Seized::new(inside.pids.outside(thread)?)?.repair_on_drop(&interruption::repair(inside));
         seized.interrupt()?;
-        Ok(Hold { pid, until: Instant::now() + duration, state: State::Stopping(seized) })
+        Ok(Hold { pid, until: Instant::now() + duration, state: State::Stopping(seized), _share: share })
     }
 
     /// When [`Hold::poll`] is next needed; `None` while the thread has yet to stop.

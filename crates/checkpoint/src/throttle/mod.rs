@@ -204,6 +204,7 @@ impl Writer {
         }
         // A sleeping thread dirties nothing, and an interruption would lengthen its timeout.
         if activity.is_running
+            && !inside.tracers.is_wanted()
             && let Some(pause) = budget.take_pause(thread)
         {
             self.hold = Hold::begin(inside, self.counter.process, thread, pause).ok();

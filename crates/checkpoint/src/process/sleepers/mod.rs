@@ -42,6 +42,7 @@ pub(crate) struct Sleepers(Option<(Sender<Request>, JoinHandle<()>)>);
 impl Sleepers {
     /// Dumps those of these threads that still sleep. Each entry is a PID with its TIDs.
     pub fn dump_early(inside: &SandboxView, idle: Vec<(u32, Vec<u32>)>) -> Result<Sleepers> {
+        let _share = inside.tracers.share();
         inside.watched.lock().is_recalled = false;
         let _guard = ExecGuard::start(inside)?;
         let (inside, (requests, received)) = (inside.clone(), mpsc::channel::<Request>());

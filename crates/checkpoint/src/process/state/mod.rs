@@ -6,6 +6,7 @@
 //! | `memory_barriers` | registrations for membarrier(2) |
 //! | `partial_syscalls` | system calls that the freeze interrupted after a partial transfer |
 //! | `posix_timers` | timers from timer_create(2) |
+//! | `restarted_timeouts` | timeouts that each pause would start again |
 //! | `robust_futexes` | robust futex lists |
 //! | [`seccomp`] | seccomp filters |
 //! | `security_labels` | AppArmor profiles and SELinux contexts |
@@ -18,6 +19,7 @@ pub(crate) mod ldt;
 pub(crate) mod memory_barriers;
 pub(crate) mod partial_syscalls;
 pub(crate) mod posix_timers;
+pub(crate) mod restarted_timeouts;
 pub(crate) mod robust_futexes;
 pub mod seccomp;
 pub(crate) mod security_labels;

@@ -286,7 +286,7 @@ fn read_clock(monotonic_ns: i64) -> impl Fn(libc::clockid_t) -> i64 {
 }
 
 /// Reads a `struct timespec` from the thread's memory, in nanoseconds.
-fn duration_at(stopped: &Stopped, address: u64) -> Option<u64> {
+pub(super) fn duration_at(stopped: &Stopped, address: u64) -> Option<u64> {
     let mut bytes = [0; 16];
     let remote = [Remote { address, length: 16 }];
     if address == 0 || vm::read_vectored(stopped.thread(), &mut bytes, &remote).ok()? != 16 {
@@ -297,7 +297,7 @@ fn duration_at(stopped: &Stopped, address: u64) -> Option<u64> {
     Some(seconds.saturating_mul(SECOND_NS).saturating_add(u64::from_ne_bytes(rest.try_into().ok()?)))
 }
 
-fn time_left(stopped: &Stopped, number: i64, arguments: &[u64; 6], now_ns: i64) -> Option<u64> {
+pub(super) fn time_left(stopped: &Stopped, number: i64, arguments: &[u64; 6], now_ns: i64) -> Option<u64> {
     let duration = |address: u64| duration_at(stopped, address);
     match number {
         libc::SYS_nanosleep => duration(arguments[1]).or_else(|| duration(arguments[0])),

@@ -211,6 +211,7 @@ impl Driver {
         tracing::info!(to, "the migration begins");
         self.job.shared.set_status(|status| status.state = ShimState::Moving { to: to.clone() });
         self.job.shared.publish(ShimEvent::Moving { to });
+        self.job.shared.pauses.allow(&self.job.sandbox);
         self.stats.enter("offer", 0);
         let mut actions = match self.hello_error.take() {
             Some(error) => self.handle_broken(&error),
@@ -258,6 +259,7 @@ impl Driver {
                 Arrival::End(reason) => self.handle(Event::Disconnected(reason)),
             };
         }
+        self.job.shared.pauses.forbid();
         self.finish()
     }
 

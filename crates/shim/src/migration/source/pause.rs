@@ -170,6 +170,7 @@ impl Driver {
     }
 
     fn stop_job(&mut self) -> Done {
+        self.job.shared.pauses.forbid();
         if let Err(reason) = daemon::check(&self.job.shared.file.control) {
             let remedy = "repeat the command when the daemon and the cluster store respond again; see migd doctor";
             return Done::Failed(vec![Obstacle::new("store_unavailable", reason).remedy(remedy.to_owned())]);
