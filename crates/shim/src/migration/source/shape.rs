@@ -25,7 +25,7 @@ struct Cost {
 }
 
 const JOB: Cost = Cost { queries: 500.0, records: 1500.0, image_bytes: 0.0 };
-const CONTAINER: Cost = Cost { queries: 400.0, records: 500.0, image_bytes: 0.0 };
+const CONTAINER: Cost = Cost { queries: 220.0, records: 280.0, image_bytes: 0.0 };
 const PROCESS: Cost = Cost { queries: 35.0, records: 120.0, image_bytes: 2000.0 };
 const THREAD: Cost = Cost { queries: 7.0, records: 55.0, image_bytes: 3000.0 };
 const SLEEPER: Cost = Cost { queries: 2.5, records: 14.0, image_bytes: 4.0 };
@@ -40,8 +40,10 @@ const KERNEL_CONNECTION: Cost = Cost { queries: 3.5, ..CONNECTION };
 /// A kibibyte that is written into a kernel socket, and one of shared memory that is compared with what was sent.
 const REQUEUED_KIB: Cost = Cost { queries: 0.045, records: 0.0, image_bytes: 0.0 };
 const COMPARED_KIB: Cost = Cost { queries: 0.025, records: 0.0, image_bytes: 0.0 };
-/// The work of a migration before its pause: to create the job's shim and sandbox, and to send a socket ahead.
+/// The work of a migration before its pause: to create the job's shim and sandbox, to prepare a container's root and
+/// writable layer, and to send a socket ahead.
 const SETUP: Cost = Cost { queries: 5000.0, records: 10_000.0, image_bytes: 0.0 };
+const EARLY_CONTAINER: Cost = Cost { queries: 4800.0, records: 6000.0, image_bytes: 0.0 };
 const EARLY_SOCKET: Cost = Cost { queries: 6.0, records: 35.0, image_bytes: 700.0 };
 
 /// The properties of the network that determine a pause.
@@ -142,9 +144,14 @@ impl Shape {
         self.time(COMPARED_KIB, kibibytes(self.untracked.interrupted_bytes), Path::default())
     }
 
-    /// The time in which the target creates the job's sandbox, threads and sockets.
+    /// The time in which the target creates the job's sandbox, containers, threads and sockets.
     pub fn setup_time(&self, path: Path) -> Duration {
-        let costs = [(SETUP, 1), (EARLY_SOCKET, self.sockets), (THREAD, self.census.threads)];
+        let costs = [
+            (SETUP, 1),
+            (EARLY_CONTAINER, self.containers),
+            (EARLY_SOCKET, self.sockets),
+            (THREAD, self.census.threads),
+        ];
         costs.into_iter().map(|(cost, count)| self.time(cost, count, path)).sum()
     }
 
