@@ -119,6 +119,15 @@ groups:
           summary: "The standby copy of job {{ $labels.name }} is outdated or missing"
           description: "See: migd doctor {{ $labels.node }}"
 
+      - alert: MigdFailoverBlocked
+        expr: migd_job_failover_ready == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Job {{ $labels.name }} would not fail over if node {{ $labels.node }} went down"
+          description: "See: migd doctor {{ $labels.node }}"
+
       - alert: MigdJobRestarting
         expr: sum by (job, name) (increase(migd_job_restarts_total[15m])) > 3
         labels:

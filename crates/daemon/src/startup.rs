@@ -159,7 +159,9 @@ async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits, store: S
         store.stop_etcd_member().await;
     }
     if result.is_ok() {
-        tracing::info!("the daemon is stopping; its jobs keep running");
+        tracing::info!(
+            "the daemon is stopping; its jobs keep running, those with --failover auto until their leases end"
+        );
         systemd::stopping();
         // Once the socket is gone, clients fail at once instead of waiting.
         for path in [control, paths.control()] {
@@ -347,6 +349,10 @@ fn start_cluster_tasks(node: &Arc<Daemon>) {
     tasks.spawn("copies of binds", daemon_storage::binds::sweep::run(Arc::clone(&node.storage)));
     tasks.spawn("sweep", sweep::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("witness", daemon_jobs::witness::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn("handover", daemon_jobs::handover::run(Arc::clone(&node.lifecycle)));
+    if node.network.options().metrics_listen.is_some() {
+        tasks.spawn("failover readiness", daemon_jobs::readiness::run(Arc::clone(&node.lifecycle)));
+    }
     tasks.spawn("failover", failover::run(Arc::clone(&node.lifecycle)));
 }
 

@@ -88,6 +88,9 @@ pub enum Operation {
     Relocation,
     /// A change of the job's processes or volumes together with its definition.
     Update,
+    /// The replacement of a job that this node can't start. The job counts as lost meanwhile, and the node takes it back
+    /// if that fails. It needs no disk.
+    Handover,
 }
 
 /// The reason why a request has failed.

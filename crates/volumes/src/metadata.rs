@@ -62,6 +62,11 @@ impl Metadata {
         self.attributes.retain(|(name, _)| name[..] != *b"trusted.overlay.origin");
     }
 
+    /// The size of the extended attributes.
+    pub fn attribute_bytes(&self) -> usize {
+        self.attributes.iter().map(|(name, value)| name.len() + value.len()).sum()
+    }
+
     /// Hashes the metadata except the atime, since reading a file is not a change.
     pub fn digest(&self) -> Digest {
         let Metadata { mode, uid, gid, accessed: _, modified, attributes } = self;

@@ -22,6 +22,17 @@ impl Ranges {
         self.0.insert(start, end);
     }
 
+    /// Returns how many bytes it has removed.
+    pub fn remove(&mut self, Range { start, end }: Range<u64>) -> u64 {
+        let mut removed = 0;
+        while let Some((&first, &last)) = self.0.range(..end).next_back().filter(|(_, last)| start < end.min(**last)) {
+            self.0.remove(&first);
+            self.0.extend([(first, start), (end, last)].into_iter().filter(|(from, to)| from < to));
+            removed += last.min(end) - first.max(start);
+        }
+        removed
+    }
+
     /// The number of separate ranges.
     pub fn count(&self) -> usize {
         self.0.len()

@@ -5,6 +5,8 @@
 use std::collections::HashSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -175,17 +177,17 @@ fn a_container_fails_over_with_its_writable_layer() {
     let (binary, control) = (tests::fixture::binary(), fixture.lab.control("B"));
     let client = format!("{} --socket {}", binary.display(), control.display());
     fixture.sh("B", &format!("{client} run -d --name {JOB} {options} --rootfs /srv/root -- /busybox sh /start"));
-    let await_runs = |fixture: &Fixture, count| {
+    let await_layer = |fixture: &Fixture, count| {
         let runs = || said(fixture, "A", &format!("exec {JOB} /busybox cat /runs"));
         eventually(|| Some(runs()).filter(|runs| *runs != "ran\n".repeat(count)).map_or(Ok(()), Err));
     };
-    await_runs(&fixture, 1);
+    await_layer(&fixture, 1);
     let written_ms = Some(unix_ms());
     await_job(&fixture, "A", |job| job.service.standby.as_ref().is_some_and(|it| it.since_ms > written_ms));
     let old = await_witness(&fixture, "B");
     fixture.lab.cut_power("B").unwrap();
     await_job(&fixture, "A", |job| job.id != old.id);
-    await_runs(&fixture, 2);
+    await_layer(&fixture, 2);
     fixture.reboot("B");
     await_events(&fixture, "A", "set_aside", &old.id, 1);
 }
@@ -393,6 +395,211 @@ fn a_job_that_was_not_replaced_restarts_on_its_node() {
     await_witness(&fixture, "B");
     await_events(&fixture, "A", "fence", &old.id, 1);
     writer.assert_instances(2);
+}
+
+/// Adds a line to the file `runs` in its volume at each start, and otherwise does nothing.
+const IDLER: &str = "echo ran >>/mnt/runs; sync /mnt/runs /mnt; exec sleep 1000";
+const PROTECTED: &str = "--standby C --standby-interval 1s --allow-stale 5m --failover auto";
+
+/// Starts [`IDLER`] on node B with a volume of its name, and waits until node C has a copy of its line.
+fn start_idler(fixture: &Fixture, name: &str, options: &str) {
+    let line = format!("run -d --name {name} -w / --stop-timeout 0 -v {name}:/mnt {options} -- sh -c");
+    let _ = fixture.migd_output("B", &Vec::from_iter(line.split_whitespace().chain([IDLER])));
+    await_runs(fixture, name, 1);
+    let written_ms = Some(unix_ms());
+    wait_until("the job has a standby copy", || {
+        let jobs = call(&fixture.lab.control("B"), &request::Jobs::new(false)).unwrap().jobs;
+        jobs.iter()
+            .any(|job| job.name == name && job.service.standby.as_ref().is_some_and(|it| it.since_ms > written_ms))
+    });
+}
+
+fn await_runs(fixture: &Fixture, name: &str, count: usize) {
+    eventually(|| {
+        let runs = said(fixture, "A", &format!("exec {name} cat /mnt/runs"));
+        (runs == "ran\n".repeat(count)).then_some(()).ok_or_else(|| runs + &fixture.state_logs())
+    });
+}
+
+fn await_output(fixture: &Fixture, node: &str, line: &str, words: &str) {
+    eventually(|| Some(said(fixture, node, line)).filter(|output| !output.contains(words)).map_or(Ok(()), Err));
+}
+
+#[test]
+fn a_node_that_responds_takes_its_lost_job_back() {
+    let mut fixture = cluster();
+    let old = start_redis(&fixture, "-v data:/mnt --standby C --standby-interval 2m --allow-stale 5m", "/mnt");
+    redis(&fixture, old.address, "INCR late");
+    // Node B responds, but reaches neither its witness nor the store.
+    let chain = "chain output { type filter hook output priority -400; tcp dport 7700 drop; }";
+    nft(&fixture, "B", &format!("table inet partition {{\n{chain}\n}}\n"));
+    await_events(&fixture, "C", "lost", &old.id, 1);
+    pass_packets(&mut fixture);
+    assert_eq!(await_witness(&fixture, "B").id, old.id);
+    assert_eq!(redis(&fixture, old.address, "EXISTS late"), 1);
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn another_node_stops_removes_and_starts_the_jobs_of_a_node_that_is_cut_off() {
+    // The commands must begin within the lease that users have.
+    let mut fixture = Fixture::with_nodes(3);
+    start_idler(&fixture, "idle", "--standby C --standby-interval 1s --restart unless-stopped");
+    migd(&fixture, "A", "stop idle");
+    assert!(!said(&fixture, "A", "doctor").contains("--standby auto idle"));
+    migd(&fixture, "B", "run -d --name web -w / --failover auto -- sleep 1000");
+    start_idler(&fixture, JOB, PROTECTED);
+    let old = await_witness(&fixture, "B");
+    wait_until("both jobs have witnesses", || !said(&fixture, "B", "doctor").contains("no witness"));
+    drop_packets(&fixture, &["input", "output"]);
+    std::thread::scope(|scope| {
+        let mut removal = fixture.migd("C", &["rm", "-f", "web"]);
+        scope.spawn(move || assert!(removal.status().unwrap().success()));
+        migd(&fixture, "A", &format!("stop {JOB}"));
+    });
+    assert_eq!(fixture.shims("B"), [0; 0]);
+    migd(&fixture, "A", "start idle --allow-stale 5m");
+    await_runs(&fixture, "idle", 2);
+
+    pass_packets(&mut fixture);
+    eventually(|| {
+        let jobs = call(&fixture.lab.control("A"), &request::Jobs::new(true)).unwrap().jobs;
+        let running = Vec::from_iter(jobs.iter().filter(|job| job.state != JobState::Exited).map(|job| &*job.name));
+        let is_back = jobs.iter().any(|job| job.id == old.id && job.service.stopped);
+        (is_back && running == ["idle"]).then_some(()).ok_or(format!("{jobs:?}"))
+    });
+    migd(&fixture, "A", &format!("start {JOB}"));
+    assert_eq!(await_witness(&fixture, "B").id, old.id);
+}
+
+#[test]
+fn jobs_leave_a_node_whose_disk_has_failed() {
+    let fixture = cluster();
+    start_idler(&fixture, "manual", "--standby C --standby-interval 1s");
+    start_idler(&fixture, JOB, PROTECTED);
+    let old = await_witness(&fixture, "B");
+    let disks = fixture.lab.control("B").parent().unwrap().with_file_name("disks");
+    let disk = std::fs::File::open(disks.join("B")).unwrap();
+    assert_ne!(disk.metadata().unwrap().dev(), disks.metadata().unwrap().dev(), "node B has no disk of its own");
+    sys::fs::loop_device::shut_down_without_sync(disk.as_fd()).unwrap();
+    drop(disk);
+    assert_eq!(await_job(&fixture, "A", |job| job.id != old.id).address, old.address);
+    await_runs(&fixture, JOB, 2);
+
+    migd(&fixture, "A", "stop manual");
+    let refusal = said(&fixture, "A", "start manual --on C");
+    assert!(refusal.contains("--allow-stale"), "{refusal}");
+    await_output(&fixture, "A", "start manual --on C --allow-stale 5m", "manual\n");
+    await_runs(&fixture, "manual", 2);
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_job_that_its_node_cant_restart_is_handed_over_with_all_its_data() {
+    let fixture = cluster();
+    fixture.sh("B", "cp /bin/sh /srv/sh");
+    fixture.sh("C", "cp /bin/sh /srv/sh");
+    let options = "--restart always --standby C --standby-interval 2m --allow-stale 5m --failover auto";
+    let line = format!("run -d --name {JOB} -w / -v data:/mnt -v /srv/more {options} -- /srv/sh -c");
+    let _ = fixture.migd_output("B", &Vec::from_iter(line.split_whitespace().chain([IDLER])));
+    let old = await_job(&fixture, "A", |job| job.service.standby.as_ref().is_some_and(|it| it.since_ms.is_some()));
+    migd(&fixture, "A", &format!("exec {JOB} touch /mnt/late /srv/more/late"));
+    fixture.sh("B", "rm /srv/sh");
+    migd(&fixture, "A", &format!("kill -s HUP {JOB}"));
+    assert_eq!(await_job(&fixture, "A", |job| job.id != old.id).node, "C");
+    migd(&fixture, "A", &format!("exec {JOB} ls /mnt/late /srv/more/late"));
+}
+
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_container_fails_over_before_its_new_layer_has_a_copy() {
+    let mut fixture = Setup::default().nodes(4).short_timing().up();
+    fixture.lab.kill_daemon("D").unwrap();
+    let (binary, control) = (tests::fixture::binary(), |node| fixture.lab.control(node));
+    for (node, options) in
+        [("C", "--name seed".to_owned()), ("B", format!("--name {JOB} --standby D --allow-stale 5m --failover auto"))]
+    {
+        let client = format!("{} --socket {}", binary.display(), control(node).display());
+        fixture.sh(node, "mkdir /srv/root; cp /bin/busybox /srv/root; touch -d @0 /srv/root/busybox /srv/root");
+        fixture.sh(node, &format!("{client} run -d {options} --rootfs /srv/root -- /busybox sleep 1000"));
+    }
+    let old = await_witness(&fixture, "B");
+    fixture.lab.cut_power("B").unwrap();
+    let new = await_job(&fixture, "A", |job| job.id != old.id);
+    assert!(await_events(&fixture, "A", "failover", &new.id, 1)[0].attributes.contains_key("data_age_ms"));
+}
+
+#[test]
+fn doctor_predicts_why_a_job_would_not_fail_over() {
+    let mut fixture = cluster();
+    fixture.sh("B", "echo 'exec sleep 1000' >/srv/script");
+    migd(&fixture, "B", &format!("run -d --name {JOB} -w / -v data:/mnt {PROTECTED} -- sh -e /srv/script"));
+    await_output(&fixture, "A", "doctor B", "would not fail over: node C lacks the job's script /srv/script");
+    fixture.sh("C", "touch /srv/script");
+    let await_ready = || wait_until("the job is ready", || !said(&fixture, "B", "doctor").contains("fail over"));
+    await_ready();
+    migd(&fixture, "A", "node label B ssd");
+    migd(&fixture, "A", &format!("update --require ssd {JOB}"));
+    await_output(&fixture, "B", "doctor", "migd node label C ssd");
+    migd(&fixture, "A", "node label C ssd");
+    await_ready();
+    migd(&fixture, "A", "drain C");
+    await_output(&fixture, "B", "doctor", "would not fail over: node C is drained");
+
+    migd(&fixture, "B", "run -d --name web -w / --failover auto -- sleep 1000");
+    fixture.sh("B", "mkdir /srv/web");
+    for (options, remedy) in
+        [("--volume /srv/web", "migd update --standby auto"), ("--sockets home", "--failover manual")]
+    {
+        let refusal = said(&fixture, "B", &format!("move web A {options}"));
+        assert!(refusal.contains(remedy), "{refusal}");
+    }
+
+    let old = await_witness(&fixture, "B");
+    fixture.sh("C", "rm /srv/script");
+    fixture.lab.cut_power("B").unwrap();
+    await_output(&fixture, "A", "ps", "can't fail over: node C is drained");
+    migd(&fixture, "A", "undrain C");
+    await_output(&fixture, "A", &format!("start {JOB}"), "lacks the job's script");
+    fixture.sh("C", "echo 'exec sleep 1000' >/srv/script");
+    migd(&fixture, "A", &format!("start {JOB}"));
+    assert_eq!(await_job(&fixture, "A", |job| job.node == "C").address, old.address);
+}
+
+#[test]
+#[ignore = "slow: waits for two leases"]
+fn a_job_keeps_an_address_that_a_stopped_namesake_has_reserved() {
+    let mut fixture = cluster();
+    migd(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
+    let (old, file) = (await_witness(&fixture, "B"), fixture.path("checkpoint"));
+    migd(&fixture, "B", &format!("checkpoint {JOB} -o {file} --leave-running"));
+    fixture.lab.cut_power("B").unwrap();
+    await_job(&fixture, "A", |job| job.id != old.id);
+    fixture.reboot("B");
+    await_output(&fixture, "A", "ps -a", "replaced, lost");
+    migd(&fixture, "B", &format!("rm {}", old.id));
+    migd(&fixture, "A", &format!("stop {JOB}"));
+    migd(&fixture, "B", &format!("restore {file}"));
+    migd(&fixture, "A", "node label B ssd");
+    start_idler(&fixture, "picky", "--require ssd --standby C --allow-stale 5m --standby-interval 1s --failover auto");
+    wait_until("both jobs have witnesses", || !said(&fixture, "B", "doctor").contains("no witness"));
+    fixture.lab.cut_power("B").unwrap();
+    assert_eq!(await_job(&fixture, "A", |job| job.id != old.id).address, old.address);
+    await_output(&fixture, "A", "ps", "job picky was lost");
+    assert!(migd(&fixture, "A", "node forget B").contains("restart pending"));
+}
+
+#[test]
+#[ignore = "slow: restarts a daemon"]
+fn an_unreadable_definition_is_restored_from_the_store() {
+    let mut fixture = Fixture::with_nodes(3);
+    migd(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
+    let old = await_witness(&fixture, "B");
+    fixture.lab.kill_daemon("B").unwrap();
+    let jobs = fixture.lab.control("B").with_file_name("jobs");
+    fixture.sh("B", &format!("cd {}/{}; test -s definition.json; : >definition.json", jobs.display(), old.id));
+    fixture.rejoin("B");
+    await_job(&fixture, "A", |job| job.id == old.id && !job.service.failover.is_manual());
 }
 
 /// Inserts numbers through `psql` until that is killed. Returns when each was acknowledged.

@@ -1,9 +1,11 @@
 //! Standby copies: they hold one point in time whatever fails, and make a migration to their node short.
 
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use api::{StandbyStatus, unix_ms};
 use serde_json::Value;
+use tests::fixture::binary;
 use tests::python::{Python, assert_says, expect};
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, postgresql};
@@ -76,6 +78,66 @@ fn a_standby_copy_follows_its_job_and_takes_a_drain() {
     wait_until("the copy is an ordinary one", || !migd(&fixture, "volume ls", 0).contains("standby"));
     migd(&fixture, "stop -t 0 job", 0);
     pairs(&fixture, "--rm --node C", &["check"]);
+}
+
+#[test]
+fn refreshes_leave_timeouts_alone_and_continue_during_migrations() {
+    let fixture = Fixture::with_nodes(3);
+    let options = ["-v", "data:/srv/data", "--standby", "C", "--standby-interval", "1s"];
+    let mut job = Python::start(&fixture, "A", "job", &options);
+    job.run("import ctypes, select, socket, struct, threading, time; libc, waits = ctypes.CDLL(None), []");
+    job.run("def write():\n while True: open('/srv/data/log', 'a').write('x'); time.sleep(0.1)");
+    job.run("threading.Thread(target=write).start()");
+    await_refresh(&fixture, "C");
+
+    // Each wait outlasts two refreshes. The filter allows every call.
+    job.run(
+        "def receive():\n ends = socket.socketpair(); ends[0].setsockopt(1, socket.SO_RCVTIMEO, struct.pack('ll', 3, 0))\n \
+         return libc.recv(ends[0].fileno(), b' ', 1, 0)",
+    );
+    job.run(
+        "def poll():\n code = ctypes.c_uint64(0x7fff0000_00000006); libc.prctl(38, 1, 0, 0, 0)\n \
+         assert libc.prctl(22, 2, struct.pack('HP', 1, ctypes.addressof(code))) == 0; return libc.poll(None, 0, 3000)",
+    );
+    job.run("def timed(wait): begun = time.monotonic(); result = wait(); waits.append((result, time.monotonic() - begun > 2.99))");
+    job.run("for wait in receive, poll: threading.Thread(target=timed, args=[wait]).start()");
+    wait_until("both have timed out", || job.run("len(waits)") == "2");
+    assert_eq!(job.run("sorted(waits)"), "[(-1, True), (0, True)]");
+
+    for target in ["B", "C"] {
+        let mut slow = fixture.migd("A", &["move", "job", target, "--bandwidth", "100KB"]);
+        let mut slow = slow.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        wait_until("memory is being copied", || !fixture.shims(target).is_empty());
+        await_refresh(&fixture, "C");
+        await_refresh(&fixture, "C");
+        migd(&fixture, "move --cancel job", 0);
+        assert!(!slow.wait().unwrap().success());
+    }
+    migd(&fixture, "move job C", 0);
+    assert_eq!(job.run("os.path.getsize('/srv/data/log') > 0"), "True");
+}
+
+#[test]
+fn only_the_jobs_own_files_reach_the_copy_also_at_a_shutdown() {
+    let mut fixture = Fixture::with_nodes(3);
+    fixture.sh("B", "mkdir -p /srv/db; echo rows >/srv/db/table");
+    let run = "run -d --name job --node B --standby C --standby-interval 1s -v /srv/db:/media sh -c";
+    let script = "trap 'echo saved >/media/table; exit' TERM; while :; do sleep 0.1; done";
+    let _ = fixture.migd_output("A", &Vec::from_iter(run.split(' ').chain([script])));
+    await_refresh(&fixture, "C");
+
+    let is_refused = |cause: &str| status(&fixture).error.is_some_and(|error| error.contains(cause));
+    fixture.sh("B", "mv /srv/db /srv/db.old; mkdir /srv/db");
+    wait_until("an empty directory is refused", || is_refused("not the directory that the job has mounted"));
+    fixture.sh("B", "echo other >/srv/db/table");
+    assert_says(&migd(&fixture, "move job A", 3), &["/srv/db", "not the directory that the job has mounted"]);
+    assert_eq!(fixture.sh("C", "cat /srv/db/table").trim(), "rows");
+    fixture.sh("B", "rm -r /srv/db; mv /srv/db.old /srv/db");
+    await_refresh(&fixture, "C");
+
+    fixture.lab.kill_daemon("B").expect("it runs");
+    fixture.sh("B", &format!("{} cluster stop-jobs", binary().display()));
+    assert_eq!(fixture.sh("C", "cat /srv/db/table").trim(), "saved");
 }
 
 /// Node B has the job, and C its standby copy. One of them loses power, and then the other.

@@ -4,14 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use api::{Connection, JobFile, Reply, RestartPolicy, ShimRequest};
+use api::{Connection, ErrorKind, JobDefinition, JobFile, Reply, RestartPolicy, ShimRequest};
 use daemon_node::node::files::{self, Saved};
 use daemon_node::node::registry::LocalJob;
 use daemon_node::node::{Node, locate};
-use daemon_node::task::boxed;
+use daemon_node::store::manifests::Records;
+use daemon_node::store::stored_definition::StoredDefinition;
+use daemon_node::task::{Backoff, boxed};
 use daemon_node::{ids, task};
 use host::paths::JobPaths;
-use lifecycle::{Intent, Machine, Request};
+use lifecycle::{Durability, Intent, Machine, Request};
 
 use crate::context::JobContext;
 use crate::driver::Driver;
@@ -46,11 +48,35 @@ pub async fn all(node: &Arc<JobContext>, restore: u64) -> anyhow::Result<()> {
         let was_stopped = state.version.intent == Intent::Stop && state.stop_signal.is_none() && has_exited;
         supervise::spawn(node, &job, Origin::Found { is_announced: has_exited }, None);
         live_settings::resume(&job);
+        if job.definition().is_none() && JobDefinition::path(&job.paths).exists() {
+            task::spawn(restore_definition(Arc::clone(node), Arc::clone(&job), state.version.generation));
+        }
         if was_stopped && job.handle.description().policy() == RestartPolicy::Always {
             task::spawn(start_stopped(Arc::clone(node), job, state.version.starts));
         }
     }
     Ok(())
+}
+
+/// Replaces the unreadable definition of a job with automatic failover by the store's, with which it would fail over.
+async fn restore_definition(node: Arc<Node>, job: Arc<LocalJob>, generation: u64) {
+    let (id, mut backoff) = (job.handle.description().id, Backoff::default());
+    let (stored, records) = loop {
+        match tokio::try_join!(StoredDefinition::read(&node.store, &id), Records::read(&node.store, &id)) {
+            Err(error) if error.kind == ErrorKind::Unavailable => backoff.wait().await,
+            Err(error) => return tracing::warn!(job = job.label(), %error, "can't read the job's stored definition"),
+            Ok(found) => break found,
+        }
+    };
+    let is_current = records.manifest().is_some_and(|manifest| manifest.version.generation == generation);
+    let Some(stored) = stored.filter(|it| is_current && it.is_whole && !it.definition.failover.is_manual()) else {
+        return;
+    };
+    let definition = Some(Arc::new(stored.definition));
+    match job.handle.redefine(Durability::Disk, |description| description.definition = definition).await {
+        Ok(()) => tracing::warn!(job = job.label(), "restored the job's definition from the store"),
+        Err(error) => tracing::warn!(job = job.label(), %error, "can't restore the job's definition"),
+    }
 }
 
 /// Starts a stopped job with the policy `always`, unless a later job has its name or an operator has been faster.

@@ -23,6 +23,7 @@ use daemon_node::store::restart_record;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
 use daemon_storage::containers::own_volumes;
+use daemon_storage::failed_disks;
 use lifecycle::{Durability, Intent, Operation, Request, Termination};
 use nix::libc::SIGKILL;
 use tokio::time::Instant;
@@ -30,7 +31,9 @@ use tokio::time::Instant;
 use crate::containers::added;
 use crate::context::JobContext;
 use crate::live_settings::{self, Setting};
-use crate::{convert, failover, failover_options, launch, query, refresh, relocate, signals, tombstones};
+use crate::{
+    convert, failover, failover_options, handover, launch, query, refresh, relocate, signals, silent_owner, tombstones,
+};
 
 /// How long a killed job may take to be gone. Its shim delivers the job's last data for up to 20 seconds.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,8 +58,30 @@ pub(crate) async fn handle(
     match locate::without_node(&node.store, &found).await {
         Some(records) => Box::pin(handle_without_node(node, &records, request)).await,
         None if found.node == node.name => handle_here(node, &found.id, request).await,
-        None => forward(node, found, request).await,
+        None => match forward(node, found.clone(), request.clone()).await {
+            Err(error) if error.kind == ErrorKind::Unavailable => {
+                Box::pin(handle_without_response(node, &found, request, error)).await
+            }
+            result => result,
+        },
     }
+}
+
+/// As [`handle`], after the request to the job's node has failed.
+async fn handle_without_response(
+    node: &Arc<JobContext>,
+    job: &Located,
+    request: LifecycleRequest,
+    failure: ApiError,
+) -> Result<LifecycleReport, ApiError> {
+    let entry = match request {
+        LifecycleRequest::Stop(_) => silent_owner::stop(node, job, failure).await?,
+        LifecycleRequest::Recover { node: only, recovery } if recovery.allow_stale_ms.is_some() => {
+            silent_owner::start(node, job, only.as_deref(), recovery, failure).await?.into()
+        }
+        _ => return Err(failure),
+    };
+    Ok(LifecycleReport::new(entry))
 }
 
 /// Reports the job with this name, if it runs where this node has last seen it.
@@ -148,8 +173,21 @@ pub(crate) async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiEr
     if found.node == node.name {
         return remove_here(node, &found.id).await;
     }
-    let (peer, _) = connect(node, &found).await?;
-    Ok(node.peers.request_without_timeout(peer, request::Remove { id: found.id }).await?)
+    let removed = async {
+        let (peer, _) = connect(node, &found).await?;
+        Ok::<_, ApiError>(node.peers.request_without_timeout(peer, request::Remove { id: found.id.clone() }).await?)
+    };
+    match removed.await {
+        Err(error) if error.kind == ErrorKind::Unavailable && silent_owner::has_lease(node, &found).await => {
+            let (job, name, owner) = (found.label(), &found.name, &found.node);
+            Err(ApiError::new(
+                ErrorKind::Conflict,
+                format!("job {job} may still run on node {owner}, which doesn't respond"),
+            )
+            .hint(format!("stop it first: migd stop {name}; or stop and remove it: migd rm -f {name}")))
+        }
+        result => result,
+    }
 }
 
 /// Removes a job that has exited on this node, with its log, its reservation and its own volumes.
@@ -263,8 +301,15 @@ async fn stop(node: &Node, job: &Arc<LocalJob>, options: StopOptions) -> Result<
     let termination = termination(job, options);
     let limit = Duration::from_millis(termination.timeout_ms).saturating_add(EXIT_TIMEOUT);
     let stopped = tokio::time::timeout(limit, job.handle.request(Request::Stop(termination), "stopped")).await;
-    stopped
-        .map_err(|_| survives(&job.label(), &node.name).hint(format!("see {}", job.paths.shim_log().display())))??;
+    let stopped = stopped
+        .map_err(|_| survives(&job.label(), &node.name).hint(format!("see {}", job.paths.shim_log().display())))?;
+    stopped.map_err(|error| match error.kind {
+        ErrorKind::Unavailable if job.handle.description().has_failover() => error.hint(format!(
+            "until then the job may fail over; to prevent that, on another node: migd stop {}",
+            job.file.spec.name
+        )),
+        _ => error,
+    })?;
     // The job may have been restarted before the request was admitted.
     let job = node.jobs.get(job.id()).unwrap_or_else(|| Arc::clone(job));
     job.wait(EXIT_TIMEOUT, |phase| matches!(phase, Phase::Ended(_))).await;
@@ -385,6 +430,9 @@ async fn start_on(
     target: &str,
     recovery: Recovery,
 ) -> Result<LifecycleReport, ApiError> {
+    if failed_disks::of_state(&node.storage).await {
+        return Ok(LifecycleReport::new(Box::pin(handover::start(node, job.id(), target, recovery)).await?.into()));
+    }
     relocate::between(node, job.id(), &node.name, target).await?;
     let moved = Located { node: target.to_owned(), ..Located::of_local(job) };
     let started = forward(node, moved, LifecycleRequest::Recover { node: None, recovery }).await;
@@ -459,6 +507,13 @@ async fn update_standby(node: &Node, job: &LocalJob, changes: StandbyUpdate) -> 
     })?;
     launch::check_standby(node, &definition).await?;
     failover_options::check(&job.file.spec.name, &node.name, &definition, &job.storage())?;
+    if let Some(cause) =
+        failover_options::home_sockets(node, job).filter(|_| changes.failover == Some(api::Failover::Auto))
+    {
+        let message =
+            format!("job {} on node {} can't fail over automatically: {}", job.label(), node.name, cause.message);
+        return Err(ApiError { message, ..cause });
+    }
     restart_record::encode(&definition)?;
     // The changes have just been checked.
     let edit = move |definition: &mut JobDefinition| drop(definition.update_standby(&changes));

@@ -4,11 +4,11 @@
 //! node was only cut off. `migd node forget` or the job's [witness](super::witness) starts the replacement, and one node
 //! retries those that fail.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, JobView, Recovery, RestartedJob, WaitingJob, unix_ms};
+use api::{ApiError, ErrorKind, JobDefinition, JobView, Recovery, RestartedJob, WaitingJob, unix_ms};
 use cluster_addr::{JobId, JobRecord};
 use daemon_cluster::placement::search;
 use daemon_node::node::Node;
@@ -21,11 +21,13 @@ use daemon_node::store::manifests::Records;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
 use daemon_node::timing::TIMING;
+use daemon_storage::attach::fallback::{self, Rank};
 use lifecycle::{Custody, Intent};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::context::JobContext;
+use crate::lost_owner::{self, Response};
 use crate::{held_addresses, launch};
 
 /// Interval between checks of all records, while no job is lost.
@@ -34,9 +36,22 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// How long tombstones are kept, and lost jobs that have neither volumes nor a restart policy.
 const KEPT: Duration = Duration::from_hours(7 * 24);
+/// How many drained nodes are named as a cause.
+const DRAINS_MAX: usize = 3;
 
 /// Held while this daemon replaces a lost job, so that no job is tried twice concurrently.
 static LOCK: Mutex<()> = Mutex::const_new(());
+
+/// The options of one attempt to replace a job.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Attempt<'a> {
+    /// The node for the replacement; otherwise the best that accepts it.
+    pub only: Option<&'a str>,
+    /// A node that is not tried.
+    pub except: Option<&'a str>,
+    /// The options of the operator's request, if there is one.
+    pub recovery: Option<Recovery>,
+}
 
 /// Prepares `migd node forget`: the jobs that are missing since a restore may have been on that node.
 ///
@@ -64,9 +79,10 @@ pub async fn after_forget(
     census::set(&node.store, name, None).await?;
     let (mut restarted, mut waiting, _alone) = (Vec::new(), Vec::new(), LOCK.lock().await);
     // Other nodes' jobs may have waited for this one to register.
+    let mut silent = HashSet::new();
     for job in tidy(node).await? {
-        match replace(node, &job, None, Recovery::default()).await {
-            Ok(new) => restarted.push(RestartedJob { name: job.name, node: new.node }),
+        match fail_over(node, &job, &mut silent).await {
+            Ok(new) => restarted.extend(new.map(|new| RestartedJob { name: job.name, node: new.node })),
             Err(_) if job.owner.node != name => {}
             Err(error) => waiting.push(WaitingJob { name: job.name, reason: error.full_message() }),
         }
@@ -85,7 +101,9 @@ pub(crate) async fn start(
     recovery: Recovery,
 ) -> Result<JobView, ApiError> {
     let _alone = LOCK.lock().await;
-    replace(node, job, only, recovery).await.map_err(|error| {
+    let attempt = Attempt { only, except: None, recovery: Some(recovery) };
+    let replaced = async { replace(node, job, read_definition(node, job).await?, attempt).await };
+    replaced.await.map_err(|error| {
         let (name, former) = (&job.name, &job.owner.node);
         let message = format!("job {name} was lost with node {former}, and can't be restarted yet: {}", error.message);
         ApiError { message, ..error }
@@ -98,11 +116,7 @@ pub(crate) async fn start(
 /// # Errors
 /// Why no node has started it.
 pub(crate) async fn retry(node: &Arc<JobContext>, job: &JobRecord) -> Result<(), ApiError> {
-    let restart = node.store.cluster()?.restart_of(&job.id).await.map_err(|error| node.store.report_error(error))?;
-    if restart.is_none() || Records::read(&node.store, &job.id).await?.lost().is_none() {
-        return Ok(());
-    }
-    replace(node, job, None, Recovery::default()).await.map(drop)
+    fail_over(node, job, &mut HashSet::new()).await.map(drop)
 }
 
 /// Retries the lost jobs that failed to start. Only the first live node by name does this. Never returns.
@@ -120,10 +134,11 @@ pub async fn run(node: Arc<JobContext>) {
         let Ok(due) = tidy(&node).await else { continue };
         tidied = Instant::now();
         attempts.retain(|id, _| due.iter().any(|job| job.id == *id));
+        let mut silent = HashSet::new();
         for job in due {
             let last = attempts.get(&job.id).copied();
             if last.is_none_or(|(at, delay)| at.elapsed() >= delay)
-                && let Err(error) = replace(&node, &job, None, Recovery::default()).await
+                && let Err(error) = fail_over(&node, &job, &mut silent).await
             {
                 let reason = error.full_message();
                 tracing::warn!(job = %job.id, name = job.name, reason, "can't restart the lost job yet");
@@ -189,39 +204,66 @@ async fn tidy(node: &Node) -> Result<Vec<JobRecord>, ApiError> {
     Ok(due)
 }
 
-async fn replace(
+/// Replaces a lost job, unless it was stopped or its node takes it back. The `silent` nodes are not asked again.
+async fn fail_over(
     node: &Arc<JobContext>,
     job: &JobRecord,
-    only: Option<&str>,
-    recovery: Recovery,
-) -> Result<JobView, ApiError> {
+    silent: &mut HashSet<String>,
+) -> Result<Option<JobView>, ApiError> {
+    let owner = &job.owner.node;
+    let is_asked = !silent.contains(owner) || node.members.member(owner).is_some_and(|it| it.is_responsive());
+    if is_asked && Records::read(&node.store, &job.id).await?.has_failover() {
+        match lost_owner::ask(node, job).await? {
+            Response::Resolved => return Ok(None),
+            Response::Silent => drop(silent.replace(owner.clone())),
+            Response::Declined => {}
+        }
+    }
+    let restart = node.store.cluster()?.restart_of(&job.id).await.map_err(|error| node.store.report_error(error))?;
+    if restart.is_none() || Records::read(&node.store, &job.id).await?.lost().is_none() {
+        return Ok(None);
+    }
+    replace(node, job, read_definition(node, job).await?, Attempt::default()).await.map(Some)
+}
+
+/// The definition for a job's replacement.
+///
+/// # Errors
+/// If the store doesn't have all of it.
+pub(crate) async fn read_definition(node: &Node, job: &JobRecord) -> Result<JobDefinition, ApiError> {
     // The job may have left its node since the store's backup.
     Census::read(&node.store).await?.require_complete(&node.peers).await?;
     let stored = StoredDefinition::read(&node.store, &job.id).await?;
-    let Some(StoredDefinition { mut definition, is_whole: true }) = stored else {
+    stored.filter(|stored| stored.is_whole).map(|stored| stored.definition).ok_or_else(|| {
         let message = "that node had its only complete definition, because the job has no restart policy";
-        return Err(ApiError::new(ErrorKind::Conflict, message)
-            .hint(format!("run it again; this prints the command: migd inspect --run-command {}", job.name)));
-    };
+        ApiError::new(ErrorKind::Conflict, message)
+            .hint(format!("run it again; this prints the command: migd inspect --run-command {}", job.name))
+    })
+}
+
+/// Starts the replacement of a lost job.
+///
+/// # Errors
+/// Why no node has started it.
+#[boxed]
+pub(crate) async fn replace<'a>(
+    node: &'a Arc<JobContext>,
+    job: &JobRecord,
+    mut definition: JobDefinition,
+    attempt: Attempt<'a>,
+) -> Result<JobView, ApiError> {
     (definition.replaces, definition.request.name) = (Some(job.id.clone()), Some(job.name.clone()));
-    let only = only.filter(|only| !search::means_best(&node.placement, only));
-    let best = daemon_storage::attach::fallback::best_nodes(&node.storage, &definition, recovery).await?;
+    let only = attempt.only.filter(|only| !search::means_best(&node.placement, only));
+    let best = fallback::best_nodes(&node.storage, &definition, attempt.recovery.unwrap_or_default()).await?;
     let (mut failures, is_automatic) = (Vec::new(), !definition.failover.is_manual());
     for rank in 0..=best.len() {
-        let rank_of = |name: &str| best.iter().take_while(|it| it.nodes.iter().all(|other| other != name)).count();
-        let is_allowed = |name: &str| only.is_none_or(|only| name == only) && rank_of(name) == rank;
+        let is_allowed = |name: &str| {
+            only.is_none_or(|only| name == only) && Some(name) != attempt.except && rank_of(&best, name) == rank
+        };
         let mut search = launch::search(node, &definition, is_allowed).await.needing(Feature::Manifests);
         while let Some(choice) = search.reserve_next().await {
-            let (target, definition) = (&choice.name, definition.clone());
-            let started = async {
-                if *target == node.name {
-                    return launch::run_here(node, definition, StartOptions { recovery, ..StartOptions::default() })
-                        .await;
-                }
-                let request = request::Replace(Box::new(definition), recovery);
-                Ok(node.peers.request_without_timeout(node.members.find(target).await?.peer, request).await?)
-            };
-            match Box::pin(started).await {
+            let target = &choice.name;
+            match Box::pin(start_on(node, target, definition.clone(), attempt.recovery)).await {
                 Ok(new) => {
                     tracing::warn!(job = new.id, name = new.name, on = target, "restarted a lost job");
                     if is_automatic {
@@ -231,6 +273,9 @@ async fn replace(
                 }
                 Err(error) => failures.push(format!("node {target}: {}", error.full_message())),
             }
+        }
+        if is_automatic || rank < best.len() {
+            failures.extend(drains(node, is_allowed).iter().map(ApiError::full_message));
         }
         failures.extend(search.into_obstacles().iter().map(ToString::to_string));
     }
@@ -244,6 +289,39 @@ async fn replace(
         tracing::debug!(job = %job.id, %error, "can't record why the job waits");
     }
     Err(error)
+}
+
+/// The position of a node's rank. The nodes without one come last.
+pub(crate) fn rank_of(best: &[Rank], name: &str) -> usize {
+    best.iter().take_while(|rank| rank.nodes.iter().all(|other| other != name)).count()
+}
+
+/// The refusals of the allowed nodes that are drained, which a search leaves out.
+pub(crate) fn drains(node: &Node, is_allowed: impl Fn(&str) -> bool) -> Vec<ApiError> {
+    let drained = node.members.filter_map(|it| (it.drained && it.is_alive()).then(|| it.record.name.clone()));
+    let refusal = |name: &String| {
+        ApiError::new(ErrorKind::Conflict, format!("node {name} is drained"))
+            .hint(format!("let it take jobs again: migd undrain {name}"))
+    };
+    drained.iter().filter(|name| is_allowed(name)).take(DRAINS_MAX).map(refusal).collect()
+}
+
+async fn start_on(
+    node: &Arc<JobContext>,
+    target: &str,
+    definition: JobDefinition,
+    requested: Option<Recovery>,
+) -> Result<JobView, ApiError> {
+    let (recovery, is_failover) = (requested.unwrap_or_default(), requested.is_none());
+    if target == node.name {
+        return launch::run_here(node, definition, StartOptions { recovery, is_failover, ..StartOptions::default() })
+            .await;
+    }
+    let (peer, definition) = (node.members.find(target).await?.peer, Box::new(definition));
+    Ok(match is_failover && node.peers.supports(peer, Feature::FailoverChecks).await? {
+        true => node.peers.request_without_timeout(peer, request::FailOver(definition)).await?,
+        false => node.peers.request_without_timeout(peer, request::Replace(definition, recovery)).await?,
+    })
 }
 
 /// `since_ms` is the time of the stale copies on which the job has started.

@@ -49,10 +49,10 @@ pub async fn reservation_of(
     };
     let record = Read::<AddressRecord>::get(&*store.client(), &address_key(address)).await;
     let is_requested = *wanted != AddressChoice::Any;
+    // A job that was restored from a checkpoint may have its addresses from a stopped namesake.
+    let is_own = |found: &String| *found == name(&former.id) || former.reservation.as_ref() == Some(found);
     match (record.map_err(|error| store.report_error(error.into()))?.map(|record| record.value), wanted) {
-        (Some(AddressRecord::Reserved { name: found }), _) if is_requested || found == name(&former.id) => {
-            Ok(Some(found))
-        }
+        (Some(AddressRecord::Reserved { name: found }), _) if is_requested || is_own(&found) => Ok(Some(found)),
         (Some(AddressRecord::Held { job }), _) if is_requested && job != former.id => {
             let (name, other) = (&former.name, job.short());
             Err(ApiError::new(

@@ -22,7 +22,7 @@ use lifecycle::{Machine, Request};
 
 use crate::context::JobContext;
 use crate::driver::Driver;
-use crate::{containers, tombstones, users};
+use crate::{containers, prerequisites, tombstones, users};
 
 /// Maximum number of nodes on which `--node best` tries to start a job.
 const ATTEMPTS_MAX: usize = 3;
@@ -133,6 +133,9 @@ pub async fn run_here(
     definition.check().map_err(invalid)?;
     if definition.replaces.is_none() && options.former.is_none() {
         check_standby(node, &definition).await?;
+    }
+    if definition.replaces.is_some() && !definition.failover.is_manual() {
+        prerequisites::check(&node.name, &definition).await?;
     }
     let id = ids::new_job().map_err(|error| ApiError::internal(format!("no entropy: {error}")))?;
     let request = &mut definition.request;
@@ -248,7 +251,10 @@ async fn supersede_lost(node: &Node, name: &str, replaces: Option<JobId>) -> Res
 }
 
 /// Looks up the request's user, and adds the variables of its account to the environment.
-async fn find_user(node: &Node, request: &mut RunRequest) -> Result<Option<User>, ApiError> {
+///
+/// # Errors
+/// If this node has no such user.
+pub(crate) async fn find_user(node: &Node, request: &mut RunRequest) -> Result<Option<User>, ApiError> {
     let Some(text) = request.user.clone() else { return Ok(None) };
     let name = node.name.clone();
     // The lookup can block on a slow name service such as LDAP.

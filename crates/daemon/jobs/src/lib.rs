@@ -26,6 +26,10 @@
 //! | [`standby`] | keeps second copies of the jobs' volumes |
 //! | [`failover`] | replaces jobs whose node was lost |
 //! | [`lease`], [`witness`], [`failover_options`] | automatic failover: its two sides, and the options that it needs |
+//! | `lost_owner` | lets the node of a lost job take it back |
+//! | [`handover`] | replaces jobs that this node can't start |
+//! | [`readiness`], `prerequisites` | whether a failover would succeed; the files that it needs on a node |
+//! | `silent_owner` | stops or replaces a job whose node doesn't respond |
 //! | [`tombstones`] | ends jobs that no node holds |
 //! | [`reassigned_addresses`] | handles jobs whose addresses the cluster has reassigned |
 //! | [`upgrade`] | `migd upgrade` and `migd restart` |
@@ -47,15 +51,19 @@ mod convert;
 pub mod driver;
 pub mod exec;
 pub mod failover;
-mod failover_options;
+pub mod failover_options;
+pub mod handover;
 mod held_addresses;
 pub mod launch;
 pub mod lease;
 mod live_settings;
 pub mod log_times;
+mod lost_owner;
 pub mod lost_records;
 pub mod port_forward;
+mod prerequisites;
 pub mod query;
+pub mod readiness;
 pub mod reassigned_addresses;
 mod refresh;
 pub mod relocate;
@@ -63,6 +71,7 @@ pub mod resolve;
 mod retention;
 pub mod rollback;
 pub mod signals;
+mod silent_owner;
 pub mod standby;
 pub mod supervise;
 pub mod sweep;

@@ -15,8 +15,9 @@ use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::node::{locate, view};
 use daemon_node::task::{self, Backoff};
 use daemon_storage::binds::write_back;
-use daemon_storage::{mounts, superseded};
-use lifecycle::{Cause, Durability, End, Event};
+use daemon_storage::{failed_disks, mounts, superseded};
+use lifecycle::{Cause, Durability, End, Event, Intent};
+use tokio::time::timeout;
 
 use crate::context::JobContext;
 use crate::lease::Keeper;
@@ -24,6 +25,8 @@ use crate::{retention, rollback};
 
 /// Delay before a connection to a shim is retried.
 const RETRY: Duration = Duration::from_millis(100);
+/// How long the check of a job's disks may delay the report of its exit.
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where a run comes from.
 #[derive(Debug, Clone)]
@@ -242,12 +245,24 @@ impl Watcher {
         }
     }
 
-    async fn end(&self, ended: ExitFile) {
+    async fn end(&self, mut ended: ExitFile) {
         if self.job.ended().is_none() {
+            if ended.exit != Exit::Code(0) && self.has_lost_its_disk().await {
+                tracing::error!(job = self.job.label(), exit = %ended.exit, "the job is lost with the disk of a volume");
+                ended.exit = Exit::Lost;
+            }
             // The driver first, so that no client takes a job that is to be restarted for one that has exited.
             self.job.handle.report(Event::Ended(self.describe(&ended))).await;
             self.announce(ended);
         }
+    }
+
+    /// Whether a job with automatic failover is to be restarted for a failed disk, whatever its policy.
+    async fn has_lost_its_disk(&self) -> bool {
+        let Watcher { node, job, .. } = self;
+        job.handle.description().has_failover()
+            && job.handle.state().version.intent == Intent::Run
+            && timeout(DISK_TIMEOUT, failed_disks::of_volumes(&node.storage, job.storage())).await.unwrap_or(false)
     }
 
     async fn fail(&self, error: ApiError) {

@@ -18,6 +18,9 @@ use crate::lease::now_ms;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between searches for appointments that reached the store only after their terms had expired.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a witness waits after it has been without the store. The outage may have been that of the whole network,
+/// and the job's node may return a little later.
+const OUTAGE_DELAY: Duration = Duration::from_secs(5);
 /// How often a witness tries to replace a job, before it leaves that to [`failover::run`].
 const ATTEMPTS_MAX: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -35,23 +38,27 @@ pub fn renew(node: &JobContext, from: String, term: Term) -> bool {
 /// Never returns.
 #[boxed]
 pub async fn run(node: Arc<JobContext>) {
-    let (mut is_due, mut searched) = (false, Instant::now());
+    let (mut is_due, mut searched, mut cut_off) = (false, Instant::now(), None);
     loop {
         sleep(CHECK_INTERVAL).await;
+        cut_off = node.store.is_unreachable().then(Instant::now).or(cut_off);
         is_due |= with(&node, Witness::poll_expiry) || searched.elapsed() >= SEARCH_INTERVAL;
         if is_due {
             searched = Instant::now();
-            is_due = search(&node).await.inspect_err(|error| tracing::debug!(%error, "can't check leases")).is_err();
+            let result = search(&node, cut_off.is_some_and(|at| at.elapsed() < OUTAGE_DELAY)).await;
+            is_due = result.inspect_err(|error| tracing::debug!(%error, "can't check leases")).is_err();
         }
     }
 }
 
-async fn search(node: &Arc<JobContext>) -> Result<(), ApiError> {
-    let mut result = Ok(());
-    for (id, appointment) in leases::appointments(&node.store).await? {
-        if has_expired(node, &appointment) {
-            result = declare(node, &id).await.and(result);
-        }
+async fn search(node: &Arc<JobContext>, was_cut_off: bool) -> Result<(), ApiError> {
+    let (mut expired, mut result) = (leases::appointments(&node.store).await?, Ok(()));
+    expired.retain(|(_, appointment)| has_expired(node, appointment));
+    if was_cut_off && !expired.is_empty() {
+        sleep(OUTAGE_DELAY).await;
+    }
+    for (id, _) in expired {
+        result = declare(node, &id).await.and(result);
     }
     result
 }

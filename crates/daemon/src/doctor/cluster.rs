@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api::{ApiError, DoctorReport, Finding, NodeAddress, Prevented, unix_ms};
 use daemon_cluster::network::context::NetworkContext;
+use daemon_jobs::context::JobContext;
 use daemon_node::machine::checks;
 use daemon_node::node::Node;
 use daemon_node::node::members::Member;
@@ -35,7 +36,7 @@ const CLOCK_SKEW_MAX_MS: u64 = 1000;
 /// # Errors
 /// If there is no such node, or its release has no checks.
 #[boxed]
-pub async fn report(node: &Arc<NetworkContext>, name: Option<String>) -> Result<DoctorReport, ApiError> {
+pub async fn report(node: &Arc<JobContext>, name: Option<String>) -> Result<DoctorReport, ApiError> {
     let name = name.unwrap_or_else(|| node.name.clone());
     if name == node.name {
         return Ok(DoctorReport { node: Some(name), findings: examine(node).await });
@@ -56,16 +57,18 @@ pub async fn report(node: &Arc<NetworkContext>, name: Option<String>) -> Result<
 
 /// Runs all checks on this node, and returns the findings with the most severe first.
 #[boxed]
-pub async fn examine(node: &Arc<NetworkContext>) -> Vec<Finding> {
+pub async fn examine(jobs: &Arc<JobContext>) -> Vec<Finding> {
+    let node = &jobs.network;
     let state = node.paths.root().to_owned();
     let machine = tokio::task::spawn_blocking(move || checks::examine(&checks::Machine::own(Some(&state)).with_unit()));
     let here = Arc::clone(node);
     let own = tokio::task::spawn_blocking(move || local(&here));
-    let (machine, own, directory, others) = tokio::join!(machine, own, store_health(&node.store), others(node));
+    let (machine, own, directory, failover, others) =
+        tokio::join!(machine, own, store_health(&node.store), super::failover::examine(jobs), others(node));
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
     findings.extend(directory);
-    findings.extend(super::failover::examine(node).await);
+    findings.extend(failover);
     findings.extend(default_tcp_engine(node).await);
     findings.extend(super::replicas::examine(node).await);
     findings.extend(others);

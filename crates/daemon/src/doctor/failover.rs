@@ -1,13 +1,18 @@
 //! Reports jobs with automatic failover that would not fail over, or have not.
 
-use api::Finding;
+use std::sync::Arc;
+
+use api::{ApiError, Finding};
+use daemon_jobs::context::JobContext;
+use daemon_jobs::readiness;
 use daemon_node::node::Node;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::store::leases;
 
-pub async fn examine(node: &Node) -> Vec<Finding> {
+pub async fn examine(node: &Arc<JobContext>) -> Vec<Finding> {
     let mut findings = Vec::from_iter(node.jobs.all().iter().filter_map(|job| without_witness(node, job)));
     let Some(cluster) = node.store.cluster().ok().filter(|_| !node.store.is_unreachable()) else { return findings };
+    findings.extend(readiness::blocked(node).await.into_iter().map(|(job, cause)| blocked(node, &job, cause)));
     let reasons = leases::reasons(&node.store).await;
     let lost = if reasons.is_empty() { Vec::new() } else { cluster.lost_jobs().await.unwrap_or_default() };
     for (id, reason) in reasons {
@@ -20,6 +25,17 @@ pub async fn examine(node: &Node) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+fn blocked(node: &Node, job: &LocalJob, cause: ApiError) -> Finding {
+    let (name, own) = (&job.file.spec.name, &node.name);
+    let has_standby = job.standby().is_some() && cause.kind != api::ErrorKind::Invalid;
+    let other = has_standby.then(|| format!("choose another node: migd update --standby NODE {name}"));
+    Finding::new(
+        format!("job {name} on node {own} would not fail over: {}", cause.message),
+        format!("it stays down if node {own} fails"),
+        Vec::from_iter(cause.hint.into_iter().chain(other)).join("; or "),
+    )
 }
 
 fn without_witness(node: &Node, job: &LocalJob) -> Option<Finding> {

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{JobEntry, SinglePoint, unix_ms};
+use api::{JobEntry, JobState, SinglePoint, unix_ms};
 use daemon_node::node::{Node, locate};
 use daemon_node::store::backup_state::{BackupProblem, BackupState};
 use daemon_node::store::client::Backend;
+use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
 use daemon_storage::records;
 
@@ -97,6 +98,18 @@ async fn volumes(node: &Arc<Node>) -> Vec<SinglePoint> {
             )),
         }
     }
+    // Only a job that runs reports its standby copy.
+    let mut protected = Vec::new();
+    for (job, _) in of_jobs.values().filter(|(job, _)| job.service.standby.is_none() && job.state != JobState::Running)
+    {
+        if let Ok(id) = job.id.parse()
+            && let Ok(Some(stored)) = StoredDefinition::read(&node.store, &id).await
+            && stored.definition.standby.is_some()
+        {
+            protected.push(job.id.clone());
+        }
+    }
+    of_jobs.retain(|_, (job, _)| !protected.contains(&job.id));
     let of_job = |((name, holder), (job, volumes)): ((&String, &String), (&JobEntry, Vec<&str>))| {
         let (noun, verb) = if volumes.len() == 1 { ("volume", "is") } else { ("volumes", "are") };
         let what = format!("{noun} {} of job {name} {verb} current only on node {holder}", volumes.join(", "));

@@ -327,7 +327,7 @@ async fn handle(
             reply::<request::Displaced>(&mut connection, returns::displaced(&node.store, &name).await).await
         }
         DaemonRequest::Doctor { node: name } => {
-            reply::<request::Doctor>(&mut connection, cluster::report(&node.network, name).await).await
+            reply::<request::Doctor>(&mut connection, cluster::report(&node.lifecycle, name).await).await
         }
         DaemonRequest::Owner { job } => {
             reply::<request::Owner>(&mut connection, ownership::owner(&node.store, &job).await).await

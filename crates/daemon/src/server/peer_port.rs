@@ -363,6 +363,14 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             let options = StartOptions { recovery, ..StartOptions::default() };
             stream.reply::<request::Replace>(launch::run_here(&node.lifecycle, *definition, options).await).await
         }
+        PeerRequest::Job(JobRequest::FailOver(definition)) => {
+            let options = StartOptions { is_failover: true, ..StartOptions::default() };
+            stream.reply::<request::FailOver>(launch::run_here(&node.lifecycle, *definition, options).await).await
+        }
+        PeerRequest::Job(JobRequest::CheckFailover(definition)) => {
+            let checked = daemon_jobs::readiness::check_here(&node.lifecycle, *definition).await;
+            stream.reply::<request::CheckFailover>(checked).await
+        }
         PeerRequest::Job(JobRequest::Enlist { from }) => {
             stream.reply::<request::Enlist>(Ok(daemon_jobs::witness::enlist(&node.lifecycle, from))).await
         }
@@ -528,7 +536,7 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         PeerRequest::Path(PathRequest::TakeEntry { .. }) => {
             stream.reply::<request::TakeEntry>(entry::take(&node.network).await).await
         }
-        PeerRequest::Doctor => stream.reply::<request::Doctor>(Ok(cluster::examine(&node.network).await)).await,
+        PeerRequest::Doctor => stream.reply::<request::Doctor>(Ok(cluster::examine(&node.lifecycle).await)).await,
         PeerRequest::Compare { from, padding } => {
             stream.reply::<request::Compare>(Ok(cluster::properties(&node.network, from, padding).await)).await
         }

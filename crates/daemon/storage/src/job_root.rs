@@ -13,7 +13,11 @@ use volumes::Status;
 
 /// The root directory of a job's init. It holds no descriptor, which would keep the job's mounts alive.
 #[derive(Debug, Clone)]
-pub struct JobRoot(PathBuf);
+pub struct JobRoot {
+    path: PathBuf,
+    /// The PID of init.
+    pub(crate) init: sys::Pid,
+}
 
 /// A file that is held by its path, without having been opened.
 pub(crate) struct Pinned {
@@ -28,18 +32,23 @@ impl JobRoot {
     /// If its shim doesn't respond.
     #[boxed]
     pub async fn of(job: &LocalJob) -> Result<Option<JobRoot>, ApiError> {
-        let shim = job.shim().status().await?.shim_pid.to_string();
+        Ok(JobRoot::of_shim(&job.shim().status().await?.shim_pid.to_string()))
+    }
+
+    /// As [`JobRoot::of`], by the PID of the job's shim.
+    pub(crate) fn of_shim(shim: &str) -> Option<JobRoot> {
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/pid")).ok();
         let threads = fs::read_dir(format!("/proc/{shim}/task")).into_iter().flatten().flatten();
         let children: String = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
-        let inits = children.split_whitespace().filter(|child| namespace(child) != namespace(&shim));
-        Ok(inits.map(|init| PathBuf::from(format!("/proc/{init}/root"))).find(|root| root.exists()).map(JobRoot))
+        let inits = children.split_whitespace().filter(|child| namespace(child) != namespace(shim));
+        let root = |init| JobRoot { path: format!("/proc/{init}/root").into(), init: sys::Pid::from_raw(init) };
+        inits.filter_map(|init| init.parse().ok()).map(root).find(|root| root.path.exists())
     }
 
     /// Looks up a path; `None` if the job has removed it. It blocks.
     pub(crate) fn pin(&self, path: &Path) -> Option<Pinned> {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let mut root = rustix::fs::open(&self.0, flags, Mode::empty()).ok()?;
+        let mut root = rustix::fs::open(&self.path, flags, Mode::empty()).ok()?;
         let mut path = path;
         // The links of an added container are resolved in its own root.
         if let Some((name, inner)) = path.strip_prefix(ROOTS).ok().and_then(|rest| Some((rest.iter().next()?, rest))) {

@@ -18,10 +18,12 @@
 //! | [`superseded`] | sets aside the newer copies of a job that has failed over |
 //! | [`unclaimed`] | unmarks a directory after an interrupted start |
 //! | [`health`] | full disks, and full or failed volumes |
+//! | [`failed_disks`] | disks that reject all writes |
 //! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
 //! | [`dependents`], [`job_root`] | the files whose identity a job depends on, found through its root |
 //! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
-//! | [`send`], [`receive`] | the two sides of a file transfer; [`transfers`] lists those in progress |
+//! | [`send`], [`receive`] | the two sides of a file transfer, over a [`connection`]; [`transfers`] lists those in progress |
+//! | [`source_check`] | proves that a transfer copies the tree that the job has mounted |
 //! | [`standby`] | the two sides of the transfer that keeps a standby copy |
 //! | [`snapshot`] | the state of a job's files in a checkpoint |
 //! | [`archives`] | exports and imports of volumes, and `migd cp` |
@@ -43,12 +45,14 @@ pub mod attach;
 pub mod binds;
 mod checkpoint_pauses;
 pub mod commands;
+pub mod connection;
 pub mod containers;
 pub mod context;
 pub mod copies;
 pub mod deletion;
 mod dependents;
 mod devices;
+pub mod failed_disks;
 pub mod health;
 mod inventory;
 pub mod job_root;
@@ -62,6 +66,7 @@ pub mod registration;
 pub mod resize;
 pub mod send;
 pub mod snapshot;
+mod source_check;
 pub mod standby;
 pub mod superseded;
 pub mod survey;

@@ -3,7 +3,6 @@
 //! The transfer has its own connection. Most files reach the target before the shims connect. During the pause the
 //! job's shim requests the last round ([`finish`]), and the target can't run the job until that has succeeded.
 
-use std::io;
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,19 +10,19 @@ use std::time::Duration;
 
 use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle};
 use daemon_node::node::registry::LocalJob;
-use daemon_node::node::shim_link::Link;
 use daemon_node::peer::client::wait_until_dead;
 use daemon_node::peer::protocol::Arriving;
-use daemon_node::peer::{Feature, Peers, Request, request};
+use daemon_node::peer::{Feature, request};
 use daemon_node::task::{self, boxed};
-use identity::LinkEnd;
 use tokio::sync::OwnedRwLockReadGuard;
 use tokio::task::JoinHandle;
 use volumes::transfer::Transfer;
 
+use crate::connection;
 use crate::context::StorageContext;
 use crate::plan::{Planner, Subject};
-use crate::standby::link::{StandbyLink, Turn};
+use crate::standby::link::{Claim, Pauses, Refresh, StandbyLink};
+use crate::standby::sender;
 use crate::transfers::{Outgoing, Shared, Transfers};
 
 /// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
@@ -35,8 +34,8 @@ pub struct Departure {
     socket: Arc<TcpStream>,
     /// Closes the connection when the target's machine goes silent; TCP would wait for minutes.
     watchdog: JoinHandle<()>,
-    /// The link to the target, if that has the job's standby copy, and the turn that [`Departure::take_standby`] has taken.
-    standby: Option<(Arc<StandbyLink>, Option<Turn>)>,
+    /// The link to the target, if that has the job's standby copy, and whether [`Departure::take_standby`] was called.
+    standby: Option<(Arc<StandbyLink>, bool)>,
     _gate: OwnedRwLockReadGuard<()>,
 }
 
@@ -53,18 +52,22 @@ impl Departure {
         job: Subject,
         storage: JobStorage,
     ) -> Result<Departure, ApiError> {
+        let _reopened = sender::reopen(node, &job.id, target).await?;
         let gate = node.transfers.gate(&job.id, &target.name).read_owned().await;
         let storage = super::resize::for_transfer(node, target, storage).await?;
-        let is_current = node.peers.supports(target.peer, Feature::FileIdentity).await?;
-        let (link, socket) = open(&node.peers, target, request::Storage(arriving)).await?;
+        let (features, has_job) = (node.peers.features(target.peer).await?, arriving.job.is_some());
+        let (link, socket) = connection::open(&node.peers, target, request::Storage(arriving)).await?;
         let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
         let watchdog = task::spawn(async move {
             wait_until_dead(&watched).await;
             let _ = TcpStream::from(watched).shutdown(Shutdown::Both);
         });
         let mut transfer = Transfer::new(link, &node.volumes);
-        if !is_current {
+        if !features.has(Feature::FileIdentity) {
             transfer.assume_earlier_target();
+        }
+        if !has_job && features.has(Feature::JournaledFetch) {
+            transfer.set_idle();
         }
         let standby = node.transfers.standby_link(&job.id).filter(|link| link.leads_to(&target.name));
         let standby = standby.filter(|standby| storage.volumes().any(|volume| standby.has(volume)));
@@ -76,22 +79,26 @@ impl Departure {
             registered: None,
             socket: Arc::new(socket),
             watchdog,
-            standby: standby.map(|standby| (standby, None)),
+            standby: standby.map(|standby| (standby, false)),
             _gate: gate,
         })
     }
 
-    /// Refreshes the job's standby copy on the target, if there is one, and suspends its other refreshes. The later rounds
-    /// go to its journal, so it stays consistent if the migration fails.
+    /// Refreshes the job's standby copy on the target, if there is one. The later rounds go to its journal, so it stays
+    /// consistent if the migration fails.
     ///
     /// # Errors
     /// If its link has failed.
     #[boxed]
     pub async fn take_standby(&mut self, job: &LocalJob) -> Result<(), ApiError> {
-        let Some((standby, turn)) = &mut self.standby else { return Ok(()) };
-        let refreshed = standby.refresh(job, turn.insert(standby.turn().await)).await?;
+        let Some((standby, is_taken)) = &mut self.standby else { return Ok(()) };
+        *is_taken = true;
         // After an earlier point, the last round merely has more to apply.
-        if standby.has_point() { Ok(()) } else { refreshed }
+        let pauses = if standby.has_point() { Pauses::Short } else { Pauses::Unlimited };
+        match standby.refresh(job, pauses).await? {
+            Refresh::Postponed(error) if !standby.has_point() => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Runs a step of the planner on a thread that may block.
@@ -121,7 +128,9 @@ impl Departure {
     /// This node's copies stay the current ones. Returns when the target has rolled back.
     pub async fn abort(mut self) {
         self.end(Planner::abort).await;
-        self.standby = None;
+        if let Some((standby, true)) = self.standby.take() {
+            standby.claim(Claim::None);
+        }
     }
 
     async fn end(&self, end: fn(Planner)) {
@@ -139,33 +148,13 @@ impl Drop for Departure {
         // This also ends a step that is still running.
         let _ = self.socket.shutdown(Shutdown::Both);
         // Without a decision, the job may run on the standby copy.
-        if let Some((standby, Some(_))) = &self.standby {
+        if let Some((standby, true)) = &self.standby {
             standby.close();
         }
         if let Some(job) = &self.registered {
             self.node.transfers.planners().remove(job);
         }
     }
-}
-
-/// Opens a blocking connection that `request` dedicates to files. Returns it with its socket.
-///
-/// # Errors
-/// If the target doesn't respond.
-pub async fn open(
-    peers: &Peers,
-    target: &NodeAddress,
-    request: impl Request<Response = ()>,
-) -> Result<(identity::Link<TcpStream>, TcpStream), ApiError> {
-    let broken = |error: io::Error| {
-        ApiError::new(ErrorKind::Unavailable, format!("the connection to node {} broke: {error}", target.name))
-    };
-    let mut connection = peers.connect(target.peer).await?;
-    Result::from(connection.request_without_timeout(request).await.map_err(broken)?)?;
-    let (socket, key) = Link::of(&connection.stream).map_err(broken)?.into_parts();
-    drop(connection);
-    socket.set_nonblocking(false).map_err(broken)?;
-    Ok((LinkEnd::new(socket.try_clone().map_err(broken)?.into(), key).client(), socket))
 }
 
 /// See [`Planner::catch_up`].

@@ -306,10 +306,15 @@ impl<D: Definition> Machine<D> {
         self.stored.filter(|_| !self.link.is_outdated)
     }
 
-    /// `None` while a shim or a relocation may change the job's records.
+    /// Whether an operation may change the records of a job that doesn't run.
+    fn is_offered(&self) -> bool {
+        matches!(self.operation, Some(Operation::Relocation | Operation::Handover))
+    }
+
+    /// `None` while a shim or an operation may change the job's records.
     fn standing(&self, stored: &Stored) -> Option<Standing> {
         match self.run {
-            _ if self.operation == Some(Operation::Relocation) => None,
+            _ if self.is_offered() => None,
             Run::Running => Some(Standing::of_running(&self.state, stored)),
             Run::Never | Run::Ended { .. } => Some(Standing::of_idle(&self.state, stored, self.may_be_elsewhere)),
             _ => None,

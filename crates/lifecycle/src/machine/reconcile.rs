@@ -188,7 +188,7 @@ impl<D: Definition> Machine<D> {
     }
 
     fn next_store_effect(&mut self) -> Option<Effect> {
-        let has_standing = (self.is_idle() || self.is_running()) && self.operation != Some(Operation::Relocation);
+        let has_standing = (self.is_idle() || self.is_running()) && !self.is_offered();
         if !has_standing || self.state.is_retired || self.link.retry.at_ms > self.now_ms {
             return None;
         }

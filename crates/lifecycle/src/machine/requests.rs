@@ -94,8 +94,13 @@ impl<D: Definition> Machine<D> {
             _ if self.intent() == Intent::Remove => return Refuse(Refusal::Removed),
             _ if self.former.is_some() => return Wait,
             (Run::Running | Run::Migrating, _) if is_local => return Admit,
-            (Run::Running | Run::Migrating, Request::Remove | Request::Begin(Operation::Relocation)) => {
-                return Refuse(Refusal::Running);
+            (
+                Run::Running | Run::Migrating,
+                Request::Remove | Request::Begin(Operation::Relocation | Operation::Handover),
+            ) => return Refuse(Refusal::Running),
+            // The replacement would start all the same.
+            (_, Request::Stop(_) | Request::ExpectExit) if self.operation == Some(Operation::Handover) => {
+                return Refuse(Refusal::Busy);
             }
             (Run::Running | Run::Migrating, Request::Start(_))
                 if self.intent() == Intent::Run && !self.state.is_due && self.state.transit.is_some() =>
@@ -193,7 +198,7 @@ impl<D: Definition> Machine<D> {
             Request::Begin(operation) => {
                 self.operation = Some(operation);
                 self.state.transit = Some(match operation {
-                    Operation::Update => return None,
+                    Operation::Update | Operation::Handover => return None,
                     Operation::Migration => Transit::Migration,
                     Operation::Relocation => Transit::Leaving,
                 });
@@ -274,7 +279,7 @@ impl<D: Definition> Request<D> {
             Request::Start(_) | Request::Restart(_) | Request::Unreserve | Request::Remove => true,
             Request::Stop(_) | Request::ExpectExit | Request::Resume => false,
             Request::Redefine(_, durability) => *durability == Durability::Store,
-            Request::Begin(operation) => *operation == Operation::Relocation,
+            Request::Begin(operation) => matches!(operation, Operation::Relocation | Operation::Handover),
         }
     }
 }

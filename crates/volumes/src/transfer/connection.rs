@@ -16,6 +16,9 @@ pub(super) const BUFFER_BYTES: usize = 256 << 10;
 const PING_BYTES: u64 = 32 << 20;
 /// The most that [`Connection::hold_back`] keeps in memory.
 const HELD_BYTES_MAX: usize = 32 << 20;
+/// A pause with no more steps (files, blocks and writes) and bytes than these is long only because the machine is busy.
+/// Ending it wouldn't make the next one shorter.
+const LITTLE_WORK: (u32, usize) = (256, 2 << 20);
 /// Time between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -49,11 +52,40 @@ struct Counted {
     bytes: u64,
     /// See [`Connection::hold_back`].
     held: Option<Vec<u8>>,
+    pause: Option<PauseLimit>,
+}
+
+/// See [`Transfer::limit_capture`](super::Transfer::limit_capture).
+pub(super) struct PauseLimit {
+    deadline: Option<Instant>,
+    steps: u32,
+    /// `None` once it has been called.
+    end: Option<Box<dyn FnOnce() + Send>>,
+}
+
+impl PauseLimit {
+    pub fn new(deadline: Option<Instant>, end: Box<dyn FnOnce() + Send>) -> PauseLimit {
+        PauseLimit { deadline, steps: 0, end: Some(end) }
+    }
+
+    fn end(&mut self) {
+        if let Some(end) = self.end.take() {
+            end();
+        }
+    }
+
+    fn step(&mut self, held_bytes: usize) {
+        self.steps = self.steps.saturating_add(1);
+        let is_much = self.steps > LITTLE_WORK.0 || held_bytes > LITTLE_WORK.1;
+        if is_much && self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+            self.end();
+        }
+    }
 }
 
 impl Connection {
     pub fn new(stream: Box<dyn Stream>) -> Connection {
-        let stream = BufWriter::with_capacity(BUFFER_BYTES, Counted { stream, bytes: 0, held: None });
+        let stream = BufWriter::with_capacity(BUFFER_BYTES, Counted { stream, bytes: 0, held: None, pause: None });
         Connection {
             stream,
             pinged_at: 0,
@@ -81,6 +113,16 @@ impl Connection {
         self.stream.get_mut().held.get_or_insert_default();
     }
 
+    /// Sets or removes the limit of the current pause.
+    pub fn limit_pause(&mut self, limit: Option<PauseLimit>) {
+        self.stream.get_mut().pause = limit;
+    }
+
+    /// Whether that limit has ended the pause.
+    pub fn has_ended_pause(&self) -> bool {
+        self.stream.get_ref().pause.as_ref().is_some_and(|pause| pause.end.is_none())
+    }
+
     pub fn change(&mut self, change: Change) -> Result<()> {
         self.changes += 1;
         self.queue(&Request::Change(change))
@@ -90,6 +132,8 @@ impl Connection {
     /// that an abort can follow.
     pub fn pace(&mut self, bytes: u64) -> Result<()> {
         if !self.is_paced {
+            let Counted { held, pause, .. } = self.stream.get_mut();
+            pause.iter_mut().for_each(|pause| pause.step(held.as_ref().map_or(0, Vec::len)));
             return Ok(());
         }
         if self.reported.elapsed() >= PROGRESS_INTERVAL {
@@ -164,6 +208,8 @@ impl Write for Counted {
     }
 
     fn flush(&mut self) -> io::Result<()> {
+        // The job must not wait for the link.
+        self.pause.iter_mut().for_each(PauseLimit::end);
         self.stream.write_all(&self.held.take().unwrap_or_default())?;
         self.stream.flush()
     }

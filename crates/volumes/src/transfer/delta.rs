@@ -30,6 +30,66 @@ pub(super) struct Source<'a> {
     pub changed: Option<&'a Ranges>,
 }
 
+impl Source<'_> {
+    fn metadata(&self) -> Result<Metadata> {
+        let mut metadata = Metadata::read(&Handle::Open(self.file), self.status).at(|| self.root.shown(self.path))?;
+        if self.root.image.is_some() {
+            metadata.forget_overlay_origin();
+        }
+        Ok(metadata)
+    }
+}
+
+/// Whether the target's copy may occupy space that a file with this status doesn't.
+pub(super) fn may_release(status: &Status, before: &Summary) -> bool {
+    status.size < before.size || status.allocated < status.size || !before.preallocated.is_empty()
+}
+
+/// Frees the blocks of the target's copy that the file no longer has, and updates `before`. That copy is at `theirs`.
+/// Only whole blocks are freed, so the other hashes stay valid; [`send`] does the rest.
+pub(super) fn release(
+    source: &Source<'_>,
+    (theirs, before): (&[u8], &mut Summary),
+    blocks: &mut Blocks,
+    connection: &mut Connection,
+) -> Result<()> {
+    let Source { root, path, file, status, changed } = *source;
+    let (shown, block_bytes) = (|| root.shown(path), blocks.block_bytes());
+    let size = before.size.min(status.size.next_multiple_of(block_bytes));
+    let windows = changed.map_or_else(|| vec![0..status.size; 1], |changed| changed.blocks(block_bytes, status.size));
+    let data_bytes = blocks.begin_within(file, status.size, &windows).at(shown)?;
+    let reserved = match changed {
+        None => preallocated(file, status, data_bytes),
+        Some(_) => sys::fs::extents::preallocated(file.as_fd()),
+    };
+    let reserved = reserved.at(shown)?;
+    let holes = content::without(&content::without(&windows, blocks.extents()), &reserved).into_iter();
+    let is_occupied = |range: &Range<u64>| {
+        let rest = content::without(std::slice::from_ref(range), &before.preallocated);
+        !positions(&before.hashes, range).is_empty() || rest.first() != Some(range)
+    };
+    let mut freed: Vec<_> = holes
+        .map(|hole| hole.start.next_multiple_of(block_bytes)..hole.end.min(size) / block_bytes * block_bytes)
+        .filter(|range| !range.is_empty() && is_occupied(range))
+        .collect();
+    let end = |ranges: &[Range<u64>]| ranges.last().map_or(0, |range| range.end).max(size.next_multiple_of(PAGE_BYTES));
+    let truncates = size < before.size || end(&reserved) < end(&before.preallocated);
+    if freed.is_empty() && !truncates {
+        return Ok(());
+    }
+    let metadata = source.metadata()?;
+    let mut copy = Copy { connection, open: Some(Change::Open { path: theirs.to_vec().into(), create: None, size }) };
+    freed.iter().try_for_each(|range| copy.punch(range.clone()))?;
+    if truncates {
+        copy.change(Change::Truncate { size })?;
+        freed.push(size.next_multiple_of(PAGE_BYTES)..u64::MAX);
+    }
+    before.hashes = replace(std::mem::take(&mut before.hashes), &freed, &Vec::new());
+    before.preallocated = content::without(&before.preallocated, &freed);
+    (before.size, before.metadata) = (size, Some(metadata.digest()));
+    copy.change(Change::Close(metadata))
+}
+
 /// Sends the differences from `before` and returns the new state of the target's copy. Sends nothing for an unchanged
 /// file.
 pub(super) fn send(
@@ -41,10 +101,7 @@ pub(super) fn send(
 ) -> Result<Summary> {
     let Source { root, path, file, status, changed } = *source;
     let shown = || root.shown(path);
-    let mut metadata = Metadata::read(&Handle::Open(file), status).at(shown)?;
-    if root.image.is_some() {
-        metadata.forget_overlay_origin();
-    }
+    let metadata = source.metadata()?;
     let block_bytes = blocks.block_bytes();
     before.hashes.truncate(before.hashes.partition_point(|(at, _)| *at < status.size));
     let (windows, data_bytes, preallocated) = match changed {

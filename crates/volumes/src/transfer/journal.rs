@@ -7,6 +7,7 @@
 //!
 //! * A run of removals can be repeated from its start, and so can a run of other changes, but not a mixture. So the trees
 //!   are synced between two runs, and the commit file records where the next one starts.
+//! * A journal is committed only if it [fits](super::fit).
 //! * A commit file is durably gone before anything else changes its trees.
 
 use std::collections::HashMap;
@@ -20,8 +21,9 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::connection::BUFFER_BYTES;
+use super::fit::{Amount, Ledger};
 use super::protocol::{Change, LinkTo, TreeId, TreeSpec};
-use super::replica::{ExaminedTree, Replica};
+use super::replica::{ExaminedTree, Replica, Replicas};
 use crate::content::BlockSize;
 use crate::disk::DiskUsage;
 use crate::error::{At, Result, StorageError};
@@ -36,15 +38,14 @@ const JOURNAL: &str = "journal";
 /// After this many bytes, the journal's writeback starts and the disk's free space is checked.
 const STEP_BYTES: u64 = 8 << 20;
 
-/// The trees of a transfer, by their IDs.
-pub(super) type Replicas<'a> = HashMap<TreeId, &'a mut Replica>;
-
 /// The changes since the last point.
 pub(super) struct Journal {
     path: PathBuf,
     file: BufWriter<File>,
     unchecked_bytes: u64,
     is_empty: bool,
+    /// The most that the changes can need.
+    demand: Amount,
     /// For each name that the changes link, the name that its file has in the unchanged tree.
     origins: HashMap<(TreeId, ByteBuf), ByteBuf>,
     /// The temporary names of renamed files, by slot.
@@ -72,7 +73,7 @@ impl Journal {
             host::durable::sync_entry(&path).map(|()| BufWriter::with_capacity(BUFFER_BYTES, file))
         };
         let (file, (origins, stashed)) = (create().at(|| path.clone())?, Default::default());
-        Ok(Journal { path, file, unchecked_bytes: 0, is_empty: true, origins, stashed })
+        Ok(Journal { path, file, unchecked_bytes: 0, is_empty: true, demand: Amount::default(), origins, stashed })
     }
 
     /// Appends a change of a tree. A stashed file becomes an ordinary link, which outlasts a power failure.
@@ -126,23 +127,38 @@ impl Journal {
             return Ok(());
         }
         replicas.values_mut().try_for_each(|replica| replica.choose_inodes())?;
-        // Changes may fill holes of a sparse image.
-        let bytes = self.file.stream_position().at(|| self.path.clone())?;
-        require_space(&self.path, bytes).at(|| self.path.clone())?;
         self.sync()?;
         // The trees without an earlier point have been changed directly.
         replicas.values_mut().try_for_each(|replica| replica.sync(false))?;
+        self.require_fit(replicas)?;
         let trees = replicas.iter().map(|(id, replica)| (*id, replica.spec.clone())).collect();
         let commit = Commit { trees, as_of, applied: 0 };
         commit.write(&self.path)?;
         on_commit(as_of);
         commit.apply(&self.path, replicas, state, false)?;
-        (self.is_empty, self.origins) = (true, HashMap::new());
+        (self.is_empty, self.demand, self.origins) = (true, Amount::default(), HashMap::new());
         self.file.rewind().and_then(|()| self.file.get_ref().set_len(0)).at(|| self.path.clone())
+    }
+
+    fn require_fit(&self, replicas: &Replicas<'_>) -> Result<()> {
+        let mut ledger = Ledger::new(replicas, &self.path)?;
+        if ledger.has_room(self.demand) {
+            return Ok(());
+        }
+        let failed = || self.path.clone();
+        let mut file = BufReader::new(File::open(&self.path).at(failed)?);
+        while let Some((id, change)) = receive::<(TreeId, Change)>(&mut file).at(failed)? {
+            if let Change::Write { length, .. } = change {
+                file.seek_relative(length.cast_signed()).at(failed)?;
+            }
+            ledger.follow(id, &change)?;
+        }
+        ledger.finish()
     }
 
     fn write(&mut self, id: TreeId, change: &Change, data: &[u8]) -> io::Result<()> {
         self.is_empty = false;
+        self.demand.add(change);
         send(&mut self.file, &(id, change))?;
         if let Change::Write { length, .. } = change {
             self.file.write_all(data)?;

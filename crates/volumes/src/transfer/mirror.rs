@@ -4,8 +4,10 @@
 //! events, the round walks the tree. A file is then read again unless its `ctime` proves that it is unchanged. That
 //! takes a `ctime` that was [settled](Status::is_settled) when the whole file was read, and pages that were
 //! write-protected then, so that a write through a mapping faults and sets the time.
+//!
+//! A round frees space before it uses any, so the target needs no more than the tree has before or after it.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -44,7 +46,7 @@ pub(super) struct Mirror {
     pub spec: TreeSpec,
     /// Whether the source's tree stays behind as a marked copy.
     pub leaves_copy: bool,
-    root: Root,
+    pub root: Root,
     model: Model,
     known: HashMap<Inode, Known>,
     /// The entries that bear marks.
@@ -115,6 +117,20 @@ struct Pass<'a> {
     touched: BTreeSet<Vec<u8>>,
 }
 
+/// A regular file that the target has, and whose content may have changed.
+struct Changed<'a> {
+    item: &'a Item,
+    /// Its path on the target, if the round is going to rename it.
+    former: Option<Vec<u8>>,
+}
+
+impl Changed<'_> {
+    /// Its path on the target when the round begins.
+    fn theirs(&self) -> &[u8] {
+        self.former.as_ref().unwrap_or(&self.item.path)
+    }
+}
+
 impl Mirror {
     /// `ours` and `theirs` are the source's and the target's entries.
     pub fn new(id: TreeId, spec: TreeSpec, from: &Location, root: Root, ours: &[Item], theirs: &[Item]) -> Mirror {
@@ -159,8 +175,22 @@ impl Mirror {
         pass.connection.queue(&Request::Select(self.id))?;
         let difference = self.model.compare(&items, None, |_| false);
         self.send_names(&mut pass, &items, difference)?;
-        let times = items.iter().filter_map(|item| Some((item.status.inode, item.status.born?)));
-        pass.connection.confirm(&Request::BirthTimes(times.collect()))
+        pass.connection.confirm(&birth_times_of(&items))
+    }
+
+    /// Gives a journaled image its birth times, right after a point.
+    pub fn send_late_birth_times(&self, connection: &mut Connection) -> Result<()> {
+        if self.root.image.is_none() || !self.is_journaled {
+            return Ok(());
+        }
+        connection.queue(&Request::Select(self.id))?;
+        connection.confirm(&birth_times_of(&self.root.scan(&self.spec.selection)?))
+    }
+
+    /// About how many bytes it takes to send all files again.
+    pub fn data_bytes(&self) -> u64 {
+        let summaries = self.known.values().filter_map(|known| known.summary.as_ref());
+        summaries.map(|summary| summary.size.min(summary.hashes.len() as u64 * self.blocks.block_bytes())).sum()
     }
 
     /// The inode numbers and birth times of these files.
@@ -209,11 +239,13 @@ impl Mirror {
         }
         pass.connection.queue(&Request::Select(self.id))?;
         let difference = self.model.compare(&items, scope.as_ref(), |status| is_unchanged(&self.known, status));
-        let files = self.send_names(&mut pass, &items, difference)?;
+        let files = self.changed_files(&pass, &items, &difference);
         for batch in files.chunks(HASH_BATCH) {
             self.fetch_hashes(pass.connection, batch)?;
-            batch.iter().try_for_each(|item| self.send_file(&mut pass, item, false).map(drop))?;
+            batch.iter().try_for_each(|file| self.release_space(&mut pass, file))?;
         }
+        self.send_names(&mut pass, &items, difference)?;
+        files.iter().try_for_each(|file| self.send_file(&mut pass, file.item, false).map(drop))?;
         self.send_directories(&mut pass, &items)?;
         let is_single = matches!(self.spec.selection, Selection::Files(_));
         if is_single && matches!(self.spec.location, Location::Scratch(_)) {
@@ -262,14 +294,38 @@ impl Mirror {
         tracing::info!(?tree, %reason, "can't track changes; each round compares the whole tree");
     }
 
-    /// Removes, links and creates entries. Returns the regular files that the target had before, and whose content may
-    /// have changed.
-    fn send_names<'a>(
-        &mut self,
-        pass: &mut Pass<'_>,
-        items: &'a [Item],
-        difference: Difference,
-    ) -> Result<Vec<&'a Item>> {
+    fn changed_files<'a>(&mut self, pass: &Pass<'_>, items: &'a [Item], difference: &Difference) -> Vec<Changed<'a>> {
+        let stashed: HashMap<_, _> = difference.stashed.iter().map(|(inode, path)| (inode, path)).collect();
+        let (mut seen, mut changed) = (HashSet::new(), Vec::new());
+        for (item, is_kept) in items.iter().zip(&difference.is_kept) {
+            let inode = Inode::of(&item.status);
+            let former = stashed.get(&inode);
+            let is_copied = inode.kind == FileKind::Regular && (*is_kept || former.is_some());
+            if is_copied && seen.insert(inode) && self.must_read(&item.status, pass) {
+                changed.push(Changed { item, former: former.map(|path| path.to_vec()) });
+            }
+        }
+        changed
+    }
+
+    /// Truncates the target's copy of a file, and punches its holes.
+    fn release_space(&mut self, pass: &mut Pass<'_>, changed: &Changed<'_>) -> Result<()> {
+        let (item, inode) = (changed.item, Inode::of(&changed.item.status));
+        let before = self.known.get(&inode).and_then(|known| known.summary.as_ref());
+        if !before.is_some_and(|before| delta::may_release(&item.status, before)) {
+            return Ok(());
+        }
+        let Some((file, status)) = self.open_file(pass, item)? else { return Ok(()) };
+        let Some(Known { settled, summary: Some(before) }) = self.known.get_mut(&inode) else { return Ok(()) };
+        *settled = None;
+        let ranges = self.tracker.as_mut().and_then(|tracker| tracker.ranges(&file, &status));
+        let source =
+            delta::Source { root: &self.root, path: &item.path, file: &file, status: &status, changed: ranges };
+        delta::release(&source, (changed.theirs(), before), &mut self.blocks, pass.connection)
+    }
+
+    /// Removes, links and creates entries.
+    fn send_names(&mut self, pass: &mut Pass<'_>, items: &[Item], difference: Difference) -> Result<()> {
         let Difference { stashed, removed, unlinked, is_kept, replaced } = difference;
         pass.touched.extend(replaced);
         let mut slots = HashMap::new();
@@ -288,13 +344,9 @@ impl Mirror {
         }
         // One existing path on the target for each inode.
         let mut names: HashMap<Inode, &[u8]> = HashMap::with_capacity(items.len());
-        let mut changed = Vec::new();
         let entries = || items.iter().zip(&is_kept);
         for (item, _) in entries().filter(|(item, is_kept)| **is_kept && item.status.kind != FileKind::Directory) {
-            let is_first = names.insert(Inode::of(&item.status), &item.path).is_none();
-            if is_first && item.status.kind == FileKind::Regular && self.must_read(&item.status, pass) {
-                changed.push(item);
-            }
+            names.insert(Inode::of(&item.status), &item.path);
         }
         for (item, _) in entries().filter(|(_, is_kept)| !**is_kept) {
             let (inode, path) = (Inode::of(&item.status), ByteBuf::from(item.path.clone()));
@@ -302,7 +354,6 @@ impl Mirror {
                 pass.connection.change(Change::Link { path, to: LinkTo::Path(name.to_vec().into()) })?;
             } else if let Some(slot) = slots.get(&inode) {
                 pass.connection.change(Change::Link { path, to: LinkTo::Stashed(*slot) })?;
-                changed.extend(self.must_read(&item.status, pass).then_some(item));
             } else if !self.create(pass, item)? {
                 continue;
             }
@@ -312,7 +363,7 @@ impl Mirror {
             pass.touched.insert(parent(&item.path).to_vec());
             self.model.add(item);
         }
-        Ok(changed)
+        Ok(())
     }
 
     /// Whether the target's copy of a regular file may be outdated. If a walk finds so, all of the file becomes pending.
@@ -356,16 +407,18 @@ impl Mirror {
         Ok(true)
     }
 
-    fn fetch_hashes(&mut self, connection: &mut Connection, files: &[&Item]) -> Result<()> {
-        let is_unknown =
-            |item: &&&Item| self.known.get(&Inode::of(&item.status)).is_none_or(|known| known.summary.is_none());
-        let unknown: Vec<&&Item> = files.iter().filter(is_unknown).collect();
+    fn fetch_hashes(&mut self, connection: &mut Connection, files: &[Changed<'_>]) -> Result<()> {
+        let is_unknown = |file: &&Changed<'_>| {
+            self.known.get(&Inode::of(&file.item.status)).is_none_or(|known| known.summary.is_none())
+        };
+        let unknown: Vec<_> = files.iter().filter(is_unknown).collect();
         if unknown.is_empty() {
             return Ok(());
         }
-        match connection.call(&Request::Hashes(unknown.iter().map(|item| item.path.clone().into()).collect()))? {
+        connection.pace(0)?;
+        match connection.call(&Request::Hashes(unknown.iter().map(|file| file.theirs().to_vec().into()).collect()))? {
             Response::Hashes(summaries) if summaries.len() == unknown.len() => {
-                for (item, summary) in unknown.iter().zip(summaries) {
+                for (Changed { item, .. }, summary) in unknown.iter().zip(summaries) {
                     self.known.insert(Inode::of(&item.status), Known { settled: None, summary: Some(summary) });
                 }
                 Ok(())
@@ -377,12 +430,8 @@ impl Mirror {
     /// Sends a regular file, or the blocks that differ on the target. Returns `false` if it has vanished on the source.
     fn send_file(&mut self, pass: &mut Pass<'_>, item: &Item, is_new: bool) -> Result<bool> {
         let inode = Inode::of(&item.status);
-        if self.tracker.as_ref().is_none_or(|tracker| tracker.may_be_leased(&item.status)) {
-            pass.leases.get_or_insert_with(Leases::read).check(&item.status).at(|| self.root.shown(&item.path))?;
-        }
         let now = Time::now();
-        let opened = self.open(item, OFlags::RDONLY | OFlags::NOATIME | OFlags::NOCTTY);
-        let Some((file, mut status)) = self.unless_gone(pass, &item.path, opened)? else { return Ok(false) };
+        let Some((file, mut status)) = self.open_file(pass, item)? else { return Ok(false) };
         let settled = (!pass.is_last && status.is_settled(now)).then_some((status.changed, status.size));
         let is_tracked = !pass.is_last && self.tracker.is_some();
         if settled.is_some() && status.holds_data() {
@@ -413,6 +462,15 @@ impl Mirror {
             tracker.clear(inode.id);
         }
         Ok(true)
+    }
+
+    /// Opens a regular file for reading; `None` if it has vanished.
+    fn open_file(&self, pass: &mut Pass<'_>, item: &Item) -> Result<Option<(File, Status)>> {
+        if self.tracker.as_ref().is_none_or(|tracker| tracker.may_be_leased(&item.status)) {
+            pass.leases.get_or_insert_with(Leases::read).check(&item.status).at(|| self.root.shown(&item.path))?;
+        }
+        pass.connection.pace(0)?;
+        self.unless_gone(pass, &item.path, self.open(item, OFlags::RDONLY | OFlags::NOATIME | OFlags::NOCTTY))
     }
 
     /// Opens an entry. Fails with `ENOENT` if its path now refers to another inode.
@@ -458,13 +516,18 @@ impl Mirror {
 
     /// Ignores an entry that vanished after the scan; the next round handles it. In the last round this is an error.
     fn unless_gone<T>(&self, pass: &Pass<'_>, path: &[u8], result: io::Result<T>) -> Result<Option<T>> {
+        let is_paused = pass.is_last && !pass.connection.has_ended_pause();
         match result {
-            Err(error) if is_gone(&error) && pass.is_last => Err(busy("a process outside the job is changing it")),
+            Err(error) if is_gone(&error) && is_paused => Err(busy("a process outside the job is changing it")),
             Err(error) if is_gone(&error) => Ok(None),
             result => result.map(Some),
         }
         .at(|| self.root.shown(path))
     }
+}
+
+fn birth_times_of(items: &[Item]) -> Request {
+    Request::BirthTimes(items.iter().filter_map(|item| Some((item.status.inode, item.status.born?))).collect())
 }
 
 fn is_unchanged(known: &HashMap<Inode, Known>, status: &Status) -> bool {

@@ -10,7 +10,7 @@
 //! | `mirror`, `scope`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
 //! | `identity` | the device number and birth times that an image has on the target |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
-//! | `standby`, `journal` | the two sides of a transfer that keeps a standby copy |
+//! | `standby`, `journal`, `fit` | the two sides of a transfer that keeps a standby copy, and whether its changes fit |
 //!
 //! # Invariants
 //!
@@ -23,6 +23,7 @@
 mod conflict;
 mod connection;
 mod delta;
+mod fit;
 mod identity;
 mod journal;
 mod mirror;
@@ -47,6 +48,7 @@ pub use conflict::Conflict;
 pub use identity::TargetIdentity;
 pub use journal::recover;
 pub use receiver::{Undecided, serve, serve_standby};
+pub use standby::Backlog;
 
 use crate::content::{BlockSize, Digest};
 use crate::error::{At, Result, StorageError};
@@ -63,6 +65,7 @@ use conflict::Needs;
 use connection::Connection;
 use mirror::Mirror;
 use protocol::{Examined, Request, Response, TreeId, TreeSpec};
+use standby::{Journaling, Points};
 
 /// Files whose digests are compared in one request; the first difference ends the comparison.
 const COMPARE_BATCH: usize = 256;
@@ -99,10 +102,8 @@ pub struct Transfer {
     tracks_changes: bool,
     has_earlier_target: bool,
     flagged: Option<PathBuf>,
-    is_standby: bool,
-    /// The numbers of changes and bytes that were sent up to the last point of a standby copy.
-    point_changes: Option<u64>,
-    point_bytes: u64,
+    journaling: Journaling,
+    points: Points,
 }
 
 /// Inspecting the target. These methods fail if a file can't be read on either node, or the connection breaks.
@@ -121,9 +122,8 @@ impl Transfer {
             tracks_changes: true,
             has_earlier_target: false,
             flagged: None,
-            is_standby: false,
-            point_changes: None,
-            point_bytes: 0,
+            journaling: Journaling::None,
+            points: Points::default(),
         }
     }
 
@@ -315,7 +315,7 @@ impl Transfer {
             self.needs.add(&root, to, &ours, &theirs);
             self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
             let mut mirror = Mirror::new(id, spec, from, root, &ours, &theirs.items);
-            mirror.is_journaled = self.is_standby && theirs.is_consistent();
+            mirror.is_journaled = self.journaling != Journaling::None && theirs.is_consistent();
             self.mirrors.push(mirror);
         }
         Ok(conflict)
@@ -358,6 +358,11 @@ impl Transfer {
     /// same size and mtime. It is too high if large files have changed only in part.
     pub fn estimated_bytes(&self) -> u64 {
         self.outdated_bytes
+    }
+
+    /// The planned tree of the volume `owner` on this node.
+    pub fn source(&self, owner: &str) -> Option<&Root> {
+        self.mirrors.iter().find(|mirror| mirror.spec.owner == owner).map(|mirror| &mirror.root)
     }
 
     /// Whether any tree or file is copied.
@@ -470,17 +475,22 @@ impl Transfer {
 
     /// Runs rounds until one is short, or another is unlikely to be shorter.
     pub fn converge(&mut self) -> Result<()> {
-        let mut before = Duration::MAX;
-        for _ in 0..CONVERGING_ROUNDS_MAX {
+        self.converge_after(Duration::MAX).map(drop)
+    }
+
+    /// Continues after a round that took this long. Returns the last round and its duration.
+    fn converge_after(&mut self, mut before: Duration) -> Result<(Round, Duration)> {
+        let mut count = 0;
+        loop {
             let begun = Instant::now();
             let (round, took) = (self.round()?, begun.elapsed());
             tracing::debug!(?round, ?took, "a round of files is at the target");
-            if self.is_at_point() || took < SHORT_ROUND || took > before / 4 * 3 {
-                break;
+            count += 1;
+            if self.is_at_point() || took < SHORT_ROUND || took > before / 4 * 3 || count == CONVERGING_ROUNDS_MAX {
+                return Ok((round, took));
             }
             before = took;
         }
-        Ok(())
     }
 
     /// Sends the last changes, while nothing writes to the trees. Calling it again sends only what was planned since.
@@ -496,6 +506,11 @@ impl Transfer {
     fn run(&mut self, is_last: bool) -> Result<Round> {
         let (mut round, before) = (Round::default(), self.connection.bytes());
         self.connection.is_paced = !is_last;
+        let begins_journal =
+            self.journaling == Journaling::Idle && self.mirrors.iter().any(|it| it.is_journaled && !it.has_begun);
+        if begins_journal {
+            self.connection.queue(&Request::Journal)?;
+        }
         let mut pending = self.mirrors.iter_mut().filter(|mirror| !(is_last && mirror.is_complete)).peekable();
         if pending.peek().is_none() && self.missing.is_empty() && !is_last {
             return Ok(round);
@@ -515,6 +530,10 @@ impl Transfer {
                 }
             }
             mirror.round(&mut self.connection, is_last, &mut round)?;
+        }
+        if begins_journal {
+            self.connection.confirm(&Request::Point)?;
+            self.mirrors.iter().try_for_each(|mirror| mirror.send_late_birth_times(&mut self.connection))?;
         }
         self.connection.confirm(&Request::Sync { is_last })?;
         Ok(Round { sent_bytes: self.connection.bytes() - before, ..round })

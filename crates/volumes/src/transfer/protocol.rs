@@ -82,6 +82,9 @@ pub(super) enum Request {
     PreparePoint,
     /// The changes so far lead to a consistent point. [`Response::Done`], once the standby copy has reached it.
     Point,
+    /// Journals the changes to consistent copies until the next point or last round, as for a standby copy. It precedes
+    /// the first `Accept`, and the source's trees don't change after it. Release 0.4 lacks it.
+    Journal,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

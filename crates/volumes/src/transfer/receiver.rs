@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use super::connection::BUFFER_BYTES;
 use super::identity::TargetIdentity;
-use super::journal::{Journal, Replicas};
+use super::journal::Journal;
 use super::protocol::{Change, Failure, Request, Response, TreeId};
-use super::replica::{self, ExaminedTree, Replica};
+use super::replica::{self, ExaminedTree, Replica, Replicas};
 use crate::baseline::Baseline;
 use crate::content::BlockSize;
 use crate::error::{At, Result, StorageError};
@@ -124,6 +124,7 @@ impl Receiver {
             let response = match request {
                 Request::Ensure(..)
                 | Request::EnsureLink(..)
+                | Request::Journal
                 | Request::Accept(..)
                 | Request::Select(_)
                 | Request::Change(_) => {
@@ -155,6 +156,11 @@ impl Receiver {
         match request {
             Request::Ensure(path, kind, metadata) => self.ensure(as_path(&path), kind, &[], &metadata),
             Request::EnsureLink(path, to, metadata) => self.ensure(as_path(&path), FileKind::Symlink, &to, &metadata),
+            Request::Journal => {
+                let (prepared, on_point) = (Some(Time::now()), Box::new(drop));
+                self.standby.get_or_insert(Standby { journal: None, prepared, as_of: None, on_point });
+                Ok(())
+            }
             Request::Accept(id, baseline) => {
                 let tree = self.trees.get_mut(id).ok_or_else(StorageError::unexpected)?;
                 let Tree::Examined(offered) = std::mem::replace(tree, Tree::Failed) else {
@@ -232,7 +238,10 @@ impl Receiver {
             }
             Request::Point => {
                 self.may_be_in_use = false;
-                self.reach_point(CopyState::Stale).map(|()| Response::Done)?
+                self.reach_point(CopyState::Stale)?;
+                // A migration may be restoring the job meanwhile.
+                replicas(&mut self.trees).into_values().try_for_each(Replica::use_spare_inodes)?;
+                Response::Done
             }
             Request::Sync { is_last } => {
                 self.sync(is_last)?;
@@ -303,6 +312,10 @@ impl Receiver {
     }
 
     fn roll_back(&mut self) {
+        // The root of a standby copy has its mark, and so stays even if it is empty.
+        let has_point = self.standby.as_ref().is_some_and(|standby| standby.as_of.is_some());
+        let copies = replicas(&mut self.trees).into_values().filter(|_| has_point);
+        let kept = Vec::from_iter(copies.map(|replica| replica.root.shown(&[])));
         for tree in self.trees.drain(..).rev() {
             if let Tree::Accepted(replica) = tree
                 && let Err(error) = match &self.standby {
@@ -319,7 +332,7 @@ impl Receiver {
             let is_log = |status: rustix::fs::Stat| {
                 rustix::fs::FileType::from_raw_mode(status.st_mode).is_file() && status.st_size > 0
             };
-            if !top.status(&path).is_ok_and(|status| status.is_some_and(is_log)) {
+            if !kept.contains(&top.shown(&path)) && !top.status(&path).is_ok_and(|it| it.is_some_and(is_log)) {
                 let _ = replica::remove_entry(&top, &path);
             }
         }

@@ -1,6 +1,6 @@
 //! The target's side of one tree: applies the source's changes, makes them durable, or rolls them back.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::delta;
-use super::protocol::{Change, Examined, LinkTo, Summary, TreeSpec};
+use super::protocol::{Change, Examined, LinkTo, Summary, TreeId, TreeSpec};
 use super::stash::{Stash, hard_link};
 use crate::content::{Blocks, Digest};
 use crate::error::{At, Result, StorageError, busy};
@@ -29,6 +29,9 @@ use crate::tree::{DirHandle, is_within, parent};
 const MANY_CHANGES: usize = 128;
 /// Writeback of a file starts after this many bytes, so that disk I/O overlaps with the transfer.
 const WRITEBACK_BYTES: u64 = 8 << 20;
+
+/// The trees of a transfer, by their IDs.
+pub(super) type Replicas<'a> = HashMap<TreeId, &'a mut Replica>;
 
 /// A tree that the source has examined.
 pub(super) struct ExaminedTree {
@@ -235,6 +238,11 @@ impl Replica {
             Change::Open { path, size, .. } if exists(&path)? => Some(Change::Open { path, create: None, size }),
             change => Some(change),
         })
+    }
+
+    /// The tree's root and its mount points.
+    pub fn mount_roots(&self) -> impl Iterator<Item = &[u8]> {
+        self.marked.iter().map(Vec::as_slice)
     }
 
     /// The root of the file system that contains an entry.

@@ -1,17 +1,92 @@
 //! The source's side of a standby copy: a transfer that lasts, and whose target advances only by consistent *points*.
 //!
-//! A refresh consists of [`Transfer::round`]s, [`Transfer::prepare_point`], [`Transfer::capture`] while nothing writes,
+//! A refresh consists of [`Transfer::approach_point`], [`Transfer::prepare_point`], [`Transfer::capture`] while nothing writes,
 //! and [`Transfer::commit_point`]. The transfer can also end as a migration does, with a last round and a commit.
 
+use std::time::{Duration, Instant};
+
+use super::connection::PauseLimit;
 use super::protocol::Request;
 use super::{Round, Transfer};
 use crate::error::{Result, StorageError};
+
+/// After a round that has sent more than this, a capture would be long.
+const CAPTURE_BYTES_MAX: u64 = 16 << 20;
+/// A journal may exceed twice the size of the data by this much.
+const JOURNAL_SLACK_BYTES: u64 = 64 << 20;
+
+/// How much a standby copy lacks after [`Transfer::approach_point`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Backlog {
+    /// Nothing has changed since the last point, so committing it again needs no capture.
+    None,
+    /// A capture is likely to be short.
+    Small,
+    /// The trees change about as fast as the changes are sent, or faster.
+    Large,
+    /// The target's journal has outgrown the trees. End the transfer, which discards it.
+    Excessive,
+}
+
+/// Why the target journals the changes to its consistent copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Journaling {
+    None,
+    Standby,
+    /// See [`Transfer::set_idle`].
+    Idle,
+}
+
+/// The progress of a standby copy.
+#[derive(Default)]
+pub(super) struct Points {
+    /// The numbers of changes and bytes that were sent up to the last point.
+    changes: Option<u64>,
+    bytes: u64,
+    /// The duration of the latest round, if no point has followed it.
+    unfinished: Option<Duration>,
+    capture_limit: Option<(Duration, Box<dyn FnOnce() + Send>)>,
+}
 
 /// Errors are as for the other methods.
 impl Transfer {
     /// Makes this the transfer of a standby copy. Call it first. The target must [serve it as one](super::serve_standby).
     pub fn set_standby(&mut self) {
-        self.is_standby = true;
+        self.journaling = Journaling::Standby;
+    }
+
+    /// Declares that nothing writes to the trees during the transfer, so that the target's consistent copies can stay
+    /// usable until their replacements are complete. Call it first. A target of release 0.4 doesn't support it.
+    pub fn set_idle(&mut self) {
+        self.journaling = Journaling::Idle;
+    }
+
+    /// Sends what it can before a capture.
+    pub fn approach_point(&mut self) -> Result<Backlog> {
+        if self.points.unfinished.is_some() && self.is_journal_excessive() {
+            return Ok(Backlog::Excessive);
+        }
+        self.prepare_point()?;
+        let (round, took) = self.converge_after(self.points.unfinished.unwrap_or(Duration::MAX))?;
+        self.points.unfinished = Some(took);
+        Ok(match round.sent_bytes {
+            _ if self.is_at_point() => Backlog::None,
+            ..=CAPTURE_BYTES_MAX => Backlog::Small,
+            _ => Backlog::Large,
+        })
+    }
+
+    fn is_journal_excessive(&self) -> bool {
+        let has_journal = self.points.changes.is_some() || self.mirrors.iter().any(|mirror| mirror.is_journaled);
+        let excess = (self.connection.bytes() - self.points.bytes).saturating_sub(JOURNAL_SLACK_BYTES);
+        has_journal && excess > 0 && excess / 2 > self.mirrors.iter().map(|mirror| mirror.data_bytes()).sum()
+    }
+
+    /// Makes the next capture call `end_pause` before it would wait for the target, or when tracked changes have taken
+    /// longer than `limit` to read. The trees may be written from then on. Such a capture must not be committed.
+    pub fn limit_capture(&mut self, limit: Duration, end_pause: impl FnOnce() + Send + 'static) {
+        self.points.capture_limit = Some((limit, Box::new(end_pause)));
     }
 
     /// Lets the target note the time of the next point, which is therefore never too late, whatever the clocks say.
@@ -22,7 +97,7 @@ impl Transfer {
     /// Whether nothing has been sent since the last point. If that includes a round since [`Transfer::prepare_point`],
     /// the point is still current and needs no capture.
     pub fn is_at_point(&self) -> bool {
-        self.point_changes == Some(self.connection.changes) && self.mirrors.iter().all(|mirror| mirror.is_tracked())
+        self.points.changes == Some(self.connection.changes) && self.mirrors.iter().all(|mirror| mirror.is_tracked())
     }
 
     /// Reads the last changes, while nothing writes to the trees. They are kept in memory, so this rarely waits for the target.
@@ -30,7 +105,16 @@ impl Transfer {
         let mut round = Round::default();
         self.connection.is_paced = false;
         self.connection.hold_back();
-        self.mirrors.iter_mut().try_for_each(|mirror| mirror.round(&mut self.connection, true, &mut round))?;
+        let is_tracked = self.mirrors.iter().all(|mirror| mirror.is_tracked());
+        let limit = self.points.capture_limit.take();
+        self.connection
+            .limit_pause(limit.map(|(it, end)| PauseLimit::new(is_tracked.then(|| Instant::now() + it), end)));
+        for mirror in &mut self.mirrors {
+            if !self.connection.has_ended_pause() {
+                mirror.round(&mut self.connection, true, &mut round)?;
+            }
+        }
+        self.connection.limit_pause(None);
         self.resume();
         Ok(round)
     }
@@ -38,8 +122,8 @@ impl Transfer {
     /// Makes the captured state the target's. Returns the bytes sent since the point before.
     pub fn commit_point(&mut self) -> Result<u64> {
         self.connection.confirm(&Request::Point)?;
-        self.point_changes = Some(self.connection.changes);
-        Ok(self.connection.bytes() - std::mem::replace(&mut self.point_bytes, self.connection.bytes()))
+        (self.points.changes, self.points.unfinished) = (Some(self.connection.changes), None);
+        Ok(self.connection.bytes() - std::mem::replace(&mut self.points.bytes, self.connection.bytes()))
     }
 
     /// Gives files of an image their birth times, which points don't keep. Call it right after a point.

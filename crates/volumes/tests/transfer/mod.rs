@@ -6,6 +6,7 @@ mod corruption;
 mod random;
 mod refusals;
 mod snapshot;
+mod space;
 mod standby;
 mod support;
 mod tracking;

@@ -104,7 +104,7 @@ pub async fn forget(client: &api::Client, name: String, dry_run: bool, json: boo
     }
     let request = request::ForgetNode::new(name.clone(), true);
     let ForgottenNode { forgotten, restarted, waiting } = client.call(&request).await?;
-    jobs.retain(|job| forgotten.jobs.contains(&job.name));
+    jobs.retain(|job| job.state == JobState::Exited || forgotten.jobs.contains(&job.name));
     if json {
         let blocks = forgotten.blocks;
         print_json(&serde_json::json!({
@@ -158,9 +158,12 @@ impl Losses {
         });
         let (mut jobs, mut idle) = (Vec::new(), Vec::new());
         for job in listing?.jobs.into_iter().filter(|job| job.node == node) {
-            if job.state != JobState::Exited {
+            let has_volumes = volumes.iter().any(|volume| volume.jobs.contains(&job.name));
+            // A witness may have declared the job lost already.
+            let was_running = job.exit == Some(api::Exit::Lost) && !job.service.stopped;
+            if job.state != JobState::Exited || was_running && (has_volumes || job.service.start_error.is_some()) {
                 jobs.push(job.base);
-            } else if job.service.stopped || volumes.iter().any(|volume| volume.jobs.contains(&job.name)) {
+            } else if job.service.stopped || has_volumes {
                 idle.push(job.base);
             }
         }

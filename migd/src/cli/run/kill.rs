@@ -6,7 +6,8 @@ use super::wait;
 use crate::cli::Target;
 use crate::cli::shared::{failure, output};
 use api::{
-    ApiError, Client, ClientError, ErrorKind, JobState, LifecycleReport, LifecycleRequest, parse_signal, request,
+    ApiError, Client, ClientError, ErrorKind, JobState, LifecycleReport, LifecycleRequest, StopOptions, parse_signal,
+    request,
 };
 
 /// How often `migd rm -f` kills a job, which its policy may have restarted in between.
@@ -85,14 +86,29 @@ async fn kill_and_remove(client: &Client, mut job: String) -> Result<(), ClientE
             Err(ClientError::Api(error)) if error.kind == ErrorKind::Conflict => {}
             removed => return removed,
         }
-        let (view, events) = wait::subscribe(client, &job).await?;
-        job.clone_from(&view.id);
-        let killed = client.call(&request::Kill::new(job.clone(), nix::libc::SIGKILL)).await;
-        // The job may have just exited.
-        killed.or_else(|error| ignore(ErrorKind::Invalid, error))?;
-        wait::await_exit(client, &view, events).await?;
+        match kill_and_wait(client, &job).await {
+            // The job's node doesn't respond. A stop waits for the end of the job's lease.
+            Err(ClientError::Api(error)) if error.kind == ErrorKind::Unavailable => {
+                let mut options = StopOptions::default();
+                options.signal = Some(nix::libc::SIGKILL);
+                let stopped = client.call(&request::Lifecycle::new(job.clone(), LifecycleRequest::Stop(options))).await;
+                // The job may have just failed over.
+                stopped.map(drop).or_else(|error| ignore(ErrorKind::Conflict, error))?;
+            }
+            id => job = id?,
+        }
     }
     client.call(&request::Remove::new(job)).await
+}
+
+/// Returns the job's ID.
+async fn kill_and_wait(client: &Client, job: &str) -> Result<String, ClientError> {
+    let (view, events) = wait::subscribe(client, job).await?;
+    let killed = client.call(&request::Kill::new(view.id.clone(), nix::libc::SIGKILL)).await;
+    // The job may have just exited.
+    killed.or_else(|error| ignore(ErrorKind::Invalid, error))?;
+    wait::await_exit(client, &view, events).await?;
+    Ok(view.id)
 }
 
 fn ignore(kind: ErrorKind, error: ClientError) -> Result<(), ClientError> {

@@ -23,6 +23,7 @@ tests:
       - {series: 'migd_job_volumes{node="a",name="fine",state="failed"}', values: 0x30}
       - {series: 'migd_job_standby_age_seconds{node="a",name="fine"}', values: 60x30}
       - {series: 'migd_job_standby_interval_seconds{node="a",name="fine"}', values: 30x30}
+      - {series: 'migd_job_failover_ready{node="a",name="fine"}', values: 1x26 0x3}
       - {series: 'migd_peer_down{node="a",peer="b"}', values: 1x30}
       - {series: 'up{job="migd",instance="b"}', values: 0x30}
       - {series: 'migd_store_up{node="b"}', values: 0x30}
@@ -44,6 +45,7 @@ tests:
       - {series: 'migd_job_volumes{node="b",name="broken",state="failed"}', values: 1x30}
       - {series: 'migd_job_standby_age_seconds{node="b",name="broken"}', values: 0+60x30}
       - {series: 'migd_job_standby_interval_seconds{node="b",name="broken"}', values: 30x30}
+      - {series: 'migd_job_failover_ready{node="b",name="broken"}', values: 0x30}
     promql_expr_test:
       - expr: max without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -61,6 +63,7 @@ tests:
           - {labels: '{alertname="MigdNodeOverloaded",node="b"}', value: 1}
           - {labels: '{alertname="MigdJobUnhealthy",name="broken"}', value: 1}
           - {labels: '{alertname="MigdStandbyOutdated",node="b",name="broken"}', value: 1}
+          - {labels: '{alertname="MigdFailoverBlocked",node="b",name="broken"}', value: 1}
           - {labels: '{alertname="MigdJobRestarting",name="broken"}', value: 1}
           - {labels: '{alertname="MigdMigrationsFailing",node="b"}', value: 1}
           - {labels: '{alertname="MigdLongDowntime",node="b"}', value: 1}

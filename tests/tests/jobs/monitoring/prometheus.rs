@@ -64,7 +64,7 @@ fn prometheus_has_data_for_the_dashboard_and_the_alerts() {
     fixture.lab.serve_metrics().expect("the daemons restart");
     let _prometheus = start(&fixture);
     let health = ["run", "-d", "--wait", "--name", "redis", "--health-tcp", "6379"];
-    let standby = ["-v", "data:/srv/data", "--standby", "auto", "--"];
+    let standby = ["-v", "data:/srv/data", "--standby", "auto", "--allow-stale", "5m", "--failover", "auto", "--"];
     expect(&fixture, "A", &[&health[..], &standby, &REDIS].concat(), 0);
     let server = (fixture.lab.jobs("A").expect("the jobs")[0].address, REDIS_PORT).into();
     let load = Load::start(|| fixture.client(), 2, move |number, shared: &_| redis(server, number + 1, shared));

@@ -199,6 +199,10 @@ async fn take_addresses(
         let records = Records::read(&node.store, &lost).await.map_err(Failure::Store)?;
         let gone = || Failure::Other(ApiError::new(ErrorKind::NotFound, format!("no job {lost} is lost")));
         former = Some(records.lost().ok_or_else(gone)?.job.clone());
+        if step.options.is_failover && records.is_stopped() {
+            let message = format!("job {} was stopped", description.name);
+            return Err(Failure::Other(ApiError::new(ErrorKind::Conflict, message)));
+        }
         volumes = volumes.and(&records.unchanged());
     }
     let wanted = wanted(request.address);

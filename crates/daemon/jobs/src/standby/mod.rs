@@ -20,7 +20,8 @@ use daemon_node::task::boxed;
 use daemon_node::timing::TIMING;
 use daemon_storage::containers::distribution;
 use daemon_storage::copies;
-use daemon_storage::standby::sender;
+use daemon_storage::standby::link::{Pauses, Refresh};
+use daemon_storage::standby::{last_refresh, sender};
 
 use crate::context::JobContext;
 
@@ -85,7 +86,7 @@ impl Keeper {
             };
             tokio::select! {
                 () = attempt => {}
-                () = has_changed => {}
+                () = has_changed => last_refresh::cancel(&job.paths),
             }
         }
         *job.standby() = None;
@@ -95,6 +96,7 @@ impl Keeper {
     async fn keep(&mut self, setting: &Standby) -> Result<(), ApiError> {
         let (node, job) = (Arc::clone(&self.node), Arc::clone(&self.job));
         if let Some(volume) = job.storage_health().failed_volumes.first() {
+            last_refresh::cancel(&job.paths);
             let message = format!("volume {volume} has failed, so the copy stays as it is");
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }
@@ -117,11 +119,19 @@ impl Keeper {
             let (begun, was_running) = (Instant::now(), job.ended().is_none());
             // Rounds without a point would only fill the journal.
             if is_pausable || job.paused(async {}).await.is_ok() {
-                let refreshed = link.refresh(&job, &link.turn().await).await?;
+                let refreshed = loop {
+                    match link.refresh(&job, Pauses::Short).await? {
+                        // A burst of writes is no failure, as long as the next refresh isn't due.
+                        Refresh::Behind(_) if begun.elapsed() < setting.interval() => {}
+                        Refresh::Behind(error) => drop(self.note_failure(&error)),
+                        Refresh::Postponed(error) => break Err(error),
+                        Refresh::Done => break Ok(()),
+                    }
+                };
                 is_pausable = refreshed.is_ok();
                 match refreshed {
                     Ok(()) => self.note_success(&target),
-                    // A migration occupies the shim.
+                    // A migration has paused the job.
                     Err(_) if job.is_departing() || job.ended().is_some() => {}
                     Err(error) => drop(self.note_failure(&error)),
                 }

@@ -330,10 +330,7 @@ async fn examine(node: &Arc<MigrationContext>, record: &JobRecord) -> Listed {
         Err(error) if error.kind == ErrorKind::Unavailable => {
             let obstacle =
                 Obstacle::new("node_unavailable", format!("node {owner} does not respond: {}", error.message));
-            block(
-                &mut job,
-                vec![obstacle.remedy("start `migd daemon` on that node; its jobs keep running without it".to_owned())],
-            );
+            block(&mut job, vec![obstacle.remedy("start `migd daemon` on that node".to_owned())]);
             unknown
         }
         // The job is migrating or exiting. The attempt to migrate it will find out which.

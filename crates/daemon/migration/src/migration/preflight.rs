@@ -26,8 +26,8 @@ use daemon_node::peer::{Feature, Features, Peers, request};
 use daemon_node::task::boxed;
 use daemon_storage::job_root::JobRoot;
 use daemon_storage::plan::Subject;
-use daemon_storage::send::{self, Departure};
-use daemon_storage::{attach, paths};
+use daemon_storage::send::Departure;
+use daemon_storage::{attach, connection, paths};
 use volumes::Time;
 
 use super::context::MigrationContext;
@@ -115,6 +115,27 @@ pub async fn dry_run(
     Ok(node.peers.request_without_timeout(owner.peer, request).await?)
 }
 
+/// The obstacle of a migration after which a job with automatic failover could no longer fail over.
+fn failover_obstacle(
+    job: &LocalJob,
+    record: &JobRecord,
+    storage: &JobStorage,
+    options: &MigrationOptions,
+    Participants { job: name, target, .. }: &Participants,
+) -> Option<Obstacle> {
+    let definition = job.definition().filter(|definition| !definition.failover.is_manual())?;
+    if options.sockets == api::SocketPlacement::Home && record.home.is_none() {
+        let message = format!("job {name} has --failover auto, whose lease wouldn't cover the node with its sockets");
+        let remedy =
+            format!("migrate them too: migd move {name} {target}; or first: migd update --failover manual {name}");
+        return Some(Obstacle::new("home_sockets", message).remedy(remedy));
+    }
+    let has_more = storage.volumes().count() > job.storage().volumes().count();
+    let error = daemon_jobs::failover_options::problem(name, target, &definition, storage).filter(|_| has_more)?;
+    let message = format!("job {name} could no longer fail over automatically: {}", error.message);
+    Some(Obstacle::new("invalid_volume", message).remedy(error.hint))
+}
+
 /// Checks the migration of a job of this node.
 ///
 /// # Errors
@@ -152,7 +173,7 @@ pub(crate) async fn check(
     let (record, surveyed) = tokio::join!(locate::record(&node.store, job.id()), survey(job, &storage, &target.name));
     let (record, (survey, shim)) = (record?, surveyed?);
     let mut report = report(&participants.job, &participants.source, &participants.target, &survey);
-    report.obstacles.extend(invalid);
+    report.obstacles.extend(invalid.or_else(|| failover_obstacle(job, &record, &storage, options, &participants)));
     let constraints = job.constraints();
     if constraints.pin {
         report.obstacles.push(participants.obstacle(Reason::Constraint(Violation::Pinned)));
@@ -420,7 +441,7 @@ async fn check_legacy_target(
     if directories.is_empty() || !features.has(Feature::Checkpoints) {
         return Ok(None);
     }
-    let (mut link, _) = send::open(peers, target, request::Files).await?;
+    let (mut link, _) = connection::open(peers, target, request::Files).await?;
     let proof = tokio::task::spawn_blocking(move || {
         directories.iter().all(|directory| volumes::is_shared(&mut link, directory))
     });

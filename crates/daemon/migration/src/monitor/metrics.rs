@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
 use api::{HealthState, JobEntry, JobState, Pressure, StoreHealth};
@@ -38,6 +39,7 @@ pub async fn render(node: &Arc<MonitorContext>) -> prometheus::Result<String> {
     add_job_counts(&mut metrics, &jobs);
     for job in &jobs {
         add_service(&mut metrics, job);
+        add_failover(&mut metrics, node, job);
         if let Some(sample) = sample.as_ref().and_then(|sample| sample.jobs.get(&job.id)) {
             add_job_load(&mut metrics, &job.name, sample);
         }
@@ -142,6 +144,13 @@ fn add_service(metrics: &mut Metrics, job: &JobEntry) {
             );
         }
     }
+}
+
+fn add_failover(metrics: &mut Metrics, node: &Node, job: &JobEntry) {
+    let Some(run) = node.jobs.get(&job.id).filter(|_| !job.service.failover.is_manual()) else { return };
+    let is_ready = job.service.witness.is_some() && !run.is_failover_blocked.load(Ordering::Relaxed);
+    let help = "Whether the job would fail over if its node went down.";
+    metrics.add("job_failover_ready", help, &[("name", &job.name)], flag(is_ready));
 }
 
 fn add_job_load(metrics: &mut Metrics, job: &str, JobSample { load, totals, .. }: &JobSample) {

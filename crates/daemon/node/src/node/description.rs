@@ -43,6 +43,8 @@ pub struct StartOptions {
     pub user: Option<User>,
     /// The last claim of the job whose addresses a new job gets.
     pub former: Option<Box<JobRecord>>,
+    /// Whether a new job replaces a lost one without an operator's request.
+    pub is_failover: bool,
 }
 
 impl Description {

@@ -25,7 +25,9 @@ impl LocalJob {
         if self.ended().is_some() {
             let starts = || (self.handle.state().version.starts, self.handle.state().restarts);
             let (before, result) = (starts(), work.await);
-            let is_idle = starts() == before && self.restart_at_ms().is_none() && self.handle.status().has_exited;
+            let is_held = self.handle.status().operation == Some(lifecycle::Operation::Handover);
+            let may_restart = self.restart_at_ms().is_some() && !is_held;
+            let is_idle = starts() == before && !may_restart && self.handle.status().has_exited;
             return if is_idle { Ok(result) } else { Err(failed(&"it is starting")) };
         }
         if self.shim().features().await.is_some_and(|features| !features.has(Feature::Standby)) {

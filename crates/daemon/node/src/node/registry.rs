@@ -87,6 +87,8 @@ pub struct LocalJob {
     pub report: Mutex<Option<ShimReport>>,
     /// The state of the job's storage when it was last examined.
     pub storage_health: Mutex<api::StorageHealth>,
+    /// Whether the last check found that no node could replace the job.
+    pub is_failover_blocked: AtomicBool,
     /// The state of the job's standby copy, while a task keeps one.
     standby: Mutex<Option<api::StandbyStatus>>,
     status: watch::Sender<JobStatus>,
@@ -126,6 +128,7 @@ impl LocalJob {
             handle,
             report: Mutex::default(),
             storage_health: Mutex::default(),
+            is_failover_blocked: AtomicBool::new(false),
             standby: Mutex::default(),
             migration_target: Mutex::default(),
             departure_state: watch::Sender::default(),

@@ -76,7 +76,7 @@ impl From<PeerError> for ApiError {
         match error {
             PeerError::Api(error) => error,
             other => ApiError::new(ErrorKind::Unavailable, other.to_string())
-                .hint("check that node's daemon; its jobs keep running without it"),
+                .hint("check that node's daemon; its jobs keep running without it, unless they have --failover auto"),
         }
     }
 }

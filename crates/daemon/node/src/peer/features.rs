@@ -40,6 +40,10 @@ pub enum Feature {
     Standby = 17,
     /// [`api::JobDefinition::docker_option`].
     Settings = 18,
+    /// Checks whether a job could fail over, and failovers that a stop calls off.
+    FailoverChecks = 19,
+    /// A fetch keeps the target's old copy usable until the new one is complete.
+    JournaledFetch = 20,
 }
 
 /// The features that a peer has. Release 0.1.0 has none.
@@ -49,7 +53,7 @@ pub struct Features(u32);
 
 impl Features {
     /// Those of this release.
-    pub const OWN: Features = Features::up_to(Feature::Settings);
+    pub const OWN: Features = Features::up_to(Feature::JournaledFetch);
 
     pub(crate) const fn up_to(last: Feature) -> Features {
         Features(last as u32)

@@ -265,6 +265,10 @@ requests!(enum JobRequest in PeerRequest::Job {
     ReadLog(id: String) -> Vec<ByteBuf>,
     /// Starts the job that replaces a lost one.
     Replace(definition: Box<JobDefinition>, recovery: Recovery) -> JobView,
+    /// As [`Replace`], unless the lost job was stopped.
+    FailOver(definition: Box<JobDefinition>) -> JobView,
+    /// Whether that node could start the job's replacement, given its volumes. Changes nothing.
+    CheckFailover(definition: Box<JobDefinition>) -> (),
     /// That node begins a term as the witness of a job on the requesting node.
     Enlist { from: String } -> Term,
     /// Whether that node extends its promise not to declare the job lost.

@@ -29,7 +29,7 @@ const MANIFESTS: &str = "manifest/";
 pub(crate) const LEASES: &str = "lease/";
 pub(crate) const REASONS: &str = "lost-reason/";
 
-/// The lasting record of a job. While the job's node has the job, no other node writes it.
+/// The lasting record of a job. While the job's node has the job, another node writes it only to stop the job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The job's name, addresses and node, as in its last claim.
@@ -269,6 +269,11 @@ impl Records {
             None => commit(store, transaction).await,
         };
         released.map_err(|error| store.report_error(error))
+    }
+
+    /// Whether the store knows that the job was stopped.
+    pub fn is_stopped(&self) -> bool {
+        self.manifest().is_some_and(|manifest| manifest.version.intent >= Intent::Stop)
     }
 
     /// Keeps a job from being restarted, if it is lost.

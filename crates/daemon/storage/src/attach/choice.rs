@@ -71,7 +71,7 @@ impl Start<'_> {
             Err(blank) => return Ok(Some(Choice::New(blank))),
         };
         self.refuse_if_taken(&stored).await?;
-        // A failover doesn't wait for the lost node. If that sent only some volumes, they would be of different times.
+        // If the lost node sent only some volumes, they would be of different times. It refreshes all at once instead.
         let reach =
             if self.is_replacement && !definition.failover.is_manual() { Reach::ThisNode } else { Reach::AnyNode };
         let Fetched { stored, current } = fetch::fetch(node, stored, reach).await?;
@@ -81,7 +81,11 @@ impl Start<'_> {
             Ok(volume) => return Ok(Some(Choice::Existing(stored, volume))),
             Err(absence) => absence,
         };
-        if absence.is_lost && (self.recovery.empty_volumes || self.is_replacement && mount.is_root()) {
+        let is_dispensable = match self.is_replacement && mount.is_root() {
+            true => absence.is_lost || self.recovery.empty_volumes || fallback::is_new_layer(&volume, allowed_ms),
+            false => absence.is_lost && self.recovery.empty_volumes,
+        };
+        if is_dispensable {
             return Ok(Some(Choice::Substitute(self.blank_for(Some(&volume).filter(|_| !is_own)).await?, stored)));
         }
         // The user has deleted the directory and asks for it again, which loses nothing if it has no other copy.

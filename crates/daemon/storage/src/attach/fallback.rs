@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{ApiError, CopyStatus, ErrorKind, JobDefinition, Recovery, RequestedSource, unix_ms};
-use cluster_addr::VolumeRecord;
+use api::{ApiError, CopyStatus, CopyView, ErrorKind, JobDefinition, Recovery, RequestedSource, unix_ms};
+use cluster_addr::{NodeRecord, VolumeRecord};
 use daemon_node::task::boxed;
 
 use crate::context::StorageContext;
@@ -85,6 +85,11 @@ pub(crate) fn is_allowed(since_ms: Option<u64>, allowed_ms: Option<u64>) -> bool
     since_ms.zip(allowed_ms).is_some_and(|(since_ms, allowed_ms)| unix_ms().saturating_sub(since_ms) <= allowed_ms)
 }
 
+/// Whether a volume is a writable layer that an empty one may replace, as a copy from the time of its creation.
+pub(crate) fn is_new_layer(volume: &VolumeRecord, allowed_ms: Option<u64>) -> bool {
+    records::is_layer(volume) && is_allowed(Some(volume.created_ms), allowed_ms)
+}
+
 /// The age of a copy, and a value for `--allow-stale` with a margin for the time that it takes to repeat the command.
 pub fn age(since_ms: u64) -> (String, String) {
     match unix_ms().saturating_sub(since_ms) / 1000 {
@@ -116,18 +121,21 @@ pub async fn best_nodes(
     let allowed_ms @ Some(_) = recovery.allow_stale_ms.or(definition.storage.allow_stale_ms) else {
         return Ok(Vec::new());
     };
-    let mut volumes = Vec::from_iter(records::list(&node.store).await?.into_iter().map(|stored| stored.record));
-    volumes.retain(|it| {
-        definition.storage.mounts.iter().any(|mount| mount.source == RequestedSource::Volume(it.id.clone()))
-    });
+    let volumes = volumes_of(node, definition).await?;
     let may_fetch = definition.failover.is_manual();
     let found = if may_fetch { survey::all(node, volumes).await } else { survey::of_live_nodes(node, volumes).await };
     // For each node: the number of its copies, and the time of the oldest. A current copy is later than any other.
     let mut sets = BTreeMap::<&str, (usize, u64)>::new();
-    for copy in found.iter().filter(|found| !(may_fetch && found.has_current())).flat_map(|found| &found.copies) {
-        if copy.state == CopyStatus::Current || is_allowed(copy.since_ms, allowed_ms) {
-            let (count, oldest_ms) = sets.entry(&copy.node).or_insert((0, u64::MAX));
-            (*count, *oldest_ms) = (*count + 1, copy.since_ms.unwrap_or(u64::MAX).min(*oldest_ms));
+    let members = node.members.filter_map(|member| Some(member.record.name.clone()));
+    for found in found.iter().filter(|found| !(may_fetch && found.has_current())) {
+        for name in &members {
+            let (added, since_ms) = match found.copies.iter().find(|it| it.node == *name && is_usable(it, allowed_ms)) {
+                Some(copy) => (1, copy.since_ms.unwrap_or(u64::MAX)),
+                None if is_new_layer(&found.record, allowed_ms) => (0, found.record.created_ms),
+                None => continue,
+            };
+            let (count, oldest_ms) = sets.entry(name).or_insert((0, u64::MAX));
+            (*count, *oldest_ms) = (*count + added, since_ms.min(*oldest_ms));
         }
     }
     let mut ranks = BTreeMap::<_, Vec<String>>::new();
@@ -136,4 +144,57 @@ pub async fn best_nodes(
     }
     let rank = |((_, oldest_ms), nodes)| Rank { nodes, since_ms: (oldest_ms < u64::MAX).then_some(oldest_ms) };
     Ok(ranks.into_iter().rev().map(rank).collect())
+}
+
+/// Checks that a job could fail over to the copies on node `target`.
+///
+/// # Errors
+/// If one is missing or older than the definition allows, or that node or the store doesn't respond.
+#[boxed]
+pub async fn check_copies(
+    node: &Arc<StorageContext>,
+    definition: &JobDefinition,
+    target: &NodeRecord,
+) -> Result<(), ApiError> {
+    let (volumes, allowed_ms) = (volumes_of(node, definition).await?, definition.storage.allow_stale_ms);
+    let job = definition.request.name.as_deref().unwrap_or_default();
+    for (volume, reply) in volumes.iter().zip(survey::on(node, target, volumes.clone()).await?) {
+        let copy: Option<CopyView> = Result::from(reply)?;
+        if copy.as_ref().is_some_and(|copy| is_usable(copy, allowed_ms)) || is_new_layer(volume, allowed_ms) {
+            continue;
+        }
+        let (name, holder) = (volume.name(), &target.name);
+        return Err(match copy.and_then(|copy| copy.since_ms).map(age) {
+            Some((age, enough)) => ApiError::new(
+                ErrorKind::Conflict,
+                format!("the copy of volume {name} on node {holder} is {age} old, which is too old for --allow-stale"),
+            )
+            .hint(format!("accept older copies: migd update --allow-stale {enough} {job}")),
+            None => ApiError::new(ErrorKind::Conflict, format!("node {holder} has no complete copy of volume {name}"))
+                .hint(format!("wait for the standby copy, whose state this shows: migd inspect {job}")),
+        });
+    }
+    Ok(())
+}
+
+/// Whether this node has the current copies of all volumes of a job.
+///
+/// # Errors
+/// If the store doesn't respond.
+#[boxed]
+pub async fn has_current_copies(node: &Arc<StorageContext>, definition: &JobDefinition) -> Result<bool, ApiError> {
+    let copies = survey::here(node, volumes_of(node, definition).await?).await;
+    Ok(copies.iter().all(|reply| matches!(reply, api::Reply::Ok(Some(copy)) if copy.state == CopyStatus::Current)))
+}
+
+fn is_usable(copy: &CopyView, allowed_ms: Option<u64>) -> bool {
+    copy.state == CopyStatus::Current || is_allowed(copy.since_ms, allowed_ms)
+}
+
+async fn volumes_of(node: &StorageContext, definition: &JobDefinition) -> Result<Vec<VolumeRecord>, ApiError> {
+    let mut volumes = Vec::from_iter(records::list(&node.store).await?.into_iter().map(|stored| stored.record));
+    volumes.retain(|it| {
+        definition.storage.mounts.iter().any(|mount| mount.source == RequestedSource::Volume(it.id.clone()))
+    });
+    Ok(volumes)
 }

@@ -22,9 +22,9 @@ use crate::context::StorageContext;
 use crate::leaving::Leaving;
 use crate::plan::{Planner, Subject};
 use crate::records::{self, list, put, user_of};
-use crate::send::{self, Departure};
+use crate::send::Departure;
 use crate::standby::receiver;
-use crate::{blocking, copies, inventory};
+use crate::{blocking, connection, copies, inventory};
 
 static FETCHING: Turns = Turns::new();
 static SENDING: Turns = Turns::new();
@@ -151,7 +151,7 @@ pub(crate) async fn find_sharing(node: &Arc<StorageContext>, path: Option<&str>)
             if !node.peers.supports(other.peer, Feature::Storage).await? {
                 return Ok(false);
             }
-            let (link, _) = send::open(&node.peers, &other, request::Storage(Arriving::default())).await?;
+            let (link, _) = connection::open(&node.peers, &other, request::Storage(Arriving::default())).await?;
             blocking(node, move |_| {
                 let mut transfer = volumes::transfer::Transfer::new(link, &storage);
                 let (ours, theirs) = (storage.look_up(&path)?, transfer.look_up_one(&path)?);

@@ -14,7 +14,7 @@ use volumes::{Location, Selection, Storage, StorageError};
 
 use super::{at, copies, is_writable};
 use crate::context::StorageContext;
-use crate::{blocking, send};
+use crate::{blocking, connection};
 
 /// Gets a new copy for the job with this ID from node `from`: of the copy that `bind` names, or else of the origin.
 /// Returns the bind as this node then has it. The copy `known` is returned instead if it has the same fingerprint.
@@ -119,7 +119,7 @@ pub async fn send(node: &Arc<StorageContext>, request: request::SendBind) -> Res
             return Err(ApiError::new(ErrorKind::NotFound, format!("node {} has no copy of {bind}", node.name)));
         }
     };
-    let (link, _) = send::open(&node.peers, &to, request::Storage(Arriving::default())).await?;
+    let (link, _) = connection::open(&node.peers, &to, request::Storage(Arriving::default())).await?;
     let (NodeAddress { name: target, .. }, context) = (to, format!("can't copy {bind}"));
     let participants = Participants { job: String::new(), source: node.name.clone(), target };
     let sent = blocking(node, move |node| {

@@ -15,7 +15,7 @@ use images::{Image, Origin, Progress, Source, SourceOptions};
 
 use super::image_store;
 use crate::context::StorageContext;
-use crate::{receive, send};
+use crate::{connection, receive};
 
 /// Sends an image of this node to another, and returns the bytes sent. An error of `progress` aborts the transfer, and
 /// so does dropping the future.
@@ -33,7 +33,7 @@ pub async fn send(
     if stored.is_borrowed() {
         return Ok(0);
     }
-    let (link, socket) = send::open(&node.peers, target, request::Image).await?;
+    let (link, socket) = connection::open(&node.peers, target, request::Image).await?;
     let watched = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
     let _closer = Closer(socket);
     let sending = tokio::task::spawn_blocking(move || images::send(Source::stored(&stored), link, &mut progress));

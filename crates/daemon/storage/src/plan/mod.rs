@@ -33,7 +33,8 @@ use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 use crate::binds::copies::Temporary;
 use crate::copies;
 use crate::job_root::JobRoot;
-use crate::standby::link::StandbyLink;
+use crate::source_check::MountedVolumes;
+use crate::standby::link::{Claim, StandbyLink};
 
 /// Maximum number of rounds while the job runs.
 const ROUNDS_MAX: u32 = 16;
@@ -158,6 +159,7 @@ impl Planner {
     /// Plans the job's volumes and `files`.
     pub fn plan(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
         let planned = self.plan_mounts(&files).and_then(|()| {
+            self.check_sources()?;
             self.check_identities(&files, Stage::Running)?;
             let of_mounts = self.transfer.planned_count();
             self.plan_run_directories(&files)?;
@@ -244,7 +246,9 @@ impl Planner {
         if took > ROUND_MAX && !is_converged {
             self.reasons.push(Reason::FilesTooSlow { round_s: took.as_secs() });
         }
-        self.conclude(Ok(()))
+        self.claim_standby(Claim::Briefly);
+        let checked = self.check_sources();
+        self.conclude(checked)
     }
 
     /// Sends what was added to the plan since the latest round.
@@ -261,6 +265,7 @@ impl Planner {
     pub(crate) fn catch_up(&mut self) -> Result<(Duration, u64)> {
         let (first, mut before) = (Instant::now(), Duration::MAX);
         loop {
+            self.claim_standby(Claim::Briefly);
             let begun = Instant::now();
             let (round, took) = (self.round()?, begun.elapsed());
             tracing::debug!(job = self.job.id, ?round, ?took, "a round of files is at the target");
@@ -269,6 +274,18 @@ impl Planner {
             }
             before = took;
         }
+    }
+
+    /// Keeps refreshes of the standby copy on the target from delaying the pause.
+    fn claim_standby(&self, claim: Claim) {
+        self.standby.iter().for_each(|standby| standby.claim(claim));
+    }
+
+    fn check_sources(&self) -> Result<()> {
+        let volumes = MountedVolumes { node: &self.node, storage: &self.storage, job: self.job.root.as_ref() };
+        volumes.check_planned(&self.transfer)?;
+        let check = |standby: &Arc<StandbyLink>| standby.with(|transfer| Ok(volumes.check_planned(transfer)))?;
+        self.standby.as_ref().map_or(Ok(()), check)
     }
 
     fn round(&mut self) -> Result<Round> {
@@ -292,6 +309,7 @@ impl Planner {
 
     /// As [`Planner::finish`], at the start of a pause. The job may have run since an earlier one that was aborted.
     pub(crate) fn last_round(&mut self) -> Vec<Obstacle> {
+        self.claim_standby(Claim::UntilReleased);
         let resumed = self.each_transfer(|transfer| {
             transfer.resume();
             Ok(Round::default())
@@ -334,6 +352,7 @@ impl Planner {
             obstacles.iter_mut().for_each(|obstacle| obstacle.transient = true);
             return obstacles;
         }
+        self.claim_standby(Claim::UntilReleased);
         let begun = Instant::now();
         let finished = self.flush_shared().and_then(|()| self.each_transfer(Transfer::last_round)).map(|round| {
             tracing::info!(job = self.job.id, ?round, took = ?begun.elapsed(), "the target has all files");

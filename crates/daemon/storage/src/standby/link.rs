@@ -10,31 +10,88 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use api::{ApiError, ErrorKind, unix_ms};
+use api::{ApiError, ErrorKind, JobStorage, NodeAddress, unix_ms};
 use cluster_addr::VolumeRecord;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::obstacles::{Participants, Reason};
 use daemon_node::peer::client::wait_until_dead;
+use daemon_node::peer::{Peers, request};
 use daemon_node::task::{self, boxed};
-use tokio::sync::OwnedMutexGuard;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use volumes::transfer::Transfer;
+use volumes::transfer::{Backlog, Transfer};
 use volumes::{Location, Storage, StorageError};
 
-use crate::copies;
+use crate::job_root::JobRoot;
+use crate::source_check::MountedVolumes;
+use crate::{connection, copies};
 
-/// The exclusive right to advance a standby copy.
-pub type Turn = OwnedMutexGuard<()>;
+/// A pause in which the changes take longer to read is abandoned. Stopping and resuming the job add to it.
+const CAPTURE_MAX: Duration = Duration::from_millis(60);
+/// How many pauses one refresh may abandon.
+const PAUSES_MAX: usize = 3;
+/// The duration of [`Claim::Briefly`], and how often a refresh checks for the end of a claim.
+const BRIEF_CLAIM: Duration = Duration::from_secs(1);
+const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What a link copies, and where to.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LinkSpec {
+    /// The job's ID and name.
+    pub id: String,
+    pub name: String,
+    /// The name of its node.
+    pub source: String,
+    pub target: NodeAddress,
+    pub storage: JobStorage,
+}
+
+/// How long a refresh may pause the job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pauses {
+    Short,
+    /// As long as the shim allows.
+    Unlimited,
+}
+
+/// The outcome of a refresh whose link stays open.
+pub enum Refresh {
+    Done,
+    /// The job has written too much meanwhile. The next refresh continues, and should follow at once.
+    Behind(ApiError),
+    /// The job couldn't be paused, or not briefly.
+    Postponed(ApiError),
+}
+
+/// For how long a migration to the standby's node holds back refreshes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Claim {
+    None,
+    /// Its pause may be about to begin.
+    Briefly,
+    /// From its last round on, the job may come to run on the copy.
+    UntilReleased,
+}
 
 /// A link. Dropping it closes the connection.
 pub struct StandbyLink {
-    participants: Participants,
+    source: Arc<Source>,
     /// The volumes that it copies. Those on storage that both nodes share are left out.
     volumes: Vec<Location>,
     channel: Arc<Channel>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Held by a refresh, and by each step of a migration, which must not come between a capture and its commit.
+    turn: tokio::sync::Mutex<()>,
+    claim: Mutex<(Claim, Instant)>,
     has_point: AtomicBool,
     watchdog: JoinHandle<()>,
+}
+
+/// The job's side of a link.
+struct Source {
+    spec: LinkSpec,
+    node: Arc<Storage>,
+    root: Option<JobRoot>,
 }
 
 /// The part that blocking threads share.
@@ -46,17 +103,20 @@ struct Channel {
 }
 
 impl StandbyLink {
-    /// Plans the volumes over a connection that the standby node has accepted.
+    /// Connects to the standby node, and plans the volumes.
     ///
     /// # Errors
     /// If that node can't take the copy.
-    pub(crate) async fn new(
-        (stream, socket): (identity::Link<TcpStream>, TcpStream),
-        storage: Arc<Storage>,
-        participants: Participants,
-        volumes: Vec<VolumeRecord>,
+    pub(crate) async fn open(
+        peers: &Peers,
+        node: Arc<Storage>,
+        spec: LinkSpec,
+        root: Option<JobRoot>,
     ) -> Result<StandbyLink, ApiError> {
-        let (mut transfer, is_closed) = (Transfer::new(stream, &storage), Arc::<AtomicBool>::default());
+        let volumes = spec.storage.volumes().map(|volume| volume.id.clone()).collect();
+        let request = request::Standby { id: spec.id.clone(), from: spec.source.clone(), volumes };
+        let (stream, socket) = connection::open(peers, &spec.target, request).await?;
+        let (mut transfer, is_closed) = (Transfer::new(stream, &node), Arc::<AtomicBool>::default());
         let closed = Arc::clone(&is_closed);
         transfer.set_standby();
         transfer.set_pacer(move |_| {
@@ -69,16 +129,22 @@ impl StandbyLink {
             wait_until_dead(&watched).await;
             guarded.close();
         });
-        let (turn, has_point) = Default::default();
-        let mut link = StandbyLink { participants, volumes: Vec::new(), channel, turn, has_point, watchdog };
-        let planned = link.spawn(move |transfer| plan(transfer, &storage, &volumes)).await?;
+        let ((turn, has_point), claim) = (Default::default(), Mutex::new((Claim::None, Instant::now())));
+        let source = Arc::new(Source { spec, node, root });
+        let mut link =
+            StandbyLink { source: Arc::clone(&source), volumes: Vec::new(), channel, turn, claim, has_point, watchdog };
+        let planned = link.spawn(move |transfer| source.plan(transfer)).await?;
         link.volumes = planned.map_err(|reason| link.explain(reason))?;
         Ok(link)
     }
 
+    pub(crate) fn spec(&self) -> &LinkSpec {
+        &self.source.spec
+    }
+
     /// Whether it is open, and its copy is on node `target`.
     pub(crate) fn leads_to(&self, target: &str) -> bool {
-        self.require_open().is_ok() && self.participants.target == target
+        self.require_open().is_ok() && self.spec().target.name == target
     }
 
     /// Whether the copy has reached a point through this link.
@@ -96,31 +162,59 @@ impl StandbyLink {
         self.volumes.contains(&copies::location(volume))
     }
 
-    /// Waits for a refresh or a migration to end.
-    #[boxed]
-    pub async fn turn(&self) -> Turn {
-        Arc::clone(&self.turn).lock_owned().await
+    /// Holds back the refreshes that have yet to begin. Only [`Claim::None`] ends a lasting claim.
+    pub(crate) fn claim(&self, claim: Claim) {
+        let mut current = self.claim.lock().unwrap_or_else(PoisonError::into_inner);
+        if (current.0, claim) != (Claim::UntilReleased, Claim::Briefly) {
+            *current = (claim, Instant::now());
+        }
     }
 
-    /// Brings the copy to the present, and records that in the job's status. The inner error means that the job couldn't be paused.
+    fn is_claimed(&self) -> bool {
+        let (claim, since) = *self.claim.lock().unwrap_or_else(PoisonError::into_inner);
+        claim == Claim::UntilReleased || claim == Claim::Briefly && since.elapsed() < BRIEF_CLAIM
+    }
+
+    /// Brings the copy to the present, and records that in the job's status.
     ///
     /// # Errors
     /// If the link has failed.
     #[boxed]
-    pub async fn refresh(&self, job: &LocalJob, _: &Turn) -> Result<Result<(), ApiError>, ApiError> {
+    pub async fn refresh(&self, job: &LocalJob, pauses: Pauses) -> Result<Refresh, ApiError> {
+        let _turn = loop {
+            let turn = self.turn.lock().await;
+            if !self.is_claimed() {
+                break turn;
+            }
+            drop(turn);
+            self.require_open()?;
+            tokio::time::sleep(CLAIM_POLL_INTERVAL).await;
+        };
         let (mut since_ms, mut pause, mut bytes) = (unix_ms(), Duration::ZERO, 0);
         if !self.volumes.is_empty() {
-            if !self.spawn(converge).await? {
+            let is_limited = pauses == Pauses::Short && job.ended().is_none();
+            for attempt in 1..=PAUSES_MAX {
+                since_ms = unix_ms();
+                match self.approach().await? {
+                    Backlog::None => break,
+                    Backlog::Large if is_limited => return Ok(Refresh::Behind(self.too_slow())),
+                    _ => {}
+                }
                 since_ms = unix_ms();
                 self.spawn(Transfer::prepare_point).await?;
                 let begun = Instant::now();
-                match job.paused(self.spawn(Transfer::capture)).await {
-                    Ok(captured) => drop(captured?),
-                    Err(error) => return Ok(Err(error)),
+                let captured = self.capture(job, is_limited).await?;
+                match captured {
+                    Ok(Some(resumed)) => {
+                        pause = resumed - begun;
+                        break;
+                    }
+                    Ok(None) if attempt < PAUSES_MAX => {}
+                    Ok(None) => return Ok(Refresh::Postponed(self.too_slow())),
+                    Err(error) => return Ok(Refresh::Postponed(error)),
                 }
-                pause = begun.elapsed();
             }
-            bytes = self.spawn(Transfer::commit_point).await?;
+            bytes = self.commit_point().await?;
         }
         if !self.has_point.swap(true, Ordering::Relaxed) {
             super::release_memory().await;
@@ -130,10 +224,70 @@ impl StandbyLink {
             (status.since_ms, status.error, status.sent_bytes) = (Some(since_ms), None, bytes);
             status.pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
         }
-        Ok(Ok(()))
+        Ok(Refresh::Done)
     }
 
-    /// Runs a step of the transfer on this thread. Its failure closes the link.
+    /// Brings the copy to the state in which the job's last process has left the volumes.
+    pub(super) async fn refresh_after_exit(&self) -> Result<(), ApiError> {
+        if !self.volumes.is_empty() {
+            self.spawn(|transfer| transfer.prepare_point().and_then(|()| transfer.capture())).await?;
+            self.commit_point().await?;
+        }
+        Ok(())
+    }
+
+    /// Sends what it can before a pause.
+    pub(super) async fn approach(&self) -> Result<Backlog, ApiError> {
+        let backlog = self.spawn(Transfer::approach_point).await?;
+        if backlog == Backlog::Excessive {
+            self.close();
+            return Err(self.too_slow());
+        }
+        Ok(backlog)
+    }
+
+    /// Reads the last changes in a pause. Returns when that has ended, or `None` if it was abandoned. The inner error means
+    /// that the job couldn't be paused.
+    async fn capture(&self, job: &LocalJob, is_limited: bool) -> Result<Result<Option<Instant>, ApiError>, ApiError> {
+        let ((abandon, mut abandoned), mut has_begun) = (oneshot::channel(), false);
+        let mut reading = std::pin::pin!(self.spawn(move |transfer| {
+            if is_limited {
+                transfer.limit_capture(CAPTURE_MAX, move || abandon.send(()).unwrap_or_default());
+            }
+            transfer.capture()
+        }));
+        let mut read = None;
+        let paused = job.paused(async {
+            has_begun = true;
+            tokio::select! {
+                result = &mut reading => read = Some(result),
+                Ok(()) = &mut abandoned => {}
+            }
+        });
+        let (paused, resumed) = (paused.await, Instant::now());
+        let is_whole = read.is_some() && abandoned.try_recv().is_err();
+        match read {
+            Some(read) => drop(read?),
+            None if has_begun => drop(reading.await?),
+            None => {}
+        }
+        Ok(paused.map(|()| is_whole.then_some(resumed)))
+    }
+
+    async fn commit_point(&self) -> Result<u64, ApiError> {
+        let source = Arc::clone(&self.source);
+        self.spawn(move |transfer| source.mounted().check_planned(transfer).and_then(|()| transfer.commit_point()))
+            .await
+    }
+
+    fn too_slow(&self) -> ApiError {
+        let LinkSpec { name, source, target: NodeAddress { name: target, .. }, .. } = self.spec();
+        let message = format!("job {name} writes faster than node {source} can copy the changes to node {target}");
+        ApiError::new(ErrorKind::Unavailable, message)
+            .hint(format!("choose a node with a faster link or disk: migd update --standby NODE {name}"))
+    }
+
+    /// Runs a step of the transfer on this thread, between two refreshes. Its failure closes the link.
     ///
     /// # Errors
     /// Also if the link is closed.
@@ -141,6 +295,7 @@ impl StandbyLink {
         &self,
         step: impl FnOnce(&mut Transfer) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
+        let _turn = self.turn.blocking_lock();
         self.channel.with(step)
     }
 
@@ -174,7 +329,9 @@ impl StandbyLink {
     }
 
     fn explain(&self, reason: Reason) -> ApiError {
-        let obstacle = self.participants.obstacle(reason);
+        let LinkSpec { name, source, target, .. } = self.spec();
+        let participants = Participants { job: name.clone(), source: source.clone(), target: target.name.clone() };
+        let obstacle = participants.obstacle(reason);
         ApiError { hint: obstacle.remedy, ..ApiError::new(ErrorKind::Conflict, obstacle.message) }
     }
 }
@@ -212,35 +369,31 @@ impl Channel {
     }
 }
 
-/// Returns the volumes that are copied, or what prevents that.
-fn plan(
-    transfer: &mut Transfer,
-    storage: &Storage,
-    volumes: &[VolumeRecord],
-) -> Result<Result<Vec<Location>, Reason>, StorageError> {
-    let mut copied = Vec::new();
-    for volume in volumes {
-        if let Some(path) = volume.directory().map(Path::new) {
-            let (ours, theirs) = (storage.look_up(path)?, transfer.look_up_one(path)?);
-            if transfer.is_shared(path, &ours, &theirs)? {
-                continue;
-            }
-        }
-        let location = copies::location(volume);
-        let conflict = transfer.plan_tree(&[&volume.id], &location, &location)?;
-        if let Some(conflict) = conflict.or(transfer.shortages().into_iter().next()) {
-            return Ok(Err(Reason::Conflict { volume: volume.name().into(), conflict }));
-        }
-        copied.push(location);
+impl Source {
+    fn mounted(&self) -> MountedVolumes<'_> {
+        MountedVolumes { node: &self.node, storage: &self.spec.storage, job: self.root.as_ref() }
     }
-    Ok(Ok(copied))
-}
 
-/// Sends what it can before a pause. Returns whether nothing has changed since the last point.
-fn converge(transfer: &mut Transfer) -> Result<bool, StorageError> {
-    transfer.prepare_point()?;
-    transfer.converge()?;
-    Ok(transfer.is_at_point())
+    /// Returns the volumes that are copied, or what prevents that.
+    fn plan(&self, transfer: &mut Transfer) -> Result<Result<Vec<Location>, Reason>, StorageError> {
+        let mut copied = Vec::new();
+        for volume in self.spec.storage.volumes() {
+            if let Some(path) = volume.directory().map(Path::new) {
+                let (ours, theirs) = (self.node.look_up(path)?, transfer.look_up_one(path)?);
+                if transfer.is_shared(path, &ours, &theirs)? {
+                    continue;
+                }
+            }
+            self.mounted().check_path(volume)?;
+            let location = copies::location(volume);
+            let conflict = transfer.plan_tree(&[&volume.id], &location, &location)?;
+            if let Some(conflict) = conflict.or(transfer.shortages().into_iter().next()) {
+                return Ok(Err(Reason::Conflict { volume: volume.name().into(), conflict }));
+            }
+            copied.push(location);
+        }
+        Ok(Ok(copied))
+    }
 }
 
 fn closed() -> StorageError {

@@ -1,7 +1,8 @@
 //! The transfers of standby copies. The [`sender`] opens a [`link`] on the job's node, which the [`receiver`] serves on
-//! the standby node.
+//! the standby node. At a shutdown, the [`last_refresh`] needs no daemon.
 
-pub(crate) mod link;
+pub mod last_refresh;
+pub mod link;
 pub mod receiver;
 pub mod sender;
 

@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use api::{ApiError, NodeAddress};
 use daemon_node::node::registry::LocalJob;
-use daemon_node::obstacles::{self, NO_STANDBY, Participants};
-use daemon_node::peer::{Feature, request};
+use daemon_node::obstacles::{self, NO_STANDBY};
+use daemon_node::peer::Feature;
 use daemon_node::task::boxed;
 
-use super::link::StandbyLink;
+use super::last_refresh;
+use super::link::{LinkSpec, StandbyLink};
 use crate::context::StorageContext;
-use crate::{resize, send};
+use crate::job_root::JobRoot;
+use crate::resize;
 
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -36,14 +38,43 @@ pub async fn open(
             Err(_) => tokio::time::sleep(GATE_POLL_INTERVAL).await,
         }
     };
-    let volumes = Vec::from_iter(resize::for_transfer(node, target, job.storage()).await?.volumes().cloned());
-    let ids = volumes.iter().map(|volume| volume.id.clone()).collect();
-    let request = request::Standby { id: job.id().to_owned(), from: node.name.clone(), volumes: ids };
-    let connection = send::open(&node.peers, target, request).await?;
-    let participants =
-        Participants { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
+    let spec = LinkSpec {
+        id: job.id().to_owned(),
+        name: job.file.spec.name.clone(),
+        source: node.name.clone(),
+        target: target.clone(),
+        storage: resize::for_transfer(node, target, job.storage()).await?,
+    };
+    let root = if job.ended().is_none() { JobRoot::of(job).await? } else { None };
     super::release_memory().await;
-    let link = Arc::new(StandbyLink::new(connection, Arc::clone(&node.volumes), participants, volumes).await?);
+    let link = Arc::new(StandbyLink::open(&node.peers, Arc::clone(&node.volumes), spec, root).await?);
+    last_refresh::arrange(&job.paths, link.spec());
     node.transfers.add_standby_link(job.id(), &link);
     Ok(link)
+}
+
+/// Opens a link for a migration to the node of the job's standby copy, if that has none. A transfer without one would make
+/// the copy partial.
+pub(crate) async fn reopen(
+    node: &Arc<StorageContext>,
+    id: &str,
+    target: &NodeAddress,
+) -> Result<Option<Arc<StandbyLink>>, ApiError> {
+    let has_copy = |job: &Arc<LocalJob>| {
+        job.standby().as_ref().is_some_and(|it| it.node.as_ref() == Some(&target.name) && it.since_ms.is_some())
+    };
+    let has_link = || node.transfers.standby_link(id).is_some_and(|link| link.leads_to(&target.name));
+    // A dry run changes nothing, so it needs none.
+    let Some(job) = node.jobs.get(id).filter(|job| job.is_departing() && has_copy(job)) else { return Ok(None) };
+    let gate = node.transfers.gate(id, &target.name);
+    // The job's own task may be opening one.
+    drop(gate.read().await);
+    if has_link() {
+        return Ok(None);
+    }
+    let remedy = format!("to migrate without the standby copy, run: migd update --standby none {}", job.file.spec.name);
+    open(node, &job, target).await.map(Some).map_err(|error| {
+        let hint = error.hint.as_ref().map(|hint| format!("{hint}; ")).unwrap_or_default() + &remedy;
+        error.hint(hint)
+    })
 }
