@@ -43,6 +43,8 @@ fn holder(fixture: &Fixture, via: &str) -> Option<String> {
 fn lose_protected_job(fixture: &mut Fixture, options: &str) -> JobEntry {
     migd(fixture, "B", &format!("run -d --name db -w / {options} sleep infinity"));
     migd(fixture, "B", "exec db cp /etc/passwd /mnt/first");
+    // Otherwise, the power cut may undo the write, and leave a copy that is merely stale.
+    migd(fixture, "B", "exec db sync /mnt/first");
     let written_ms = Some(unix_ms());
     let is_copied = |job: &JobEntry| job.service.standby.as_ref().is_some_and(|it| it.since_ms > written_ms);
     let old = await_running(fixture, "A", |job| job.service.witness.is_some() && is_copied(job));
