@@ -256,7 +256,12 @@ impl Stack {
         let Some(id) = self.sockets.get(slot).map(|socket| socket.id) else {
             return;
         };
+        // The budget may have run out since the connection was last used, or have got its limit after a thaw.
+        let is_exhausted = self.budget.is_exhausted();
         let outcome = self.with_connection(now, slot, |connection, env| {
+            if is_exhausted {
+                connection.cap_buffers();
+            }
             let (before, queued) = (visible(connection), connection.unacked() + connection.unsent());
             let was_full = queued > 0 && connection.send_space(env) == 0;
             let verdict = connection.handle_segment(env, segment, &mut |parts| deliver(id, parts));

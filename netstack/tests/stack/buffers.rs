@@ -79,6 +79,20 @@ fn the_budget_holds_without_loss_and_is_returned() {
 }
 
 #[test]
+fn a_limit_that_is_set_after_a_thaw_applies_to_the_first_segment() {
+    let (mut pair, data) = (Pair::new(4, Link::default()), stream(400_000, 4));
+    let mut uploads = open(&mut pair, 1);
+    stall(&mut pair, &mut uploads, &data[..32 << 10], SECOND);
+    pair.b = Stack::thaw(pair.b.freeze(pair.now), pair.now, pair.b.config().clone()).unwrap();
+    pair.run_for(SECOND);
+    let budget = pair.b.memory_budget().clone();
+    budget.set_limit(1);
+    stall(&mut pair, &mut uploads, &data, SECOND);
+    assert_eq!(budget.used(), 32 << 10);
+    finish(&mut pair, &mut uploads, &data);
+}
+
+#[test]
 fn an_image_with_omitted_queues_thaws_only_with_their_copies() {
     let (mut pair, data) = (Pair::new(3, Link::default()), stream(1 << 20, 3));
     let mut uploads = open(&mut pair, 1);

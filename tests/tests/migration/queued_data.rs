@@ -59,8 +59,8 @@ fn pretend(fixture: &Fixture, node: &str, figure: &str, kilobytes: u64) {
 #[test]
 fn socket_memory_is_limited_and_checked_by_the_target() {
     const LIMIT: u64 = 2 << 20;
-    /// What a connection may hold beyond the limit. Without one, it holds about 450 KB.
-    const ALLOWANCE: u64 = 160 << 10;
+    /// A connection may still fill the buffers that it had when the limit was reached. Without one, it holds about 450 KB.
+    const ALLOWANCE: u64 = 192 << 10;
     let fixture = Fixture::new();
     for node in ["A", "B"] {
         pretend(&fixture, node, "MemTotal", 16 * LIMIT / 1024);

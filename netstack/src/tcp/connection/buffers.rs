@@ -27,11 +27,16 @@ impl Connection {
         if self.rcv.is_capped { limit.min(self.snd.memory().max(CAPPED_BYTES)) } else { limit }
     }
 
-    /// Charges the buffers to `budget`, and caps them if it is exhausted. The cap changes only here, so another thread
-    /// can't take away the space that a status has just reported.
+    /// Charges the buffers to `budget`, and caps them if it is exhausted. The cap changes only while the connection is
+    /// used, so another thread can't take away the space that a status has just reported.
     pub(crate) fn account(&mut self, budget: &MemoryBudget) {
         self.charge.set(budget, self.snd.memory() + self.rcv.memory());
         self.rcv.is_capped = budget.is_exhausted();
+    }
+
+    /// Keeps the buffers from growing until the next [`Connection::account`].
+    pub(crate) fn cap_buffers(&mut self) {
+        self.rcv.is_capped = true;
     }
 
     /// A buffer, its stream's initial sequence number, and that of its first byte.
