@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use super::Target;
 use crate::container::root::{self, ContainerRoot, Layers};
@@ -26,6 +27,8 @@ pub(super) struct Mounted {
     work: Vec<WorkDirectory>,
     /// The mount points in each of those places, if they are known. Listing them takes about a millisecond.
     points: HashMap<PathBuf, Vec<PathBuf>>,
+    /// See [`Target::container_time`].
+    time: Duration,
 }
 
 impl Mounted {
@@ -120,6 +123,21 @@ impl Target {
                 let found = root::mount_points(self.stubs.inside.init, place);
                 points.insert(place.clone(), found.map_err(|error| Error::system("listing the job's mounts", error))?);
             }
+        }
+        Ok(())
+    }
+
+    /// The time that [`Target::restore`] has spent on the containers' roots and mount namespaces.
+    pub fn container_time(&self) -> Duration {
+        self.container.time
+    }
+
+    /// Runs a step of the restore, whose time counts for the containers if the job has any.
+    pub(super) fn for_containers(&mut self, step: impl FnOnce(&mut Target) -> Result<()>) -> Result<()> {
+        let begun = Instant::now();
+        step(self)?;
+        if self.stubs.inside.containers.have_images() {
+            self.container.time += begun.elapsed();
         }
         Ok(())
     }

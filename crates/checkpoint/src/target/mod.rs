@@ -397,14 +397,14 @@ impl Target {
         let first = image.first()?;
         let extension = Extension::take(&mut image.settings)?;
         self.early.difference = extension.sockets;
-        self.mount_container_roots()?;
+        self.for_containers(Target::mount_container_roots)?;
         self.actions.complete(&mut image);
         self.sleepers.complete(&mut image, &extension.unchanged_threads, &mut self.stubs)?;
         early_threads::discard_mismatched(&mut self.stubs, &image)?;
         // The tmpfs files come first, because nested namespaces may bind-mount them.
         self.tmpfs.restore(&image.shm, &image.tmpfs)?;
         self.stubs.expect(&image.layout.namespaces);
-        self.create_namespaces(&image.layout.namespaces)?;
+        self.for_containers(|target| target.create_namespaces(&image.layout.namespaces))?;
         self.filler.map_deferred(&mut self.stubs).map_err(memory_error("mapping the job's files"))?;
         for (process, live) in alive(&image) {
             // execve(2) and reparenting reset the exit signal to SIGCHLD.

@@ -96,6 +96,14 @@ impl Steps {
         self.since = Instant::now();
     }
 
+    /// Reports a part of the current step as a step of its own, unless it took no time.
+    pub fn split_off(&mut self, name: &str, time: Duration) {
+        if !time.is_zero() {
+            self.done.push((name.to_owned(), micros(time)));
+            self.since += time;
+        }
+    }
+
     /// All steps, with their durations in microseconds.
     pub fn finish(self) -> Vec<(String, u64)> {
         self.done

@@ -352,6 +352,7 @@ impl Networked {
         let image = TreeImage::from_bytes(&image).map_err(undecodable("the processes' image"))?;
         self.steps.end("decode");
         self.ends.restore(&mut self.parked.tree, image)?;
+        self.steps.split_off("containers", self.parked.tree.container_time());
         self.steps.end("restore");
         Ok(Box::new(Restored { claim: self.claim, parked: self.parked, steps: self.steps, failure: None }))
     }

@@ -51,6 +51,7 @@ impl Timeline {
             for (name, micros) in steps.iter().rev() {
                 let cause = match name.as_str() {
                     "transfer" => DowntimeCause::Latency,
+                    "containers" => DowntimeCause::Containers,
                     "sockets" | "fetch" | "thaw" => sockets,
                     _ => DowntimeCause::Processes,
                 };
@@ -109,7 +110,7 @@ fn higher_limit(needed: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use DowntimeCause::{Latency, Processes, Restore, SocketData, Sockets};
+    use DowntimeCause::{Containers, Latency, Processes, Restore, SocketData, Sockets};
 
     use super::*;
 
@@ -130,6 +131,7 @@ mod tests {
         assert_eq!(largest_ms(4_000_000, &[("restore", 10), ("transfer", 10)]), (SocketData, 400));
         assert_eq!(largest_ms(100, &[("restore", 10), ("transfer", 400)]), (Latency, 480));
         assert_eq!(largest_ms(100, &[("thaw", 900), ("restore", 400)]), (Processes, 400));
+        assert_eq!(largest_ms(100, &[("containers", 300), ("restore", 100)]), (Containers, 300));
     }
 
     #[test]
