@@ -41,7 +41,7 @@ soak: quick test-packages ## Run the simulations and property tests at length, w
 	$(SOAK_FILES) $(LIVE) transfer random_operations
 	$(SOAK_FILES) $(LIVE) file_operations --ignored=all
 
-histories: ## Simulate a million histories of commands and failures on three nodes (HISTORIES=N; HISTORY=SEED prints one)
+histories: ## Simulate a million histories of commands and failures on three nodes, and a million with a volume's copies (HISTORIES=N; HISTORY=SEED prints one)
 	HISTORIES=$(or $(HISTORIES),1000000) $(CARGO) test --release --package lifecycle --test lifecycle -- --nocapture simulation::
 
 random-operator: quick test-packages ## Issue random commands in a lab while nodes, disks and the store fail, for 100 rounds on each store (needs root; ROUNDS=N, SEED=N)

@@ -33,10 +33,14 @@ pub struct VolumeRecord {
     /// size, and all copies need the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group_inodes: Option<u32>,
-    /// Orders the complete copies of a volume: the highest has the latest run. It is 0 until
-    /// [a stale copy becomes the current one](VolumeRecord::forked_on).
+    /// Orders the complete copies of a volume: the highest has the latest run. It is 0 until a stale copy becomes the
+    /// current one.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub generation: u64,
+    /// The earlier generations from which the current copy descends, the oldest first. Each has the time up to which the
+    /// copy has its writes, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ancestors: Vec<(u64, u64)>,
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -86,6 +90,7 @@ impl VolumeRecord {
             preallocated: false,
             group_inodes: None,
             generation: 0,
+            ancestors: Vec::new(),
         }
     }
 
@@ -116,16 +121,6 @@ impl VolumeRecord {
         let sharing =
             self.shared_with.iter().chain([&self.node]).filter(|other| *other != node && self.is_current_on(node));
         VolumeRecord { node: node.to_owned(), shared_with: sharing.cloned().collect(), ..self.clone() }
-    }
-
-    /// The record after the stale copy on `node` has taken the place of the current one.
-    ///
-    /// Its generation is higher whatever the clock says. Being a time, it is also higher than those that a store has lost
-    /// with its restore from a backup, as far as the nodes' clocks agree.
-    #[must_use]
-    pub fn forked_on(&self, node: &str, now_ms: u64) -> VolumeRecord {
-        let generation = self.generation.saturating_add(1).max(now_ms);
-        VolumeRecord { node: node.to_owned(), shared_with: Vec::new(), generation, ..self.clone() }
     }
 
     /// Records that a managed volume has been resized. Its size never decreases.

@@ -630,6 +630,7 @@ async fn updates_preserve_unknown_fields() {
         preallocated: false,
         group_inodes: None,
         generation: 0,
+        ancestors: Vec::new(),
     };
     store.transact(&Transaction::default().put(volume.key(), crate::records::encode(&volume))).await.expect("written");
     let keys = [job_key(&record.id), node_key("a"), CLUSTER_KEY.to_owned(), volume.key()];

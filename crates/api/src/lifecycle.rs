@@ -167,6 +167,11 @@ pub enum LifecycleRequest {
     Relabel(Relabeling),
     /// Replaces the job's network policy, also while it runs.
     SetNetworkPolicy(crate::NetworkPolicy),
+    /// Restarts the job on the copies that a node has set aside after a failover, and sets its present ones aside.
+    Revert {
+        /// The name of one of those copies. It is needed if several runs have left copies.
+        copy: Option<String>,
+    },
 }
 
 /// A compare-and-swap of a job's labels. Labels that it doesn't name stay.

@@ -13,6 +13,7 @@
 //! | `machine` | admits requests, chooses effects, and applies their outcomes |
 //! | `orphans` | the rules for records whose node doesn't have the job |
 //! | [`containers`] | the containers of one run, which the job's shim supervises |
+//! | [`copies`] | the copies of a volume: which one is current, and which may be overwritten or deleted |
 //! | [`lease`] | when a job must be dead, and when another node may declare it lost |
 //!
 //! # Invariants
@@ -25,6 +26,7 @@
 //! * Volumes are deleted only after the store has accepted [`Intent::Remove`] from the holder.
 
 pub mod containers;
+pub mod copies;
 pub mod lease;
 mod machine;
 mod messages;

@@ -61,6 +61,12 @@ fn at_rest(state: &State, stored: &Stored) -> Standing {
         (Some(Claim::Foreign(other)), _) if other >= epoch => Standing::Superseded,
         (Some(Claim::Own(own)), Some(entry)) if own >= entry.version.epoch => Standing::Holder,
         (_, Some(entry)) if !entry.is_own && entry.version.epoch > epoch => Standing::Superseded,
+        // Two nodes reach one epoch if the store was restored while one of them was forgotten. The last to register wins.
+        (None, Some(Entry { is_own: false, version, custody: Custody::Held }))
+            if version.epoch == epoch && stored.restore == state.restore =>
+        {
+            Standing::Superseded
+        }
         // The restore of the checkpoint may still fail.
         (Some(Claim::InFile(other)), _) if other >= epoch => Standing::Undecided,
         _ => Standing::Holder,

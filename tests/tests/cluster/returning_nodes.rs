@@ -42,9 +42,11 @@ fn holder(fixture: &Fixture, via: &str) -> Option<String> {
 /// Starts the job `db` on node B, and cuts that node's power once the job is protected.
 fn lose_protected_job(fixture: &mut Fixture, options: &str) -> JobEntry {
     migd(fixture, "B", &format!("run -d --name db -w / {options} sleep infinity"));
-    migd(fixture, "B", "exec db cp /etc/passwd /mnt/first");
-    // Otherwise, the power cut may undo the write, and leave a copy that is merely stale.
-    migd(fixture, "B", "exec db sync /mnt/first");
+    for directory in ["/mnt", "/srv/files"].into_iter().filter(|directory| options.contains(directory)) {
+        migd(fixture, "B", &format!("exec db cp /etc/passwd {directory}/first"));
+        // Otherwise, the power cut may undo the write, and leave a copy that is merely stale.
+        migd(fixture, "B", &format!("exec db sync {directory}/first"));
+    }
     let written_ms = Some(unix_ms());
     let is_copied = |job: &JobEntry| job.service.standby.as_ref().is_some_and(|it| it.since_ms > written_ms);
     let old = await_running(fixture, "A", |job| job.service.witness.is_some() && is_copied(job));
@@ -82,7 +84,9 @@ fn a_takeover_by_the_failed_node_keeps_the_replacement() {
     let mut fixture = Setup::default().nodes(3).short_timing().up();
     let backup = fixture.lab.names().state("B").join("store-backup.json");
     migd(&fixture, "B", "run -d --name other -w / --restart=always sleep infinity");
-    wait_until("node B keeps the backup", || fixture.file_on("B", &backup).exists());
+    wait_until("node B keeps a backup that lists all nodes", || {
+        std::fs::read_to_string(fixture.file_on("B", &backup)).is_ok_and(|backup| backup.contains("\"node/C\""))
+    });
     let old = lose_protected_job(&mut fixture, PROTECTED);
     let new = await_running(&fixture, "A", |job| job.name == "db" && job.id != old.id);
     migd(&fixture, "C", "exec db touch /mnt/later");
@@ -117,5 +121,57 @@ fn a_lost_job_leaves_its_volume_to_the_job_that_has_rescued_it() {
     assert_says(&expect(&fixture, "A", &["start", "db"], 1), &["in use by job rescue"]);
     migd(&fixture, "A", "stop -t 0 rescue");
     migd(&fixture, "A", "start db");
+    assert_eq!(migd(&fixture, "A", "exec db ls /mnt/later"), "/mnt/later\n");
+}
+
+#[test]
+fn a_job_is_reverted_to_its_superseded_copies_and_back() {
+    let mut fixture = Setup::default().nodes(3).short_timing().up();
+    let old = lose_protected_job(&mut fixture, &format!("{PROTECTED} -v /srv/files"));
+    await_running(&fixture, "A", |job| job.name == "db" && job.id != old.id);
+    assert_says(&expect(&fixture, "A", &["volume", "revert", "db"], 1), &["no node that is up has a superseded copy"]);
+    migd(&fixture, "A", "exec db touch /mnt/later /srv/files/later");
+    fixture.reboot("B");
+    for kept in ["superseded-data", "/srv/files.superseded"] {
+        await_words(&fixture, "B", "events --since 1h --filter event=set_aside", kept);
+    }
+    let listing = || migd(&fixture, "A", "exec db find /mnt /srv/files -name first -o -name later");
+
+    assert_says(&migd(&fixture, "A", "volume revert db"), &["runs on node B", "node C keeps the replaced data as"]);
+    assert_eq!(listing(), "/mnt/first\n/srv/files/first\n");
+    assert_says(&migd(&fixture, "A", "volume revert db"), &["runs on node C"]);
+    assert_says(&listing(), &["/mnt/first", "/mnt/later", "/srv/files/later"]);
+}
+
+#[test]
+fn the_last_copy_of_a_later_run_outlasts_a_restored_store() {
+    let mut fixture = Fixture::with_nodes(4);
+    migd(&fixture, "C", "run --rm -w / -v data:/mnt touch /mnt/first");
+    migd(&fixture, "B", "run --rm -w / -v data:/mnt touch /mnt/overridden");
+    let backup = fixture.path("backup");
+    migd(&fixture, "A", &format!("cluster backup {backup}"));
+    fixture.lab.kill_daemon("B").unwrap();
+    migd(&fixture, "C", "run --rm -w / -v data:/mnt --allow-stale 1h touch /mnt/later");
+    await_words(&fixture, "C", "events --since 1h --filter event=stale_start", "data_age_ms");
+    migd(&fixture, "D", "run --rm -w / -v data:/mnt true");
+
+    fixture.lab.cut_power("D").unwrap();
+    fixture.lab.kill_daemon("A").unwrap();
+    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
+    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
+    for node in ["A", "B"] {
+        fixture.lab.restart_daemon(node).unwrap();
+    }
+    await_words(&fixture, "A", "node forget D", "node D");
+    await_words(&fixture, "A", "volume prune --diverged --dry-run", "diverged copy of data on node C");
+    migd(&fixture, "A", "volume prune");
+    migd(&fixture, "B", "run -d --name db -w / -v data:/mnt sleep infinity");
+    assert_says(
+        &expect(&fixture, "A", &["move", "db", "C"], 3),
+        &["has writes of another run", "prune --diverged data"],
+    );
+    migd(&fixture, "A", "update --standby C db");
+    await_words(&fixture, "C", "events --since 1h --filter event=set_aside", "superseded-data");
+    migd(&fixture, "A", "volume revert db");
     assert_eq!(migd(&fixture, "A", "exec db ls /mnt/later"), "/mnt/later\n");
 }

@@ -4,11 +4,12 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use api::{StandbyStatus, unix_ms};
+use lab::Shaping;
 use serde_json::Value;
 use tests::fixture::binary;
 use tests::python::{Python, assert_says, expect};
 use tests::wait::{eventually, wait_until};
-use tests::{Fixture, postgresql};
+use tests::{Fixture, Setup, postgresql};
 
 const PAIRS: &str = include_str!("../../programs/pairs.py");
 const VOLUMES: &str = "-v first:/srv/first -v /srv/second";
@@ -281,6 +282,28 @@ fn bench_a_large_volume() {
     for node in ["A", "B"] {
         let status = std::fs::read_to_string(format!("/proc/{}/status", fixture.daemon(node))).unwrap();
         println!("daemon {node}: {}", status.lines().find(|line| line.starts_with("VmHWM")).unwrap());
+    }
+}
+
+/// A job rewrites 8 MB/s over a link of 6 MB/s, then 3 MB/s, and notes how long its sleeps of 1 ms take at most.
+#[test]
+#[ignore = "benchmark: make bench-standby"]
+fn bench_a_writer_on_a_slow_link() {
+    let fixture = Setup::default().links(Shaping::new(50, 2)).up();
+    let mut job =
+        Python::start(&fixture, "A", "job", &["-v", "data:/srv/data", "--standby", "B", "--standby-interval", "2s"]);
+    job.run("import time; table = os.open('/srv/data/table', os.O_WRONLY | os.O_CREAT); count = 0");
+    job.run("def nap(): begun = time.monotonic(); time.sleep(0.001); return time.monotonic() - begun");
+    job.run("def write(): global count; count += 1; os.pwrite(table, os.urandom(1 << 16), count % 1024 << 16)");
+    for megabytes in [8, 3] {
+        let naps = 1000 / (16 * megabytes);
+        job.run(&format!(
+            "def second(): return max(write() or max(nap() for _ in range({naps})) for _ in range({}))",
+            16 * megabytes
+        ));
+        let longest_ms =
+            (0..45).map(|_| job.run("second() * 1e3").parse::<f64>().expect("a number")).fold(0.0, f64::max);
+        println!("{megabytes} MB/s: the longest sleep took {longest_ms:.1} ms; {:?}", status(&fixture));
     }
 }
 

@@ -32,7 +32,8 @@ use crate::containers::added;
 use crate::context::JobContext;
 use crate::live_settings::{self, Setting};
 use crate::{
-    convert, failover, failover_options, handover, launch, query, refresh, relocate, signals, silent_owner, tombstones,
+    convert, failover, failover_options, handover, launch, query, refresh, relocate, revert, signals, silent_owner,
+    tombstones,
 };
 
 /// How long a killed job may take to be gone. Its shim delivers the job's last data for up to 20 seconds.
@@ -148,6 +149,7 @@ pub async fn handle_here(
                 Ok(report)
             }
             LifecycleRequest::Convert(wanted) => convert::convert(node, &job, wanted).await,
+            LifecycleRequest::Revert { copy } => revert::revert(node, &job, copy).await,
             LifecycleRequest::Describe => {
                 let (description, report) = (job.handle.description(), report(&job).await?);
                 let own = if job.handle.state().is_retired { Vec::new() } else { description.own_volumes() };
@@ -234,6 +236,7 @@ async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest
             "doesn't support this option"
         }
         LifecycleRequest::Convert(_) if !features.has(Feature::FileIdentity) => "can't convert directories",
+        LifecycleRequest::Revert { .. } if !features.has(Feature::Lineage) => "can't revert volumes",
         LifecycleRequest::Refresh | LifecycleRequest::Redirect(_) if !features.has(Feature::Settings) => {
             "has no mounts to refresh"
         }
@@ -375,7 +378,7 @@ fn survives(job: &str, node: &str) -> ApiError {
 }
 
 /// Starts a job of this node, here or on node `target`. A job that runs is left as it is.
-async fn start(
+pub(crate) async fn start(
     node: &Arc<JobContext>,
     job: &LocalJob,
     target: Option<String>,

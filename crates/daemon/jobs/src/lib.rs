@@ -10,7 +10,7 @@
 //! | [`supervise`] | follows a run's shim, and reports to the driver |
 //! | [`launch`], [`adopt`] | creates a job; resumes those in the state directory |
 //! | [`commands`] | `migd stop`, `start`, `update` and `rm` |
-//! | [`convert`] | `migd volume convert` |
+//! | [`convert`], [`revert`] | `migd volume convert` and `revert` |
 //! | `refresh` | `migd refresh` |
 //! | `live_settings` | changes a running job's limits and network policy |
 //! | [`relocate`] | hands a job that doesn't run to another node |
@@ -69,6 +69,7 @@ mod refresh;
 pub mod relocate;
 pub mod resolve;
 mod retention;
+mod revert;
 pub mod rollback;
 pub mod signals;
 mod silent_owner;

@@ -94,7 +94,7 @@ async fn volumes(node: &Arc<Node>) -> Vec<SinglePoint> {
             None => points.push(SinglePoint::new(
                 "volume",
                 format!("volume {name} is current only on node {holder}"),
-                "start the job that uses it with: migd run --standby auto".to_owned(),
+                "start the job that uses it with: migd run --standby auto ...".to_owned(),
             )),
         }
     }

@@ -24,9 +24,7 @@ use daemon_node::peer::client::{describe_error, other_cluster, set_options};
 use daemon_node::peer::protocol::{
     self, EtcdEndpoint, HELLO_MAX, Hello, MAGIC, PROTOCOL, REQUEST_MAX, StoreRequest, Welcome,
 };
-use daemon_node::peer::request::{
-    self, BindRequest, CopyRequest, JobRequest, MonitorRequest, PathRequest, PeerRequest,
-};
+use daemon_node::peer::request::{self, BindRequest, JobRequest, MonitorRequest, PathRequest, PeerRequest};
 use daemon_node::peer::{Features, PeerStream, TlsMode};
 use daemon_node::store::client::{self, Backend};
 use daemon_node::store::handle::Store;
@@ -246,8 +244,9 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
             }
             PeerRequest::Files => return receive::take_from_earlier_release(stream).await,
             PeerRequest::Storage(arriving) => return receive::take(&node.storage, stream, arriving).await,
-            PeerRequest::Standby { id, from, volumes } => {
-                return daemon_storage::standby::receiver::serve(&node.storage, stream, (id, from), volumes).await;
+            PeerRequest::Standby { id, from, volumes, records } => {
+                let link = request::Standby { id, from, volumes, records };
+                return daemon_storage::standby::receiver::serve(&node.storage, stream, link).await;
             }
             PeerRequest::Archive(request) => {
                 return daemon_storage::archives::serve_peer(&node.storage, stream, *request).await;
@@ -452,25 +451,8 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         PeerRequest::Copies { volumes, deletion: Some(which) } => {
             stream.reply::<request::Copies>(deletion::for_earlier_release(&node.storage, volumes, which).await).await
         }
-        PeerRequest::Copy(CopyRequest::DeleteCopies(volumes, which, options)) => {
-            stream.reply::<request::DeleteCopies>(deletion::here(&node.storage, volumes, which, options).await).await
-        }
-        PeerRequest::Copy(CopyRequest::IsUnused(layer)) => {
-            stream
-                .reply::<request::IsUnused>(Ok(daemon_storage::containers::own_volumes::is_unused_here(
-                    &node.storage,
-                    &layer,
-                )))
-                .await
-        }
+        PeerRequest::Copy(request) => super::copy_requests::serve(&node.storage, stream, request).await,
         PeerRequest::Bind(request) => super::bind_requests::serve(&node.storage, stream, request).await,
-        PeerRequest::Copy(CopyRequest::FetchVolume(id)) => {
-            stream.reply::<request::FetchVolume>(fetch::take_over(&node.storage, &id).await).await
-        }
-        PeerRequest::Copy(CopyRequest::ResizeVolume { id, size_bytes }) => {
-            let resized = daemon_storage::resize::here(&node.storage, &id, size_bytes).await;
-            stream.reply::<request::ResizeVolume>(resized).await
-        }
         PeerRequest::CheckpointStorage { id } => {
             stream.reply::<request::CheckpointStorage>(checkpoints::snapshot_here(&node.jobs, &node.name, &id)).await
         }

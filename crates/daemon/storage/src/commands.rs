@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{ApiError, CopyStatus, CopyView, ErrorKind, VolumeList, VolumeRequest, VolumeView};
+use api::{ApiError, CopyView, ErrorKind, JobDefinition, VolumeList, VolumeRequest, VolumeView};
 use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
 use daemon_node::node::Node;
 use daemon_node::peer::protocol::storage::{Deletion, Options, Verdict};
 use daemon_node::store::handle::Store;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
+use lifecycle::copies::spared_by_prune;
 
 use crate::containers::own_volumes;
 use crate::context::StorageContext;
@@ -208,21 +209,22 @@ impl Report {
         found.unknown.into_iter().for_each(|(_, warning)| self.warn(warning));
     }
 
-    /// The nodes whose copies protect a job that asks for a standby, whether or not they are being refreshed: the one that
-    /// the job names, and the one with the newest copy, on which it would restart.
+    /// The nodes whose copies protect the volume's jobs.
     async fn spare_standby(&mut self, store: &Store, found: &Found) -> Result<Vec<String>, ApiError> {
-        let (mut spared, mut warnings) = (Vec::new(), Vec::new());
-        let usable = || found.copies.iter().filter(|it| matches!(it.state, CopyStatus::Stale | CopyStatus::Partial));
-        let newest = usable().filter(|copy| copy.since_ms.is_some()).max_by_key(|copy| copy.since_ms);
+        let (surveyed, mut spared, mut warnings) = (found.surveyed(), Vec::new(), Vec::new());
         for user in self.users.of(&found.record) {
             let Some(records) = &user.records else { continue };
             let stored = StoredDefinition::read(store, &records.id).await?;
-            let Some(standby) = stored.and_then(|stored| stored.definition.standby) else { continue };
-            for copy in usable().filter(|copy| Some(*copy) == newest || standby.node.as_ref() == Some(&copy.node)) {
+            let Some(JobDefinition { standby: Some(standby), failover, .. }) = stored.map(|it| it.definition) else {
+                continue;
+            };
+            let options = if failover.is_manual() { "--standby none" } else { "--standby none --failover manual" };
+            let nodes = spared_by_prune(&surveyed, standby.node.as_deref());
+            for copy in found.copies.iter().filter(|copy| nodes.contains(&copy.node.as_str())) {
                 spared.push(copy.node.clone());
                 warnings.extend((!copy.standby).then(|| {
                     format!(
-                        "the standby copy of {} on node {} is kept; to release it: migd update --standby none {}",
+                        "the standby copy of {} on node {} is kept; to release it: migd update {options} {}",
                         found.record.name(),
                         copy.node,
                         user.job.name

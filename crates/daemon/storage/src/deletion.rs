@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use api::{ApiError, CopyView, ErrorKind, Reply};
 use cluster_addr::{NodeRecord, StoredVolume, VolumeRecord};
-use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::peer::protocol::storage::{Deletion, Options, Verdict};
 use daemon_node::peer::{Feature, request};
 use daemon_node::store::census::Census;
@@ -197,17 +196,15 @@ async fn delete(
     if deletion == Deletion::Removed && crate::archives::replaced::keep(node, &volume.id, options.is_dry_run).await? {
         return Ok(Verdict::Kept);
     }
-    blocking(node, move |node| copies::delete(&node.volumes, &node.name, &volume, deletion, options, &lock)).await
+    blocking(node, move |node| copies::delete(node, &volume, deletion, options, &lock)).await
 }
 
-/// The store doesn't know that a job uses the copy if the job is cut off, or the store is from a backup.
-fn refuse_if_mounted(node: &StorageContext, volume: &VolumeRecord) -> Result<(), ApiError> {
-    let has_it = |job: &Arc<LocalJob>| job.storage().volumes().any(|own| own.id == volume.id);
-    let Some(job) = node.jobs.all().into_iter().find(|job| job.status().phase == Phase::Running && has_it(job)) else {
-        return Ok(());
-    };
-    let message = format!("node {} keeps its copy, because job {} is running on it", node.name, job.label());
-    Err(ApiError::new(ErrorKind::Conflict, message))
+/// Explains [`lifecycle::copies::Refusal::InUse`].
+pub(crate) fn refuse_if_mounted(node: &StorageContext, volume: &VolumeRecord) -> Result<(), ApiError> {
+    let Some(job) = copies::running_user(node, volume) else { return Ok(()) };
+    let message =
+        format!("node {} keeps its copy of {}, because job {} is running on it", node.name, volume.name(), job.label());
+    Err(ApiError::new(ErrorKind::Conflict, message).hint(format!("stop that job first: migd stop {:.12}", job.id())))
 }
 
 /// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's ID.

@@ -20,7 +20,8 @@ pub const LEAVING: &str = "leaving";
 /// The extension of a record that the store may never get: see [`super::unclaimed`].
 pub const UNCLAIMED: &str = "unclaimed";
 
-/// A volume as it was when it last arrived on this node or got a job there.
+/// A volume as it was when it last arrived on this node, or got a job or a standby copy there. That is the lineage of the
+/// node's copy.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Entry {
     pub record: VolumeRecord,
@@ -28,7 +29,7 @@ pub struct Entry {
     pub mount_points: Vec<PathBuf>,
 }
 
-/// Records that this node's copy is the current one, or is about to become it.
+/// Records that this node's copy is the current one or a standby copy, or is about to become it.
 pub fn note(storage: &Storage, volume: &VolumeRecord) {
     let mount_points = volume.directory().and_then(|path| mount_points(storage, Path::new(path))).unwrap_or_default();
     let entry = Entry { record: volume.clone(), mount_points };

@@ -13,8 +13,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::context::StorageContext;
+use crate::copies::{self, Scan};
 use crate::inventory::{self, LEAVING};
-use crate::{blocking, copies, records};
+use crate::{blocking, records};
 
 /// Interval between extensions of the deadline.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -73,14 +74,14 @@ async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiErr
     let Some(volume) = volume.filter(|volume| volume.node != node.name) else { return Ok(()) };
     blocking(node, move |node| {
         let (_lock, deadline_ms) = (lock, inventory::read::<u64>(&node.volumes, &id, LEAVING));
-        // Another job may have failed over to an older copy, and then this one has the only version of the last writes.
-        let is_replaced = inventory::entry(&node.volumes, &id).is_some_and(|inventory::Entry { record, .. }| {
-            record.generation < volume.generation || record.job.is_some() && record.job != volume.job
-        });
-        let deadline_ms = deadline_ms.filter(|_| !is_replaced);
-        if let (Some(deadline_ms), Some(root)) = (deadline_ms, node.volumes.open(&copies::location(&volume))?)
-            && !volume.is_current_on(&node.name)
-            && root.mark()?.is_some_and(|mark| copies::is_completed_by(&mark, &node.name, &volume))
+        // A failover on a node of release 0.4 begins no generation.
+        let has_other_job = inventory::entry(&node.volumes, &id)
+            .is_some_and(|inventory::Entry { record, .. }| record.job.is_some() && record.job != volume.job);
+        let record = copies::seen_from(&node.name, &volume);
+        if !has_other_job
+            && !record.is_here
+            && copies::examine(node, &volume, Scan::Never)?.is_some_and(|copy| copy.has_left(&record))
+            && let (Some(deadline_ms), Some(root)) = (deadline_ms, node.volumes.open(&copies::location(&volume))?)
         {
             root.mark_stale_since(&id, deadline_ms.min(unix_ms()))?;
         }

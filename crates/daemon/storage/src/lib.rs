@@ -8,14 +8,14 @@
 //! | [`binds`] | the files and read-only directories that stay on their node |
 //! | [`mounts`] | the mounts that a job's shim sets up |
 //! | [`devices`] | the device numbers that are reserved for a volume |
-//! | [`copies`] | the state of this node's copy of a volume |
+//! | [`copies`] | this node's copy of a volume, as the rules in [`lifecycle::copies`] see it |
 //! | [`records`], [`users`] | the volumes in the store, and the jobs that have them |
 //! | [`inventory`], [`registration`] | this node's own list of its volumes, which corrects a restored store |
 //! | [`commands`] | `migd volume` |
 //! | [`resize`] | grows a managed volume |
 //! | [`survey`], [`deletion`] | finds and deletes copies on all nodes |
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
-//! | [`superseded`] | sets aside the newer copies of a job that has failed over |
+//! | [`superseded`] | sets aside the newer copies of a job that has failed over, and reverts to them |
 //! | [`unclaimed`] | unmarks a directory after an interrupted start |
 //! | [`health`] | full disks, and full or failed volumes |
 //! | [`failed_disks`] | disks that reject all writes |

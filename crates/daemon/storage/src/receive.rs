@@ -6,18 +6,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::Reply;
+use api::{ApiError, ErrorKind, Reply};
+use cluster_addr::VolumeRecord;
 use daemon_node::node::Node;
 use daemon_node::node::registry::Phase;
 use daemon_node::node::shim_link::Link;
+use daemon_node::obstacles::quoted;
 use daemon_node::peer::PeerStream;
 use daemon_node::peer::protocol::{self, Arriving};
 use daemon_node::task::boxed;
 use identity::LinkEnd;
+use lifecycle::copies::Refusal;
 use tokio::time::Instant;
 use volumes::transfer::Undecided;
 
 use crate::context::StorageContext;
+use crate::copies::{self, Scan};
+use crate::{blocking, deletion, inventory};
 
 /// How long to wait for the processes that a job has left on this node. After that their files are obstacles.
 const REMAINS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,8 +36,13 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(600);
 /// # Errors
 /// If the stream fails before the transfer begins.
 #[boxed]
-pub async fn take(node: &Arc<StorageContext>, stream: PeerStream, arriving: Arriving) -> io::Result<()> {
+pub async fn take(node: &Arc<StorageContext>, mut stream: PeerStream, arriving: Arriving) -> io::Result<()> {
     await_leftovers(node, &arriving).await;
+    for volume in &arriving.volumes {
+        if let Err(error) = admit(node, volume, arriving.job.as_deref()).await {
+            return stream.refuse(error).await;
+        }
+    }
     let (link, storage) = (accept(stream).await?, Arc::clone(&node.volumes));
     let served = tokio::task::spawn_blocking(move || volumes::transfer::serve(link, &storage)).await;
     conclude(node, served.map_err(io::Error::other)?, &arriving).await
@@ -51,6 +61,64 @@ pub(crate) async fn await_leftovers(node: &Arc<StorageContext>, arriving: &Arriv
     }
     super::leaving::settle(node).await;
     super::unclaimed::settle(node).await;
+}
+
+/// Whether this node's copy may be updated from the one that the source has under this record.
+///
+/// # Errors
+/// If the copy can't be read.
+pub(crate) async fn judge(
+    node: &Arc<StorageContext>,
+    volume: &VolumeRecord,
+    scan: Scan,
+) -> Result<Result<(), Refusal>, ApiError> {
+    let (volume, lineage) = (volume.clone(), copies::lineage(volume));
+    blocking(node, move |node| {
+        // Within one generation only a job or a modification stands in the way, and the transfer finds the latter.
+        let is_alike =
+            inventory::entry(&node.volumes, &volume.id).is_none_or(|it| copies::lineage(&it.record) == lineage);
+        if volume.is_current_on(&node.name) || is_alike && copies::running_user(node, &volume).is_none() {
+            return Ok(Ok(()));
+        }
+        Ok(copies::examine(node, &volume, scan)?.map_or(Ok(()), |copy| copy.receive(&lineage)))
+    })
+    .await
+}
+
+/// Records the lineage of the data that a copy is about to get.
+///
+/// # Errors
+/// If that panics.
+pub(crate) async fn expect(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Result<(), ApiError> {
+    let volume = volume.clone();
+    blocking(node, move |node| {
+        if !volume.is_current_on(&node.name) {
+            inventory::note(&node.volumes, &volume);
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// A transfer for a `job` may be a dry run, so the lineage is recorded only when that job arrives.
+async fn admit(node: &Arc<StorageContext>, volume: &VolumeRecord, job: Option<&str>) -> Result<(), ApiError> {
+    let (name, own) = (volume.name(), &node.name);
+    match judge(node, volume, if job.is_some() { Scan::Never } else { Scan::UnlessCurrent }).await? {
+        Ok(()) if job.is_some() => Ok(()),
+        Ok(()) => expect(node, volume).await,
+        // The job's last migration may not have ended on this node yet.
+        Err(Refusal::InUse) if copies::running_user(node, volume).is_some_and(|user| Some(user.id()) == job) => Ok(()),
+        Err(Refusal::InUse) => deletion::refuse_if_mounted(node, volume),
+        Err(_) => {
+            let message = format!("the copy of {name} on node {own} has writes of another run, and is not overwritten");
+            Err(ApiError::new(ErrorKind::Conflict, message).hint(match volume.directory() {
+                Some(path) => {
+                    format!("to set that data aside, run on node {own}: mv {0} {0}.old", quoted(path.as_ref()))
+                }
+                None => format!("to discard that copy: migd volume prune --diverged {name}"),
+            }))
+        }
+    }
 }
 
 /// Keeps or rolls back the copies of a transfer that has ended without a decision.

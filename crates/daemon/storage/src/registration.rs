@@ -1,22 +1,24 @@
 //! Enters this node's volumes in a store that lacks them or, after a restore, has them on other nodes.
 //!
-//! Of two complete copies, that of the higher [generation](VolumeRecord::generation) wins, in whichever order their nodes
+//! Of two complete copies, the same one [wins](lifecycle::copies::VolumeCopy::register) in whichever order their nodes
 //! register.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{ApiError, CopyStatus, JobStorage, Reply};
-use cluster_addr::{StoredVolume, VolumeRecord};
+use api::{ApiError, CopyStatus, ErrorKind, JobStorage, Reply};
+use cluster_addr::{JobId, StoredVolume, VolumeRecord};
 use daemon_node::node::Node;
+use daemon_node::peer::{Feature, request};
 use daemon_node::store::census::Census;
 use daemon_node::store::handle::Store;
 use daemon_node::task::boxed;
+use lifecycle::copies::{Rank, Reclaim, Reclaimed, Registration, User};
 
 use crate::context::StorageContext;
+use crate::copies::{self, Scan};
 use crate::users::Users;
-use crate::{blocking, copies, inventory, leaving, records, survey};
+use crate::{blocking, inventory, leaving, records, survey};
 
 /// Refuses while a node may have volumes that a restored store doesn't know.
 ///
@@ -24,6 +26,24 @@ use crate::{blocking, copies, inventory, leaving, records, survey};
 /// As [`Census::require_complete`].
 pub(crate) async fn require_complete(node: &Node) -> Result<(), ApiError> {
     Census::read(&node.store).await?.require_complete(&node.peers).await
+}
+
+/// Refuses this node's current copy while it [is in doubt](lifecycle::copies::VolumeCopy::is_in_doubt).
+///
+/// # Errors
+/// As [`require_complete`].
+pub(crate) async fn confirm(
+    node: &Arc<StorageContext>,
+    volume: &VolumeRecord,
+    job: Option<&JobId>,
+) -> Result<(), ApiError> {
+    if node.store.last_restore().at_ms() == 0 {
+        return Ok(());
+    }
+    let Err(incomplete) = require_complete(node).await else { return Ok(()) };
+    let (is_for_own_job, volume) = (job.is_some() && volume.job.as_ref() == job, volume.clone());
+    let copy = blocking(node, move |node| copies::examine(node, &volume, Scan::Never)).await?;
+    if copy.is_some_and(|copy| copy.is_in_doubt(is_for_own_job)) { Err(incomplete) } else { Ok(()) }
 }
 
 /// Compares the node's disk with the store.
@@ -95,58 +115,62 @@ fn has_copy(node: &StorageContext, volume: &VolumeRecord) -> bool {
     }
 }
 
-/// How a node comes to claim a job again.
-#[derive(Debug, Clone, Copy)]
-pub struct Reclaim {
-    /// Whether the job has processes on the node.
-    pub is_running: bool,
-    /// Whether the store was restored since it last agreed with the node, and so may be wrong.
-    pub is_after_restore: bool,
+/// The record of one of a job's volumes that another job has got since its last run, if any.
+///
+/// # Errors
+/// If the store doesn't respond.
+#[boxed]
+pub async fn find_taken(
+    store: &Store,
+    reclaim: Reclaim,
+    storage: &JobStorage,
+) -> Result<Option<VolumeRecord>, ApiError> {
+    for own in storage.volumes() {
+        if let Some(stored) = records::find(store, &own.id).await?
+            && judge(store, reclaim, own, &stored.record).await? == Reclaimed::Taken
+        {
+            return Ok(Some(stored.record));
+        }
+    }
+    Ok(None)
 }
 
-impl Reclaim {
-    /// The record of one of the job's volumes that another job has got since, if any.
-    ///
-    /// # Errors
-    /// If the store doesn't respond.
-    #[boxed]
-    pub async fn find_taken(self, store: &Store, storage: &JobStorage) -> Result<Option<VolumeRecord>, ApiError> {
-        for own in storage.volumes() {
-            if let Some(stored) = records::find(store, &own.id).await?
-                && self.is_taken(store, own, &stored.record).await?
+/// Rewrites the records of the volumes of a job that this node has claimed again, as far as they are still its own.
+#[boxed]
+pub async fn restore_records(store: &Store, reclaim: Reclaim, node_name: &str, storage: &JobStorage) {
+    for own in storage.volumes() {
+        let restored = async {
+            let stored = records::find(store, &own.id).await?;
+            if let Some(StoredVolume { record, .. }) = &stored
+                && judge(store, reclaim, own, record).await? != Reclaimed::Rewritten
             {
-                return Ok(Some(stored.record));
+                return Ok(());
             }
-        }
-        Ok(None)
-    }
-
-    /// Rewrites the records of the job's volumes, except those that another job has got since.
-    #[boxed]
-    pub async fn restore_records(self, store: &Store, node_name: &str, storage: &JobStorage) {
-        for own in storage.volumes() {
-            let restored = async {
-                let (stored, mut volume) = (records::find(store, &own.id).await?, own.moved_to(node_name));
-                if let Some(StoredVolume { record, .. }) = &stored {
-                    if !(self.is_running || self.is_after_restore) || self.is_taken(store, own, record).await? {
-                        return Ok(());
-                    }
-                    volume.generation = volume.generation.max(record.generation);
-                }
-                records::put(store, stored.as_ref(), &volume).await.map(drop)
-            };
-            if let Err(error) = restored.await {
-                tracing::error!(volume = own.name(), %error, "can't restore the record of a volume");
-            }
+            records::put(store, stored.as_ref(), &own.moved_to(node_name)).await.map(drop)
+        };
+        if let Err(error) = restored.await {
+            tracing::error!(volume = own.name(), %error, "can't restore the record of a volume");
         }
     }
+}
 
-    /// Shared storage keeps its generation when it gets another job, and so does any volume on a node of release 0.4.
-    async fn is_taken(self, store: &Store, own: &VolumeRecord, stored: &VolumeRecord) -> Result<bool, ApiError> {
-        Ok(stored.job != own.job
-            && (stored.generation > own.generation
-                || !self.is_after_restore && records::user_of(store, stored).await?.is_some()))
-    }
+async fn judge(
+    store: &Store,
+    reclaim: Reclaim,
+    own: &VolumeRecord,
+    stored: &VolumeRecord,
+) -> Result<Reclaimed, ApiError> {
+    let user = match records::user_of(store, stored).await? {
+        _ if stored.job == own.job => User::Same,
+        Some(job) => {
+            let census = Census::read(store).await?;
+            let is_unconfirmed =
+                job.started_ms < census.restore && (census.awaits(&job.owner.node) || job.is_in_file());
+            if is_unconfirmed { User::Idle } else { User::Claimed }
+        }
+        None => User::Idle,
+    };
+    Ok(reclaim.judge(&copies::lineage(own), &copies::lineage(stored), user))
 }
 
 async fn register_one(node: &Arc<StorageContext>, census: &Census, volume: VolumeRecord) -> Result<(), ApiError> {
@@ -160,11 +184,25 @@ async fn register_one(node: &Arc<StorageContext>, census: &Census, volume: Volum
     {
         return Ok(());
     }
-    let own = volume.clone();
-    let copy = blocking(node, move |node| copies::describe(&node.volumes, &node.name, &own)).await;
-    let transaction = match (stored, copy.map(|copy| copy.map(|copy| copy.state))) {
-        (None, Ok(None | Some(CopyStatus::Partial))) => return Ok(()),
-        // A stale copy is registered too, because it may be the last. Its mark keeps it from passing for current.
+    let (own, lineage) = (volume.clone(), stored.map(|stored| copies::lineage(&stored.record)));
+    let scan = if stored.is_some_and(|it| it.record.generation == own.generation) { Scan::Always } else { Scan::Never };
+    let registration = match blocking(node, move |node| copies::examine(node, &own, scan)).await {
+        Ok(copy) => copy.map_or(Registration::No, |copy| copy.register(lineage.as_ref())),
+        // Its disk may not be mounted yet.
+        Err(_) if stored.is_none() => Registration::Yes,
+        Err(_) => Registration::No,
+    };
+    let _lock = match registration {
+        Registration::UnlessOutranked(_) => Some(node.volumes.try_lock(&volume.id).ok_or_else(|| {
+            ApiError::new(ErrorKind::Conflict, format!("node {} is transferring volume {}", node.name, volume.name()))
+        })?),
+        _ => None,
+    };
+    let transaction = match (stored, registration) {
+        (_, Registration::No) => return Ok(()),
+        (Some(stored), Registration::UnlessOutranked(rank)) if is_outranked(node, census, stored, rank).await => {
+            return Ok(());
+        }
         (None, _) => match all.iter().find(|other| other.record.key() == volume.key()) {
             None => volume.replace(None),
             Some(other) if other.record.created_ms < volume.created_ms && census.awaits(&node.name) => {
@@ -172,30 +210,38 @@ async fn register_one(node: &Arc<StorageContext>, census: &Census, volume: Volum
             }
             Some(_) => records::renamed(&volume).replace(None),
         },
-        (Some(stored), Ok(Some(CopyStatus::Current))) if prevails(node, census, &volume, stored).await => {
+        (Some(stored), _) => {
             volume.kind = stored.record.kind.clone();
             volume.replace(Some(stored))
         }
-        _ => return Ok(()),
     };
     tracing::warn!(volume = volume.name(), "the store doesn't list the volume on this node; registering it");
     records::commit(store, &volume, &transaction).await
 }
 
-/// Whether this node's complete copy is to be the current one, rather than the one that the store names.
-async fn prevails(node: &Arc<StorageContext>, census: &Census, own: &VolumeRecord, stored: &StoredVolume) -> bool {
-    match own.generation.cmp(&stored.record.generation) {
-        Ordering::Greater => true,
-        Ordering::Less => false,
-        Ordering::Equal => !is_confirmed(node, census, stored).await,
-    }
+/// Whether the node that the store names has a current copy of at least this rank. While it is silent, only its
+/// registration counts.
+async fn is_outranked(node: &Arc<StorageContext>, census: &Census, stored: &StoredVolume, own: Rank) -> bool {
+    let Ok(holder) = node.members.find(&stored.record.node).await else { return false };
+    let theirs = async {
+        if node.peers.supports(holder.peer, Feature::Lineage).await? {
+            let request = request::RankCopy(stored.record.clone());
+            return Ok(node.peers.request_without_timeout(holder.peer, request).await?);
+        }
+        let copies = survey::on(node, &holder, vec![stored.record.clone()]).await?;
+        let copy = Result::from(copies.into_iter().next().unwrap_or(Reply::Ok(None)))?;
+        Ok::<_, ApiError>(copy.filter(|copy| copy.state == CopyStatus::Current).map(|_| Rank::MAX))
+    };
+    theirs.await.map_or(!census.awaits(&holder.name), |theirs| theirs >= Some(own))
 }
 
-/// Whether the node that the store names has the current copy. While it is silent, only its registration counts.
-async fn is_confirmed(node: &Arc<StorageContext>, census: &Census, stored: &StoredVolume) -> bool {
-    let Ok(holder) = node.members.find(&stored.record.node).await else { return false };
-    match survey::on(node, &holder, vec![stored.record.clone()]).await.as_deref() {
-        Ok([Reply::Ok(copy)]) => copy.as_ref().is_some_and(|copy| copy.state == CopyStatus::Current),
-        _ => !census.awaits(&holder.name),
-    }
+/// The rank of this node's copy, if it is the current one.
+///
+/// # Errors
+/// If it can't be read.
+#[boxed]
+pub async fn rank(node: &Arc<StorageContext>, volume: VolumeRecord) -> Result<Option<Rank>, ApiError> {
+    let record = copies::seen_from(&node.name, &volume);
+    let copy = blocking(node, move |node| copies::examine(node, &volume, Scan::Always)).await?;
+    Ok(copy.filter(|copy| copy.is_current(&record)).map(|copy| copy.rank()))
 }

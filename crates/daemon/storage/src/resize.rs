@@ -146,7 +146,7 @@ fn grow(node: &StorageContext, mut volume: VolumeRecord, wanted_bytes: u64) -> R
     if wanted_bytes > SIZE_MAX_BYTES {
         return Err(invalid("a volume's size must be at most 8T".into()));
     }
-    let copy = copies::describe(&node.volumes, &node.name, &volume).map_err(ApiError::internal)?;
+    let copy = copies::describe(node, &volume).map_err(ApiError::internal)?;
     if copy.is_none_or(|copy| copy.state != CopyStatus::Current) {
         return Err(ApiError::new(ErrorKind::NotFound, "its current copy is missing")
             .hint(format!("this lists its copies: migd volume inspect {name}")));

@@ -40,7 +40,7 @@ pub struct Departure {
 }
 
 impl Departure {
-    /// Connects to the target.
+    /// Connects to the target. The inner error means that it keeps one of its copies as it is.
     ///
     /// # Errors
     /// If the target doesn't respond.
@@ -51,12 +51,20 @@ impl Departure {
         arriving: Arriving,
         job: Subject,
         storage: JobStorage,
-    ) -> Result<Departure, ApiError> {
+    ) -> Result<Result<Departure, Obstacle>, ApiError> {
         let _reopened = sender::reopen(node, &job.id, target).await?;
         let gate = node.transfers.gate(&job.id, &target.name).read_owned().await;
         let storage = super::resize::for_transfer(node, target, storage).await?;
         let (features, has_job) = (node.peers.features(target.peer).await?, arriving.job.is_some());
-        let (link, socket) = connection::open(&node.peers, target, request::Storage(arriving)).await?;
+        let arriving = Arriving { volumes: storage.volumes().cloned().collect(), ..arriving };
+        let (link, socket) = match connection::open(&node.peers, target, request::Storage(arriving)).await {
+            Err(error) if error.kind == ErrorKind::Conflict => {
+                let mut obstacle = Obstacle::new("copy_changed", error.message);
+                (obstacle.remedy, obstacle.target) = (error.hint, Some(target.name.clone()));
+                return Ok(Err(obstacle));
+            }
+            opened => opened?,
+        };
         let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
         let watchdog = task::spawn(async move {
             wait_until_dead(&watched).await;
@@ -73,7 +81,7 @@ impl Departure {
         let standby = standby.filter(|standby| storage.volumes().any(|volume| standby.has(volume)));
         let mut planner = Planner::new(transfer, &node.volumes, job, storage);
         planner.standby.clone_from(&standby);
-        Ok(Departure {
+        Ok(Ok(Departure {
             node: Arc::clone(node),
             planner: Arc::new(Mutex::new(Some(planner))),
             registered: None,
@@ -81,7 +89,7 @@ impl Departure {
             watchdog,
             standby: standby.map(|standby| (standby, false)),
             _gate: gate,
-        })
+        }))
     }
 
     /// Refreshes the job's standby copy on the target, if there is one. The later rounds go to its journal, so it stays

@@ -6,10 +6,11 @@ use api::{ApiError, CopyStatus, CopyView, ErrorKind, Reply};
 use cluster_addr::{NodeRecord, VolumeRecord};
 use daemon_node::peer::{Feature, request};
 use daemon_node::task::boxed;
+use lifecycle::copies::{Mark, Standing, Surveyed, VolumeCopy};
 use tokio::task::JoinSet;
 
 use crate::context::StorageContext;
-use crate::{blocking, copies, leaving};
+use crate::{blocking, copies, inventory, leaving};
 
 /// The nodes' responses about one volume.
 #[derive(Debug, Clone)]
@@ -28,6 +29,21 @@ impl Found {
     /// Whether every node of the cluster has confirmed that it has no copy.
     pub(crate) fn is_nowhere(&self) -> bool {
         self.copies.is_empty() && self.unknown.is_empty()
+    }
+
+    /// The copies whose states this release knows.
+    pub(crate) fn surveyed(&self) -> Vec<Surveyed<&str>> {
+        let known = self.copies.iter().filter_map(|copy| {
+            let standing = match copy.state {
+                CopyStatus::Current => Standing::Current,
+                CopyStatus::Stale => Standing::Stale,
+                CopyStatus::Diverged => Standing::Diverged,
+                CopyStatus::Partial => Standing::Partial,
+                _ => return None,
+            };
+            Some(Surveyed { node: copy.node.as_str(), standing, complete_until_ms: copy.since_ms })
+        });
+        known.collect()
     }
 
     /// The newest of the old copies on which a job can start.
@@ -85,14 +101,14 @@ pub async fn here(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec
             .map(|link| link.since_ms())
             .filter(|_| !volume.is_current_on(&node.name));
         let described = blocking(node, move |node| {
-            let location = copies::location(&volume);
             let mut copy = match standby.flatten() {
                 // Its mark says "partial" while a committed refresh is applied.
-                since_ms @ Some(_) if node.volumes.path(&location)?.exists() => {
-                    let path = node.volumes.path(&location)?.display().to_string();
-                    Some(CopyView::new(node.name.clone(), CopyStatus::Stale, path, since_ms))
+                Some(as_of_ms) if node.volumes.path(&copies::location(&volume))?.exists() => {
+                    let lineage = inventory::entry(&node.volumes, &volume.id).map(|it| copies::lineage(&it.record));
+                    let copy = VolumeCopy { mark: Mark::Stale(as_of_ms), lineage, ..VolumeCopy::default() };
+                    Some(copies::view(node, &volume, &copy)?)
                 }
-                _ => copies::describe(&node.volumes, &node.name, &volume)?,
+                _ => copies::describe(node, &volume)?,
             };
             copy.iter_mut().for_each(|copy| copy.standby = standby.is_some());
             Ok(copy)

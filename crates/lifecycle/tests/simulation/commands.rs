@@ -20,6 +20,10 @@ pub enum Verb {
     Remove,
     Migrate,
     Relocate,
+    /// Not a command: the job's node gives up restarting it.
+    HandOver,
+    /// A stop that doesn't reach the job's node.
+    StopElsewhere,
     /// The second request of an update or an upgrade.
     Redefine(Edit, Durability),
     /// The second request of a kill whose signal could not be sent.
@@ -38,7 +42,8 @@ impl World {
     pub fn choose_commands(&mut self) -> Vec<Verb> {
         use Verb::*;
         let all = [Restart, Stop, Stop, Kill, Unreserve, Update, Upgrade, Remove, Migrate, Migrate, Relocate, Relocate];
-        all.into_iter().filter(|_| self.chance(60)).chain([Start]).collect()
+        let with_copies = [Migrate, HandOver, HandOver, StopElsewhere].map(|verb| self.volume.as_ref().map(|_| verb));
+        all.into_iter().chain(with_copies.into_iter().flatten()).filter(|_| self.chance(60)).chain([Start]).collect()
     }
 
     /// Issues a command, or runs another job while there are fewer than `jobs`.
@@ -57,6 +62,7 @@ impl World {
         }
         let (job, verb) = (self.pick(&existing), self.pick(verbs));
         match self.store.jobs[job].owner() {
+            _ if verb == Verb::StopElsewhere => self.stop_elsewhere((job, node)),
             _ if self[(job, node)].driver.is_some() => self.issue((job, node), verb),
             _ if self.store.jobs[job].is_lost() => self.issue_for_lost((job, node), verb),
             Some(owner) => self.issue((job, owner.node), verb),
@@ -83,6 +89,10 @@ impl World {
             _ if machine.state().version.epoch == 0 && machine.is_awaited() && verb != Verb::Remove => return,
             Verb::Kill if !runs && machine.restart_at_ms().is_none() => return,
             Verb::Upgrade | Verb::Migrate if !runs => return,
+            Verb::HandOver if machine.definition().fails_over && self.is_waiting(place) => {
+                Request::Begin(Operation::Handover)
+            }
+            Verb::HandOver | Verb::StopElsewhere => return,
             Verb::Start => Request::Start(()),
             Verb::Restart => Request::Restart(TERMINATION),
             Verb::Stop => Request::Stop(TERMINATION),
@@ -135,6 +145,7 @@ impl World {
                 // After a failure, the driver's next write makes up for it.
                 let _ = self.promises[place.0].definition.replaces.map(|former| self.supersede((former, place.1)));
             }
+            Verb::HandOver => self.hand_over(place),
             Verb::Migrate => self.begin_transfer(place, Transit::Migration),
             Verb::Relocate => self.begin_transfer(place, Transit::Arriving),
             Verb::Kill if self[place].shim.is_some_and(Shim::runs) => {

@@ -187,6 +187,7 @@ impl World {
         (shim.phase, shim.epoch) = (Phase::Running, epoch);
         self.emit(place, Event::Running(epoch));
         self.check_instances(place);
+        self.check_volume(place.1);
     }
 
     pub fn end_run(&mut self, place: Place, exit: Exit) {

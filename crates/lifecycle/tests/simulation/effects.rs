@@ -1,5 +1,6 @@
 //! Carries out effects as the daemon's `jobs::driver` does.
 
+use lifecycle::copies::Reclaimed;
 use lifecycle::{Cause, Effect, Event, Failure, Intent, Outcome, Signal, Stored, Version, Write};
 
 use super::driver::Snapshot;
@@ -7,7 +8,7 @@ use super::job::{Definition, Directory, Error, JobId, Phase, Policy, Shim};
 use super::store::{Manifest, Owner, Records, Status, Transaction};
 use super::world::{Defect, Place, World};
 
-type Result<T = ()> = std::result::Result<T, Failure<Error>>;
+pub type Result<T = ()> = std::result::Result<T, Failure<Error>>;
 
 impl World {
     pub fn perform(&mut self, place: Place, effect: Effect, step: Snapshot) -> Result<Outcome<Definition>> {
@@ -21,6 +22,8 @@ impl World {
                 let records = self.driver(place).records;
                 let has_claim = records.is_claimed_by(place.1) && records.name.is_some();
                 refuse_if(!has_claim || step.definition.fails_over, "needs the store")?;
+                refuse_if(!self.is_volume_settled(place), "the volume may have left")?;
+                self.volume.iter_mut().for_each(|volume| volume.claimed_ms = Some(0));
                 return Ok(Outcome::Ready(step.definition, None));
             }
             Effect::Save => self.save(place, step)?,
@@ -72,6 +75,7 @@ impl World {
     fn launch(&mut self, place: Place, step: Snapshot, cause: Cause) -> Result {
         refuse_if(self.nodes[place.1].is_disk_full || self.flakes(), "no shim")?;
         self.check_launch(place, step.definition);
+        self.volume.iter_mut().for_each(|volume| volume.claimed_ms = None);
         let slot = &mut self[place];
         slot.directory.iter_mut().chain(&mut slot.synced).for_each(|directory| directory.exit = None);
         slot.shim = Some(Shim::new(Phase::Starting(cause, step.exit), step.state.version.epoch));
@@ -117,9 +121,13 @@ impl World {
         match write {
             Write::Erase | Write::Bury => {
                 let rest = if write == Write::Bury { records.buried(self.now_ms) } else { Records::default() };
-                return self.commit(place, Records { claim: records.claim, name: records.name, ..rest }, None);
+                return self.commit(place, Records { claim: records.claim, name: records.name, ..rest }, None, None);
             }
             Write::Reclaim => {
+                if step.exit.is_some() && self.judge_reclaim(place, step) == Some(Reclaimed::Taken) {
+                    self.promises[place.0].excuse_for_namesake();
+                    return Err(Failure::Other("another job has got the volume"));
+                }
                 records.name = self.regain_name(place, step)?;
                 if records.claim.is_some_and(|claim| claim.epoch >= version.epoch) {
                     return Err(Failure::Conflict);
@@ -130,7 +138,11 @@ impl World {
             Write::Fence if records.is_claimed_by(node) => records.claim = own,
             Write::Fence | Write::Publish => {}
         }
-        self.commit(place, self.published(place, records, step.definition, version), None)
+        let stored = self.commit(place, self.published(place, records, step.definition, version), None, None)?;
+        if write == Write::Reclaim && self.judge_reclaim(place, step) == Some(Reclaimed::Rewritten) {
+            self.store.volume = Some(self.record_for(place));
+        }
+        Ok(stored)
     }
 
     /// Evicts a rival whose claim is from a backup. Otherwise a running job loses its name, or its address.
@@ -173,8 +185,16 @@ impl World {
             None => (records.name, self[place].started_ms) = (Some(definition.name), self.now_ms),
         }
         records.claim = Some(Owner { node, epoch: version.epoch });
-        let stored = self.commit(place, self.published(place, records, definition, version), guard)?;
-        refuse_if(self.flakes(), "the node is drained").map(|()| stored)
+        let write = self.resolve(place, step)?;
+        let volume = write.clone().map(|write| self.add_volume_write(write));
+        let stored = self.commit(place, self.published(place, records, definition, version), guard, volume)?;
+        let is_drained = self.flakes();
+        match write {
+            Some((before, _)) if is_drained => self.store.volume = before,
+            Some((_, after)) => self.confirm(place, after),
+            None => {}
+        }
+        refuse_if(is_drained, "the node is drained").map(|()| stored)
     }
 
     fn published(
@@ -199,14 +219,15 @@ impl World {
         place @ (job, node): Place,
         after: Records,
         guard: Option<(JobId, Records)>,
+        volume: Option<usize>,
     ) -> Result<Stored> {
         let (before, Stored { restore, is_complete, .. }) = (self.driver(place).records, self.driver(place).stored);
-        self.transact(node, Transaction { job, restore, before, after, guard })?;
+        self.transact(node, Transaction { job, restore, before, after, guard, volume })?;
         self.driver(place).records = after;
         Ok(Stored { restore, is_complete, ..after.seen_from(node) })
     }
 }
 
-fn refuse_if(condition: bool, error: Error) -> Result {
+pub fn refuse_if(condition: bool, error: Error) -> Result {
     if condition { Err(Failure::Other(error)) } else { Ok(()) }
 }

@@ -49,6 +49,10 @@ impl World {
                     // No request is under way for as long as it takes to declare a node lost.
                     self.delayed.clear();
                     self.forget(node);
+                    if self.volume.is_some() && self.chance(40) {
+                        trace!(self, "node {node} has lost its copies");
+                        (self.volume().copies[node], self.volume().kept[node]) = Default::default();
+                    }
                     self.fail_over(other);
                 }
             }
@@ -110,7 +114,14 @@ impl World {
             }
             self.excuse_for_loss((job, node));
             let (restore, before) = (self.store.restore, self.store.jobs[job]);
-            let loss = Transaction { job, restore, before, after: before.given_up(true, self.now_ms), guard: None };
+            let loss = Transaction {
+                job,
+                restore,
+                before,
+                after: before.given_up(true, self.now_ms),
+                guard: None,
+                volume: None,
+            };
             let at_ms = self.now_ms + self.pick(&[0, 0, 200, 5000]);
             self.delayed.push((at_ms, loss));
         }
@@ -119,6 +130,8 @@ impl World {
     fn kill_daemon(&mut self, node: NodeId) {
         self.nodes[node].is_daemon_down = true;
         self.has_stray_write |= !self.delayed.is_empty();
+        self.close_transfers(node);
+        self.handovers.retain(|((_, source), _)| *source != node);
         self.slots.iter_mut().for_each(|slots| slots[node].driver = None);
         self.transfers.iter_mut().for_each(|transfer| transfer.is_reserved &= transfer.source.1 != node);
     }

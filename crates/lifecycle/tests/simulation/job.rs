@@ -75,6 +75,10 @@ impl lifecycle::Definition for Definition {
         self.is_temporary.then_some(1000)
     }
 
+    fn fails_over(&self) -> bool {
+        self.fails_over
+    }
+
     fn termination(&self) -> Termination {
         TERMINATION
     }

@@ -8,15 +8,16 @@
 //! | `driver`, `effects` | the daemon's `jobs::{driver, supervise, adopt}` |
 //! | `recovery` | its `jobs::{sweep, failover}` |
 //! | `transfers` | live migration and relocation |
+//! | `volume`, `copies` | a volume's copies with their content, and the daemon's `storage` |
 //! | `commands`, `failures` | the operators, and what goes wrong |
 //! | `promises` | the checks, and their exemptions |
 //!
-//! `HISTORIES=N` sets the number of histories. `HISTORY=SEED` prints each step of one.
+//! `HISTORIES=N` sets the number of histories of each scope. `HISTORY=SEED` prints each step of one.
 //!
 //! Adding or removing a container and refreshing a bind are updates of the definition, as here. `container_groups.rs` simulates
 //! the containers of one run.
 //!
-//! Checkpoint files, home-routed sockets, earlier releases and the copies of volumes are left out.
+//! Checkpoint files, home-routed sockets and earlier releases are left out.
 
 /// Prints a line of the history that is replayed.
 macro_rules! trace {
@@ -28,6 +29,7 @@ macro_rules! trace {
 }
 
 mod commands;
+mod copies;
 mod driver;
 mod effects;
 mod failures;
@@ -36,12 +38,13 @@ mod promises;
 mod recovery;
 mod store;
 mod transfers;
+mod volume;
 mod world;
 
 use std::collections::BTreeMap;
 
 use promises::Violation;
-use world::{Defect, World};
+use world::{Defect, Scope, World};
 
 fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect("a number"))
@@ -49,11 +52,20 @@ fn variable(name: &str) -> Option<u64> {
 
 #[test]
 fn every_history_keeps_the_promises() {
+    check_histories(Scope::Jobs);
+}
+
+#[test]
+fn every_history_with_a_volume_keeps_the_promises() {
+    check_histories(Scope::Copies);
+}
+
+fn check_histories(scope: Scope) {
     let replayed = variable("HISTORY");
     let seeds = replayed.map_or(0..variable("HISTORIES").unwrap_or(20_000), |seed| seed..seed + 1);
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for seed in seeds {
-        let mut world = World::new(seed, None, replayed.is_some());
+        let mut world = World::new(scope, seed, None, replayed.is_some());
         if let Some(violation) = world.run() {
             found.entry(violation).or_default().push((world.steps, seed));
         }
@@ -70,13 +82,14 @@ fn every_history_keeps_the_promises() {
 #[test]
 fn rare_histories_keep_the_promises() {
     for seed in [189_697, 285_954] {
-        assert_eq!(World::new(seed, None, false).run(), None, "HISTORY={seed}");
+        assert_eq!(World::new(Scope::Jobs, seed, None, false).run(), None, "HISTORY={seed}");
     }
 }
 
 #[track_caller]
 fn assert_finds(defect: Defect, violation: Violation) {
-    let run = |seed, defect| World::new(seed, defect, false).run();
+    let scope = if defect >= Defect::NoGenerations { Scope::Copies } else { Scope::Jobs };
+    let run = |seed, defect| World::new(scope, seed, defect, false).run();
     let seed = (0..20_000).find(|seed| run(*seed, Some(defect)) == Some(violation)).expect("a history shows it");
     assert_eq!(run(seed, None), None);
 }
@@ -99,4 +112,29 @@ fn it_finds_a_second_instance_after_a_restore() {
 #[test]
 fn it_finds_the_deletion_of_a_stopped_jobs_volume() {
     assert_finds(Defect::OnlyClaimsProtectVolumes, Violation::VolumeDeleted);
+}
+
+#[test]
+fn it_finds_a_restored_store_that_undoes_a_failover() {
+    assert_finds(Defect::NoGenerations, Violation::WriteMissing);
+}
+
+#[test]
+fn it_finds_a_returning_node_that_takes_the_volume_of_a_rescue_job() {
+    assert_finds(Defect::ReclaimOverwrites, Violation::SecondWriter);
+}
+
+#[test]
+fn it_finds_a_refresh_that_ruins_the_copy_of_a_full_volume() {
+    assert_finds(Defect::UncheckedJournal, Violation::StandbySpoiled);
+}
+
+#[test]
+fn it_finds_a_fetch_that_invalidates_the_standby_copy() {
+    assert_finds(Defect::FetchWithoutJournal, Violation::StandbySpoiled);
+}
+
+#[test]
+fn it_finds_the_pruning_of_a_standby_copy() {
+    assert_finds(Defect::OnlyLinksProtectStandby, Violation::StandbySpoiled);
 }

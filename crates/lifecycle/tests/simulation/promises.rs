@@ -20,6 +20,15 @@ pub enum Violation {
     /// No node has a job that was never removed.
     JobVanished,
     VolumeDeleted,
+    /// Two jobs write to the volume.
+    SecondWriter,
+    /// A job starts without an acknowledged write that is older than any reported age.
+    WriteMissing,
+    /// The last copy with an acknowledged write is overwritten or deleted.
+    WriteDestroyed,
+    /// A job that has a standby loses its last usable copy, or doesn't get one.
+    StandbySpoiled,
+    Unprotected,
     NoReply,
     BusyLoop,
     /// The nodes keep working although nothing fails any more.
@@ -80,7 +89,7 @@ impl Promises {
 fn wanted_by(verb: Verb) -> Option<Wanted> {
     match verb {
         Verb::Start | Verb::Restart | Verb::Resume => Some(Wanted::Up),
-        Verb::Stop | Verb::Kill => Some(Wanted::Down),
+        Verb::Stop | Verb::Kill | Verb::StopElsewhere => Some(Wanted::Down),
         _ => None,
     }
 }
@@ -161,7 +170,10 @@ impl World {
             self.promises[job].wanted.take_if(|wanted| *wanted == Wanted::Down);
         }
         self.promises[job].lost_on[node] = true;
-        if !self.store.is_complete() {
+        let records = self.store.jobs[job];
+        let is_from_backup =
+            records.claim.zip(records.manifest).is_some_and(|(claim, it)| claim.epoch < it.version.epoch);
+        if !self.store.is_complete() || is_from_backup {
             self.excuse_for_double_loss(job);
         }
     }
@@ -191,7 +203,7 @@ impl World {
         self.promises.iter_mut().for_each(|other| other.is_void |= other.definition.volume == volume);
     }
 
-    fn is_down_in_store(&self, job: JobId) -> bool {
+    pub fn is_down_in_store(&self, job: JobId) -> bool {
         self.store.jobs[job].manifest.is_some_and(|manifest| manifest.version.intent != Intent::Run)
     }
 
@@ -245,7 +257,7 @@ impl World {
     /// Checks the state after all failures have ended, and then that every job can be removed.
     pub fn check_rest(&mut self) {
         self.jobs().for_each(|job| self.check_job_at_rest(job));
-        let places = Vec::from_iter(self.jobs().flat_map(|job| (0..NODES).map(move |node| (job, node))));
+        let places = self.places();
         for verb in [Verb::Stop, Verb::Remove] {
             places.iter().for_each(|place| self.issue(*place, verb));
             self.settle();

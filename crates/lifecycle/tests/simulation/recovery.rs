@@ -1,13 +1,21 @@
-//! The daemon's `jobs::sweep` and `jobs::failover`: they correct the records that no driver looks after.
+//! The daemon's `jobs::{sweep, failover, handover, silent_owner}`: they correct the records that no driver looks after.
 
-use lifecycle::{Claim, Custody, Event, Failure, Machine, Orphan};
+use lifecycle::{Claim, Custody, Event, Failure, Intent, Machine, Orphan};
 
 use super::commands::Verb;
 use super::job::{Definition, Error, JobId, NodeId, Policy};
-use super::store::{Records, Status};
+use super::store::{Owner, Records, Status};
 use super::world::{Defect, Place, World};
 
 const SWEEP_RETRY_MS: u64 = 1000;
+
+/// A stop on another node that waits for the end of this owner's claim.
+pub struct Stop {
+    pub place: Place,
+    pub owner: Owner,
+    turn: Option<u32>,
+    restore: u64,
+}
 
 impl World {
     pub fn request_sweep(&mut self, node: NodeId) {
@@ -34,6 +42,7 @@ impl World {
                 self.notify(place, Event::StoreChanged);
             }
         }
+        self.sweep_volume(node)?;
         if is_registered && self.store.awaits(node) {
             trace!(self, "node {node} registers");
             self.store.members[node] = Some(self.store.restore);
@@ -74,6 +83,7 @@ impl World {
     pub fn forget(&mut self, node: NodeId) {
         trace!(self, "node {node} is forgotten");
         self.excuse_for_forget(node);
+        self.volume.iter_mut().for_each(|volume| volume.has_forgotten_node = true);
         for job in self.jobs() {
             let records = self.store.jobs[job];
             if records.is_claimed_by(node) {
@@ -116,6 +126,47 @@ impl World {
         let is_known = self.store.is_complete() || self.defect == Some(Defect::BackupIsTrusted);
         if self.is_online(node) && is_known && definition.policy != Policy::No && !self.has_successor(job, definition) {
             self.create(node, Definition { replaces: Some(job), ..definition });
+        }
+    }
+
+    /// A node that has reserved its job declares it lost, and has another node replace it.
+    pub fn hand_over(&mut self, place @ (job, node): Place) {
+        let (records, new) = (self.store.jobs[job], self.slots.len());
+        let is_own = records.owner().is_some_and(|owner| owner.node == node);
+        if self.is_waiting(place) && is_own && !self.is_down_in_store(job) {
+            self.refresh(place);
+            self.excuse_for_loss(place);
+            if self.rewrite(place, records.given_up(true, self.now_ms)).is_ok() {
+                let target = (node + self.rng.usize(1..self.nodes.len())) % self.nodes.len();
+                self.replace((job, target));
+            }
+        }
+        self.handovers.push((place, new));
+    }
+
+    /// `migd stop` on this node, for a job with automatic failover whose own node doesn't respond.
+    pub fn stop_elsewhere(&mut self, place @ (job, _): Place) {
+        let mut records = self.store.jobs[job];
+        let Some((claim, manifest)) = records.claim.zip(records.manifest.as_mut()) else { return };
+        let has_lease = self[(job, claim.node)].shim.is_some_and(|shim| shim.runs() && shim.epoch == claim.epoch);
+        if self.is_online(claim.node) || !manifest.definition.fails_over || !has_lease {
+            return;
+        }
+        trace!(self, "{place:?} stops the job on node {}", claim.node);
+        (manifest.node, manifest.version.epoch, manifest.updated_ms) = (claim.node, claim.epoch, self.now_ms);
+        manifest.version.raise(Intent::Stop);
+        let turn = self.note_command(job, Verb::StopElsewhere);
+        match self.rewrite(place, Records { restarts: false, ..records }) {
+            Ok(()) => self.stops.push(Stop { place, owner: claim, turn, restore: self.store.restore }),
+            Err(_) => self.has_stray_write = true,
+        }
+    }
+
+    /// Such a stop succeeds once the job's node or its witness has released the claim.
+    pub fn end_stop(&mut self, Stop { place, owner, turn, restore }: Stop) {
+        let records = self.store.jobs[place.0];
+        if records.claim.is_none() && records.owner() == Some(owner) && restore == self.store.restore {
+            self.note_success(place, Verb::StopElsewhere, turn);
         }
     }
 

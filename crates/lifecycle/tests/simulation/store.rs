@@ -3,6 +3,7 @@
 use lifecycle::{Claim, Custody, Entry, Stored, Version};
 
 use super::job::{Definition, JobId, NodeId};
+use super::volume::VolumeRecord;
 
 pub const NODES: usize = 3;
 pub const JOBS_MAX: usize = 12;
@@ -10,6 +11,7 @@ pub const JOBS_MAX: usize = 12;
 #[derive(Debug, Clone, Default)]
 pub struct Store {
     pub jobs: [Records; JOBS_MAX],
+    pub volume: Option<VolumeRecord>,
     /// The time of the latest restore.
     pub restore: u64,
     /// For each member, the restore after which it has registered.
@@ -60,6 +62,8 @@ pub struct Transaction {
     pub after: Records,
     /// The records of another job, which must be unchanged too.
     pub guard: Option<(JobId, Records)>,
+    /// The index of a write in `World::volume_writes`.
+    pub volume: Option<usize>,
 }
 
 impl Store {
@@ -77,7 +81,7 @@ impl Store {
     }
 
     pub fn accepts(&self, transaction: &Transaction) -> bool {
-        let Transaction { job, restore, before, after, guard } = *transaction;
+        let Transaction { job, restore, before, after, guard, .. } = *transaction;
         (self.restore, self.jobs[job]) == (restore, before)
             && guard.is_none_or(|(other, records)| self.jobs[other] == records)
             && after.name.is_none_or(|name| self.rival(job, name).is_none())

@@ -48,6 +48,13 @@ impl World {
         let mut transfer = self.transfers.swap_remove(index);
         trace!(self, "{:?} to {:?}: {:?}", transfer.source, transfer.target, transfer.stage);
         let next = self.advance(&transfer);
+        match transfer.stage {
+            Stage::Offered | Stage::Over => {}
+            Stage::Resumed => self.end_migration(transfer.source, transfer.target, Some(true)),
+            _ if matches!(next, Some(Stage::Over)) => self.end_migration(transfer.source, transfer.target, Some(false)),
+            _ if next.is_none() => self.end_migration(transfer.source, transfer.target, None),
+            _ => {}
+        }
         // The source stops waiting when its shim dies, or the target doesn't respond.
         let is_abandoned = self[transfer.source].shim.is_none() && self.chance(30);
         if (next.is_none() || is_abandoned) && std::mem::take(&mut transfer.is_reserved) {
@@ -75,7 +82,9 @@ impl World {
                 self.emit(target, Event::Migrating);
                 Stage::Accepted
             }
-            Stage::Accepted if transfer.is_reserved && from == Some(Phase::Running) => {
+            Stage::Accepted
+                if transfer.is_reserved && from == Some(Phase::Running) && self.plan_migration(source, target) =>
+            {
                 self[source].shim.as_mut()?.phase = Phase::Sending;
                 self.notify(source, Event::Migrating);
                 Stage::Copying
@@ -84,7 +93,12 @@ impl World {
                 self.dismiss(target, is_receiving);
                 Stage::Over
             }
-            Stage::Copying if from == Some(Phase::Sending) && is_receiving && !self[source].shim?.is_dying => {
+            Stage::Copying
+                if from == Some(Phase::Sending)
+                    && is_receiving
+                    && !self[source].shim?.is_dying
+                    && self.finish_migration(source, target) =>
+            {
                 self[source].shim.as_mut()?.phase = Phase::Paused;
                 Stage::Paused
             }
@@ -92,6 +106,9 @@ impl World {
             Stage::Paused if !has_claim || transfer.restore != self.store.restore => Stage::Aborted(epoch),
             Stage::Paused if is_receiving && self.is_online(target.1) && self.chance(80) => {
                 self.move_claim(job, target.1, epoch + 1);
+                if self.volume.is_some() {
+                    self.store.volume = Some(self.record_for(target));
+                }
                 Stage::Committed
             }
             Stage::Paused if from == Some(Phase::Paused) && self.is_online(source.1) => {
@@ -125,8 +142,12 @@ impl World {
         self.notify(target, Event::StoreChanged);
         let accepts = self.is_online(target.1) && !self.nodes[target.1].is_disk_full && self[target].driver.is_none();
         if accepts {
+            // An earlier offer has lost its shim.
+            let earlier =
+                self.transfers.iter_mut().filter(|it| it.target == target && matches!(it.stage, Stage::Accepted));
+            earlier.for_each(|it| it.stage = Stage::Over);
             (self[target].directory, self[target].synced) = (Some(offer), Some(offer));
-            self[target].started_ms = self[source].started_ms;
+            (self[target].started_ms, self[target].lineage) = (self[source].started_ms, self[source].lineage.clone());
         }
         accepts
     }

@@ -3,19 +3,25 @@
 use std::ops::{Index, IndexMut};
 
 use fastrand::Rng;
+use lifecycle::copies::Lineage;
 use lifecycle::{Event, Failure};
 
+use super::copies::VolumeWrite;
 use super::driver::Driver;
 use super::job::{Directory, Error, JobId, NodeId, Phase, Shim};
 use super::promises::{Promises, Violation};
+use super::recovery::Stop;
 use super::store::{NODES, Records, Store, Transaction};
 use super::transfers::Transfer;
+use super::volume::Volume;
 
 /// How many steps the nodes may take to come to rest.
 const SETTLING_STEPS_MAX: usize = 2000;
+/// How many they take with the volume after the failures have ended. A job may wait for it forever.
+const LAST_VOLUME_STEPS: usize = 100;
 
 /// A mistake that the simulated daemon makes on purpose, to show that the checks find it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Defect {
     UnsyncedDeletion,
     /// A new definition is saved only if the store is reachable.
@@ -23,6 +29,22 @@ pub enum Defect {
     /// A job that a restored store lists on the wrong node counts as lost.
     BackupIsTrusted,
     OnlyClaimsProtectVolumes,
+    /// Nothing orders two complete copies. This and the following need [`Scope::Copies`].
+    NoGenerations,
+    /// A job that is claimed again always gets its volume back.
+    ReclaimOverwrites,
+    /// A journal is committed although it doesn't fit.
+    UncheckedJournal,
+    FetchWithoutJournal,
+    OnlyLinksProtectStandby,
+}
+
+/// What a history includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    Jobs,
+    /// All jobs mount one [`Volume`], and their nodes may hand them over.
+    Copies,
 }
 
 /// A job on a node.
@@ -37,6 +59,8 @@ pub struct Slot {
     pub shim: Option<Shim>,
     pub driver: Option<Box<Driver>>,
     pub started_ms: u64,
+    /// That of the volume in the job's last run.
+    pub lineage: Lineage,
 }
 
 #[derive(Default, Clone, Copy)]
@@ -54,6 +78,8 @@ enum Step {
     Shim(Place),
     Sweep(NodeId),
     Transfer(usize),
+    Handover(usize),
+    Stop(usize),
     Transaction(usize),
 }
 
@@ -76,15 +102,25 @@ pub struct World {
     /// with its next read.
     pub has_stray_write: bool,
     pub transfers: Vec<Transfer>,
+    /// The jobs that their nodes hand over, each with its replacement.
+    pub handovers: Vec<(Place, JobId)>,
+    pub stops: Vec<Stop>,
+    pub volume: Option<Volume>,
+    pub volume_writes: Vec<VolumeWrite>,
     pub deleted_volumes: Vec<JobId>,
     pub promises: Vec<Promises>,
     pub violation: Option<Violation>,
 }
 
 impl World {
-    pub fn new(seed: u64, defect: Option<Defect>, is_traced: bool) -> World {
+    pub fn new(scope: Scope, seed: u64, defect: Option<Defect>, is_traced: bool) -> World {
         let store = Store { members: [Some(0); NODES], ..Store::default() };
-        World { rng: Rng::with_seed(seed), defect, is_traced, backup: store.clone(), store, ..World::default() }
+        let mut world =
+            World { rng: Rng::with_seed(seed), defect, is_traced, backup: store.clone(), store, ..World::default() };
+        if scope == Scope::Copies {
+            world.create_volume();
+        }
+        world
     }
 
     pub fn run(&mut self) -> Option<Violation> {
@@ -99,6 +135,9 @@ impl World {
                 _ => self.repair_one(),
             }
             for _ in 0..self.rng.usize(..pace) {
+                if self.volume.is_some() && self.chance(25) {
+                    self.use_volume();
+                }
                 let patience_ms = if self.chance(15) { 5000 } else { 0 };
                 if !self.step(patience_ms) {
                     break;
@@ -109,6 +148,11 @@ impl World {
             }
         }
         self.end_failures();
+        if self.volume.is_some() {
+            (0..LAST_VOLUME_STEPS).all(|_| self.step(u64::MAX));
+            self.check_protection();
+            self.volume = None;
+        }
         for _ in 0..2 {
             self.settle();
             if std::mem::take(&mut self.has_stray_write) {
@@ -150,6 +194,13 @@ impl World {
         }
         (0..NODES).for_each(|node| offer(self.nodes[node].sweep_at_ms, Step::Sweep(node)));
         self.transfers.iter().enumerate().for_each(|(index, it)| offer(Some(it.due_ms), Step::Transfer(index)));
+        for (index, (_, new)) in self.handovers.iter().enumerate() {
+            let mut drivers = self.slots.get(*new).into_iter().flatten().flat_map(|slot| &slot.driver);
+            offer(drivers.all(|driver| driver.waiting.is_empty()).then_some(0), Step::Handover(index));
+        }
+        for (index, stop) in self.stops.iter().enumerate() {
+            offer((self.store.jobs[stop.place.0].claim != Some(stop.owner)).then_some(0), Step::Stop(index));
+        }
         self.delayed.iter().enumerate().for_each(|(index, it)| offer(Some(it.0), Step::Transaction(index)));
         let Some(((wait_ms, _), step)) = next.filter(|_| self.violation.is_none()) else { return false };
         self.now_ms += wait_ms + self.rng.u64(1..20);
@@ -160,6 +211,14 @@ impl World {
             Step::Shim(place) => self.step_shim(place),
             Step::Sweep(node) => self.sweep(node),
             Step::Transfer(index) => self.step_transfer(index),
+            Step::Handover(index) => {
+                let (place, _) = self.handovers.swap_remove(index);
+                self.notify(place, Event::Finished);
+            }
+            Step::Stop(index) => {
+                let stop = self.stops.swap_remove(index);
+                self.end_stop(stop);
+            }
             Step::Transaction(index) => {
                 let (_, transaction) = self.delayed.swap_remove(index);
                 self.apply(&transaction);
@@ -182,6 +241,10 @@ impl World {
 
     pub fn jobs(&self) -> std::ops::Range<JobId> {
         0..self.slots.len()
+    }
+
+    pub fn places(&self) -> Vec<Place> {
+        self.jobs().flat_map(|job| (0..NODES).map(move |node| (job, node))).collect()
     }
 
     /// Whether a node's daemon runs, and reaches the store.
@@ -210,11 +273,20 @@ impl World {
     /// Replaces the records of a job that a node has just read.
     pub fn rewrite(&mut self, (job, node): Place, after: Records) -> Result<(), Failure<Error>> {
         let (restore, before) = (self.store.restore, self.store.jobs[job]);
-        self.transact(node, Transaction { job, restore, before, after, guard: None })
+        self.transact(node, Transaction { job, restore, before, after, guard: None, volume: None })
     }
 
     fn apply(&mut self, transaction: &Transaction) -> bool {
-        self.store.accepts(transaction).then(|| self.set_records(transaction.job, transaction.after)).is_some()
+        let write = transaction.volume.map(|index| self.volume_writes[index].clone());
+        if !self.store.accepts(transaction) || write.as_ref().is_some_and(|(before, _)| *before != self.store.volume) {
+            return false;
+        }
+        if let Some((_, after)) = write {
+            trace!(self, "store: the volume has {after:?}");
+            self.store.volume = Some(after);
+        }
+        self.set_records(transaction.job, transaction.after);
+        true
     }
 
     /// Changes a job's records, and tells the daemons, which watch the claims.

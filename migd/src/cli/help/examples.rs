@@ -144,6 +144,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("migd volume create", "migd volume create data --size 20g"),
     ("migd volume resize", "migd volume resize data --size 40g"),
     ("migd volume convert", "migd volume convert db /srv/db"),
+    ("migd volume revert", "migd volume revert db"),
     (
         "migd volume export",
         "migd volume export data -o data.tar

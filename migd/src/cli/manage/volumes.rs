@@ -77,6 +77,19 @@ enum VolumeCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Restart a job on the superseded copies that a failover has left
+    #[command(
+        after_help = "The job is stopped, and starts on the node that has those copies. Its present data is set \
+        aside in turn, so running the command again returns to it."
+    )]
+    Revert {
+        /// Job name or ID prefix
+        #[arg(value_name = "JOB")]
+        job: String,
+        /// Name or path of a superseded copy; the others of the same run are included [default: the only run's]
+        #[arg(value_name = "COPY")]
+        copy: Option<String>,
+    },
     /// Write a tar archive of volumes as of one point in time, while their job runs
     #[command(after_help = volume_archives::EXPORT_HELP)]
     Export(ExportArgs),
@@ -170,6 +183,12 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
             for volume in send(&client, VolumeRequest::List { volume: report.volume }).await? {
                 if json { print_json(&volume)? } else { print(&format!("{}\n", volume.name))? }
             }
+        }
+        VolumeCommand::Revert { job, copy } => {
+            let report = client.call(&request::Lifecycle::new(job, LifecycleRequest::Revert { copy })).await?;
+            report.warnings.iter().for_each(|note| output::note(&sanitize(note)));
+            let (name, node) = (sanitize(&report.job.name), &report.job.node);
+            output::result(&report.job, &format!("job {name} runs on node {node} with the superseded data\n"))?;
         }
         VolumeCommand::Export(args) => volume_archives::export(&client, args).await?,
         VolumeCommand::Import(args) => volume_archives::import(&client, args).await?,

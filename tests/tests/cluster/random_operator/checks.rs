@@ -6,15 +6,23 @@ use fastrand::Rng;
 use tests::wait::eventually;
 
 use super::cluster::{Cluster, NODES};
-use super::commands::{self, RUNNING, Turn};
+use super::commands::{self, Attempt, FAILOVER, RUNNING, Turn};
+use super::copies;
 use super::history::{Fact, State};
 use super::jobs::Job;
+use super::remedies::{self, Obstacles};
 
 /// Leaves every job running.
 pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
     eventually(|| cluster.check_whole());
     for node in NODES {
         assert!(!cluster.daemon_log(node).contains("panicked"), "the daemon of node {node} has panicked");
+    }
+    for job in jobs.iter().filter(|job| job.is_ordinary()) {
+        eventually(|| check_intent(cluster, job));
+    }
+    remedies::follow_all(cluster, jobs, rng);
+    for node in NODES {
         eventually(|| cluster.query(node, &format!("undrain {node}")));
         eventually(|| cluster.query(node, &format!("node unlend {node}")));
     }
@@ -24,22 +32,31 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
         }
         let is_lost = job.known().is_lost;
         if is_lost {
-            recover(cluster, job);
+            recover(cluster, job, rng);
         } else {
             eventually(|| check_intent(cluster, job));
-            eventually(|| bring_up(cluster, job));
+            eventually(|| bring_up(cluster, job, rng));
         }
         eventually(|| check_service(cluster, job));
         job.known().is_store_restored = false;
+        if !job.known().superseded.is_empty() {
+            copies::visit_superseded(cluster, job);
+        }
+        // Remedies tend to switch it off.
+        if rng.bool() {
+            let _ = cluster.migd("A", &format!("update {FAILOVER} {}", job.name));
+        }
         // No leftover keeps the job from a node.
         let node = NODES[rng.usize(..NODES.len())];
         eventually(|| match job.find(cluster, node)? {
             Some(row) if row["node"] == node => Ok(()),
-            _ => cluster.migd(node, &format!("move {} {node}", job.name)),
+            _ => migd_or_remedy(&Turn::new(cluster, node, job), "move JOB NODE", &[], rng),
         });
         eventually(|| check_service(cluster, job));
         revert_conversion(cluster, job, is_lost);
     }
+    copies::discard_superseded(cluster);
+    jobs.iter().for_each(|job| job.known().failed.clear());
     let writes: usize = jobs.iter().map(|job| job.known().acknowledged.len()).sum();
     cluster.log(&format!("the jobs have all {writes} acknowledged writes"));
 }
@@ -55,29 +72,15 @@ fn state_of(cluster: &Cluster, job: &Job) -> Result<State, String> {
         (None, 0) => Ok(State::Removed),
         (Some("running"), 1) if row["stopped"] != true => Ok(State::Running),
         (Some("exited"), 0) if row["restart_at_ms"].is_null() => Ok(State::Down),
+        // Only the backup may have known that it had a restart policy.
+        (Some("lost"), 0) if job.known().is_store_restored => Ok(State::Down),
         (Some("in_file"), 0) => Ok(State::InFile),
         (_, instances) => Err(format!("job {} has {instances} instances: {row}", job.name)),
     }
 }
 
-/// Gives up the writes that are newer than the data on which a failover says that it has started the job. A former
-/// instance that went on acknowledging writes would still be noticed.
-fn excuse_failovers(cluster: &Cluster, job: &Job) -> Result<(), String> {
-    for event in cluster.failovers()?.iter().filter(|event| event.job.as_deref() == Some(job.name)) {
-        let known = &mut *job.known();
-        if event.time_ms > known.failover_ms {
-            let age_ms = event.attributes.get("data_age_ms").map_or(0, |age| age.parse().expect("a number"));
-            cluster.log(&format!("job {} has failed over to data that was {age_ms} ms old", job.name));
-            known.acknowledged.retain(|(_, at_ms)| !(event.time_ms - age_ms..event.time_ms).contains(at_ms));
-            known.history.allow_overridden();
-            known.failover_ms = event.time_ms;
-        }
-    }
-    Ok(())
-}
-
 fn check_intent(cluster: &Cluster, job: &Job) -> Result<(), String> {
-    excuse_failovers(cluster, job)?;
+    copies::excuse_stale_starts(cluster, job)?;
     if state_of(cluster, job)? == State::Removed && may_be_only_in_file(job) {
         Turn::new(cluster, "A", job).migd("restore FILE", &[RUNNING])?;
     }
@@ -91,21 +94,31 @@ fn may_be_only_in_file(job: &Job) -> bool {
     known.is_store_restored && allows(State::InFile) && !allows(State::Removed)
 }
 
-fn bring_up(cluster: &Cluster, job: &Job) -> Result<(), String> {
+/// Runs a command. If it fails, follows a remedy for the next attempt, provided that a copy of the job's volume has diverged.
+fn migd_or_remedy(turn: &Turn, template: &str, facts: &[Fact], rng: &mut Rng) -> Result<(), String> {
+    turn.migd(template, facts).inspect_err(|said| {
+        if ["--diverged", "set that data aside"].iter().any(|words| said.contains(words)) {
+            remedies::follow(turn.cluster, turn.job, &Attempt::of(turn, template, facts), Obstacles::None, rng);
+        }
+    })
+}
+
+fn bring_up(cluster: &Cluster, job: &Job, rng: &mut Rng) -> Result<(), String> {
     match state_of(cluster, job)? {
         State::Running => Ok(()),
-        State::Down => Turn::new(cluster, "A", job).migd("start JOB", &[RUNNING]),
+        State::Down => migd_or_remedy(&Turn::new(cluster, "A", job), "start JOB", &[RUNNING], rng),
         State::InFile => Turn::new(cluster, "A", job).migd("restore FILE", &[RUNNING]),
         State::Removed => commands::run(cluster, "A", job),
     }
 }
 
 /// Starts a job whose data was lost with a node. Its latest changes may have been only there too.
-fn recover(cluster: &Cluster, job: &Job) {
+fn recover(cluster: &Cluster, job: &Job, rng: &mut Rng) {
     let turn = Turn::new(cluster, "A", job);
     // The node may also have had the only copy of the image, which this stores again.
     let _ = turn.migd("run --rm IMAGE -- /nonexistent", &[]);
     NODES.iter().for_each(|node| cluster.create_origins(node));
+    remedies::follow(cluster, job, &Attempt::of(&turn, "start JOB", &[RUNNING]), Obstacles::LostNode, rng);
     eventually(|| match state_of(cluster, job) {
         Ok(State::InFile | State::Removed) => {
             turn.migd("rm -f JOB", &[])?;
@@ -117,9 +130,11 @@ fn recover(cluster: &Cluster, job: &Job) {
     });
     eventually(|| discard_replaced_volumes(cluster, job));
     let (facts, numbers) = eventually(|| observe(cluster, job));
+    eventually(|| copies::excuse_stale_starts(cluster, job));
     let mut known = job.known();
     facts.into_iter().for_each(|fact| known.history.allow(fact));
     known.reset_writes(numbers);
+    known.superseded.clear();
     known.is_lost = false;
 }
 
@@ -157,7 +172,7 @@ fn check_service(cluster: &Cluster, job: &Job) -> Result<(), String> {
     let (facts, numbers) = observe(cluster, job)?;
     let stored = HashSet::<_>::from_iter(&numbers);
     assert_eq!(stored.len(), numbers.len(), "job {} has repeated a write", job.name);
-    excuse_failovers(cluster, job)?;
+    copies::excuse_stale_starts(cluster, job)?;
     let missing = Vec::from_iter(job.known().acknowledged.iter().copied().filter(|(it, _)| !stored.contains(it)));
     // The event of a failover comes a moment after the start.
     if !missing.is_empty() {

@@ -1,6 +1,6 @@
 //! The lab as its operators and clients see it. They use it while a failure has the fixture.
 
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
 use api::LifecycleRequest;
@@ -58,19 +58,38 @@ impl Cluster {
         self.output(node, line).map(|output| serde_json::from_str(&output).unwrap_or_default())
     }
 
-    pub fn failovers(&self) -> Result<Vec<api::Event>, String> {
-        let lines = self.output("A", "events --since 24h --filter event=failover")?;
+    /// The events of jobs, the oldest first.
+    pub fn events(&self) -> Result<Vec<api::Event>, String> {
+        let lines = self.output("A", "events --since 24h --filter event=failover --filter event=stale_start")?;
         Ok(lines.lines().map(|line| serde_json::from_str(line).expect("an event")).collect())
     }
 
+    /// Returns all that a command prints, whether or not it succeeds.
+    pub fn said(&self, node: &str, line: &str) -> String {
+        self.execute(node, line).1
+    }
+
     fn output(&self, node: &str, line: &str) -> Result<String, String> {
+        let (output, said) = self.execute(node, line);
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(said) }
+    }
+
+    fn execute(&self, node: &str, line: &str) -> (Output, String) {
         let mut command = Command::new("timeout");
         command.args(["--signal=KILL", COMMAND_TIMEOUT]).arg(binary()).arg("--json");
         command.arg("--socket").arg(self.names.state(node).join("control.sock")).args(line.split_whitespace());
         let output = command.current_dir("/").stdin(Stdio::null()).output().expect("migd starts");
         let said = Vec::from_iter((text(&output.stdout) + &text(&output.stderr)).split_whitespace()).join(" ");
         assert!(output.status.code().is_some() && !said.contains("panicked"), "`{line}` hangs or crashes: {said}");
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(said) }
+        (output, said)
+    }
+
+    /// Runs a shell script with a node's files.
+    pub fn sh(&self, node: &str, script: &str) -> Result<(), String> {
+        let mut command = Command::new(binary());
+        command.args(["lab", "exec", "--lab", self.names.lab(), node, "--", "sh", "-ec", script]);
+        let output = command.output().expect("migd starts");
+        output.status.success().then_some(()).ok_or_else(|| text(&output.stderr))
     }
 
     pub fn list(&self, node: &str, line: &str) -> Result<Vec<Value>, String> {
@@ -79,9 +98,7 @@ impl Cluster {
 
     /// Gives a node the files that the jobs mount read-only, unless it is down.
     pub fn create_origins(&self, node: &str) {
-        let mut command = Command::new(binary());
-        command.args(["lab", "exec", "--lab", self.names.lab(), node, "--", "sh", "-ec"]);
-        let _ = command.arg("mkdir -p /srv/origin; cd /srv/origin; [ -e file ] || touch file; sync -f .").output();
+        let _ = self.sh(node, "mkdir -p /srv/origin; cd /srv/origin; [ -e file ] || touch file; sync -f .");
     }
 
     pub fn back_up(&self) -> Result<(), String> {

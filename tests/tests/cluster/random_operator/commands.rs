@@ -10,9 +10,14 @@ use super::history::{Fact, State};
 use super::jobs::{Job, PORTS, unique_number};
 
 pub const RUNNING: Fact = Fact::State(State::Running);
-const DOWN: Fact = Fact::State(State::Down);
+pub const DOWN: Fact = Fact::State(State::Down);
 
-const FAILOVER: &str = "--failover auto --standby auto --standby-interval 1s --allow-stale 1h";
+pub const FAILOVER: &str = "--failover auto --standby auto --standby-interval 1s --allow-stale 1h";
+
+/// The commands whose success would need the bookkeeping of their callers.
+const UNREPEATABLE: [&str; 6] = ["run", "restore", "checkpoint", "volume convert", "volume rm", "rm -f JOB/JOB"];
+/// The size of the jobs' managed volumes.
+const VOLUME_SIZE: &str = "16m";
 
 type Outcome = Result<(), String>;
 
@@ -51,7 +56,9 @@ const COMMANDS: &[(usize, Command)] = &[
     (1, Concurrent(|it| it.migd("update --failover manual JOB", &[]))),
     (1, Concurrent(|it| it.migd("volume export VOLUME -o FILE.tar", &[]))),
     (1, Concurrent(|it| it.migd("move --cancel JOB", &[]))),
-    (1, Concurrent(|it| it.migd("volume prune", &[]))),
+    (2, Concurrent(|it| it.migd("volume prune", &[]))),
+    (1, Concurrent(|it| it.migd("volume prune --force VOLUME", &[]))),
+    (3, Concurrent(|it| it.job.reload(it.cluster))),
     (1, Concurrent(|it| it.migd("image prune", &[]))),
     (
         1,
@@ -83,13 +90,34 @@ const COMMANDS: &[(usize, Command)] = &[
 ];
 
 /// The random arguments of one command.
+#[derive(Clone, Copy)]
 pub struct Turn<'a> {
-    cluster: &'a Cluster,
-    job: &'a Job,
+    pub cluster: &'a Cluster,
+    pub job: &'a Job,
     /// The node that gets the command.
-    via: &'a str,
-    node: &'a str,
+    pub via: &'a str,
+    pub node: &'a str,
+    pub number: u64,
+}
+
+/// A command that can be repeated.
+pub struct Attempt {
+    pub template: String,
+    pub facts: Vec<Fact>,
+    via: String,
+    node: String,
     number: u64,
+}
+
+impl Attempt {
+    pub fn of(turn: &Turn, template: &str, facts: &[Fact]) -> Attempt {
+        let (via, node) = (turn.via.to_owned(), turn.node.to_owned());
+        Attempt { template: template.to_owned(), facts: facts.to_vec(), via, node, number: turn.number }
+    }
+
+    pub fn turn<'a>(&'a self, cluster: &'a Cluster, job: &'a Job) -> Turn<'a> {
+        Turn { cluster, job, via: &self.via, node: &self.node, number: self.number }
+    }
 }
 
 impl<'a> Turn<'a> {
@@ -111,7 +139,11 @@ impl<'a> Turn<'a> {
             ("PROGRAM", &job.program(number)),
         ];
         let line = words.iter().fold(template.to_owned(), |line, (word, value)| line.replace(word, value));
-        self.record(facts, || cluster.migd(via, &line))
+        self.record(facts, || cluster.migd(via, &line)).inspect_err(|said| {
+            if said.contains("migd ") && !UNREPEATABLE.iter().any(|start| template.starts_with(start)) {
+                job.known().failed.push(Attempt::of(self, template, facts));
+            }
+        })
     }
 
     fn request(&self, request: LifecycleRequest, facts: &[Fact]) -> Outcome {
@@ -153,7 +185,14 @@ pub fn issue_any(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
 /// Creates a job while all nodes are up.
 pub fn run(cluster: &Cluster, node: &str, job: &Job) -> Outcome {
     let turn = Turn::new(cluster, node, job);
-    create(&turn, if turn.number.is_multiple_of(3) { "" } else { FAILOVER })
+    if !job.volume.starts_with('/') {
+        // It may exist.
+        let _ = cluster.query(node, &format!("volume create {} --size {VOLUME_SIZE}", job.volume));
+    }
+    create(&turn, if turn.number.is_multiple_of(3) { "" } else { FAILOVER })?;
+    // Otherwise a later command fills the volume.
+    let _ = job.reload(cluster);
+    Ok(())
 }
 
 fn create(turn @ &Turn { cluster, via: node, job, .. }: &Turn, failover: &str) -> Outcome {

@@ -5,11 +5,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use fastrand::Rng;
 use rustix::fs::{FallocateFlags, fallocate, syncfs};
 use tests::Fixture;
 use tests::wait::eventually;
 
 use super::cluster::{Cluster, NODES};
+use super::commands::{DOWN, Turn};
+use super::copies;
 use super::jobs::Job;
 
 pub struct Failure {
@@ -20,7 +23,21 @@ pub struct Failure {
     /// The longest time between `begin` and `end`.
     pub longest_ms: u64,
     pub end: fn(&mut Scene),
+    /// Follows the operators' commands.
+    pub recover: fn(&mut Scene, &mut Rng),
+    /// The most replicas of a store that it can strike.
+    pub replicas_max: usize,
 }
+
+const PLAIN: Failure = Failure {
+    name: "",
+    nodes: &NODES,
+    begin: |_| {},
+    longest_ms: 0,
+    end: |_| {},
+    recover: |_, _| {},
+    replicas_max: NODES.len(),
+};
 
 pub struct Scene<'a> {
     pub fixture: &'a mut Fixture,
@@ -31,35 +48,112 @@ pub struct Scene<'a> {
 
 /// A lab starts node A with `--create`, so A restores the store, and can't be reinstalled.
 pub const FAILURES: &[Failure] = &[
-    Failure { name: "power cut", nodes: &NODES, begin: |_| {}, longest_ms: 0, end: reboot },
-    Failure { name: "killed daemon", nodes: &NODES, begin: kill_daemon, longest_ms: 3000, end: start_daemon },
-    Failure { name: "partition", nodes: &NODES, begin: disconnect, longest_ms: 12_000, end: |it| set_link(it, "up") },
+    Failure { name: "power cut", end: reboot, ..PLAIN },
+    Failure { name: "killed daemon", begin: kill_daemon, longest_ms: 3000, end: start_daemon, ..PLAIN },
+    Failure { name: "partition", begin: disconnect, longest_ms: 12_000, end: reconnect, ..PLAIN },
+    Failure { name: "slow link", begin: limit_rate, longest_ms: 15_000, end: lift_rate, ..PLAIN },
     Failure {
         name: "outage by partition",
-        nodes: &NODES,
         begin: |it| past_lease(it, disconnect),
         longest_ms: 8000,
-        end: |it| set_link(it, "up"),
+        end: reconnect,
+        ..PLAIN
     },
     Failure {
         name: "outage of a daemon",
-        nodes: &NODES,
         begin: |it| past_lease(it, kill_daemon),
         longest_ms: 8000,
         end: start_daemon,
+        ..PLAIN
     },
     Failure {
         name: "outage of a machine",
-        nodes: &NODES,
         begin: |it| past_lease(it, cut_power),
         longest_ms: 8000,
         end: reboot,
+        ..PLAIN
     },
-    Failure { name: "full disk", nodes: &NODES, begin: fill_disk, longest_ms: 8000, end: free_disk },
-    Failure { name: "node forget", nodes: &["B", "C"], begin: disconnect, longest_ms: 0, end: replace_node },
-    Failure { name: "cluster expel", nodes: &["B", "C"], begin: expel, longest_ms: 2000, end: replace_expelled },
-    Failure { name: "cluster restore", nodes: &["A"], begin: stop_store, longest_ms: 1000, end: restore_store },
+    Failure { name: "rescue", nodes: &["B", "C"], begin: strand_job, recover: rescue, ..PLAIN },
+    Failure { name: "full disk", begin: fill_disk, longest_ms: 8000, end: free_disk, ..PLAIN },
+    Failure { name: "node forget", nodes: &["B", "C"], begin: disconnect, end: replace_node, ..PLAIN },
+    Failure {
+        name: "cluster expel",
+        nodes: &["B", "C"],
+        begin: expel,
+        longest_ms: 2000,
+        end: replace_expelled,
+        ..PLAIN
+    },
+    Failure {
+        name: "cluster restore",
+        nodes: &["A"],
+        begin: stop_store,
+        longest_ms: 1000,
+        end: restore_store,
+        ..PLAIN
+    },
+    Failure {
+        name: "takeover after a failover",
+        nodes: &["B", "C"],
+        begin: |it| past_lease(it, cut_power),
+        longest_ms: 12_000,
+        end: take_over,
+        replicas_max: 1,
+        ..PLAIN
+    },
 ];
+
+/// Lets node A serve the embedded store again after a takeover.
+pub fn return_store(scene: &mut Scene) {
+    let cluster = scene.cluster;
+    let nodes = eventually(|| cluster.list("A", "nodes"));
+    let serves = |node: &&str| nodes.iter().any(|it| it["name"] == *node && it["directory"] == true);
+    let Some(server) = NODES.into_iter().find(serves).filter(|server| *server != "A") else { return };
+    cluster.migd(server, &format!("cluster backup {}", cluster.backup)).expect("a backup");
+    scene.node = "A";
+    scene.fixture.lab.kill_daemon(server).expect("the daemon runs");
+    stop_store(scene);
+    restore_store(scene);
+    scene.fixture.lab.restart_daemon(server).expect("the daemon starts");
+    eventually(|| cluster.check_whole());
+    eventually(|| cluster.query("A", "volume prune --dry-run"));
+}
+
+/// Stops one of the node's jobs, which therefore doesn't fail over, and cuts the node's power.
+fn strand_job(scene: &mut Scene) {
+    let Scene { cluster, jobs, node, .. } = *scene;
+    let is_there = |job: &&Job| job.find(cluster, node).is_ok_and(|row| row.is_some_and(|row| row["node"] == node));
+    // An operator may be faster.
+    let _ = jobs.iter().find(is_there).map(|job| Turn::new(cluster, node, job).migd("stop JOB", &[DOWN]));
+    past_lease(scene, cut_power);
+}
+
+fn rescue(scene: &mut Scene, rng: &mut Rng) {
+    copies::rescue(scene.cluster, scene.jobs, scene.node, rng);
+    reboot(scene);
+}
+
+/// The store's node fails too, and the failed node returns with a backup that may be older than the failovers.
+fn take_over(scene: &mut Scene) {
+    let Scene { cluster, jobs, .. } = *scene;
+    scene.fixture.lab.cut_power("A").expect("the node is up");
+    for job in jobs {
+        let mut known = job.known();
+        known.is_store_restored = true;
+        known.history.allow(DOWN);
+    }
+    reboot(scene);
+    eventually(|| cluster.migd("B", "cluster takeover").or_else(|_| cluster.migd("C", "cluster takeover")));
+    scene.fixture.reboot("A");
+}
+
+fn limit_rate(scene: &mut Scene) {
+    scene.fixture.sh(scene.node, "tc qdisc replace dev eth0 root tbf rate 8mbit burst 4000 latency 50ms");
+}
+
+fn lift_rate(scene: &mut Scene) {
+    scene.fixture.sh(scene.node, "tc qdisc del dev eth0 root");
+}
 
 /// Lets a failure last until the leases expire, so that its end races with the failovers or follows them.
 fn past_lease(scene: &mut Scene, begin: fn(&mut Scene)) {
@@ -85,6 +179,10 @@ fn start_daemon(scene: &mut Scene) {
 
 fn disconnect(scene: &mut Scene) {
     set_link(scene, "down");
+}
+
+fn reconnect(scene: &mut Scene) {
+    set_link(scene, "up");
 }
 
 /// Sets the switch's end of the link, so that the node keeps its routes.

@@ -1,5 +1,6 @@
 //! The jobs, which run `programs/ledger.c`, and their clients.
 
+use std::collections::HashSet;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::ops::RangeInclusive;
@@ -12,6 +13,7 @@ use serde_json::Value;
 use tests::Fixture;
 
 use super::cluster::Cluster;
+use super::commands::Attempt;
 use super::history::History;
 
 /// The name, the volume, and whether it is a container.
@@ -25,6 +27,8 @@ const KINDS: [(&str, &str, bool); 4] = [
 pub const PORTS: RangeInclusive<u16> = 7000..=7199;
 /// The distance from a job's port to that of its added container.
 const SIDE_PORTS: u16 = 100;
+/// The request that makes a server replace its table.
+const RELOAD: u64 = 1;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Job {
@@ -47,8 +51,12 @@ pub struct Known {
     pub history: History,
     /// The numbers that the job must have, each with a Unix time in milliseconds at which it had it.
     pub acknowledged: Vec<(u64, u64)>,
-    /// The time of the latest failover that was taken into account.
-    pub failover_ms: u64,
+    /// The times and actions of the events that were taken into account.
+    pub seen_events: HashSet<(u64, String)>,
+    /// For each start on a stale copy in this round, the acknowledged numbers that it may have lost.
+    pub superseded: Vec<Vec<u64>>,
+    /// The commands of this round that have failed with a remedy.
+    pub failed: Vec<Attempt>,
     pub address: Option<Ipv4Addr>,
     /// Whether the job or its volume was on a node that was forgotten in this round.
     pub is_lost: bool,
@@ -90,6 +98,12 @@ impl Job {
         self.known.lock().expect("no thread has panicked")
     }
 
+    /// Whether the round has left it with its volume and its server.
+    pub fn is_ordinary(&self) -> bool {
+        let known = self.known();
+        !known.is_lost && !known.may_lack_first && known.converted.is_none()
+    }
+
     /// The option that names its image, if it has one.
     pub fn image(&self) -> String {
         if self.is_container { format!("--rootfs {}", self.root) } else { String::new() }
@@ -106,6 +120,11 @@ impl Job {
     pub fn program(&self, version: u64) -> String {
         let root = if self.is_container { "" } else { &self.root };
         format!("{root}/ledger {} {version} /mnt/numbers {}", self.port, self.file)
+    }
+
+    /// The command of a plain job that adds a number to the volume.
+    pub fn appending_program(&self, number: u64) -> String {
+        format!("{}/ledger append {number} /mnt/numbers", self.root)
     }
 
     /// The command of its added container.
@@ -138,6 +157,11 @@ impl Job {
         }
         self.known().acknowledged.push((number, api::unix_ms()));
         Ok(())
+    }
+
+    /// Replaces the file that takes most of a managed volume.
+    pub fn reload(&self, cluster: &Cluster) -> Result<(), String> {
+        self.ask(cluster, self.port, RELOAD).map(drop)
     }
 
     /// The version that serves, and the numbers that it has.

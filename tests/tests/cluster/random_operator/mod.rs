@@ -8,16 +8,20 @@
 //! | `cluster` | the lab's command line |
 //! | `jobs` | the jobs and their clients |
 //! | `history` | the states that concurrent commands may have left |
+//! | `remedies` | follows the remedies that migd prints |
+//! | `copies` | rescue jobs, starts on stale copies, and superseded copies |
 //! | `checks` | the checks after a round |
 //!
-//! `SEED` determines the commands and failures, but not their timing. `FAILURE=TEXT` selects failures by name.
+//! `SEED` determines the commands and failures, but not their timing, or which nodes have jobs. `FAILURE=TEXT` selects failures by name.
 
 mod checks;
 mod cluster;
 mod commands;
+mod copies;
 mod failures;
 mod history;
 mod jobs;
+mod remedies;
 
 use std::thread;
 use std::time::Duration;
@@ -71,14 +75,19 @@ fn play(replicas: usize, seed: u64, rounds: u64, selection: &str) {
     let (mut rng, mut deck) = (Rng::with_seed(seed), Vec::new());
     for round in 1..=rounds {
         if deck.is_empty() {
-            deck.extend(FAILURES.iter().filter(|failure| failure.name.contains(selection)));
+            deck.extend(FAILURES.iter().filter(|it| it.name.contains(selection) && replicas <= it.replicas_max));
             rng.shuffle(&mut deck);
         }
         let failure = deck.pop().expect("a failure has that name");
-        let node = *rng.choice(failure.nodes).expect("it has a node");
+        let (rows, mut nodes) = (eventually(|| cluster.list("A", "ps")), failure.nodes.to_vec());
+        rng.shuffle(&mut nodes);
+        let node = nodes.iter().copied().find(|node| rows.iter().any(|row| row["node"] == *node)).unwrap_or(nodes[0]);
         cluster.log(&format!("=== SEED={seed}, round {round}: {}, node {node}", failure.name));
-        play_round(&mut Scene { fixture: &mut fixture, cluster: &cluster, jobs: &jobs, node }, failure, &mut rng);
+        let mut scene = Scene { fixture: &mut fixture, cluster: &cluster, jobs: &jobs, node };
+        play_round(&mut scene, failure, &mut rng);
+        (failure.recover)(&mut scene, &mut rng);
         checks::after_round(&cluster, &jobs, &mut rng);
+        failures::return_store(&mut scene);
     }
 }
 

@@ -1,7 +1,9 @@
 //! Release 0.4.0 and this one keep each other's standby copies, and exchange a job with binds and several containers.
+//! Its copies of all kinds survive an upgrade.
 
+use api::{JobEntry, JobState, unix_ms};
 use lab::Disks;
-use tests::python::expect;
+use tests::python::{assert_says, expect};
 use tests::wait::wait_until;
 
 use super::mixed::{FOURTH, Mixed};
@@ -25,4 +27,58 @@ fn the_job_and_its_standby_copy_swap_releases() {
         assert_eq!(migd("exec web/second /busybox cat /site/page"), "text\n");
     }
     assert_eq!(migd("exec web /busybox ls /data"), "A\nB\n");
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn a_job_fails_over_after_its_copies_were_upgraded() {
+    let mut lab = Mixed::new(FOURTH, 4, Disks::Separate);
+    let migd = |lab: &Mixed, line: &str| expect(&lab.fixture, "A", &Vec::from_iter(line.split(' ')), 0);
+    let write = |lab: &Mixed, name: &str| {
+        migd(lab, &format!("exec db touch /srv/managed/{name} /srv/files/{name}"));
+        migd(lab, "exec db sync -f /srv/managed /srv/files");
+    };
+    let await_job = |lab: &Mixed, node: &str, standby: &str| {
+        let since_ms = Some(unix_ms());
+        wait_until(&format!("job db is protected on node {node} by node {standby}"), || {
+            let jobs: Vec<JobEntry> =
+                serde_json::from_slice(&lab.fixture.migd("A", &["ps", "--json"]).output().unwrap().stdout)
+                    .unwrap_or_default();
+            jobs.iter().any(|job| {
+                let copy = job.service.standby.as_ref().filter(|it| it.node.as_deref() == Some(standby));
+                (job.state, job.node.as_str()) == (JobState::Running, node)
+                    && job.service.witness.is_some()
+                    && copy.is_some_and(|copy| copy.since_ms > since_ms)
+            })
+        });
+    };
+    let files =
+        |lab: &Mixed| ["/srv/managed", "/srv/files"].map(|it| migd(lab, &format!("exec db ls -I lost+found {it}")));
+    let protected = "--standby C --standby-interval 1s --allow-stale 1h --failover auto";
+
+    // Node A gets stale copies, B superseded ones, C the current ones and D the standby copies.
+    migd(&lab, "run -d --name db -w / -v data:/srv/managed -v /srv/files --restart=always sleep infinity");
+    migd(&lab, "move db B");
+    migd(&lab, &format!("update {protected} db"));
+    write(&lab, "1");
+    await_job(&lab, "B", "C");
+    lab.fixture.lab.cut_power("B").unwrap();
+    wait_until("the job fails over", || migd(&lab, "events --since 1h --filter event=failover").contains("db"));
+    migd(&lab, "update --standby D db");
+    lab.fixture.reboot("B");
+    wait_until("node B has set its copies aside", || migd(&lab, "events --since 1h").matches("set_aside").count() == 2);
+    write(&lab, "2");
+    await_job(&lab, "C", "D");
+
+    for node in ["D", "A", "C", "B"] {
+        lab.upgrade(&[node]);
+        write(&lab, node);
+        await_job(&lab, "C", "D");
+    }
+    assert_says(&migd(&lab, "volume ls"), &["A (stale", "D (standby", "superseded-data"]);
+    lab.fixture.lab.cut_power("C").unwrap();
+    await_job(&lab, "D", "A");
+    assert_eq!(files(&lab), ["1\n2\nA\nB\nC\nD\n"; 2]);
+    migd(&lab, "volume revert db");
+    assert_eq!((lab.job("db").node.as_str(), files(&lab)), ("B", ["1\n"; 2].map(str::to_owned)));
 }

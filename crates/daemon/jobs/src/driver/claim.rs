@@ -98,7 +98,8 @@ pub async fn reuse(node: &Arc<JobContext>, writer: &Writer, step: &Step) -> Resu
     // A replacement on another node would write to the same files, or a witness may have started one.
     let is_safe = storage.volumes().all(|volume| volume.shared_with.is_empty())
         && !(description.has_failover() || writer.records.has_failover())
-        && storage.to_request().mounts == definition.storage.mounts;
+        && storage.to_request().mounts == definition.storage.mounts
+        && attach::are_settled(&node.storage, &storage).await;
     let claim = writer.own_claim(&node.name).filter(|it| is_safe && it.home.is_none() && it.name == description.name);
     let claim = claim.ok_or_else(|| {
         let message =

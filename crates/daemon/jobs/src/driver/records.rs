@@ -17,7 +17,8 @@ use daemon_node::store::keys::RESTORED;
 use daemon_node::store::manifests::{self, Manifest, Read, Records, Status, definition_key, lease_key, manifest_key};
 use daemon_node::store::restart_record;
 use daemon_node::store::stored_definition::StoredDefinition;
-use daemon_storage::registration::Reclaim;
+use daemon_storage::registration;
+use lifecycle::copies::Reclaim;
 use lifecycle::{Intent, Stored, Version, Write};
 
 use super::{Failure, Step};
@@ -202,7 +203,8 @@ impl Writer {
         let storage = &description.storage.storage;
         let reclaim = Reclaim { is_running: running.is_some(), is_after_restore: self.restore() != step.state.restore };
         if !reclaim.is_running
-            && let Some(volume) = reclaim.find_taken(&node.store, storage).await.map_err(Failure::Store)?
+            && let Some(volume) =
+                registration::find_taken(&node.store, reclaim, storage).await.map_err(Failure::Store)?
         {
             return Err(Failure::Other(volume_taken(&description.name, &node.name, &volume)));
         }
@@ -228,7 +230,7 @@ impl Writer {
         }
         let job = job?;
         tracing::warn!(name = job.name, "restored the job's record, which the store had lost");
-        reclaim.restore_records(&node.store, &node.name, storage).await;
+        registration::restore_records(&node.store, reclaim, &node.name, storage).await;
         if let Some(definition) = &description.definition
             && let Err(error) = gateway::commands::publish(&node.network, &job, &definition.network).await
         {

@@ -255,14 +255,14 @@ pub(crate) async fn check(
         async { node.peers.request_within(target.peer, request, LAUNCH_TIMEOUT).await.map_err(unreachable) };
     let plan = async {
         if checked.storage.mounts.is_empty() && survey.files.is_empty() && shim != Shim::Current {
-            return Ok(None);
+            return Ok(Ok(None));
         }
         let needs_files_closed = checked.storage.volumes().next().is_some()
             || survey
                 .files
                 .iter()
                 .any(|file| matches!(file.usage, Usage::Fifo | Usage::Socket | Usage::Append | Usage::Write));
-        let arriving = Arriving { job: Some(job.id().to_owned()), needs_files_closed };
+        let arriving = Arriving { job: Some(job.id().to_owned()), needs_files_closed, ..Arriving::default() };
         let subject = Subject {
             id: job.id().to_owned(),
             started: Time::from_unix_ms(job.file.spec.created_ms),
@@ -270,13 +270,17 @@ pub(crate) async fn check(
             root: JobRoot::of(job).await?,
             ignores_identity: options.ignore_file_identity || checked.storage.ignore_file_identity,
         };
-        let departure = Departure::connect(&node.storage, target, arriving, subject, checked.storage.clone()).await?;
+        let departure =
+            match Departure::connect(&node.storage, target, arriving, subject, checked.storage.clone()).await? {
+                Ok(departure) => departure,
+                Err(obstacle) => return Ok(Err(obstacle)),
+            };
         let files = survey.files;
         let planned = departure.with(|planner| {
             (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan().copied)
         });
         let planned = planned.await?;
-        Ok::<_, ApiError>(Some((departure, planned)))
+        Ok::<_, ApiError>(Ok(Some((departure, planned))))
     };
     let (admission, plan) = tokio::join!(admission, plan);
     let Admission { obstacles, mut mismatches, avoided_by, store_latency, socket_memory_max } = admission?;
@@ -289,7 +293,11 @@ pub(crate) async fn check(
         let reason = Reason::SocketMemory { bytes: survey.socket_memory_bytes, max_bytes };
         checked.report.obstacles.push(participants.obstacle(reason));
     }
-    if let Some((departure, (mut obstacles, disk_bytes, notes, copied))) = plan? {
+    let plan = plan?.unwrap_or_else(|obstacle| {
+        checked.report.obstacles.push(obstacle);
+        None
+    });
+    if let Some((departure, (mut obstacles, disk_bytes, notes, copied))) = plan {
         if is_half_read(&obstacles) {
             obstacles = resurvey(job, &departure, &checked.storage, &target.name).await?;
         }

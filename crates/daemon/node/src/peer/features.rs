@@ -44,6 +44,8 @@ pub enum Feature {
     FailoverChecks = 19,
     /// A fetch keeps the target's old copy usable until the new one is complete.
     JournaledFetch = 20,
+    /// The lineage and rank of copies, and `migd volume revert`.
+    Lineage = 21,
 }
 
 /// The features that a peer has. Release 0.1.0 has none.
@@ -53,7 +55,7 @@ pub struct Features(u32);
 
 impl Features {
     /// Those of this release.
-    pub const OWN: Features = Features::up_to(Feature::JournaledFetch);
+    pub const OWN: Features = Features::up_to(Feature::Lineage);
 
     pub(crate) const fn up_to(last: Feature) -> Features {
         Features(last as u32)

@@ -18,6 +18,7 @@ use cluster_addr::store::Revision;
 use cluster_addr::{JobId, JobRecord, VolumeRecord};
 use host::job_log::{Cursor, Times};
 use identity::request::CertificateRequest;
+use lifecycle::copies::Rank;
 use lifecycle::lease::Term;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,7 @@ use super::protocol::backup::{BackupQuery, BackupResponse, StoreProbe};
 use super::protocol::monitor::{Page, Position};
 use super::protocol::paths::{Nonce, ProbeKind};
 use super::protocol::placement::{self, PlacementQuery};
-use super::protocol::storage::{Deletion, Options, SentBind, Verdict};
+use super::protocol::storage::{Deletion, KeptCopy, Options, SentBind, Verdict};
 use super::protocol::{
     Admission, Arriving, Begun, EchoProbe, EtcdEndpoint, GatewayHealth, MoveOffer, NodeProperties, OfferResponse, Pong,
     RestoreRecord, StoreRequest, jobs,
@@ -179,8 +180,8 @@ requests!(enum PeerRequest in std::convert::identity {
     Relay as "line" { id: String, from: NodeAddress, epoch: u64 } -> (),
     /// A `volumes::transfer`.
     Storage(arriving: Arriving) -> (),
-    /// A `volumes::transfer` that keeps a standby copy of the volumes with these IDs.
-    Standby { id: String, from: String, volumes: Vec<String> } -> (),
+    /// A `volumes::transfer` that keeps a standby copy of the volumes with these IDs. Release 0.4 sends no `records`.
+    Standby { id: String, from: String, volumes: Vec<String>, #[serde(default)] records: Vec<VolumeRecord> } -> (),
     /// A job's files in the protocol of release 0.2.
     Files -> (),
     /// The frames of [`api::archive`].
@@ -254,6 +255,12 @@ requests!(enum CopyRequest in PeerRequest::Copy {
     FetchVolume(id: String) -> (),
     /// Grows that node's current copy of the volume with this ID.
     ResizeVolume { id: String, size_bytes: u64 } -> VolumeRecord,
+    /// The rank of that node's copy, if it is the current one.
+    RankCopy(volume: VolumeRecord) -> Option<Rank>,
+    /// The copies of the volumes with these IDs that that node has set aside.
+    FindKept(volumes: Vec<String>) -> Vec<KeptCopy>,
+    /// Makes such copies the current ones.
+    Revert(copies: Vec<KeptCopy>) -> (),
 });
 
 requests!(enum JobRequest in PeerRequest::Job {

@@ -155,7 +155,7 @@ fn send(
 
 fn require_current(session: &Session, action: &str, volumes: &[VolumeRecord]) -> Result<(), ApiError> {
     for volume in volumes {
-        let copy = copies::describe(&session.node.volumes, &session.node.name, volume);
+        let copy = copies::describe(&session.node, volume);
         if copy.map_err(|error| session.failed(action, error))?.is_none_or(|copy| copy.state != CopyStatus::Current) {
             return Err(session
                 .failed(action, format_args!("the current copy of {} is missing", volume.name()))

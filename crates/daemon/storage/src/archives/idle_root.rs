@@ -74,7 +74,7 @@ impl IdleRoot {
             let absent = || failed(&format_args!("that node lacks the current copy of its volume {}", last.name()));
             let stored = stored.ok_or_else(absent)?;
             session.wait(records::refuse_if_used(&node.store, &stored.record))?;
-            let copy = copies::describe(&node.volumes, &node.name, &stored.record).map_err(|error| failed(&error))?;
+            let copy = copies::describe(node, &stored.record).map_err(|error| failed(&error))?;
             copy.filter(|copy| copy.state == api::CopyStatus::Current).ok_or_else(absent)?;
             let root = node.volumes.open(&copies::location(&stored.record)).map_err(|error| failed(&error))?;
             let root = root.ok_or_else(absent)?;

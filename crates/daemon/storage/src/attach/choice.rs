@@ -12,8 +12,8 @@ use super::{directory, fallback};
 use crate::binds::provide::{self, Need};
 use crate::binds::spares;
 use crate::context::StorageContext;
-use crate::copies::Gap;
-use crate::{records, registration, survey};
+use crate::copies::{self, Gap};
+use crate::{deletion, records, registration, survey};
 
 /// The job that is to start.
 pub struct Start<'a> {
@@ -77,10 +77,19 @@ impl Start<'_> {
         let Fetched { stored, current } = fetch::fetch(node, stored, reach).await?;
         self.refuse_if_taken(&stored).await?;
         let volume = stored.record.clone();
-        let absence = match current.or_else(|it| it.use_stale(&node.name, &volume, allowed_ms).ok_or(it)) {
-            Ok(volume) => return Ok(Some(Choice::Existing(stored, volume))),
+        let absence = match current {
+            Ok(volume) => {
+                registration::confirm(node, &volume, Some(self.id)).await?;
+                if copies::running_user(node, &volume).is_some_and(|user| user.id() != self.id.as_str()) {
+                    deletion::refuse_if_mounted(node, &volume)?;
+                }
+                return Ok(Some(Choice::Existing(stored, volume)));
+            }
             Err(absence) => absence,
         };
+        if let Some(volume) = absence.use_stale(node, &volume, allowed_ms).await? {
+            return Ok(Some(Choice::Existing(stored, volume)));
+        }
         let is_dispensable = match self.is_replacement && mount.is_root() {
             true => absence.is_lost || self.recovery.empty_volumes || fallback::is_new_layer(&volume, allowed_ms),
             false => absence.is_lost && self.recovery.empty_volumes,

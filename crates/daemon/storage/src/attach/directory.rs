@@ -245,7 +245,7 @@ fn refuse_orphan(node: &Node, path: &str, mark: Option<&Mark>, allow_stale_ms: O
     Err(ApiError::new(ErrorKind::Conflict, format!("{path} has moved to another node, and {state}")).hint(hint))
 }
 
-fn move_away(node: &Node, path: &str) -> String {
+pub(crate) fn move_away(node: &Node, path: &str) -> String {
     format!("move it away on node {1}: mv {0} {0}.old", quoted(Path::new(path)), node.name)
 }
 

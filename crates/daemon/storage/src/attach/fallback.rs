@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{ApiError, CopyStatus, CopyView, ErrorKind, JobDefinition, Recovery, RequestedSource, unix_ms};
+use api::{ApiError, CopyStatus, CopyView, ErrorKind, Event, JobDefinition, Recovery, RequestedSource, unix_ms};
 use cluster_addr::{NodeRecord, VolumeRecord};
 use daemon_node::task::boxed;
+use lifecycle::copies::{Refusal, VolumeCopy};
 
+use super::Start;
 use crate::context::StorageContext;
-use crate::copies::Gap;
-use crate::{records, survey};
+use crate::copies::{self, Gap};
+use crate::{deletion, records, registration, survey};
 
 /// Why the current copy of a volume is unavailable.
 #[derive(Debug)]
@@ -17,19 +19,33 @@ pub struct Absence {
     pub situation: String,
     /// Whether its node was forgotten, or doesn't have it. A node that is down has lost nothing.
     pub is_lost: bool,
-    /// When this node's stale copy was current, if it has one.
-    pub since_ms: Option<u64>,
+    /// This node's old copy.
+    pub copy: Option<VolumeCopy>,
     /// The state of this node's directory, if that should be the current copy.
     pub gap: Option<Gap>,
 }
 
 impl Absence {
-    /// The record that makes the stale copy on `node` the current one, if its age is allowed.
-    pub(crate) fn use_stale(&self, node: &str, volume: &VolumeRecord, allowed_ms: Option<u64>) -> Option<VolumeRecord> {
-        is_allowed(self.since_ms, allowed_ms).then(|| {
-            tracing::warn!(volume = volume.name(), self.since_ms, "a stale copy is to become the current one");
-            volume.forked_on(node, unix_ms())
-        })
+    /// The record that makes this node's old copy the current one, if its age is allowed.
+    ///
+    /// # Errors
+    /// If a job runs on that copy, or a node that hasn't registered in a restored store may have the current one.
+    pub(crate) async fn use_stale(
+        &self,
+        node: &Arc<StorageContext>,
+        volume: &VolumeRecord,
+        allowed_ms: Option<u64>,
+    ) -> Result<Option<VolumeRecord>, ApiError> {
+        let Some((copy, allowed_ms)) = self.copy.as_ref().zip(allowed_ms) else { return Ok(None) };
+        match copy.fork(&copies::seen_from(&node.name, volume), allowed_ms, unix_ms()) {
+            Ok(lineage) => {
+                registration::require_complete(node).await?;
+                tracing::warn!(volume = volume.name(), ?copy.mark, "a stale copy is to become the current one");
+                Ok(Some(copies::forked(volume, &node.name, lineage)))
+            }
+            Err(Refusal::InUse) => deletion::refuse_if_mounted(node, volume).map(|()| None),
+            Err(_) => Ok(None),
+        }
     }
 
     /// The refusal, with the remedies for the existing job of this name, or else for a new one.
@@ -45,7 +61,7 @@ impl Absence {
         } else if !self.is_lost {
             remedies.push(format!("repair node {0}, or if it is permanently down: migd node forget {0}", volume.node));
         }
-        let stale = match self.since_ms {
+        let stale = match self.copy.and_then(|copy| copy.complete_until_ms(&copies::seen_from(&node.name, volume))) {
             Some(since_ms) => Some((node.name.clone(), since_ms)),
             None => survey::one(node, volume).await.newest_stale().and_then(|it| Some((it.node.clone(), it.since_ms?))),
         };
@@ -73,6 +89,15 @@ impl Absence {
         }
         ApiError::new(ErrorKind::Conflict, message).hint(remedies.join("; or "))
     }
+}
+
+/// The event for a start that replaces a volume's record, if it begins a generation.
+pub(super) fn stale_start(start: &Start<'_>, before: &VolumeRecord, after: &VolumeRecord) -> Option<Event> {
+    let (replaced, forked) = (copies::lineage(before), copies::lineage(after));
+    let since_ms = replaced.shared_until_ms(&forked, unix_ms()).filter(|_| forked != replaced)?;
+    let event = Event::of_job("stale_start", &start.node.name, start.name, start.id.as_str());
+    let age_ms = event.time_ms.saturating_sub(since_ms);
+    Some(event.with("volume", after.name()).with("source", &before.node).with("data_age_ms", age_ms))
 }
 
 /// The remedy for a job whose volume is lost or removed.

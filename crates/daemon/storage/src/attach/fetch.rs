@@ -19,12 +19,13 @@ use super::adopt;
 use super::fallback::Absence;
 use super::turns::Turns;
 use crate::context::StorageContext;
+use crate::copies::{self, Scan};
 use crate::leaving::Leaving;
 use crate::plan::{Planner, Subject};
 use crate::records::{self, list, put, user_of};
 use crate::send::Departure;
 use crate::standby::receiver;
-use crate::{blocking, connection, copies, inventory};
+use crate::{blocking, connection, inventory, registration};
 
 static FETCHING: Turns = Turns::new();
 static SENDING: Turns = Turns::new();
@@ -103,7 +104,7 @@ pub(crate) async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume, reac
     }
     let volume = stored.record.clone();
     let current = blocking(node, move |node| {
-        let mut absence = Absence { situation, is_lost, since_ms: None, gap: None };
+        let mut absence = Absence { situation, is_lost, copy: None, gap: None };
         if volume.is_current_on(&node.name)
             && let Some(gap) = copies::gap(&node.volumes, &volume)?
         {
@@ -113,12 +114,14 @@ pub(crate) async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume, reac
         let is_marked = root
             .as_ref()
             .map_or(Ok(false), |root| Ok(root.mark()?.is_some() || !root.supports_marks()? && !root.is_empty()?))?;
-        match copies::describe(&node.volumes, &node.name, &volume)? {
-            // Shared storage that isn't mounted shows as an empty directory.
-            Some(copy) if copy.state == CopyStatus::Current && (holder == node.name || is_marked) => {
-                return Ok(Ok(volume.moved_to(&node.name)));
+        match copies::examine(node, &volume, Scan::UnlessCurrent)? {
+            Some(copy) if copy.is_current(&copies::seen_from(&node.name, &volume)) => {
+                // Shared storage that isn't mounted shows as an empty directory.
+                if holder == node.name || is_marked {
+                    return Ok(Ok(volume.moved_to(&node.name)));
+                }
             }
-            copy => absence.since_ms = copy.and_then(|copy| copy.since_ms),
+            copy => absence.copy = copy,
         }
         Ok(Err(absence))
     });
@@ -190,10 +193,13 @@ pub async fn send(node: &Arc<StorageContext>, id: &str, target: &NodeAddress) ->
     let (copy, user) = blocking(node, move |node| {
         let root = node.volumes.open(&copies::location(&volume))?;
         let user = root.map_or(Ok(None), |root| root.find_user())?;
-        Ok((copies::describe(&node.volumes, &node.name, &volume)?, user))
+        Ok((copies::describe(node, &volume)?, user))
     })
     .await?;
     copy.filter(|copy| copy.state == CopyStatus::Current).ok_or_else(missing)?;
+    if let Err(error) = registration::confirm(node, &stored.record, None).await {
+        return Ok(vec![obstacles::of_error(&error)]);
+    }
     let participants =
         |target: &str| Participants { job: String::new(), source: node.name.clone(), target: target.to_owned() };
     if let Some((path, user)) = user {
@@ -211,7 +217,10 @@ pub async fn send(node: &Arc<StorageContext>, id: &str, target: &NodeAddress) ->
         root: None,
         ignores_identity: false,
     };
-    let departure = Departure::connect(node, target, Arriving::default(), subject, storage).await?;
+    let departure = match Departure::connect(node, target, Arriving::default(), subject, storage).await? {
+        Ok(departure) => departure,
+        Err(obstacle) => return Ok(vec![obstacle]),
+    };
     let (obstacles, storage) = departure
         .with(|planner| {
             let steps: [fn(&mut _) -> _; 3] =

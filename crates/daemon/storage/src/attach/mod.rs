@@ -120,7 +120,7 @@ pub async fn for_restore(
         let Fetched { stored, current } = fetch::fetch(node, stored, fetch::Reach::AnyNode).await?;
         *volume = match current {
             Ok(record) => record,
-            Err(absence) => match absence.use_stale(&node.name, &stored.record, allow_stale_ms) {
+            Err(absence) => match absence.use_stale(node, &stored.record, allow_stale_ms).await? {
                 Some(record) => record,
                 None => return Err(absence.explain(node, &stored.record, None).await),
             },
@@ -154,6 +154,16 @@ pub async fn for_restore(
         Ok(()) => Ok(storage),
         Err(error) => write_back::owe(node, &provided).await.and(Err(error)),
     }
+}
+
+/// Whether a job's volumes are still on this node, as far as its disks can tell.
+#[boxed]
+pub async fn are_settled(node: &Arc<StorageContext>, storage: &JobStorage) -> bool {
+    let volumes = Vec::from_iter(storage.volumes().cloned());
+    let is_settled = |node: &StorageContext, volume: VolumeRecord| {
+        copies::examine(node, &volume, copies::Scan::Never).is_ok_and(|copy| copy.is_some_and(|copy| copy.is_settled()))
+    };
+    blocking(node, move |node| Ok(volumes.into_iter().all(|volume| is_settled(node, volume)))).await.unwrap_or(false)
 }
 
 /// The volumes of a job, for changing their records.

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use api::{ApiError, JobDefinition, JobStorage, Mount, RequestedSource, Source, StorageRequest};
+use api::{ApiError, Event, JobDefinition, JobStorage, Mount, RequestedSource, Source, StorageRequest};
 use cluster_addr::records::encode;
 use cluster_addr::store::{Expect, Transaction};
 use cluster_addr::{ClusterError, StoredVolume, VolumeRecord};
@@ -16,7 +16,7 @@ use daemon_node::task::boxed;
 
 use super::choice::{Blank, Choice, Start};
 use super::directory::{self, Reservation};
-use super::{adopt, fetch, invalid, managed, request};
+use super::{adopt, fallback, fetch, invalid, managed, request};
 use crate::binds::{classify, spares, write_back};
 use crate::context::StorageContext;
 use crate::{blocking, copies, records, registration, survey, unclaimed};
@@ -33,6 +33,8 @@ pub struct Resolved {
     directories: Vec<PathBuf>,
     /// The IDs of the lost volumes that empty ones replace.
     lost: Vec<String>,
+    /// The reports of the stale copies that become current.
+    events: Vec<Event>,
     is_claimed: bool,
     reservation: Option<Reservation>,
     /// See [`unclaimed::begin`].
@@ -144,6 +146,7 @@ impl Resolved {
         for volume in self.storage.volumes() {
             adopt(node, volume).await?;
         }
+        self.events.drain(..).for_each(|event| node.events.emit(event));
         // This leaves no tombstone, so a forgotten node that returns registers its copy again.
         for id in &self.lost {
             if let Ok(Some(lost)) = records::find(&node.store, id).await
@@ -204,7 +207,10 @@ impl Resolved {
         definition: &mut JobDefinition,
     ) -> Result<VolumeRecord, ApiError> {
         let (before, mut volume) = match choice {
-            Choice::Existing(stored, volume) => (Some(stored), volume),
+            Choice::Existing(stored, volume) => {
+                self.events.extend(fallback::stale_start(start, &stored.record, &volume));
+                (Some(stored), volume)
+            }
             Choice::New(blank) => (None, self.create(start, mount, blank, definition).await?),
             Choice::Substitute(blank, lost) => {
                 let (volume, mut kept) = (self.create(start, mount, blank, definition).await?, lost.record.clone());

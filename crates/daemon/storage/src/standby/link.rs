@@ -114,7 +114,8 @@ impl StandbyLink {
         root: Option<JobRoot>,
     ) -> Result<StandbyLink, ApiError> {
         let volumes = spec.storage.volumes().map(|volume| volume.id.clone()).collect();
-        let request = request::Standby { id: spec.id.clone(), from: spec.source.clone(), volumes };
+        let records = spec.storage.volumes().cloned().collect();
+        let request = request::Standby { id: spec.id.clone(), from: spec.source.clone(), volumes, records };
         let (stream, socket) = connection::open(peers, &spec.target, request).await?;
         let (mut transfer, is_closed) = (Transfer::new(stream, &node), Arc::<AtomicBool>::default());
         let closed = Arc::clone(&is_closed);

@@ -10,29 +10,29 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use api::{ApiError, ErrorKind};
+use cluster_addr::VolumeRecord;
+use daemon_node::ids;
 use daemon_node::node::shim_link::Link;
-use daemon_node::peer::PeerStream;
 use daemon_node::peer::client::wait_until_dead;
 use daemon_node::peer::protocol::Arriving;
+use daemon_node::peer::{PeerStream, request};
 use daemon_node::task::boxed;
+use lifecycle::copies::Refusal;
 use tokio::sync::watch;
 
 use crate::context::StorageContext;
+use crate::copies::Scan;
 use crate::transfers::Incoming;
-use crate::{leaving, receive, records};
+use crate::{blocking, deletion, leaving, receive, records, superseded};
 
-/// Serves a link from node `from` until it ends.
+/// Serves a link until it ends.
 ///
 /// # Errors
 /// If the stream fails before the transfer begins.
 #[boxed]
-pub async fn serve(
-    node: &Arc<StorageContext>,
-    mut stream: PeerStream,
-    (job, from): (String, String),
-    volumes: Vec<String>,
-) -> io::Result<()> {
-    let arriving = Arriving { job: Some(job), needs_files_closed: true };
+pub async fn serve(node: &Arc<StorageContext>, mut stream: PeerStream, link: request::Standby) -> io::Result<()> {
+    let request::Standby { id, from, volumes, records } = link;
+    let arriving = Arriving { job: Some(id), needs_files_closed: true, volumes: records };
     receive::await_leftovers(node, &arriving).await;
     for id in &volumes {
         end(node, id).await;
@@ -42,7 +42,11 @@ pub async fn serve(
     let ((_running, ended), since_ms) = (watch::channel(()), Arc::<Mutex<Option<u64>>>::default());
     let incoming = Arc::new(Incoming { volumes, socket, since_ms: Arc::clone(&since_ms), ended });
     node.transfers.add_incoming(&incoming);
-    if let Err(error) = check_sender(node, &from, &incoming.volumes).await {
+    let admitted = async {
+        check_sender(node, &from, &incoming.volumes).await?;
+        admit(node, &from, &arriving.volumes).await
+    };
+    if let Err(error) = admitted.await {
         return stream.refuse(error).await;
     }
     let (link, storage) = (receive::accept(stream).await?, Arc::clone(&node.volumes));
@@ -72,6 +76,30 @@ pub(crate) async fn end(node: &Arc<StorageContext>, id: &str) {
         let _ = ended.changed().await;
     }
     leaving::settle(node).await;
+}
+
+/// Sets aside the copies of other runs, which would leave the job unprotected, and records the lineage of the new ones.
+async fn admit(node: &Arc<StorageContext>, from: &str, volumes: &[VolumeRecord]) -> Result<(), ApiError> {
+    let mut abandoned = Vec::new();
+    for volume in volumes {
+        match receive::judge(node, volume, Scan::UnlessCurrent).await? {
+            Ok(()) => {}
+            Err(Refusal::InUse) => deletion::refuse_if_mounted(node, volume)?,
+            Err(_) => abandoned.push(volume),
+        }
+    }
+    let run = ids::new_job().map_err(ApiError::internal)?;
+    for volume in abandoned {
+        let id = volume.id.clone();
+        let _lock = blocking(node, move |node| node.volumes.lock(&id)).await?;
+        // The copy may have become the current one meanwhile.
+        check_sender(node, from, std::slice::from_ref(&volume.id)).await?;
+        superseded::keep(node, volume, run.as_str()).await?;
+    }
+    for volume in volumes {
+        receive::expect(node, volume).await?;
+    }
+    Ok(())
 }
 
 async fn check_sender(node: &StorageContext, from: &str, ids: &[String]) -> Result<(), ApiError> {

@@ -72,7 +72,9 @@ pub(crate) async fn reopen(
     if has_link() {
         return Ok(None);
     }
-    let remedy = format!("to migrate without the standby copy, run: migd update --standby none {}", job.file.spec.name);
+    let also = if job.handle.description().has_failover() { " --failover manual" } else { "" };
+    let remedy =
+        format!("to migrate without the standby copy, run: migd update --standby none{also} {}", job.file.spec.name);
     open(node, &job, target).await.map(Some).map_err(|error| {
         let hint = error.hint.as_ref().map(|hint| format!("{hint}; ")).unwrap_or_default() + &remedy;
         error.hint(hint)

@@ -87,6 +87,9 @@ pub struct Arriving {
     /// Whether processes that the job has left on the target must be gone first, because they hold the files that are
     /// to be replaced.
     pub needs_files_closed: bool,
+    /// The source's records of the volumes, for their lineages.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<cluster_addr::VolumeRecord>,
 }
 
 /// Response to [`Admit`](super::request::Admit).

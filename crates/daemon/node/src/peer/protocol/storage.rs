@@ -18,6 +18,7 @@ pub enum Deletion {
 }
 
 impl Deletion {
+    /// The rule of a removal, and of nodes that don't check a deletion themselves.
     pub fn selects(self, volume: &VolumeRecord, copy: &CopyView) -> bool {
         match (self, volume.directory()) {
             (Deletion::Removed, None) => true,
@@ -45,6 +46,17 @@ pub enum Verdict {
     Deleted(CopyView),
     /// It is in a directory that migd isn't known to have created.
     Protected(CopyView),
+}
+
+/// A copy that a node has set aside.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptCopy {
+    /// The ID of the volume that it was a copy of.
+    pub volume: String,
+    /// The same for all copies that were set aside together.
+    pub run: String,
+    /// Its name or path.
+    pub name: String,
 }
 
 /// The response to a request for a copy of a bind.
