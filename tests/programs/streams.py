@@ -2,9 +2,11 @@
 
 A connection begins with a line of JSON: the name of a function and its arguments. Failures go to standard error.
 """
+import functools
 import json
 import mmap
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -16,6 +18,20 @@ verified: dict[int, threading.Event] = {}
 sent: dict[int, int] = {}
 received: dict[int, int] = {}
 longest_gap = 0.0
+
+# Responds to each line with its longest gap in microseconds. All nodes of a lab share the wall clock.
+CLOCK = """
+import os, select, time
+last, longest = time.time(), 0.0
+while True:
+    is_asked = select.select([0], [], [], 0.002)[0]
+    now = time.time()
+    last, longest = now, max(longest, now - last)
+    if is_asked:
+        os.read(0, 1) or os._exit(0)
+        os.write(1, b"%d" % (longest * 1e6))
+        longest = 0.0
+"""
 
 
 def send(client: socket.socket, number: int, start: int, end: int) -> None:
@@ -58,7 +74,18 @@ def balance(client: socket.socket) -> None:
     client.sendall(b"%d" % (sum(sent.values()) - sum(received.values())))
 
 
+@functools.cache
+def clock() -> subprocess.Popen:
+    """A process of its own, because any thread of this one waits while a throttled thread has the interpreter's lock."""
+    return subprocess.Popen([sys.executable, "-Sc", CLOCK], bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+
 def longest_pause(client: socket.socket) -> None:
+    clock().stdin.write(b"\n")
+    client.sendall(clock().stdout.read(64))
+
+
+def longest_stall(client: socket.socket) -> None:
     global longest_gap
     gap, longest_gap = max(longest_gap, time.time() - last_tick), 0.0
     client.sendall(b"%d" % (gap * 1e6))
@@ -79,7 +106,6 @@ def accept() -> None:
         threading.Thread(target=serve, args=(listener.accept()[0],)).start()
 
 
-# All nodes of a lab share the wall clock.
 last_tick = time.time()
 threading.Thread(target=accept).start()
 while True:

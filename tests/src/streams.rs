@@ -145,6 +145,11 @@ impl Streams {
         Duration::from_micros(self.ask(fixture, "longest_pause").unsigned_abs())
     }
 
+    /// As [`Streams::longest_pause`], for a thread of the server. Throttling delays it too.
+    pub fn longest_stall(&self, fixture: &Fixture) -> Duration {
+        Duration::from_micros(self.ask(fixture, "longest_stall").unsigned_abs())
+    }
+
     /// Waits until the job's sockets hold at least `least` bytes and fill no further, and returns the bytes.
     ///
     /// # Panics

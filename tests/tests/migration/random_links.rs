@@ -56,7 +56,7 @@ struct Link {
 impl Link {
     /// The time by which docs/guides/downtime.md lets a pause exceed its limit.
     fn allowance(self, end: End) -> Duration {
-        // For one process with up to 30 threads and 400 mappings, whose clock ticks every 2 ms.
+        // For two processes with up to 30 threads and 400 mappings, whose clock ticks every 2 ms.
         let local = 30 * MS;
         let round_trips = match end {
             End::Refused => return local,
@@ -120,10 +120,12 @@ fn migrate(seed: u64, count: u64) -> Vec<Attempt> {
             let limit = last.map(|last| last.pause.as_millis() as u32 * percent / 100 * MS + MS);
             let other = pick(rng, ENGINES);
             let wanted = pick(rng, [engine, other]);
-            streams.longest_pause(&fixture);
+            let gaps = || (streams.longest_pause(&fixture), streams.longest_stall(&fixture));
+            gaps();
             let (end, detail) = try_move(&fixture, nodes[1], wanted, limit);
-            let pause = streams.longest_pause(&fixture);
-            eprintln!("  {engine} to {wanted} on {}, limit {limit:?}, paused {pause:.1?}: {end:?}: {detail}", nodes[1]);
+            let (pause, stall) = gaps();
+            let times = format!("limit {limit:?}, paused {pause:.1?}, a thread stalled {stall:.1?}");
+            eprintln!("  {engine} to {wanted} on {}, {times}: {end:?}: {detail}", nodes[1]);
             if end == End::Committed {
                 nodes.reverse();
                 engine = wanted;
