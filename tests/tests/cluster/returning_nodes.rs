@@ -139,13 +139,15 @@ fn a_job_is_reverted_to_its_superseded_copies_and_back() {
 
     assert_says(&migd(&fixture, "A", "volume revert db"), &["runs on node B", "node C keeps the replaced data as"]);
     assert_eq!(listing(), "/mnt/first\n/srv/files/first\n");
-    assert_says(&migd(&fixture, "A", "volume revert db"), &["runs on node C"]);
+    migd(&fixture, "A", "move db C");
+    assert_says(&migd(&fixture, "A", "volume revert db"), &["runs on node C", "node C keeps the replaced data as"]);
     assert_says(&listing(), &["/mnt/first", "/mnt/later", "/srv/files/later"]);
 }
 
 #[test]
 fn the_last_copy_of_a_later_run_outlasts_a_restored_store() {
     let mut fixture = Fixture::with_nodes(4);
+    migd(&fixture, "A", "run --rm -w / -v data:/mnt true");
     migd(&fixture, "C", "run --rm -w / -v data:/mnt touch /mnt/first");
     migd(&fixture, "B", "run --rm -w / -v data:/mnt touch /mnt/overridden");
     let backup = fixture.path("backup");
@@ -164,7 +166,7 @@ fn the_last_copy_of_a_later_run_outlasts_a_restored_store() {
     }
     await_words(&fixture, "A", "node forget D", "node D");
     await_words(&fixture, "A", "volume prune --diverged --dry-run", "diverged copy of data on node C");
-    migd(&fixture, "A", "volume prune");
+    assert!(!migd(&fixture, "A", "volume prune --dry-run").contains("on node C"));
     migd(&fixture, "B", "run -d --name db -w / -v data:/mnt sleep infinity");
     assert_says(
         &expect(&fixture, "A", &["move", "db", "C"], 3),
@@ -172,6 +174,8 @@ fn the_last_copy_of_a_later_run_outlasts_a_restored_store() {
     );
     migd(&fixture, "A", "update --standby C db");
     await_words(&fixture, "C", "events --since 1h --filter event=set_aside", "superseded-data");
+    migd(&fixture, "A", "update --standby none db");
     migd(&fixture, "A", "volume revert db");
     assert_eq!(migd(&fixture, "A", "exec db ls /mnt/later"), "/mnt/later\n");
+    assert_says(&migd(&fixture, "A", "volume ls"), &["A (stale"]);
 }

@@ -21,7 +21,7 @@ use daemon_node::store::handle::Store;
 use daemon_node::store::manifests::Records;
 use daemon_node::store::restart_record;
 use daemon_node::store::stored_definition::StoredDefinition;
-use daemon_node::task::boxed;
+use daemon_node::task::{self, boxed};
 use daemon_storage::containers::own_volumes;
 use daemon_storage::failed_disks;
 use lifecycle::{Durability, Intent, Operation, Request, Termination};
@@ -149,7 +149,11 @@ pub async fn handle_here(
                 Ok(report)
             }
             LifecycleRequest::Convert(wanted) => convert::convert(node, &job, wanted).await,
-            LifecycleRequest::Revert { copy } => revert::revert(node, &job, copy).await,
+            LifecycleRequest::Revert { copy } => {
+                let (node, job) = (Arc::clone(node), Arc::clone(&job));
+                // It goes on if the client disconnects.
+                task::spawn(async move { revert(&node, &job, copy).await }).await.map_err(ApiError::internal)?
+            }
             LifecycleRequest::Describe => {
                 let (description, report) = (job.handle.description(), report(&job).await?);
                 let own = if job.handle.state().is_retired { Vec::new() } else { description.own_volumes() };
@@ -378,7 +382,7 @@ fn survives(job: &str, node: &str) -> ApiError {
 }
 
 /// Starts a job of this node, here or on node `target`. A job that runs is left as it is.
-pub(crate) async fn start(
+async fn start(
     node: &Arc<JobContext>,
     job: &LocalJob,
     target: Option<String>,
@@ -416,6 +420,22 @@ pub(crate) async fn start(
     {
         report.warnings.push(format!("job {name} has the address {new}, because {old} was given to another job"));
     }
+    Ok(report)
+}
+
+async fn revert(
+    node: &Arc<JobContext>,
+    job: &Arc<LocalJob>,
+    copy: Option<String>,
+) -> Result<LifecycleReport, ApiError> {
+    let failed =
+        |context: String| move |error: ApiError| ApiError { message: format!("{context}: {}", error.message), ..error };
+    let label = job.label();
+    let reverted = revert::switch(node, job, copy).await.map_err(failed(format!("can't revert job {label}")))?;
+    let context = format!("the volumes of job {label} were reverted, but it doesn't start on node {}", reverted.node);
+    let job = node.jobs.get(job.id()).unwrap_or_else(|| Arc::clone(job));
+    let mut report = start(node, &job, Some(reverted.node), Recovery::default()).await.map_err(failed(context))?;
+    report.warnings.extend(reverted.notes);
     Ok(report)
 }
 

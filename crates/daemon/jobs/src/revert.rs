@@ -5,16 +5,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, LifecycleReport, Recovery};
+use api::{ApiError, ErrorKind};
 use cluster_addr::NodeRecord;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::peer::protocol::storage::KeptCopy;
 use daemon_node::peer::{Feature, request};
-use daemon_node::task;
 use daemon_storage::superseded;
 use lifecycle::{Definition, Operation, Request};
 
-use crate::commands;
 use crate::context::JobContext;
 
 /// The copies that one run has left on one node.
@@ -23,27 +21,24 @@ struct Candidate {
     copies: Vec<KeptCopy>,
 }
 
-/// Reverts a job of this node to the run that has left the copy `name`, or to the only one. It goes on if the client
-/// disconnects.
-///
-/// # Errors
-/// If there is no such run, or the job doesn't start on that node.
-pub async fn revert(
-    node: &Arc<JobContext>,
-    job: &Arc<LocalJob>,
-    name: Option<String>,
-) -> Result<LifecycleReport, ApiError> {
-    let context = format!("can't revert job {}", job.label());
-    let reverted = task::spawn(conduct(Arc::clone(node), Arc::clone(job), name)).await.map_err(ApiError::internal)?;
-    reverted.map_err(|error| ApiError { message: format!("{context}: {}", error.message), ..error })
+/// A stopped job whose volumes were reverted.
+pub struct Reverted {
+    /// The node that has their current copies now.
+    pub node: String,
+    /// Where the replaced data is.
+    pub notes: Vec<String>,
 }
 
-async fn conduct(node: Arc<JobContext>, job: Arc<LocalJob>, name: Option<String>) -> Result<LifecycleReport, ApiError> {
+/// Stops a job of this node, and gives it the volumes of the run that has left the copy `name`, or of the only one.
+///
+/// # Errors
+/// If there is no such run, or its node can't make the copies current.
+pub async fn switch(node: &Arc<JobContext>, job: &LocalJob, name: Option<String>) -> Result<Reverted, ApiError> {
     let (description, job_name) = (job.handle.description(), &job.file.spec.name);
     if description.require_definition("reverted")?.lifecycle.remove_after_ms.is_some() {
         return Err(ApiError::new(ErrorKind::Conflict, "stopping a job with --rm removes it"));
     }
-    let Candidate { node: holder, copies } = choose(find(&node, &job).await?, job_name, name.as_deref())?;
+    let Candidate { node: holder, copies } = choose(find(node, job).await?, job_name, name.as_deref())?;
     let target = holder.name.clone();
     if node.members.member(&target).is_some_and(|member| member.drained) {
         return Err(ApiError::new(ErrorKind::Conflict, format!("node {target}, which has the copy, is drained"))
@@ -59,21 +54,19 @@ async fn conduct(node: Arc<JobContext>, job: Arc<LocalJob>, name: Option<String>
         }
         Ok(node.peers.request_without_timeout(holder.peer, request::Revert(copies)).await?)
     };
-    switched.await.map_err(|error| ApiError { message: format!("{}; the job is stopped", error.message), ..error })?;
+    let on_target = switched
+        .await
+        .map_err(|error| ApiError { message: format!("{}; the job is stopped", error.message), ..error })?;
     let kept = superseded::set_aside_all(&node.storage, &volumes).await;
     drop(reservation);
-    let job = node.jobs.get(job.id()).unwrap_or_else(|| Arc::clone(&job));
-    let started = commands::start(&node, &job, Some(target.clone()), Recovery::default()).await;
-    let mut report = started.map_err(|error| {
-        let message = format!("its volumes were reverted, but it doesn't start on node {target}: {}", error.message);
-        ApiError { message, ..error }
-    })?;
     let own = &node.name;
-    report.warnings.extend(match kept {
-        Ok(kept) => Vec::from_iter(kept.iter().map(|it| format!("node {own} keeps the replaced data as {it}"))),
+    let note = |holder: &str, name: String| format!("node {holder} keeps the replaced data as {name}");
+    let mut notes = Vec::from_iter(on_target.into_iter().map(|name| note(&target, name)));
+    notes.extend(match kept {
+        Ok(kept) => Vec::from_iter(kept.into_iter().map(|name| note(own, name))),
         Err(error) => vec![format!("the replaced data stays on node {own} as a diverged copy: {}", error.message)],
     });
-    Ok(report)
+    Ok(Reverted { node: target, notes })
 }
 
 /// Asks the nodes that are up.

@@ -116,6 +116,10 @@ async fn volumes(node: &Arc<Node>) -> Vec<SinglePoint> {
         let (what, remedy) = match &job.service.standby {
             Some(standby) if standby.since_ms.is_some() => return None,
             Some(_) => (what + "; its standby has no copy yet", format!("this shows its state: migd inspect {name}")),
+            // No node has such a job, so it can't be updated.
+            None if job.state == JobState::InFile || job.exit == Some(api::Exit::Lost) => {
+                (what, format!("once it runs again: migd update --standby auto {name}"))
+            }
             None => (what, format!("migd update --standby auto {name}")),
         };
         Some(SinglePoint::new("volume", what, remedy))

@@ -10,6 +10,7 @@ use daemon_node::peer::protocol::storage::{Deletion, Options, Verdict};
 use daemon_node::store::handle::Store;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
+use lifecycle::Custody;
 use lifecycle::copies::spared_by_prune;
 
 use crate::containers::own_volumes;
@@ -219,12 +220,15 @@ impl Report {
                 continue;
             };
             let options = if failover.is_manual() { "--standby none" } else { "--standby none --failover manual" };
+            let is_held =
+                records.custody() == Some(Custody::Held) && records.job().is_some_and(|job| !job.is_in_file());
+            let when = if is_held { "" } else { " once the job runs again" };
             let nodes = spared_by_prune(&surveyed, standby.node.as_deref());
             for copy in found.copies.iter().filter(|copy| nodes.contains(&copy.node.as_str())) {
                 spared.push(copy.node.clone());
                 warnings.extend((!copy.standby).then(|| {
                     format!(
-                        "the standby copy of {} on node {} is kept; to release it: migd update {options} {}",
+                        "the standby copy of {} on node {} is kept; to release it{when}: migd update {options} {}",
                         found.record.name(),
                         copy.node,
                         user.job.name

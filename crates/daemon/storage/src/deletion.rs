@@ -12,7 +12,7 @@ use volumes::{Location, Selection};
 
 use crate::context::StorageContext;
 use crate::survey::{self, Found};
-use crate::{blocking, copies, records};
+use crate::{blocking, own_copy, records};
 
 /// Removes a volume with its copies. If it `is_named` by a job, its tombstone stays.
 ///
@@ -191,20 +191,12 @@ async fn delete(
         _ => return Ok(Verdict::Kept),
     };
     if deletion == Deletion::Removed || !volume.is_current_on(&node.name) {
-        refuse_if_mounted(node, &volume)?;
+        own_copy::refuse_if_mounted(node, &volume)?;
     }
     if deletion == Deletion::Removed && crate::archives::replaced::keep(node, &volume.id, options.is_dry_run).await? {
         return Ok(Verdict::Kept);
     }
-    blocking(node, move |node| copies::delete(node, &volume, deletion, options, &lock)).await
-}
-
-/// Explains [`lifecycle::copies::Refusal::InUse`].
-pub(crate) fn refuse_if_mounted(node: &StorageContext, volume: &VolumeRecord) -> Result<(), ApiError> {
-    let Some(job) = copies::running_user(node, volume) else { return Ok(()) };
-    let message =
-        format!("node {} keeps its copy of {}, because job {} is running on it", node.name, volume.name(), job.label());
-    Err(ApiError::new(ErrorKind::Conflict, message).hint(format!("stop that job first: migd stop {:.12}", job.id())))
+    blocking(node, move |node| own_copy::delete(node, &volume, deletion, options, &lock)).await
 }
 
 /// Deletes the scratch directories of jobs that no longer exist. Their names begin with the job's ID.

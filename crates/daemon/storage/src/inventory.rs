@@ -19,6 +19,8 @@ pub const ENTRY: &str = "json";
 pub const LEAVING: &str = "leaving";
 /// The extension of a record that the store may never get: see [`super::unclaimed`].
 pub const UNCLAIMED: &str = "unclaimed";
+/// The extension of the lineages of the copies that were set aside from a volume, by their runs.
+pub const ORIGINS: &str = "origins";
 
 /// A volume as it was when it last arrived on this node, or got a job or a standby copy there. That is the lineage of the
 /// node's copy.

@@ -13,9 +13,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::context::StorageContext;
-use crate::copies::{self, Scan};
 use crate::inventory::{self, LEAVING};
-use crate::{blocking, records};
+use crate::own_copy::{self, Scan};
+use crate::{blocking, copies, records};
 
 /// Interval between extensions of the deadline.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiErr
         let record = copies::seen_from(&node.name, &volume);
         if !has_other_job
             && !record.is_here
-            && copies::examine(node, &volume, Scan::Never)?.is_some_and(|copy| copy.has_left(&record))
+            && own_copy::examine(node, &volume, Scan::Never)?.is_some_and(|copy| copy.has_left(&record))
             && let (Some(deadline_ms), Some(root)) = (deadline_ms, node.volumes.open(&copies::location(&volume))?)
         {
             root.mark_stale_since(&id, deadline_ms.min(unix_ms()))?;

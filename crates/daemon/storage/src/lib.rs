@@ -8,7 +8,8 @@
 //! | [`binds`] | the files and read-only directories that stay on their node |
 //! | [`mounts`] | the mounts that a job's shim sets up |
 //! | [`devices`] | the device numbers that are reserved for a volume |
-//! | [`copies`] | this node's copy of a volume, as the rules in [`lifecycle::copies`] see it |
+//! | [`copies`] | where a volume's copies are, and their marks |
+//! | [`own_copy`] | this node's copy, as the rules in [`lifecycle::copies`] see it |
 //! | [`records`], [`users`] | the volumes in the store, and the jobs that have them |
 //! | [`inventory`], [`registration`] | this node's own list of its volumes, which corrects a restored store |
 //! | [`commands`] | `migd volume` |
@@ -58,6 +59,7 @@ mod inventory;
 pub mod job_root;
 pub mod leaving;
 pub mod mounts;
+mod own_copy;
 pub mod paths;
 pub mod plan;
 pub mod receive;

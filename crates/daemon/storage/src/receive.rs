@@ -21,8 +21,8 @@ use tokio::time::Instant;
 use volumes::transfer::Undecided;
 
 use crate::context::StorageContext;
-use crate::copies::{self, Scan};
-use crate::{blocking, deletion, inventory};
+use crate::own_copy::{self, Scan};
+use crate::{blocking, copies, inventory};
 
 /// How long to wait for the processes that a job has left on this node. After that their files are obstacles.
 const REMAINS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -77,10 +77,10 @@ pub(crate) async fn judge(
         // Within one generation only a job or a modification stands in the way, and the transfer finds the latter.
         let is_alike =
             inventory::entry(&node.volumes, &volume.id).is_none_or(|it| copies::lineage(&it.record) == lineage);
-        if volume.is_current_on(&node.name) || is_alike && copies::running_user(node, &volume).is_none() {
+        if volume.is_current_on(&node.name) || is_alike && own_copy::running_user(node, &volume).is_none() {
             return Ok(Ok(()));
         }
-        Ok(copies::examine(node, &volume, scan)?.map_or(Ok(()), |copy| copy.receive(&lineage)))
+        Ok(own_copy::examine(node, &volume, scan)?.map_or(Ok(()), |copy| copy.receive(&lineage)))
     })
     .await
 }
@@ -107,8 +107,10 @@ async fn admit(node: &Arc<StorageContext>, volume: &VolumeRecord, job: Option<&s
         Ok(()) if job.is_some() => Ok(()),
         Ok(()) => expect(node, volume).await,
         // The job's last migration may not have ended on this node yet.
-        Err(Refusal::InUse) if copies::running_user(node, volume).is_some_and(|user| Some(user.id()) == job) => Ok(()),
-        Err(Refusal::InUse) => deletion::refuse_if_mounted(node, volume),
+        Err(Refusal::InUse) if own_copy::running_user(node, volume).is_some_and(|user| Some(user.id()) == job) => {
+            Ok(())
+        }
+        Err(Refusal::InUse) => own_copy::refuse_if_mounted(node, volume),
         Err(_) => {
             let message = format!("the copy of {name} on node {own} has writes of another run, and is not overwritten");
             Err(ApiError::new(ErrorKind::Conflict, message).hint(match volume.directory() {

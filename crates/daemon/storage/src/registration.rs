@@ -16,9 +16,9 @@ use daemon_node::task::boxed;
 use lifecycle::copies::{Rank, Reclaim, Reclaimed, Registration, User};
 
 use crate::context::StorageContext;
-use crate::copies::{self, Scan};
+use crate::own_copy::{self, Scan};
 use crate::users::Users;
-use crate::{blocking, inventory, leaving, records, survey};
+use crate::{blocking, copies, inventory, leaving, records, survey};
 
 /// Refuses while a node may have volumes that a restored store doesn't know.
 ///
@@ -42,7 +42,7 @@ pub(crate) async fn confirm(
     }
     let Err(incomplete) = require_complete(node).await else { return Ok(()) };
     let (is_for_own_job, volume) = (job.is_some() && volume.job.as_ref() == job, volume.clone());
-    let copy = blocking(node, move |node| copies::examine(node, &volume, Scan::Never)).await?;
+    let copy = blocking(node, move |node| own_copy::examine(node, &volume, Scan::Never)).await?;
     if copy.is_some_and(|copy| copy.is_in_doubt(is_for_own_job)) { Err(incomplete) } else { Ok(()) }
 }
 
@@ -186,7 +186,7 @@ async fn register_one(node: &Arc<StorageContext>, census: &Census, volume: Volum
     }
     let (own, lineage) = (volume.clone(), stored.map(|stored| copies::lineage(&stored.record)));
     let scan = if stored.is_some_and(|it| it.record.generation == own.generation) { Scan::Always } else { Scan::Never };
-    let registration = match blocking(node, move |node| copies::examine(node, &own, scan)).await {
+    let registration = match blocking(node, move |node| own_copy::examine(node, &own, scan)).await {
         Ok(copy) => copy.map_or(Registration::No, |copy| copy.register(lineage.as_ref())),
         // Its disk may not be mounted yet.
         Err(_) if stored.is_none() => Registration::Yes,
@@ -242,6 +242,6 @@ async fn is_outranked(node: &Arc<StorageContext>, census: &Census, stored: &Stor
 #[boxed]
 pub async fn rank(node: &Arc<StorageContext>, volume: VolumeRecord) -> Result<Option<Rank>, ApiError> {
     let record = copies::seen_from(&node.name, &volume);
-    let copy = blocking(node, move |node| copies::examine(node, &volume, Scan::Always)).await?;
+    let copy = blocking(node, move |node| own_copy::examine(node, &volume, Scan::Always)).await?;
     Ok(copy.filter(|copy| copy.is_current(&record)).map(|copy| copy.rank()))
 }

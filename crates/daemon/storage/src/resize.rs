@@ -17,7 +17,7 @@ use daemon_node::task::boxed;
 use volumes::{Image, ImageSpec, Location, Storage};
 
 use crate::context::StorageContext;
-use crate::{blocking, copies, inventory, records};
+use crate::{blocking, copies, inventory, own_copy, records};
 
 /// The largest file system of a managed volume.
 pub(crate) const SIZE_MAX_BYTES: u64 = 8 << 40;
@@ -146,7 +146,7 @@ fn grow(node: &StorageContext, mut volume: VolumeRecord, wanted_bytes: u64) -> R
     if wanted_bytes > SIZE_MAX_BYTES {
         return Err(invalid("a volume's size must be at most 8T".into()));
     }
-    let copy = copies::describe(node, &volume).map_err(ApiError::internal)?;
+    let copy = own_copy::describe(node, &volume).map_err(ApiError::internal)?;
     if copy.is_none_or(|copy| copy.state != CopyStatus::Current) {
         return Err(ApiError::new(ErrorKind::NotFound, "its current copy is missing")
             .hint(format!("this lists its copies: migd volume inspect {name}")));

@@ -10,7 +10,7 @@ use lifecycle::copies::{Mark, Standing, Surveyed, VolumeCopy};
 use tokio::task::JoinSet;
 
 use crate::context::StorageContext;
-use crate::{blocking, copies, inventory, leaving};
+use crate::{blocking, copies, inventory, leaving, own_copy};
 
 /// The nodes' responses about one volume.
 #[derive(Debug, Clone)]
@@ -106,9 +106,9 @@ pub async fn here(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec
                 Some(as_of_ms) if node.volumes.path(&copies::location(&volume))?.exists() => {
                     let lineage = inventory::entry(&node.volumes, &volume.id).map(|it| copies::lineage(&it.record));
                     let copy = VolumeCopy { mark: Mark::Stale(as_of_ms), lineage, ..VolumeCopy::default() };
-                    Some(copies::view(node, &volume, &copy)?)
+                    Some(own_copy::view(node, &volume, &copy)?)
                 }
-                _ => copies::describe(node, &volume)?,
+                _ => own_copy::describe(node, &volume)?,
             };
             copy.iter_mut().for_each(|copy| copy.standby = standby.is_some());
             Ok(copy)

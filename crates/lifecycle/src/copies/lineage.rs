@@ -1,5 +1,7 @@
 //! The ancestry of a volume's data, which orders two copies without the store.
 
+use serde::{Deserialize, Serialize};
+
 /// How many ancestors a lineage keeps. A copy of an earlier one counts as diverged.
 const ANCESTORS_MAX: usize = 32;
 
@@ -10,7 +12,7 @@ const ANCESTORS_MAX: usize = 32;
 ///                           \
 /// generation 900             ~~~~~~~~+----  ancestors: [(0, the time of the left +)]
 /// ```
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// 0 for a new volume, and otherwise the time of its beginning in milliseconds since 1970. It exceeds those of its
     /// ancestors whatever the clocks say, and those that a restored store has lost as far as the clocks agree.
@@ -31,7 +33,7 @@ impl Lineage {
     }
 
     /// A generation whose data has no known relation to any other copy, and that takes the place of `replaced`.
-    pub fn unrelated(replaced: &Lineage, now_ms: u64) -> Lineage {
+    pub(super) fn unrelated(replaced: &Lineage, now_ms: u64) -> Lineage {
         Lineage { generation: replaced.generation.saturating_add(1).max(now_ms), ancestors: Vec::new() }
     }
 

@@ -21,6 +21,7 @@
 //! | The source of an interrupted transfer | [`VolumeCopy::has_left`] |
 //! | A node that registers in a restored store | [`VolumeCopy::register`] |
 //! | A node that returns with a lost job | [`Reclaim::judge`], [`VolumeCopy::is_superseded`] |
+//! | `migd volume revert` | [`VolumeCopy::origin`], [`Origin::revert`] |
 //! | Pruning | [`spared_by_prune`], [`VolumeCopy::prune`] |
 //!
 //! # Invariants
@@ -114,6 +115,20 @@ pub struct Rank {
 impl Rank {
     /// For a current copy whose node can't tell its rank.
     pub const MAX: Rank = Rank { is_in_use: true, has_had_job: true, marked_ms: u64::MAX };
+}
+
+/// The lineage and the time of a copy that was set aside. An earlier release hasn't recorded them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin(Option<(Lineage, u64)>);
+
+impl Origin {
+    /// The record's lineage after the copy has become the current one again.
+    pub fn revert(&self, replaced: &Lineage, now_ms: u64) -> Lineage {
+        match &self.0 {
+            Some((lineage, as_of_ms)) => lineage.fork(*as_of_ms, replaced, now_ms),
+            None => Lineage::unrelated(replaced, now_ms),
+        }
+    }
 }
 
 /// Whether a node enters its copy in the store as the current one.
@@ -216,6 +231,13 @@ impl VolumeCopy {
     /// Whether the copy may be set aside under another name, so that the node can get the volume again.
     pub fn is_superseded(&self, record: &Record) -> bool {
         !self.is_in_use && !record.is_here && self.standing(record) == Standing::Diverged
+    }
+
+    /// What to record about a copy that is set aside at `now_ms`.
+    pub fn origin(&self, now_ms: u64) -> Origin {
+        // A job has written to it until its generation ended.
+        let is_last = self.is_modified && !self.is_leaving && matches!(self.mark, Mark::Complete(_));
+        Origin(self.lineage.clone().zip(if is_last { Some(now_ms) } else { self.marked_ms() }))
     }
 
     /// Lets the copy be deleted. The current one must be known to exist, and this one not be [spared](spared_by_prune).

@@ -232,11 +232,11 @@ impl World {
         let stored = self.store.volume.clone().filter(|it| self.store.is_complete() && !self.is_claimed(it));
         let is_free = self.examine(node, None).is_none_or(|copy| copy.attach().is_ok()) && self.is_online(node);
         let Some(stored) = stored.filter(|_| is_free && self.volume().locks[node].is_none()) else { return };
-        let Some(writes) = self.volume().kept[node].pop() else { return };
+        let Some((writes, origin)) = self.volume().kept[node].pop() else { return };
         trace!(self, "node {node} reverts to {writes:#x}");
         self.volume().links[node] = None;
         self.set_aside(node);
-        let lineage = self.forked(Lineage::unrelated(&stored.lineage, self.now_ms));
+        let lineage = self.forked(origin.revert(&stored.lineage, self.now_ms));
         let mark = Mark::Complete(self.now_ms);
         let copy = VolumeCopy { mark, lineage: Some(lineage.clone()), ..VolumeCopy::default() };
         self.volume().copies[node] = Some(Disk { copy, writes });
@@ -390,9 +390,9 @@ impl World {
 
     fn set_aside(&mut self, node: NodeId) {
         trace!(self, "node {node} sets its copy aside");
-        let volume = self.volume();
+        let (now_ms, volume) = (self.now_ms, self.volume());
         let disk = volume.copies[node].take().filter(|disk| disk.copy.mark != Mark::Partial);
-        volume.kept[node].extend(disk.map(|disk| disk.writes));
+        volume.kept[node].extend(disk.map(|disk| (disk.writes, disk.copy.origin(now_ms))));
     }
 }
 

@@ -1,6 +1,6 @@
 //! The volume that all jobs of a history mount: its copies with their content, and the promises about them.
 
-use lifecycle::copies::{Lineage, Mark, Record, Standing, VolumeCopy};
+use lifecycle::copies::{Lineage, Mark, Origin, Record, Standing, VolumeCopy};
 
 use super::job::{JobId, NodeId, Phase, Shim};
 use super::promises::Violation;
@@ -14,7 +14,7 @@ pub type Writes = u128;
 pub struct Volume {
     pub copies: [Option<Disk>; NODES],
     /// The content of the copies that each node has set aside.
-    pub kept: [Vec<Writes>; NODES],
+    pub kept: [Vec<(Writes, Origin)>; NODES],
     /// The job whose migration has locked each node's copy.
     pub locks: [Option<JobId>; NODES],
     /// The job and the node of the open standby link to each node.
@@ -174,7 +174,7 @@ impl World {
     fn surviving_writes(&self) -> Writes {
         let volume = self.volume.as_ref().expect("the history has a volume");
         let copies = volume.copies.iter().flatten().map(Disk::content);
-        copies.chain(volume.kept.iter().flatten().copied()).fold(0, |all, writes| all | writes)
+        copies.chain(volume.kept.iter().flatten().map(|(writes, _)| *writes)).fold(0, |all, writes| all | writes)
     }
 
     fn require_of_volume(&mut self, holds: bool, violation: Violation) {

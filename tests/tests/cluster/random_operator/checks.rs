@@ -31,11 +31,12 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
             eventually(|| Turn::new(cluster, "A", job).migd("rm -f JOB", &[Fact::State(State::Removed)]));
         }
         let is_lost = job.known().is_lost;
+        let clear = |said: &String| remedies::clear_divergence(&Turn::new(cluster, "A", job), said);
         if is_lost {
             recover(cluster, job, rng);
         } else {
             eventually(|| check_intent(cluster, job));
-            eventually(|| bring_up(cluster, job, rng));
+            eventually(|| bring_up(cluster, job).inspect_err(clear));
         }
         eventually(|| check_service(cluster, job));
         job.known().is_store_restored = false;
@@ -50,7 +51,7 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
         let node = NODES[rng.usize(..NODES.len())];
         eventually(|| match job.find(cluster, node)? {
             Some(row) if row["node"] == node => Ok(()),
-            _ => migd_or_remedy(&Turn::new(cluster, node, job), "move JOB NODE", &[], rng),
+            _ => cluster.migd(node, &format!("move {} {node}", job.name)).inspect_err(clear),
         });
         eventually(|| check_service(cluster, job));
         revert_conversion(cluster, job, is_lost);
@@ -72,8 +73,6 @@ fn state_of(cluster: &Cluster, job: &Job) -> Result<State, String> {
         (None, 0) => Ok(State::Removed),
         (Some("running"), 1) if row["stopped"] != true => Ok(State::Running),
         (Some("exited"), 0) if row["restart_at_ms"].is_null() => Ok(State::Down),
-        // Only the backup may have known that it had a restart policy.
-        (Some("lost"), 0) if job.known().is_store_restored => Ok(State::Down),
         (Some("in_file"), 0) => Ok(State::InFile),
         (_, instances) => Err(format!("job {} has {instances} instances: {row}", job.name)),
     }
@@ -84,7 +83,12 @@ fn check_intent(cluster: &Cluster, job: &Job) -> Result<(), String> {
     if state_of(cluster, job)? == State::Removed && may_be_only_in_file(job) {
         Turn::new(cluster, "A", job).migd("restore FILE", &[RUNNING])?;
     }
-    conclude(job, &[Fact::State(state_of(cluster, job)?)])
+    conclude(job, &[Fact::State(state_of(cluster, job)?)])?;
+    if job.find(cluster, "A")?.is_some_and(|row| row["exit"] == "lost") {
+        // Its policy may yet restart it.
+        job.known().history.allow(RUNNING);
+    }
+    Ok(())
 }
 
 /// No node holds a checkpointed job, so none can register it in a restored store.
@@ -94,19 +98,10 @@ fn may_be_only_in_file(job: &Job) -> bool {
     known.is_store_restored && allows(State::InFile) && !allows(State::Removed)
 }
 
-/// Runs a command. If it fails, follows a remedy for the next attempt, provided that a copy of the job's volume has diverged.
-fn migd_or_remedy(turn: &Turn, template: &str, facts: &[Fact], rng: &mut Rng) -> Result<(), String> {
-    turn.migd(template, facts).inspect_err(|said| {
-        if ["--diverged", "set that data aside"].iter().any(|words| said.contains(words)) {
-            remedies::follow(turn.cluster, turn.job, &Attempt::of(turn, template, facts), Obstacles::None, rng);
-        }
-    })
-}
-
-fn bring_up(cluster: &Cluster, job: &Job, rng: &mut Rng) -> Result<(), String> {
+fn bring_up(cluster: &Cluster, job: &Job) -> Result<(), String> {
     match state_of(cluster, job)? {
         State::Running => Ok(()),
-        State::Down => migd_or_remedy(&Turn::new(cluster, "A", job), "start JOB", &[RUNNING], rng),
+        State::Down => Turn::new(cluster, "A", job).migd("start JOB", &[RUNNING]),
         State::InFile => Turn::new(cluster, "A", job).migd("restore FILE", &[RUNNING]),
         State::Removed => commands::run(cluster, "A", job),
     }
@@ -126,7 +121,9 @@ fn recover(cluster: &Cluster, job: &Job, rng: &mut Rng) {
             let _ = turn.migd("volume rm --force VOLUME", &[]);
             commands::run(cluster, "A", job)
         }
-        _ => turn.migd("start JOB --allow-stale 24h --empty-volumes", &[RUNNING]),
+        _ => turn.migd("start JOB --allow-stale 24h --empty-volumes", &[RUNNING]).inspect_err(|said| {
+            remedies::clear_divergence(&turn, said);
+        }),
     });
     eventually(|| discard_replaced_volumes(cluster, job));
     let (facts, numbers) = eventually(|| observe(cluster, job));
@@ -157,7 +154,8 @@ fn revert_conversion(cluster: &Cluster, job: &Job, is_lost: bool) {
     // A failed conversion may have left none.
     let _ = cluster.migd("A", &format!("volume rm --force {volume}"));
     eventually(|| {
-        commands::run(cluster, "A", job).inspect_err(|_| {
+        commands::run(cluster, "A", job).inspect_err(|said| {
+            remedies::clear_divergence(&turn, said);
             if is_lost {
                 let _ = turn.migd("volume rm --force VOLUME", &[]);
             }

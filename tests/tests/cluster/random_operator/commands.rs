@@ -15,7 +15,8 @@ pub const DOWN: Fact = Fact::State(State::Down);
 pub const FAILOVER: &str = "--failover auto --standby auto --standby-interval 1s --allow-stale 1h";
 
 /// The commands whose success would need the bookkeeping of their callers.
-const UNREPEATABLE: [&str; 6] = ["run", "restore", "checkpoint", "volume convert", "volume rm", "rm -f JOB/JOB"];
+const UNREPEATABLE: [&str; 6] =
+    ["run", "restore", "checkpoint", "volume convert", "volume rm --force", "rm -f JOB/JOB"];
 /// The size of the jobs' managed volumes.
 const VOLUME_SIZE: &str = "16m";
 

@@ -49,7 +49,7 @@ pub fn rescue(cluster: &Cluster, jobs: &[Job], lost: &str, rng: &mut Rng) {
             continue;
         }
         // While the job has its claim, a directory would become another volume.
-        if row["state"] != "exited" && row["state"] != "lost" {
+        if row["state"] != "exited" {
             continue;
         }
         let number = unique_number();

@@ -117,6 +117,7 @@ pub fn return_store(scene: &mut Scene) {
     scene.fixture.lab.restart_daemon(server).expect("the daemon starts");
     eventually(|| cluster.check_whole());
     eventually(|| cluster.query("A", "volume prune --dry-run"));
+    scene.jobs.iter().for_each(|job| job.known().is_store_restored = false);
 }
 
 /// Stops one of the node's jobs, which therefore doesn't fail over, and cuts the node's power.

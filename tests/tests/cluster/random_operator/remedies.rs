@@ -15,7 +15,7 @@ use super::jobs::Job;
 /// The fields of JSON output that have remedies.
 const FIELDS: [&str; 4] = ["hint", "remedy", "warning", "note"];
 /// A clause with one of these words depends on something that the operator would have to know or do first.
-const PREMISES: [&str; 5] = ["if ", "and then", "afterwards", "until then", "after updating"];
+const PREMISES: [&str; 6] = ["if ", "once ", "and then", "afterwards", "until then", "after updating"];
 /// The arguments with which a command names the loss of a job's data.
 const LOSSES: [&str; 2] = ["--empty-volumes", "volume rm --force"];
 
@@ -66,7 +66,10 @@ pub fn follow_all(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
 pub fn follow(cluster: &Cluster, job: &Job, attempt: &Attempt, obstacles: Obstacles, rng: &mut Rng) {
     let turn = attempt.turn(cluster, job);
     eventually(|| {
-        let Err(cause) = turn.migd(&attempt.template, &attempt.facts) else { return Ok(()) };
+        let Err(cause) = turn.migd(&attempt.template, &attempt.facts) else {
+            job.known().is_lost |= attempt.template == "volume rm VOLUME";
+            return Ok(());
+        };
         let remedies = Vec::from_iter(texts(&cause).iter().flat_map(|text| parse(text)));
         match rng.choice(remedies).map(|remedy| run(&turn, &remedy)) {
             Some(Err(error)) if obstacles == Obstacles::None || subject(&error) == subject(&cause) => {
@@ -75,6 +78,15 @@ pub fn follow(cluster: &Cluster, job: &Job, attempt: &Attempt, obstacles: Obstac
             _ => Ok(()),
         }
     });
+}
+
+/// Follows the remedy for a diverged copy, if that is why a command has failed. A rescue job or a revert leaves those.
+pub fn clear_divergence(turn: &Turn, said: &str) {
+    let remedies =
+        texts(said).into_iter().filter(|text| text.contains("--diverged") || text.contains("set that data aside"));
+    if let Some(remedy) = remedies.flat_map(|text| parse(&text)).next() {
+        run(turn, &remedy).expect("the remedy for a diverged copy works");
+    }
 }
 
 /// The options that a failed `migd run` recommends.
@@ -92,11 +104,14 @@ fn run(turn: &Turn, Remedy { node, commands }: &Remedy) -> Result<(), String> {
             turn.cluster.sh(via, command)?;
             continue;
         };
+        // The checks need a policy with a number, and this one restarts a lost job too.
+        let line = &line.replace("--restart=unless-stopped", "--restart=on-failure:NUMBER");
         let is_about_job = !line.contains('/');
         let facts = match line.split(' ').next() {
             Some("stop" | "kill") if is_about_job => vec![DOWN],
             Some("start" | "restart") if is_about_job => vec![RUNNING],
             Some("rm") if is_about_job => vec![Fact::State(State::Removed)],
+            Some("update") if line.contains("NUMBER") => vec![Fact::Limit(turn.number)],
             _ => Vec::new(),
         };
         facts.iter().for_each(|fact| turn.job.known().history.allow(*fact));

@@ -259,8 +259,8 @@ requests!(enum CopyRequest in PeerRequest::Copy {
     RankCopy(volume: VolumeRecord) -> Option<Rank>,
     /// The copies of the volumes with these IDs that that node has set aside.
     FindKept(volumes: Vec<String>) -> Vec<KeptCopy>,
-    /// Makes such copies the current ones.
-    Revert(copies: Vec<KeptCopy>) -> (),
+    /// Makes such copies the current ones, and responds with the new names of the current ones that that node has had.
+    Revert(copies: Vec<KeptCopy>) -> Vec<String>,
 });
 
 requests!(enum JobRequest in PeerRequest::Job {

@@ -17,7 +17,7 @@ use volumes::{Root, StorageError};
 
 use super::point::Point;
 use super::session::Session;
-use crate::{commands, copies, records};
+use crate::{commands, copies, own_copy, records};
 
 /// The interval of the rounds while a checkpoint copies the job's memory.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
@@ -155,7 +155,7 @@ fn send(
 
 fn require_current(session: &Session, action: &str, volumes: &[VolumeRecord]) -> Result<(), ApiError> {
     for volume in volumes {
-        let copy = copies::describe(&session.node, volume);
+        let copy = own_copy::describe(&session.node, volume);
         if copy.map_err(|error| session.failed(action, error))?.is_none_or(|copy| copy.state != CopyStatus::Current) {
             return Err(session
                 .failed(action, format_args!("the current copy of {} is missing", volume.name()))

@@ -21,7 +21,7 @@ use sys::namespaces::{self, Namespaces};
 use super::session::Session;
 use crate::containers::distribution;
 use crate::mounts::{of_alias, of_bind};
-use crate::{binds, copies, records};
+use crate::{binds, copies, own_copy, records};
 
 pub struct IdleRoot {
     tree: OwnedFd,
@@ -74,7 +74,7 @@ impl IdleRoot {
             let absent = || failed(&format_args!("that node lacks the current copy of its volume {}", last.name()));
             let stored = stored.ok_or_else(absent)?;
             session.wait(records::refuse_if_used(&node.store, &stored.record))?;
-            let copy = copies::describe(node, &stored.record).map_err(|error| failed(&error))?;
+            let copy = own_copy::describe(node, &stored.record).map_err(|error| failed(&error))?;
             copy.filter(|copy| copy.state == api::CopyStatus::Current).ok_or_else(absent)?;
             let root = node.volumes.open(&copies::location(&stored.record)).map_err(|error| failed(&error))?;
             let root = root.ok_or_else(absent)?;

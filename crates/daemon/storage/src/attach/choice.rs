@@ -12,8 +12,8 @@ use super::{directory, fallback};
 use crate::binds::provide::{self, Need};
 use crate::binds::spares;
 use crate::context::StorageContext;
-use crate::copies::{self, Gap};
-use crate::{deletion, records, registration, survey};
+use crate::copies::Gap;
+use crate::{own_copy, records, registration, survey};
 
 /// The job that is to start.
 pub struct Start<'a> {
@@ -80,8 +80,8 @@ impl Start<'_> {
         let absence = match current {
             Ok(volume) => {
                 registration::confirm(node, &volume, Some(self.id)).await?;
-                if copies::running_user(node, &volume).is_some_and(|user| user.id() != self.id.as_str()) {
-                    deletion::refuse_if_mounted(node, &volume)?;
+                if own_copy::running_user(node, &volume).is_some_and(|user| user.id() != self.id.as_str()) {
+                    own_copy::refuse_if_mounted(node, &volume)?;
                 }
                 return Ok(Some(Choice::Existing(stored, volume)));
             }

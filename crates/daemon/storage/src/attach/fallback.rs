@@ -11,7 +11,7 @@ use lifecycle::copies::{Refusal, VolumeCopy};
 use super::Start;
 use crate::context::StorageContext;
 use crate::copies::{self, Gap};
-use crate::{deletion, records, registration, survey};
+use crate::{own_copy, records, registration, survey};
 
 /// Why the current copy of a volume is unavailable.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl Absence {
                 tracing::warn!(volume = volume.name(), ?copy.mark, "a stale copy is to become the current one");
                 Ok(Some(copies::forked(volume, &node.name, lineage)))
             }
-            Err(Refusal::InUse) => deletion::refuse_if_mounted(node, volume).map(|()| None),
+            Err(Refusal::InUse) => own_copy::refuse_if_mounted(node, volume).map(|()| None),
             Err(_) => Ok(None),
         }
     }

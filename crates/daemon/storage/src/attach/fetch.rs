@@ -19,13 +19,13 @@ use super::adopt;
 use super::fallback::Absence;
 use super::turns::Turns;
 use crate::context::StorageContext;
-use crate::copies::{self, Scan};
 use crate::leaving::Leaving;
+use crate::own_copy::{self, Scan};
 use crate::plan::{Planner, Subject};
 use crate::records::{self, list, put, user_of};
 use crate::send::Departure;
 use crate::standby::receiver;
-use crate::{blocking, connection, inventory, registration};
+use crate::{blocking, connection, copies, inventory, registration};
 
 static FETCHING: Turns = Turns::new();
 static SENDING: Turns = Turns::new();
@@ -114,7 +114,7 @@ pub(crate) async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume, reac
         let is_marked = root
             .as_ref()
             .map_or(Ok(false), |root| Ok(root.mark()?.is_some() || !root.supports_marks()? && !root.is_empty()?))?;
-        match copies::examine(node, &volume, Scan::UnlessCurrent)? {
+        match own_copy::examine(node, &volume, Scan::UnlessCurrent)? {
             Some(copy) if copy.is_current(&copies::seen_from(&node.name, &volume)) => {
                 // Shared storage that isn't mounted shows as an empty directory.
                 if holder == node.name || is_marked {
@@ -193,7 +193,7 @@ pub async fn send(node: &Arc<StorageContext>, id: &str, target: &NodeAddress) ->
     let (copy, user) = blocking(node, move |node| {
         let root = node.volumes.open(&copies::location(&volume))?;
         let user = root.map_or(Ok(None), |root| root.find_user())?;
-        Ok((copies::describe(node, &volume)?, user))
+        Ok((own_copy::describe(node, &volume)?, user))
     })
     .await?;
     copy.filter(|copy| copy.state == CopyStatus::Current).ok_or_else(missing)?;

@@ -45,7 +45,7 @@ use crate::binds::{spares, write_back};
 use crate::containers::distribution;
 use crate::context::StorageContext;
 use crate::records::{self, put, refuse_if_used};
-use crate::{copies, inventory, snapshot};
+use crate::{copies, inventory, own_copy, snapshot};
 
 /// The storage of a running job with these directories as further volumes. Nothing is changed: see [`record`].
 ///
@@ -161,7 +161,8 @@ pub async fn for_restore(
 pub async fn are_settled(node: &Arc<StorageContext>, storage: &JobStorage) -> bool {
     let volumes = Vec::from_iter(storage.volumes().cloned());
     let is_settled = |node: &StorageContext, volume: VolumeRecord| {
-        copies::examine(node, &volume, copies::Scan::Never).is_ok_and(|copy| copy.is_some_and(|copy| copy.is_settled()))
+        own_copy::examine(node, &volume, own_copy::Scan::Never)
+            .is_ok_and(|copy| copy.is_some_and(|copy| copy.is_settled()))
     };
     blocking(node, move |node| Ok(volumes.into_iter().all(|volume| is_settled(node, volume)))).await.unwrap_or(false)
 }

@@ -21,9 +21,9 @@ use lifecycle::copies::Refusal;
 use tokio::sync::watch;
 
 use crate::context::StorageContext;
-use crate::copies::Scan;
+use crate::own_copy::{self, Scan};
 use crate::transfers::Incoming;
-use crate::{blocking, deletion, leaving, receive, records, superseded};
+use crate::{blocking, leaving, receive, records, superseded};
 
 /// Serves a link until it ends.
 ///
@@ -84,7 +84,7 @@ async fn admit(node: &Arc<StorageContext>, from: &str, volumes: &[VolumeRecord])
     for volume in volumes {
         match receive::judge(node, volume, Scan::UnlessCurrent).await? {
             Ok(()) => {}
-            Err(Refusal::InUse) => deletion::refuse_if_mounted(node, volume)?,
+            Err(Refusal::InUse) => own_copy::refuse_if_mounted(node, volume)?,
             Err(_) => abandoned.push(volume),
         }
     }

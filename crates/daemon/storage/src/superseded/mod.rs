@@ -6,6 +6,7 @@
 
 mod revert;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,14 @@ use daemon_node::node::registry::LocalJob;
 use daemon_node::store::manifests::Records;
 use daemon_node::task::boxed;
 use host::durable;
+use lifecycle::copies::Origin;
 use volumes::{Location, Storage, StorageError};
 
 pub use self::revert::{find, revert};
 use crate::context::StorageContext;
-use crate::copies::{self, Scan};
-use crate::{blocking, devices, inventory, leaving, records, registration};
+use crate::inventory::{self, ORIGINS};
+use crate::own_copy::{self, Scan};
+use crate::{blocking, copies, devices, leaving, records, registration};
 
 /// A file in the job's directory, which exists once no copy is left to set aside.
 const DONE: &str = "copies-set-aside";
@@ -88,7 +91,7 @@ async fn set_aside_one(node: &Arc<StorageContext>, id: &str, run: &str) -> Resul
     let is_due = blocking(node, move |node| {
         let record = copies::seen_from(&node.name, &own);
         Ok(node.volumes.path(&copies::location(&kept))?.exists()
-            || copies::examine(node, &own, Scan::UnlessCurrent)?.is_some_and(|copy| copy.is_superseded(&record)))
+            || own_copy::examine(node, &own, Scan::UnlessCurrent)?.is_some_and(|copy| copy.is_superseded(&record)))
     });
     if is_due.await? { keep(node, volume, run).await.map(Some) } else { Ok(None) }
 }
@@ -99,8 +102,16 @@ async fn set_aside_one(node: &Arc<StorageContext>, id: &str, run: &str) -> Resul
 /// If the store doesn't respond, or the copy can't be renamed.
 pub(crate) async fn keep(node: &Arc<StorageContext>, volume: &VolumeRecord, run: &str) -> Result<String, ApiError> {
     let kept = kept_as(&node.name, run, volume, &records::list(&node.store).await?);
-    let (old, new) = (volume.clone(), kept.clone());
-    blocking(node, move |node| detach(&node.volumes, &old, &new)).await?;
+    let (old, new, digits) = (volume.clone(), kept.clone(), format!("{run:.RUN_DIGITS$}"));
+    blocking(node, move |node| {
+        if let Some(copy) = own_copy::examine(node, &old, Scan::Always)? {
+            let mut origins = origins(&node.volumes, &old);
+            origins.insert(digits, copy.origin(unix_ms()));
+            inventory::write(&node.volumes, &old.id, ORIGINS, host::json::to_vec(&origins).ok());
+        }
+        detach(&node.volumes, &old, &new)
+    })
+    .await?;
     // The node's registration may have come first.
     if kept.directory().is_none() && records::find(&node.store, &kept.id).await?.is_none() {
         records::put(&node.store, None, &kept).await?;
@@ -115,6 +126,11 @@ pub(crate) async fn keep(node: &Arc<StorageContext>, volume: &VolumeRecord, run:
         node.events.emit(event.with("volume", volume.name()).with("kept_as", kept.name()));
     }
     Ok(kept.name().to_owned())
+}
+
+/// The origins of the copies that this node has set aside from a volume, by the first digits of their runs' IDs.
+fn origins(storage: &Storage, volume: &VolumeRecord) -> BTreeMap<String, Origin> {
+    inventory::read(storage, &volume.id, ORIGINS).unwrap_or_default()
 }
 
 /// The name and ID of the job that has the volume now.

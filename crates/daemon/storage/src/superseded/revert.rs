@@ -13,14 +13,13 @@ use cluster_addr::{StoredVolume, VolumeRecord};
 use daemon_node::ids;
 use daemon_node::peer::protocol::storage::{Deletion, KeptCopy, Options};
 use daemon_node::task::boxed;
-use lifecycle::copies::Lineage;
 use volumes::StorageError;
 
 use super::{DIRECTORY_INFIX, RUN_DIGITS};
 use crate::attach::directory;
 use crate::context::StorageContext;
 use crate::standby::receiver;
-use crate::{blocking, copies, deletion, inventory, records, registration, survey};
+use crate::{blocking, copies, inventory, own_copy, records, registration, survey};
 
 /// The copies of these volumes that this node has set aside.
 ///
@@ -45,12 +44,12 @@ pub async fn find(node: &Arc<StorageContext>, volumes: Vec<String>) -> Result<Ve
 }
 
 /// Begins a new generation of each volume on its kept copy. This node's other copies of them are set aside, unless they
-/// are merely stale.
+/// are merely stale. Returns the new names of those that were current.
 ///
 /// # Errors
 /// If a volume or a kept copy is in use or gone, or the store doesn't respond.
 #[boxed]
-pub async fn revert(node: &Arc<StorageContext>, wanted: Vec<KeptCopy>) -> Result<(), ApiError> {
+pub async fn revert(node: &Arc<StorageContext>, wanted: Vec<KeptCopy>) -> Result<Vec<String>, ApiError> {
     registration::require_complete(node).await?;
     let mut locks = Vec::new();
     for id in wanted.iter().map(|copy| copy.volume.clone()) {
@@ -59,18 +58,23 @@ pub async fn revert(node: &Arc<StorageContext>, wanted: Vec<KeptCopy>) -> Result
     }
     let (all, mut pairs) = (records::list(&node.store).await?, Vec::new());
     for copy in wanted {
-        pairs.push(check(node, copy, &all).await?);
+        let run = copy.run.clone();
+        let (stored, kept) = check(node, copy, &all).await?;
+        let volume = stored.record.clone();
+        let origin = blocking(node, move |node| Ok(super::origins(&node.volumes, &volume).remove(&run))).await?;
+        pairs.push((stored, kept, origin.unwrap_or_default()));
     }
     let (run, mut transaction) = (ids::new_job().map_err(ApiError::internal)?, Transaction::default());
-    let mut reverted = Vec::new();
-    for ((stored, kept), lock) in pairs.into_iter().zip(locks) {
-        let lock = clear_place(node, &stored.record, run.as_str(), lock).await?;
-        let lineage = Lineage::unrelated(&copies::lineage(&stored.record), unix_ms());
+    let (mut reverted, mut replaced) = (Vec::new(), Vec::new());
+    for ((stored, kept, origin), lock) in pairs.into_iter().zip(locks) {
+        let (lock, name) = clear_place(node, &stored.record, run.as_str(), lock).await?;
+        replaced.extend(name.filter(|_| stored.record.is_current_on(&node.name)));
+        let lineage = origin.revert(&copies::lineage(&stored.record), unix_ms());
         let volume = copies::forked(&stored.record, &node.name, lineage);
         transaction = transaction.and(&volume.replace(Some(&stored)));
         reverted.push((volume, kept, lock));
     }
-    let Some((first, ..)) = reverted.first() else { return Ok(()) };
+    let Some((first, ..)) = reverted.first() else { return Ok(replaced) };
     records::commit(&node.store, first, &transaction).await?;
     for (volume, kept, _lock) in reverted {
         // A link may have checked the record before it changed, and wait for the lock.
@@ -81,7 +85,7 @@ pub async fn revert(node: &Arc<StorageContext>, wanted: Vec<KeptCopy>) -> Result
             node.store.cluster()?.remove_volume(&stored).await.map_err(|error| node.store.report_error(error))?;
         }
     }
-    Ok(())
+    Ok(replaced)
 }
 
 /// The records of a volume and of its kept copy, if nothing uses either.
@@ -94,7 +98,7 @@ async fn check(
         |state: &str| ApiError::new(ErrorKind::Conflict, format!("{} on node {} {state}", wanted.name, node.name));
     let stored = all.iter().find(|stored| stored.record.id == wanted.volume).ok_or_else(|| conflict("is gone"))?;
     records::refuse_if_used(&node.store, &stored.record).await?;
-    deletion::refuse_if_mounted(node, &stored.record)?;
+    own_copy::refuse_if_mounted(node, &stored.record)?;
     let (volume, others) = (stored.record.clone(), all.to_vec());
     let kept = blocking(node, move |node| Ok(kept_of(node, &volume, &others))).await?;
     let (_, kept) = kept.into_iter().find(|(run, _)| *run == wanted.run).ok_or_else(|| conflict("is gone"))?;
@@ -108,29 +112,27 @@ async fn check(
     Ok((stored.clone(), kept))
 }
 
-/// Frees the volume's name on this node.
+/// Frees the volume's name on this node. Returns the new name of the copy that had it, if that is kept.
 async fn clear_place(
     node: &Arc<StorageContext>,
     volume: &VolumeRecord,
     run: &str,
     lock: volumes::Lock,
-) -> Result<volumes::Lock, ApiError> {
+) -> Result<(volumes::Lock, Option<String>), ApiError> {
     let (has_current, own) = (survey::one(node, volume).await.has_current(), volume.clone());
     let (copy, lock) = blocking(node, move |node| {
         if has_current {
-            copies::delete(node, &own, Deletion::Stale, Options::default(), &lock)?;
+            own_copy::delete(node, &own, Deletion::Stale, Options::default(), &lock)?;
         }
-        Ok((copies::describe(node, &own)?, lock))
+        Ok((own_copy::describe(node, &own)?, lock))
     })
     .await?;
-    if copy.is_some() {
-        super::keep(node, volume, run).await?;
-    }
+    let name = if copy.is_some() { Some(super::keep(node, volume, run).await?) } else { None };
     if let Some(path) = volume.directory().filter(|path| fs::read_dir(path).is_ok_and(|mut it| it.next().is_some())) {
         return Err(ApiError::new(ErrorKind::Conflict, format!("{path} on node {} has other files", node.name))
             .hint(directory::move_away(node, path)));
     }
-    Ok(lock)
+    Ok((lock, name))
 }
 
 /// The copies of a volume that this node has set aside, each with the first digits of its run's ID.
