@@ -155,6 +155,10 @@ fn a_lost_home_node_is_reported_and_the_job_continues() {
         })
     });
     assert!(fixture.migd_output("B", &["ps"]).contains("home A lost"));
+    let doctor = fixture.migd("B", &["doctor"]).output().expect("migd starts");
+    assert!(tests::fixture::text(&doctor.stdout).contains("migd stop redis && migd start redis"));
+    let _ = [["stop", "redis"], ["start", "redis"]].map(|remedy| fixture.migd_output("B", &remedy));
+    fixture.wait_until_it_serves("redis", server);
     let _ = fixture.migd_output("B", &["kill", "redis"]);
     wait_for(&fixture, "B", |jobs| jobs.iter().all(|job| job.state == JobState::Exited));
 }

@@ -67,6 +67,7 @@ pub async fn examine(jobs: &Arc<JobContext>) -> Vec<Finding> {
         tokio::join!(machine, own, store_health(&node.store), super::failover::examine(jobs), others(node));
     let mut findings = machine.unwrap_or_default();
     findings.extend(own.unwrap_or_default());
+    findings.extend(jobs::check(node).await);
     findings.extend(directory);
     findings.extend(failover);
     findings.extend(default_tcp_engine(node).await);
@@ -87,7 +88,6 @@ fn local(node: &NetworkContext) -> Vec<Finding> {
         reverse_paths(node),
         volumes::check(node),
         super::standby::check(node),
-        jobs::check(node),
     ]
     .concat()
 }

@@ -1,4 +1,4 @@
-//! Reports the jobs of a node that were lost, or that keep failing.
+//! Reports the jobs of a node that were lost, have lost their sockets, or that keep failing.
 
 use api::{Exit, Finding, unix_ms};
 use daemon_node::node::Node;
@@ -8,7 +8,7 @@ use daemon_node::node::registry::LocalJob;
 const LOOP_DELAY_MS: u64 = 400;
 
 /// One finding for each such job, unless another job has taken over its name.
-pub fn check(node: &Node) -> Vec<Finding> {
+pub async fn check(node: &Node) -> Vec<Finding> {
     let (jobs, records) = (node.jobs.all(), node.job_cache.all());
     let is_replaced = |job: &LocalJob| {
         let spec = &job.file.spec;
@@ -17,7 +17,20 @@ pub fn check(node: &Node) -> Vec<Finding> {
                 .iter()
                 .any(|other| other.file.spec.name == spec.name && other.file.spec.created_ms > spec.created_ms)
     };
-    jobs.iter().filter_map(|job| examine(job, &node.name).filter(|_| !is_replaced(job))).collect()
+    let mut findings =
+        Vec::from_iter(jobs.iter().filter_map(|job| examine(job, &node.name).filter(|_| !is_replaced(job))));
+    for record in records.iter().filter(|record| record.home.is_some() && record.owner.node == node.name) {
+        if let Some(job) = node.jobs.get(record.id.as_str()) {
+            findings.extend(examine_home(&job, &node.name).await);
+        }
+    }
+    findings
+}
+
+async fn examine_home(job: &LocalJob, node: &str) -> Option<Finding> {
+    let (name, home) = (&job.file.spec.name, job.view().await?.home?);
+    let what = format!("job {name} on node {node} has lost its sockets on node {}: {}", home.node, home.lost?);
+    Some(Finding::new(what, "its clients are not served", format!("migd stop {name} && migd start {name}")))
 }
 
 fn examine(job: &LocalJob, node: &str) -> Option<Finding> {

@@ -21,6 +21,7 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
     for job in jobs.iter().filter(|job| job.is_ordinary()) {
         eventually(|| check_intent(cluster, job));
     }
+    jobs.iter().for_each(|job| eventually(|| replace_lost_sockets(cluster, job)));
     remedies::follow_all(cluster, jobs, rng);
     for node in NODES {
         eventually(|| cluster.query(node, &format!("undrain {node}")));
@@ -60,6 +61,15 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
     jobs.iter().for_each(|job| job.known().failed.clear());
     let writes: usize = jobs.iter().map(|job| job.known().acknowledged.len()).sum();
     cluster.log(&format!("the jobs have all {writes} acknowledged writes"));
+}
+
+/// A job whose home node has failed keeps running without a network, until it is started again.
+fn replace_lost_sockets(cluster: &Cluster, job: &Job) -> Result<(), String> {
+    let home = job.find(cluster, "A")?.unwrap_or_default()["home"].take();
+    if home["lost"].is_string() {
+        return Turn::new(cluster, "A", job).migd("stop JOB", &[commands::DOWN]);
+    }
+    if home.is_null() || job.known().may_lack_first { Ok(()) } else { job.read(cluster).map(drop) }
 }
 
 /// The job's state, if it is at rest and has as many processes as it should.

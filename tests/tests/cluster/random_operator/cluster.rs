@@ -1,6 +1,7 @@
 //! The lab as its operators and clients see it. They use it while a failure has the fixture.
 
-use std::process::{Command, Output, Stdio};
+use std::fs::File;
+use std::process::{Child, Command, Output, Stdio};
 use std::time::Instant;
 
 use api::LifecycleRequest;
@@ -15,19 +16,29 @@ pub const NODES: [&str; 3] = ["A", "B", "C"];
 const COMMAND_TIMEOUT: &str = "180s";
 /// How many lines of each daemon's log a failed test prints.
 const LOG_LINES: usize = 40;
+const EVENTS: &str = "events --since 24h --filter event=failover --filter event=stale_start";
 
 pub struct Cluster {
     pub names: LabNames,
     pub client: NetNamespace,
     pub replicas: usize,
     pub backup: String,
+    /// The file with the output of [`Cluster::follow_events`].
+    followed: String,
     began: Instant,
 }
 
 impl Cluster {
     pub fn of(fixture: &Fixture, replicas: usize) -> Cluster {
         let (names, backup) = (fixture.lab.names().clone(), fixture.path("backup"));
-        Cluster { names, client: fixture.client(), replicas, backup, began: Instant::now() }
+        Cluster {
+            names,
+            client: fixture.client(),
+            replicas,
+            backup,
+            followed: fixture.path("events"),
+            began: Instant::now(),
+        }
     }
 
     pub fn log(&self, line: &str) {
@@ -58,9 +69,16 @@ impl Cluster {
         self.output(node, line).map(|output| serde_json::from_str(&output).unwrap_or_default())
     }
 
-    /// The events of jobs, the oldest first.
+    /// Keeps the events that node A is about to lose with its power.
+    pub fn follow_events(&self, fixture: &Fixture) -> Child {
+        let mut command = fixture.migd("A", &["--json"]);
+        command.args(EVENTS.split(' ')).arg("-f").stdout(File::create(&self.followed).expect("the test's directory"));
+        command.stderr(Stdio::null()).spawn().expect("migd starts")
+    }
+
+    /// The events of jobs, some of them twice.
     pub fn events(&self) -> Result<Vec<api::Event>, String> {
-        let lines = self.output("A", "events --since 24h --filter event=failover --filter event=stale_start")?;
+        let lines = std::fs::read_to_string(&self.followed).unwrap_or_default() + &self.output("A", EVENTS)?;
         Ok(lines.lines().map(|line| serde_json::from_str(line).expect("an event")).collect())
     }
 

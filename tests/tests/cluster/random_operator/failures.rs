@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::process::Child;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -44,6 +45,14 @@ pub struct Scene<'a> {
     pub cluster: &'a Cluster,
     pub jobs: &'a [Job],
     pub node: &'static str,
+    /// See [`Cluster::follow_events`].
+    pub follower: Option<Child>,
+}
+
+impl Drop for Scene<'_> {
+    fn drop(&mut self) {
+        self.follower.iter_mut().for_each(|follower| drop(follower.kill().and_then(|()| follower.wait())));
+    }
 }
 
 /// A lab starts node A with `--create`, so A restores the store, and can't be reinstalled.
@@ -95,7 +104,10 @@ pub const FAILURES: &[Failure] = &[
     Failure {
         name: "takeover after a failover",
         nodes: &["B", "C"],
-        begin: |it| past_lease(it, cut_power),
+        begin: |it| {
+            it.follower = Some(it.cluster.follow_events(it.fixture));
+            past_lease(it, cut_power);
+        },
         longest_ms: 12_000,
         end: take_over,
         replicas_max: 1,

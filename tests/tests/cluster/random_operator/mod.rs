@@ -83,7 +83,7 @@ fn play(replicas: usize, seed: u64, rounds: u64, selection: &str) {
         rng.shuffle(&mut nodes);
         let node = nodes.iter().copied().find(|node| rows.iter().any(|row| row["node"] == *node)).unwrap_or(nodes[0]);
         cluster.log(&format!("=== SEED={seed}, round {round}: {}, node {node}", failure.name));
-        let mut scene = Scene { fixture: &mut fixture, cluster: &cluster, jobs: &jobs, node };
+        let mut scene = Scene { fixture: &mut fixture, cluster: &cluster, jobs: &jobs, node, follower: None };
         play_round(&mut scene, failure, &mut rng);
         (failure.recover)(&mut scene, &mut rng);
         checks::after_round(&cluster, &jobs, &mut rng);
